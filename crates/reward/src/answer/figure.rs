@@ -11,7 +11,8 @@ use super::{
     question::answering,
     read::{Answer, compound},
     rules::{
-        ASIDE, CONCLUDES, FOLLOWS, ITEM, LATER, LEADS, QUANTITY, REASON, STOP, VALUE, VARIABLE,
+        ASIDE, CONCLUDES, EXPLAINED, FOLLOWS, ITEM, LATER, LEADS, QUANTITY, REASON, STOP, VALUE,
+        VARIABLE,
     },
     text,
 };
@@ -40,6 +41,8 @@ impl Search<'_> {
             text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
                 && text.contains(char::is_alphanumeric)
         };
+        let explained = EXPLAINED.captures(text).and_then(|found| found.get(1));
+        let text = explained.map_or(text, |answer| answer.as_str());
         let line = text.lines().rev().map(without_number).find(written)?;
         let line = text::plain(text::tail(line, LONGEST));
         let asked = self.question.map(text::key).unwrap_or_default();

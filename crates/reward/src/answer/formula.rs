@@ -1,6 +1,9 @@
 //! Finds where mathematics ends and words begin.
 
-use super::{rules::BASED, text::head};
+use super::{
+    rules::BASED,
+    text::{head, tail},
+};
 use crate::math::{measure::Unit, parse::is_function};
 
 /// Characters of a formula between dollar signs.
@@ -73,7 +76,7 @@ pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
     let is_unit = |words: &str| Unit::read(words).is_some_and(|unit| Some(unit) != Unit::read("°"));
     stands
         && rest.starts_with(|c: char| c.is_alphabetic() || "\\°^€£¥₹".contains(c))
-        && number.ends_with(|c: char| c.is_ascii_digit() || c == '}')
+        && regex!(r"(?:[0-9}]|\^\(-?\d+\))$").is_match(tail(number, 8))
         && rest.len() < 40
         && is_unit(rest)
 }

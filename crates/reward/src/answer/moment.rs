@@ -47,6 +47,8 @@ impl Date {
         let time = time.captures(behind);
         let whole =
             found.get(0)?.start() == 0 && (time.is_some() || behind.trim_matches('.').is_empty());
+        let before = regex!(r"(?i)\b(\d\d?(?::\d\d)*(?:\s?[ap]\.?m\.?)?),? on (?:\w+,? )?$");
+        let time = time.or_else(|| before.captures(text.get(..found.get(0)?.start())?));
         let time = time.and_then(|time| Clock::read(&time[1]));
         let time = time.filter(|time| time.seconds > 0);
         let number = |at: usize| found.get(at)?.as_str().parse::<u32>().ok();

@@ -117,7 +117,8 @@ pub(super) fn times(text: &str) -> String {
     cross.replace_all(&once, "$1*$2").into_owned()
 }
 
-fn spelled(text: &str) -> String {
+/// The text with its numbers in words as digits, also beside other digits.
+pub(super) fn spelled(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text;
     while !rest.is_empty() {

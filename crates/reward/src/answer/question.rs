@@ -6,7 +6,7 @@ use regex::Captures;
 
 use crate::number;
 
-use super::{compare::is_plain, moment, numerals, read::Answer, rules, text};
+use super::{compare::is_plain, find::LONGEST, moment, numerals, read::Answer, rules, text};
 
 /// Labels that a question offers, where the gold is one of them: `Answer with one of: Billing, Kitchen.`
 #[derive(Debug)]
@@ -226,14 +226,24 @@ pub(super) fn answering<'t>(
 /// `7 dozen` where dozens are asked for.
 pub(super) fn in_its_words<'t>(text: &'t str, gold: &Answer, question: &str) -> Cow<'t, str> {
     let Some(tree) = &gold.tree else {
-        return Cow::Borrowed(text);
+        return match gold.date {
+            Some(_) => regex!(r"(?i)\s*\n\W*time\W*:\W*").replace(text, " at "),
+            None => text.into(),
+        };
     };
     let text = match gold.clock {
         Some(_) => moment::in_digits(text),
+        None if regex!(r"(?i)\bhow many dozens?\b").is_match(question) => {
+            regex!(r"(?i)(\d|\w\w) dozens?\b").replace_all(text, "$1")
+        }
         None => text.into(),
     };
     let share = |found: &Captures<'_>| numerals::in_digits(&found[1]) + &found[2];
+    // Where all digits repeat the question, the answer may be a word: `Thirteen are left after 4 ran away`.
+    let known = number::all(question);
+    let is_known = |text: &str| number::all(text).iter().all(|one| known.contains(one));
     let mut text = match text::has_digit(&text) {
+        true if is_plain(tree) && is_known(text::tail(&text, LONGEST)) => numerals::spelled(&text),
         true => rules::SHARE.replace_all(&text, share).into_owned(),
         false => numerals::in_digits(&text),
     };
@@ -255,9 +265,6 @@ pub(super) fn in_its_words<'t>(text: &'t str, gold: &Answer, question: &str) -> 
         }
         if rules::SCORE.is_match(question) || Labels::of(question, &gold.text).is_some() {
             replace(regex!(r"\b(\d+)\s*/\s*\d+\b"), "$1");
-        }
-        if regex!(r"(?i)\bhow many dozens?\b").is_match(question) {
-            replace(regex!(r"(?i)(\d) dozens?\b"), "$1");
         }
     }
     text.into()

@@ -68,7 +68,9 @@ patterns! {
     /// Brackets in a sentence, and the word before them.
     ASIDE = r"([^\s()\[\]]*)\s+[(\[]([^()\[\]]*)[)\]]";
     /// Behind a number, why it is so, or since when: `42, since 17 + 25 = 42`, `7 after 2 left`.
-    REASON = r"(?i)\d.*?([,\s(]+(?:because|since)\s.*|\safter (?:\w+ing|s?he|it|they|\d+)\s[^,]*)$";
+    REASON = r"(?i)\d.*?([,\s(]+(?:because|since)\s.*|,\s+(?:having|given that|as (?:it|they|there|s?he|we|that|the))\s.*|\safter (?:\w+ing|s?he|it|they|\d+)\s[^,]*)$";
+    /// A first line that answers, before the heading of its explanation.
+    EXPLAINED = r"(?i)^\s*([^\n]*\d[^\n]*?)\s*\n\W*(?:explanation|reason(?:ing)?|why)\W*:";
     /// In a reason, what follows from it: `since he had 11, he has 7`.
     FOLLOWS = r"(?i),\s+(?:so|then|thus|therefore|i|he|she|it|we|you|they|there)\s.*\d|^\safter.*\d\D*\s(?:s?he|it|they|there)\s.*\d";
     /// A reason that begins a sentence, and the statement behind it.
@@ -94,7 +96,7 @@ patterns! {
     /// The words that a question asks about, without what is counted: `left` of `how many rolls are left?`
     ASKS = r"(?i)\bhow many\s([^?\n]*\sthere\b[^?\n]*)\?|\b(?:how (?:many|much)(?:[^?\n]*?\b(?:is|are|was|were|do|does|did|has|have|had|will|can)\b|\s\w+\s)?|how|what|which|when|who)\b([^?\n]+)\?";
     /// What divides a sentence into statements.
-    CLAUSES = r"(?i)[,;:]\s+|\s(?:and|but|while|whereas|after|because|since|when)\s";
+    CLAUSES = r"(?i)[,;:]\s+|\s(?:and|but|while|whereas|after|because|since|when|besides|in addition to|along with|as well as|compared (?:to|with))\s";
     /// Words that don't say what a statement is about.
     FILLS = r"^(?:[a-z]|is|are|was|were|do|does|did|has|have|had|will|can|get|got|gets|there|it|he|she|they|we|you|them|his|her|their|its|of|in|on|at|to|for|from|by|with|as|or|and|each|every|one|now|still|more|other|plus|minus|times|equals|hours?|minutes?|seconds?|cents?|inch(?:es)?)$";
     /// Words of a statement that sums up the others.
@@ -151,6 +153,7 @@ pub(super) static SIGN_WORDS: LazyLock<Vec<(&str, Regex, &str)>> = LazyLock::new
         . => ([$€£]\d+)(?: and)? (\d\d) ?(?:cents?|pence|p)\b => $1.$2
         . => (\d+)( (?:dollar|euro|pound)s?)(?: and)? (\d\d) ?(?:cents?|pence|p)\b => $1.$3$2
         . => (\d+)( (?:dollar|euro|pound)s?)(?: and)? (\d) ?(?:cents?|pence|p)\b => $1.0$3$2
+        - => (\d[\d.]*)((?: ?°[CF]?| \w+){0,2}) below (?:zero|0|freezing|sea level)\b => -$1$2
         0 => ([$€£]\d[\d.,]*)k\b => $1 thousand
         0 => ([$€£]\d[\d.,]*)m\b => $1 million
         \infty ∞ => \b(?:negative|minus) infinity\b|-\s?∞ => -\infty
