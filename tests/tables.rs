@@ -38,6 +38,13 @@ fn question_and_answer_are_found_and_the_config_reads_the_same() {
             "Answer with one of: Billing, Kitchen, Sales.",
         ),
         (
+            "sql.csv",
+            "question,query,kind\n",
+            "How many have {n}?,SELECT count(*) FROM t WHERE n = {n},{team}\n",
+            "question: \"question\", answer: \"query\"",
+            "SELECT count(*)",
+        ),
+        (
             "tickets.tsv",
             "",
             "{team}\tSir, my \"order {n} is late\n",

@@ -162,6 +162,26 @@ mod tests {
     }
 
     #[test]
+    fn single_quotation_marks_count_where_they_enclose_cells() {
+        let quoted = "topic;text\nWeb;'a; b'\nSport;plain\nWeb;'it''s \"c\"; d'\nArt;'e; f'\n";
+        let texts = |table| {
+            cells(table)
+                .into_iter()
+                .map(|row| row[1].clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            texts(quoted),
+            ["text", "a; b", "plain", "it's \"c\"; d", "e; f"]
+        );
+        let apostrophes = "topic,text\nWeb,'Tis so\nArt,'90s music\nWeb,'em all\nArt,\"a, b\"\n";
+        assert_eq!(
+            texts(apostrophes),
+            ["text", "'Tis so", "'90s music", "'em all", "a, b"]
+        );
+    }
+
+    #[test]
     fn a_table_is_read_however_its_program_writes_it() {
         let row = |line, question: &str, answer: &str| {
             let row = serde_json::json!({"question": question, "answer": answer});

@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, io::BufRead as _};
 
+use serde::Deserialize as _;
 use serde_json::{Map, Value};
 
 use super::{
@@ -114,11 +115,26 @@ pub(super) fn are_cells(items: &[Value]) -> bool {
 /// nested: `extra.answer`, `choices.0`. A path goes on inside a text that holds a JSON object or list.
 pub fn field<'a>(row: &'a Row, path: &str) -> Option<Cow<'a, Value>> {
     if let Some(value) = row.get(path) {
-        return Some(Cow::Borrowed(value));
+        return Some(marked_texts(row, value).map_or(Cow::Borrowed(value), Cow::Owned));
     }
     let steps: Vec<&str> = path.split('.').collect();
     let (first, rest) = steps.split_first()?;
     walk(row.get(*first)?, rest)
+}
+
+/// What doccano and spaCy mark in a row's `text` by `[start, end, label]`, as JSON: the texts for each label. A model can
+/// learn to repeat these, but not to count characters.
+fn marked_texts(row: &Row, spans: &Value) -> Option<Value> {
+    let spans = spans.as_array().filter(|spans| !spans.is_empty())?;
+    let text = row.get("text")?.as_str()?;
+    let mut marked = Row::new();
+    for span in spans {
+        let (start, end, label) = <(usize, usize, &str)>::deserialize(span).ok()?;
+        let part: String = text.chars().take(end).skip(start).collect();
+        let texts = marked.entry(label).or_insert(Value::Array(Vec::new()));
+        texts.as_array_mut()?.push(part.trim().into());
+    }
+    Some(Value::Object(marked).to_string().into())
 }
 
 fn walk<'a>(value: &'a Value, steps: &[&str]) -> Option<Cow<'a, Value>> {
@@ -214,6 +230,18 @@ pub(super) fn shown(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spans_stand_for_the_texts_that_they_mark() {
+        let row = r#"{"text": "Über Bern to Rome", "label": [[5, 9, "CITY"], [13, 17, "CITY"]], "grid": [[1, 2, 3]]}"#;
+        let row: Row = serde_json::from_str(row).expect("a row");
+        let found = |name: &str| field(&row, name).and_then(|value| text(&value));
+        assert_eq!(
+            found("label").as_deref(),
+            Some(r#"{"CITY":["Bern","Rome"]}"#)
+        );
+        assert_eq!(found("grid"), None);
+    }
 
     #[test]
     fn fields_are_found_by_name_or_by_path() {

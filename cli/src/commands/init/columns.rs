@@ -18,6 +18,9 @@ use crate::{Failure, words::argument};
 /// Fields of a code problem's tests, as `examples/rewards/unit_tests.py` reads them.
 const TESTS: [&str; 3] = ["tests", "test_list", "test"];
 
+/// Names of columns with a query or a command.
+const CODE: [&str; 6] = ["query", "sql", "sparql", "cypher", "cmd", "command"];
+
 pub(super) struct Columns {
     pub(super) question: String,
     pub(super) answer: String,
@@ -65,7 +68,7 @@ impl Columns {
         let mut answer = args.answer.clone().or(chosen).or(answer);
         answer = answer.or_else(|| tests.map(|tests| (*tests).to_owned()));
         if let (Some(question), None) = (&question, &answer) {
-            answer = best_answer(&rows, &names, question);
+            answer = code_column(&names, question).or_else(|| best_answer(&rows, &names, question));
         }
         let (question, answer) = match (question, answer) {
             (Some(question), Some(answer)) => (question, answer),
@@ -133,6 +136,13 @@ fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<Strin
         false => best,
     });
     longest.map(|(_, name)| name.clone())
+}
+
+/// The column that is named for code. Beside a question that is what is asked for, whatever labels the rows have.
+fn code_column(names: &[String], question: &str) -> Option<String> {
+    let is_code = |name: &&String| CODE.iter().any(|code| name.eq_ignore_ascii_case(code));
+    let mut others = names.iter().filter(|name| *name != question);
+    others.find(is_code).cloned()
 }
 
 /// The column that suits best as the answer to this question. Of several the last one, where tables usually have what is to

@@ -28,6 +28,8 @@ pub(super) struct Form {
     /// `\"` stands for a quotation mark within a quoted text, as Spark and MySQL write it.
     has_escapes: bool,
     line_end: u8,
+    /// The quotation mark. Some tables have `'`.
+    quote: u8,
 }
 
 /// Where the quotation mark stands that ends a quoted text, and those before it that are neither doubled nor escaped.
@@ -43,8 +45,18 @@ impl Form {
             |three: &[u8]| three.starts_with(b"\\\"") && three[2].is_ascii_alphanumeric();
         // Macs once ended lines so.
         let is_old = start.contains(&b'\r') && !start.contains(&b'\n');
+        let opened = |quote: u8| {
+            let opens = |two: &&[u8]| [separator, b'\n'].contains(&two[0]) && two[1] == quote;
+            start.windows(2).filter(opens).count()
+        };
+        // An apostrophe may begin a text, too, but then none ends it.
+        let lines = start.split(|byte| *byte == b'\n');
+        let cells = lines.flat_map(|line| line.split(|byte| *byte == separator));
+        let closed = cells.filter(|cell| cell.trim_ascii_end().ends_with(b"'"));
+        let has_single = opened(b'\'').min(closed.count()) > 2 * opened(b'"') + 1;
         Self {
             separator,
+            quote: if has_single { b'\'' } else { b'"' },
             has_escapes: start.windows(3).any(is_escaped),
             line_end: if is_old { b'\r' } else { b'\n' },
         }
@@ -69,13 +81,13 @@ impl Form {
 
     fn marks(self, text: &[u8], from: usize) -> Marks {
         let (mut lone, mut at) = (Vec::new(), from);
-        while let Some(next) = text[at..].iter().position(|byte| *byte == b'"') {
+        while let Some(next) = text[at..].iter().position(|byte| *byte == self.quote) {
             let mark = at + next;
             at = mark + 1;
             if self.has_escapes && text[from..mark].ends_with(b"\\") {
                 continue;
             }
-            if text.get(at) == Some(&b'"') {
+            if text.get(at) == Some(&self.quote) {
                 at += 1;
                 continue;
             }
@@ -92,14 +104,14 @@ impl Form {
 
     /// A quoted text without what is written for its quotation marks.
     fn unquoted(self, text: &[u8]) -> Cow<'_, [u8]> {
-        if !text.contains(&b'"') {
+        if !text.contains(&self.quote) {
             return text.into();
         }
         let mut plain = Vec::with_capacity(text.len());
         let mut bytes = text.iter().copied().peekable();
         while let Some(byte) = bytes.next() {
-            let may_stand_for_mark = byte == b'"' || byte == b'\\' && self.has_escapes;
-            let mark = bytes.next_if(|next| may_stand_for_mark && *next == b'"');
+            let may_stand_for_mark = byte == self.quote || byte == b'\\' && self.has_escapes;
+            let mark = bytes.next_if(|next| may_stand_for_mark && *next == self.quote);
             plain.push(mark.unwrap_or(byte));
         }
         plain.into()
@@ -160,7 +172,7 @@ impl<R: BufRead> Records<R> {
         loop {
             let open = at + form.blanks(&text[at..]);
             let close = match text.get(open) {
-                Some(b'"') => self.close(&mut text, open)?,
+                Some(mark) if *mark == form.quote => self.close(&mut text, open)?,
                 _ => None,
             };
             let end = form.end(&text, close.unwrap_or(at));
