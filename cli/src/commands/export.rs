@@ -13,6 +13,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+use tina_chat::{ToolDescription::Schemas, template_with_tools};
 use tina_config::RunConfig;
 use tina_coordinator::{
     evaluation::{BASE, adapter_folder},
@@ -199,7 +200,8 @@ impl Run {
             PromptRenderer::new(&self.config, text)?;
         }
         if self.config.rewards_calls()
-            && let Some(template) = tina_chat::template_with_tools(text)
+            && let Some(own) = &text.chat
+            && let Some(template) = template_with_tools(own, &text.tokenizer, Schemas)
         {
             let template = ChatTemplate::new(&template, &text.special_tokens)?;
             text.set_chat(Some(template));

@@ -145,10 +145,12 @@ pub(super) fn read(
     };
     let files = source.parse::<Source>()?.files()?;
     let sample = first_rows(&files)?;
+    let fields = Fields::of_rows(&sample).with_labels(&files);
     let asking = Asking {
         config,
         template,
-        fields: Fields::of_rows(&sample).with_labels(&files),
+        with_tools: RowFormat::of_calls(config, &sample, &fields)?,
+        fields,
         sample,
     };
     let mut problems = Vec::new();
@@ -170,12 +172,17 @@ struct Asking<'a> {
     config: &'a RunConfig,
     /// The config's template, or `None` for the paper's prompt.
     template: Option<PromptTemplate>,
+    /// The format of all rows, if the run is about functions and the rows call some.
+    with_tools: Option<RowFormat>,
     fields: Fields,
     sample: Vec<Row>,
 }
 
 impl Asking<'_> {
     fn problem(&self, row: &Row, line: usize) -> Result<Problem, String> {
+        if let Some(format) = &self.with_tools {
+            return read_problem(row, None, line, format);
+        }
         let own = &self.config.data;
         let question = named(row, &own.question_field, &QUESTIONS, &self.fields.question)
             .ok_or_else(|| no_field(row, "question", &QUESTIONS))?;
@@ -291,6 +298,20 @@ mod tests {
         let suite = find("own", Some(folder.path()), false).unwrap();
         let source = suite.source.clone().unwrap();
         read(&suite, &source, config, style, 100).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_run_with_functions_offers_them_in_a_suite_too() {
+        let config = config("tools = '[{\"name\": \"stop\"}]'");
+        let row = r#"{"messages": [{"role": "user", "content": "Stop it"},
+            {"role": "assistant", "tool_calls": [{"function": {"name": "stop", "arguments": {}}}]}]}"#;
+        let problems = read_text(&row.replace('\n', ""), &config, PromptStyle::Config).unwrap();
+        let chat = problems[0].tool_chat.as_ref().unwrap();
+        assert_eq!(chat.tools.functions()[0]["function"]["name"], "stop");
+        assert_eq!(
+            problems[0].answer.text(),
+            r#"[{"name":"stop","arguments":{}}]"#
+        );
     }
 
     #[test]

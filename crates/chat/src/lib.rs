@@ -14,4 +14,4 @@ mod words;
 pub use form::{CallForm, CallFormError};
 pub use marks::{text_with_marks, without_other_specials};
 pub use rendering::{Renderer, read_arguments};
-pub use template::template_with_tools;
+pub use template::{ToolDescription, template_with_tools};

@@ -1,7 +1,7 @@
 //! A chat template that writes functions, calls and results, made of one that doesn't.
 
 use serde_json::{Map, Value, json};
-use tina_model_files::TextModel;
+use tina_model_files::{ChatTemplate, Tokenizer};
 
 use crate::{Renderer, words};
 
@@ -10,7 +10,7 @@ const BEFORE: &str = r#"{%- set told = namespace(tools="", turns=[]) %}
 {%- if tools %}
 {%- set told.tools = @before@ %}
 {%- for tool in tools %}
-{%- set told.tools = told.tools + (tool | tojson(separators=(",", ":"))) + "\n" %}
+@function@
 {%- endfor %}
 {%- set told.tools = told.tools + @after@ %}
 {%- if messages[0].role != "system" %}
@@ -38,26 +38,66 @@ const BEFORE: &str = r#"{%- set told = namespace(tools="", turns=[]) %}
 {%- set messages = told.turns %}
 "#;
 
-/// The chat template with which other programs ask a model of functions as Tina does. `None`: its own one does so.
-pub fn template_with_tools(text: &TextModel) -> Option<String> {
-    const NAME: &str = "@tool@";
-    let template = text.chat.as_ref()?;
-    let tool = json!({"type": "function", "function": {"name": NAME}});
-    let described = words::description(std::slice::from_ref(&tool), &text.tokenizer);
-    let renderer = Renderer::new(
-        template,
-        &text.tokenizer,
-        std::slice::from_ref(&tool),
-        Map::new(),
-    );
-    // Models with marks of their own for functions have other words.
-    let (before, after) = described.split_once(&format!("{tool}\n"))?;
-    let literal = |text: &str| Value::from(text).to_string();
+/// Writes a function as its JSON schema.
+const SCHEMA: &str =
+    r#"{%- set told.tools = told.tools + (tool | tojson(separators=(",", ":"))) + "\n" %}"#;
+
+/// Writes a function as `set_light(room, level: integer, mode: "warm"|"cold") Turns a light on.`
+const SIGNATURE: &str = r#"{%- set told.tools = told.tools + tool.function.name + "(" %}
+{%- if tool.function.parameters and tool.function.parameters.properties %}
+{%- for name in tool.function.parameters.properties %}
+{%- set schema = tool.function.parameters.properties[name] %}
+{%- set told.tools = told.tools + ("" if loop.first else ", ") + name %}
+{%- if schema.enum %}
+{%- for value in schema.enum %}
+{%- set told.tools = told.tools + (": " if loop.first else "|") + (value | tojson) %}
+{%- endfor %}
+{%- elif schema.type is string and schema.type != "string" %}
+{%- set told.tools = told.tools + ": " + schema.type %}
+{%- endif %}
+{%- endfor %}
+{%- endif %}
+{%- set purpose = (tool.function.description or "").strip().split("\n")[0].split(". ")[0] %}
+{%- set told.tools = told.tools + (") " + purpose).strip() + "\n" %}"#;
+
+/// The texts before and behind the signatures.
+const AROUND_SIGNATURES: (&str, &str) = (
+    "Functions:\n",
+    "To call one, answer:\n<tool_call>\n{\"name\": ..., \"arguments\": {...}}\n</tool_call>",
+);
+
+/// How a system message describes functions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ToolDescription {
+    /// Whole JSON schemas, as [`Renderer`] writes them.
+    Schemas,
+    /// Names, arguments and the first sentence of each description. That takes a fraction of the tokens, and is enough for
+    /// a model that is trained on these functions.
+    Signatures,
+}
+
+/// The source of a chat template that adds functions to `template`. `None` if that describes them itself, or if the model
+/// has marks of its own for them.
+pub fn template_with_tools(
+    template: &ChatTemplate,
+    tokenizer: &Tokenizer,
+    description: ToolDescription,
+) -> Option<String> {
+    let tools = [json!({"type": "function", "function": {"name": "@tool@"}})];
+    let renderer = Renderer::new(template, tokenizer, &tools, Map::new());
+    let described = words::description(&tools, tokenizer);
+    let around_schemas = described.split_once(&format!("{}\n", tools[0]))?;
     if renderer.tells_of_tools(None) {
         return None;
     }
+    let (function, (before, after)) = match description {
+        ToolDescription::Schemas => (SCHEMA, around_schemas),
+        ToolDescription::Signatures => (SIGNATURE, AROUND_SIGNATURES),
+    };
+    let literal = |text: &str| Value::from(text).to_string();
     let known = renderer.known_of_calls();
     let changed = BEFORE
+        .replace("@function@", function)
         .replace("@calls@", &known.calls.to_string())
         .replace("@results@", &known.results.to_string())
         .replace("@before@", &literal(before))

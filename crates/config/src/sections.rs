@@ -194,6 +194,9 @@ section! {
         /// Functions that the model may call, for rows that name none of their own: a JSON file with a list as requests to
         /// OpenAI's API have it, or an MCP server's answer to `tools/list`. They are part of each prompt.
         tools: Option<String> = None;
+        /// Describes functions by their signatures instead of their JSON schemas, in a fraction of the tokens. It suits
+        /// a model that is trained on one list of functions. No effect if the model's chat template describes functions itself.
+        tool_signatures: bool = false;
         /// Conditions that a row must meet, such as `level <= 2`, `subject == "Algebra"` or `source in ["amc",
         /// "aime"]`; also `!=`, `<`, `>=`, `>`. Other rows are skipped and counted.
         filter: Vec<String> = Vec::new();

@@ -73,7 +73,9 @@ pub(super) fn of(source: &str, format: &RowFormat, sample: &[Row], labels: &Labe
     doubts.extend(labels.only().map(|only| {
         format!("all problems are answered with {only:?}; to take another column: tina init {source:?} --answer NAME")
     }));
-    doubts.extend(labels.lone().into_iter().map(|(label, id)| {
+    // A call that only one row has is nothing unusual.
+    let lone = labels.lone().into_iter().filter(|_| format.tools.is_none());
+    doubts.extend(lone.map(|(label, id)| {
         let filter = format!("{} != {label:?}", format.answer_field);
         format!(
             "only problem {id} is answered with {label:?}; if that is no answer: --set 'data.filter=[{filter:?}]' leaves it out"

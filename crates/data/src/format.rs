@@ -1,14 +1,15 @@
 //! Which fields of a row are what, and which rows count.
 
-use tina_config::Answers;
+use tina_config::{Answers, RunConfig};
 use tina_reward::Comma;
 
 use super::{
-    Fields, Filter, PromptTemplate,
+    DataError, Fields, Filter, PromptTemplate,
     choices::{ChoiceAnswer, Choices},
     decisions,
     parts::Parts,
     rows::{Row, field, text},
+    scores_by_program,
     tools::ToolReader,
 };
 
@@ -150,6 +151,24 @@ impl RowFormat {
             format.choice_answer = by;
         }
         format
+    }
+
+    /// The format in which a run with functions reads these rows. `None` if it has no functions, or the rows call none.
+    pub fn of_calls(
+        config: &RunConfig,
+        sample: &[Row],
+        fields: &Fields,
+    ) -> Result<Option<Self>, DataError> {
+        let Some(tools) = ToolReader::of_config(config)? else {
+            return Ok(None);
+        };
+        let (data, template) = (&config.data, PromptTemplate::field("question"));
+        let format = Self {
+            tools: Some(tools),
+            keep_row: scores_by_program(config),
+            ..Self::new(&data.question_field, &data.answer_field, template)
+        };
+        Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
     }
 
     /// The fields that questions, answers and filters are made of.

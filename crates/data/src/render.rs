@@ -8,9 +8,11 @@ use std::{
 };
 
 use serde_json::Map;
-use tina_chat::{CallForm, CallFormError, Renderer};
+use tina_chat::{
+    CallForm, CallFormError, Renderer, ToolDescription::Signatures, template_with_tools,
+};
 use tina_form::Form;
-use tina_model_files::{ChatMessage, ChatTemplate, TextModel, WordEncoder};
+use tina_model_files::{ChatMessage, ChatTemplate, ModelError, TextModel, WordEncoder};
 
 use super::{
     DataError, Problem, Prompt,
@@ -56,7 +58,7 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
     if !config.data.chat {
         return Ok(None);
     }
-    let template = match &config.data.chat_template {
+    let mut template = match &config.data.chat_template {
         Some(path) => {
             let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
                 let mut text = String::new();
@@ -70,6 +72,14 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
         }
         None => model.chat.clone().ok_or(DataError::NoChatTemplate)?,
     };
+    if config.data.tool_signatures
+        && let Some(text) = template_with_tools(&template, &model.tokenizer, Signatures)
+    {
+        let compiled = ChatTemplate::new(&text, &model.special_tokens);
+        let failed =
+            |error: ModelError| DataError::source("data.tool_signatures", error.to_string());
+        template = compiled.map_err(failed)?;
+    }
     let arguments = &config.data.chat_template_kwargs.0;
     Ok(Some(template.at(TEMPLATE_TIME).with_arguments(arguments)))
 }

@@ -31,7 +31,7 @@ use messages::{Answer, Dialogue, are_calls, said, up_to_call};
 /// Fields of a row's functions.
 const TOOLS: [&str; 3] = ["tools", "functions", "function"];
 /// Fields of a row's conversation and of its calls, where the config names none that the row has.
-const QUESTIONS: [&str; 15] = [
+const QUESTIONS: [&str; 16] = [
     "messages",
     "conversations",
     "conversation",
@@ -47,6 +47,7 @@ const QUESTIONS: [&str; 15] = [
     "request",
     "instruction",
     "user",
+    "input",
 ];
 const ANSWERS: [&str; 4] = ["answers", "answer", "ground_truth", "output"];
 /// Fields of a text that stands before the conversation.

@@ -61,6 +61,8 @@ pub(super) struct Draft {
     contexts: Vec<String>,
     /// `data.tools`
     tools: Option<String>,
+    /// Whether all problems have the same functions, so that the model learns them from the examples.
+    has_one_tool_list: bool,
     /// `data.prompt_template`
     template: String,
     /// Longest prompt in tokens, where the default has no room for it.
@@ -169,6 +171,7 @@ impl Draft {
             tools: (args.tools.as_deref())
                 .map(|file| from_folder_of(out, file))
                 .transpose()?,
+            has_one_tool_list: has_one_tool_list(&read.problems),
             max_prompt_tokens: (prompt_tokens > DEFAULT_ROOM).then_some(prompt_tokens),
             template,
             max_tokens,
@@ -217,6 +220,10 @@ impl Draft {
         if let Some(tools) = &self.tools {
             data += "# Functions that the model may call. They are part of each prompt.\n";
             data += &format!("tools = {}\n", text(tools));
+        }
+        if self.has_one_tool_list {
+            data += "# Signatures instead of JSON schemas make prompts shorter and training faster.\n\
+                     tool_signatures = true\n";
         }
         let template = text(self.template.trim_end());
         if self.template != "{question}" {
@@ -340,6 +347,15 @@ fn tool_reader(args: &Args) -> Result<ToolReader, Failure> {
     Ok(ToolReader::with(tools))
 }
 
+fn has_one_tool_list(problems: &[Problem]) -> bool {
+    let chats = problems.iter().filter_map(|one| one.tool_chat.as_ref());
+    let mut lists = chats.map(|chat| chat.tools.text());
+    let first = lists
+        .next()
+        .filter(|first| *first != "[]" && !first.is_empty());
+    first.is_some_and(|first| lists.all(|other| other == first))
+}
+
 /// Tokens of the longest question, with its conversation and the functions that can be called.
 fn longest_prompt(problems: &[Problem], model: &TextModel) -> Result<usize, Failure> {
     let chats = || problems.iter().filter_map(|one| one.tool_chat.as_ref());
@@ -404,6 +420,7 @@ mod tests {
             answers,
             contexts: Vec::new(),
             tools: None,
+            has_one_tool_list: false,
             max_prompt_tokens: None,
             template: "{question}\nAnswer {{.".to_owned(),
             max_tokens,

@@ -10,6 +10,8 @@ const EXAMPLES_PER_ANSWER: usize = 50;
 const EXAMPLES: RangeInclusive<usize> = 2_500..=7_500;
 /// Examples where the answer stands in the question, which is learned sooner.
 const EXTRACTS: usize = 480;
+/// Examples of calls, whose arguments take longer to learn than a label.
+const CALLS: usize = 13_500;
 /// How often a small file is gone through at most.
 const PASSES: usize = 3;
 /// Examples of a step, and the fewest steps that are worth large ones.
@@ -53,6 +55,7 @@ impl Problems<'_> {
         let trained_on = self.count - most_held_out.min(*HELD_OUT.end());
         let wanted = match self.answers {
             AnswerKind::Extract => EXTRACTS,
+            AnswerKind::Calls => CALLS,
             _ => clamp(EXAMPLES_PER_ANSWER * self.different_answers, EXAMPLES),
         };
         let examples = wanted.min(PASSES * trained_on);

@@ -35,12 +35,18 @@ impl ToolList {
 
     /// Reads the content of a file that describes functions.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let value: Value = serde_json::from_str(text).map_err(|error| {
-            match text.trim_start().starts_with(['[', '{']) {
+        // A file may have one list, or a function on each line.
+        let values = serde_json::Deserializer::from_str(text.trim_start_matches('\u{feff}'));
+        let values: Result<Vec<Value>, _> = values.into_iter().collect();
+        let mut values =
+            values.map_err(|error| match text.trim_start().starts_with(['[', '{']) {
                 true => format!("no valid JSON: {error}"),
                 false => format!("{text} can't be read"),
-            }
-        })?;
+            })?;
+        let value = match values.len() {
+            1 => values.remove(0),
+            _ => values.into(),
+        };
         let list = Self::read(&value)?;
         match list.functions.is_empty() {
             true => Err("there are no functions in it".to_owned()),
@@ -100,22 +106,27 @@ fn function(given: &Value) -> Result<Value, String> {
     let given = opened(given);
     let inner = Some(&given["function"]).filter(|inner| inner.is_object());
     let own = inner.unwrap_or(&given);
-    let Some(name) = own["name"].as_str() else {
+    let find = |keys: &[&str]| keys.iter().find_map(|key| own.get(*key));
+    let Some(name) = find(&["name", "api_name", "tool_name"]).and_then(Value::as_str) else {
         return Err(format!(
             "a function of its tools has no name; add one, or leave it out: {}",
             super::super::rows::shown(&given)
         ));
     };
-    let mut schemas = ["parameters", "inputSchema", "input_schema"].into_iter();
-    let schema = schemas
-        .find_map(|key| own.get(key))
-        .map(|schema| parameters(&opened(schema)));
+    let schemas = [
+        "parameters",
+        "inputSchema",
+        "input_schema",
+        "schema",
+        "arguments",
+    ];
+    let schema = find(&schemas).map(|schema| parameters(&opened(schema), own.get("required")));
     if inner.is_some() && schema.as_ref() == own.get("parameters") {
         return Ok(given);
     }
     let mut function = Map::new();
     function.insert("name".to_owned(), name.into());
-    if let Some(description) = own.get("description") {
+    if let Some(description) = find(&["description", "api_description"]) {
         function.insert("description".to_owned(), description.clone());
     }
     if let Some(schema) = schema {
@@ -124,8 +135,9 @@ fn function(given: &Value) -> Result<Value, String> {
     Ok(json!({"type": "function", "function": function}))
 }
 
-/// A function's parameters as a JSON schema. xLAM lists them without one, each with a type of Python.
-fn parameters(given: &Value) -> Value {
+/// A function's parameters as a JSON schema. xLAM lists them without one, each with a type of Python. Others say in each
+/// whether it is required, or have a list `required` beside them.
+fn parameters(given: &Value, required: Option<&Value>) -> Value {
     let Some(fields) = given.as_object() else {
         return given.clone();
     };
@@ -135,13 +147,21 @@ fn parameters(given: &Value) -> Value {
     if !is_bare {
         return with_known_types(given);
     }
+    let are_marked = fields.values().any(|value| value["required"].is_boolean());
     let is_needed = |value: &Value| {
         let kind = value["type"].as_str().unwrap_or_default();
-        !kind.contains("optional") && value.get("default").is_none()
+        let has_default = kind.contains("optional") || value.get("default").is_some();
+        value["required"] == true || !are_marked && !has_default
     };
     let needed = fields.iter().filter(|(_, value)| is_needed(value));
-    let needed: Vec<&String> = needed.map(|(name, _)| name).collect();
-    with_known_types(&json!({"type": "object", "properties": fields, "required": needed}))
+    let needed: Value = needed.map(|(name, _)| name.as_str()).collect();
+    let mut properties = fields.clone();
+    for property in properties.values_mut().filter_map(Value::as_object_mut) {
+        // In a schema this key is a list.
+        property.retain(|key, value| key != "required" || !value.is_boolean());
+    }
+    let required = required.filter(|list| list.is_array()).unwrap_or(&needed);
+    with_known_types(&json!({"type": "object", "properties": properties, "required": required}))
 }
 
 fn with_known_types(schema: &Value) -> Value {

@@ -9,7 +9,7 @@ use super::{ToolList, opened, parts, schema};
 const WHO: [&str; 2] = ["role", "from"];
 const WHAT: [&str; 3] = ["content", "value", "text"];
 /// Keys of a call's function, and of its arguments.
-const NAMES: [&str; 4] = ["name", "function", "tool", "tool_name"];
+const NAMES: [&str; 6] = ["name", "function", "tool", "tool_name", "api", "api_name"];
 const ARGUMENTS: [&str; 4] = ["arguments", "parameters", "args", "tool_args"];
 /// Names for who speaks, and the role that chat templates know.
 const ROLES: [(&str, &[&str]); 5] = [

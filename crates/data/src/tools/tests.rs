@@ -64,6 +64,21 @@ fn every_format_is_the_same_conversation() {
 }
 
 #[test]
+fn parameters_without_a_schema_say_what_is_required_in_their_own_ways() {
+    let schema = json!({"type": "object", "required": ["city"], "properties": {
+        "city": {"type": "string"}, "days": {"type": "integer"}}});
+    for text in [
+        r#"[{"name": "f", "arguments": {"city": {"type": "str", "required": true}, "days": {"type": "int"}}}]"#,
+        r#"{"api_name": "f", "parameters": {"city": {"type": "str"}, "days": {"type": "int"}}, "required": ["city"]}
+           {"api_name": "g"}"#,
+        &json!([{"name": "f", "schema": schema}]).to_string(),
+    ] {
+        let list = ToolList::parse(text).unwrap();
+        assert_eq!(list.get("f").unwrap()["parameters"], schema, "{text}");
+    }
+}
+
+#[test]
 fn earlier_calls_and_their_results_stay_with_ids_that_are_alike() {
     let call = |id: &str| json!({"id": id, "type": "function", "function": {"name": "stop", "arguments": "{}"}});
     let row = json!({"tools": tools(), "messages": [

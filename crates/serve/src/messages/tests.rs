@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
-use tina_chat::Renderer;
+use tina_chat::{Renderer, ToolDescription, template_with_tools};
 use tina_config::RunConfig;
 use tina_data::{DataSet, PromptRenderer};
 use tina_form::{Form, FormCompiler};
@@ -307,7 +307,10 @@ fn an_exported_template_asks_as_a_run_does() {
     ];
     let text = &mut served.format.text;
     text.chat = Some(ChatTemplate::new(own, &[]).unwrap());
-    let exported = tina_chat::template_with_tools(text).unwrap();
+    let with_tools = |template: &ChatTemplate| {
+        template_with_tools(template, &text.tokenizer, ToolDescription::Schemas)
+    };
+    let exported = with_tools(text.chat.as_ref().unwrap()).unwrap();
     let exported = ChatTemplate::new(&exported, &[]).unwrap();
     for tools in [vec![add(), add()], vec![]] {
         let template = text.chat.as_ref().unwrap();
@@ -318,8 +321,31 @@ fn an_exported_template_asks_as_a_run_does() {
         assert_eq!(own, other);
         messages.insert(0, json!({"role": "system", "content": "Hurry."}));
     }
-    text.chat = Some(exported);
-    assert_eq!(tina_chat::template_with_tools(text), None);
+    assert_eq!(with_tools(&exported), None);
+}
+
+#[test]
+fn signatures_name_arguments_with_their_types_and_values() {
+    let tokenizer = served().format.text.tokenizer;
+    let own = "{% for m in messages %}{{ m.role + ': ' + m.content + '\n' }}{% endfor %}";
+    let own = ChatTemplate::new(own, &[]).unwrap();
+    let short = template_with_tools(&own, &tokenizer, ToolDescription::Signatures).unwrap();
+    let short = ChatTemplate::new(&short, &[]).unwrap();
+    let properties = json!({
+        "room": {"type": "string", "description": "Where."}, "level": {"type": "integer"},
+        "mode": {"enum": ["warm", 2]}, "items": {"type": ["array", "null"]}, "any": true,
+    });
+    let light = json!({
+        "name": "set_light", "description": "Turns a light on. Really.\nMore.",
+        "parameters": {"type": "object", "properties": properties},
+    });
+    let tools = [light, json!({"name": "stop"})].map(|function| json!({"function": function}));
+    let renderer = Renderer::new(&short, &tokenizer, &tools, Map::new());
+    let text = renderer.conversation(vec![json!({"role": "user", "content": "Hi"})], None);
+    let expected = "system: Functions:\n\
+        set_light(room, level: integer, mode: \"warm\"|2, items, any) Turns a light on\nstop()\n\
+        To call one, answer:\n<tool_call>\n{\"name\": ..., \"arguments\": {...}}\n</tool_call>\nuser: Hi\n";
+    assert_eq!(text.unwrap(), expected);
 }
 
 #[test]
