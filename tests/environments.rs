@@ -94,3 +94,22 @@ fn episodes_are_played_ahead_of_the_learner() {
     assert_eq!(summary["steps"], STEPS);
     assert!((1..=2).contains(&bench.staleness("ahead")));
 }
+
+#[test]
+fn no_program_outlives_a_game_that_fails() {
+    let Some(bench) = bench() else { return };
+    // The first ones answer without a reward. The others would write until they are killed.
+    let program = "import json, sys, time\nepisode = json.loads(input())\n\
+        while episode['id'] % 2: print('still here', file=sys.stderr, flush=True); time.sleep(0.01)\n\
+        print(json.dumps({'id': episode['id'], 'score': 1}), flush=True)\n";
+    fs::write(bench.path("game.py"), program).unwrap();
+    let mut play = crate::support::tina();
+    play.current_dir(bench.path("."))
+        .args(["play", "run.toml", "--episodes", "8"]);
+    let ended = Bench::launch(play, bench.path("runs")).finish();
+    let (_, behind) = ended.stderr.split_once("error: ").unwrap();
+    assert!(
+        behind.contains("reward") && !behind.contains("still here"),
+        "{behind}"
+    );
+}

@@ -224,3 +224,18 @@ fn completions_of_a_prompt_are_ranked_in_one_question() {
     }
     assert_eq!(judge.asked().len(), 1 + 2 * 8);
 }
+
+#[test]
+fn a_judge_whose_credit_runs_out_ends_the_run() {
+    let asked = AtomicUsize::new(0);
+    let judge = Judge::start(
+        move |question| match asked.fetch_add(1, Ordering::Relaxed) {
+            0..3 => verdict(question),
+            _ => (400, "Your credit balance is too low".to_owned()),
+        },
+    );
+    let sets = judge_by(&judge.url, &[]);
+    let ended = Bench::new().up("spent", &settings(&sets)).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(ended.stderr.contains("no credit left"), "{}", ended.stderr);
+}

@@ -91,3 +91,25 @@ fn a_run_whose_journal_is_damaged_can_be_overwritten() {
     let more = ["--overwrite", "--set", "run.steps=2"];
     assert_eq!(bench.up("lost", &more).finish().summary()["steps"], 2);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_folder_without_symbolic_links_is_refused_before_the_run_begins() {
+    let bench = Bench::new();
+    let source = "#include <errno.h>\nint symlink(const char *a, const char *b) { errno = EOPNOTSUPP; return -1; }";
+    std::fs::write(bench.path("no_links.c"), source).unwrap();
+    let mut compiler = std::process::Command::new("cc");
+    compiler.current_dir(bench.path("."));
+    compiler.args(["-shared", "-fPIC", "-o", "no_links.so", "no_links.c"]);
+    assert!(compiler.status().unwrap().success());
+    let library = bench.path("no_links.so");
+    let preloaded = [("LD_PRELOAD", library.to_str().unwrap())];
+    let ended = bench.up_with("drive", &[], &preloaded).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended.stderr.contains("run.dir: no symbolic link"),
+        "{}",
+        ended.stderr
+    );
+    assert!(!bench.path("runs/drive/run.db").exists());
+}

@@ -152,8 +152,9 @@ fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Fa
     // As one type, or else the runtime's loops would be compiled with each command's code inside.
     let future: Pin<Box<dyn Future<Output = Result<T, Failure>> + '_>> = Box::pin(future);
     let outcome = runtime.block_on(future);
-    // Dropping the runtime would wait for a model that a thread still fetches or loads.
-    runtime.shutdown_background();
+    // Tasks need a moment to kill the programs that they started. Dropping the runtime would also wait for a model that a
+    // thread still fetches or loads.
+    runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     outcome
 }
 

@@ -55,6 +55,7 @@ pub fn run(
         let started = Instant::now();
         let mut config = options.config;
         let folder = RunFolder::claim(&config, options.resume, options.overwrite)?;
+        folder.check_links()?;
         let how = (options.resume, options.overwrite);
         let saver = claim_store(&config, &folder, how).await?;
         // Report a port that can't be opened before the long load. The port is closed again,

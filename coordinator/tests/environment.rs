@@ -22,7 +22,7 @@ const CALL: &str = "<|tool_call_start|>[find(a=1)]<|tool_call_end|>";
 /// Each function plays one kind of episode. `ask` returns what the model says, or the error's
 /// status and code.
 const PROGRAM: &str = r#"
-import concurrent.futures, json, os, sys, time, urllib.error, urllib.request
+import concurrent.futures, contextlib, json, os, socket, sys, time, urllib.error, urllib.request
 noted = None
 def ask(episode, *said, url=None, **headers):
     messages = [{"role": "assistant" if at % 2 else "user", "content": text} for at, text in enumerate(said)]
@@ -81,6 +81,18 @@ def one_turn(e):
     return 1, ask(e, "hi")
 def again(e):
     return 1, ask(e, "hi") + ask(e, "hi", **{"x-stainless-retry-count": "1"}) + ask(e, "hi")
+def hangs_up(e):
+    url = urllib.parse.urlparse(e["base_url"])
+    body = json.dumps({"messages": [{"role": "user", "content": "hi"}]})
+    with socket.create_connection((url.hostname, url.port), timeout=0.5) as first:
+        first.sendall(f"POST {url.path}/chat/completions HTTP/1.1\r\nHost: {url.netloc}\r\nX-Api-Key: {e['api_key']}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+        with contextlib.suppress(TimeoutError):
+            first.recv(1)
+        first.shutdown(socket.SHUT_WR)
+        first.settimeout(None)
+        first.recv(1)
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        return 1, " ".join(pool.map(lambda said: ask(e, said), ["hi", "other"]))
 def eight(e):
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
         return 1, " ".join(pool.map(lambda at: ask(e, f"number {at}"), range(8)))
@@ -316,6 +328,18 @@ async fn calls_of_functions_and_their_results_are_one_conversation_as_it_was_sam
         assert_eq!(played.answer, first.answer, "{play}");
         assert_eq!(played.completion, first.completion, "{play}");
     }
+}
+
+#[tokio::test]
+async fn a_request_whose_client_hung_up_is_answered_once_when_it_comes_again() {
+    if !python() {
+        return;
+    }
+    // The model waits for two calls, so the first one has no answer when its client hangs up.
+    let bench = Bench::answering(2).await;
+    let played = bench.play(json!({"play": "hangs_up"})).await;
+    assert_eq!(played.answer.verdict, Verdict::Scored(1.0));
+    assert_eq!(bench.read(&played.completion).len(), 2);
 }
 
 #[tokio::test]

@@ -88,10 +88,30 @@ struct State {
     tool_calls: HashMap<String, String>,
     /// The answers to requests, by the hash of their bodies.
     requests: HashMap<(ChatApi, Digest), watch::Receiver<Option<Answered>>>,
+    /// The answers to requests whose clients hung up before they got them.
+    abandoned: Vec<((ChatApi, Digest), watch::Receiver<Option<Answered>>)>,
     limited: bool,
     worker: Arc<str>,
     /// Whether the program has given its reward.
     over: bool,
+}
+
+/// A client that waits for an answer. If it hangs up, the answer is kept for its next try: Claude Code and Codex repeat a
+/// request without saying so.
+struct Waiting<'a> {
+    episode: &'a Episode,
+    asked: (ChatApi, Digest),
+    answer: watch::Receiver<Option<Answered>>,
+    is_answered: bool,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            let abandoned = (self.asked, self.answer.clone());
+            self.episode.state().abandoned.push(abandoned);
+        }
+    }
 }
 
 /// The error of a call that comes after the end of the episode.
@@ -136,7 +156,7 @@ impl Episode {
     }
 
     /// Answers a request. With `again` the client repeats a request because the answer didn't reach
-    /// it. It gets the same answer, instead of a second turn.
+    /// it. It gets the same answer instead of a second turn, and so does one that hung up on the same request.
     pub(super) async fn chat(
         self: &Arc<Self>,
         api: ChatApi,
@@ -144,12 +164,14 @@ impl Episode {
         again: bool,
     ) -> Result<ChatResponse, ApiError> {
         let asked = (api, sha256(&body));
-        let mut answer = {
+        let answer = {
             let mut state = self.state();
             if state.over {
                 return Err(over());
             }
-            let known = state.requests.get(&asked).filter(|_| again).cloned();
+            let abandoned = state.abandoned.iter().position(|(one, _)| *one == asked);
+            let abandoned = abandoned.map(|at| state.abandoned.remove(at).1);
+            let known = abandoned.or_else(|| state.requests.get(&asked).filter(|_| again).cloned());
             known.unwrap_or_else(|| {
                 let (answered, answer) = watch::channel(None);
                 let episode = Arc::clone(self);
@@ -162,8 +184,15 @@ impl Episode {
                 answer
             })
         };
-        let answer = answer.wait_for(Option::is_some).await;
+        let mut waiting = Waiting {
+            episode: self,
+            asked,
+            answer,
+            is_answered: false,
+        };
+        let answer = waiting.answer.wait_for(Option::is_some).await;
         let answer = answer.map_err(|_| over())?.clone();
+        waiting.is_answered = true;
         let (response, number) = answer.unwrap_or_else(|| Err(over()))?;
         self.state().calls.deliver(number);
         Ok(response)

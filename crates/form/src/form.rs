@@ -44,6 +44,7 @@ impl Form {
     /// [`Form::schema`], but what the grammar has no words for is an error only if `is_strict`; else it isn't promised.
     pub fn schema_as(schema: &Value, is_strict: bool) -> Result<Self, FormError> {
         let mut schema = schema.clone();
+        drop_unsupported(&mut schema, is_strict);
         if let Some(fields) = schema.as_object_mut().filter(|_| !is_strict) {
             fields.insert("x-guidance".to_owned(), json!({"lenient": true}));
         }
@@ -152,6 +153,34 @@ impl Form {
 
 /// Keys of a schema whose values are data.
 const DATA: [&str; 4] = ["const", "default", "enum", "examples"];
+
+/// The values of `format` that the grammar can follow.
+const FORMATS: &str = "date-time time date duration email hostname ipv4 ipv6 uuid uri";
+
+/// Removes unknown formats, which JSON Schema takes for annotations. Unless `is_strict`, patterns with lookarounds go too.
+fn drop_unsupported(schema: &mut Value, is_strict: bool) {
+    let looks_around = |text: &str| {
+        ["(?=", "(?!", "(?<=", "(?<!"]
+            .iter()
+            .any(|s| text.contains(s))
+    };
+    match schema {
+        Value::Object(fields) => fields.retain(|key, value| {
+            if !DATA.contains(&&**key) {
+                drop_unsupported(value, is_strict);
+            }
+            match (&**key, value.as_str()) {
+                ("format", Some(format)) => FORMATS.split(' ').any(|known| known == format),
+                ("pattern", Some(pattern)) => is_strict || !looks_around(pattern),
+                _ => true,
+            }
+        }),
+        Value::Array(all) => all
+            .iter_mut()
+            .for_each(|one| drop_unsupported(one, is_strict)),
+        _ => {}
+    }
+}
 
 /// Whether a schema puts an object together from several parts. None of these names all properties.
 fn is_combined(schema: &Value) -> bool {

@@ -150,7 +150,8 @@ impl Cache {
         let up = "../".repeat(2 + name.matches('/').count());
         match std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                Err(Error::io(&path)(error))
+                // Where a file system has no links, Hugging Face's own tools move the content to its name, too.
+                fs::rename(self.at("blobs").join(etag), &path).map_err(|_| Error::io(&path)(error))
             }
             _ => Ok(()),
         }

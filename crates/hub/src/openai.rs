@@ -156,13 +156,10 @@ impl OpenAiServer {
         let value = value.unwrap_or_default();
         let mut places = ["/error/message", "/message", "/detail", "/error"].iter();
         let said = places.find_map(|place| value.pointer(place)?.as_str());
-        // OpenAI refuses for lack of credit as it refuses for haste, but waiting doesn't help. Others have a status for it.
-        let mut reasons = ["/error/type", "/error/code"].iter();
-        let is_spent = reasons.any(|place| {
-            value
-                .pointer(place)
-                .is_some_and(|said| said == "insufficient_quota")
-        });
+        // Without credit OpenAI answers 429, as it does to too many requests, and Anthropic 400. Others have a status for it.
+        let error = &value["error"];
+        let is_spent = [&error["type"], &error["code"]].contains(&&json!("insufficient_quota"))
+            || said.is_some_and(|said| said.contains("credit balance is too low"));
         Err(HubError::Status {
             url: url.to_owned(),
             status: if is_spent { NO_CREDIT } else { status.as_u16() },

@@ -149,6 +149,20 @@ impl RunFolder {
         Ok(folder)
     }
 
+    /// Fails if the file system has no symbolic links, which `adapters/latest` and `adapters/best` are.
+    pub fn check_links(&self) -> Result<(), FolderError> {
+        let trial = self.path.join(".link");
+        let _ = fs::remove_file(&trial);
+        let linked = std::os::unix::fs::symlink(LOCK, &trial);
+        linked.and_then(|()| fs::remove_file(&trial)).map_err(|error| {
+            FolderError(format!(
+                "run.dir: no symbolic link can be made in {} ({error}), as on mounted cloud drives and FAT. Set run.dir \
+                 to a folder on this machine's disk; run.store keeps a copy of the run in any folder",
+                self.path.display()
+            ))
+        })
+    }
+
     pub fn clear(&self) -> Result<(), FolderError> {
         for part in PARTS {
             let path = self.path.join(part);

@@ -120,7 +120,9 @@ pub(crate) fn content_text(content: &Value, field: &str) -> Result<String, ApiEr
         }
     };
     let texts = parts.iter().map(|part| {
-        let text = part["text"].as_str().or(part["refusal"].as_str());
+        // Claude Code's search for tools answers with their names.
+        let mut names = ["text", "refusal", "tool_name"].into_iter();
+        let text = names.find_map(|name| part[name].as_str());
         // Anthropic's documents, if they are plain text.
         let document = Some(&part["source"]).filter(|source| source["type"] == "text");
         let text = text.or_else(|| document?["data"].as_str());

@@ -25,6 +25,8 @@ pub(crate) struct Plan {
     /// An answer of a conversation, not the continuation of a text.
     pub(crate) chat: bool,
     pub(crate) prompts: Vec<Vec<u32>>,
+    /// The model's context.
+    pub(crate) context_tokens: usize,
     /// Answers to each prompt.
     pub(crate) count: u32,
     /// Each prompt's room in the context lowers `max_tokens` further. 0: nothing is sampled.
@@ -279,6 +281,7 @@ pub(crate) fn common(
     })?;
     check_prompts(param, &prompts, format)?;
     plan.prompts = prompts;
+    plan.context_tokens = format.text.config.max_positions;
     plan.count = fields.get("n")?.unwrap_or(1);
     if !(1..=MAX_COUNT).contains(&plan.count) {
         let problem = format!("{}: 1 to {MAX_COUNT} is possible", plan.count);

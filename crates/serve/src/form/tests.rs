@@ -154,9 +154,9 @@ fn a_form_that_cannot_be_followed_is_refused_by_its_place() {
             "look",
         ),
         (
-            schema(json!({"type": "string", "format": "week"})),
+            schema(json!({"type": "array", "uniqueItems": true})),
             "response_format.json_schema.schema",
-            "week",
+            "uniqueItems",
         ),
         (
             json!({"response_format": {"type": "json_schema"}}),
@@ -191,9 +191,13 @@ fn a_form_that_cannot_be_followed_is_refused_by_its_place() {
         );
     }
     // Clients send this for types that have no schema of the strict kind.
-    let loose = json!({"type": "array", "items": {"type": "string", "format": "week"}, "uniqueItems": true});
+    let items = json!({"type": "string", "format": "week", "pattern": "^(?!P$)P.*$"});
+    let loose = json!({"type": "array", "items": items, "uniqueItems": true});
     let loose = json!({"type": "json_schema", "json_schema": {"schema": loose, "strict": false}});
     assert!(plan(&served, &json!({"response_format": loose})).is_ok());
+    // An unknown format is an annotation, beside which zod sends a pattern.
+    let annotated = json!({"type": "string", "format": "starts_with", "pattern": "^a.*"});
+    assert!(plan(&served, &schema(annotated)).is_ok());
     let two = json!({"regex": "a", "guided_choice": ["a"]});
     assert!(
         plan(&served, &two)

@@ -48,26 +48,22 @@ pub(super) fn to_chat(request: &Map<String, Value>) -> Result<Map<String, Value>
 fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
     let mut conversation = Conversation::default();
     if let Some(system) = fields.value("system") {
-        conversation.add("system", &content_text(system, "system")?);
+        let text = content_text(system, "system")?;
+        // Claude Code begins with a line for Anthropic's billing. It differs between conversations, so none would share a beginning.
+        let behind = text.strip_prefix("x-anthropic-billing-header:");
+        let behind = behind.map(|text| text.split_once('\n').map_or("", |(_, rest)| rest));
+        conversation.add("system", behind.unwrap_or(&text));
     }
     let given: Vec<Value> = fields.get("messages")?.unwrap_or_default();
-    let mut numbered: Vec<(usize, &Value)> = given.iter().enumerate().collect();
-    // Claude Code describes its environment behind the question. The model answers what stands last.
-    let is_behind = |pair: &[(usize, &Value)]| {
-        let is_plain = split(&pair[0].1["content"], "tool_result").0.is_empty();
-        is_plain && pair[0].1["role"] == "user" && pair[1].1["role"] == "system"
-    };
-    for second in 1..numbered.len() {
-        if is_behind(&numbered[second - 1..=second]) {
-            numbered.swap(second - 1, second);
-        }
-    }
-    for (at, message) in numbered {
+    for (at, message) in given.iter().enumerate() {
         let name = format!("messages[{at}]");
         let content = &message["content"];
         match message["role"].as_str() {
             Some("assistant") => add_answer(&mut conversation, content, &name)?,
-            Some(role @ ("user" | "system")) => add(&mut conversation, role, content, &name)?,
+            Some("user") => add(&mut conversation, content, &name)?,
+            Some("system") => {
+                conversation.add_reminder(&content_text(content, &format!("{name}.content"))?);
+            }
             _ => {
                 let problem = "user or assistant is needed";
                 return Err(ApiError::field(format!("{name}.role"), problem));
@@ -88,12 +84,7 @@ fn split<'a>(content: &'a Value, kind: &str) -> (Vec<&'a Value>, Vec<&'a Value>)
 }
 
 /// Adds a message of the user: results of functions, and what else there is behind them.
-fn add(
-    conversation: &mut Conversation,
-    role: &str,
-    content: &Value,
-    name: &str,
-) -> Result<(), ApiError> {
+fn add(conversation: &mut Conversation, content: &Value, name: &str) -> Result<(), ApiError> {
     let name = format!("{name}.content");
     let (results, others) = split(content, "tool_result");
     for result in &results {
@@ -103,9 +94,9 @@ fn add(
         );
     }
     if results.is_empty() {
-        conversation.add(role, &content_text(content, &name)?);
+        conversation.add("user", &content_text(content, &name)?);
     } else if !others.is_empty() {
-        conversation.add(role, &content_text(&json!(others), &name)?);
+        conversation.add("user", &content_text(&json!(others), &name)?);
     }
     Ok(())
 }
@@ -145,7 +136,7 @@ fn add_answer(
 /// runs itself, such as web search, and that have no schema. The model isn't told of these.
 fn functions(tool: &Value) -> Vec<Value> {
     let Some(schema) = tool.get("input_schema") else {
-        tracing::debug!(kind = %tool["type"], "a tool without input_schema is left out");
+        conversation::leave_out(tool);
         return Vec::new();
     };
     let mut function = json!({"name": tool["name"], "parameters": schema});
@@ -199,6 +190,7 @@ fn usage(answer: &Answer) -> Value {
 
 fn ending(answer: &Answer) -> Value {
     let reason = match answer.finish.as_str() {
+        Some("length") if answer.fills_context() => "model_context_window_exceeded",
         Some("length") => "max_tokens",
         Some("tool_calls") => "tool_use",
         _ if answer.stop.is_string() => "stop_sequence",

@@ -1,5 +1,7 @@
 //! A conversation that is put together from smaller pieces than the messages of chat completions.
 
+use std::sync::Once;
+
 use serde_json::{Map, Value, json};
 
 use super::parts::{CLOSE, OPEN, USUAL_CLOSE};
@@ -30,6 +32,26 @@ pub(super) fn to_chat(
     Ok(chat)
 }
 
+/// Logs that the model isn't told of a tool. That is worth a warning, once, if the client would have run the tool, whose
+/// schema only the hosted models know.
+pub(super) fn leave_out(tool: &Value) {
+    static WARNED: Once = Once::new();
+    const RUN_BY_CLIENTS: [&str; 6] = [
+        "shell",
+        "local_shell",
+        "apply_patch",
+        "bash",
+        "text_editor",
+        "computer",
+    ];
+    let kind = tool["type"].as_str().unwrap_or_default();
+    if RUN_BY_CLIENTS.iter().any(|name| kind.starts_with(name)) {
+        let remedy = "describe it as a function with a schema";
+        WARNED.call_once(|| tracing::warn!(kind, "the model isn't told of a tool; {remedy}"));
+    }
+    tracing::debug!(kind, "a tool without a schema is left out");
+}
+
 pub(super) fn set_thinking(chat: &mut Map<String, Value>, is_on: bool) {
     let kwargs = chat.entry("chat_template_kwargs");
     kwargs.or_insert_with(|| json!({}))["enable_thinking"] = is_on.into();
@@ -48,6 +70,23 @@ impl Conversation {
     pub(super) fn add(&mut self, role: &str, text: &str) {
         self.end_thought();
         self.messages.push(json!({"role": role, "content": text}));
+    }
+
+    /// A system message within the conversation. Small models answer what stands last, so it goes before the question that
+    /// it follows. Behind a result it becomes a part of that, since templates allow nothing between a call and its result.
+    pub(super) fn add_reminder(&mut self, text: &str) {
+        let count = self.messages.len();
+        match self.messages.last_mut() {
+            Some(last) if last["role"] == "tool" => {
+                let result = last["content"].as_str().unwrap_or_default();
+                last["content"] = format!("{result}\n\n{text}").into();
+            }
+            Some(last) if last["role"] == "user" => {
+                self.add("system", text);
+                self.messages.swap(count - 1, count);
+            }
+            _ => self.add("system", text),
+        }
     }
 
     /// `close` is what stood behind the thought, if the client knows it.

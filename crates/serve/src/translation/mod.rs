@@ -87,12 +87,20 @@ pub(crate) struct Answer {
     created: u64,
     model: String,
     parts: Parts,
+    /// The most tokens that prompt and answer may have together.
+    context_tokens: usize,
     prompt_tokens: usize,
     sampled_tokens: usize,
     thought_tokens: usize,
     /// `finish_reason` and `stop_reason` of chat completions.
     finish: Value,
     stop: Value,
+}
+
+impl Answer {
+    fn fills_context(&self) -> bool {
+        self.prompt_tokens + self.sampled_tokens == self.context_tokens
+    }
 }
 
 /// Writes answers as an API has them. Events are objects with a `type`.
@@ -147,6 +155,7 @@ impl Translation {
             format,
             answer: Answer {
                 parts: Parts::new(place),
+                context_tokens: plan.context_tokens,
                 prompt_tokens: prompt.len(),
                 ..Answer::default()
             },

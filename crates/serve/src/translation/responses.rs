@@ -179,7 +179,7 @@ fn function(tool: &Value) -> Option<Value> {
         }
         Some("custom") => custom(tool),
         _ => {
-            tracing::debug!(kind = %tool["type"], "a tool that isn't a function is left out");
+            conversation::leave_out(tool);
             return None;
         }
     };

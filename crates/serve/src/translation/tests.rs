@@ -285,6 +285,65 @@ fn functions_of_a_namespace_are_called_by_their_own_names() {
 }
 
 #[test]
+fn coding_agents_reach_the_model_with_their_question_and_their_mcp_tool() {
+    let claude = include_str!("../../tests/requests/claude-code-mcp.json");
+    let codex = include_str!("../../tests/requests/codex-mcp.json");
+    for (api, recorded) in [(ChatApi::Messages, claude), (ChatApi::Responses, codex)] {
+        let recorded: Value = serde_json::from_str(recorded).unwrap();
+        let asked = api.to_chat(map(&recorded["body"])).unwrap();
+        let [first, .., question, call, result] = &asked["messages"].as_array().unwrap()[..] else {
+            panic!("{asked:?}");
+        };
+        assert!(
+            first["content"]
+                .as_str()
+                .unwrap()
+                .starts_with("Instructions."),
+            "{first}"
+        );
+        assert_eq!(question["content"], "What is the code of locker B?");
+        let name = &call["tool_calls"][0]["function"]["name"];
+        let mut tools = asked["tools"].as_array().unwrap().iter();
+        assert!(
+            tools.any(|tool| tool["function"]["name"] == *name),
+            "{name}"
+        );
+        assert!(
+            result["content"]
+                .as_str()
+                .unwrap()
+                .ends_with("The code is 4711.")
+        );
+    }
+}
+
+#[test]
+fn a_system_message_behind_a_result_does_not_take_its_place() {
+    let found = json!([{"type": "tool_reference", "tool_name": "lookup"}]);
+    let request = json!({"messages": [
+        {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "1", "content": found}]},
+        {"role": "system", "content": "Hurry."},
+    ]});
+    let asked = ChatApi::Messages.to_chat(map(&request)).unwrap();
+    let expected = json!([{"role": "tool", "tool_call_id": "1", "content": "lookup\n\nHurry."}]);
+    assert_eq!(asked["messages"], expected);
+}
+
+#[test]
+fn an_answer_that_fills_the_context_says_so() {
+    for (context_tokens, reason) in [(42, "model_context_window_exceeded"), (43, "max_tokens")] {
+        let plan = Plan {
+            prompts: vec![vec![5, 6]],
+            context_tokens,
+            ..Plan::default()
+        };
+        let translation = Translation::new(ChatApi::Messages, &Map::new(), &plan, &tokenizer());
+        let whole = translation.unwrap().whole(chat("a", &json!([]), "length"));
+        assert_eq!(whole.unwrap()["stop_reason"], reason);
+    }
+}
+
+#[test]
 fn a_question_stays_last_where_a_system_message_stands_behind_it() {
     let document = json!({"type": "document", "source": {"type": "text", "media_type": "text/plain", "data": "Grass is green."}});
     let request = json!({"messages": [
