@@ -105,7 +105,11 @@ pub(super) fn without_number(line: &str) -> &str {
 /// Where the last formula of a line starts that has a digit in it, or stands between dollar signs. A
 /// number of the question behind a new one is not meant: `5 boxes of 6 balls`.
 fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
-    let known: Vec<_> = question.map(number::all).unwrap_or_default();
+    let question = question.unwrap_or_default();
+    let mut known = number::all(question);
+    known.extend(number::all(&numerals::spelled(text::tail(
+        question, LONGEST,
+    ))));
     let is_known = |text: &str| {
         let mut numbers = number::all(text).into_iter();
         !text.contains('=') && numbers.all(|number| known.contains(&number))
