@@ -116,12 +116,15 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     match run.await {
         Ok(summary) => finish(&summary, &config, args.json),
         Err(error) => {
-            let kept = matches!(
-                error,
-                CoordinatorError::Failed { steps: 1.., .. } | CoordinatorError::Interrupted(_)
-            );
-            if kept {
-                eprintln!("Go on with: {}", resume_command());
+            match error {
+                CoordinatorError::Failed { steps: 1.., .. } => {
+                    eprintln!(
+                        "Once the error below is mended, go on with: {}",
+                        resume_command()
+                    );
+                }
+                CoordinatorError::Interrupted(_) => eprintln!("Go on with: {}", resume_command()),
+                _ => {}
             }
             if error.is_stop() {
                 eprintln!("{error}");

@@ -45,6 +45,9 @@ pub(crate) fn page(status: &v1::RunStatus) -> String {
     } else if !status.message.is_empty() {
         let _ = writeln!(text, "{}", status.message);
     }
+    for warning in &status.warnings {
+        let _ = writeln!(text, "warning {warning}");
+    }
     for note in &status.notes {
         let _ = writeln!(text, "note: {note}");
     }

@@ -36,9 +36,13 @@ pub(crate) fn step_record(
     let variance = mean(judged().map(|scored| (scored.reward - reward_mean).powi(2)));
     let asked = prompts.iter().zip(&done.groups);
     let asked = asked.map(|(prompt, group)| (&*prompt.text, &prompt.gold, &**group));
-    let seconds_sample = done.record.seconds_sample;
+    // A resumed run has completions from before its start, whose time only they themselves know.
+    let decoded = all().filter(|scored| scored.wire().episode.is_none());
+    let decoded = decoded.map(|scored| scored.wire().decode_seconds);
+    let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
     let comparison = Comparison::new(config);
     v1::StepRecord {
+        seconds_sample,
         reward_mean,
         reward_std: variance.sqrt(),
         rewards: reward_records(all()),

@@ -84,9 +84,13 @@ pub(crate) struct ProcessSpec {
     pub(crate) log: PathBuf,
 }
 
-/// A process can't be kept running. The text says how it died, with the end of its log.
+/// A process has died. The text says how.
 #[derive(Clone, Debug)]
-pub(crate) struct ProcessFailed(pub(crate) String);
+pub(crate) enum ProcessExit {
+    Restarted(String),
+    /// It can't be kept running. The text has the end of its log.
+    GivenUp(String),
+}
 
 /// Restarts processes that die, until it is told to end.
 #[derive(Debug)]
@@ -99,11 +103,11 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the processes. `exits` gets those that can't be kept running. `status` says how far
+    /// Starts the processes. `exits` gets those that die. `status` says how far
     /// the run is.
     pub(crate) fn start(
         roles: Vec<ProcessSpec>,
-        exits: &mpsc::UnboundedSender<ProcessFailed>,
+        exits: &mpsc::UnboundedSender<ProcessExit>,
         status: &watch::Receiver<Arc<RunStatus>>,
     ) -> Self {
         let (ending, now) = (CancellationToken::new(), CancellationToken::new());
@@ -142,7 +146,7 @@ impl Supervisor {
 
 async fn keep_running(
     role: ProcessSpec,
-    exits: mpsc::UnboundedSender<ProcessFailed>,
+    exits: mpsc::UnboundedSender<ProcessExit>,
     status: watch::Receiver<Arc<RunStatus>>,
     ending: CancellationToken,
     now: CancellationToken,
@@ -177,6 +181,9 @@ async fn keep_running(
         let done = done(&status.borrow());
         match policy.died(lived, done) {
             Some(pause) => {
+                let _ = exits.send(ProcessExit::Restarted(format!(
+                    "{note}; it was started again"
+                )));
                 tokio::select! {
                     () = sleep(pause) => {}
                     () = ending.cancelled() => return,
@@ -195,7 +202,7 @@ async fn keep_running(
                     role.log.display(),
                     last_lines(&role.log)
                 );
-                let _ = exits.send(ProcessFailed(text));
+                let _ = exits.send(ProcessExit::GivenUp(text));
                 return;
             }
         }
@@ -344,10 +351,18 @@ mod tests {
         let (exited, mut exits) = mpsc::unbounded_channel();
         let role = shell(folder.path(), "echo token=$TINA_TOKEN >&2; exit 7");
         let supervisor = Supervisor::start(vec![role], &exited, &no_step());
-        let ProcessFailed(text) = timeout(Duration::from_secs(20), exits.recv())
-            .await
-            .unwrap()
-            .unwrap();
+        let mut restarts = 0;
+        let text = loop {
+            match timeout(Duration::from_secs(20), exits.recv())
+                .await
+                .unwrap()
+                .unwrap()
+            {
+                ProcessExit::Restarted(_) => restarts += 1,
+                ProcessExit::GivenUp(text) => break text,
+            }
+        };
+        assert_eq!(restarts, QUICK_DEATHS - 1);
         assert!(
             text.contains("exit status: 7") && text.contains("token=secret"),
             "{text}"

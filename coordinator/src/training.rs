@@ -62,6 +62,9 @@ pub fn run(
         // because callers would only wait until it is served.
         drop(Services::bind(&config.cluster).await?);
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
+        if !options.resume && !options.overwrite && folder.journal().exists() {
+            note("an earlier start of this run finished no step, so it begins anew".to_owned());
+        }
         note(format!(
             "opening the model {} (downloaded first if necessary)",
             config.model.source

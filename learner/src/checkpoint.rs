@@ -46,7 +46,8 @@ fn remedy(error: &io::Error) -> &'static str {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             "; free some space, then go on with --resume"
         }
-        _ => "",
+        io::ErrorKind::NotFound => "",
+        _ => "; a learner that is started by hand takes another folder with --state-dir",
     }
 }
 
@@ -138,8 +139,12 @@ impl CheckpointStore {
     /// The newest intact checkpoint from which the run can continue if `resume` is its newest
     /// recorded version. It may have that version, the one of the next step, or an earlier one.
     ///
-    /// A damaged checkpoint is skipped with a warning.
-    pub fn newest(&self, resume: &PolicyVersion) -> Result<Option<Checkpoint>, CheckpointError> {
+    /// A damaged checkpoint is skipped, and what is wrong with it is added to `damages`.
+    pub fn newest(
+        &self,
+        resume: &PolicyVersion,
+        damages: &mut Vec<String>,
+    ) -> Result<Option<Checkpoint>, CheckpointError> {
         for (step, path) in self.list()?.into_iter().rev() {
             if step > resume.step.saturating_add(1) {
                 continue;
@@ -148,6 +153,7 @@ impl CheckpointStore {
                 Ok(checkpoint) => checkpoint,
                 Err(error) => {
                     warn!("{error}; passing over to the checkpoint before");
+                    damages.push(error.to_string());
                     continue;
                 }
             };

@@ -68,7 +68,7 @@ pub enum LearnerError {
          that is finite; lower learner.lr, or set learner.max_grad_norm if it is 0"
     )]
     NotFinite { step: u64, norm: f64 },
-    #[error("{0}; give the learner a folder of its own with --state-dir")]
+    #[error("{0}")]
     Checkpoint(#[from] CheckpointError),
     /// The run has gone on beyond every checkpoint of the learner.
     #[error(
@@ -82,6 +82,11 @@ pub enum LearnerError {
         /// The folder in which the learner looked for checkpoints.
         folder: PathBuf,
     },
+    /// Every checkpoint that the run could continue from is damaged.
+    #[error(
+        "the run can't go on from any checkpoint: {0}. Put back a copy of one, or start a new run from the last adapter (lora.init_from)"
+    )]
+    DamagedCheckpoints(String),
     /// The port for other ranks can't be opened.
     #[error("listening for other ranks (--ranks-listen): {0}")]
     Listen(#[from] ListenError),

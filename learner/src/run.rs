@@ -36,6 +36,8 @@ pub struct LearnerRun {
     /// The log-probs of the probe's tokens under the version. The first token has none.
     pub(crate) probe_logprobs: Vec<f32>,
     checkpoints: CheckpointStore,
+    /// What was wrong with the checkpoints that were skipped when the run was opened.
+    damage: String,
     /// The newest version that is on disk.
     saved: Option<PolicyVersion>,
     /// How long the last checkpoint took, for the metrics of the next step.
@@ -53,12 +55,20 @@ impl LearnerRun {
         let Some(resume) = resume else {
             return Self::begin(model, checkpoints);
         };
-        if let Some(checkpoint) = checkpoints.newest(resume)? {
-            return Self::restore(model, checkpoints, checkpoint);
+        let mut damages = Vec::new();
+        let newest = checkpoints.newest(resume, &mut damages)?;
+        let damage = damages.join("; ");
+        if let Some(checkpoint) = newest {
+            let run = Self::restore(model, checkpoints, checkpoint)?;
+            return Ok(Self { damage, ..run });
         }
-        let missing = LearnerError::NoCheckpoint {
-            resume: resume.short().to_string(),
-            folder: checkpoints.folder().to_path_buf(),
+        let missing = if damages.is_empty() {
+            LearnerError::NoCheckpoint {
+                resume: resume.short().to_string(),
+                folder: checkpoints.folder().to_path_buf(),
+            }
+        } else {
+            LearnerError::DamagedCheckpoints(damage.clone())
         };
         // If no checkpoint was due yet, the steps can be repeated from the seed.
         let train = &model.settings.train;
@@ -69,7 +79,7 @@ impl LearnerRun {
         if resume.step == 0 && run.version != *resume {
             return Err(missing);
         }
-        Ok(run)
+        Ok(Self { damage, ..run })
     }
 
     /// Begins with version 0: the adapter that the config names, or the one that follows from the
@@ -142,6 +152,7 @@ impl LearnerRun {
             skipped: 0,
             probe_logprobs: Vec::new(),
             checkpoints,
+            damage: String::new(),
             saved: None,
             seconds_checkpoint: 0.0,
         };
@@ -223,6 +234,13 @@ impl LearnerRun {
             probe_logprobs: self.probe_logprobs.clone(),
             last_result: self.result.clone(),
             device: Some(host::device_info(device, self.model.decoder.numerics())),
+            warning: match &*self.damage {
+                "" => String::new(),
+                damage => format!(
+                    "{damage}; the steps after {} are trained again",
+                    self.version.step
+                ),
+            },
         })
     }
 

@@ -121,9 +121,13 @@ pub async fn run(
     if let (Some(listener), Some(Ok(_))) = (learner.listener.take(), &ended) {
         listener.close("the run has ended").await;
     }
-    let reason = ended.unwrap_or_else(|| Ok("asked to end".to_owned()))?;
+    let ended = ended.unwrap_or_else(|| Ok("asked to end".to_owned()));
+    if matches!(ended, Ok(_) | Err(LearnerError::Stopped(_))) {
+        saved?;
+    }
+    let reason = ended?;
     info!(reason, "the learner ends");
-    saved
+    Ok(())
 }
 
 /// What the computing thread gives back: the run, if there is one, and the message that follows its

@@ -2,13 +2,18 @@
 
 use std::path::PathBuf;
 
-use futures::{FutureExt as _, try_join};
+use futures::{
+    FutureExt as _, TryFutureExt as _,
+    future::{OptionFuture, select},
+    join,
+};
 use tina_learner::{LearnerError, LearnerOptions};
 use tina_net::{
     auth::Role,
     listener::{ListenOptions, ServerTls},
 };
 use tina_rollout_worker::{WorkerError, WorkerOptions};
+use tokio::sync::Notify;
 
 use crate::{Failure, connection, shutdown};
 
@@ -63,18 +68,19 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         None => None,
     };
     let ended = shutdown::watched(join.exit_with_parent, async |shutdown| {
-        let shutdown = shutdown.shared();
-        let learner = async {
-            tina_learner::run(options, shutdown.clone()).await?;
-            Ok::<_, Failure>(())
-        };
-        let worker = async {
-            if let Some(options) = worker {
-                tina_rollout_worker::run(options, shutdown.clone()).await?;
-            }
-            Ok(())
-        };
-        try_join!(learner, worker).map(drop)
+        // If one role ends with an error, the other is asked to end and is waited for, so that the learner can save.
+        let failed = Notify::new();
+        let shutdown = select(shutdown, Box::pin(failed.notified()))
+            .map(drop)
+            .shared();
+        let learner =
+            tina_learner::run(options, shutdown.clone()).inspect_err(|_| failed.notify_one());
+        let worker = worker.map(|options| tina_rollout_worker::run(options, shutdown.clone()));
+        let worker = worker.map(|worker| worker.inspect_err(|_| failed.notify_one()));
+        match join!(learner, OptionFuture::from(worker)) {
+            (Ok(()) | Err(LearnerError::Stopped(_)), Some(Err(error))) => Err(Failure::from(error)),
+            (learned, _) => Ok(learned?),
+        }
     });
     ended.await.map_err(|error: Failure| {
         let learner = matches!(error.downcast_ref(), Some(LearnerError::Stopped(_)));

@@ -46,7 +46,7 @@ use crate::{
     environment::ModelCall,
     scoring::Scorer,
     services::{Inbound, Shared},
-    supervise::ProcessFailed,
+    supervise::ProcessExit,
 };
 
 const TICK: Duration = Duration::from_millis(100);
@@ -169,7 +169,7 @@ impl EventLoop {
         &mut self,
         arrivals: &mut Receiver<Inbound>,
         results: &mut UnboundedReceiver<TaskResult>,
-        mut exits: UnboundedReceiver<ProcessFailed>,
+        mut exits: UnboundedReceiver<ProcessExit>,
         mut shutdown: watch::Receiver<u32>,
     ) -> Outcome {
         let mut tick = tokio::time::interval(TICK);
@@ -194,7 +194,10 @@ impl EventLoop {
                         self.handle(Event::Stop);
                     }
                 }
-                Some(ProcessFailed(reason)) = exits.recv() => self.fail(reason),
+                Some(exit) = exits.recv() => match exit {
+                    ProcessExit::Restarted(text) => self.reporter.keep_warning(&text),
+                    ProcessExit::GivenUp(reason) => self.fail(reason),
+                },
                 _ = tick.tick() => {
                     self.timed(|this| this.handle(Event::Tick));
                     // Other events have their turn before the next tick, however long this one
@@ -336,6 +339,11 @@ impl EventLoop {
         }
     }
 
+    /// Takes what saves the run to `run.store`. It has to outlive the learner, which writes a checkpoint when it ends.
+    pub(super) fn take_keeper(&mut self) -> Option<Keeper> {
+        self.keeper.take()
+    }
+
     /// Writes everything to disk, ends workers and learner, and makes the summary.
     pub(super) async fn end(
         mut self,
@@ -354,15 +362,7 @@ impl EventLoop {
         let flushed = self.shared.journal.flush().await;
         self.policies.close().await;
         self.reporter.close().await;
-        let unsaved = match self.keeper.take() {
-            Some(keeper) => keeper.close(is_interrupted).await,
-            None => None,
-        };
-        let mut results = std::iter::from_fn(|| results.try_recv().ok());
-        let failure = results.find_map(|result| match result {
-            TaskResult::Failed(why) => Some(why),
-            _ => None,
-        });
+        let failure = first_failure(results);
         if let (Some(why), Outcome::Finished { .. }) = (failure, &outcome) {
             outcome = Outcome::Failed(why);
         }
@@ -375,7 +375,6 @@ impl EventLoop {
                 flushed?;
                 Ok(RunSummary {
                     stopped_early,
-                    unsaved,
                     ..self.reporter.summary(steps, &counters, folder)
                 })
             }
@@ -401,4 +400,12 @@ impl EventLoop {
             _ => self.roles.stop_all("the run was stopped", false),
         }
     }
+}
+
+/// The first failure among the results that wait. The others are no longer needed.
+pub(super) fn first_failure(results: &mut UnboundedReceiver<TaskResult>) -> Option<String> {
+    std::iter::from_fn(|| results.try_recv().ok()).find_map(|result| match result {
+        TaskResult::Failed(why) => Some(why),
+        _ => None,
+    })
 }

@@ -27,7 +27,7 @@ mod roles;
 
 use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use tina_config::RunConfig;
 use tina_data::{DataSet, StepExamples};
 use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
@@ -37,6 +37,7 @@ use tina_record::{
     adapters::{AdapterDir, Keep},
     folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
     journal::{Journal, Resumed},
+    messages,
     statistics::Estimate,
 };
 use tina_store::Saver;
@@ -47,7 +48,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::event_loop::{EventLoop, TaskResult};
+use self::event_loop::{EventLoop, TaskResult, first_failure};
 pub use self::{error::CoordinatorError, keeper::restore};
 pub(crate) use self::{
     keeper::claim as claim_store,
@@ -171,6 +172,7 @@ pub(crate) fn drive(
         let (journal, resumed) = open_journal(&prepared, &folder, results.clone())?;
         plan::check_time(&prepared.config, &resumed)?;
         folder.create_dirs(&prepared.config)?;
+        messages::forget_failure(folder.path());
         keep_for_the_page(&prepared, &folder)?;
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
@@ -206,19 +208,44 @@ pub(crate) fn drive(
             .run(&mut arrivals, &mut received, exits, shutdown)
             .await;
         supervisor.expect_end();
+        let keeper = event_loop.take_keeper();
         let end = event_loop.end(outcome, &folder, &mut received);
         let summary = while_unread(&mut arrivals, end).await;
         // Not earlier, because a role that is still sending would get an error instead of the
         // command to end.
         drop(arrivals);
-        let at_once = keep_workers || matches!(summary, Err(CoordinatorError::Interrupted(_)));
-        supervisor.end(at_once).await;
+        let is_interrupted = matches!(summary, Err(CoordinatorError::Interrupted(_)));
+        supervisor.end(keep_workers || is_interrupted).await;
+        let unsaved = OptionFuture::from(keeper.map(|keeper| keeper.close(is_interrupted))).await;
+        let summary = with_store(summary, unsaved.flatten(), first_failure(&mut received));
         stop.cancel();
         close(server).await;
         folder.forget_address();
         journal.close().await;
+        // This comes last, because on a full disk the files that were just removed make room for it.
+        if let Err(CoordinatorError::Failed { reason, .. }) = &summary {
+            tracing::info!("the run failed: {reason}");
+            messages::record_failure(folder.path(), reason);
+        }
         summary
     })
+}
+
+/// Adds to a run's summary how its last copy to `run.store` went. That fails the run if another machine has taken it over.
+fn with_store(
+    summary: Result<RunSummary, CoordinatorError>,
+    unsaved: Option<String>,
+    failure: Option<String>,
+) -> Result<RunSummary, CoordinatorError> {
+    let summary = summary?;
+    match failure.filter(|_| unsaved.is_some()) {
+        None => Ok(RunSummary { unsaved, ..summary }),
+        Some(reason) => Err(CoordinatorError::Failed {
+            reason,
+            steps: summary.steps,
+            run_dir: summary.run_dir,
+        }),
+    }
 }
 
 /// Waits for a server that has been told to stop, but not for ever. All clients have the last

@@ -9,6 +9,7 @@ use tina_proto::v1::{self, NoSignal, Phase};
 use tina_record::{
     folder::RunFolder,
     journal::{Counters, Resumed, Write},
+    messages,
     notes::nothing_to_learn,
     summary::{TAIL, accuracy_of, best_step, complete_report, has_stopped_improving, reward_of},
 };
@@ -44,6 +45,8 @@ pub(super) struct Reporter {
     /// The newest steps, oldest first.
     tail: Vec<v1::StepRecord>,
     evals: Vec<v1::EvalRecord>,
+    /// The newest warnings, oldest first.
+    warnings: Vec<String>,
     /// When this process started to work on the run.
     started: Instant,
     /// The times of earlier starts, and the tokens of all rounds that are recorded.
@@ -72,6 +75,7 @@ impl Reporter {
         scorer: Scorer,
     ) -> Self {
         Self {
+            warnings: messages::warnings(shared.spec.run_dir.as_ref()),
             config,
             scorer,
             shared,
@@ -116,7 +120,19 @@ impl Reporter {
         let _ = self.events.send(event); // nobody has to listen
     }
 
-    pub(super) fn warn(&self, text: String) {
+    /// Keeps a warning for `tina status` and the page.
+    pub(super) fn keep_warning(&mut self, text: &str) {
+        let step = self.tail.last().map_or(0, |record| record.step);
+        let line = format!("after step {step}: {}", text.replace('\n', " "));
+        messages::record_warning(self.shared.spec.run_dir.as_ref(), &line);
+        self.warnings.push(line);
+        if self.warnings.len() > messages::SHOWN_WARNINGS {
+            self.warnings.remove(0);
+        }
+    }
+
+    pub(super) fn warn(&mut self, text: String) {
+        self.keep_warning(&text);
         // The event is shown to the user; a warning would print it on standard error again.
         tracing::info!("warning: {text}");
         self.send(RunEvent::Note(text));
@@ -264,6 +280,7 @@ impl Reporter {
             run_id: self.shared.spec.run_id.clone(),
             run_dir: self.shared.spec.run_dir.clone(),
             remaining_seconds: remaining.min(left).max(0.0),
+            warnings: self.warnings.clone(),
             ..scheduler.snapshot()
         };
         let (tail, evals) = (self.tail.clone(), self.evals.clone());

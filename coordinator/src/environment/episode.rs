@@ -260,16 +260,21 @@ impl Episode {
         let (mut prompt, mut is_too_long) = (None, false);
         let mut read = |body: &Map<String, Value>| {
             ChatRequest::read(body, &self.format, |text| {
-                let encode = |text: &str| self.format.text.tokenizer.encode(text);
-                let found = state.calls.prompt(text, encode);
+                let tokenizer = &self.format.text.tokenizer;
+                let mut too_long = |count: usize| {
+                    is_too_long = true;
+                    limit(format!(
+                        "the conversation has {count} tokens; the limit is {most} with the answer (environment.max_tokens)"
+                    ))
+                };
+                if let Some(count) = tokenizer.tokens_beyond(text, most) {
+                    return Err(too_long(count));
+                }
+                let found = state.calls.prompt(text, |text| tokenizer.encode(text));
                 let found = found.map_err(|error| ApiError::field("messages", error))?;
                 let tokens = state.calls.tokens(&found);
-                is_too_long = tokens.len() >= most;
-                if is_too_long {
-                    let count = tokens.len();
-                    return Err(limit(format!(
-                        "the conversation has {count} tokens; the limit is {most} with the answer (environment.max_tokens)"
-                    )));
+                if tokens.len() >= most {
+                    return Err(too_long(tokens.len()));
                 }
                 prompt = Some(found);
                 Ok(tokens)

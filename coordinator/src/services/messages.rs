@@ -69,7 +69,8 @@ impl Limits {
         };
         Ok(match message {
             Message::Hello(_) => return Err("a second Hello".to_owned()),
-            Message::Ready(ready) => {
+            Message::Ready(mut ready) => {
+                shorten(&mut ready.warning);
                 self.check_learner_ready(&ready)?;
                 Event::LearnerReady(stream, version(&ready.version)?, Box::new(ready))
             }

@@ -172,16 +172,8 @@ impl<'a> PromptRenderer<'a> {
 
     /// Whether a text alone has more tokens than these, by a part of it that is long enough to tell.
     pub(super) fn is_beyond(&self, text: &str, tokens: usize) -> bool {
-        if text.len() / BYTES_PER_TOKEN <= tokens {
-            return false;
-        }
-        // Half of that is mostly enough to tell, and never much work.
-        let mut end = tokens * BYTES_PER_TOKEN / 2;
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        let encoded = self.model.tokenizer.encode(&text[..end]);
-        encoded.is_ok_and(|encoded| encoded.len() > tokens + 1)
+        text.len() / BYTES_PER_TOKEN > tokens
+            && self.model.tokenizer.tokens_beyond(text, tokens).is_some()
     }
 
     /// The most tokens that the model takes.

@@ -25,8 +25,10 @@ use tonic::{Code, transport};
 
 /// How long the body of a request may take to arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
-/// How many bodies are read at a time. This bounds the memory that unfinished requests take.
-const CONCURRENT_BODIES: usize = 8;
+/// A body up to this size is always read, whatever other clients send.
+pub const SMALL_BODY: usize = 256 << 10;
+/// Larger bodies that are still arriving may take as much memory together as this many of the largest size.
+const LARGEST_BODIES: usize = 8;
 
 /// A refusal of a request. It is answered as plain text; [`write_errors`] gives it an API's own
 /// form.
@@ -131,14 +133,17 @@ fn key_as_token(request: &mut Request) {
 /// Reads the whole body of a request to these routes, up to `max_bytes`, so that handlers can take
 /// it as `Bytes`.
 pub fn read_bodies(routes: Router, max_bytes: usize) -> Router {
-    let limits = (Arc::new(Semaphore::new(CONCURRENT_BODIES)), max_bytes);
+    let limits = (
+        Arc::new(Semaphore::new(LARGEST_BODIES * max_bytes)),
+        max_bytes,
+    );
     routes
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(limits, read_body))
 }
 
 async fn read_body(
-    State((readers, max_bytes)): State<(Arc<Semaphore>, usize)>,
+    State((free_bytes, max_bytes)): State<(Arc<Semaphore>, usize)>,
     request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
@@ -146,22 +151,30 @@ async fn read_body(
         let problem = "compressed bodies are not supported by Tina";
         return Err(HttpError::new(400, problem));
     }
-    let reader = readers.acquire().await.map_err(HttpError::internal)?;
     let (head, body) = request.into_parts();
     let late = |_| HttpError::new(408, "the request took too long to come");
-    let body = timeout(BODY_DEADLINE, whole(body, max_bytes)).await;
+    let body = timeout(BODY_DEADLINE, whole(body, max_bytes, &free_bytes)).await;
     let request = Request::from_parts(head, Body::from(body.map_err(late)??));
-    drop(reader);
     Ok(next.run(request).await)
 }
 
-async fn whole(body: Body, max_bytes: usize) -> Result<Vec<u8>, HttpError> {
+/// Reads a body. Only bytes that have arrived count against `free_bytes`, so a slow client keeps nobody waiting.
+async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<Vec<u8>, HttpError> {
     let (mut body, mut bytes) = (body.into_data_stream(), Vec::new());
+    let busy = |_| HttpError::new(429, "too many large requests are arriving; try again");
+    let mut taken = free_bytes.try_acquire_many(0).map_err(busy)?;
     while let Some(part) = body.next().await {
         let part = part.map_err(|error| HttpError::new(400, error.to_string()))?;
         if bytes.len() + part.len() > max_bytes {
             let problem = format!("a request has {} MiB at most", max_bytes >> 20);
             return Err(HttpError::new(413, problem));
+        }
+        if bytes.len() + part.len() > SMALL_BODY {
+            taken.merge(
+                free_bytes
+                    .try_acquire_many(part.len() as u32)
+                    .map_err(busy)?,
+            );
         }
         bytes.extend_from_slice(&part);
     }

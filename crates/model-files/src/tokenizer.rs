@@ -119,6 +119,23 @@ impl Tokenizer {
         added.get_added_tokens_decoder().contains_key(&id)
     }
 
+    /// An estimate of a text's tokens if a beginning of it has more than `most` already. The work is bounded by `most`,
+    /// however long the text is. `None` means that the text may fit.
+    pub fn tokens_beyond(&self, text: &str, most: usize) -> Option<usize> {
+        // A cut may turn one token into a few.
+        const CUT: usize = 16;
+        let mut bytes = 8 * (most + CUT);
+        while 2 * bytes <= text.len() {
+            let end = (0..=bytes).rfind(|end| text.is_char_boundary(*end))?;
+            let tokens = self.encode(&text[..end]).ok()?.len();
+            if tokens > most + CUT {
+                return Some(tokens * text.len() / end);
+            }
+            bytes *= 2;
+        }
+        None
+    }
+
     /// The special token with which a text begins, or `None` if there is none that the model has.
     pub fn special(&self, text: &str) -> Option<u32> {
         let first = *self.encode(text).ok()?.first()?;

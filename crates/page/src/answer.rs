@@ -17,6 +17,7 @@ use tina_record::{
     answers::labels_text,
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, PROBLEMS_FILE, TOKENIZER_FILE, end_of_log},
     journal::{JournalError, PromptRow, Reader},
+    messages,
     notes::LOOK_BACK,
     summary::best_step,
 };
@@ -37,6 +38,8 @@ pub(crate) enum State {
     Finished,
     /// It ended before its last step.
     Stopped,
+    /// It ended with an error.
+    Failed,
     /// It was killed, or its machine failed: it ended without saying so.
     Killed,
 }
@@ -204,13 +207,19 @@ impl Runs {
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
         let evals = reader.evals()?;
         let counters = reader.counters()?;
-        let log = (state == State::Killed || state == State::Stopped).then(|| run.last_words());
-        let end = notes::early_end(state, done, run.planned(), log.flatten());
+        let why = match state {
+            State::Failed => messages::failure(&run.folder),
+            State::Killed | State::Stopped => run.last_words(),
+            State::Running | State::Finished => None,
+        };
+        let end = notes::early_end(state, done, run.planned(), why);
         let no_config = config.is_none().then(|| {
             "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
         });
         let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
         notes.extend(tina_record::notes::notes(&steps, &evals, config));
+        let warnings = messages::warnings(&run.folder).into_iter();
+        notes.extend(warnings.map(|warning| format!("Warning {warning}")));
         // A change of the problems moves every curve, but the curves don't show it.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
             let problems = fs::read_to_string(run.folder.join(PROBLEMS_FILE));
@@ -303,6 +312,8 @@ impl Run {
         let has_address = self.folder.join(ADDRESS_FILE).exists();
         if has_address && age(&self.folder) < SILENCE {
             State::Running
+        } else if messages::failure(&self.folder).is_some() {
+            State::Failed
         } else if finished {
             State::Finished
         } else if has_address {

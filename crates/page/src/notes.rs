@@ -9,7 +9,7 @@ use crate::{
     turn::{self, Shape},
 };
 
-/// Says how an unfinished run ended: after which of its steps, and with which last line in its log.
+/// Says how an unfinished run ended: after which of its steps, and with which error, or last line in its log.
 pub(crate) fn early_end(
     state: State,
     step: u64,
@@ -19,6 +19,7 @@ pub(crate) fn early_end(
     let how = match state {
         State::Killed => "The run was killed, or its machine went down",
         State::Stopped => "The run ended before its last step",
+        State::Failed => return Some(format!("The run failed after step {step}: {}", last_words?)),
         State::Running | State::Finished => return None,
     };
     let of = planned.map_or_else(String::new, |planned| format!(" of {planned}"));

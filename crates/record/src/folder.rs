@@ -12,6 +12,7 @@ use tina_config::RunConfig;
 use crate::{
     atomic::replace_file,
     journal::{self, JournalError},
+    messages::{ERROR_FILE, WARNINGS_FILE},
 };
 
 /// The file with the address of the run's coordinator, while there is one.
@@ -41,7 +42,9 @@ pub const TOKENIZER_FILE: &str = "tokenizer.json";
 pub const PROBLEMS_FILE: &str = "problems.txt";
 
 /// Everything that a run leaves in its folder.
-const PARTS: [&str; 15] = [
+const PARTS: [&str; 17] = [
+    ERROR_FILE,
+    WARNINGS_FILE,
     JOURNAL_FILE,
     "run.db-wal",
     "run.db-shm",

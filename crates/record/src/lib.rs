@@ -8,6 +8,7 @@
 //!   [`Comparison`]: by which value the completions of a group are compared.
 //! - [`summary`]: what the records of steps and evaluations say. [`notes`]: what of that is wrong, and what helps.
 //!   [`answers`]: what is answered to many problems. [`statistics`]: pass@1, pass@k.
+//! - [`messages`]: the run's warnings, and why it failed.
 
 pub mod adapters;
 pub mod answers;
@@ -17,6 +18,7 @@ mod completion;
 pub mod folder;
 mod ids;
 pub mod journal;
+pub mod messages;
 pub mod notes;
 mod questions;
 pub mod statistics;

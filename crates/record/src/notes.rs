@@ -426,7 +426,8 @@ fn idle(seen: &Seen<'_>) -> Option<String> {
         // On a shared CPU the learner uses the cores that idle workers leave.
         Some(config) if shares_cpu(config) => return None,
         Some(config) if config.algorithm.max_staleness == 0 => {
-            "algorithm.max_staleness = 1 lets them sample ahead."
+            "if they have processors of their own, algorithm.max_staleness = 1 lets them sample ahead, but the run can then no \
+             longer be repeated byte for byte."
         }
         _ => "there are more workers than the learner can use.",
     };

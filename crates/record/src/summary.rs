@@ -9,6 +9,7 @@ use tina_proto::v1;
 use crate::{
     folder::JOURNAL_FILE,
     journal::{Counters, JournalError, Reader},
+    messages,
     notes::notes,
     statistics::Estimate,
 };
@@ -102,7 +103,10 @@ pub fn of_ended_run(
     let step = journal.steps_done()?;
     let tail = journal.steps(step.saturating_sub(TAIL as u64))?;
     let (counters, evals) = (journal.counters()?, journal.evals()?);
-    let (phase, message) = if step >= config.run.steps {
+    let failure = messages::failure(run_dir);
+    let (phase, message) = if failure.is_some() {
+        (v1::Phase::Failed, "")
+    } else if step >= config.run.steps {
         (v1::Phase::Done, "all steps are done")
     } else if has_stopped_improving(&evals, config.eval.patience) {
         (v1::Phase::Done, NO_GAIN)
@@ -119,6 +123,8 @@ pub fn of_ended_run(
         step,
         version: tail.last().and_then(|record| record.version.clone()),
         message: message.to_owned(),
+        error: failure.unwrap_or_default(),
+        warnings: messages::warnings(run_dir),
         ..v1::RunStatus::default()
     };
     Ok(Some(complete_report(

@@ -165,6 +165,9 @@ impl Scheduler {
         learner.trainable_parameters = ready.trainable_parameters;
         learner.model_parameters = ready.model_parameters;
         learner.held = Some(version);
+        if !ready.warning.is_empty() {
+            self.out.push(Command::Warn(ready.warning));
+        }
         let model = self.model_digest.get_or_insert(ready.model_digest.clone());
         if *model != ready.model_digest {
             let reason = format!(

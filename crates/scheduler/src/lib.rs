@@ -220,16 +220,13 @@ impl Scheduler {
         }
         if self.learner.as_ref().is_some_and(Learner::is_idle) {
             self.learner_wait += passed;
-        }
-        if !self.rounds.has_pending() {
-            let (mut slots, mut used) = (0u64, 0u64);
+        } else if self.batch.is_some() && !self.rounds.has_pending() {
+            let (mut workers, mut idle) = (0_u32, 0_u32);
             for worker in self.workers.usable() {
-                slots += u64::from(worker.slots);
-                used += (worker.in_flight.len() as u64).min(u64::from(worker.slots));
+                workers += 1;
+                idle += u32::from(worker.in_flight.is_empty());
             }
-            if slots > 0 {
-                self.rollout_wait += passed.mul_f64((slots - used) as f64 / slots as f64);
-            }
+            self.rollout_wait += passed * idle / workers.max(1);
         }
     }
 
@@ -238,8 +235,8 @@ impl Scheduler {
         self.policy.as_ref().map(|policy| policy.version)
     }
 
-    /// How long the learner had no batch, and how long slots were free because the step was not
-    /// done. The latter is weighted by the share of free slots.
+    /// How long the learner had no batch, and how long workers had nothing to do while it
+    /// computed. The latter is weighted by the share of such workers.
     pub fn waits(&self) -> (Duration, Duration) {
         (self.learner_wait, self.rollout_wait)
     }

@@ -21,10 +21,13 @@ use crate::{
 /// After this time without an event, a stream sends a sign of life.
 const SILENCE: Duration = Duration::from_secs(10);
 
+/// A stream that its client doesn't read for this long ends, because it keeps an engine from other adapters.
+const UNREAD: Duration = Duration::from_secs(60);
+
 pub(crate) type Events = mpsc::Sender<Result<String, std::convert::Infallible>>;
 
 async fn send(events: &Events, text: String) -> Result<(), ApiError> {
-    let sent = events.send(Ok(text)).await;
+    let sent = events.send_timeout(Ok(text), UNREAD).await;
     sent.map_err(|_| ApiError::new(499, "the client has hung up"))
 }
 

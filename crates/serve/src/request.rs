@@ -108,6 +108,7 @@ fn in_json_terms(message: &str) -> String {
 pub(crate) fn chat(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
     let format = &served.format;
     chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
+        check_length("messages", text, format)?;
         let tokens = format.text.tokenizer.encode(text);
         tokens.map_err(|error| ApiError::field("messages", error))
     })
@@ -243,6 +244,7 @@ fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, Api
         return Err(ApiError::field("prompt", shapes));
     };
     let encode = |text: &String| {
+        check_length("prompt", text, format)?;
         let tokens = format.text.tokenizer.encode_document(text);
         tokens.map_err(|error| ApiError::field("prompt", error))
     };
@@ -312,19 +314,28 @@ fn check_prompts(param: &str, prompts: &[Vec<u32>], format: &ChatFormat) -> Resu
             return Err(ApiError::field(param, "it has no tokens"));
         }
         if prompt.len() >= context {
-            // Agents recognise these words of Anthropic's, and shorten the conversation.
-            let problem = format!(
-                "prompt is too long: {} tokens > {context} maximum, with the answer",
-                prompt.len()
-            );
-            return Err(ApiError {
-                code: Some("context_length_exceeded"),
-                ..ApiError::field(param, problem)
-            });
+            return Err(too_long(param, prompt.len(), context));
         }
         check_ids(param, prompt, vocab)?;
     }
     Ok(())
+}
+
+/// Refuses a text that is far too long without tokenizing all of it, which takes seconds for each megabyte.
+fn check_length(param: &str, text: &str, format: &ChatFormat) -> Result<(), ApiError> {
+    let context = format.text.config.max_positions;
+    let tokens = format.text.tokenizer.tokens_beyond(text, context);
+    tokens.map_or(Ok(()), |tokens| Err(too_long(param, tokens, context)))
+}
+
+fn too_long(param: &str, tokens: usize, context: usize) -> ApiError {
+    // Agents recognise these words of Anthropic's, and shorten the conversation.
+    let problem =
+        format!("prompt is too long: {tokens} tokens > {context} maximum, with the answer");
+    ApiError {
+        code: Some("context_length_exceeded"),
+        ..ApiError::field(param, problem)
+    }
 }
 
 fn check_ids(param: &str, ids: &[u32], vocab: usize) -> Result<(), ApiError> {

@@ -17,8 +17,9 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{MethodRouter, any, get, post},
 };
+use futures::future::OptionFuture;
 use serde_json::{Map, Value, json};
-use tina_http::{HttpError, guard, now, read_bodies, typed, write_errors};
+use tina_http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed, write_errors};
 use tina_net::{
     auth::Admission,
     listener::{ListenError, ListenOptions, Listener},
@@ -49,6 +50,8 @@ struct Api {
     served: Arc<Served>,
     engines: Engines,
     answers: Arc<Semaphore>,
+    /// Held while a large request is read. Others wait here, and cost nothing if their clients leave.
+    large_request: Arc<Semaphore>,
     /// Seconds since 1970.
     started: u64,
 }
@@ -79,6 +82,7 @@ pub async fn serve(
         engines: Engines::new(Arc::clone(&served), true),
         served,
         answers: Arc::new(Semaphore::new(MAX_ANSWERS)),
+        large_request: Arc::new(Semaphore::new(1)),
         started: now(),
     });
     Ok(tina_http::serve(listener, |admission| {
@@ -221,7 +225,10 @@ async fn parse<T: Send + 'static>(
     f: impl FnOnce(&Map<String, Value>, &Served) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let served = Arc::clone(&api.served);
+    let turn = (body.len() > SMALL_BODY).then(|| Arc::clone(&api.large_request).acquire_owned());
+    let turn = OptionFuture::from(turn).await;
     let made = platform::run_blocking(move || {
+        let _turn = turn;
         let object = serde_json::from_slice(&body);
         let problem = |error| ApiError::new(400, format!("not a JSON object: {error}"));
         f(&object.map_err(problem)?, &served)

@@ -37,7 +37,9 @@ fn store_with(steps: std::ops::RangeInclusive<u64>) -> (tempfile::TempDir, Check
 }
 
 fn newest(store: &CheckpointStore, resume: u64) -> Option<Checkpoint> {
-    store.newest(&checkpoint(resume).version).unwrap()
+    store
+        .newest(&checkpoint(resume).version, &mut Vec::new())
+        .unwrap()
 }
 
 #[test]
@@ -74,9 +76,12 @@ fn the_step_made_from_the_recorded_version_is_the_one_to_go_on_from() {
 fn a_checkpoint_that_does_not_agree_with_the_record_is_passed_over() {
     let (_folder, store) = store_with(4..=5);
     let other = PolicyVersion::of_bytes(5, b"another adapter");
-    assert_eq!(store.newest(&other).unwrap(), Some(checkpoint(4)));
+    assert_eq!(
+        store.newest(&other, &mut Vec::new()).unwrap(),
+        Some(checkpoint(4))
+    );
     let other = PolicyVersion::of_bytes(4, b"another adapter");
-    assert_eq!(store.newest(&other).unwrap(), None);
+    assert_eq!(store.newest(&other, &mut Vec::new()).unwrap(), None);
 }
 
 #[test]
@@ -155,7 +160,12 @@ fn a_step_made_again_replaces_what_came_after_it() {
 fn another_run_in_the_same_folder_is_left_alone() {
     let (_folder, store) = store_with(1..=2);
     let other = CheckpointStore::new(store.folder(), "other");
-    assert_eq!(other.newest(&checkpoint(2).version).unwrap(), None);
+    assert_eq!(
+        other
+            .newest(&checkpoint(2).version, &mut Vec::new())
+            .unwrap(),
+        None
+    );
     for step in 1..=3 {
         other.save(&checkpoint(step)).unwrap();
     }

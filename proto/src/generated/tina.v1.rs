@@ -735,6 +735,9 @@ pub struct LearnerReady {
     /// As Hello's, with the numerics, which are not known before the model is loaded.
     #[prost(message, optional, tag = "8")]
     pub device: ::core::option::Option<DeviceInfo>,
+    /// What the user should know about this start, such as a damaged checkpoint; empty if nothing.
+    #[prost(string, tag = "9")]
+    pub warning: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LearnerHeartbeat {
@@ -2228,8 +2231,8 @@ pub struct RunStatus {
     /// The newest steps, oldest first (32 at most).
     #[prost(message, repeated, tag = "10")]
     pub tail: ::prost::alloc::vec::Vec<StepRecord>,
-    /// Of all time so far, seconds in which the learner had no batch / slots stood free because the
-    /// step was not done.
+    /// Of all time so far, seconds in which the learner had no batch / workers had nothing to do
+    /// while the learner computed.
     #[prost(double, tag = "11")]
     pub learner_wait_seconds: f64,
     #[prost(double, tag = "12")]
@@ -2264,6 +2267,9 @@ pub struct RunStatus {
     /// What is wrong with the run, and what helps: a sentence or two each.
     #[prost(string, repeated, tag = "40")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The newest warnings (5 at most), oldest first: restarts, refused workers, damaged checkpoints.
+    #[prost(string, repeated, tag = "41")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -17,7 +17,7 @@ use tina_record::{
 };
 use tina_scheduler::{Command, EvalDone, Event, StepDone, StreamId};
 
-use super::{EventLoop, Outcome, TaskResult};
+use super::{EventLoop, Outcome, RunEvent, TaskResult};
 
 fn cancel(group: GroupId, sample_indices: Vec<u32>) -> ToWorker {
     let group_id = group.to_wire();
@@ -215,7 +215,7 @@ impl EventLoop {
             && self.scheduler.steps_done() < self.config.run.steps
             && self.reporter.has_stopped_improving();
         if has_stopped {
-            self.reporter.warn(NO_GAIN.to_owned());
+            self.reporter.send(RunEvent::Note(NO_GAIN.to_owned()));
         }
         has_stopped
     }

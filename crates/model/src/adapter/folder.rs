@@ -47,10 +47,11 @@ impl AdapterFolder {
         let weights = read(ADAPTER_WEIGHTS)?;
         // Unsloth writes a regular expression here. The names of the weights say which modules it has chosen.
         let is_pattern = json["target_modules"].is_string();
-        if let Some(file) = SafeTensors::deserialize(&weights)
-            .ok()
-            .filter(|_| is_pattern)
-        {
+        let file = SafeTensors::deserialize(&weights).map_err(|error| {
+            let message = format!("not a safetensors file ({error}); was it cut off?");
+            ModelError::bad_file(&path.join(ADAPTER_WEIGHTS), message)
+        })?;
+        if is_pattern {
             let names = file.names().into_iter();
             let names = names.filter_map(|name| Some(name.split_once(".lora_")?.0.to_owned()));
             json["target_modules"] = names.collect();
