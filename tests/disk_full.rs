@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use crate::support::{Bench, STEPS};
+use crate::support::{Bench, STEPS, tina};
 
 /// A small disk, mounted at a folder.
 struct Disk(PathBuf);
@@ -72,6 +72,14 @@ fn a_run_whose_disk_is_full_stops_and_goes_on_when_there_is_room() {
             "it says what to do:\n{}",
             ended.stderr
         );
+        assert!(!ended.stderr.contains("--state-dir"), "{}", ended.stderr);
+        let mut status = tina();
+        let status = status
+            .current_dir(bench.path("."))
+            .args(["status", "full"])
+            .output();
+        let status = String::from_utf8(status.unwrap().stdout).unwrap();
+        assert!(status.contains("failed: "), "{status}");
         // What can't even begin says why, and harms nothing.
         let again = bench.up("full", &["--resume"]).finish();
         assert_eq!(again.status, Some(1), "{}", again.stdout);

@@ -344,18 +344,24 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
 
 /// How the model did on the held-out problems before and after training.
 fn tell_results(summary: &RunSummary) {
-    let told = |result: Option<Estimate>, words: fn(Estimate) -> String| {
-        result.map_or_else(|| "not measured".to_owned(), words)
+    let tell = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
+        let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
+        let problems = summary.problems;
+        println!("{what} on {problems} held-out problems: {before} before training, {after} after");
     };
     let accuracies = [summary.accuracy_before, summary.accuracy_after];
-    let (what, [before, after]) = match [summary.reward_before, summary.reward_after] {
-        [None, None] => ("Accuracy", accuracies.map(|one| told(one, words::percent))),
-        rewards => ("Mean reward", rewards.map(|one| told(one, words::number))),
-    };
-    println!(
-        "{what} on {} held-out problems: {before} before training, {after} after",
-        summary.problems
-    );
+    let is_graded = summary.reward_before.or(summary.reward_after).is_some();
+    if is_graded {
+        // Where all rewards of an evaluation were 0 or 1, their mean is its accuracy.
+        let rewards = [
+            summary.reward_before.or(accuracies[0]),
+            summary.reward_after.or(accuracies[1]),
+        ];
+        tell("Mean reward", rewards, words::number);
+    }
+    if !is_graded || summary.accuracy_after.is_some_and(|after| after.mean > 0.0) {
+        tell("Accuracy", accuracies, words::percent);
+    }
     if let Some(labels) = labels_text(&summary.labels) {
         println!("Right for each label: {labels}");
     }

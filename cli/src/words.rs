@@ -154,8 +154,13 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
 
 /// One line for an evaluation: of what, and on which problems.
 pub(crate) fn evaluation_of(what: &str, problems: &str, record: &v1::EvalRecord) -> String {
+    // A graded reward, such as that for half of a call, doesn't say how many answers are wholly right.
+    let right = match record.reward {
+        Some(_) if record.accuracy > 0.0 => format!("  {:.1} % right", 100.0 * record.accuracy),
+        _ => String::new(),
+    };
     format!(
-        "{what}: {} of {} {problems}{}  length {:.1}  {:.1} s",
+        "{what}: {} of {} {problems}{}{right}  length {:.1}  {:.1} s",
         reward_of(record).map_or_else(|| percent(accuracy_of(record)), number),
         record.problems,
         match record.samples {

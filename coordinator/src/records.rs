@@ -208,6 +208,7 @@ mod tests {
             logprobs: vec![0.0; tokens],
             finish_reason: reason.into(),
             versions: vec![span],
+            decode_seconds: tokens as f64 / 8.0,
             ..Default::default()
         };
         let mut completion = Completion::new(completion).unwrap();
@@ -317,6 +318,17 @@ mod tests {
         let text = "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n[[reward]]\n\
                     kind = \"numeric\"\n";
         let config = crate::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
+        // A resumed run has found all completions in its journal, and measured no time.
+        let resumed = StepDone {
+            version: done.version,
+            record: v1::StepRecord::default(),
+            logprob_mismatch: Vec::new(),
+            groups: done.groups.clone(),
+        };
+        assert_eq!(
+            step_record(resumed, &[], &config, &before, &now).seconds_sample,
+            0.75
+        );
         let record = step_record(done, &[], &config, &before, &now);
         assert_eq!(
             (

@@ -1,18 +1,24 @@
 //! `tina eval`: how good adapters are, with error bars.
 
+mod against;
+
 use std::{
     path::PathBuf,
     sync::{Arc, OnceLock},
 };
 
 use tina_coordinator::{
-    evaluation::{BASE, EvaluationOptions, HELD_OUT, PromptStyle, evaluate},
+    evaluation::{BASE, Evaluated, EvaluationOptions, HELD_OUT, PromptStyle, evaluate},
     load_config, load_run_config,
 };
 use tina_record::folder::CONFIG_FILE;
 
+use self::against::{AgainstArgs, Rival};
 use super::report;
-use crate::{Failure, run, shutdown::Stopped};
+use crate::{
+    Failure, run,
+    shutdown::{self, Stopped},
+};
 
 /// How problems are turned into prompts.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -87,6 +93,8 @@ pub(crate) struct Args {
     /// Print only the report, as one JSON object
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    against: AgainstArgs,
 }
 
 fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
@@ -142,11 +150,23 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         limit: args.limit,
         out: args.out.clone(),
         launch,
+        keeps_problems: false,
     })
 }
 
+/// Asks the other model, until the user asks to stop.
+async fn ask(rival: Rival, evaluated: Evaluated) -> Result<Vec<against::Results>, Failure> {
+    eprintln!("asking the other model");
+    tokio::select! {
+        results = tokio::task::spawn_blocking(move || rival.ask(&evaluated)) => Ok(results??),
+        () = shutdown::requested(None) => Err(Stopped.into()),
+    }
+}
+
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let options = options(args)?;
+    let mut options = options(args)?;
+    let rival = Rival::of(&args.against, &options.config, options.own_rewards)?;
+    options.keeps_problems = rival.is_some();
     let names = Arc::new(OnceLock::new());
     let view = run::View::of_evaluation(args.json, names.clone(), options.launch);
     let plan = |adapters: &[String]| drop(names.set(adapters.to_vec()));
@@ -158,14 +178,21 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         }
         outcome => outcome?,
     };
-    if args.json {
-        println!("{}", serde_json::to_string(&evaluated.report)?);
-    } else {
+    if !args.json {
         println!("\n{}", evaluated.report.markdown());
-        println!(
-            "The report: {}/report.md",
-            run::shortest(&evaluated.folder).display()
-        );
+        let folder = run::shortest(&evaluated.folder);
+        println!("The report: {}/report.md", folder.display());
+    }
+    let mut json = serde_json::to_value(&evaluated.report)?;
+    if let Some(rival) = rival.filter(|_| !evaluated.stopped_early) {
+        let results = ask(rival, evaluated.clone()).await?;
+        if !args.json {
+            println!("\n{}", against::table(&evaluated.report, &results));
+        }
+        json["against"] = serde_json::to_value(results)?;
+    }
+    if args.json {
+        println!("{json}");
     }
     if evaluated.stopped_early {
         eprintln!("Stopped early. Continue with: {}", run::same_command());

@@ -1,11 +1,12 @@
 //! `tina init`: a config for a file of problems, to start from.
 //!
 //! `columns` finds question and answer, `schedule` how long it learns, and `draft`
-//! writes the config.
+//! writes the config. With `writer` a larger model writes the problems first.
 
 mod columns;
 mod draft;
 mod schedule;
+mod writer;
 
 use std::{
     fs::File,
@@ -28,7 +29,7 @@ const MODEL: &str = "hf:HuggingFaceTB/SmolLM2-135M-Instruct";
 const UNIT_TESTS: &str = include_str!("../../../examples/rewards/unit_tests.py");
 
 /// Create a commented config for a file of problems, and show three of them as the model will see them
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
     /// The problems, in any form that data.source takes: a file with a question and an answer in each row
     problems: String,
@@ -53,10 +54,15 @@ pub(crate) struct Args {
     /// Overwrite an existing config
     #[arg(long)]
     overwrite: bool,
+    #[command(flatten)]
+    writer: writer::WriterArgs,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let source: Source = args.problems.parse()?;
+    let source: Source = match &args.writer.writer {
+        Some(_) => args.writer.writer_out.display().to_string().parse()?,
+        None => args.problems.parse()?,
+    };
     let out = match &args.out {
         Some(out) => out.clone(),
         None => PathBuf::from(format!("{}.toml", draft::plain(source.name()))),
@@ -67,10 +73,23 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             format!("{out} already exists; --overwrite replaces it, --out writes to another file");
         return Err(message.into());
     }
-    let columns = Columns::of(args, &source)?;
+    match &args.writer.writer {
+        Some(url) => write_config(&writer::write(args, url)?, &source, &out),
+        None if writer::tools_in(&args.problems).is_some() => Err(format!(
+            "{0} lists functions, but no requests for them. A larger model can write some: tina init {0} --writer URL \
+             --writer-model NAME. If you have requests: tina init REQUESTS --tools {0}",
+            args.problems
+        )
+        .into()),
+        None => write_config(args, &source, &out),
+    }
+}
+
+fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure> {
+    let columns = Columns::of(args, source)?;
     let model: ModelSource = args.model.parse()?;
     let mut model = tina_model::open_text(&model)?;
-    let draft = Draft::of(args, (&source, columns), &out, &model)?;
+    let draft = Draft::of(args, (source, columns), out, &model)?;
     let text = draft.to_toml();
     let folder = out.parent().unwrap_or(Path::new(""));
     let mut config = parse_config(&text, &out.display().to_string(), folder, &[])?;
@@ -79,7 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let problems = DataSet::load(&config, &renderer)?;
     let derived = fill_unset(&mut config, &model, &problems);
 
-    write(&out, &text, args.overwrite)?;
+    write(out, &text, args.overwrite)?;
     if let Some(judge) = draft.judge().filter(|judge| !judge.exists()) {
         write(judge, UNIT_TESTS, false)?;
     }

@@ -25,14 +25,14 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_data::{DataSet, Prompt, PromptRenderer};
+use tina_data::{DataSet, Problem, Prompt, PromptRenderer};
 use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_proto::version::{hex, sha256};
 use tina_record::{
     folder::{EVALUATIONS, JOURNAL_FILE, RunFolder},
     journal::Reader,
 };
-use tina_reward::{Accuracy, Reward, RewardKind};
+use tina_reward::{Accuracy, Gold, Reward, RewardKind};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -88,6 +88,18 @@ pub struct EvaluationOptions {
     pub out: Option<PathBuf>,
     /// Whether to start the workers of this machine that the config names.
     pub launch: bool,
+    /// Whether [`Evaluated::problems`] is wanted.
+    pub keeps_problems: bool,
+}
+
+/// The problems of a suite, for asking another model.
+#[derive(Clone, Debug)]
+pub struct SuiteProblems {
+    pub name: String,
+    /// Each problem with its system message.
+    pub problems: Vec<(Problem, Option<String>)>,
+    /// The right answers that the run was trained on, if it is the run's own suite.
+    pub answers: Vec<Gold>,
 }
 
 fn of_suite(name: &str, message: &str) -> CoordinatorError {
@@ -108,6 +120,8 @@ pub struct Evaluated {
     pub folder: PathBuf,
     /// Whether it was stopped before its end. The same command continues it.
     pub stopped_early: bool,
+    /// It is empty unless the options ask for it.
+    pub problems: Vec<SuiteProblems>,
 }
 
 /// An evaluation that is known to be possible.
@@ -115,6 +129,7 @@ struct Loaded {
     prepared: PreparedRun,
     asked: report::Asked,
     notes: Vec<String>,
+    problems: Vec<SuiteProblems>,
 }
 
 /// Evaluates until all is done, stopped or failed. What an earlier start did is not done again.
@@ -157,6 +172,7 @@ pub async fn evaluate(
         report,
         folder,
         stopped_early,
+        problems: loaded.problems,
     })
 }
 
@@ -232,7 +248,8 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let adapters = adapters::find(&options.adapters, &run.run_dir(), &lora, &text.config)?;
     let (names, fixed_policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
 
-    let (prompts, sizes) = prompts(options, &found, &mut text)?;
+    let mut problems = Vec::new();
+    let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems)?;
     let data = DataSet::to_evaluate(&prompts);
     let mut notes = vec![format!(
         "{} problems ({}), {} each, for {}",
@@ -290,40 +307,68 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
         prepared,
         asked,
         notes,
+        problems,
     })
 }
 
-/// The prompts of all suites, each named after its suite, and the number that each suite has.
+/// The prompts of one suite, and its problems if the options ask for them.
+fn read_suite(
+    options: &EvaluationOptions,
+    suite: &suites::Suite,
+    renderer: &PromptRenderer<'_>,
+) -> Result<(Vec<Prompt>, Option<SuiteProblems>), CoordinatorError> {
+    let (run, name) = (&options.config, suite.name.clone());
+    let limit = options.limit.unwrap_or(usize::MAX);
+    if let Some(source) = &suite.source {
+        let system = run.data.system_prompt.clone();
+        let system = system.filter(|_| options.prompt == PromptStyle::Config);
+        let problems = suites::read(suite, source, run, options.prompt, limit)?;
+        let prompts = problems
+            .iter()
+            .map(|one| renderer.render_as(one, system.as_deref()));
+        let prompts = prompts.collect::<Result<_, _>>()?;
+        let kept = options.keeps_problems.then(|| SuiteProblems {
+            name,
+            problems: problems
+                .into_iter()
+                .map(|one| (one, system.clone()))
+                .collect(),
+            answers: Vec::new(),
+        });
+        return Ok((prompts, kept));
+    }
+    // The run asks its own problems, since its template may need fields that only it knows. An earlier release may have read
+    // them otherwise when the run began.
+    let journal = Reader::open(&run.run_dir().join(JOURNAL_FILE))?;
+    let begun_with = journal.map(|journal| journal.problems()).transpose()?;
+    let data = DataSet::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
+    let problems = options
+        .keeps_problems
+        .then(|| data.held_out_problems(run, renderer, limit));
+    let kept = problems.transpose()?.map(|problems| SuiteProblems {
+        name,
+        problems,
+        answers: data.train().map(|prompt| prompt.gold.clone()).collect(),
+    });
+    let prompts = data.held_out(limit).into_iter().map(Arc::unwrap_or_clone);
+    Ok((prompts.collect(), kept))
+}
+
+/// The prompts of all suites, each named after its suite, and the number that each suite has. `problems` gets those that
+/// the options ask for.
 #[allow(clippy::type_complexity, reason = "two lists that belong together")]
 fn prompts(
     options: &EvaluationOptions,
     suites: &[suites::Suite],
     text: &mut TextModel,
+    problems: &mut Vec<SuiteProblems>,
 ) -> Result<(Vec<Prompt>, Vec<(String, usize)>), CoordinatorError> {
     let run = &options.config;
     let renderer = PromptRenderer::new(run, text)?;
-    let system = match options.prompt {
-        PromptStyle::Config => run.data.system_prompt.as_deref(),
-        PromptStyle::Paper => None,
-    };
-    let limit = options.limit.unwrap_or(usize::MAX);
     let (mut all, mut sizes) = (Vec::new(), Vec::new());
     for suite in suites {
-        let rendered: Vec<Prompt> = match &suite.source {
-            Some(source) => suites::read(suite, source, run, options.prompt, limit)?
-                .iter()
-                .map(|problem| renderer.render_as(problem, system))
-                .collect::<Result<_, _>>()?,
-            // The run asks its own problems, since its template may need fields that only it knows.
-            None => {
-                // An earlier release may have read the problems otherwise when the run began.
-                let journal = Reader::open(&run.run_dir().join(JOURNAL_FILE))?;
-                let begun_with = journal.map(|journal| journal.problems()).transpose()?;
-                let data = DataSet::read_again(run, &renderer, &|_| {}, begun_with.as_deref())?;
-                let held_out = data.held_out(limit).into_iter();
-                held_out.map(Arc::unwrap_or_clone).collect()
-            }
-        };
+        let (rendered, kept) = read_suite(options, suite, &renderer)?;
+        problems.extend(kept);
         if rendered.is_empty() {
             let message = "there are no problems in it (data.held_out)";
             return Err(of_suite(&suite.name, message));

@@ -73,10 +73,6 @@ pub(super) struct JudgeClient {
     /// An error if the API key isn't there.
     server: Result<Arc<OpenAiServer>, String>,
     slots: Semaphore,
-    /// Some models that think take no other temperature than their own.
-    has_own_temperature: AtomicBool,
-    /// OpenAI has a newer name for `max_tokens`, which other servers don't know.
-    wants_max_completion_tokens: AtomicBool,
     /// Completions of one prompt are often equal, and a question is paid only once.
     replies: Mutex<HashMap<String, Arc<OnceCell<String>>>>,
     has_answered: AtomicBool,
@@ -95,8 +91,6 @@ impl JudgeClient {
             config: config.clone(),
             server: server.map(|server| Arc::new(server.with_patience(patience))),
             slots: Semaphore::new(config.slots as usize),
-            has_own_temperature: AtomicBool::new(false),
-            wants_max_completion_tokens: AtomicBool::new(false),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),
             failed_starts: AtomicU32::new(0),
@@ -223,61 +217,20 @@ impl JudgeClient {
             is_config: true,
             lacks_credit: false,
         })?;
-        let answer = loop {
-            let body = self.body(question);
-            let (server, sent) = (server.clone(), body.clone());
-            let answer = platform::run_blocking(move || server.ask("chat/completions", sent));
-            match answer.await.map_err(Failure::passing)? {
-                Err(error) if self.adapt(&body, &error) => {}
-                answer => break answer?,
-            }
-        };
+        let messages = json!([
+            {"role": "system", "content": INSTRUCTIONS},
+            {"role": "user", "content": question},
+        ]);
+        let body =
+            json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
+        let answer = platform::run_blocking(move || server.chat(body));
+        let answer = answer.await.map_err(Failure::passing)??;
         self.has_answered.store(true, Relaxed);
         let content = answer["choices"][0]["message"]["content"].as_str();
         let content = content.ok_or_else(|| Failure::passing("the judge's answer has no text"))?;
         let usd = self.price(&answer["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);
         Ok((content.to_owned(), usd))
-    }
-
-    fn body(&self, question: &str) -> Value {
-        let limit = if self.wants_max_completion_tokens.load(Relaxed) {
-            "max_completion_tokens"
-        } else {
-            "max_tokens"
-        };
-        let mut body = json!({
-            "messages": [
-                {"role": "system", "content": INSTRUCTIONS},
-                {"role": "user", "content": question},
-            ],
-            limit: self.config.max_tokens,
-        });
-        if !self.has_own_temperature.load(Relaxed) {
-            body["temperature"] = 0.into();
-        }
-        body
-    }
-
-    /// If a server refused this request for a field that others need, later ones do without. Returns whether another
-    /// try may succeed.
-    fn adapt(&self, sent: &Value, error: &ServerError) -> bool {
-        let said = error.to_string();
-        let fields = [
-            (
-                "max_completion_tokens",
-                "max_tokens",
-                &self.wants_max_completion_tokens,
-            ),
-            ("temperature", "temperature", &self.has_own_temperature),
-        ];
-        let mut refused = fields.iter().filter(|(word, field, _)| {
-            error.status() == Some(400) && said.contains(word) && sent.get(field).is_some()
-        });
-        refused.next().is_some_and(|(_, _, is_refused)| {
-            is_refused.store(true, Relaxed);
-            true
-        })
     }
 
     fn price(&self, usage: &Value) -> f64 {

@@ -19,13 +19,14 @@ use tina_proto::version::{Sha256, hex};
 use tina_reward::{Comma, Gold};
 
 use super::{
-    AskedWith, DataError, DataReport, PromptRenderer, SourceReport,
+    AskedWith, DataError, DataReport, Problem, PromptRenderer, SourceReport,
     mixture::Mixture,
     packed::Packed,
+    read_problems,
     sieve::Prepared,
     spec::{SourceSpec, Sources},
 };
-use tina_config::{RunConfig, Shares};
+use tina_config::{BadRows, RunConfig, Shares};
 
 /// A problem as the model is asked it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -337,6 +338,39 @@ impl DataSet {
     pub fn held_out(&self, count: usize) -> Vec<Arc<Prompt>> {
         let first = self.held_out.iter().take(count);
         first.map(|number| self.prompts.get(*number)).collect()
+    }
+
+    /// The problems of the first `count` held-out prompts, each with its system message. A set keeps only prompts, so the
+    /// config's sources are read again.
+    pub fn held_out_problems(
+        &self,
+        config: &RunConfig,
+        renderer: &PromptRenderer<'_>,
+        count: usize,
+    ) -> Result<Vec<(Problem, Option<String>)>, DataError> {
+        let prompts = self.held_out(count);
+        let ids: HashSet<&str> = prompts.iter().map(|prompt| &*prompt.id).collect();
+        let mut by_text = HashMap::new();
+        for spec in Sources::of(config, &Reading::default())?.all() {
+            let prefix = spec
+                .prefix
+                .as_ref()
+                .map_or(String::new(), |name| format!("{name}/"));
+            for problem in read_problems(&spec.source, &spec.format, BadRows::Skip)?.problems {
+                if ids.contains(&*format!("{prefix}{}", problem.id)) {
+                    let text = renderer.render_as(&problem, spec.system.as_deref())?.text;
+                    by_text
+                        .entry(text)
+                        .or_insert((problem, spec.system.clone()));
+                }
+            }
+        }
+        let found: Option<_> = prompts
+            .iter()
+            .map(|prompt| by_text.remove(&prompt.text))
+            .collect();
+        let changed = "this release reads them otherwise than the one that began the run; name their file with --suite";
+        found.ok_or_else(|| DataError::source("the held-out problems", changed))
     }
 
     /// The place of a held-out prompt in the set that this one is a part of.

@@ -3,6 +3,7 @@
 use std::{
     env, fmt,
     io::Read as _,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
 };
@@ -26,6 +27,15 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// The status of an answer that has to be paid for first.
 const NO_CREDIT: u16 = 402;
 
+/// Fields of a chat that some servers refuse, each with the word that their error has. Some models that think take no other
+/// temperature than their own, and OpenAI has a newer name for `max_tokens`. A schema may be refused in any words.
+const OPTIONAL_FIELDS: [(&str, &str); 4] = [
+    ("max_tokens", "max_completion_tokens"),
+    ("temperature", "temperature"),
+    ("seed", "seed"),
+    ("response_format", ""),
+];
+
 /// A server gives no usable answer. The text names the URL.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
@@ -38,6 +48,15 @@ impl ServerError {
             HubError::Status { status, .. } => Some(status),
             _ => None,
         }
+    }
+
+    pub fn is_timeout(&self) -> bool {
+        let HubError::Network { source, .. } = &self.0 else {
+            return false;
+        };
+        let timed_out = |error: &std::io::Error| error.kind() == std::io::ErrorKind::TimedOut;
+        matches!(source, ureq::Error::Timeout(_))
+            || matches!(source, ureq::Error::Io(error) if timed_out(error))
     }
 
     /// Whether nothing is answered any more until somebody pays.
@@ -54,6 +73,15 @@ pub struct OpenAiServer {
     agent: Agent,
     patience: Duration,
     pause: Duration,
+    /// Which of [`OPTIONAL_FIELDS`] the server has refused.
+    refuses: [AtomicBool; OPTIONAL_FIELDS.len()],
+}
+
+impl fmt::Display for OpenAiServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let model = self.model.as_deref().unwrap_or("the model");
+        write!(f, "{model} at {}", self.base)
+    }
 }
 
 impl fmt::Debug for OpenAiServer {
@@ -90,6 +118,7 @@ impl OpenAiServer {
             agent: agent_with(PATIENCE),
             patience: PATIENCE,
             pause: PAUSE,
+            refuses: Default::default(),
         })
     }
 
@@ -105,6 +134,27 @@ impl OpenAiServer {
             agent: agent_with(silence),
             patience,
             ..self
+        }
+    }
+
+    /// Asks for a chat completion. If the server refuses a field that others need, this and later requests do without it.
+    pub fn chat(&self, mut body: Value) -> Result<Value, ServerError> {
+        loop {
+            let fields = || OPTIONAL_FIELDS.iter().zip(&self.refuses);
+            for ((field, _), _) in fields().filter(|(_, is_refused)| is_refused.load(Relaxed)) {
+                let value = body.as_object_mut().and_then(|body| body.remove(*field));
+                if let Some(value) = value.filter(|_| *field == "max_tokens") {
+                    body["max_completion_tokens"] = value;
+                }
+            }
+            let error = match self.ask("chat/completions", body.clone()) {
+                Err(error) if matches!(error.status(), Some(400 | 422)) => error,
+                answer => return answer,
+            };
+            let said = error.to_string();
+            let refused = fields()
+                .find(|((field, word), _)| said.contains(word) && body.get(field).is_some());
+            refused.ok_or(error)?.1.store(true, Relaxed);
         }
     }
 

@@ -687,3 +687,19 @@ fn a_second_worker_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew(
     assert_eq!(closed(2, "here:2", "10.0.0.1:5002"), None);
     assert_eq!(closed(3, "here:2", "10.0.0.1:5003"), Some(2));
 }
+
+#[test]
+fn workers_wait_only_while_the_learner_computes() {
+    let mut bench = Bench::new(plan());
+    bench.worker_joins(0, 64, "cpu-x");
+    bench.learner_joins();
+    bench.loads(0, version(0), &[-1.0, -2.0]);
+    // Eight samples leave most slots free, but the worker is busy with them.
+    bench.wait(2);
+    bench.samples_are_done();
+    bench.wait(3);
+    assert_eq!(
+        bench.scheduler.waits(),
+        (Duration::from_secs(2), Duration::from_secs(3))
+    );
+}

@@ -1,8 +1,10 @@
 //! Ollama's `Modelfile` for a GGUF file: the model is asked as the run's evaluation asked it.
 
+mod tools;
+
 use serde_json::json;
 use tina_config::RunConfig;
-use tina_data::{QuestionTemplate, turn};
+use tina_data::{QuestionTemplate, ToolList, turn};
 use tina_model::{ChatTemplate, TextModel};
 
 // What stands for texts while the chat template is taken apart.
@@ -22,7 +24,13 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
     let template = turns
         .as_ref()
         .map_or_else(|| prompt.clone(), |turns| turns.template(&prompt));
-    let default = turns.and_then(|turns| turns.default_system);
+    let functions = ToolList::of_config(config).ok().flatten();
+    let with_tools = functions.and_then(|list| tools::template(model, list.functions()));
+    // Beside functions a template's own system message is either left out or part of their text.
+    let default = turns
+        .and_then(|turns| turns.default_system)
+        .filter(|_| with_tools.is_none());
+    let template = with_tools.unwrap_or(template);
     let system = config.data.system_prompt.clone().or(default);
     let system = system.map_or_else(String::new, |text| format!("SYSTEM \"\"\"{text}\"\"\"\n"));
 

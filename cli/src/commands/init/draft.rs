@@ -8,7 +8,7 @@ use std::{
 
 use tina_config::{BadRows, scheme};
 use tina_data::{
-    Problem, PromptTemplate, RowFormat, Source, ToolChat, ToolList, ToolReader,
+    Problem, PromptTemplate, RowFormat, Source, SourceProblems, ToolChat, ToolList, ToolReader,
     answer_kinds::AnswerKind,
     instruction::{asks_itself, instruction, subject},
     read_problems,
@@ -92,12 +92,7 @@ impl Draft {
         out: &Path,
         model: &TextModel,
     ) -> Result<Self, Failure> {
-        let template = PromptTemplate::field("question");
-        let format = RowFormat {
-            tools: Some(tool_reader(args)?),
-            ..RowFormat::new(&columns.question, &columns.answer, template)
-        };
-        let read = read_problems(source, &format, BadRows::Skip)?;
+        let read = read(args, source, &columns)?;
         let asks = asks_itself(read.problems.iter().map(|one| one.question.as_str()));
         let subject = subject(&columns.answer).filter(|_| !asks);
         let golds = read.problems.iter();
@@ -334,6 +329,20 @@ impl Draft {
 /// A string as TOML writes it.
 fn text(text: &str) -> String {
     Value::from(text).to_string()
+}
+
+/// The problems in these columns, without bad rows.
+pub(super) fn read(
+    args: &Args,
+    source: &Source,
+    columns: &Columns,
+) -> Result<SourceProblems, Failure> {
+    let template = PromptTemplate::field("question");
+    let format = RowFormat {
+        tools: Some(tool_reader(args)?),
+        ..RowFormat::new(&columns.question, &columns.answer, template)
+    };
+    Ok(read_problems(source, &format, BadRows::Skip)?)
 }
 
 /// What finds calls in the rows.

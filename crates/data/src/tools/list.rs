@@ -88,6 +88,11 @@ impl ToolList {
         &self.text
     }
 
+    /// Why a function of this list doesn't take these arguments. `None` if it does.
+    pub fn refusal(&self, name: &str, arguments: &Map<String, Value>) -> Option<String> {
+        super::schema::refusal(&self.get(name)?["parameters"], arguments)
+    }
+
     /// The description of a function.
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
         let mut functions = self.functions.iter().map(|tool| &tool["function"]);

@@ -1,0 +1,177 @@
+//! `tina eval --against`: a model behind an API answers the same problems.
+
+use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
+
+use serde::Serialize;
+use tina_config::RunConfig;
+use tina_coordinator::evaluation::{Evaluated, EvaluationReport, SuiteProblems};
+use tina_data::answer_kinds::AnswerKind;
+use tina_hub::OpenAiServer;
+use tina_record::statistics::{Estimate, mean_share};
+use tina_reward::Judge;
+use tina_writer::{Price, Question, RemoteModel, Reply};
+
+use crate::{Failure, words};
+
+/// Requests under way at a time.
+const SLOTS: usize = 4;
+/// Large models say more than a trained one, and may think first. They get at least this many tokens.
+const MAX_TOKENS: u32 = 2048;
+const PATIENCE: Duration = Duration::from_secs(600);
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Comparison with another model")]
+pub(super) struct AgainstArgs {
+    /// Address of an OpenAI-compatible API whose model answers the same problems
+    #[arg(long, value_name = "URL")]
+    against: Option<String>,
+    /// Name of the model, where the API has several
+    #[arg(long, value_name = "NAME", requires = "against")]
+    against_model: Option<String>,
+    /// Environment variable with the API's key
+    #[arg(long, value_name = "VARIABLE", requires = "against")]
+    against_key_env: Option<String>,
+    /// Dollars for a million tokens that the model reads and writes, e.g. 0.15,0.6
+    #[arg(long, value_name = "INPUT,OUTPUT", requires = "against")]
+    against_price: Option<Price>,
+}
+
+/// The model to compare with, and what judges its answers.
+pub(super) struct Rival {
+    name: String,
+    server: OpenAiServer,
+    price: Option<Price>,
+    judge: Judge,
+}
+
+/// One model's results on one suite.
+#[derive(Debug, Serialize)]
+pub(super) struct Results {
+    model: String,
+    suite: String,
+    pass_at_1: Estimate,
+    ms_per_answer: f64,
+    /// `None` if no price is known.
+    usd_per_thousand: Option<f64>,
+}
+
+impl Rival {
+    /// The model that the arguments name, if any. `own_rewards` says that the config's rewards judge answers.
+    pub(super) fn of(
+        args: &AgainstArgs,
+        config: &RunConfig,
+        own_rewards: bool,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(url) = &args.against else {
+            return Ok(None);
+        };
+        let reward = config.reward.get(config.eval_reward());
+        let judge = match own_rewards {
+            true => reward.and_then(|reward| reward.kind.rule().judge()),
+            false => Some(Judge::Answer),
+        };
+        let judge = judge.filter(|_| !own_rewards || !config.has_environment()).ok_or(
+            "--against: the run's evaluations (eval.reward) must compare with right answers, as accuracy and tool_call do",
+        )?;
+        let server = OpenAiServer::new(
+            url,
+            args.against_model.as_deref(),
+            args.against_key_env.as_deref(),
+        )
+        .map_err(|error| format!("--against-key-env: {error}"))?;
+        Ok(Some(Self {
+            name: args.against_model.as_ref().unwrap_or(url).clone(),
+            server: server.with_patience(PATIENCE),
+            price: args.against_price,
+            judge,
+        }))
+    }
+
+    /// Asks the model all problems of an evaluation. Its replies stay in the evaluation's folder. This blocks.
+    pub(super) fn ask(self, evaluated: &Evaluated) -> Result<Vec<Results>, String> {
+        let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
+        let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
+        let results = |suite: &SuiteProblems| {
+            let requests: Vec<_> = questions(suite)
+                .map(|one| one.request(max_tokens))
+                .collect();
+            let (replies, error) = model.ask_all(&requests);
+            if let Some(error) = error {
+                return Err(format!(
+                    "--against: {error}. The same command goes on where it was"
+                ));
+            }
+            let right = suite
+                .problems
+                .iter()
+                .zip(&replies)
+                .map(|((problem, _), reply)| {
+                    let judged = self
+                        .judge
+                        .explain(&problem.answer, &reply.text, &problem.prompt);
+                    f64::from(judged.outcome.verdict() == Some(true))
+                });
+            let mean = |of: &dyn Fn(&Reply) -> f64| {
+                replies.iter().map(of).sum::<f64>() / replies.len().max(1) as f64
+            };
+            let usd =
+                |price: Price| mean(&|reply| price.usd(reply.input_tokens, reply.output_tokens));
+            Ok(Results {
+                model: self.name.clone(),
+                suite: suite.name.clone(),
+                pass_at_1: mean_share(&right.collect::<Vec<_>>()),
+                ms_per_answer: 1000.0 * mean(&|reply| reply.seconds),
+                usd_per_thousand: self.price.map(|price| 1000.0 * usd(price)),
+            })
+        };
+        evaluated.problems.iter().map(results).collect()
+    }
+}
+
+/// A suite's problems as questions. A trained model knows labels that its prompts don't list, so the other is told them.
+fn questions(suite: &SuiteProblems) -> impl Iterator<Item = Question> {
+    let problems = suite.problems.iter().map(|(problem, _)| problem);
+    let golds: Vec<_> = problems.map(|one| (&*one.prompt, &one.answer)).collect();
+    let known = suite.answers.iter().map(|gold| ("", gold));
+    let labels = match AnswerKind::of(&known.chain(golds).collect::<Vec<_>>(), false) {
+        AnswerKind::Labels(labels) => BTreeSet::from_iter(labels),
+        _ => BTreeSet::new(),
+    };
+    suite.problems.iter().map(move |(problem, system)| {
+        let mut problem = problem.clone();
+        if !labels.iter().all(|label| problem.prompt.contains(label)) {
+            let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+            problem.prompt += &format!("\nAnswer with one of: {}.", labels.join(", "));
+        }
+        Question::of(&problem, system.as_deref())
+    })
+}
+
+/// A table of the adapters' results beside those of the other model.
+pub(super) fn table(report: &EvaluationReport, others: &[Results]) -> String {
+    let mut table = "| model | suite | right (95 % interval) | ms an answer | 1,000 answers |\n| --- | --- | --- | --- | --- |\n".to_owned();
+    let own = report.adapters.iter().flat_map(|adapter| {
+        adapter.suites.iter().map(|suite| {
+            let answers = (suite.problems * report.samples as usize).max(1) as f64;
+            Results {
+                model: adapter.adapter.clone(),
+                suite: suite.suite.clone(),
+                pass_at_1: suite.pass_at_1,
+                ms_per_answer: 1000.0 * suite.seconds / answers,
+                usd_per_thousand: (suite.cost_usd > 0.0).then(|| 1000.0 * suite.cost_usd / answers),
+            }
+        })
+    });
+    for row in own.collect::<Vec<_>>().iter().chain(others) {
+        let price = row.usd_per_thousand.map_or("-".to_owned(), words::dollars);
+        let (model, suite, right) = (&row.model, &row.suite, words::percent(row.pass_at_1));
+        let _ = writeln!(
+            table,
+            "| {model} | {suite} | {right} | {:.0} | {price} |",
+            row.ms_per_answer
+        );
+    }
+    table
+        + "\nAdapters answer many problems at once, and their time is divided among these. The other model's is that of one \
+           request. Prices follow from cost.usd_per_hour and --against-price.\n"
+}

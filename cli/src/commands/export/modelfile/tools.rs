@@ -1,0 +1,113 @@
+//! Ollama's template for a model that was trained on one list of functions.
+//!
+//! The list stands in the template as text, exactly as in training. The rest is found by rendering a conversation of marks, and
+//! taking what stands between them.
+
+use serde_json::{Map, Value, json};
+use tina_chat::Renderer;
+use tina_model::TextModel;
+
+use super::{first_token, literal};
+
+/// The marks of [`conversation`], in the order in which a template writes them.
+const MARKS: [&str; 9] = [
+    "@q1@", "@f1@", ARGUMENTS, "@f2@", ARGUMENTS, "@r1@", "@r2@", "@answer@", "@q2@",
+];
+const ARGUMENTS: &str = r#"{"@a@": 1}"#;
+
+fn conversation() -> Vec<Value> {
+    let call = |id: &str, name: &str| json!({"id": id, "type": "function", "function": {"name": name, "arguments": {"@a@": 1}}});
+    let result =
+        |id: &str, text: &str| json!({"role": "tool", "tool_call_id": id, "content": text});
+    vec![
+        json!({"role": "user", "content": "@q1@"}),
+        json!({"role": "assistant", "content": "", "tool_calls": [call("000000001", "@f1@"), call("000000002", "@f2@")]}),
+        result("000000001", "@r1@"),
+        result("000000002", "@r2@"),
+        json!({"role": "assistant", "content": "@answer@"}),
+        json!({"role": "user", "content": "@q2@"}),
+    ]
+}
+
+/// The template in Go's language. `None` if the model's own doesn't write calls as JSON.
+pub(super) fn template(model: &TextModel, tools: &[Value]) -> Option<String> {
+    let renderer = Renderer::new(model.chat.as_ref()?, &model.tokenizer, tools, Map::new());
+    let first = first_token(model);
+    let render = |system: Option<&str>| {
+        let text = renderer
+            .conversation(conversation(), system.map(str::to_owned))
+            .ok()?;
+        Some(text.strip_prefix(&first).unwrap_or(&text).to_owned())
+    };
+    of_texts(&render(None)?, &render(Some("@system@"))?)
+}
+
+/// The template for what [`conversation`] is rendered as, without a system message and with one.
+fn of_texts(text: &str, with_system: &str) -> Option<String> {
+    let (mut parts, mut rest) = (Vec::new(), text);
+    for mark in MARKS {
+        let (before, behind) = rest.split_once(mark)?;
+        parts.push(before);
+        rest = behind;
+    }
+    let [
+        start,
+        call,
+        arguments,
+        next_call,
+        _,
+        result,
+        next_result,
+        answer,
+        user,
+    ] = parts[..]
+    else {
+        return None;
+    };
+    // Ollama takes the text with which calls begin from the template, so that one must be plain.
+    let call = call
+        .strip_prefix(rest)
+        .filter(|call| !call.contains("{{"))?;
+    let (before_system, behind_system) =
+        with_system.split_once(MARKS[0])?.0.split_once("@system@")?;
+    let [start, before_system, behind_system, assistant] =
+        [start, before_system, behind_system, rest].map(literal);
+    let [arguments, next_call, result, next_result, answer, user] =
+        [arguments, next_call, result, next_result, answer, user].map(literal);
+    Some(format!(
+        "{{{{ if .Tools }}}}{{{{ end }}}}\
+         {{{{ if .System }}}}{before_system}{{{{ .System }}}}{behind_system}{{{{ else }}}}{start}{{{{ end }}}}\
+         {{{{ $last := \"\" }}}}{{{{ range .Messages }}}}{{{{ if ne .Role \"system\" }}}}\
+         {{{{ if eq .Role \"user\" }}}}{{{{ if $last }}}}{user}{{{{ end }}}}{{{{ .Content }}}}\
+         {{{{ else if eq .Role \"tool\" }}}}{{{{ if eq $last \"tool\" }}}}{next_result}{{{{ else }}}}{result}{{{{ end }}}}{{{{ .Content }}}}\
+         {{{{ else }}}}{{{{ if eq $last \"tool\" }}}}{answer}{{{{ else }}}}{assistant}{{{{ end }}}}{{{{ .Content }}}}\
+         {{{{ if .ToolCalls }}}}{call}{{{{ range $at, $call := .ToolCalls }}}}{{{{ if $at }}}}{next_call}{{{{ end }}}}\
+         {{{{ $call.Function.Name }}}}{arguments}{{{{ $call.Function.Arguments }}}}{{{{ end }}}}{{{{ end }}}}\
+         {{{{ end }}}}{{{{ $last = .Role }}}}{{{{ end }}}}{{{{ end }}}}\
+         {{{{ if eq $last \"tool\" }}}}{answer}{{{{ else }}}}{assistant}{{{{ end }}}}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_functions_stand_in_the_template_as_text() {
+        let turns = r#"[U]@q1@[A]<c>@f1@:{"@a@": 1}</c><c>@f2@:{"@a@": 1}</c>[T]@r1@[T]@r2@[A]@answer@[U]@q2@[A]"#;
+        let with_system = format!("[S]@system@ f({{{{x)){turns}");
+        let template = of_texts(&format!("[S]f(x){turns}"), &with_system).unwrap();
+        for part in [
+            r#"{{ if .System }}[S]{{ .System }}{{ " f({{x))[U]" }}{{ else }}[S]f(x)[U]{{ end }}"#,
+            "{{ if .ToolCalls }}<c>{{ range $at, $call := .ToolCalls }}{{ if $at }}</c><c>{{ end }}",
+            r#"{{ if eq $last "tool" }}[T]{{ else }}</c>[T]{{ end }}"#,
+        ] {
+            assert!(template.contains(part), "{part}: {template}");
+        }
+        // Some models write calls as Python.
+        assert_eq!(
+            of_texts(&turns.replace(ARGUMENTS, "(@a@=1)"), &with_system),
+            None
+        );
+    }
+}

@@ -1,0 +1,167 @@
+//! `tina init --writer`: a larger model writes the problems before the config is made.
+
+use std::{
+    fs,
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tina_data::{Source, ToolList};
+use tina_hub::OpenAiServer;
+use tina_writer::{Price, Task, Writer};
+
+use super::{Args, columns::Columns, draft};
+use crate::{Failure, run::same_command, words};
+
+/// The model that writes problems.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Problems that a larger model writes")]
+pub(super) struct WriterArgs {
+    /// Address of an OpenAI-compatible API whose model writes the problems, e.g. http://127.0.0.1:11434/v1. PROBLEMS
+    /// is then a list of functions, or a few rows
+    #[arg(long, value_name = "URL")]
+    pub(super) writer: Option<String>,
+    /// Name of the model, where the API has several
+    #[arg(long, value_name = "NAME", requires = "writer")]
+    writer_model: Option<String>,
+    /// Environment variable with the API's key
+    #[arg(long, value_name = "VARIABLE", requires = "writer")]
+    writer_key_env: Option<String>,
+    /// Dollars for a million tokens that the model reads and writes, e.g. 0.15,0.6
+    #[arg(long, value_name = "INPUT,OUTPUT", requires = "writer")]
+    writer_price: Option<Price>,
+    /// Number of problems to write
+    #[arg(long, value_name = "N", default_value = "1000", requires = "writer")]
+    writer_rows: NonZeroUsize,
+    /// File for the problems. The same command continues it
+    #[arg(
+        long,
+        value_name = "FILE",
+        default_value = "problems.jsonl",
+        requires = "writer"
+    )]
+    pub(super) writer_out: PathBuf,
+    /// Number of requests under way at a time
+    #[arg(long, value_name = "N", default_value = "8", requires = "writer")]
+    writer_slots: NonZeroUsize,
+    /// Maximum length of a reply, thoughts included
+    #[arg(
+        long,
+        value_name = "TOKENS",
+        default_value_t = 2048,
+        requires = "writer"
+    )]
+    writer_max_tokens: u32,
+    /// Seconds that a reply may take, retries included
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 300,
+        requires = "writer"
+    )]
+    writer_timeout: u32,
+}
+
+/// The functions in a file that lists some. Rows may have a field `name` too, so a function needs parameters.
+pub(super) fn tools_in(file: &str) -> Option<ToolList> {
+    let is_small = fs::metadata(file).ok()?.len() < 16 << 20;
+    let text = is_small.then(|| fs::read_to_string(file).ok())??;
+    let tools = ToolList::parse(&text).ok()?;
+    let has_schema =
+        |tool: &serde_json::Value| tool["function"]["parameters"]["properties"].is_object();
+    tools.functions().iter().any(has_schema).then_some(tools)
+}
+
+/// Has the problems written. Returns the arguments that make a config for them.
+pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
+    let own = &args.writer;
+    let (task, tools) = match tools_in(&args.problems) {
+        Some(tools) => (Task::of_tools(tools), Some(args.problems.clone())),
+        None => (task_of_rows(args)?, args.tools.clone()),
+    };
+    let [question, answer] = task.fields().map(|field| Some(field.to_owned()));
+    let server = OpenAiServer::new(
+        url,
+        own.writer_model.as_deref(),
+        own.writer_key_env.as_deref(),
+    )
+    .map_err(|error| format!("--writer-key-env: {error}"))?
+    .with_patience(Duration::from_secs(own.writer_timeout.into()));
+    let (file, rows) = (&own.writer_out, own.writer_rows.get());
+    let writer = Writer::open(
+        task,
+        server,
+        file,
+        rows,
+        own.writer_slots.get(),
+        own.writer_max_tokens,
+    )?;
+    let cost = |input: u64, output: u64| {
+        let usd = own
+            .writer_price
+            .map_or(0.0, |price| price.usd(input, output));
+        format!(
+            "{input} tokens to read and {output} to write{}",
+            words::cost(", ", usd)
+        )
+    };
+    let (input, output) = writer.estimate();
+    println!(
+        "Writing {rows} problems to {}: about {}",
+        file.display(),
+        cost(input, output)
+    );
+    let outcome = writer.run(|kept| println!("{kept} of {rows}"));
+    println!(
+        "{} has {} problems by the writer. That took {}",
+        file.display(),
+        outcome.kept,
+        cost(outcome.input_tokens, outcome.output_tokens)
+    );
+    for (what, items) in [
+        ("Left out", outcome.left_out()),
+        ("Less than their share", outcome.short),
+    ] {
+        if !items.is_empty() {
+            println!("{what}: {}", items.join("; "));
+        }
+    }
+    if let Some(failure) = outcome.failure {
+        return Err(stopped(&failure, file).into());
+    }
+    Ok(Args {
+        problems: file.display().to_string(),
+        tools,
+        question,
+        answer,
+        ..args.clone()
+    })
+}
+
+fn task_of_rows(args: &Args) -> Result<Task, Failure> {
+    let source: Source = args.problems.parse()?;
+    let columns = Columns::of(args, &source)?;
+    let problems = draft::read(args, &source, &columns)?.problems;
+    if problems.is_empty() {
+        return Err(format!(
+            "{}: there are neither functions nor problems in it",
+            args.problems
+        )
+        .into());
+    }
+    Ok(Task::of_rows(
+        &problems,
+        [&columns.question, &columns.answer],
+        args.tools.is_some(),
+    ))
+}
+
+fn stopped(failure: &str, file: &Path) -> String {
+    format!(
+        "the writer was given up: {failure}. What it wrote is kept, and its replies are in {}. The same command goes on from \
+         there, also with other --writer options:\n  {}",
+        Writer::state_dir(file).display(),
+        same_command()
+    )
+}

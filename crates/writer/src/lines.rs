@@ -1,0 +1,41 @@
+//! Files of JSON Lines that only grow, and that survive a process being killed.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+};
+
+use serde::de::DeserializeOwned;
+
+#[derive(Debug)]
+pub(crate) struct LineFile {
+    path: PathBuf,
+    file: File,
+}
+
+impl LineFile {
+    /// Opens or creates the file, and returns those of its lines that can be read. Only one process may have it open.
+    pub(crate) fn open<T: DeserializeOwned>(path: &Path) -> Result<(Self, Vec<T>), String> {
+        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        let file = File::options().create(true).append(true).open(path);
+        let file = file.map_err(failed)?;
+        if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
+            return Err(format!("{} is in use by another process", path.display()));
+        }
+        let bytes = fs::read(path).map_err(failed)?;
+        // An editor or a kill may have left the last line without its end.
+        if bytes.last().is_some_and(|last| *last != b'\n') {
+            (&file).write_all(b"\n").map_err(failed)?;
+        }
+        let lines = bytes.split(|byte| *byte == b'\n');
+        let lines = lines.filter_map(|line| serde_json::from_slice(line).ok());
+        let path = path.to_owned();
+        Ok((Self { path, file }, lines.collect()))
+    }
+
+    pub(crate) fn append(&self, line: &serde_json::Value) -> Result<(), String> {
+        let written = (&self.file).write_all(format!("{line}\n").as_bytes());
+        written.map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+}

@@ -1,0 +1,215 @@
+//! A model behind OpenAI's API, whose replies are stored in a file.
+
+use std::{
+    collections::HashMap,
+    path::Path,
+    str::FromStr,
+    sync::{Mutex, OnceLock, PoisonError},
+    thread,
+    time::Instant,
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tina_data::Problem;
+use tina_hub::{OpenAiServer, ServerError};
+use tina_proto::version::{hex, sha256};
+
+use crate::lines::LineFile;
+
+/// Dollars for a million tokens that a model reads, and for a million that it writes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Price {
+    input: f64,
+    output: f64,
+}
+
+impl FromStr for Price {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let number = |text: &str| {
+            text.trim()
+                .parse()
+                .ok()
+                .filter(|usd| (0.0..1e6).contains(usd))
+        };
+        let both = text.split_once(',');
+        let both = both.and_then(|(input, output)| number(input).zip(number(output)));
+        let (input, output) = both.ok_or("two numbers are needed, such as 0.15,0.6")?;
+        Ok(Self { input, output })
+    }
+}
+
+impl Price {
+    pub fn usd(self, input_tokens: u64, output_tokens: u64) -> f64 {
+        (self.input * input_tokens as f64 + self.output * output_tokens as f64) / 1e6
+    }
+}
+
+/// A conversation that a model is asked to answer.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Question {
+    pub messages: Vec<Value>,
+    pub tools: Vec<Value>,
+}
+
+impl Question {
+    /// A problem as a run asks it. `system` is the system message of one that has none.
+    pub fn of(problem: &Problem, system: Option<&str>) -> Self {
+        let turn = |role: &str, content: &str| json!({"role": role, "content": content});
+        let (mut messages, tools) = match &problem.tool_chat {
+            Some(chat) => (chat.messages.clone(), chat.tools.functions().to_vec()),
+            None => {
+                let earlier = problem
+                    .earlier
+                    .iter()
+                    .map(|one| turn(&one.role, &one.content));
+                (
+                    earlier.chain([turn("user", &problem.prompt)]).collect(),
+                    Vec::new(),
+                )
+            }
+        };
+        if messages
+            .first()
+            .is_some_and(|first| first["role"] != "system")
+        {
+            messages.splice(..0, system.map(|text| turn("system", text)));
+        }
+        Self { messages, tools }
+    }
+
+    /// The request for the model's likeliest answer.
+    pub fn request(&self, max_tokens: u32) -> Value {
+        let mut messages = self.messages.clone();
+        // The API wants the arguments of earlier calls as text.
+        let calls = messages
+            .iter_mut()
+            .filter_map(|one| one.get_mut("tool_calls")?.as_array_mut());
+        for arguments in calls
+            .flatten()
+            .map(|call| &mut call["function"]["arguments"])
+        {
+            if !arguments.is_string() {
+                *arguments = arguments.to_string().into();
+            }
+        }
+        let mut request = json!({"messages": messages, "temperature": 0, "max_tokens": max_tokens});
+        if !self.tools.is_empty() {
+            request["tools"] = self.tools.clone().into();
+        }
+        request
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Reply {
+    /// What the model said. Its calls follow as `<tool_call>`, which rewards read.
+    pub text: String,
+    pub input_tokens: u64,
+    pub output_tokens: u64,
+    /// How long the model took.
+    pub seconds: f64,
+}
+
+#[derive(Debug)]
+pub struct RemoteModel {
+    server: OpenAiServer,
+    /// How many requests are under way at a time.
+    slots: usize,
+    file: LineFile,
+    /// The stored replies, by the hash of server and request.
+    replies: Mutex<HashMap<String, Reply>>,
+}
+
+impl RemoteModel {
+    /// `file` has the replies that the server has given before, and gets the new ones.
+    pub fn open(server: OpenAiServer, slots: usize, file: &Path) -> Result<Self, String> {
+        let (file, replies) = LineFile::open(file)?;
+        Ok(Self {
+            server,
+            slots,
+            file,
+            replies: Mutex::new(replies.into_iter().collect()),
+        })
+    }
+
+    /// The replies to these requests. After an error no more are sent, and the replies end before the first that is missing.
+    pub fn ask_all(&self, requests: &[Value]) -> (Vec<Reply>, Option<String>) {
+        let replies: Vec<OnceLock<Reply>> = requests.iter().map(|_| OnceLock::new()).collect();
+        let (waiting, error) = (Mutex::new(requests.iter().zip(&replies)), OnceLock::new());
+        let next = || {
+            waiting
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .next()
+        };
+        let work = || {
+            while let Some((request, reply)) = next().filter(|_| error.get().is_none()) {
+                match self.ask(request) {
+                    Ok(new) => drop(reply.set(new)),
+                    Err(new) => drop(error.set(new)),
+                }
+            }
+        };
+        thread::scope(|scope| (0..self.slots).for_each(|_| drop(scope.spawn(work))));
+        let replies = replies.into_iter().map_while(OnceLock::into_inner);
+        (replies.collect(), error.into_inner())
+    }
+
+    fn ask(&self, request: &Value) -> Result<Reply, String> {
+        let key = hex(&sha256(format!("{} {request}", self.server).as_bytes())[..16]);
+        let replies = || self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(reply) = replies().get(&key) {
+            return Ok(reply.clone());
+        }
+        let began = Instant::now();
+        let answer = self.server.chat(request.clone());
+        let answer = answer.map_err(|error| explain(&error))?;
+        let message = &answer["choices"][0]["message"];
+        if !message.is_object() {
+            return Err(format!(
+                "{} doesn't answer as OpenAI's API does",
+                self.server
+            ));
+        }
+        let tokens = |name: &str| answer["usage"][name].as_u64().unwrap_or(0);
+        let reply = Reply {
+            text: text_with_calls(message),
+            input_tokens: tokens("prompt_tokens"),
+            output_tokens: tokens("completion_tokens"),
+            seconds: began.elapsed().as_secs_f64(),
+        };
+        self.file.append(&json!([key, reply]))?;
+        replies().insert(key, reply.clone());
+        Ok(reply)
+    }
+}
+
+fn text_with_calls(message: &Value) -> String {
+    let mut text = message["content"].as_str().unwrap_or_default().to_owned();
+    for call in message["tool_calls"].as_array().into_iter().flatten() {
+        let (name, arguments) = (&call["function"]["name"], &call["function"]["arguments"]);
+        let arguments = match arguments.as_str().map(str::trim) {
+            Some("") => "{}".to_owned(),
+            text => text.map_or_else(|| arguments.to_string(), str::to_owned),
+        };
+        text += &format!(
+            "\n<tool_call>\n{{\"name\": {name}, \"arguments\": {arguments}}}\n</tool_call>"
+        );
+    }
+    text
+}
+
+fn explain(error: &ServerError) -> String {
+    let what = match error.status() {
+        _ if error.lacks_credit() => "it has no credit left",
+        _ if error.is_timeout() => "it is too slow",
+        Some(401 | 403) => "it wants another key",
+        Some(404) => "it doesn't know this address or model",
+        Some(_) => "it refuses a request",
+        None => "it can't be reached",
+    };
+    format!("{what} ({error})")
+}

@@ -1,0 +1,221 @@
+//! What problems are written about, and how one is asked and stored.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use tina_data::{Problem, ToolList};
+use tina_reward::{Gold, Judge};
+
+use crate::Question;
+
+/// The answer to requests that no function fits. One sentence is easier to learn than many.
+pub(crate) const NO_FUNCTION: &str = "I have no function for that.";
+/// One in so many problems with functions is a request that none of them fits.
+const WITHOUT_CALL: usize = 10;
+/// The most given rows that a request shows.
+pub(crate) const SHOWN: usize = 12;
+/// The most words of a label.
+const LABEL_WORDS: usize = 4;
+
+/// What the problems are about.
+#[derive(Clone, Debug)]
+pub struct Task {
+    /// The functions that requests need. Without any, problems are like the given rows.
+    pub(crate) tools: ToolList,
+    pub(crate) given: Vec<Example>,
+    /// The names of the fields for question and answer, in rows without functions.
+    fields: [String; 2],
+    /// Whether each row has to list the functions, because no file does.
+    rows_have_tools: bool,
+}
+
+/// A question with its right answer.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Example {
+    pub(crate) messages: Vec<Value>,
+    /// A text, or a list of calls as JSON.
+    pub(crate) answer: String,
+}
+
+/// The problems of one kind. Each kind gets its share of all problems.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Kind {
+    /// Requests for the function with this description.
+    Call(Value),
+    NoCall,
+    Label(String),
+    /// Questions with any answer.
+    Open,
+}
+
+impl Kind {
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Call(function) => function["name"].as_str().unwrap_or_default(),
+            Self::NoCall => "requests without a call",
+            Self::Label(label) => label,
+            Self::Open => "rows",
+        }
+    }
+}
+
+impl Example {
+    /// The user's last words.
+    pub(crate) fn request(&self) -> &str {
+        let last = self.messages.iter().rfind(|one| one["role"] == "user");
+        last.and_then(|last| last["content"].as_str())
+            .unwrap_or_default()
+    }
+
+    /// What is equal for two examples that differ only in case, blanks and punctuation.
+    pub(crate) fn key(&self) -> String {
+        let said = self.messages.iter().filter(|one| one["role"] == "user");
+        let said = said
+            .filter_map(|one| one["content"].as_str())
+            .flat_map(str::chars);
+        let counts = |c: &char| !c.is_whitespace() && !".,!?;:'\"".contains(*c);
+        said.filter(counts).flat_map(char::to_lowercase).collect()
+    }
+}
+
+impl Task {
+    /// Requests for these functions.
+    pub fn of_tools(tools: ToolList) -> Self {
+        Self {
+            tools,
+            given: Vec::new(),
+            fields: ["question", "answer"].map(str::to_owned),
+            rows_have_tools: false,
+        }
+    }
+
+    /// More problems like these, whose question and answer are in these `fields`. `has_tools_file` says that a file lists
+    /// their functions.
+    pub fn of_rows(problems: &[Problem], fields: [&str; 2], has_tools_file: bool) -> Self {
+        let chat = problems.iter().find_map(|one| one.tool_chat.as_ref());
+        let example = |problem: &Problem| Example {
+            messages: Question::of(problem, None).messages,
+            answer: problem.answer.text().to_owned(),
+        };
+        let mut task = Self {
+            given: problems.iter().map(example).collect(),
+            rows_have_tools: !has_tools_file,
+            ..Self::of_tools(chat.map(|chat| (*chat.tools).clone()).unwrap_or_default())
+        };
+        if fields[0] != fields[1] {
+            task.fields = fields.map(str::to_owned);
+        }
+        task
+    }
+
+    /// The names of the fields for question and answer in the rows that are written.
+    pub fn fields(&self) -> [&str; 2] {
+        match self.has_tools() {
+            true => ["messages"; 2],
+            false => [&self.fields[0], &self.fields[1]],
+        }
+    }
+
+    pub(crate) fn has_tools(&self) -> bool {
+        !self.tools.functions().is_empty()
+    }
+
+    /// The given answers, if they are labels: short, and some of them come again.
+    pub(crate) fn labels(&self) -> Vec<&str> {
+        let labels: BTreeSet<&str> = self.given.iter().map(|one| one.answer.trim()).collect();
+        let are_short = labels
+            .iter()
+            .all(|one| one.split_whitespace().count() <= LABEL_WORDS);
+        let are_labels = are_short && labels.len() > 1 && 3 * labels.len() <= 2 * self.given.len();
+        labels.into_iter().filter(|_| are_labels).collect()
+    }
+
+    /// The kinds of problems, each with its share of `rows`.
+    pub(crate) fn shares(&self, rows: usize) -> Vec<(Kind, usize)> {
+        let calls = self
+            .tools
+            .functions()
+            .iter()
+            .map(|tool| Kind::Call(tool["function"].clone()));
+        let labels = self
+            .labels()
+            .into_iter()
+            .map(|label| Kind::Label(label.to_owned()));
+        let (kinds, without_call): (Vec<Kind>, _) = match self.has_tools() {
+            true => (calls.collect(), rows / WITHOUT_CALL),
+            false => (labels.collect(), 0),
+        };
+        if kinds.is_empty() {
+            return vec![(Kind::Open, rows)];
+        }
+        let (rest, count) = (rows - without_call, kinds.len());
+        let share = |(at, kind)| (kind, rest / count + usize::from(at < rest % count));
+        let shares = kinds.into_iter().enumerate().map(share);
+        let shares = shares.chain([(Kind::NoCall, without_call)]);
+        shares.filter(|(_, share)| *share > 0).collect()
+    }
+
+    /// The question of an example without its answer. Given rows show what is to be done, where no functions do.
+    pub(crate) fn question(&self, example: &Example) -> Question {
+        let mut messages = Vec::new();
+        if !self.has_tools() {
+            let mut rule = "Answer as in the examples, with the answer only.".to_owned();
+            if !self.labels().is_empty() {
+                rule += &format!(" It is one of: {}.", self.labels().join(", "));
+            }
+            messages.push(json!({"role": "system", "content": rule}));
+            for shown in self
+                .given
+                .iter()
+                .step_by(self.given.len().div_ceil(SHOWN).max(1))
+            {
+                messages.push(json!({"role": "user", "content": shown.request()}));
+                messages.push(json!({"role": "assistant", "content": shown.answer}));
+            }
+        }
+        messages.extend_from_slice(&example.messages);
+        let tools = self.tools.functions().to_vec();
+        Question { messages, tools }
+    }
+
+    /// Whether a reply to [`Task::question`] has the example's answer, by the rule that training rewards.
+    pub(crate) fn agrees(&self, example: &Example, reply: &str) -> bool {
+        let judge = if self.has_tools() {
+            Judge::Calls
+        } else {
+            Judge::Answer
+        };
+        let asked = format!("Answer with one of: {}.", self.labels().join(", "));
+        let verdict = judge.explain(&Gold::read(&example.answer), reply, &asked);
+        // Long texts have no verdict, unless they are the same.
+        verdict.outcome.verdict() == Some(true) || reply.trim() == example.answer.trim()
+    }
+
+    /// The example as a line of the file.
+    pub(crate) fn row(&self, example: &Example) -> Value {
+        if !self.has_tools() {
+            let [question, answer] = self.fields();
+            let asked = match example.messages.len() {
+                1 => example.request().into(),
+                _ => Value::from(example.messages.clone()),
+            };
+            return json!({question: asked, answer: example.answer});
+        }
+        let answer = match serde_json::from_str::<Vec<Value>>(&example.answer) {
+            Ok(calls) if !calls.is_empty() => calling(calls),
+            _ => json!({"role": "assistant", "content": example.answer}),
+        };
+        let mut row = json!({"messages": ([&example.messages[..], &[answer]].concat())});
+        if self.rows_have_tools {
+            row["tools"] = self.tools.functions().into();
+        }
+        row
+    }
+}
+
+/// The assistant's turn that makes these calls.
+pub(crate) fn calling(calls: Vec<Value>) -> Value {
+    let call = |(function, id)| json!({"id": format!("{id:09}"), "type": "function", "function": function});
+    let calls: Value = calls.into_iter().zip(1..).map(call).collect();
+    json!({"role": "assistant", "content": null, "tool_calls": calls})
+}

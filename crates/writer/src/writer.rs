@@ -1,0 +1,293 @@
+//! Has a model write problems, checks each of them, and appends those that pass to a file.
+//!
+//! It works in rounds. A round asks for batches of each kind that lacks problems, and then asks each new example again
+//! without its answer. All that it does follows from the model's replies, which are stored. So a writer that was killed
+//! goes through the same rounds again without a request, and continues where they end.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    fs,
+    path::{Path, PathBuf},
+};
+
+use serde_json::Value;
+use tina_hub::OpenAiServer;
+
+use crate::{
+    RemoteModel, Reply, Task,
+    batch::{Batch, EXAMPLES, Flaw},
+    lines::LineFile,
+    task::{Example, Kind},
+};
+
+/// A kind is given up after this many batches in a row that brought no problem.
+const VAIN_BATCHES: usize = 4;
+/// The writer is given up if this many batches brought no problem at all.
+const FIRST_BATCHES: usize = 8;
+/// Bytes of a token, and tokens of an example and of an answer, for estimates.
+const TOKEN_BYTES: usize = 4;
+const EXAMPLE_TOKENS: usize = 60;
+const ANSWER_TOKENS: usize = 40;
+
+/// How far the problems of one kind are.
+#[derive(Debug)]
+struct Share {
+    kind: Kind,
+    wanted: usize,
+    kept: usize,
+    batches: usize,
+    /// How many batches there had been when the last problem was kept.
+    fruitful: usize,
+}
+
+/// What a writer has done, in all its starts together.
+#[derive(Clone, Debug, Default)]
+pub struct Outcome {
+    pub kept: usize,
+    pub input_tokens: u64,
+    pub output_tokens: u64,
+    /// Why the writer ended with far too few problems, if it did.
+    pub failure: Option<String>,
+    /// The kinds that got less than their share, each with how many it got.
+    pub short: Vec<String>,
+    left_out: BTreeMap<Flaw, usize>,
+}
+
+impl Outcome {
+    /// What was left out, and why.
+    pub fn left_out(&self) -> Vec<String> {
+        let line = |(flaw, count): (&Flaw, _)| format!("{count} {}", flaw.as_str());
+        self.left_out.iter().map(line).collect()
+    }
+}
+
+#[derive(Debug)]
+pub struct Writer {
+    task: Task,
+    model: RemoteModel,
+    slots: usize,
+    max_tokens: u32,
+    shares: Vec<Share>,
+    /// The keys of all examples so far, kept or not.
+    seen: HashSet<String>,
+    problems: LineFile,
+    /// Has the key of each problem that was ever added to the file, so that none comes back that a person has corrected.
+    added_file: LineFile,
+    added: HashSet<String>,
+    outcome: Outcome,
+}
+
+impl Writer {
+    /// The folder beside a file of problems in which a writer keeps what it needs to continue.
+    pub fn state_dir(file: &Path) -> PathBuf {
+        file.with_extension("writer")
+    }
+
+    /// A writer of `rows` problems to this file, with `slots` requests under way and replies of up to `max_tokens`.
+    pub fn open(
+        task: Task,
+        server: OpenAiServer,
+        file: &Path,
+        rows: usize,
+        slots: usize,
+        max_tokens: u32,
+    ) -> Result<Self, String> {
+        let state = Self::state_dir(file);
+        if file.exists() && !state.exists() {
+            let file = file.display();
+            return Err(format!(
+                "{file} exists, and no writer has made it; --writer-out names another file"
+            ));
+        }
+        fs::create_dir_all(&state).map_err(|error| format!("{}: {error}", state.display()))?;
+        let model = RemoteModel::open(server, slots, &state.join("replies.jsonl"))?;
+        if !file.exists() {
+            let _ = fs::remove_file(state.join("added.jsonl"));
+        }
+        let (added_file, added) = LineFile::open(&state.join("added.jsonl"))?;
+        let share = |(kind, wanted)| Share {
+            kind,
+            wanted,
+            kept: 0,
+            batches: 0,
+            fruitful: 0,
+        };
+        Ok(Self {
+            shares: task.shares(rows).into_iter().map(share).collect(),
+            seen: task.given.iter().map(Example::key).collect(),
+            problems: LineFile::open::<Value>(file)?.0,
+            added: added.into_iter().collect(),
+            outcome: Outcome::default(),
+            task,
+            model,
+            slots,
+            max_tokens,
+            added_file,
+        })
+    }
+
+    /// About how many tokens the model will read and write, if a fifth of its examples is left out.
+    pub fn estimate(&self) -> (u64, u64) {
+        let tokens = |value: &Value| value.to_string().len() / TOKEN_BYTES;
+        let empty = Example {
+            messages: Vec::new(),
+            answer: String::new(),
+        };
+        let check = tokens(&self.task.question(&empty).request(0)) + EXAMPLE_TOKENS;
+        let (mut input, mut output) = (0, 0);
+        for Share { kind, wanted, .. } in &self.shares {
+            let examples = wanted * 5 / 4;
+            let batch = Batch {
+                task: &self.task,
+                kind,
+                number: 0,
+            };
+            input += examples.div_ceil(EXAMPLES) * tokens(&batch.request(0)["messages"])
+                + examples * check;
+            output += examples * (EXAMPLE_TOKENS + ANSWER_TOKENS);
+        }
+        (input as u64, output as u64)
+    }
+
+    /// Writes until each kind has its share or is given up. `progress` gets the number of problems after each round.
+    pub fn run(mut self, progress: impl Fn(usize)) -> Outcome {
+        let ended = self.rounds(progress);
+        let wanted: usize = self.shares.iter().map(|share| share.wanted).sum();
+        let is_poor = 2 * self.outcome.kept < wanted;
+        let poor = is_poor.then(|| "too little of what it writes can be used".to_owned());
+        let short = self.shares.iter().filter(|share| share.kept < share.wanted);
+        let short =
+            short.map(|share| format!("{} {} of {}", share.kind.name(), share.kept, share.wanted));
+        Outcome {
+            failure: ended.err().or(poor),
+            short: short.collect(),
+            ..self.outcome
+        }
+    }
+
+    fn rounds(&mut self, progress: impl Fn(usize)) -> Result<(), String> {
+        for example in self.task.given.clone() {
+            self.add(&example)?;
+        }
+        loop {
+            let batches = self.next_batches();
+            let asked: usize = self.shares.iter().map(|share| share.batches).sum();
+            if batches.is_empty() || self.outcome.kept == 0 && asked >= FIRST_BATCHES {
+                return Ok(());
+            }
+            let examples = self.write(&batches)?;
+            self.check(examples)?;
+            progress(self.outcome.kept);
+        }
+    }
+
+    /// The batches of the next round, each as the place of its share and its number. A round has work for all slots.
+    fn next_batches(&self) -> Vec<(usize, usize)> {
+        let is_open = |share: &&Share| {
+            share.kept < share.wanted && share.batches < share.fruitful + VAIN_BATCHES
+        };
+        let each = self
+            .slots
+            .div_ceil(self.shares.iter().filter(is_open).count().max(1));
+        let open = self
+            .shares
+            .iter()
+            .enumerate()
+            .filter(|(_, share)| is_open(share));
+        let batches = open.flat_map(|(at, share)| {
+            let count = (share.wanted - share.kept).div_ceil(EXAMPLES).min(each);
+            (share.batches..share.batches + count).map(move |number| (at, number))
+        });
+        batches.collect()
+    }
+
+    /// Asks for batches. Returns the examples that are new and fit their schemas, each with the place of its share.
+    fn write(&mut self, numbers: &[(usize, usize)]) -> Result<Vec<(usize, Example)>, String> {
+        let batch = |&(at, number): &(usize, usize)| Batch {
+            task: &self.task,
+            kind: &self.shares[at].kind,
+            number,
+        };
+        let requests: Vec<Value> = numbers
+            .iter()
+            .map(|one| batch(one).request(self.max_tokens))
+            .collect();
+        let (replies, error) = self.model.ask_all(&requests);
+        let read = numbers
+            .iter()
+            .zip(&replies)
+            .map(|(one, reply)| (one.0, batch(one).read(&reply.text)));
+        let read: Vec<_> = read.collect();
+        self.count(&replies);
+        error.map_or(Ok(()), Err)?;
+        let mut new = Vec::new();
+        for (at, examples) in read {
+            self.shares[at].batches += 1;
+            for example in examples {
+                match example {
+                    Ok(example) if self.seen.insert(example.key()) => new.push((at, example)),
+                    Ok(_) => self.leave_out(Flaw::Repeated),
+                    Err(flaw) => self.leave_out(flaw),
+                }
+            }
+        }
+        Ok(new)
+    }
+
+    /// Asks examples again without their answers, and keeps those that get the same one. It asks no more than are lacking.
+    fn check(&mut self, mut waiting: Vec<(usize, Example)>) -> Result<(), String> {
+        while !waiting.is_empty() {
+            waiting.retain(|(at, _)| self.shares[*at].kept < self.shares[*at].wanted);
+            let mut lacking: Vec<usize> = self
+                .shares
+                .iter()
+                .map(|share| share.wanted - share.kept)
+                .collect();
+            let asked = waiting.extract_if(.., |(at, _)| {
+                let is_needed = lacking[*at] > 0;
+                lacking[*at] -= usize::from(is_needed);
+                is_needed
+            });
+            let asked: Vec<(usize, Example)> = asked.collect();
+            let request = |(_, example): &(usize, Example)| {
+                self.task.question(example).request(self.max_tokens)
+            };
+            let (replies, error) = self
+                .model
+                .ask_all(&asked.iter().map(request).collect::<Vec<_>>());
+            self.count(&replies);
+            for ((at, example), reply) in asked.iter().zip(&replies) {
+                if !self.task.agrees(example, &reply.text) {
+                    self.leave_out(Flaw::Disputed);
+                    continue;
+                }
+                self.add(example)?;
+                let share = &mut self.shares[*at];
+                (share.kept, share.fruitful) = (share.kept + 1, share.batches);
+                self.outcome.kept += 1;
+            }
+            error.map_or(Ok(()), Err)?;
+        }
+        Ok(())
+    }
+
+    /// Appends a problem to the file, unless an earlier start has done so.
+    fn add(&mut self, example: &Example) -> Result<(), String> {
+        if self.added.insert(example.key()) {
+            self.problems.append(&self.task.row(example))?;
+            self.added_file.append(&example.key().into())?;
+        }
+        Ok(())
+    }
+
+    fn leave_out(&mut self, flaw: Flaw) {
+        *self.outcome.left_out.entry(flaw).or_default() += 1;
+    }
+
+    fn count(&mut self, replies: &[Reply]) {
+        for reply in replies {
+            self.outcome.input_tokens += reply.input_tokens;
+            self.outcome.output_tokens += reply.output_tokens;
+        }
+    }
+}

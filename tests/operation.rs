@@ -1,0 +1,234 @@
+//! What an operator meets: slow clients, stops at any moment, damaged files, and runs that have failed.
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    path::PathBuf,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use crate::support::{Bench, Server, tina};
+
+/// Less than the time after which a server gives up a slow client, so an answer can't have waited for that.
+const NO_WAIT: Duration = Duration::from_secs(25);
+
+/// Clients that have sent a part of a request: nothing, half of its head, the beginning of HTTP/2, or one byte of its body.
+fn slow_clients(address: &str, path: &str) -> Vec<TcpStream> {
+    let head =
+        format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\n");
+    let body = format!("{head}Content-Length: 900\r\n\r\n{{");
+    let parts = ["", &head, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &body];
+    let client = |part: &&str| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.write_all(part.as_bytes()).unwrap();
+        stream
+    };
+    parts.iter().cycle().take(200).map(client).collect()
+}
+
+fn post(address: &str, path: &str, body: &Value) -> String {
+    let (mut stream, body) = (TcpStream::connect(address).unwrap(), body.to_string());
+    stream.set_read_timeout(Some(NO_WAIT)).unwrap();
+    let head = format!("POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/json");
+    write!(
+        stream,
+        "{head}\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+    .unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    answer
+}
+
+fn printed(bench: &Bench, arguments: &[&str]) -> String {
+    let output = tina().current_dir(bench.path(".")).args(arguments).output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
+fn checkpoints(bench: &Bench, run: &str) -> Vec<PathBuf> {
+    let folder = fs::read_dir(bench.path(run).join("checkpoints")).unwrap();
+    let mut all: Vec<PathBuf> = folder.map(|entry| entry.unwrap().path()).collect();
+    all.sort();
+    all
+}
+
+fn newest_checkpoint(bench: &Bench, run: &str) -> u64 {
+    let newest = checkpoints(bench, run).pop().expect("a checkpoint");
+    newest.file_name().unwrap().to_str().unwrap()[..6]
+        .parse()
+        .unwrap()
+}
+
+#[test]
+fn slow_clients_keep_nobody_waiting() {
+    let bench = Bench::new();
+    let chat = json!({"messages": [{"role": "user", "content": "hi"}], "max_tokens": 2});
+    let session = json!({"tags": [], "user_metadata": {}, "sdk_version": "0.38.0"});
+    for (command, path, body) in [
+        ("serve", "/v1/chat/completions", chat),
+        ("tinker", "/api/v1/create_session", session),
+    ] {
+        let server = Server::start(&bench, &[command, "model"]);
+        let _slow = slow_clients(&server.address, path);
+        let answer = post(&server.address, path, &body);
+        assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    }
+    let mut up = bench.up("busy", &["--set", "run.steps=100000"]);
+    let _slow = slow_clients(&up.address(), "/");
+    up.wait_for_step(2);
+    up.signal("INT");
+    up.finish().summary_of_stopped();
+}
+
+#[test]
+fn a_text_that_can_t_fit_is_refused_by_its_beginning() {
+    let bench = Bench::new();
+    let server = Server::start(&bench, &["serve", "model"]);
+    // To tokenize all of it would take minutes.
+    let text = "word ".repeat(3_000_000);
+    for (path, body) in [
+        (
+            "/v1/chat/completions",
+            json!({"messages": [{"role": "user", "content": text}]}),
+        ),
+        ("/v1/completions", json!({ "prompt": text })),
+    ] {
+        let answer = post(&server.address, path, &body);
+        assert!(answer.contains("prompt is too long: 150000"), "{answer}");
+    }
+}
+
+#[test]
+fn a_stop_saves_the_last_step_in_the_folder_and_in_the_store() {
+    let bench = Bench::new();
+    fs::create_dir(bench.path("store")).unwrap();
+    let store = format!("run.store={}", bench.path("store").display());
+    let sets =
+        ["run.steps=100000", "learner.checkpoint_every=1000", &store].map(|set| ["--set", set]);
+    let arguments = [&sets.concat()[..], &["--resume-or-start"]].concat();
+    let mut done = 0;
+    for how in ["INT", "TERM", "control"] {
+        let mut up = bench.up("stopped", &arguments);
+        // The run was restored from the store, with the checkpoint of its last step.
+        up.wait_for_step(done + 2);
+        let log = fs::read_to_string(bench.path("runs/stopped/logs/learner.log")).unwrap();
+        assert!(
+            done == 0 || log.contains(&format!("restored from a checkpoint version={done}:")),
+            "{log}"
+        );
+        match how {
+            "control" => drop(printed(&bench, &["control", "stop", "stopped"])),
+            signal => up.signal(signal),
+        }
+        done = up.finish().summary_of_stopped()["steps"].as_u64().unwrap();
+        assert_eq!(newest_checkpoint(&bench, "runs/stopped"), done, "{how}");
+        fs::remove_dir_all(bench.path("runs/stopped")).unwrap();
+    }
+}
+
+#[test]
+fn damaged_checkpoints_are_named_on_the_terminal_in_the_status_and_on_the_page() {
+    let bench = Bench::new();
+    bench
+        .up("hurt", &["--set", "run.steps=3"])
+        .finish()
+        .summary();
+    let cut =
+        |checkpoint: &PathBuf| fs::write(checkpoint.join("optimizer.safetensors"), "cut").unwrap();
+    let resume = |steps: &str| {
+        let mut command = tina();
+        command.current_dir(bench.path("."));
+        command.args([
+            "up",
+            "run.toml",
+            "--resume",
+            "--set",
+            "run.name=hurt",
+            "--set",
+            steps,
+        ]);
+        Bench::launch(command, bench.path("runs/hurt")).finish()
+    };
+    let shown = || {
+        [
+            printed(&bench, &["status", "hurt"]),
+            printed(&bench, &["run", "report", "hurt", "--json"]),
+        ]
+    };
+    cut(&checkpoints(&bench, "runs/hurt")[1]);
+    let ended = resume("run.steps=4");
+    assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+    for text in shown().iter().chain([&ended.stdout]) {
+        assert!(
+            text.contains("optimizer.safetensors: its content") && text.contains("steps after 2"),
+            "{text}"
+        );
+    }
+
+    let whole = checkpoints(&bench, "runs/hurt")
+        .pop()
+        .unwrap()
+        .join("optimizer.safetensors");
+    let bytes = fs::read(&whole).unwrap();
+    checkpoints(&bench, "runs/hurt").iter().for_each(cut);
+    let ended = resume("run.steps=6");
+    assert_eq!(ended.status, Some(1), "{}", ended.stdout);
+    for text in shown().iter().chain([&ended.stderr]) {
+        assert!(
+            text.contains("can't go on from any checkpoint")
+                && text.contains("failed") | text.contains("error"),
+            "{text}"
+        );
+        assert!(
+            !text.contains("--resume goes on") && !text.contains("--resume continues"),
+            "{text}"
+        );
+    }
+    // Once the run goes on, it hasn't failed any more.
+    fs::write(whole, bytes).unwrap();
+    assert_eq!(resume("run.steps=6").status, Some(0));
+    assert!(shown().iter().all(|text| !text.contains("failed")));
+}
+
+#[test]
+fn a_damaged_adapter_and_a_start_that_begins_anew_are_named() {
+    let bench = Bench::new();
+    let mut waiting = bench.coordinator("early");
+    waiting.address();
+    waiting.signal("INT");
+    waiting.finish();
+    let again = printed(
+        &bench,
+        &[
+            "up",
+            "run.toml",
+            "--set",
+            "run.name=early",
+            "--set",
+            "run.steps=1",
+        ],
+    );
+    assert!(
+        again.contains("finished no step, so it begins anew"),
+        "{again}"
+    );
+
+    fs::write(
+        bench.path("runs/early/adapters/000001/adapter_model.safetensors"),
+        "cut",
+    )
+    .unwrap();
+    let mut sample = tina();
+    sample
+        .current_dir(bench.path("."))
+        .args(["sample", "--run", "early", "hi"]);
+    let error = String::from_utf8(sample.output().unwrap().stderr).unwrap();
+    assert!(
+        error.contains("adapter_model.safetensors: not a safetensors file"),
+        "{error}"
+    );
+}
