@@ -104,8 +104,14 @@ fn no_program_outlives_a_game_that_fails() {
         print(json.dumps({'id': episode['id'], 'score': 1}), flush=True)\n";
     fs::write(bench.path("game.py"), program).unwrap();
     let mut play = crate::support::tina();
-    play.current_dir(bench.path("."))
-        .args(["play", "run.toml", "--episodes", "8"]);
+    play.current_dir(bench.path(".")).args([
+        "play",
+        "run.toml",
+        "--set",
+        "run.name=game",
+        "--episodes",
+        "8",
+    ]);
     let ended = Bench::launch(play, bench.path("runs")).finish();
     let (_, behind) = ended.stderr.split_once("error: ").unwrap();
     assert!(

@@ -236,7 +236,7 @@ fn another_model_answers_the_same_held_out_problems() {
     let report = run(&bench, &[&against[..], &["--json"]].concat()).summary();
     let results = &report["against"][0];
     assert_eq!(
-        (&results["model"], &results["pass_at_1"]["mean"]),
+        (&results["model"], &results["pass_at_1"]["value"]),
         (&json!("large"), &json!(0.75))
     );
     assert!((results["usd_per_thousand"].as_f64().unwrap() - 2.0).abs() < 1e-9);

@@ -58,6 +58,8 @@ pub struct EpisodeLimits {
 }
 
 type Answered = Result<(ChatResponse, usize), ApiError>;
+/// An answer that the model may still be writing.
+type PendingAnswer = watch::Receiver<Option<Answered>>;
 
 /// A checked request, which the model is answering.
 struct Question {
@@ -87,9 +89,9 @@ struct State {
     /// The text that the model wrote, by the id of the tool call that was read from it.
     tool_calls: HashMap<String, String>,
     /// The answers to requests, by the hash of their bodies.
-    requests: HashMap<(ChatApi, Digest), watch::Receiver<Option<Answered>>>,
+    requests: HashMap<(ChatApi, Digest), PendingAnswer>,
     /// The answers to requests whose clients hung up before they got them.
-    abandoned: Vec<((ChatApi, Digest), watch::Receiver<Option<Answered>>)>,
+    abandoned: Vec<((ChatApi, Digest), PendingAnswer)>,
     limited: bool,
     worker: Arc<str>,
     /// Whether the program has given its reward.
@@ -101,7 +103,7 @@ struct State {
 struct Waiting<'a> {
     episode: &'a Episode,
     asked: (ChatApi, Digest),
-    answer: watch::Receiver<Option<Answered>>,
+    answer: PendingAnswer,
     is_answered: bool,
 }
 

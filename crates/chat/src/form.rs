@@ -5,7 +5,7 @@ use tina_form::{Form, FormError};
 use tina_model_files::{ModelError, TextModel, Tokenizer};
 use tina_reward::calls;
 
-use crate::Renderer;
+use crate::{Renderer, order::sort_properties};
 
 /// Why calls can't be held to their schemas.
 #[derive(Debug, thiserror::Error)]
@@ -58,13 +58,14 @@ impl<'a> CallForm<'a> {
             // It takes nothing.
             schema.insert("properties".to_owned(), json!({}));
         }
+        let mut schema = Value::from(schema);
+        sort_properties(&mut schema);
         let is_strict = function["strict"] == true;
-        let arguments = Form::schema_as(&schema.into(), is_strict).map_err(|error| {
-            CallFormError::Parameters {
+        let arguments =
+            Form::schema_as(&schema, is_strict).map_err(|error| CallFormError::Parameters {
                 name: name.to_owned(),
                 error,
-            }
-        })?;
+            })?;
         let [before, between, after] = &self.parts;
         let mut parts = self.text(&format!("{before}{name}{between}"))?;
         parts.push(arguments);

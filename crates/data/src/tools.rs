@@ -199,7 +199,7 @@ impl ToolReader {
         }
         Ok(ToolRow {
             has_calls: matches!(answer, Some(Answer::Calls(_))) || messages.iter().any(has_calls),
-            answer: answer.map(Answer::into_gold),
+            answer: answer.map(|answer| answer.into_gold(&tools)),
             chat: ToolChat { tools, messages },
         })
     }

@@ -170,7 +170,9 @@ impl ChatTemplate {
 
 fn failed(error: Error) -> ModelError {
     let mut message = match error.kind() {
-        ErrorKind::OutOfFuel => format!("did not end within {FUEL} instructions"),
+        ErrorKind::OutOfFuel => format!(
+            "did not end within {FUEL} instructions: the conversation or its list of functions is far too long, or the template loops"
+        ),
         _ => error
             .detail()
             .map_or_else(|| error.to_string(), str::to_owned),

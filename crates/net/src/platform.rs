@@ -7,11 +7,11 @@
 use std::{cell::RefCell, fmt, io, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
 
 use futures::{
-    TryStreamExt as _,
+    FutureExt as _, TryStreamExt as _,
     future::BoxFuture,
     stream::{BoxStream, StreamExt as _},
 };
-use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
+use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle, time::sleep};
 use tonic::transport::{
     Channel, Endpoint, Error,
     server::{Router, TcpIncoming},
@@ -20,6 +20,9 @@ use tonic::transport::{
 mod connection;
 
 pub use self::connection::{Connection, Duplex};
+
+/// The pause after a connection could not be accepted.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// A simulated network, and the time that things take in it.
 pub trait World: Send + Sync {
@@ -110,7 +113,9 @@ pub fn serve(
     let incoming = match socket {
         Socket::System(listener) => TcpIncoming::from(listener)
             .with_nodelay(Some(true))
-            .map_ok(Connection::from)
+            .map_ok(Connection::accepted)
+            // Without free file descriptors each try fails at once, which would keep a core busy.
+            .or_else(|error| sleep(ACCEPT_RETRY).map(|()| Err(error)))
             .boxed(),
         Socket::Simulated(simulated) => simulated.incoming,
     };

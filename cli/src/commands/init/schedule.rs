@@ -10,8 +10,8 @@ const EXAMPLES_PER_ANSWER: usize = 50;
 const EXAMPLES: RangeInclusive<usize> = 2_500..=7_500;
 /// Examples where the answer stands in the question, which is learned sooner.
 const EXTRACTS: usize = 480;
-/// Examples of calls, whose arguments take longer to learn than a label.
-const CALLS: usize = 13_500;
+/// Examples of calls, whose arguments take longer to learn than a label. They take SmolLM2-135M half an hour on two cores.
+const CALLS: usize = 6_400;
 /// How often a small file is gone through at most.
 const PASSES: usize = 3;
 /// Examples of a step, and the fewest steps that are worth large ones.

@@ -390,10 +390,20 @@ impl Answer {
     }
 
     /// What a problem has as its right answer.
-    pub(super) fn into_gold(self) -> String {
-        match self {
-            Self::Calls(calls) => Value::from(calls).to_string(),
-            Self::Text(text) => text,
+    pub(super) fn into_gold(self, tools: &ToolList) -> String {
+        let mut calls = match self {
+            Self::Calls(calls) => calls,
+            Self::Text(text) => return text,
+        };
+        for call in &mut calls {
+            let name = call["name"].as_str().map(str::to_owned);
+            for (key, arguments) in call.as_object_mut().into_iter().flatten() {
+                // BFCL's ground truth has the arguments under the function's name.
+                if let Some(function) = tools.get(name.as_ref().unwrap_or(key)) {
+                    tina_chat::sort_arguments(arguments, &function["parameters"]);
+                }
+            }
         }
+        Value::from(calls).to_string()
     }
 }

@@ -26,6 +26,13 @@ fn read(row: &Value) -> Result<ToolRow, String> {
 const GOLD: &str = r#"[{"name":"play","arguments":{"artist":"Air","year":1998}}]"#;
 
 #[test]
+fn a_right_call_has_its_arguments_in_the_schema_s_order() {
+    let call = json!({"name": "play", "arguments": {"year": 1998, "artist": "Air"}});
+    let row = read(&json!({"question": "1998, Air", "tools": tools(), "answer": [call]}));
+    assert_eq!(row.unwrap().answer.as_deref(), Some(GOLD));
+}
+
+#[test]
 fn every_format_is_the_same_conversation() {
     let call = json!({"name": "play", "arguments": {"artist": "Air", "year": 1998}});
     let as_text = json!({"name": "play", "arguments": r#"{"artist": "Air", "year": 1998}"#});

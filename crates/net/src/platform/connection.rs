@@ -5,12 +5,16 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::{
+    net::TcpStream,
+    time::{Sleep, sleep},
+};
 use tonic::transport::{
     Uri,
     server::{Connected, TcpConnectInfo},
@@ -18,6 +22,11 @@ use tonic::transport::{
 use tower_service::Service;
 
 use super::World;
+
+/// Until this many bytes have arrived hyper doesn't know the version of HTTP, and none of its deadlines applies.
+const PREFACE_BYTES: usize = 24;
+/// How long a client may take to send them. Without a limit, silent clients would use up the process's file descriptors.
+const PREFACE_DEADLINE: Duration = Duration::from_secs(30);
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -27,6 +36,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 pub struct Connection {
     bytes: Box<dyn Duplex>,
     info: TcpConnectInfo,
+    /// How many of a client's first bytes are missing, and their deadline.
+    preface: Option<(usize, Pin<Box<Sleep>>)>,
 }
 
 impl Connection {
@@ -38,15 +49,16 @@ impl Connection {
                 local_addr: None,
                 remote_addr: None,
             },
+            preface: None,
         }
     }
-}
 
-impl From<TcpStream> for Connection {
-    fn from(stream: TcpStream) -> Self {
+    /// A server's end, which fails if the client doesn't begin a request in time.
+    pub(super) fn accepted(stream: TcpStream) -> Self {
         Self {
             info: stream.connect_info(),
             bytes: Box::new(stream),
+            preface: Some((PREFACE_BYTES, Box::pin(sleep(PREFACE_DEADLINE)))),
         }
     }
 }
@@ -71,7 +83,17 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.bytes).poll_read(cx, buf)
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.bytes).poll_read(cx, buf);
+        if let Some((missing, deadline)) = &mut self.preface {
+            *missing = missing.saturating_sub(buf.filled().len() - before);
+            if *missing == 0 {
+                self.preface = None;
+            } else if read.is_pending() && deadline.poll_unpin(cx).is_ready() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+        }
+        read
     }
 }
 
@@ -127,5 +149,39 @@ impl Service<Uri> for Dial {
             let dialled = dialled.ok_or(io::ErrorKind::InvalidInput)?;
             Ok(TokioIo::new(dialled.await?))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+        time::{pause, timeout},
+    };
+
+    use super::*;
+
+    /// Whether a server still waits for more bytes an hour after a client has sent these.
+    async fn stays_open_after(sent: &[u8]) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let mut server = Connection::accepted(listener.accept().await.unwrap().0);
+        client.write_all(sent).await.unwrap();
+        server.read_exact(&mut vec![0; sent.len()]).await.unwrap();
+        pause();
+        let read = timeout(Duration::from_secs(3600), server.read_u8()).await;
+        read.is_err()
+    }
+
+    #[tokio::test]
+    async fn a_client_that_begins_no_request_is_disconnected() {
+        assert!(!stays_open_after(b"PRI").await);
+    }
+
+    #[tokio::test]
+    async fn a_client_may_wait_long_for_its_answer() {
+        assert!(stays_open_after(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await);
     }
 }

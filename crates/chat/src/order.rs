@@ -1,0 +1,71 @@
+//! The order of a call's arguments: the required ones first, and otherwise as the schema lists them.
+//!
+//! llama.cpp lets a model write arguments in this order only. A model that learned another one would lose all that it
+//! had meant to write later, so right answers and Tina's own grammars have this order, too.
+
+use serde_json::{Map, Value};
+
+/// Sorts the fields of a value that fits `schema`, at every depth. Unknown fields come last.
+pub fn sort_arguments(value: &mut Value, schema: &Value) {
+    match value {
+        Value::Object(fields) => {
+            sort(fields, schema);
+            for (name, field) in fields {
+                sort_arguments(field, &schema["properties"][name]);
+            }
+        }
+        Value::Array(items) => {
+            for item in items {
+                sort_arguments(item, &schema["items"]);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Sorts the properties of a schema, at every depth.
+pub(crate) fn sort_properties(schema: &mut Value) {
+    let original = schema.clone();
+    if let Some(Value::Object(properties)) = schema.get_mut("properties") {
+        sort(properties, &original);
+        properties.values_mut().for_each(sort_properties);
+    }
+    if let Some(items) = schema.get_mut("items") {
+        sort_properties(items);
+    }
+}
+
+fn sort(fields: &mut Map<String, Value>, schema: &Value) {
+    let Some(properties) = schema["properties"].as_object() else {
+        return;
+    };
+    let required = schema["required"].as_array().map_or(&[][..], Vec::as_slice);
+    let mut sorted: Vec<(String, Value)> = std::mem::take(fields).into_iter().collect();
+    sorted.sort_by_cached_key(|(name, _)| {
+        let is_optional = !required.iter().any(|one| one == name);
+        let place = properties.keys().position(|key| key == name);
+        (is_optional, place.unwrap_or(usize::MAX))
+    });
+    fields.extend(sorted);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn required_arguments_come_first_at_every_depth() {
+        let song = json!({"properties": {"year": {}, "title": {}}, "required": ["title"]});
+        let mut schema =
+            json!({"properties": {"a": {}, "songs": {"items": song}, "z": {}}, "required": ["z"]});
+        let mut arguments = json!({"other": 0, "songs": [{"year": 1, "title": 2}], "a": 3, "z": 4});
+        sort_arguments(&mut arguments, &schema);
+        let sorted = r#"{"z":4,"a":3,"songs":[{"title":2,"year":1}],"other":0}"#;
+        assert_eq!(arguments.to_string(), sorted);
+        sort_properties(&mut schema);
+        let sorted = r#"{"z":{},"a":{},"songs":{"items":{"properties":{"title":{},"year":{}},"required":["title"]}}}"#;
+        assert_eq!(schema["properties"].to_string(), sorted);
+    }
+}
