@@ -56,8 +56,7 @@ pub fn run(
         let mut config = options.config;
         let folder = RunFolder::claim(&config, options.resume, options.overwrite)?;
         folder.check_links()?;
-        let how = (options.resume, options.overwrite);
-        let saver = claim_store(&config, &folder, how).await?;
+        let saver = claim_store(&config, &folder, (options.resume, options.overwrite)).await?;
         // Report a port that can't be opened before the long load. The port is closed again,
         // because callers would only wait until it is served.
         drop(Services::bind(&config.cluster).await?);
@@ -65,10 +64,9 @@ pub fn run(
         if !options.resume && !options.overwrite && folder.journal().exists() {
             note("an earlier start of this run finished no step, so it begins anew".to_owned());
         }
-        note(format!(
-            "opening the model {} (downloaded first if necessary)",
-            config.model.source
-        ));
+        let source = &config.model.source;
+        let opening = format!("opening the model {source} (downloaded first if necessary)");
+        note(opening);
         let (loading, notes) = (config.clone(), events.clone());
         // A run that continues needs the same problems as before.
         let journal = options.resume.then(|| Reader::open(&folder.journal()));

@@ -46,7 +46,7 @@ fn add_command(interface: &mut Interface, words: &[&str]) {
         } else if section == "Commands:" && indent == 2 && !text.starts_with("help ") {
             let name = text.split(' ').next().unwrap_or_default();
             add_command(interface, &[words, &[name]].concat());
-        } else if section == "Options:" && indent < 10 && text.starts_with('-') {
+        } else if section != "Arguments:" && (1..10).contains(&indent) && text.starts_with('-') {
             argument = add_flag(interface, words, text);
         }
         for value in possible_values(text, indent) {

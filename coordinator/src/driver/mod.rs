@@ -196,17 +196,14 @@ pub(crate) fn drive(
         let server = services.serve(shared.clone(), stop.clone()).await?;
         let run_dir = folder.path().to_owned();
         let _ = events.send(RunEvent::Bound { address, run_dir });
-
-        let (exited, exits) = mpsc::unbounded_channel();
-        let statuses = status.subscribe();
+        let ((exited, exits), statuses) = (mpsc::unbounded_channel(), status.subscribe());
         let event_loop = EventLoop::new(
             prepared, &folder, resumed, shared, status, events, results, started,
         );
         let mut event_loop = event_loop.await?;
         let supervisor = Supervisor::start(processes, &exited, &statuses);
-        let outcome = event_loop
-            .run(&mut arrivals, &mut received, exits, shutdown)
-            .await;
+        let running = event_loop.run(&mut arrivals, &mut received, exits, shutdown);
+        let outcome = running.await;
         supervisor.expect_end();
         let keeper = event_loop.take_keeper();
         let end = event_loop.end(outcome, &folder, &mut received);
@@ -223,12 +220,15 @@ pub(crate) fn drive(
         folder.forget_address();
         journal.close().await;
         // This comes last, because on a full disk the files that were just removed make room for it.
-        if let Err(CoordinatorError::Failed { reason, .. }) = &summary {
-            tracing::info!("the run failed: {reason}");
-            messages::record_failure(folder.path(), reason);
-        }
-        summary
+        summary.inspect_err(|error| record_failure(&folder, error))
     })
+}
+
+fn record_failure(folder: &RunFolder, error: &CoordinatorError) {
+    if let CoordinatorError::Failed { reason, .. } = error {
+        tracing::info!("the run failed: {reason}");
+        messages::record_failure(folder.path(), reason);
+    }
 }
 
 /// Adds to a run's summary how its last copy to `run.store` went. That fails the run if another machine has taken it over.

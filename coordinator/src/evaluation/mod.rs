@@ -251,14 +251,11 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let mut problems = Vec::new();
     let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems)?;
     let data = DataSet::to_evaluate(&prompts);
+    let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
     let mut notes = vec![format!(
         "{} problems ({}), {} each, for {}",
         data.held_out_len(),
-        sizes
-            .iter()
-            .map(|(name, count)| format!("{name} {count}"))
-            .collect::<Vec<_>>()
-            .join(", "),
+        counts.collect::<Vec<_>>().join(", "),
         table::completions(options.samples),
         names.join(", "),
     )];

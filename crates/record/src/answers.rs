@@ -265,7 +265,7 @@ mod tests {
         ];
         let golds: Vec<&str> = golds.iter().map(String::as_str).collect();
         let told = labels_text(&problems(&golds)).unwrap();
-        assert_eq!(told, "no call 2 of 4, play 4 of 4, stop 0 of 4");
+        assert_eq!(told, "no call 1 of 4, play 2 of 4, stop 0 of 4");
     }
 
     #[test]

@@ -106,44 +106,25 @@ impl Draft {
         let own = || instruction(&answers, subject.as_deref(), !is_small);
         let instruction = args.instruction.clone().unwrap_or_else(own);
         let template = model.chat.as_ref().map_or("", |chat| chat.text());
-        let is_short = matches!(
-            answers,
-            AnswerKind::Labels(_) | AnswerKind::Extract | AnswerKind::Words | AnswerKind::Calls
-        );
+        let is_short = is_short(&answers);
         let skips_thinking = is_short && template.contains("enable_thinking");
         let thinks = template.contains("</think>") && !skips_thinking;
-        let max_tokens = match &answers {
-            AnswerKind::Code => None,
-            _ if thinks => None,
-            AnswerKind::Number | AnswerKind::Formula if !is_small => None,
-            AnswerKind::Number => Some(CALCULATION),
-            _ => {
-                Some(longest(golds.iter().map(|(_, gold)| gold.text()), model)? * 4 / 3 + SENTENCE)
-            }
-        };
+        let texts = golds.iter().map(|(_, gold)| gold.text());
+        let max_tokens = max_tokens(&answers, texts.clone(), thinks, model)?;
         let prompt_tokens = longest_prompt(&read.problems, model)? + AROUND;
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
         // Repeated problems count once.
         let problems: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
-        let different: HashSet<&str> = golds.iter().map(|(_, gold)| gold.text()).collect();
         let facts = Problems {
             answers: &answers,
             count: problems.len(),
-            different_answers: different.len(),
+            different_answers: texts.collect::<HashSet<_>>().len(),
             question_tokens: mean_length(&golds, model)?,
         };
-        let is_given = match answers {
-            AnswerKind::Labels(_) | AnswerKind::Extract | AnswerKind::Words | AnswerKind::Calls => {
-                true
-            }
-            AnswerKind::Choice => !thinks,
-            AnswerKind::Number | AnswerKind::Formula | AnswerKind::Code => false,
-        };
+        let is_given = is_short || matches!(answers, AnswerKind::Choice) && !thinks;
         let from_answers = is_given.then(|| facts.schedule());
-        let held_out = match &from_answers {
-            Some(schedule) => schedule.held_out,
-            None => HELD_OUT.min(problems.len() / 4),
-        };
+        let held_out = from_answers.as_ref().map(|schedule| schedule.held_out);
+        let held_out = held_out.unwrap_or(HELD_OUT.min(problems.len() / 4));
         let instruction = PromptTemplate::escaped(&instruction);
         // What all prompts begin with is computed once. Behind a long text a model follows it better.
         let template = match is_given && !facts.are_long() {
@@ -374,6 +355,30 @@ fn longest_prompt(problems: &[Problem], model: &TextModel) -> Result<usize, Fail
     let questions = problems.iter().map(|one| one.prompt.as_str());
     let longest_question = longest(questions.chain(messages.iter().map(String::as_str)), model)?;
     Ok(longest_question + longest(chats().map(|chat| chat.tools.text()), model)?)
+}
+
+/// Whether such answers are written down at once, without being worked out.
+fn is_short(answers: &AnswerKind) -> bool {
+    matches!(
+        answers,
+        AnswerKind::Labels(_) | AnswerKind::Extract | AnswerKind::Words | AnswerKind::Calls
+    )
+}
+
+/// The length of a completion that is enough for these right answers. `None` leaves it to the default.
+fn max_tokens<'a>(
+    answers: &AnswerKind,
+    golds: impl Iterator<Item = &'a str>,
+    thinks: bool,
+    model: &TextModel,
+) -> Result<Option<usize>, Failure> {
+    Ok(match answers {
+        AnswerKind::Code => None,
+        _ if thinks => None,
+        AnswerKind::Number | AnswerKind::Formula if !model.config.is_small() => None,
+        AnswerKind::Number => Some(CALCULATION),
+        _ => Some(longest(golds, model)? * 4 / 3 + SENTENCE),
+    })
 }
 
 /// Tokens of the longest text.

@@ -43,14 +43,7 @@ pub(super) fn same(
         return Ok(same_parts(&gold.written, &answer.written));
     }
     if let (Some(ours), Some(theirs)) = (gold.letter, answer.letter) {
-        // `J. Cole` is neither `J. Smith`, nor `J` where the question has no such choice.
-        let [said, wanted] = [answer, gold].map(|side| side.words(false).concat());
-        let fits = match question.map(|_| option(ours, question, fuel).is_some()) {
-            _ if !gold.has_initial() => true,
-            Some(is_choice) if is_choice || said.is_empty() => is_choice,
-            _ => said.is_empty() || said.contains(&wanted),
-        };
-        return Ok(ours == theirs && fits);
+        return Ok(ours == theirs && fits_initial(gold, ours, answer, question, fuel));
     }
     // One is a letter alone, the other what the question has behind it.
     let alone = |side: &Answer| side.letter.filter(|_| side.text.is_empty());
@@ -93,6 +86,22 @@ pub(super) fn same(
         return Ok(false);
     }
     same_value(gold, ours, answer, settled, fuel)
+}
+
+/// Whether the words behind a letter agree: `J. Cole` is neither `J. Smith`, nor `J` where the question has no such choice.
+fn fits_initial(
+    gold: &Answer,
+    letter: char,
+    answer: &Answer,
+    question: Option<&str>,
+    fuel: &mut Fuel,
+) -> bool {
+    let [said, wanted] = [answer, gold].map(|side| side.words(false).concat());
+    match question.map(|_| option(letter, question, fuel).is_some()) {
+        _ if !gold.has_initial() => true,
+        Some(is_choice) if is_choice || said.is_empty() => is_choice,
+        _ => said.is_empty() || said.contains(&wanted),
+    }
 }
 
 /// Whether two answers have the same value, by their trees and units.
