@@ -129,7 +129,11 @@ impl Argument {
 /// Whether two values are the same: numbers by their value, texts without regard to case, blanks and a final point.
 fn is_same(wanted: &Value, value: &Value, lists_values: bool) -> bool {
     match (wanted, value) {
-        (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
+        // serde_json may read `12.57e-7` and `1.257e-6` as numbers that differ in their last bits.
+        (Value::Number(a), Value::Number(b)) if a.is_f64() || b.is_f64() => {
+            let [a, b] = [a, b].map(|number| number.as_f64().unwrap_or(f64::NAN));
+            (a - b).abs() <= 4.0 * f64::EPSILON * a.abs()
+        }
         (Value::String(a), Value::String(b)) if lists_values => as_in_bfcl(a) == as_in_bfcl(b),
         (Value::String(a), Value::String(b)) => plain(a) == plain(b),
         (Value::Array(a), Value::Array(b)) => {
@@ -256,6 +260,13 @@ mod tests {
         let wanted = WantedCall::of_gold(gold);
         let prompt = r#"{"name": "play"} {"name":"stop"}"#;
         share_of_calls(&wanted, &calls_of_answer(answer, &wanted, prompt))
+    }
+
+    #[test]
+    fn numbers_are_equal_however_they_are_written() {
+        let call = |year: &str| format!(r#"[{{"name": "play", "arguments": {{"year": {year}}}}}]"#);
+        assert_eq!(share(&call("1.257e-6"), &call("12.57e-7")), 1.0);
+        assert_eq!(share(&call("1.257e-6"), &call("1.258e-6")), 0.5);
     }
 
     #[test]
