@@ -6,7 +6,7 @@
 # For NVIDIA GPUs, whose containers get the driver from the host, but no cuBLASLt:
 #
 #     docker build --tag tina-gpu --target gpu .
-#     docker run --rm --gpus all --volume tina:/work tina-gpu up quickstart --set learner.device=cuda:0
+#     docker run --rm --gpus all --volume tina:/work tina-gpu up quickstart --device cuda:0
 #
 # Both run without root, and on a read-only file system (`--read-only`): everything is written to the volume.
 
@@ -17,6 +17,11 @@ RUN cargo build --release --locked --package tina
 
 FROM python:3.12-slim-bookworm AS cublas
 RUN pip install --no-cache-dir --no-deps --target /wheel "nvidia-cublas-cu12>=12.8,<13"
+
+FROM python:3.12-slim-bookworm AS kernels
+COPY .ci/machine_code.py /tina/.ci/
+COPY crates/model/src/cuda/kernels.ptx /tina/crates/model/src/cuda/
+RUN python /tina/.ci/machine_code.py --cubins /kernels
 
 FROM debian:bookworm-slim AS cpu
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
@@ -30,6 +35,7 @@ ENTRYPOINT ["tina"]
 FROM cpu AS gpu
 USER 0
 COPY --from=cublas /wheel/nvidia/cublas/lib/libcublasLt.so.12 /usr/local/lib/
+COPY --from=kernels /kernels/share/tina/. /usr/local/share/tina/
 RUN ldconfig
 USER 65532:65532
 

@@ -77,3 +77,46 @@ fn a_gpu_that_is_too_small_is_named_with_what_helps() {
         ended.stderr
     );
 }
+
+/// Another program, such as a desktop, has all of the card but for what the run needs with fewer bits.
+#[test]
+fn weights_get_fewer_bits_beside_another_program() {
+    let bench = Bench::new();
+    bench.write_model(FOR_GPUS);
+    let sets = [
+        "run.name=planned",
+        "learner.device=cuda:0",
+        "rollout.workers=[{device='cuda:0'}]",
+    ];
+    let config = load_config(&bench.path("run.toml"), &sets.map(str::to_owned)).unwrap();
+    let model = open_text(&config.model.source.parse().unwrap()).unwrap();
+    let longest = PROMPT + config.max_tokens() as usize;
+    let in_bf16 = GpuPlan::new(&config, &model.config, "cuda:0", longest)
+        .unwrap()
+        .least();
+    let card = bench.path("card");
+    let environment = [
+        ("TINA_GPU_EMULATOR_MB", "2048"),
+        ("TINA_GPU_EMULATOR_CARD", card.to_str().unwrap()),
+    ];
+    let arguments = [
+        "--device",
+        "cuda:0",
+        "--set",
+        "run.steps=1",
+        "--set",
+        "eval.problems=0",
+    ];
+    let has_fewer_bits = |name: &str, taken: usize| {
+        fs::write(&card, format!("{} 0 {taken}\n", std::process::id())).unwrap();
+        let ended = bench.up_with(name, &arguments, &environment).finish();
+        assert_eq!(ended.summary()["steps"], 1);
+        let stored = fs::read_to_string(bench.path(&format!("runs/{name}/config.toml")));
+        stored.unwrap().contains("dtype = \"q")
+    };
+    assert!(!has_fewer_bits("alone", 0));
+    assert!(has_fewer_bits(
+        "beside",
+        (2048 << 20) + CONTEXT - in_bf16 + 1
+    ));
+}

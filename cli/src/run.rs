@@ -37,6 +37,9 @@ pub(crate) struct RunArgs {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Learn and sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
+    #[arg(long, value_parser = device)]
+    device: Option<String>,
     /// Resume the existing run of this name
     #[arg(long)]
     resume: bool,
@@ -49,6 +52,28 @@ pub(crate) struct RunArgs {
     /// Print only one JSON object, at the end
     #[arg(long)]
     json: bool,
+}
+
+impl RunArgs {
+    /// The keys that `--device` and `--set` override, in this order.
+    fn sets(&self) -> Vec<String> {
+        let roles = self.device.iter().flat_map(|device| {
+            [
+                format!("learner.device={device}"),
+                format!("rollout.workers=[{{device='{device}'}}]"),
+            ]
+        });
+        roles.chain(self.sets.iter().cloned()).collect()
+    }
+}
+
+fn device(text: &str) -> Result<String, &'static str> {
+    let is_gpu = text
+        .strip_prefix("cuda:")
+        .is_some_and(|number| number.parse::<u32>().is_ok());
+    (is_gpu || text == "cpu")
+        .then(|| text.to_owned())
+        .ok_or("expected cpu or cuda:N, such as cuda:0")
 }
 
 /// The config of the run that is to be resumed, with the values that it was begun with; none where a run begins.
@@ -66,13 +91,13 @@ async fn find_stored(
     if !args.resume && Reader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
         return Ok(None);
     }
-    let config = load_resumed_config(&args.config, &args.sets, &run_dir, say)?;
+    let config = load_resumed_config(&args.config, &args.sets(), &run_dir, say)?;
     Ok(Some(config))
 }
 
 /// Runs a coordinator to its end; `launch`: and the processes that the config names.
 pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
-    let config = load_config(&args.config, &args.sets)?;
+    let config = load_config(&args.config, &args.sets())?;
     if let Some(problem) = config.missing_program_or_key(&args.config) {
         return Err(problem.into());
     }

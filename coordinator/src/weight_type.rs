@@ -1,8 +1,10 @@
 //! Chooses the type of the base weights for a GPU with little memory, if `model.dtype` is `auto`.
 
+use std::collections::BTreeSet;
+
 use tina_config::RunConfig;
-use tina_model::{BlockFormat, Dtype, ModelConfig, gpu_total_bytes};
-use tina_trainer::gpu_plan::GpuPlan;
+use tina_model::{BlockFormat, Dtype, ModelConfig, gpu_memory};
+use tina_trainer::gpu_plan::{CONTEXT, GpuPlan};
 
 /// The types for GPUs. The first ones have more bits.
 const TYPES: [Dtype; 3] = [
@@ -14,7 +16,7 @@ const TYPES: [Dtype; 3] = [
 /// sequences.
 const SEQUENCES: usize = 8;
 
-/// Sets the type if the run uses GPUs of this machine, and bf16 doesn't fit there. A run that continues keeps the type with
+/// Sets the type if the run uses GPUs of this machine, and bf16 doesn't fit into what is free there. A run that continues keeps the type with
 /// which it began, on any GPU. If the type is chosen here, returns a sentence that says so.
 pub(crate) fn settle(
     config: &mut RunConfig,
@@ -30,8 +32,12 @@ pub(crate) fn settle(
         return None;
     }
     let workers = config.rollout.workers.iter().map(|worker| &worker.device);
-    let devices = workers.chain([&config.learner.device]);
-    let gpus = devices.filter_map(|device| Some((device.as_str(), gpu_total_bytes(device)?)));
+    let devices: BTreeSet<&String> = workers.chain([&config.learner.device]).collect();
+    let gpus = devices.into_iter().filter_map(|device| {
+        let memory = gpu_memory(device)?;
+        // A plan counts what the driver takes for each process.
+        Some((device.as_str(), memory.total.min(memory.free + CONTEXT)))
+    });
     let gpus: Vec<(&str, usize)> = gpus.collect();
     let chosen = widest_that_fits(config, model, longest, &gpus)?;
     if chosen == Dtype::Bf16 {
@@ -39,7 +45,7 @@ pub(crate) fn settle(
     }
     config.model.dtype = chosen;
     Some(format!(
-        "model.dtype = {}: the GPU has too little memory for weights in bf16 beside the run",
+        "model.dtype = {}: the GPU has too little free memory for weights in bf16 beside the run",
         chosen.as_str()
     ))
 }

@@ -69,9 +69,17 @@ impl Model {
         }
     }
 
+    pub(crate) fn pass_tokens(&self) -> usize {
+        let (train, longest) = (&self.settings.train, self.settings.max_sequence_tokens);
+        match train.learner.micro_batch_tokens {
+            Some(tokens) => tokens as usize,
+            None => tina_trainer::memory::default_pass_tokens(&self.decoder, &train.lora, longest),
+        }
+    }
+
     pub(crate) fn trainer_options(&self) -> TrainerOptions {
         TrainerOptions {
-            pass_tokens: self.settings.train.learner.micro_batch_tokens as usize,
+            pass_tokens: self.pass_tokens(),
             memory: self.settings.train.memory,
             ranks: self.ranks.clone(),
             forms: self.forms.clone(),

@@ -158,6 +158,7 @@ impl LearnerRun {
         };
         run.share_adapter(&run.version);
         run.probe_logprobs = run.probe()?;
+        tina_trainer::memory::load_kernels(&run.model.decoder, run.trainer.adapter())?;
         run.log_memory();
         Ok(run)
     }
@@ -170,7 +171,7 @@ impl LearnerRun {
             ..
         } = &self.model.settings;
         // A sequence that is longer than a pass gets a pass of its own.
-        let rows = (train.learner.micro_batch_tokens as usize).max(*longest);
+        let rows = self.model.pass_tokens().max(*longest);
         let shape = PassShape::at_most(rows, *longest);
         let decoder = &self.model.decoder;
         let memory = StepMemory::new(decoder, self.trainer.adapter(), &train.loss, &shape);
@@ -181,6 +182,7 @@ impl LearnerRun {
         let (memory, limit) = self.step_memory();
         let layers_kept = memory.layers_kept(limit);
         info!(
+            pass_tokens = self.model.pass_tokens(),
             layers_kept,
             layers = self.model.decoder.config().layers,
             peak_mb = memory.peak(layers_kept) / 1_000_000,

@@ -38,6 +38,8 @@ pub struct TrainSettings {
     /// The learning rate of the first of them, and the fraction of it that the last one has.
     pub warmup_lr: f64,
     pub warmup_min_lr_ratio: f64,
+    /// How many of them have a lower rate, which rises.
+    pub warmup_ramp_steps: u64,
     /// `None` means that the run has no teacher.
     pub teacher: Option<TeacherSettings>,
     /// The most memory in bytes that the process should take. To stay below it, fewer activations
@@ -137,6 +139,7 @@ impl TrainSettings {
             max_completion_tokens: max_tokens as usize,
             warmup_steps: config.warmup.steps,
             warmup_lr,
+            warmup_ramp_steps: config.warmup.ramp_steps,
             warmup_min_lr_ratio: config.warmup.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
@@ -169,7 +172,10 @@ impl TrainSettings {
                 Some(step) => schedule::lr(learner, step),
                 None => {
                     let progress = version as f64 / (self.warmup_steps - 1).max(1) as f64;
-                    self.warmup_lr * (1.0 - (1.0 - self.warmup_min_lr_ratio) * progress)
+                    let risen = (version + 1) as f64 / (self.warmup_ramp_steps + 1) as f64;
+                    risen.min(1.0)
+                        * self.warmup_lr
+                        * (1.0 - (1.0 - self.warmup_min_lr_ratio) * progress)
                 }
             },
             beta1: learner.beta1,

@@ -379,6 +379,7 @@ fn load(spec: RunSpec, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
             mb => usize::try_from(mb << 20).ok(),
         },
         shares_gpu: config.learner.device == options.device,
+        has_environment: config.has_environment(),
         swap: plan.swap,
         forms: Some(Arc::new(FormCompiler::new(&text))),
         ..EngineOptions::new(Arc::new(text.tokenizer))

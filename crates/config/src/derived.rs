@@ -5,6 +5,8 @@ use super::RunConfig;
 
 /// Longest completion where the model isn't known, in tokens.
 const MAX_TOKENS: u32 = 512;
+/// The tokens of a learning pass on a CPU, and the fewest on a GPU.
+pub const MICRO_BATCH_TOKENS: u32 = 1024;
 
 /// The values for a model.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -44,6 +46,13 @@ impl RunConfig {
     /// The longest completion in training, in tokens.
     pub fn max_tokens(&self) -> u32 {
         self.sampling.max_tokens.unwrap_or(MAX_TOKENS)
+    }
+
+    /// The tokens of a learning pass. Unless the config sets them, a GPU with enough memory takes more.
+    pub fn micro_batch_tokens(&self) -> u32 {
+        self.learner
+            .micro_batch_tokens
+            .unwrap_or(MICRO_BATCH_TOKENS)
     }
 
     /// The longest completion in an evaluation, in tokens.

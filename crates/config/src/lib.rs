@@ -36,7 +36,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use derived::Derived;
+pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use reference::SetKey;
 pub use release::{check_release, release};
 pub use retired::without_retired_keys;

@@ -505,6 +505,10 @@ section! {
         /// Learning rate of the first of these steps. Unset: twice learner.lr, or ten times if it falls.
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
+        /// The rate rises to its value during so many first steps. A trained adapter (lora.init_from) needs some, or the
+        /// first step undoes much of what it has learned.
+        #[unit = "steps"]
+        ramp_steps: u64 = 0;
         /// Final learning rate of these steps, as a fraction of `lr`: it falls in a straight line. 1: it stays the same.
         #[range = 0.0..=1.0]
         min_lr_ratio: f64 = 1.0;
@@ -577,9 +581,10 @@ section! {
         max_grad_norm: f64 = 1.0;
         /// Maximum number of tokens per forward and backward pass; a longer sequence gets a pass of its own. On a CPU,
         /// prompts with a long common beginning may take four times its length. Changes the gradient only by rounding.
+        /// Unset: 1024, and on a GPU up to 16384, as far as the activations fit into half of its memory beside the model.
         #[unit = "tokens"]
         #[range = 1..]
-        micro_batch_tokens: u32 = 1024;
+        micro_batch_tokens: Option<u32> = None;
         /// Target for the learner's total memory on its device. As many layers as fit keep their activations for
         /// the backward pass; the others recompute them (less memory, more time, the same gradient). 0: all
         /// layers recompute. Unset: at most half of the available memory, and on a GPU all that workers leave. On a

@@ -2,7 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use cudarc::driver::{DriverError, sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY};
+use cudarc::{
+    cublaslt::{result::CublasError, sys::cublasStatus_t},
+    driver::{DriverError, sys::CUresult},
+};
 use tina_kernels::distribution::OutOfRange;
 
 pub type Result<T, E = ModelError> = std::result::Result<T, E>;
@@ -74,30 +77,42 @@ pub enum ModelError {
     /// The Hub refuses or lacks a model.
     #[error(transparent)]
     Hub(#[from] tina_hub::Error),
-    #[error("GPU: {}{}", .0, help(.0))]
+    #[error("GPU: {}{}", .0, self.gpu_remedy())]
     Gpu(#[from] DriverError),
-    #[error("GPU: cuBLASLt: {0}")]
-    Product(#[from] cudarc::cublaslt::result::CublasError),
+    #[error("GPU: cuBLASLt: {}{}", .0, self.gpu_remedy())]
+    Product(#[from] CublasError),
     /// A tensor operation failed.
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
 }
 
-/// What to do about an error of the driver.
-fn help(error: &DriverError) -> &'static str {
-    match error {
-        DriverError(CUDA_ERROR_OUT_OF_MEMORY) => {
-            ". End other programs that use the GPU, or take a smaller model, shorter completions (sampling.max_tokens) or \
-             fewer at a time (rollout.slots); `tina check CONFIG --gpu` says what fits"
-        }
-        _ => "",
-    }
-}
-
 impl ModelError {
     /// Whether the GPU had no room for what was asked of it. A smaller request may succeed.
+    ///
+    /// On WSL2 the driver calls that "not ready". cuBLASLt says that its execution failed if there is no room for a kernel
+    /// that it loads late.
     pub fn is_out_of_memory(&self) -> bool {
-        matches!(self, Self::Gpu(DriverError(CUDA_ERROR_OUT_OF_MEMORY)))
+        use {CUresult::*, cublasStatus_t::*};
+        matches!(
+            self,
+            Self::Gpu(DriverError(CUDA_ERROR_OUT_OF_MEMORY | CUDA_ERROR_NOT_READY))
+                | Self::Product(CublasError(
+                    CUBLAS_STATUS_ALLOC_FAILED | CUBLAS_STATUS_EXECUTION_FAILED
+                ))
+        )
+    }
+
+    fn gpu_remedy(&self) -> &'static str {
+        match self {
+            _ if self.is_out_of_memory() => {
+                ". Its memory is probably full. End other programs that use the GPU, or take a smaller model, shorter \
+                 completions (sampling.max_tokens) or fewer at a time (rollout.slots); `tina check CONFIG --gpu` says what fits"
+            }
+            Self::Gpu(DriverError(CUresult::CUDA_ERROR_SYSTEM_NOT_READY)) => {
+                ". GPUs with NVSwitch need their fabric manager: `systemctl status nvidia-fabricmanager` says whether it runs"
+            }
+            _ => "",
+        }
     }
 
     pub fn bad_file(path: &Path, message: impl Into<String>) -> Self {

@@ -28,12 +28,12 @@ mod tape;
 
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
-pub use cuda::{Gpu, GpuSpeed};
+pub use cuda::{Gpu, GpuMemory, GpuSpeed};
 pub use decoder::{Decoder, PREFILL_ROWS};
 pub use dropout::Dropout;
 pub use export::Export;
 pub use kv::{KvCache, OpenPrompt, PromptKv, shared_beginning};
-pub use load::{Device, LoadOptions, gpu_total_bytes, parse_device};
+pub use load::{Device, LoadOptions, gpu_memory, parse_device};
 pub use memory::{PassMemory, PassShape, gpu_sampling_bytes};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::Ranked;

@@ -89,10 +89,9 @@ fn gpu_number(device: &str) -> Option<usize> {
     }
 }
 
-/// The size in bytes of the memory of a GPU in this machine ("cuda:N"), or `None` if there is no such GPU. This doesn't use any
-/// of its memory.
-pub fn gpu_total_bytes(device: &str) -> Option<usize> {
-    gpu_number(device).and_then(Gpu::size_of)
+/// The memory of a GPU in this machine ("cuda:N"), or `None` if there is no such GPU.
+pub fn gpu_memory(device: &str) -> Option<crate::GpuMemory> {
+    gpu_number(device).and_then(Gpu::memory_of)
 }
 
 /// Converts weights into the form that the device computes with.

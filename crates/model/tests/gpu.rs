@@ -313,6 +313,51 @@ fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
     })
 }
 
+/// Few rows have another kernel than many, and warps share the columns of small matrices only.
+#[test]
+fn products_with_blocks_have_the_same_bits_for_any_number_of_rows() -> Result<(), String> {
+    with_gpu(|| {
+        let config = ModelConfig {
+            layers: 1,
+            intermediate_size: 1728,
+            ..config("llama", 64, 3)
+        };
+        for format in [BlockFormat::Q8_0, BlockFormat::Q4_1] {
+            let (gpu, _) = in_blocks(&config, format);
+            let adapter = Adapter::random(4, &config, 3).unwrap();
+            let first_logits = |others: usize| {
+                let prompts = [tokens(3, 1), tokens(others, 2)];
+                let prompts = prompts.each_ref().map(|prompt| &prompt[..]);
+                let mut cache = gpu.new_cache(2, 512).unwrap();
+                gpu.prefill(&mut cache, &prompts, Some(&adapter))
+                    .unwrap()
+                    .swap_remove(0)
+                    .1
+            };
+            let alone = first_logits(1);
+            assert_eq!(first_logits(40), alone);
+            assert_eq!(first_logits(260), alone);
+        }
+    })
+}
+
+#[test]
+fn keys_and_values_make_do_with_the_addresses_and_memory_that_wsl2_gives() -> Result<(), String> {
+    let settings = [
+        ("WSL_DISTRO_NAME", "Ubuntu"),
+        ("TINA_GPU_EMULATOR_MB", "128"),
+        ("TINA_GPU_EMULATOR_ADDRESSES_MB", "40"),
+    ];
+    with_gpu_where(&settings, || {
+        let [_, gpu] = decoders(&config("llama", 64, 3));
+        assert!(gpu.available_bytes().unwrap() <= 96 << 20);
+        let mut cache = gpu.new_cache(100_000, 512).unwrap();
+        assert!(cache.reserve(1_000_000).unwrap_err().is_out_of_memory());
+        assert!((20 << 20..=40 << 20).contains(&cache.bytes()));
+        gpu.prefill(&mut cache, &[&[1, 2]], None).unwrap();
+    })
+}
+
 /// Attention has one kernel for sequences that decode and another for prompts. Both work in a pass that has both.
 #[test]
 fn sequences_decode_to_the_same_bits_beside_a_prompt() -> Result<(), String> {

@@ -64,7 +64,7 @@ fn bytes_read(dtype: Dtype) -> f64 {
     let step = launched().unwrap().split_off(before);
 
     // Beside the layers: the embedding, the last norm, the output projection, and the draw.
-    assert_eq!(step.len(), 10 * model.layers + 4);
+    assert_eq!(step.len(), 9 * model.layers + 4);
     let read: u64 = step.iter().map(|(_, counts)| counts.read).sum();
     read as f64 / (2 * model.parameter_count()) as f64
 }

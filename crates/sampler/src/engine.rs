@@ -64,6 +64,8 @@ pub struct EngineOptions {
     pub kv_bytes: Option<usize>,
     /// Whether an engine without work gives a GPU's memory back, because a learner computes there in the meantime.
     pub shares_gpu: bool,
+    /// Whether prompts are turns of conversations, between which the engine may be idle.
+    pub has_environment: bool,
     /// How a new adapter replaces the old one.
     pub swap: SwapMode,
     /// Whether people wait for answers. Passes are then short, and compute short prompts beside long ones. Otherwise
@@ -83,6 +85,7 @@ impl EngineOptions {
             max_slots: 0,
             kv_bytes: None,
             shares_gpu: false,
+            has_environment: false,
             swap: SwapMode::default(),
             low_latency: false,
         }
@@ -263,7 +266,15 @@ impl Engine {
     /// Gives a GPU's memory back after the last sequence. This comes before anybody learns that the sequence has ended,
     /// so a learner that waits for it finds the memory free.
     fn free_idle_memory(&mut self) {
-        if self.options.shares_gpu && self.scheduler.is_idle() {
+        if !self.options.shares_gpu || !self.scheduler.is_idle() {
+            return;
+        }
+        // Conversations that wait for their environment would compute all of their text again. They stay as long as they
+        // leave four fifths of the memory to the learner.
+        let leaves_most = |free: usize| free >= 4 * self.cache.bytes();
+        if !(self.options.has_environment
+            && self.decoder.available_bytes().is_some_and(leaves_most))
+        {
             self.cache.shrink();
         }
     }

@@ -107,12 +107,6 @@ fn in_json_terms(message: &str) -> String {
 /// The plan of a request to `/v1/chat/completions`.
 pub(crate) fn chat(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
     let format = &served.format;
-    // Each message takes a token at least, and rendering a hundred thousand of them takes seconds.
-    let context = format.text.config.max_positions;
-    let messages = body.get("messages").and_then(Value::as_array);
-    if let Some(messages) = messages.filter(|messages| messages.len() > context) {
-        return Err(too_long("messages", messages.len(), context));
-    }
     chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
         check_length("messages", text, format)?;
         let tokens = format.text.tokenizer.encode(text);
@@ -127,6 +121,12 @@ pub(crate) fn chat_with(
     ask: Option<&AskAsTrained>,
     encode: impl FnOnce(&str) -> Result<Vec<u32>, ApiError>,
 ) -> Result<Plan, ApiError> {
+    // Each message takes a token at least, and rendering a hundred thousand of them takes seconds.
+    let context = format.text.config.max_positions;
+    let messages = body.get("messages").and_then(Value::as_array);
+    if let Some(messages) = messages.filter(|messages| messages.len() > context) {
+        return Err(too_long("messages", messages.len(), context));
+    }
     let fields = Fields(body);
     fields.refuse("echo", |value| value == false)?;
     fields.refuse("functions", |value| value == &Value::Array(Vec::new()))?;

@@ -56,9 +56,9 @@ impl GpuPlan {
 
         let lora = LoraConfig::from(&config.lora);
         let parameters = lora.parameter_count(model);
-        let (algorithm, learner) = (&config.algorithm, &config.learner);
+        let algorithm = &config.algorithm;
         // A sequence that is longer than a pass gets a pass of its own.
-        let rows = longest.max(learner.micro_batch_tokens as usize);
+        let rows = longest.max(config.micro_batch_tokens() as usize);
         let shape = PassShape::at_most(rows, longest);
         let pass = PassMemory::on_gpu(model, config.model.dtype, Some(&lora), &shape)?;
         let samples =

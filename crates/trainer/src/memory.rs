@@ -1,7 +1,11 @@
 //! The memory that a training step takes on its device, and how much of it activations may use. `docs/performance.md`
 //! describes it in words.
 
-use tina_model::{Adapter, Decoder, Device, PassMemory, PassShape};
+use tina_config::MICRO_BATCH_TOKENS;
+use tina_model::{
+    Adapter, Decoder, Device, Distribution, ForwardOptions, Keep, LoraConfig, ModelError,
+    PackedRows, PassMemory, PassShape,
+};
 
 use crate::{loss::Loss, tree};
 
@@ -112,6 +116,56 @@ pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
         }
         _ => given,
     }
+}
+
+/// The tokens of a pass where the config doesn't set them. A GPU is faster with larger passes. The size of its memory counts and
+/// not what is free, so that a config gives the same adapter each time.
+pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize) -> usize {
+    let fewest = MICRO_BATCH_TOKENS as usize;
+    let Device::Cuda(gpu) = decoder.device() else {
+        return fewest;
+    };
+    let room = gpu
+        .total_bytes()
+        .unwrap_or(0)
+        .saturating_sub(weights(decoder))
+        / 2;
+    let fits = |rows: &usize| {
+        let pass = decoder.pass_memory(&PassShape::at_most(*rows, longest.min(*rows)), Some(lora));
+        pass.rest() - pass.weights + pass.activations(pass.layers) <= room
+    };
+    let sizes = [16, 8, 4, 2].map(|times| times * fewest);
+    sizes.into_iter().find(fits).unwrap_or(fewest)
+}
+
+/// Computes a small gradient on a GPU. Drivers load kernels at their first use, which takes memory: it has to be gone before
+/// a step measures what is free.
+///
+/// # Errors
+/// When the GPU fails. A lack of memory is left to the first step, which can say how much is missing.
+pub fn load_kernels(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelError> {
+    if matches!(decoder.device(), Device::Cpu) {
+        return Ok(());
+    }
+    let _buffers = LearningBuffers(decoder);
+    let learn = || {
+        let mut rows = PackedRows::new();
+        let targets = rows.push_group(&[0], &[&[0]]).concat();
+        let options = ForwardOptions {
+            keep: Keep::ALL,
+            dropout: None,
+        };
+        let mut tape = decoder.forward(&rows, Some(adapter), &options)?;
+        decoder.log_probs(&mut tape, &targets, &Distribution::FULL)?;
+        decoder.backward(tape, &[1.0], adapter, &mut decoder.gradients())
+    };
+    learn().or_else(|error| {
+        if error.is_out_of_memory() {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 fn weights(decoder: &Decoder) -> usize {

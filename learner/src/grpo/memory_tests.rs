@@ -53,7 +53,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     settings.lora.rank = 16;
     settings.lora.target_modules = LoraModule::ALL.to_vec();
     settings.loss.kl.beta = kl_beta;
-    settings.learner.micro_batch_tokens = 1024;
+    settings.learner.micro_batch_tokens = Some(1024);
     let model = Model {
         decoder: decoder.clone(),
         ..testing::model(settings.clone())

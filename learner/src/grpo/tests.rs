@@ -90,7 +90,7 @@ fn the_gradient_is_the_finite_difference_of_the_steps_loss() {
         let mut settings = settings();
         settings.aggregation = aggregation;
         settings.loss.kl.beta = 0.1;
-        settings.learner.micro_batch_tokens = 20;
+        settings.learner.micro_batch_tokens = Some(20);
         let fresh = trainer(settings.clone());
         let sampler = lively(fresh.trainer.adapter());
         let batch = batch(&decoder, &sampler, &fresh.version);
@@ -148,7 +148,7 @@ fn micro_batches_of_any_budget_give_the_gradient_of_one_big_batch() {
     for budget in [1, 9, 16, 25, 40] {
         for memory in [None, Some(0)] {
             let mut cut = settings.clone();
-            cut.learner.micro_batch_tokens = budget;
+            cut.learner.micro_batch_tokens = Some(budget);
             cut.memory = memory;
             let (cut_loss, cut_gradient, cut_rows) =
                 evaluate(&decoder, &cut, &adapter, &batch, None);
@@ -483,7 +483,7 @@ fn dropout_changes_the_gradient_but_not_with_the_cut() {
     assert!(distance(&plain, &dropped) > 0.01 * norm(&plain));
     // Whole groups in passes of their own.
     let mut cut = settings;
-    cut.learner.micro_batch_tokens = 24;
+    cut.learner.micro_batch_tokens = Some(24);
     let (_, cut, _) = evaluate(&decoder, &cut, &adapter, &batch, dropout);
     assert!(distance(&cut, &dropped) < 1e-6 * norm(&dropped));
 }

@@ -37,7 +37,7 @@ use crate::{
 /// Many passes, and everything that a pass can depend on.
 fn config() -> RunConfig {
     let mut config = testing::config();
-    config.learner.micro_batch_tokens = 9;
+    config.learner.micro_batch_tokens = Some(9);
     config.algorithm.iterations = 2;
     config.lora.dropout = 0.1;
     config.algorithm.kl_beta = 0.02;

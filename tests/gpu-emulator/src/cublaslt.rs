@@ -504,6 +504,7 @@ extern "C" fn cublasLtMatmul(
                 "the workspace is too small",
             ));
         }
+        driver.check_room_for_product()?;
         driver.submit(stream, Action::Multiply(Box::new(product)))
     });
     // `cublasStatus_t` has numbers of its own: invalid value, not supported, execution failed.

@@ -35,6 +35,7 @@ pub(crate) mod code {
     pub(crate) const OUT_OF_MEMORY: i32 = 2;
     pub(crate) const INVALID_HANDLE: i32 = 400;
     pub(crate) const NOT_FOUND: i32 = 500;
+    pub(crate) const NOT_READY: i32 = 600;
     pub(crate) const ILLEGAL_ADDRESS: i32 = 700;
     pub(crate) const MISALIGNED_ADDRESS: i32 = 716;
     pub(crate) const LAUNCH_FAILED: i32 = 719;
@@ -197,7 +198,7 @@ pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32
         return 0;
     };
     // A program has to cope with too little memory, and with a GPU that lacks a feature.
-    if ![code::OUT_OF_MEMORY, code::NOT_SUPPORTED].contains(&code) {
+    if ![code::OUT_OF_MEMORY, code::NOT_READY, code::NOT_SUPPORTED].contains(&code) {
         eprintln!("{MARK}{name}: {story}");
     }
     if lasts {
@@ -245,6 +246,11 @@ pub(crate) use exported;
 impl Driver {
     /// Does it now.
     fn perform(&mut self, stream: usize, action: &Action, in_graph: bool) -> Outcome {
+        static IS_IDLE: LazyLock<bool> =
+            LazyLock::new(|| context::setting("TINA_GPU_EMULATOR_IDLE") == Some(1));
+        if *IS_IDLE {
+            return Ok(());
+        }
         let memory = &mut self.memory;
         let name = match action {
             Action::Launch {

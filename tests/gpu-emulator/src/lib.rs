@@ -19,6 +19,10 @@
 //! | `DRIVER`, `CUBLASLT` | versions as the libraries say theirs (13000, 130000) |
 //! | `GRAPHS` | 0: streams can't be captured |
 //! | `WORKSPACE` | bytes that each algorithm for a product needs (0) |
+//! | `PRODUCT_MB` | products fail while less is free, as cuBLASLt does when it has no room for a kernel (0) |
+//! | `WSL_MB` | allocations that would leave less free fail with "not ready", as on WSL2 (0) |
+//! | `ADDRESSES_MB` | the most addresses that can be reserved at once (any number) |
+//! | `IDLE` | 1: no work is done, so that only the host's part takes time |
 //! | `LOG` | a file that gets a line for each launch, product and copy to the host: name, bytes read, bytes written, floating point operations |
 //!
 //! | file | what it does |

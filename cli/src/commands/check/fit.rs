@@ -143,8 +143,8 @@ impl GpuRun {
                 config.lora.rank = config.lora.rank.min(rank);
                 if short_passes {
                     let longest = (self.prompt + tokens) as u32;
-                    let pass = &mut config.learner.micro_batch_tokens;
-                    *pass = longest.min(*pass);
+                    config.learner.micro_batch_tokens =
+                        Some(longest.min(config.micro_batch_tokens()));
                 }
                 if in_turns {
                     config.rollout.share_model = true;
@@ -170,7 +170,7 @@ impl GpuRun {
                 config.model.dtype.as_str().to_owned()
             }),
             ("learner.micro_batch_tokens", |config| {
-                config.learner.micro_batch_tokens.to_string()
+                config.micro_batch_tokens().to_string()
             }),
             ("rollout.share_model", |config| {
                 config.rollout.share_model.to_string()

@@ -42,7 +42,7 @@ impl Forecast {
         let samples = config.algorithm.completions_per_prompt as usize;
 
         // A learning pass takes a prompt with as many of its completions as fit.
-        let room = config.learner.micro_batch_tokens as usize;
+        let room = config.micro_batch_tokens() as usize;
         let fitting = room.saturating_sub(prompt) / completion.max(1);
         let parts = samples.div_ceil(fitting.clamp(1, samples));
         let in_pass = samples.div_ceil(parts);

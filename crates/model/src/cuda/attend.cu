@@ -1,11 +1,12 @@
 #include "attention.cuh"
+#include "rotate.cuh"
 
 // Attention of decoding: a token's row to its sequence's pages, up to its own position. Gives softmax(q k^T) v for each
 // split of 256 keys, to be joined, so that many blocks share a long sequence.
 //
 // A block takes a row and a key head; the queries of this head are rows of `mma`, of which there are 16. Of a split each
-// of the block's four warps takes a run of 64 keys, all scores at once. q [rows, heads, width] comes from `rotate`,
-// already scaled.
+// of the block's four warps takes a run of 64 keys, all scores at once. Each block rotates its queries itself, and the one
+// with the row's own position stores its key and value, which saves each layer a kernel that this one would wait for.
 //
 // Bytes: 4 width a key and key head, 4 width a head and split written. Operations: 64 width a key and key head.
 // Grid: (rows, kv_heads, any), 128 threads; the splits are dealt out over z.
@@ -41,7 +42,8 @@ __device__ inline void write_part(const Mixed<WIDTH>& mixed, int heads, int grou
 }
 
 template <int WIDTH>
-__device__ inline void attend(const bf16* queries, const Cache& cache, const Parts& parts) {
+__device__ inline void attend(const float* qkv, const Heads& model, const Cache& cache, const Parts& parts) {
+    __shared__ __align__(16) bf16 queries[16][WIDTH];
     __shared__ __align__(16) Mixed<WIDTH> mixed;
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, g = lane / 4, p = lane % 4;
     const int2 row = cache.rows[blockIdx.x];
@@ -49,18 +51,26 @@ __device__ inline void attend(const bf16* queries, const Cache& cache, const Par
     const int group = cache.heads / cache.kv_heads;
     const int* table = cache.tables + (size_t)row.y * cache.table;
 
+    const int first_split = cache.first_seen(row.x) / SPLIT + blockIdx.z, last_split = row.x / SPLIT;
+    if (first_split > last_split) return;
+    const bool stores = (last_split - first_split) % gridDim.z == 0;
+    for (int i = warp; i < group + (stores ? 2 : 0); i += RUNS) {
+        const int head = i < group ? blockIdx.y * group + i : cache.heads + (i - group) * cache.kv_heads + blockIdx.y;
+        rotate_head<WIDTH>(qkv, model, cache, blockIdx.x, row, head, queries[i % 16]);
+    }
+    __syncthreads();
+
     uint4 q[2][WIDTH / 32] = {};
     int position[2] = {-1, -1};
 #pragma unroll
     for (int r = 0; r < 2; r++) {
         if (g + 8 * r >= group) continue;
         position[r] = row.x;
-        const size_t head = (size_t)blockIdx.x * cache.heads + blockIdx.y * group + g + 8 * r;
 #pragma unroll
-        for (int i = 0; i < WIDTH / 32; i++) q[r][i] = *(const uint4*)(queries + head * WIDTH + 32 * i + 8 * p);
+        for (int i = 0; i < WIDTH / 32; i++) q[r][i] = *(const uint4*)&queries[g + 8 * r][32 * i + 8 * p];
     }
 
-    for (int split = cache.first_seen(row.x) / SPLIT + blockIdx.z; split * SPLIT <= row.x; split += gridDim.z) {
+    for (int split = first_split; split <= last_split; split += gridDim.z) {
         const int start = split * SPLIT + warp * RUN;
         float2 softmax[2] = {{LOWEST, 0.0f}, {LOWEST, 0.0f}};
         int pages[PAGES];
@@ -79,7 +89,7 @@ __device__ inline void attend(const bf16* queries, const Cache& cache, const Par
             float scores[PAGES][2][4] = {};
 #pragma unroll
             for (int i = 0; i < PAGES; i++)
-                score<WIDTH>(scores[i], q, keys_of(cache, pages[i], blockIdx.y, WIDTH), false);
+                score<WIDTH>(scores[i], q, keys_of(cache, pages[i], blockIdx.y, WIDTH));
             soften(weights, softmax, scores, position, start, cache.window);
             add(0);
         }
@@ -104,6 +114,12 @@ __device__ inline void attend(const bf16* queries, const Cache& cache, const Par
     }
 }
 
-KERNEL(128, 3) attend_64(const bf16* q, Cache cache, Parts parts) { attend<64>(q, cache, parts); }
-KERNEL(128, 3) attend_128(const bf16* q, Cache cache, Parts parts) { attend<128>(q, cache, parts); }
-KERNEL(128, 2) attend_256(const bf16* q, Cache cache, Parts parts) { attend<256>(q, cache, parts); }
+KERNEL(128, 3) attend_64(const float* qkv, Heads model, Cache cache, Parts parts) {
+    attend<64>(qkv, model, cache, parts);
+}
+KERNEL(128, 2) attend_128(const float* qkv, Heads model, Cache cache, Parts parts) {
+    attend<128>(qkv, model, cache, parts);
+}
+KERNEL(128, 2) attend_256(const float* qkv, Heads model, Cache cache, Parts parts) {
+    attend<256>(qkv, model, cache, parts);
+}

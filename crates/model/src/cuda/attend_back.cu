@@ -225,7 +225,7 @@ __device__ inline void attend_back(const Packed& pass, const BackTile* tiles, fl
     if (KEYS) write<WIDTH>(y, out[KEYS], pass, tile, rows, part);
 }
 
-KERNEL(256, 2) attend_keys_back_64(Packed pass, const BackTile* tiles, float* dk, float* dv) {
+KERNEL(256, 1) attend_keys_back_64(Packed pass, const BackTile* tiles, float* dk, float* dv) {
     attend_back<64, true>(pass, tiles, dk, dv);
 }
 KERNEL(256, 1) attend_keys_back_128(Packed pass, const BackTile* tiles, float* dk, float* dv) {

@@ -49,18 +49,19 @@ __device__ inline float2 join_runs(const float2 (&runs)[RUNS], float (&factors)[
     return {largest, sum};
 }
 
-// The scores of 16 queries and a page. Column n of half t is key 4 (n / 2) + 2 t + n % 2, so that lane 4 g + p ends up
-// with keys 4p to 4p + 3 of its rows g and g + 8. `swapped`: odd keys have neighbouring blocks of 64 bytes swapped.
+// The key of a page that is column n of a half of its scores. Lane 4 g + p ends up with keys 4p to 4p + 3 of its rows g
+// and g + 8.
+__device__ inline int key_of_column(int n, int half) { return 4 * (n / 2) + 2 * half + n % 2; }
+
+// The scores of 16 queries and a page.
 template <int WIDTH>
-__device__ inline void score(float (&scores)[2][4], const uint4 (&q)[2][WIDTH / 32], const bf16* keys, bool swapped) {
-    const int lane = threadIdx.x % 32, g = lane / 4, p = lane % 4, swap = swapped ? g % 2 * 32 : 0;
+__device__ inline void score(float (&scores)[2][4], const uint4 (&q)[2][WIDTH / 32], const bf16* keys) {
+    const int g = threadIdx.x % 32 / 4, p = threadIdx.x % 4;
 #pragma unroll
     for (int half = 0; half < 2; half++) {
-        const bf16* key = keys + (4 * (g / 2) + 2 * half + g % 2) * WIDTH + 8 * p;
-        const bf16* const sides[2] = {key + swap, key - swap};
+        const bf16* key = keys + key_of_column(g, half) * WIDTH + 8 * p;
 #pragma unroll
-        for (int i = 0; i < WIDTH / 32; i++)
-            mma(scores[half], q[0][i], q[1][i], *(const uint4*)(sides[i % 2] + 32 * i));
+        for (int i = 0; i < WIDTH / 32; i++) mma(scores[half], q[0][i], q[1][i], *(const uint4*)(key + 32 * i));
     }
 }
 

@@ -1,7 +1,7 @@
 // Frozen weights in blocks of 32 weights of a row, as `blocks.rs` packs them.
 //
-// A tile has 16 rows and 32 columns, which a warp multiplies at once. Each lane finds its levels in one place, in the
-// order in which `mma` takes them: for both halves of the columns those of a0 to a3, each with its right neighbour.
+// A tile has 16 rows and 32 columns, which a warp multiplies at once. Lane 4 g + p finds its levels in one place: columns
+// 8p to 8p + 7 of row g, then those of row g + 8. So it loads its part of the other factor as 16 neighbouring bytes.
 #pragma once
 
 #include "kernels.cuh"
@@ -38,23 +38,20 @@ struct Blocks {
         return part;
     }
 
-    // The operands a0 to a3 of `mma` for columns 0 to 15 of the tile (half = 0), or 16 to 31.
-    __device__ static void widen(const Part& part, int half, u32 (&a)[4]) {
+    // The lane's eight weights of row g (`lower` is 0) or of row g + 8, in bf16.
+    __device__ static uint4 widen(const Part& part, int lower) {
         // A whole number below 2^23 becomes a float in the lowest bits of 2^23. Levels of eight bits are stored plus 128.
         constexpr float ZERO = 8388608.0f + (BITS == 8 ? 128.0f : 0.0f);
+        const float d = of_row(part.scales[0], lower);
+        const float m = SCALES == 2 ? of_row(part.scales[SCALES - 1], lower) : 0.0f;
+        float w[8];
 #pragma unroll
-        for (int i = 0; i < 4; i++) {
-            const float d = of_row(part.scales[0], i % 2);
-            const float m = SCALES == 2 ? of_row(part.scales[SCALES - 1], i % 2) : 0.0f;
-            float weights[2];
-#pragma unroll
-            for (int j = 0; j < 2; j++) {
-                const int at = (8 * half + 2 * i + j) * BITS;
-                const u32 level = part.levels[at / 32] >> at % 32 & ((1 << BITS) - 1);
-                weights[j] = __fmaf_rn(d, __uint_as_float(0x4b000000 | level) - ZERO, m);
-            }
-            a[i] = pair(weights[0], weights[1]);
+        for (int i = 0; i < 8; i++) {
+            const int at = (8 * lower + i) * BITS;
+            const u32 level = part.levels[at / 32] >> at % 32 & ((1 << BITS) - 1);
+            w[i] = __fmaf_rn(d, __uint_as_float(0x4b000000 | level) - ZERO, m);
         }
+        return {pair(w[0], w[1]), pair(w[2], w[3]), pair(w[4], w[5]), pair(w[6], w[7])};
     }
 
     // The first of two f16, or the second one.

@@ -1,6 +1,6 @@
 //! Frozen weights that stay quantised on the GPU.
 //!
-//! A product with few rows widens them in registers, so it reads few bytes. For many rows, as in prompts and in learning,
+//! Sampling widens them in registers, so it reads few bytes. For the many rows of a learning pass
 //! a matrix is first written to memory in bf16, and cuBLASLt multiplies it. Both sum in f32 over the same numbers.
 
 use half::{bf16, f16};
@@ -17,9 +17,11 @@ use crate::kernels::{
 };
 use tina_model_files::Result;
 
-/// The most rows whose products widen the weights in registers. Each 64 rows do so again, so that more rows are slower than
-/// cuBLASLt.
+/// The most rows of a learning pass whose products widen the weights in registers. Each 64 rows do so again, so that more
+/// rows are slower than cuBLASLt.
 pub(super) const FEW_ROWS: usize = 256;
+/// The number of blocks that keep a large GPU busy. In products with fewer, the four warps of a block share their columns.
+const ENOUGH_BLOCKS: usize = 256;
 /// The number of rows in a tile of weights, which has [`BLOCK`] columns.
 const TILE: usize = 16;
 /// The number of threads that share a tile.
@@ -57,6 +59,7 @@ struct Thin {
     rows: i32,
     low: i32,
     is_wide: i32,
+    sharing: i32,
 }
 
 // SAFETY: these are the fields of the C struct, in the same order.
@@ -104,7 +107,7 @@ impl CudaBlocks {
         format!("{name}_{bits}")
     }
 
-    /// Computes `y = x [W, s B]ᵀ` for up to [`FEW_ROWS`] rows. The addresses are those of x `[rows, inner + low]`, of the
+    /// Computes `y = x [W, s B]ᵀ`. The addresses are those of x `[rows, inner + low]`, of the
     /// values that are added, and of y.
     pub(super) fn multiply(
         &self,
@@ -113,6 +116,10 @@ impl CudaBlocks {
         [x, before, y]: [u64; 3],
         out: Out,
     ) -> Result<()> {
+        let at_once = if rows <= 32 { 16 } else { 64 };
+        let groups = rows.div_ceil(at_once);
+        let has_enough = groups * self.outer.div_ceil(4 * TILE) >= ENOUGH_BLOCKS;
+        let sharing = if has_enough { 1 } else { 4 };
         let thin = Thin {
             x,
             b: self.b,
@@ -121,14 +128,11 @@ impl CudaBlocks {
             rows: rows as i32,
             low: low as i32,
             is_wide: i32::from(out != Out::Bf16),
+            sharing: sharing as i32,
         };
-        let grid = [rows.div_ceil(64), self.outer.div_ceil(64), 1];
-        gpu.launch(
-            &self.kernel("multiply"),
-            grid,
-            128,
-            &[&self.stored(), &thin],
-        )
+        let grid = [groups, self.outer.div_ceil(4 * TILE / sharing), 1];
+        let kernel = self.kernel(&format!("multiply_{at_once}_rows"));
+        gpu.launch(&kernel, grid, 128, &[&self.stored(), &thin])
     }
 
     /// Writes `rows` rows of `[W, s B]` to `to` in bf16. `first` is a multiple of [`TILE`].
@@ -229,9 +233,8 @@ fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
             let (tile, lane) = (index / words / LANES, index / words % LANES);
             for k in 0..in_word {
                 let at = index % words * in_word + k;
-                let (half, operand, right) = (at / 8, at / 2 % 4, at % 2);
-                let row = top * TILE + lane / 4 + operand % 2 * 8;
-                let column = tile * BLOCK + 16 * half + 2 * (lane % 4) + operand / 2 * 8 + right;
+                let row = top * TILE + lane / 4 + at / 8 * 8;
+                let column = tile * BLOCK + 8 * (lane % 4) + at % 8;
                 // Rows behind the last one have a scale of 0.
                 let level = blocks.levels.get(row * blocks.inner + column);
                 let level = level.map_or(0, |level| i32::from(*level) + zero) as u32;

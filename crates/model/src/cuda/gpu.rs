@@ -5,31 +5,34 @@ use std::{
     ffi::c_void,
     fmt,
     ops::Range,
-    sync::{Arc, Mutex, Weak},
-    time::Instant,
+    sync::{Arc, LazyLock, Mutex, Weak},
 };
 
-use cudarc::{
-    driver::{
-        CudaContext, CudaFunction, CudaGraph, CudaSlice, CudaStream, DevicePtr, DeviceRepr,
-        DriverError, ValidAsZeroBits, result, sys,
-    },
-    nvrtc::Ptx,
+use cudarc::driver::{
+    CudaContext, CudaFunction, CudaGraph, CudaSlice, CudaStream, DevicePtr, DeviceRepr,
+    DriverError, ValidAsZeroBits, result, sys,
 };
-use half::bf16;
-use tracing::info;
 
-use super::libraries;
+use super::{libraries, machine_code};
 use crate::cpu::lock;
 use tina_model_files::{ModelError, Result};
 
-/// The kernels. `.ci/kernels` compiles them from the `.cu` files in this folder.
-const PTX: &str = include_str!("kernels.ptx");
 /// The most bytes of freed memory that the driver keeps for this process, or less on small GPUs. With its default of 0 it
 /// returns all memory to the system at each synchronisation, and maps it again for the next allocation.
 const KEPT: usize = 1 << 30;
 /// The lowest compute capability (major) that the kernels support.
 const CAPABILITY: i32 = 8;
+/// The bytes that stay free on WSL2, or a quarter of a small GPU. Allocations fail there while so many seem free.
+const FOR_WINDOWS: usize = 2 << 30;
+
+/// The memory of a GPU, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GpuMemory {
+    /// The size of all of it.
+    pub total: usize,
+    /// What is left beside other programs and the driver's part for one more process.
+    pub free: usize,
+}
 
 /// An open GPU. All threads share its one stream, so work is done and memory is freed in the order of their calls.
 #[derive(Debug)]
@@ -68,7 +71,8 @@ impl Gpu {
         let count = CudaContext::device_count()?;
         if ordinal >= count as usize {
             return Err(ModelError::Unsupported(format!(
-                "device `cuda:{ordinal}`: there are {count} GPUs here, counted from 0; `nvidia-smi -L` lists them"
+                "device `cuda:{ordinal}`: there are {count} GPUs here, counted from 0; `nvidia-smi -L` lists them, \
+                 in the same order if CUDA_DEVICE_ORDER=PCI_BUS_ID is set"
             )));
         }
         let context = CudaContext::new(ordinal)?;
@@ -91,29 +95,20 @@ impl Gpu {
             unsafe { sys::cuMemPoolSetAttribute(pool, threshold, (&raw mut kept).cast()) }
                 .result()?;
         }
-        let start = Instant::now();
-        let module = context.load_module(Ptx::from_src(PTX))?;
-        let seconds = start.elapsed().as_secs_f64();
-        info!(gpu = context.name()?, seconds, "GPU kernels loaded");
-        let entries = PTX.split(".entry ").skip(1);
-        let names = entries.filter_map(|entry| Some(entry.split_once('(')?.0));
         let gpu = Arc::new(Self {
             stream: context.new_stream()?,
-            kernels: names
-                .map(|name| Ok((name, module.load_function(name)?)))
-                .collect::<Result<_>>()?,
+            kernels: machine_code::load(&context)?,
         });
         open.push((ordinal, Arc::downgrade(&gpu)));
         Ok(gpu)
     }
 
-    /// The size of a GPU's memory, without opening the GPU.
-    pub(crate) fn size_of(ordinal: usize) -> Option<usize> {
+    /// The memory of a GPU, without loading kernels. What the driver takes for this process is given back afterwards.
+    pub(crate) fn memory_of(ordinal: usize) -> Option<GpuMemory> {
         libraries::load_driver().ok()?;
-        result::init().ok()?;
-        let device = result::device::get(i32::try_from(ordinal).ok()?).ok()?;
-        // SAFETY: the driver has just named this device.
-        unsafe { result::device::total_mem(device) }.ok()
+        let context = CudaContext::new(ordinal).ok()?;
+        let (free, total) = usable_memory(&context).ok()?;
+        Some(GpuMemory { total, free })
     }
 
     /// Names the GPU, and the versions of CUDA that its driver and cuBLASLt are made for.
@@ -157,8 +152,7 @@ impl Gpu {
             // SAFETY: this is the device's own pool.
             unsafe { sys::cuMemPoolTrimTo(pool, 0) }.result().ok()?;
         }
-        let memory = context.mem_get_info();
-        memory.ok().map(|(free, _)| free)
+        usable_memory(context).ok().map(|(free, _)| free)
     }
 
     /// Returns the stream, and makes its context this thread's current one.
@@ -228,35 +222,20 @@ impl Gpu {
         Ok(unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) }?)
     }
 
-    /// Copies `columns` numbers of each of `rows` rows between two matrices, given by their addresses and pitches.
+    /// Copies `columns` numbers in bf16 of each of `rows` rows between two matrices, given by their addresses and pitches.
+    /// Columns and pitches are multiples of 8.
     pub(super) fn copy_columns(
         &self,
         (from, from_pitch): (u64, usize),
         (to, to_pitch): (u64, usize),
         columns: usize,
         rows: usize,
-    ) -> Result<(), DriverError> {
-        let size = size_of::<bf16>();
-        let copy = sys::CUDA_MEMCPY2D {
-            srcXInBytes: 0,
-            srcY: 0,
-            srcMemoryType: sys::CUmemorytype::CU_MEMORYTYPE_DEVICE,
-            srcHost: std::ptr::null(),
-            srcDevice: from,
-            srcArray: std::ptr::null_mut(),
-            srcPitch: from_pitch * size,
-            dstXInBytes: 0,
-            dstY: 0,
-            dstMemoryType: sys::CUmemorytype::CU_MEMORYTYPE_DEVICE,
-            dstHost: std::ptr::null_mut(),
-            dstDevice: to,
-            dstArray: std::ptr::null_mut(),
-            dstPitch: to_pitch * size,
-            WidthInBytes: columns * size,
-            Height: rows,
-        };
-        // SAFETY: both matrices are `Buffer`s, whose memory is freed after the copy.
-        unsafe { sys::cuMemcpy2DAsync_v2(&copy, self.stream()?.cu_stream()) }.result()
+    ) -> Result<()> {
+        let [from_pitch, to_pitch, units] = [from_pitch, to_pitch, columns].map(|n| (n / 8) as i32);
+        let grid = [(rows * columns / 8).div_ceil(256).max(1), 1, 1];
+        let arguments: [&dyn Argument; 6] =
+            [&from, &to, &from_pitch, &to_pitch, &units, &(rows as i32)];
+        self.launch("copy_columns", grid, 256, &arguments)
     }
 
     /// Sets bytes of a [`Buffer`] to 0.
@@ -270,6 +249,22 @@ impl Gpu {
     pub(super) fn keep_error(&self, done: Result<(), DriverError>) {
         self.stream.context().record_err(done);
     }
+}
+
+/// The bytes that can be allocated, and the size of the memory.
+fn usable_memory(context: &CudaContext) -> Result<(usize, usize), DriverError> {
+    static IS_WSL: LazyLock<bool> = LazyLock::new(|| {
+        let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        release.to_lowercase().contains("microsoft")
+            || std::env::var_os("WSL_DISTRO_NAME").is_some()
+    });
+    let (free, total) = context.mem_get_info()?;
+    let left = if *IS_WSL {
+        FOR_WINDOWS.min(total / 4)
+    } else {
+        0
+    };
+    Ok((free.saturating_sub(left), total))
 }
 
 fn memory_pool(context: &CudaContext) -> Result<sys::CUmemoryPool, DriverError> {

@@ -23,21 +23,34 @@ pub(super) struct GrowingMemory {
 }
 
 impl GrowingMemory {
-    /// Reserves addresses for so many bytes, without memory. On Windows and WSL2 drivers refuse to reserve as much as a
-    /// large GPU has.
+    /// Reserves addresses for so many bytes, without memory. On WSL2 drivers may refuse to reserve as much as the
+    /// GPU has; then half as many are tried.
     pub(super) fn new(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
         // This binds the GPU's context to this thread.
         gpu.stream()?;
         let (mut start, mut granularity) = (0, 0);
         let smallest = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
-        // SAFETY: each call writes one number.
-        let reserved = unsafe {
-            sys::cuMemGetAllocationGranularity(&mut granularity, &kind(gpu), smallest).result()?;
-            // Each piece is rounded up when it is mapped.
-            let reserved = (bytes + bytes / 16).next_multiple_of(granularity) + granularity;
-            sys::cuMemAddressReserve(&mut start, reserved, 0, 0, 0).result()?;
-            reserved
-        };
+        // SAFETY: this writes one number.
+        unsafe { sys::cuMemGetAllocationGranularity(&mut granularity, &kind(gpu), smallest) }
+            .result()?;
+        // Each piece is rounded up when it is mapped.
+        let wanted = (bytes + bytes / 16).next_multiple_of(granularity) + granularity;
+        let mut reserved = wanted;
+        // SAFETY: as above.
+        let mut reserve = |bytes| unsafe { sys::cuMemAddressReserve(&mut start, bytes, 0, 0, 0) };
+        while let Err(error) = reserve(reserved).result() {
+            if reserved == granularity {
+                return Err(error.into());
+            }
+            reserved = (reserved / 2).next_multiple_of(granularity);
+        }
+        if reserved < wanted {
+            tracing::warn!(
+                wanted,
+                reserved,
+                "the driver reserves fewer bytes for keys and values than sequences may need"
+            );
+        }
         Ok(Self {
             gpu: Arc::clone(gpu),
             start,

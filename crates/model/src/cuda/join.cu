@@ -4,7 +4,7 @@
 // the next product; 0 for rows without a token. The width of a head is a multiple of 8.
 //
 // Bytes: 4 a row, column and split read; see write_operand.
-KERNEL(256, 3) join(Parts parts, const int2* rows, Gate gate, Operand out) {
+KERNEL(256, 2) join(Parts parts, const int2* rows, Gate gate, Operand out) {
     const int width = gate.width;
     write_operand(out, [&](int row, int column, float (&x)[8]) {
         const int splits = (rows[row].x + SPLIT) / SPLIT;

@@ -1,10 +1,10 @@
 // What the kernels share: numbers, sums over a warp, the matrix instruction, where keys and values stand, and the rows
 // that a product takes. `.ci/kernels` compiles all of them as one program, and tests/gpu-emulator runs them.
 //
-// A step: embed; for each layer rms_norm, [q k v], rotate, attend, join, [o], rms_norm, [gate up], silu, [down]; then
+// A step: embed; for each layer rms_norm, [q k v], attend, join, [o], rms_norm, [gate up], silu, [down]; then
 // rms_norm, [head], draw. In brackets are products, by cuBLASLt: q k v and the logits come out in f32, gate and up in
 // bf16, and o and down are added to the residual stream in f32 (beta = 1). Layers without attention have the kernels of
-// `convolution.cu` and `delta_net.cu` in place of rotate, attend and join.
+// `convolution.cu` and `delta_net.cu` in place of attend and join. Prompts have rotate, prefill and low_rank there.
 //
 // Everywhere `row` is a token's row of activations. All rows of a launch are worked on, also those that hold no
 // token: a captured graph has a fixed number of them. A row's bits don't depend on the other rows: each sum has an

@@ -12,7 +12,7 @@
 //! - `sampling_memory`: how much memory sampling passes take
 //! - `recurrent`, `recurrent_back`: layers without attention
 //! - `speed`: measures how fast the GPU copies and multiplies
-//! - `*.cu`: kernels, which `.ci/kernels` compiles to `kernels.ptx`
+//! - `*.cu`: kernels, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
 
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod backward;
@@ -31,6 +31,7 @@ mod graphs;
 mod growing;
 #[allow(unsafe_code, reason = "the driver and cuBLASLt are C")]
 mod libraries;
+mod machine_code;
 mod packed;
 mod pages;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
@@ -52,7 +53,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 pub(crate) use drawing::{Ask, Found};
 pub(crate) use gpu::Buffer;
-pub use gpu::Gpu;
+pub use gpu::{Gpu, GpuMemory};
 pub(crate) use gradients::CudaGradients;
 use graphs::Graphs;
 pub(crate) use pages::CudaPages;

@@ -88,24 +88,34 @@ struct Query {
     }
 };
 
-// A lane's queries, by parts of a head.
+// Finds where a lane's queries begin, and the positions of their tokens. Position -1 masks the scores of a row without one.
 template <int WIDTH>
-using Queries = uint4[WIDTH / PART<WIDTH>][2][PART<WIDTH> / 32];
-
-// Loads them. `position`: of their tokens; -1: there is no token.
-template <int WIDTH>
-__device__ inline void load_queries(Queries<WIDTH>& q, int (&position)[2], const Prefill& pass,
-                                    const Cache& cache, int2 tile, int newest) {
+__device__ inline void find_queries(u32 (&q)[2], int (&position)[2], const Prefill& pass, const Cache& cache,
+                                    int2 tile, int newest) {
 #pragma unroll
     for (int r = 0; r < 2; r++) {
         const Query own(cache, r);
-        const bool is_there = own.token < tile.y;
-        position[r] = is_there ? newest - (tile.y - 1 - own.token) : -1;
-        const bf16* const from = pass.q + ((size_t)(tile.x + own.token) * cache.heads + own.head) * WIDTH;
+        position[r] = own.token < tile.y ? newest - (tile.y - 1 - own.token) : -1;
+        const size_t row = tile.x + min(own.token, tile.y - 1);
+        q[r] = (row * cache.heads + own.head) * WIDTH + threadIdx.x % 4 * 8;
+    }
+}
+
+// Adds a part of the heads to the scores of a run, in the order of `score`. The queries come from the cache for each run,
+// because they don't fit into registers beside the results.
+template <int WIDTH>
+__device__ inline void score_run(float (&scores)[PAGES][2][4], const bf16* queries, const u32 (&q)[2], int part,
+                                 const bf16* keys) {
+    const int g = threadIdx.x % 32 / 4, p = threadIdx.x % 4;
 #pragma unroll
-        for (int i = 0; i < WIDTH / 32; i++)
-            q[32 * i / PART<WIDTH>][r][i % (PART<WIDTH> / 32)] =
-                is_there ? *(const uint4*)(from + 32 * i + threadIdx.x % 4 * 8) : uint4{0, 0, 0, 0};
+    for (int i = 0; i < PART<WIDTH> / 32; i++) {
+        const int column = part * PART<WIDTH> + 32 * i;
+        const uint4 upper = *(const uint4*)(queries + q[0] + column), lower = *(const uint4*)(queries + q[1] + column);
+#pragma unroll
+        for (int j = 0; j < 2 * PAGES; j++) {
+            const bf16* const key = keys + (j / 2 * PAGE + key_of_column(g, j % 2)) * PART<WIDTH> + 8 * p;
+            mma(scores[j / 2][j % 2], upper, lower, *(const uint4*)(key + 32 * (i ^ g % 2)));
+        }
     }
 }
 
@@ -137,9 +147,9 @@ __device__ inline void prefill(const Prefill& pass, const Cache& cache) {
     // The first split that any row of the tile sees something of.
     const int oldest = cache.first_seen(newest.x + 1 - tile.y) / SPLIT * SPLIT;
     copy_keys<WIDTH>(pieces[0], sequence, oldest, 0);
-    Queries<WIDTH> q;
+    u32 q[2];
     int position[2];
-    load_queries<WIDTH>(q, position, pass, cache, tile, newest.x);
+    find_queries<WIDTH>(q, position, pass, cache, tile, newest.x);
     // Keys that any of the warp's queries sees.
     const int seen = __reduce_max_sync(WARP, max(position[0], position[1])) + 1;
 
@@ -172,10 +182,7 @@ __device__ inline void prefill(const Prefill& pass, const Cache& cache) {
                         copy_keys<WIDTH>(pieces[now], sequence, first + RUN, 0);
                     else
                         copy_values<WIDTH>(pieces[now], sequence, start, 0, runs);
-                    if (first < seen)
-#pragma unroll
-                        for (int i = 0; i < PAGES; i++)
-                            score<PART<WIDTH>>(scores[i], q[part], keys + i * PAGE * PART<WIDTH>, true);
+                    if (first < seen) score_run<WIDTH>(scores, pass.q, q, part, keys);
                 }
                 if (first < seen) soften(weights[run], of_run, scores, position, first, cache.window);
             }

@@ -177,7 +177,7 @@ impl Products {
 impl Products {
     /// Makes a plan for a shape. The bits of a row must not depend on the number of rows. So all products with a weight
     /// matrix use the same algorithm, if algorithms may differ in the order of sums. Other products share it with those
-    /// of almost as many rows, unless the rows are what is summed.
+    /// of almost as many rows, also where the rows are what is summed.
     fn plan(&mut self, shape: Shape) -> Result<Plan> {
         let mut plan = Plan::lay_out(shape)?;
         let of_weights = shape.turned == [false; 2];
@@ -188,8 +188,13 @@ impl Products {
         } else {
             shape.rows
         };
-        if rows != shape.rows && !shape.turned[1] {
-            let alike = Shape { rows, ..shape };
+        let alike = if shape.turned[1] {
+            let inner = shape.inner.next_multiple_of(ALIKE_ROWS);
+            Shape { inner, ..shape }
+        } else {
+            Shape { rows, ..shape }
+        };
+        if alike != shape {
             let algorithm = match self.algorithms.entry(alike) {
                 Entry::Occupied(algorithm) => *algorithm.get(),
                 Entry::Vacant(place) => *place.insert(Plan::lay_out(alike)?.choose(self.handle)?),

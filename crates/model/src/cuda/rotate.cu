@@ -1,115 +1,16 @@
-#include "kernels.cuh"
+#include "rotate.cuh"
 
-// Queries, keys and values of each row, from the product to where attention takes them.
+// Rotates the rows of prompts. `attend` rotates those that decode itself.
 //
-// x = qkv + bias; q and k: x / sqrt(mean(x^2) + eps) * norm, where the model has such norms (Qwen3), then each
-// pair (x_i, x_{i + half}) of the first 2 half values turned by the row's position. q is multiplied by log2(e) / sqrt(width), so
-// that attention takes powers of two; k and v go to their place in the pages.
-//
-// Where the model gates what attention gives (Qwen3.5), each query in qkv has its gate behind it, which stays there.
-//
-// qkv [rows, heads + 2 kv_heads, width] is f32: Qwen2's keys have biases in the hundreds, and the sum is
-// rounded once. `q_turns` and `k_turns` [positions, half]: cosine and sine, made by the host.
 // Bytes: 6 rows (heads + 2 kv_heads) width. Grid: (rows (heads + 2 kv_heads) / 4), 128 threads, a warp a head.
-struct Heads {
-    const bf16* bias;    // [heads + 2 kv_heads, width] or null
-    const float* q_norm;  // [width] or null
-    const float* k_norm;  // as above
-    const float2* q_turns;
-    const float2* k_turns;
-    bf16* kv;  // [rows, 2 kv_heads, width]: keys and values once more, for a backward pass; or null
-    float eps;
-    int rows;
-    int half;  // width / 2, but where only part of a head is turned (Phi)
-    int gated;  // 1: each query has a gate
-
-    // Where a head of a row is in qkv, counted in heads, of which a row has `heads`.
-    __device__ size_t place(int row, int head, int heads, int queries) const {
-        return (size_t)row * (heads + gated * queries) + head + gated * min(head, queries);
-    }
-};
-
-// Turns the pairs of a head by a position's cosines and sines; `sign` -1: back. A lane has the values lane, lane + 32, ...
-template <int N>
-__device__ inline void turn(float (&x)[N], const float2* turns, int half, float sign) {
-    const int lane = threadIdx.x % 32;
-    if (half == 16 * N) {
-#pragma unroll
-        for (int i = 0; i < N / 2; i++) {
-            const float2 by = turns[lane + 32 * i];
-            const float left = x[i], right = x[i + N / 2];
-            x[i] = left * by.x - right * (sign * by.y);
-            x[i + N / 2] = right * by.x + left * (sign * by.y);
-        }
-        return;
-    }
-    // The other of a pair is another lane's.
-    float other[N];
-#pragma unroll
-    for (int i = 0; i < N; i++) {
-        const int at = lane + 32 * i, pair = at < half ? at + half : max(at - half, 0);
-#pragma unroll
-        for (int j = 0; j < N; j++) {
-            const float found = __shfl_sync(WARP, x[j], pair % 32);
-            if (pair / 32 == j) other[i] = found;
-        }
-    }
-#pragma unroll
-    for (int i = 0; i < N; i++) {
-        const int at = lane + 32 * i;
-        if (at >= 2 * half) continue;
-        const float2 by = turns[at < half ? at : at - half];
-        x[i] = x[i] * by.x + other[i] * ((at < half ? -sign : sign) * by.y);
-    }
-}
-
 template <int WIDTH>
 __device__ inline void rotate(const float* qkv, const Heads& model, bf16* q, const Cache& cache) {
-    constexpr int N = WIDTH / 32;  // values of a lane: lane, lane + 32, ...
-    const int heads = cache.heads + 2 * cache.kv_heads;
-    const int lane = threadIdx.x % 32, at = blockIdx.x * 4 + threadIdx.x / 32;
+    const int heads = cache.heads + 2 * cache.kv_heads, at = blockIdx.x * 4 + threadIdx.x / 32;
     const int row = at / heads, head = at % heads;
     if (row >= model.rows) return;
     const int2 place = cache.rows[row];
     if (place.x < 0) return;
-
-    float x[N];
-    const float* const from = qkv + model.place(row, head, heads, cache.heads) * WIDTH + lane;
-#pragma unroll
-    for (int i = 0; i < N; i++) {
-        x[i] = from[32 * i];
-        if (model.bias) x[i] += wide(model.bias[head * WIDTH + lane + 32 * i]);
-    }
-    const int key_head = head - cache.heads, value_head = key_head - cache.kv_heads;
-    if (value_head < 0) {
-        const float* norm = key_head < 0 ? model.q_norm : model.k_norm;
-        if (norm) {
-            float squares = 0.0f;
-#pragma unroll
-            for (int i = 0; i < N; i++) squares += x[i] * x[i];
-            const float scale = rsqrtf(warp_sum(squares) / WIDTH + model.eps);
-#pragma unroll
-            for (int i = 0; i < N; i++) x[i] *= scale * norm[lane + 32 * i];
-        }
-        const float2* turns = key_head < 0 ? model.q_turns : model.k_turns;
-        turn<N>(x, turns + (size_t)place.x * model.half, model.half, 1.0f);
-    }
-    if (key_head < 0) {
-        bf16* to = q + ((size_t)row * cache.heads + head) * WIDTH + lane;
-#pragma unroll
-        for (int i = 0; i < N; i++) to[32 * i] = narrow(x[i] * (LOG2_E * rsqrtf(WIDTH)));
-        return;
-    }
-    if (model.kv)
-#pragma unroll
-        for (int i = 0; i < N; i++)
-            model.kv[((size_t)row * 2 * cache.kv_heads + key_head) * WIDTH + lane + 32 * i] = narrow(x[i]);
-    const int page = cache.tables[(size_t)place.y * cache.table + place.x / PAGE], slot = place.x % PAGE;
-    bf16* keys = keys_of(cache, page, value_head < 0 ? key_head : value_head, WIDTH);
-    bf16* to = value_head < 0 ? keys + slot * WIDTH + lane : keys + PAGE * WIDTH + lane * PAGE + slot;
-    const int step = value_head < 0 ? 32 : 32 * PAGE;
-#pragma unroll
-    for (int i = 0; i < N; i++) to[step * i] = narrow(x[i]);
+    rotate_head<WIDTH>(qkv, model, cache, row, place, head, q + ((size_t)row * cache.heads + head) * WIDTH);
 }
 
 KERNEL(128, 8) rotate_64(const float* qkv, Heads model, bf16* q, Cache cache) {

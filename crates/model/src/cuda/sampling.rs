@@ -1,6 +1,6 @@
 //! Sampling passes on a GPU, with rows of prompts (prefill) and the next token of each slot (decoding).
 //!
-//! A layer is ten launches. The residual stream h stays in f32. The kernel before each product writes that product's
+//! A layer of a decoding step is nine launches. The residual stream h stays in f32. The kernel before each product writes that product's
 //! rows, with `x Aᵀ` after x. Passes that only decode are recorded as graphs, which one call launches.
 
 use std::{
@@ -11,7 +11,6 @@ use std::{
 use super::{
     Ask, CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, State, Weights,
     backward::bf16_at,
-    blocks::FEW_ROWS,
     drawing::{self, Found},
     dropout::Drops,
     gpu::{Argument, Buffer, Gpu},
@@ -108,7 +107,7 @@ struct Prefill {
     pitch: i32,
 }
 
-/// `Heads` of `rotate.cu`.
+/// `Heads` of `rotate.cuh`.
 #[repr(C)]
 pub(super) struct HeadsOfRows {
     bias: u64,
@@ -161,6 +160,8 @@ pub(super) struct Pass<'a> {
     pub(super) step: Step,
     pub(super) dropout: Option<&'a Drops>,
     pub(super) products: &'a mut Products,
+    /// The most rows for which weights in blocks are widened in registers.
+    pub(super) few_rows: usize,
 }
 
 impl CudaModel {
@@ -196,6 +197,8 @@ impl CudaModel {
             step,
             dropout: None,
             products: &mut state.products,
+            // One kernel for any number of rows keeps the bits of a row independent of its batch.
+            few_rows: usize::MAX,
         };
         let weights = &state.weights;
         if step.decoding == step.rows {
@@ -374,21 +377,21 @@ impl Pass<'_> {
             kv_heads: keys as i32,
             window: attention.window.unwrap_or(i32::MAX),
         };
-        let blocks = (rows * (queries + 2 * keys)).div_ceil(4);
-        let arguments: [&dyn Argument; 4] =
-            [&at.qkv, &self.heads_of(layer, attention), &at.q, &cache];
-        gpu.launch(&format!("rotate_{width}"), [blocks, 1, 1], 128, &arguments)?;
-        if self.step.forks > 0 {
-            let arguments: [&dyn Argument; 3] = [&cache, &at.forks, &(width as i32)];
-            gpu.launch("fork", [self.step.forks, keys, 1], 128, &arguments)?;
-        }
-        let gate = self.gate(layer, attention);
-        let prompts = rows - self.step.decoding;
+        let (gate, prompts) = (self.gate(layer, attention), rows - self.step.decoding);
+        let mut heads = self.heads_of(layer, attention);
         if prompts > 0 {
+            heads.rows = prompts as i32;
+            let grid = [(prompts * (queries + 2 * keys)).div_ceil(4), 1, 1];
+            let arguments: [&dyn Argument; 4] = [&at.qkv, &heads, &at.q, &cache];
+            gpu.launch(&format!("rotate_{width}"), grid, 128, &arguments)?;
+            if self.step.forks > 0 {
+                let arguments: [&dyn Argument; 3] = [&cache, &at.forks, &(width as i32)];
+                gpu.launch("fork", [self.step.forks, keys, 1], 128, &arguments)?;
+            }
             self.attend_prompts(&cache, &gate, out.part(0..prompts))?;
         }
         if prompts < rows {
-            self.attend_tokens(cache, &gate.skip(prompts), out.part(prompts..rows))?;
+            self.attend_tokens(&heads, cache, &gate.skip(prompts), out.part(prompts..rows))?;
         }
         Ok(())
     }
@@ -413,11 +416,17 @@ impl Pass<'_> {
     }
 
     /// Attention of the last rows, whose sequences have one token each. Many blocks share the keys of a sequence.
-    fn attend_tokens(&self, mut cache: Cache, gate: &Gate, out: Operand) -> Result<()> {
+    fn attend_tokens(
+        &self,
+        heads: &HeadsOfRows,
+        mut cache: Cache,
+        gate: &Gate,
+        out: Operand,
+    ) -> Result<()> {
         let (at, rows, width) = (&self.step.at, self.step.decoding, self.heads.width);
         let before = self.step.rows - rows;
         cache.rows += (before * size_of::<[i32; 2]>()) as u64;
-        let q = bf16_at(at.q, before * self.heads.query_row());
+        let qkv = at.qkv + (before * gate.pitch as usize * size_of::<f32>()) as u64;
         let parts = Parts {
             mixed: at.mixed,
             weights: at.weights,
@@ -428,7 +437,7 @@ impl Pass<'_> {
             &format!("attend_{width}"),
             [rows, self.heads.keys, self.step.splits],
             128,
-            &[&q, &cache, &parts],
+            &[&qkv, heads, &cache, &parts],
         )?;
         self.write("join", out, &[&parts, &cache.rows, gate])
     }
@@ -506,7 +515,7 @@ impl Pass<'_> {
         out: Out,
     ) -> Result<()> {
         if let CudaWeights::Blocks(blocks) = &linear.weights
-            && rows <= FEW_ROWS
+            && rows <= self.few_rows
         {
             return blocks.multiply(self.gpu, (rows, low), [x, before, y], out);
         }

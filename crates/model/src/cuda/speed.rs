@@ -37,7 +37,7 @@ impl Gpu {
         memory.write(&noise)?;
         let half = (memory.at(0), 4 * size);
         let copying = seconds(self, || {
-            Ok(self.copy_columns(half, (memory.at(4 * values), 4 * size), 4 * size, size)?)
+            self.copy_columns(half, (memory.at(4 * values), 4 * size), 4 * size, size)
         })?;
         let shape = Shape {
             rows: size,

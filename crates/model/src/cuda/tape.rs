@@ -371,6 +371,7 @@ impl CudaModel {
             step: tape.step(0),
             dropout: tape.drops.as_ref(),
             products,
+            few_rows: super::blocks::FEW_ROWS,
         }
     }
 

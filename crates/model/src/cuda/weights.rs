@@ -202,7 +202,7 @@ impl CudaLinear {
             (*values, *room) = (wider, low);
         }
         let to = (values.at(inner), inner + *room);
-        Ok(gpu.copy_columns((b, low), to, low, outer)?)
+        gpu.copy_columns((b, low), to, low, outer)
     }
 }
 

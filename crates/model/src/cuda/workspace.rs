@@ -171,13 +171,14 @@ pub(super) fn prefill_tiles(runs: impl Iterator<Item = [usize; 3]>, heads: Heads
 
 /// The place (position, sequence) of each row, and the pages of each sequence, `table` of them.
 fn lay_out(spans: &[Span<'_>], table: usize, layers: usize) -> [Vec<i32>; 2] {
-    let [mut places, mut tables] = [const { Vec::new() }; 2];
+    let (mut places, mut tables) = (Vec::new(), vec![0; spans.len() * table]);
     for (sequence, span) in spans.iter().enumerate() {
         let positions = span.first..span.first + span.len;
         places.extend(positions.flat_map(|p| [p as i32, sequence as i32]));
-        let ids = span.table.iter().take(table);
-        tables.extend(ids.map(|page| (*page as usize * layers) as i32));
-        tables.resize((sequence + 1) * table, 0);
+        let own = &mut tables[sequence * table..][..table];
+        for (id, page) in own.iter_mut().zip(span.table) {
+            *id = (*page as usize * layers) as i32;
+        }
     }
     [places, tables]
 }

@@ -1,7 +1,7 @@
 //! Passes on a GPU that is too small for them.
 
 use std::sync::Arc;
-use tina_gpu_emulator::{copied_to_host, with_gpu, with_gpu_of};
+use tina_gpu_emulator::{copied_to_host, with_gpu, with_gpu_of, with_gpu_where};
 use tina_model::{Adapter, LoadOptions, MapWeights, ModelConfig, parse_device};
 
 use super::*;
@@ -91,6 +91,52 @@ fn a_pass_that_has_no_room_is_divided() -> Result<(), String> {
         let pairs = found.iter().zip(&expected);
         let off = pairs.fold(0f32, |most, (a, b)| most.max((a - b).abs()));
         assert!(largest > 0.0 && off < 0.02 * largest, "{off} of {largest}");
+    })
+}
+
+/// Checks that a pass fails as a whole with this error, and succeeds in parts.
+fn is_divided_after(error: &str) {
+    let (decoder, pass) = (decoder(), pass());
+    let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
+    let computer = computer(&decoder, &adapter, &pass);
+    let refused = computer.run_whole(&pass).unwrap_err().to_string();
+    assert!(
+        refused.contains(error) && refused.contains("tina check CONFIG --gpu"),
+        "{refused}"
+    );
+    assert_eq!(computer.run(&pass).unwrap().1.logprobs.len(), 300);
+}
+
+#[test]
+fn a_pass_is_divided_if_cublaslt_has_no_room_for_its_kernels() -> Result<(), String> {
+    let settings = [
+        ("TINA_GPU_EMULATOR_MB", "41"),
+        ("TINA_GPU_EMULATOR_PRODUCT_MB", "30"),
+    ];
+    with_gpu_where(&settings, || is_divided_after("EXECUTION_FAILED"))
+}
+
+#[test]
+fn a_pass_is_divided_if_windows_keeps_memory_that_seems_free() -> Result<(), String> {
+    let settings = [
+        ("TINA_GPU_EMULATOR_MB", "41"),
+        ("TINA_GPU_EMULATOR_WSL_MB", "30"),
+    ];
+    with_gpu_where(&settings, || is_divided_after("NOT_READY"))
+}
+
+#[test]
+fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
+    with_gpu_of(300, || {
+        let decoder = decoder();
+        let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
+        let tokens = crate::memory::default_pass_tokens(&decoder, adapter.config(), 64);
+        let bytes = |rows| {
+            let pass = decoder.pass_memory(&PassShape::at_most(rows, 64), Some(adapter.config()));
+            pass.rest() + pass.activations(pass.layers)
+        };
+        assert!((2048..16_384).contains(&tokens), "{tokens}");
+        assert!(bytes(tokens) < 151 << 20 && bytes(2 * tokens) > 150 << 20);
     })
 }
 

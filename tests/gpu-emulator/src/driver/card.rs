@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use super::context::total;
+use super::context::{setting, total};
 use super::{Driver, Failure, Outcome, code};
 
 /// Names the file. Without it the file is beside the library.
@@ -104,10 +104,24 @@ impl Driver {
         }
         let held = self.held();
         let others = self.note(held + bytes)?;
-        if held + bytes + others <= total() {
+        let for_windows = setting("TINA_GPU_EMULATOR_WSL_MB").unwrap_or(0) << 20;
+        if held + bytes + others + for_windows <= total() {
             return Ok(());
         }
+        let code = if for_windows > 0 {
+            code::NOT_READY
+        } else {
+            code::OUT_OF_MEMORY
+        };
         let story = format!("{bytes} bytes beside {held} and {others}, of {}", total());
-        Err(Failure::new(code::OUT_OF_MEMORY, story))
+        Err(Failure::new(code, story))
+    }
+
+    /// Refuses a product while too little memory is free for its kernel.
+    pub(crate) fn check_room_for_product(&mut self) -> Outcome {
+        match setting("TINA_GPU_EMULATOR_PRODUCT_MB") {
+            Some(megabytes) => self.check_room(megabytes << 20),
+            None => Ok(()),
+        }
     }
 }

@@ -147,6 +147,7 @@ fn error_name(number: i32) -> &'static CStr {
         101 => c"CUDA_ERROR_INVALID_DEVICE",
         code::INVALID_HANDLE => c"CUDA_ERROR_INVALID_HANDLE",
         code::NOT_FOUND => c"CUDA_ERROR_NOT_FOUND",
+        code::NOT_READY => c"CUDA_ERROR_NOT_READY",
         code::ILLEGAL_ADDRESS => c"CUDA_ERROR_ILLEGAL_ADDRESS",
         code::MISALIGNED_ADDRESS => c"CUDA_ERROR_MISALIGNED_ADDRESS",
         code::LAUNCH_FAILED => c"CUDA_ERROR_LAUNCH_FAILED",

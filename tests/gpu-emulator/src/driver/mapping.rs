@@ -95,6 +95,9 @@ exported! {
         if len == 0 || !len.is_multiple_of(GRANULARITY) {
             return Err(invalid(format!("{len} bytes, no multiple of {GRANULARITY}")));
         }
+        if super::context::setting("TINA_GPU_EMULATOR_ADDRESSES_MB").is_some_and(|most| len > most << 20) {
+            return Err(Failure::new(code::OUT_OF_MEMORY, "too many addresses"));
+        }
         give(out, driver.memory.reserve(len, GRANULARITY as u64))
     }
     fn cuMemAddressFree(driver, at: u64, len: usize) {

@@ -51,36 +51,6 @@ fn host_bytes_mut<'a>(address: usize, len: usize) -> &'a mut [u8] {
     unsafe { std::slice::from_raw_parts_mut(address as *mut u8, len) }
 }
 
-/// `CUDA_MEMCPY2D`.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Rectangle {
-    from: Corner,
-    to: Corner,
-    width: usize,
-    height: usize,
-}
-
-/// One end of a copy of rows.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Corner {
-    x: usize,
-    y: usize,
-    /// `CUmemorytype`: 2 is the device's.
-    kind: u32,
-    host: usize,
-    device: u64,
-    array: usize,
-    pitch: usize,
-}
-
-impl Corner {
-    fn row(&self, row: usize) -> u64 {
-        self.device + ((self.y + row) * self.pitch + self.x) as u64
-    }
-}
-
 impl Driver {
     pub(super) fn upload(&mut self, stream: usize, to: u64, from: usize, len: usize) -> Outcome {
         self.memory.begin(stream, 1, &"upload".into());
@@ -217,16 +187,6 @@ exported! {
     }
     fn cuMemcpyDtoDAsync_v2(driver, to: u64, from: u64, len: usize, stream: usize) {
         driver.submit(stream, Action::Copy { to, from, len })
-    }
-    fn cuMemcpy2DAsync_v2(driver, rectangle: *const c_void, stream: usize) {
-        let Rectangle { from, to, width, height } = take(rectangle)?;
-        if from.kind != 2 || to.kind != 2 || from.pitch < width || to.pitch < width {
-            return Err(Failure::new(code::INVALID_VALUE, "rows that overlap, or are not the device's"));
-        }
-        for row in 0..height {
-            driver.submit(stream, Action::Copy { to: to.row(row), from: from.row(row), len: width })?;
-        }
-        Ok(())
     }
     fn cuMemHostAlloc(driver, out: *mut usize, bytes: usize, _flags: u32) {
         let mut words = vec![0u128; bytes.div_ceil(16).max(1)];

@@ -191,8 +191,8 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// The product's rows, rotated into the queries that are returned, and into the pages.
-    fn rotate(&mut self, step: Step<'_>, cache: &Parameters) -> u64 {
+    /// The product's rows, and how they are rotated.
+    fn heads(&mut self, step: Step<'_>) -> Parameters {
         let (gpu, model) = (&mut self.gpu, self.model);
         let (width, longest) = (model.width, self.table * PAGE);
         let size = model.all() * width;
@@ -218,7 +218,6 @@ impl<'a> Engine<'a> {
         } else {
             0
         };
-        let q = gpu.room::<bf16>(step.len() * model.heads * width);
         let heads = Parameters::default()
             .and(qkv)
             .and(bias)
@@ -228,7 +227,13 @@ impl<'a> Engine<'a> {
             .and(turns)
             .and(0u64);
         let heads = heads.and(1e-6f32).and(step.len() as i32);
-        let heads = heads.and(width as i32 / 2).and(0i32);
+        heads.and(width as i32 / 2).and(0i32)
+    }
+
+    /// Rotates the rows into the queries that are returned, and into the pages.
+    fn rotate(&mut self, step: Step<'_>, heads: Parameters, cache: &Parameters) -> u64 {
+        let (gpu, model, width) = (&mut self.gpu, self.model, self.model.width);
+        let q = gpu.room::<bf16>(step.len() * model.heads * width);
         let parameters = heads.and(q).with(cache);
         let blocks = (step.len() * model.all()).div_ceil(4);
         gpu.launch(&format!("rotate_{width}"), [blocks, 1, 1], 128, parameters);
@@ -252,13 +257,14 @@ impl<'a> Engine<'a> {
             .and(model.heads as i32)
             .and(model.kv_heads as i32)
             .and(model.window());
-        let q = self.rotate(step, &cache);
+        let heads = self.heads(step);
 
         let out = Rows::new(&mut self.gpu, rows, model.heads * width, 64);
         let one_each = step.windows(2).all(|rows| rows[0].0 != rows[1].0);
         if one_each {
-            self.decode(&cache, q, places, &out);
+            self.decode(&cache, heads, places, &out);
         } else {
+            let q = self.rotate(step, heads, &cache);
             self.prefill(&cache, step, q, &out);
             let parameters = Parameters::default().and(places).and(out.x());
             let gate = parameters.and(0u64).and(0i32).and(width as i32);
@@ -274,7 +280,7 @@ impl<'a> Engine<'a> {
         out.get(&mut self.gpu)
     }
 
-    fn decode(&mut self, cache: &Parameters, q: u64, places: u64, out: &Rows) {
+    fn decode(&mut self, cache: &Parameters, rows_of_heads: Parameters, places: u64, out: &Rows) {
         let Model {
             heads,
             kv_heads,
@@ -291,7 +297,7 @@ impl<'a> Engine<'a> {
             .and(gpu.room::<f32>(rows * heads * splits * 2))
             .and(splits as i32)
             .and(self.model.window());
-        let parameters = Parameters::default().and(q).with(cache).with(&parts);
+        let parameters = rows_of_heads.with(cache).with(&parts);
         let grid = [rows, kv_heads, self.dealt];
         gpu.launch(&format!("attend_{width}"), grid, 128, parameters);
         let gate = parts.and(places).and(0u64).and(0i32).and(width as i32);

@@ -59,6 +59,23 @@ pub(super) fn a_further_turn_computes_only_its_new_tokens() {
     }
 }
 
+/// The engine is idle between two turns, while environments think.
+#[test]
+fn conversations_stay_on_a_shared_gpu_that_has_room() -> Result<(), String> {
+    tina_gpu_emulator::with_gpu_of(128, || {
+        let decoder = decoder();
+        let options = EngineOptions {
+            shares_gpu: true,
+            has_environment: true,
+            ..long(8)
+        };
+        let mut bench = Bench::with(&decoder, options);
+        let mut conversations = Conversations::new(2);
+        let rows = [(); 3].map(|()| conversations.turn(&mut bench).1);
+        assert!(rows[2] <= 2 * (u64::from(NEW_TOKENS) + 16), "{rows:?}");
+    })
+}
+
 #[test]
 fn finished_sequences_take_no_memory_from_others() {
     let decoder = decoder();

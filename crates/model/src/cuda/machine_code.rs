@@ -1,0 +1,79 @@
+//! Loads the kernels: as machine code that was installed beside the program, or else as PTX, which the driver takes some ten
+//! seconds to compile.
+
+use std::{collections::HashMap, path::Path, sync::Arc, time::Instant};
+
+use cudarc::{
+    driver::{CudaContext, CudaFunction},
+    nvrtc::Ptx,
+};
+use tracing::{info, warn};
+
+use tina_model_files::Result;
+
+/// `.ci/kernels` compiles this from the `.cu` files in this folder. Its first line ends with its hash.
+const PTX: &str = include_str!("kernels.ptx");
+
+/// All kernels, by their names.
+pub(super) fn load(context: &Arc<CudaContext>) -> Result<HashMap<&'static str, CudaFunction>> {
+    let (start, capability) = (Instant::now(), context.compute_capability()?);
+    let program = std::env::current_exe().ok();
+    let cubin = program.and_then(|program| installed(&program, capability));
+    let loaded = cubin.and_then(|cubin| {
+        let module = context.load_module(Ptx::from_binary(cubin));
+        module
+            .inspect_err(|error| {
+                warn!("the driver refuses the installed kernels, so it compiles them: {error}")
+            })
+            .ok()
+    });
+    let precompiled = loaded.is_some();
+    let module = match loaded {
+        Some(module) => module,
+        None => context.load_module(Ptx::from_src(PTX))?,
+    };
+    let seconds = start.elapsed().as_secs_f64();
+    info!(
+        gpu = context.name()?,
+        seconds, precompiled, "GPU kernels loaded"
+    );
+    let entries = PTX.split(".entry ").skip(1);
+    let names = entries.filter_map(|entry| Some(entry.split_once('(')?.0));
+    names
+        .map(|name| Ok((name, module.load_function(name)?)))
+        .collect()
+}
+
+/// The machine code that `.ci/kernels --cubins PREFIX` has written for `PREFIX/bin/tina`. A GPU also runs that of an earlier
+/// minor version.
+fn installed(program: &Path, (major, minor): (i32, i32)) -> Option<Vec<u8>> {
+    let folder = program.parent()?.parent()?.join("share/tina");
+    let hash = PTX.lines().next()?.rsplit(' ').next()?.get(..16)?;
+    let file = |minor| folder.join(format!("kernels-{hash}-sm_{major}{minor}.cubin"));
+    (0..=minor)
+        .rev()
+        .find_map(|minor| std::fs::read(file(minor)).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gpu_gets_the_newest_machine_code_of_this_build_that_it_runs() {
+        let prefix = tempfile::tempdir().unwrap();
+        let folder = prefix.path().join("share/tina");
+        std::fs::create_dir_all(&folder).unwrap();
+        let own = &PTX[PTX.find(": ").unwrap() + 2..][..16];
+        let other = "0123456789abcdef";
+        for (hash, version) in [(own, "80"), (own, "86"), (other, "89"), (own, "120")] {
+            let file = folder.join(format!("kernels-{hash}-sm_{version}.cubin"));
+            std::fs::write(file, version).unwrap();
+        }
+        let found = |capability| installed(&prefix.path().join("bin/tina"), capability);
+        assert_eq!(found((8, 0)).unwrap(), b"80");
+        assert_eq!(found((8, 9)).unwrap(), b"86");
+        assert_eq!(found((12, 1)).unwrap(), b"120");
+        assert_eq!(found((9, 0)), None);
+    }
+}
