@@ -16,11 +16,11 @@ TOOLS = ROOT / "target/ptxas"
 WHEELS = ["nvidia-cuda-nvcc-cu12==12.9.86", "nvidia-cuda-nvdisasm==13.5.76"]
 # A100, RTX 30, RTX 40, H100, B200 and RTX 50.
 ARCHITECTURES = ["sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120"]
-# The fewest loads that must be on their way whenever the loop of a product with blocks waits for one.
-FEWEST_IN_PRODUCTS = 4
-# How often attention of decoding may wait with at most `FEW` loads on their way. With too few registers it does so
-# twice as often.
-FEW, MOST_SHORT_WAITS = 3, {"attend_64": 30, "attend_128": 30}
+# The fewest loads that must be on their way whenever the loop of a product with blocks waits for one, and the fewest that it
+# must leave on their way for its next turn: the levels and scales of four tiles.
+FEWEST_AT_WAITS, FEWEST_AHEAD = 4, 8
+# With too few registers attention of decoding reads its values one after the other, and waits over 40 times.
+MOST_WAITS = {"attend_128": 33}
 # A warp has too few registers for heads of 256 values. To divide such a head between blocks would cost more than these
 # bytes do, since each block would compute all scores.
 MOST_SPILLED = {"prefill_256": 900, "attend_256": 150, "attend_keys_back_256": 650, "attend_queries_back_256": 8}
@@ -63,17 +63,25 @@ def instructions(listing: str) -> Iterator[Instruction]:
         yield Instruction(text, sets=control >> 5 & 7, awaits=control >> 11 & 63)
 
 
-def loads_at_waits(listing: str, turns: int = 1) -> list[int]:
-    """How many loads from the GPU's memory are on their way at each wait for one, in the last of so many turns."""
+@dataclass(frozen=True)
+class Loads:
+    """How many loads from the GPU's memory are on their way: at each wait for one, and at the end."""
+
+    at_waits: list[int]
+    at_end: int
+
+
+def count_loads(listing: str, turns: int = 1) -> Loads:
+    """Follows the instructions so many times, and counts in the last turn."""
     pending: list[int] = []
     for _ in range(turns):
-        found = []
+        at_waits = []
         for instruction in instructions(listing):
             left = [board for board in pending if not instruction.awaits >> board & 1]
             if len(left) < len(pending):
-                found.append(len(pending))
+                at_waits.append(len(pending))
             pending = left + [instruction.sets] * ("LDG" in instruction.text)
-    return found
+    return Loads(at_waits, len(pending))
 
 
 def product_loop(listing: str) -> str:
@@ -100,21 +108,23 @@ def check(architecture: str) -> list[str]:
         name = part.partition("'")[0]
         spilled = figure(part, "bytes spill stores") + figure(part, "bytes spill loads")
         is_product = name.startswith("multiply")
-        waits = loads_at_waits(product_loop(listings[name]), turns=2) if is_product else loads_at_waits(listings[name])
-        fewest, short = min(waits, default=0), sum(loads <= FEW for loads in waits)
-        figures = [figure(part, "registers"), figure(part, "bytes smem"), spilled, len(waits), short, fewest]
+        loads = count_loads(product_loop(listings[name]), turns=2) if is_product else count_loads(listings[name])
+        waits, fewest = len(loads.at_waits), min(loads.at_waits, default=0)
+        figures = [figure(part, "registers"), figure(part, "bytes smem"), spilled, waits, fewest, loads.at_end]
         print(f"{name:24} {architecture:6}", *(f"{number:9}" for number in figures))
         if spilled > MOST_SPILLED.get(name, 0):
             faults.append(f"{name} spills {spilled} bytes on {architecture}")
-        if is_product and fewest < FEWEST_IN_PRODUCTS:
+        if is_product and fewest < FEWEST_AT_WAITS:
             faults.append(f"{name} waits with {fewest} loads on their way on {architecture}")
-        if short > MOST_SHORT_WAITS.get(name, short):
-            faults.append(f"{name} waits {short} times for few loads on {architecture}")
+        if is_product and loads.at_end < FEWEST_AHEAD:
+            faults.append(f"{name} requests {loads.at_end} loads for its next turn on {architecture}")
+        if waits > MOST_WAITS.get(name, waits):
+            faults.append(f"{name} waits {waits} times on {architecture}")
     return faults
 
 
 def report(architectures: list[str]) -> None:
-    columns = ["registers", "shared", "spilled", "waits", "short", "fewest"]
+    columns = ["registers", "shared", "spilled", "waits", "fewest", "ahead"]
     print(f"{'kernel':31}", *(f"{column:>9}" for column in columns))
     faults = [fault for architecture in architectures for fault in check(architecture)]
     if faults:

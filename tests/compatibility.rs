@@ -12,5 +12,5 @@ mod interface;
 mod openai;
 mod reward_program;
 mod run;
-mod server;
+pub(crate) mod server;
 mod tinker;

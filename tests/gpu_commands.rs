@@ -1,4 +1,4 @@
-//! The GPU commands of README.md and docs/gpu.md, typed into a shell as they stand there, on a machine with emulated
+//! The GPU commands of docs/gpu.md and docs/scaling.md, typed into a shell as they stand there, on a machine with emulated
 //! GPUs: a renamed flag, key or file fails here. What a test adds is settings that make a run small.
 //!
 //! Those of `tina-bench` run in `bench/tests/gpu.rs`.
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::support::{Bench, FOR_GPUS, Up, on_two_gpus};
 
-const README: &str = include_str!("../README.md");
+const SCALING_PAGE: &str = include_str!("../docs/scaling.md");
 const GPU_PAGE: &str = include_str!("../docs/gpu.md");
 
 /// Settings of a run with a tiny model, which learns although all its answers are wrong.
@@ -94,11 +94,8 @@ fn roles_join_a_coordinator_as_documented() {
         1,
     );
     let address = up.address();
-    let roles = commands(README, "--coordinator HOST:7461");
+    let roles = commands(SCALING_PAGE, "--coordinator HOST:7461");
     assert_eq!(roles.len(), 2);
-    // The page on GPUs has one of them again.
-    let worker = commands(GPU_PAGE, "--coordinator HOST:7461")[0];
-    assert!(roles.contains(&worker), "{worker}");
     let roles = roles.into_iter().map(|command| {
         let command = command.replace("HOST:7461", &address);
         bench.spawn_role(typed(&bench, &command))
@@ -123,7 +120,7 @@ fn a_rank_joins_a_learner_as_documented() {
         assert!(done.status.success(), "{line}: {done:?}");
     }
     // On this machine, at any free port, with two passes a step, and until the rank has done its share.
-    let up = commands(GPU_PAGE, "up CONFIG --set learner.ranks=2")[0]
+    let up = commands(SCALING_PAGE, "up CONFIG --set learner.ranks=2")[0]
         .replace("CONFIG", "deploy/quickstart.toml")
         .replace("10.0.0.1:7462", "127.0.0.1:0");
     let secured = "--set cluster.token_file=$PWD/token --set cluster.tls_cert=$PWD/certs/coordinator.pem \
@@ -137,7 +134,7 @@ fn a_rank_joins_a_learner_as_documented() {
         !address.is_empty()
     });
     let rank =
-        commands(GPU_PAGE, "learner-rank")[0].replace("https://10.0.0.1:7462", address.trim());
+        commands(SCALING_PAGE, "learner-rank")[0].replace("https://10.0.0.1:7462", address.trim());
     let _rank = bench.spawn_role(typed(&bench, &rank));
     up.wait("a gradient's share", |_| {
         bench.joined_log().contains("share of a gradient is done")

@@ -3,7 +3,7 @@
 use std::fs;
 
 use tina_coordinator::load_config;
-use tina_model::open_text;
+use tina_model::{BlockFormat, Dtype, open_text};
 use tina_trainer::gpu_plan::{CONTEXT, GpuPlan};
 
 use crate::support::{Bench, Ended, FOR_GPUS};
@@ -82,16 +82,17 @@ fn a_gpu_that_is_too_small_is_named_with_what_helps() {
 #[test]
 fn weights_get_fewer_bits_beside_another_program() {
     let bench = Bench::new();
-    bench.write_model(FOR_GPUS);
+    bench.write_model([128, 128, 2, 2]);
     let sets = [
         "run.name=planned",
         "learner.device=cuda:0",
         "rollout.workers=[{device='cuda:0'}]",
     ];
-    let config = load_config(&bench.path("run.toml"), &sets.map(str::to_owned)).unwrap();
+    let mut config = load_config(&bench.path("run.toml"), &sets.map(str::to_owned)).unwrap();
     let model = open_text(&config.model.source.parse().unwrap()).unwrap();
     let longest = PROMPT + config.max_tokens() as usize;
-    let in_bf16 = GpuPlan::new(&config, &model.config, "cuda:0", longest)
+    config.model.dtype = Dtype::Blocks(BlockFormat::Q4_0);
+    let needed = GpuPlan::new(&config, &model.config, "cuda:0", longest)
         .unwrap()
         .least();
     let card = bench.path("card");
@@ -115,8 +116,5 @@ fn weights_get_fewer_bits_beside_another_program() {
         stored.unwrap().contains("dtype = \"q")
     };
     assert!(!has_fewer_bits("alone", 0));
-    assert!(has_fewer_bits(
-        "beside",
-        (2048 << 20) + CONTEXT - in_bf16 + 1
-    ));
+    assert!(has_fewer_bits("beside", (2048 << 20) + CONTEXT - needed));
 }

@@ -26,8 +26,8 @@ use clap::{Parser, Subcommand};
 use tracing::Level;
 
 use commands::{
-    certs, check, completions, control, data, eval, export, init, learner, learner_rank, logprobs,
-    play,
+    certs, check, completions, control, data, eval, export, improve, init, learner, learner_rank,
+    logprobs, play,
     report::{self, RunCommand},
     reward, rollout_worker, sample, serve, show, status, tinker, token, try_config, verify,
 };
@@ -74,6 +74,7 @@ enum Command {
     Play(play::Args),
     Sample(sample::Args),
     Serve(serve::Args),
+    Improve(improve::Args),
     Tinker(tinker::Args),
     Logprobs(logprobs::Args),
     Reward(reward::Args),
@@ -127,6 +128,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Status(args) => block_on(status::run(&args)),
         Command::Show(args) => block_on(show::run(&args)),
         Command::Serve(args) => block_on(serve::run(&args)),
+        Command::Improve(args) => block_on(improve::run(&args)),
         Command::Play(args) => block_on(play::run(&args)),
         Command::Tinker(args) => block_on(tinker::run(&args)),
         Command::Control(args) => block_on(control::run(&args)),

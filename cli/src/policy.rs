@@ -35,11 +35,23 @@ pub(crate) struct Compute {
     device: String,
     /// Data type of the weights: auto, f32, bf16, q8_0, q4_1 or q4_0; auto: that of the run, or else bf16, but f32 on a CPU
     /// for a model stored in f32 or f16
-    #[arg(long, default_value = "auto", value_name = "auto|f32|bf16")]
+    #[arg(
+        long,
+        default_value = "auto",
+        value_name = "auto|f32|bf16|q8_0|q4_1|q4_0"
+    )]
     dtype: Dtype,
 }
 
 impl Compute {
+    /// The arguments that ask another command for the same.
+    pub(crate) fn arguments(&self) -> [String; 2] {
+        [
+            format!("--device={}", self.device),
+            format!("--dtype={}", self.dtype.as_str()),
+        ]
+    }
+
     /// Takes the run's data type, unless another one was asked for.
     pub(crate) fn as_in_run(&self, config: &RunConfig) -> Self {
         let own = Some(self.dtype).filter(|dtype| *dtype != Dtype::Auto);

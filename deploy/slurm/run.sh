@@ -4,7 +4,7 @@
 #     sbatch run.sh mine.toml
 #
 # It goes by its config's name (runs/mine), brings its workers along (workers.sh), and goes on where it was left when
-# Slurm starts it again: after its time is up, after a node has failed. `scancel` ends it for good.
+# Slurm starts it again: after its time is up, after a node has failed. After `scancel` only `sbatch` starts it again.
 #
 #SBATCH --job-name=tina --output=%x-%j.log --open-mode=append
 #SBATCH --partition=main

@@ -16,7 +16,7 @@ use crate::support::{Bench, PATIENCE, tina};
 /// It ends with the test at the latest.
 pub(crate) struct Server {
     process: Child,
-    address: String,
+    pub(crate) address: String,
 }
 
 /// An answer over HTTP.

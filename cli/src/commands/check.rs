@@ -34,6 +34,9 @@ pub(crate) struct Args {
     /// Print the reference of all config keys instead, with default, unit and description (Markdown)
     #[arg(long, conflicts_with = "config")]
     keys: bool,
+    /// With --keys: print only the keys whose name or description has this text
+    #[arg(long, value_name = "TEXT", requires = "keys")]
+    find: Option<String>,
     /// Say whether the run fits on GPUs of this kind, and estimate its time and price, instead: a name such as "RTX 3060"
     /// or H100, or a size such as 12GB. Without KIND, this machine's GPU is measured
     #[arg(long, value_name = "KIND", num_args = 0..=1)]
@@ -77,7 +80,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
                 println!("\n{}", found.unwrap_or_else(unknown));
             }
         }
-        (None, _) => print!("{}", RunConfig::reference()),
+        (None, _) => match args.find.as_deref().map(RunConfig::find_keys) {
+            Some(found) if found.is_empty() => {
+                return Err("no key has this text; `tina check --keys` prints all".into());
+            }
+            Some(found) => print!("{found}"),
+            None => print!("{}", RunConfig::reference()),
+        },
     }
     Ok(())
 }

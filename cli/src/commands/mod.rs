@@ -7,6 +7,7 @@ pub(crate) mod control;
 pub(crate) mod data;
 pub(crate) mod eval;
 pub(crate) mod export;
+pub(crate) mod improve;
 pub(crate) mod init;
 pub(crate) mod learner;
 pub(crate) mod learner_rank;

@@ -6,12 +6,12 @@ use clap::ValueEnum;
 use serde_json::json;
 use tina_config::RunConfig;
 use tina_data::{PromptRenderer, QuestionTemplate};
-use tina_page::Runs;
+use tina_page::{ModelApi, Runs};
 use tina_record::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
     journal::Reader,
 };
-use tina_serve::{AskAsTrained, ChatFormat, Served};
+use tina_serve::{AskAsTrained, ChatFormat, Feedback, Served};
 
 use super::report;
 use crate::{Failure, connection::Port, example::Example, policy, shutdown, words};
@@ -50,6 +50,9 @@ pub(crate) struct Args {
         default_value = "single"
     )]
     ask_as_trained: AskAs,
+    /// Write all conversations to RUN/conversations.jsonl. Otherwise only those that get feedback are kept
+    #[arg(long)]
+    keep_conversations: bool,
     #[command(flatten)]
     port: Port,
     #[command(flatten)]
@@ -67,7 +70,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let served_run = served.adapters.is_some();
     // Beside the API a run's page, with a box to ask both models.
     let runs = served_run.then(|| Runs::open(Path::new(&args.served)));
-    let runs = runs.transpose()?;
+    let runs = runs.transpose()?.map(|runs| runs.with_api(ModelApi::Own));
     let page = |admission| runs.map(|runs| tina_page::router(runs, admission));
     let (url, _) = tina_serve::serve(served, &options, token.as_deref(), page).await?;
     println!("{url}/v1  (Ctrl-C stops it)");
@@ -155,27 +158,56 @@ impl Usage {
 fn load(args: &Args) -> Result<(Served, Option<Usage>), Failure> {
     let (name, compute) = (args.served.as_str(), &args.compute);
     if !Path::new(name).join(CONFIG_FILE).exists() {
+        if args.keep_conversations {
+            return Err(format!(
+                "--keep-conversations needs the folder of a run, and {name} isn't one"
+            )
+            .into());
+        }
         if args.model.is_some() {
             return Err(format!("--model needs the folder of a run, and {name} isn't one").into());
         }
         let (text, decoder, _) = compute.load(name, None, false)?;
         return Ok((Served::new(ChatFormat::of_model(text), decoder), None));
     }
-    let config = policy::run_config(Path::new(name), args.model.as_deref())?;
-    let compute = compute.as_in_run(&config);
-    let (mut text, decoder, _) = compute.load(&config.model.source, None, false)?;
-    // Asked and ended as in training.
-    PromptRenderer::new(&config, &mut text)?;
-    let template = QuestionTemplate::of(&config).ok();
-    let ask = template.filter(|_| args.ask_as_trained != AskAs::Never);
-    let served = Served {
-        adapters: Some(Path::new(name).join("adapters")),
-        ask_as_trained: ask.map(|template| AskAsTrained {
-            template,
-            every_turn: args.ask_as_trained == AskAs::Every,
-        }),
-        ..Served::new(ChatFormat::of_run(&config, text), decoder)
-    };
+    let (mut served, config) = load_run(Path::new(name), args.model.as_deref(), compute)?;
+    served
+        .ask_as_trained
+        .take_if(|_| args.ask_as_trained == AskAs::Never);
+    if let Some(ask) = &mut served.ask_as_trained {
+        ask.every_turn = args.ask_as_trained == AskAs::Every;
+    }
+    if args.keep_conversations {
+        served.feedback = served.feedback.map(Feedback::keeping_conversations);
+    }
     let usage = Usage::new(Path::new(name), &config, &served);
     Ok((served, Some(usage)))
+}
+
+/// Loads a run's model, which is asked and ended as in training. `model` is its new place, if it was moved. Blocks.
+pub(super) fn load_run(
+    run: &Path,
+    model: Option<&str>,
+    compute: &policy::Compute,
+) -> Result<(Served, RunConfig), Failure> {
+    let config = policy::run_config(run, model)?;
+    let (mut text, decoder, _) =
+        compute
+            .as_in_run(&config)
+            .load(&config.model.source, None, false)?;
+    PromptRenderer::new(&config, &mut text)?;
+    let template = QuestionTemplate::of(&config).ok();
+    let mut improve = vec!["improve".into(), std::path::absolute(run)?.into()];
+    improve.extend(compute.arguments().map(Into::into));
+    improve.extend(model.map(|model| format!("--model={model}").into()));
+    let served = Served {
+        adapters: Some(run.join("adapters")),
+        ask_as_trained: template.clone().map(|template| AskAsTrained {
+            template,
+            every_turn: false,
+        }),
+        feedback: Some(Feedback::new(run.to_owned(), template, improve)),
+        ..Served::new(ChatFormat::of_run(&config, text), decoder)
+    };
+    Ok((served, config))
 }

@@ -8,14 +8,14 @@ use std::{
 
 use tina_config::RunConfig;
 use tina_net::listener::{ListenOptions, ServerTls};
-use tina_page::{Runs, serve};
+use tina_page::{ModelApi, Runs, serve, serve_beside};
 use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
 
 use super::report;
-use crate::{Failure, connection, shutdown};
+use crate::{Failure, connection, policy, shutdown};
 
-/// Show runs in the browser: curves, completions, configs, logs. Only reads their folders
+/// Show runs in the browser: curves, completions, configs, logs; ask their models and correct them
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of a run, or a folder that contains runs
@@ -27,12 +27,21 @@ pub(crate) struct Args {
     listen: String,
     #[command(flatten)]
     port: connection::Port,
+    #[command(flatten)]
+    compute: policy::Compute,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let runs = Runs::open(&report::folder(&args.runs))?;
+    let runs = Runs::open(&report::folder(&args.runs))?.with_api(ModelApi::ByRun);
     let (options, token) = args.port.options(&args.listen)?;
-    let (url, _) = serve(runs, &options, token.as_deref()).await?;
+    let (known, compute) = (runs.clone(), args.compute.clone());
+    let load = move |name: &str| {
+        let folder = known.folder_of(name).map_err(|error| error.to_string())?;
+        let loaded = super::serve::load_run(&folder, None, &compute);
+        Ok(loaded.map_err(|error| error.to_string())?.0)
+    };
+    let models = |admission| tina_serve::on_demand(load, admission);
+    let (url, _) = serve_beside(runs, &options, token.as_deref(), models).await?;
     println!("{url}  (Ctrl-C stops it)");
     shutdown::requested(None).await;
     Ok(())

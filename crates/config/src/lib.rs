@@ -62,7 +62,7 @@ use files::Files;
 
 macro_rules! run_config {
     ($($(#[doc = $doc:expr])* $field:ident: $section:ty,)*) => {
-        /// The whole config of a run. See `docs/configuration.md` for every key.
+        /// The whole config of a run. See `docs/keys.md` for every key.
         #[derive(Clone, Debug, PartialEq)]
         pub struct RunConfig {
             $($(#[doc = $doc])* pub $field: $section,)*

@@ -9,7 +9,7 @@ use super::RunConfig;
 
 impl RunConfig {
     /// Every section and key in Markdown: what it takes, its default, its unit, its range, what it
-    /// does. The second half of `docs/configuration.md`; `tina check --keys` prints it.
+    /// does. This is most of `docs/keys.md`; `tina check --keys` prints it.
     pub fn reference() -> String {
         let mut text = String::new();
         for (name, info) in Self::sections() {
@@ -24,6 +24,41 @@ impl RunConfig {
         }
         text.truncate(text.trim_end().len());
         text.push('\n');
+        text
+    }
+
+    /// The keys with whose other values a run may be resumed, each with its section.
+    pub fn keys_that_may_change() -> Vec<(&'static str, &'static str)> {
+        let kinds = Reward::kinds().map(|(_, info)| ("reward", info));
+        let sections = Self::sections().into_iter().chain(kinds);
+        let keys = sections
+            .flat_map(|(section, info)| info.keys.into_iter().map(move |key| (section, key)));
+        keys.filter(|(_, key)| key.may_change)
+            .map(|(section, key)| (section, key.name))
+            .collect()
+    }
+
+    /// The keys whose name or description has this text, in any case: each with its default, and its description below.
+    pub fn find_keys(wanted: &str) -> String {
+        let kinds = Reward::kinds().map(|(kind, info)| (format!("reward ({kind})"), info));
+        let sections = Self::sections()
+            .into_iter()
+            .map(|(name, info)| (name.to_owned(), info));
+        let mut text = String::new();
+        for (section, info) in sections.chain(kinds) {
+            for key in info.keys {
+                let name = format!("{section}.{}", key.name);
+                if format!("{name} {}", key.doc)
+                    .to_lowercase()
+                    .contains(&wanted.to_lowercase())
+                {
+                    let default = key
+                        .default
+                        .map_or_else(String::new, |default| format!(" = {default}"));
+                    let _ = writeln!(text, "{name}{default}\n    {}", key.doc);
+                }
+            }
+        }
         text
     }
 }
@@ -136,15 +171,53 @@ mod tests {
         assert_eq!(steps.and_then(|key| key.default.as_deref()), Some("100"));
     }
 
+    /// A key that is lost from this list keeps runs from being resumed.
+    #[test]
+    fn these_keys_may_change() {
+        let expected = "algorithm.max_staleness eval.patience learner.checkpoint_every learner.device learner.memory_mb \
+            learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
+            learner.ranks_listen learner.schedule_steps learner.warmup_steps reward.input_price reward.key_env \
+            reward.output_price reward.slots reward.start_timeout_s reward.timeout_s reward.url run.dir run.keep_every \
+            run.keep_last run.max_hours run.max_steps_without_signal run.name run.steps run.store run.trackers \
+            teacher.key_env teacher.url";
+        let keys = RunConfig::keys_that_may_change().into_iter();
+        let found: std::collections::BTreeSet<String> = keys
+            .map(|(section, key)| format!("{section}.{key}"))
+            .collect();
+        assert_eq!(Vec::from_iter(found).join(" "), expected);
+    }
+
+    fn page(name: &str) -> String {
+        std::fs::read_to_string(format!("{}/../../docs/{name}", env!("CARGO_MANIFEST_DIR")))
+            .expect(name)
+    }
+
     #[test]
     fn the_documentation_has_every_key_as_it_is() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
-        let page = std::fs::read_to_string(page).expect("docs/configuration.md");
-        let (_, keys) = page.split_once("\n# Keys\n\n").expect("a chapter `# Keys`");
         assert!(
-            keys == RunConfig::reference(),
-            "docs/configuration.md does not say what the config does; put what `tina check --keys` \
-             prints under `# Keys`"
+            page("keys.md").ends_with(&RunConfig::reference()),
+            "docs/keys.md does not say what the config does; replace all from `## [run]` on by what `tina check --keys` prints"
         );
+    }
+
+    #[test]
+    fn the_keys_that_people_change_exist_and_are_found() {
+        let page = page("configuration.md");
+        let table = page
+            .lines()
+            .skip_while(|line| !line.starts_with("| I want to"))
+            .take_while(|line| !line.is_empty());
+        let keys: Vec<&str> = table
+            .flat_map(|line| line.split('`').skip(1).step_by(2))
+            .collect();
+        assert!(keys.len() >= 19, "{keys:?}");
+        for key in keys {
+            assert!(
+                RunConfig::find_keys(&key.to_uppercase())
+                    .lines()
+                    .any(|line| line.split(' ').next() == Some(key)),
+                "{key}"
+            );
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Every section and key of the config, with its default, unit and range.
 //!
-//! A key is declared here and nowhere else; `docs/configuration.md` is made from this file.
+//! A key is declared here and nowhere else; `docs/keys.md` is made from this file.
 
 use tina_model_files::{Dtype, LoraModule};
 use tina_schema::{Arguments, POSITIVE, choices, positive_to, section};
@@ -22,37 +22,46 @@ section! {
     /// The run: its name, its length and what it keeps.
     RunSection {
         /// Name of the run. Its folder is `dir/name`.
+        #[resume = may_change]
         #[check = folder_name]
         name: String;
         /// Folder for all runs, relative to the folder where the command is started.
+        #[resume = may_change]
         dir: String = String::from("runs");
         /// Random seed of the whole run: adapter initialisation, prompts, sampling, dropout.
         seed: u64 = 42;
         /// Number of optimiser steps. 0, or unset when data.epochs is set: as many as the epochs take.
+        #[resume = may_change]
         #[unit = "steps"]
         steps: u64 = 100;
         /// Keep the adapter of every n-th step on disk. 0: keep only the newest ones (keep_last).
+        #[resume = may_change]
         #[unit = "steps"]
         keep_every: u64 = 10;
         /// Number of newest adapters to keep on disk.
+        #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
         keep_last: u64 = 2;
         /// End the run after this many consecutive steps without a learning signal, and report the cause: all
         /// completions truncated, none judged, or equal rewards within every group. 0: never.
+        #[resume = may_change]
         #[unit = "steps"]
         max_steps_without_signal: u64 = 20;
         /// Time limit of the run, summed over all its starts. The run ends before the limit, with the current
         /// step finished, evaluated and saved; `--resume` with a higher limit continues it.
+        #[resume = may_change]
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
         /// Also write training curves for these programs, each to a folder of that name in the run's folder.
+        #[resume = may_change]
         trackers: Vec<Tracker> = Vec::new();
         /// Second place for everything that must survive the loss of this machine: `s3://BUCKET/PREFIX`,
         /// `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or the absolute path of a folder that the machines
         /// share. With it, `--resume` works on any machine, and workers on other machines fetch adapters from
         /// there (docs/clusters.md).
+        #[resume = may_change]
         #[check = store]
         store: Option<String> = None;
     }
@@ -463,6 +472,7 @@ section! {
         /// How many steps old the policy that sampled a token may be when the token is trained on. 0: sampling
         /// and training alternate, and the run is reproducible byte for byte. Above 0: workers sample up to this
         /// many steps ahead while the learner trains (docs/algorithms.md describes the corrections).
+        #[resume = may_change]
         #[unit = "steps"]
         #[range = ..=64]
         max_staleness: u64 = 0;
@@ -529,11 +539,13 @@ section! {
         /// URL of a server that computes the teacher's log-probs, such as `http://127.0.0.1:8000/v1`, instead of source
         /// and adapter. It needs OpenAI's API, with log-probs of prompts: vLLM, SGLang and `tina serve` have them. The
         /// coordinator and the learner ask it.
+        #[resume = may_change]
         #[check = server_url]
         url: Option<String> = None;
         /// Name of the teacher at that server. Unset: the server's only model.
         model: Option<String> = None;
         /// Environment variable with the server's key. Unset: it needs none.
+        #[resume = may_change]
         key_env: Option<String> = None;
         /// System message that only the teacher reads, in place of data.system_prompt: instructions, hints or examples that
         /// the policy is to learn to do without. A prompt with a system message of its own keeps it.
@@ -548,6 +560,7 @@ section! {
     /// The optimiser (AdamW with linear warm-up and cosine decay) and the learner's resources.
     LearnerSection {
         /// `cpu` or `cuda:N`.
+        #[resume = may_change]
         #[check = device]
         device: String = String::from("cpu");
         /// Peak learning rate (the paper: 1e-6). Unset: derived from the model.
@@ -556,11 +569,13 @@ section! {
         /// Final learning rate of the cosine decay, as a fraction of lr.
         #[range = 0.0..=1.0]
         min_lr_ratio: f64 = 0.1;
-        /// Steps of linear warm-up. Unset: a tenth of schedule_steps.
+        /// Number of steps in which the learning rate rises to `lr`. Not related to `[warmup]`. Unset: a tenth of schedule_steps.
+        #[resume = may_change]
         #[unit = "steps"]
         warmup_steps: Option<u64> = None;
         /// Length of the learning rate schedule, linear warm-up included. It begins after the steps of `[warmup]`,
         /// which have a rate of their own. Unset: the rest of run.steps (the paper: twice that).
+        #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
         schedule_steps: Option<u64> = None;
@@ -582,6 +597,7 @@ section! {
         /// Maximum number of tokens per forward and backward pass; a longer sequence gets a pass of its own. On a CPU,
         /// prompts with a long common beginning may take four times its length. Changes the gradient only by rounding.
         /// Unset: 1024, and on a GPU up to 16384, as far as the activations fit into half of its memory beside the model.
+        #[resume = may_change]
         #[unit = "tokens"]
         #[range = 1..]
         micro_batch_tokens: Option<u32> = None;
@@ -589,32 +605,39 @@ section! {
         /// the backward pass; the others recompute them (less memory, more time, the same gradient). 0: all
         /// layers recompute. Unset: at most half of the available memory, and on a GPU all that workers leave. On a
         /// CPU, half of the rest holds activations of a worker in the same process, which the learner then reuses.
+        #[resume = may_change]
         #[unit = "MB"]
         memory_mb: Option<u32> = None;
         /// Save a checkpoint every n steps. In a warm-up, whose steps are quickly repeated, n is at least 10.
+        #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
         checkpoint_every: u64 = 1;
         /// Processes that compute the gradient of a step together, including the learner (rank 0). The result has
         /// the same bits as with one process, if all ranks run the same arithmetic. A missing rank only costs
         /// time.
+        #[resume = may_change]
         #[unit = "processes"]
         #[range = 1..=256]
         ranks: u32 = 1;
         /// Devices of the additional ranks to start on this machine. With fewer than ranks - 1, or `[]`, start
         /// the others by hand (`tina learner-rank`). Unset: start all of them, on the CPU or on the GPUs after
         /// learner.device.
+        #[resume = may_change]
         #[check = devices]
         rank_devices: Option<Vec<String>> = None;
         /// Address and port where a learner started on this machine listens for other ranks. Port 0: any free
         /// port. Addresses other than loopback require a token and TLS.
+        #[resume = may_change]
         ranks_listen: String = String::from("127.0.0.1:0");
         /// After finishing its own share of a step, the learner waits for another rank for as long as that share
         /// took, plus this time. Then it computes that rank's share itself.
+        #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(1e9)]
         rank_timeout_s: f64 = 60.0;
-        /// How gradients reach the learner. They always come over gRPC: `nccl` is accepted and changes nothing.
+        /// Has no effect: gradients always come over gRPC. Older configs may contain it.
+        #[resume = may_change]
         rank_transport: AdapterTransport = AdapterTransport::Grpc;
     }
 }
@@ -697,6 +720,7 @@ section! {
         every: u64 = 0;
         /// End the run when this many evaluations in a row were no better than the best one before, or when all
         /// answers are right. 0: never.
+        #[resume = may_change]
         #[unit = "evaluations"]
         patience: u32 = 0;
         /// Completions per problem. Accuracy is the mean over completions and problems. Greedy completions are

@@ -49,7 +49,6 @@ pub fn examples(
             message,
         };
         let answer = answer(prompt, config.warmup.solution_field.as_deref()).map_err(failed)?;
-        let answer = calls_as_written(model, &answer).unwrap_or(answer);
         let tokens = turn.tokens(model, &answer, &prompt.text);
         let tokens = tokens.map_err(|error| failed(error.to_string()))?;
         let most = config.max_tokens() as usize;
@@ -68,6 +67,16 @@ pub fn examples(
         prompts.iter().map(|prompt| example(prompt)).collect()
     };
     steps.map(of_step).collect()
+}
+
+/// The tokens with which the model would give this answer to a prompt, and end its turn. Calls are given as JSON.
+pub fn answer_tokens(
+    model: &TextModel,
+    answer: &str,
+    prompt: &str,
+) -> tina_model_files::Result<Vec<u32>> {
+    let turn = model.chat.as_ref().and_then(Turn::of_template);
+    turn.unwrap_or_default().tokens(model, answer, prompt)
 }
 
 /// The text that the model should have answered.
@@ -157,6 +166,7 @@ impl Turn {
         answer: &str,
         prompt: &str,
     ) -> tina_model_files::Result<Vec<u32>> {
+        let answer = calls_as_written(model, answer).unwrap_or_else(|| answer.to_owned());
         let is_apart = model.chat.is_some() || prompt.ends_with(char::is_whitespace);
         let space = if is_apart { "" } else { " " };
         let text = format!("{space}{}{answer}", self.before);

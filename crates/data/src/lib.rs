@@ -68,7 +68,7 @@ pub use check::check;
 pub use choices::{ChoiceAnswer, Choices};
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
-pub use examples::{Example, StepExamples, examples};
+pub use examples::{Example, StepExamples, answer_tokens, examples};
 pub use fields::{Fields, first_rows};
 pub use filter::Filter;
 pub use format::{AskedWith, RowFormat};

@@ -195,6 +195,11 @@ fn gold_answers(
 ) -> Result<Vec<String>, String> {
     let key = "data.answer_field";
     let found = required(row, &format.answer_field, key, |value| {
+        // Earlier releases didn't read spans that are marked in a text.
+        let value = match row.get(&format.answer_field) {
+            Some(written) if format.asked_with < AskedWith::All => written,
+            _ => value,
+        };
         match (choices, value.as_i64()) {
             (Some((by, choices)), _) => choices.right(value, *by).map(|right| Some(right.to_vec())),
             (None, Some(number)) if !format.label_names.is_empty() => {

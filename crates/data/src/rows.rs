@@ -188,6 +188,7 @@ pub(super) fn answers_as(value: &Value, asked_with: AskedWith) -> Option<Vec<Str
     let of_item = |item: &Value| text(item.get("text").filter(|_| is_today).unwrap_or(item));
     let all = match (last_answer(value, asked_with), value) {
         (Some(answer), _) => vec![answer],
+        (None, Value::Array(rows)) if is_today && is_grid(rows) => vec![value.to_string()],
         (None, Value::Array(items)) => items.iter().map(of_item).collect::<Option<_>>()?,
         (None, Value::Object(labels)) if is_today => labelled(labels)?,
         (None, value) => vec![text(value)?],
@@ -195,6 +196,15 @@ pub(super) fn answers_as(value: &Value, asked_with: AskedWith) -> Option<Vec<Str
     let is_filled = |one: &String| !one.trim().is_empty();
     let filled: Vec<String> = all.into_iter().filter(is_filled).collect();
     (!filled.is_empty()).then_some(filled)
+}
+
+/// Whether these are rows of numbers, which are one answer together.
+fn is_grid(rows: &[Value]) -> bool {
+    let has_numbers = |row: &Value| {
+        row.as_array()
+            .is_some_and(|row| !row.is_empty() && row.iter().all(Value::is_number))
+    };
+    !rows.is_empty() && rows.iter().all(has_numbers)
 }
 
 /// The labels with a 1, as spaCy writes them: `{"spam": 1.0, "ham": 0.0}`.

@@ -93,6 +93,33 @@ pub struct ToolReader {
     rewards_calls: Option<bool>,
 }
 
+impl ToolList {
+    /// The gold answer for what somebody gave as the right one: calls as JSON, or a text.
+    ///
+    /// # Errors
+    /// A call doesn't fit these functions.
+    pub fn gold(&self, answer: &Value) -> Result<String, String> {
+        let text = answer.as_str().map(str::trim).unwrap_or_default();
+        let is_name = |name: &str| {
+            !name.is_empty()
+                && !name.contains(char::is_whitespace)
+                && !name.starts_with(['[', '<', '{'])
+        };
+        // People type calls as they are shown, each on a line. One that can't be read must not be learned as a text.
+        let is_typed =
+            text.ends_with(')') && text.split_once('(').is_some_and(|(name, _)| is_name(name));
+        let listed = Value::from(format!("[{}]", text.replace(")\n", "), ")));
+        match Answer::read(if is_typed { &listed } else { answer }, self)? {
+            Some(Answer::Text(_)) if is_typed => Err(
+                "it isn't a call of a function that is offered; write name(argument=\"value\")"
+                    .to_owned(),
+            ),
+            Some(answer) => answer.check(self).map(|()| answer.into_gold(self)),
+            None => Ok(String::new()),
+        }
+    }
+}
+
 impl ToolReader {
     /// The reader of a config that has functions or rewards calls.
     pub(super) fn of_config(config: &RunConfig) -> Result<Option<Self>, DataError> {

@@ -15,7 +15,10 @@ use tina_proto::v1;
 use tina_record::{
     RoundId,
     answers::labels_text,
-    folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, PROBLEMS_FILE, TOKENIZER_FILE, end_of_log},
+    folder::{
+        ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, PROBLEMS_FILE, TOKENIZER_FILE, count_corrections,
+        end_of_log,
+    },
     journal::{JournalError, PromptRow, Reader},
     messages,
     notes::LOOK_BACK,
@@ -44,10 +47,22 @@ pub(crate) enum State {
     Killed,
 }
 
+/// Where the page finds the API of a run's model, to ask it and to correct it.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub enum ModelApi {
+    /// The port serves one run.
+    #[serde(rename = "v1")]
+    Own,
+    /// Each run has a path of its own.
+    #[serde(rename = "runs/{run}/v1")]
+    ByRun,
+}
+
 /// The runs that a page is about: one folder's, or all whose folders lie in one.
 #[derive(Clone, Debug)]
 pub struct Runs {
     folder: PathBuf,
+    api: Option<ModelApi>,
     /// The newest report of the coordinator in this process.
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the folder of its run.
@@ -88,6 +103,7 @@ impl Runs {
     pub fn open(folder: &Path) -> Result<Self, PageError> {
         let runs = Self {
             folder: folder.to_owned(),
+            api: None,
             now: None,
             tokenizer: Arc::default(),
         };
@@ -105,6 +121,20 @@ impl Runs {
         Self { now, ..self }
     }
 
+    #[must_use]
+    pub fn with_api(self, api: ModelApi) -> Self {
+        let api = Some(api);
+        Self { api, ..self }
+    }
+
+    /// The folder of the run with this name.
+    pub fn folder_of(&self, name: &str) -> Result<PathBuf, PageError> {
+        let found = self.folders()?.into_iter().find(|(known, _)| known == name);
+        Ok(found
+            .ok_or_else(|| PageError::Unknown(format!("run {name}")))?
+            .1)
+    }
+
     /// Returns the JSON that the page gets for a path with these parts.
     pub fn answer(&self, path: &[&str]) -> Result<String, PageError> {
         let unknown = || PageError::Unknown(path.join("/"));
@@ -116,7 +146,14 @@ impl Runs {
         };
         Ok(match *path {
             ["runs"] => serde_json::to_string(&self.list()?),
-            ["run", run, after] => serde_json::to_string(&self.run(run, number(after)?)?),
+            ["run", run, after] => {
+                let mut answer = self.run(run, number(after)?)?;
+                if let Some(api) = self.api {
+                    answer["api"] = json!(api);
+                    answer["corrections"] = count_corrections(&self.folder_of(run)?).into();
+                }
+                serde_json::to_string(&answer)
+            }
             ["problems", run] => serde_json::to_string(&problems::problems(&self.find(run)?)?),
             ["batch", run, purpose, step] => {
                 let round = round(purpose, step)?;
@@ -170,9 +207,7 @@ impl Runs {
     }
 
     fn find(&self, name: &str) -> Result<Run, PageError> {
-        let found = self.folders()?.into_iter().find(|(known, _)| known == name);
-        let (name, folder) = found.ok_or_else(|| PageError::Unknown(format!("run {name}")))?;
-        Run::open(name, folder)
+        Run::open(name.to_owned(), self.folder_of(name)?)
     }
 
     fn list(&self) -> Result<Vec<Listed>, PageError> {

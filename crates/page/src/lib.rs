@@ -21,9 +21,9 @@ use std::{io, path::PathBuf};
 use tina_model_files::ModelError;
 use tina_record::journal::JournalError;
 
-pub use answer::Runs;
+pub use answer::{ModelApi, Runs};
 pub use saved::save;
-pub use server::{router, serve};
+pub use server::{router, serve, serve_beside};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PageError {
@@ -65,6 +65,7 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/episodes.js"),
     include_str!("../web/problems.js"),
     include_str!("../web/config.js"),
+    include_str!("../web/feedback.js"),
     include_str!("../web/ask.js"),
     include_str!("../web/page.js"),
     "</script>\n</html>\n",

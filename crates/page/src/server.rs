@@ -28,9 +28,19 @@ pub async fn serve(
     options: &ListenOptions,
     token: Option<&str>,
 ) -> Result<tina_http::Served, ListenError> {
+    serve_beside(runs, options, token, |_| Router::new()).await
+}
+
+/// [`serve`], with the routes that `more` makes on the same port.
+pub async fn serve_beside(
+    runs: Runs,
+    options: &ListenOptions,
+    token: Option<&str>,
+    more: impl FnOnce(Admission) -> Router,
+) -> Result<tina_http::Served, ListenError> {
     let listener = Listener::bind_or_free_port(options, token).await?;
     Ok(tina_http::serve(listener, |admission| {
-        router(runs, admission)
+        more(admission.clone()).merge(router(runs, admission))
     }))
 }
 

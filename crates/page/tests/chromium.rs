@@ -103,11 +103,15 @@ impl Browser {
 
     /// Waits until an expression is true.
     pub(crate) fn wait(&mut self, expression: &str) {
+        self.wait_for(expression, Duration::from_secs(30));
+    }
+
+    pub(crate) fn wait_for(&mut self, expression: &str, patience: Duration) {
         let begun = Instant::now();
         while self.eval(&format!("Boolean({expression})")) != true {
             let text = "document.body.innerText.slice(0, 1500)";
             assert!(
-                begun.elapsed() < Duration::from_secs(30),
+                begun.elapsed() < patience,
                 "{expression}: {}",
                 self.eval(text)
             );

@@ -1,34 +1,45 @@
-// Asks the base model and a trained one the same thing, where `tina serve RUN` stands behind the page.
-
-const header = { 'content-type': 'application/json' };
-const allowed = () => (token ? { ...header, authorization: `Bearer ${token}` } : header);
+// Asks the base model and a trained one the same thing, where `tina serve` or `tina show` stands behind the page.
 
 /**
- * Writes a model's answer into an element as it comes.
+ * Writes a model's answer into an element as it comes, and returns the answer's id.
+ * @param {ServedRun} run
  * @param {string} model
  * @param {string} content
  * @param {HTMLElement} into
  */
-async function answer(model, content, into) {
+async function answer(run, model, content, into) {
   const messages = [{ role: 'user', content }];
-  const body = JSON.stringify({ model, messages, stream: true, temperature: 0, max_tokens: 1024 });
-  const reply = await fetch('v1/chat/completions', { method: 'POST', headers: allowed(), body });
-  if (!reply.ok || !reply.body) throw new Error((await reply.json()).error.message);
-  const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
+  // The choice offers the run's functions, if it has any.
+  const request = { model, messages, tool_choice: 'auto', stream: true, temperature: 0, max_tokens: 1024 };
+  const { body } = await callApi(run, 'chat/completions', request);
+  const reader = /** @type {ReadableStream} */ (body).pipeThrough(new TextDecoderStream()).getReader();
+  let answerId = '';
   for (let rest = '', part; !(part = await reader.read()).done; ) {
     const events = (rest + part.value).split('\n\n');
     rest = events.pop() ?? '';
     for (const event of events.filter((one) => one.startsWith('data: {'))) {
-      const { choices, error } = JSON.parse(event.slice(6));
+      const { id, choices, error } = JSON.parse(event.slice(6));
       if (error) throw new Error(error.message);
+      answerId = id;
       into.textContent += choices[0]?.delta.content ?? '';
+      for (const call of choices[0]?.delta.tool_calls ?? []) into.textContent += `${shownCall(call.function)}\n`;
     }
   }
+  return answerId;
+}
+
+/**
+ * A call as people write it in a correction.
+ * @param {{ name: string, arguments: string }} call
+ */
+function shownCall(call) {
+  const fields = Object.entries(JSON.parse(call.arguments));
+  return `${call.name}(${fields.map(([name, value]) => `${name}=${JSON.stringify(value)}`).join(', ')})`;
 }
 
 /**
  * What to type: a problem that the run was evaluated with.
- * @param {{ name: string }} run
+ * @param {ServedRun} run
  */
 async function exampleOf(run) {
   const { problems } = await ask('problems', run.name);
@@ -37,39 +48,49 @@ async function exampleOf(run) {
 }
 
 /**
+ * Adds the adapters that there are now to a choice.
+ * @param {ServedRun} run
+ * @param {HTMLSelectElement} select
+ */
+async function offerAdapters(run, select) {
+  const offered = ['base', ...[...select.options].map((option) => option.value)];
+  for (const { id } of (await (await callApi(run, 'models')).json()).data) {
+    if (!offered.includes(id)) select.append(el('option', {}, id));
+  }
+}
+
+/**
  * A box for questions, each asked by itself; above it those before, with the answers beside each other.
  * @param {HTMLElement} root
- * @param {{ name: string }} run
+ * @param {ServedRun & { done: number }} run
  */
 async function asking(root, run) {
-  const models = await fetch('v1/models', { headers: allowed() }).then((reply) => (reply.ok ? reply.json() : null));
-  if (!models) {
+  if (!run.api) {
     const command = el('code', {}, `tina serve runs/${run.name}`);
     return root.replaceChildren(el('p', { class: 'soft' }, 'To ask the model here, run ', command, '.'));
   }
-  /** @type {string[]} */
-  const all = models.data.map((/** @type {{ id: string }} */ one) => one.id);
-  const names = all.filter((name) => name !== 'base');
-  const trained = el('select', { 'aria-label': 'adapter' }, names.map((name) => el('option', {}, name)));
+  const trained = el('select', { 'aria-label': 'adapter' }, run.done > 0 && el('option', {}, 'latest'));
+  // To list the adapters loads the model in `tina show`, so it waits until somebody wants to choose.
+  trained.onfocus = () => offerAdapters(run, trained).catch(trouble);
   const placeholder = await exampleOf(run);
   const rows = Math.min(placeholder.split('\n').length + 1, 12);
   const question = el('textarea', { name: 'question', required: true, rows, 'aria-label': 'question', placeholder });
   const asked = el('div', {});
   const form = el('form', { class: 'controls' }, question, trained, el('button', {}, 'Ask'));
-  question.onkeydown = (/** @type {KeyboardEvent} */ event) => {
-    if (event.key !== 'Enter' || event.shiftKey || event.isComposing) return;
-    event.preventDefault();
-    form.requestSubmit();
-  };
+  submitOnEnter(question, form);
   form.onsubmit = (/** @type {SubmitEvent} */ event) => {
     event.preventDefault();
     const content = question.value;
     const answers = ['base', trained.value].filter(Boolean).map((name) => {
       const text = el('pre');
-      answer(name, content, text).catch((error) => (text.textContent += `\n${error.message}`));
-      return el('div', { class: 'sample not-judged' }, el('b', {}, name), text);
+      const card = el('div', { class: 'sample not-judged', 'aria-busy': 'true' }, el('b', {}, name), text);
+      answer(run, name, content, text)
+        .then((id) => name !== 'base' && card.append(feedback(run, { id })))
+        .catch((error) => (text.textContent += `\n${error.message}`))
+        .finally(() => card.removeAttribute('aria-busy'));
+      return card;
     });
-    asked.append(el('pre', { class: 'asked' }, content), el('div', { class: 'pair' }, answers));
+    asked.append(el('div', { class: 'asked' }, folded(content)), el('div', { class: 'pair' }, answers));
     question.value = '';
     form.scrollIntoView({ block: 'nearest' });
   };

@@ -77,7 +77,7 @@ async function completions(root, run, purpose, step) {
       .filter(({ shown }) => shown.length)
       .sort((a, b) => mean(a) - mean(b));
     const none = el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completion has come yet.');
-    list.replaceChildren(...(kept.length ? kept.map(({ group, shown }) => section(group, shown)) : [none]));
+    list.replaceChildren(...(kept.length ? kept.map(({ group, shown }) => section(run, group, shown)) : [none]));
     const paint = (group) => ask('tokens', run.name, purpose, step, group);
     if (look.colour) paintSeen(list, paint);
   };
@@ -87,7 +87,7 @@ async function completions(root, run, purpose, step) {
   root.replaceChildren(sift, list);
 }
 
-function section(group, shown) {
+function section(run, group, shown) {
   const right = group.samples.filter((one) => one.correct).length;
   const judged = group.samples.filter((one) => one.judged);
   const mean = judged.reduce((sum, one) => sum + one.reward, 0) / judged.length;
@@ -100,16 +100,31 @@ function section(group, shown) {
     el(
       'header',
       {},
-      el('h3', {}, group.question),
+      el('h3', {}, folded(group.question)),
       !isTask && el('span', {}, 'answer: ', el('b', {}, group.gold)),
       el('span', { class: 'soft' }, isTask ? `mean reward ${figure(mean)}` : `${right} of ${group.samples.length} right`),
       toggle,
     ),
     prompt,
-    el('div', { class: isTask ? 'samples episodes' : 'samples' }, shown.map(card)),
+    el('div', { class: isTask ? 'samples episodes' : 'samples' }, cards(run, group, shown)),
   );
   box.group = group.number;
   return box;
+}
+
+/** A card for each different completion of a group, with the number of those that are equal to it. */
+function cards(run, group, samples) {
+  const equal = new Map();
+  for (const one of samples) {
+    const key = one.episode ? one : JSON.stringify([one.text, one.reward, one.judged]);
+    equal.set(key, [...(equal.get(key) ?? []), one]);
+  }
+  return [...equal.values()].map(([one, ...others]) => {
+    const box = card(one);
+    if (others.length) box.firstChild.prepend(el('b', { class: 'count' }, `${others.length + 1} ×`));
+    if (!one.episode) box.append(feedback(run, { prompt: group.prompt, rated: one.text }) ?? '');
+    return box;
+  });
 }
 
 function card(one) {

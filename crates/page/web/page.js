@@ -159,6 +159,7 @@ async function show(fresh) {
   byId('state').replaceChildren(...runs.map(line));
   const told = (run) => run.notes.concat(run.about.turn ?? []).map((note) => (runs.length > 1 ? `${run.name}: ${note}` : note));
   byId('notes').replaceChildren(...runs.flatMap(told).map((note) => el('li', {}, note)));
+  showImprove(runs[0]);
   const links = Object.entries(VIEWS).filter(([name]) => !saved || !['logs', 'ask'].includes(name));
   const link = ([name, title]) => {
     const all = new URLSearchParams(location.hash.slice(1));

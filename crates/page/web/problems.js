@@ -55,7 +55,7 @@ function row(run, steps, problem, ends, haveAnswers) {
   const line = el(
     'tr',
     {},
-    el('td', {}, el('button', { class: 'link', 'aria-expanded': 'false', onclick: toggle }, problem.question)),
+    el('td', {}, el('button', { class: 'link question problem', 'aria-expanded': 'false', onclick: toggle }, problem.question)),
     haveAnswers && el('td', {}, problem.gold),
     el('td', {}, strip(steps, problem.right)),
     ends.map((share) => el('td', { class: 'number' }, percent(share))),
@@ -75,8 +75,8 @@ function row(run, steps, problem, ends, haveAnswers) {
     for (const step of new Set([asked[0], asked.at(-1)])) {
       try {
         const groups = await ask('batch', run.name, 'eval', step);
-        const samples = groups.find((group) => group.problem === problem.name)?.samples ?? [];
-        pair.append(el('div', {}, el('h3', {}, `After step ${step}`), samples.map(card)));
+        const group = groups.find((group) => group.problem === problem.name);
+        pair.append(el('div', {}, el('h3', {}, `After step ${step}`), cards(run, group, group?.samples ?? [])));
       } catch (error) {
         trouble(error);
       }

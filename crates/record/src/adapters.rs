@@ -1,4 +1,5 @@
-//! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, and the links `latest` and `best`.
+//! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, `improved-1/` for each
+//! result of `tina improve`, and the links `latest` and `best`.
 
 use std::{
     collections::BTreeSet,
@@ -116,15 +117,15 @@ impl Writer {
         match change {
             Change::Save(step, bytes) => {
                 self.save(step, &bytes)?;
-                point(&self.folder, "latest", step)?;
+                point(&self.folder, "latest", &name(step))?;
                 if self.best.is_none() {
-                    point(&self.folder, "best", step)?;
+                    point(&self.folder, "best", &name(step))?;
                 }
             }
             Change::SetBest(step) => {
                 if self.folder.join(name(step)).is_dir() {
                     self.best = Some(step);
-                    point(&self.folder, "best", step)?;
+                    point(&self.folder, "best", &name(step))?;
                 }
             }
             Change::RollBack(step, best) => {
@@ -135,8 +136,8 @@ impl Writer {
                 self.best = best.filter(|best| saved.contains(best));
                 // If no adapter is left, the links are set when the next one is saved.
                 if let Some(&latest) = saved.last() {
-                    point(&self.folder, "latest", latest)?;
-                    point(&self.folder, "best", self.best.unwrap_or(latest))?;
+                    point(&self.folder, "latest", &name(latest))?;
+                    point(&self.folder, "best", &name(self.best.unwrap_or(latest)))?;
                 }
             }
         }
@@ -167,13 +168,60 @@ impl Writer {
     }
 }
 
-/// Makes `link` point to the adapter of `step`, whatever it pointed to before.
-fn point(folder: &Path, link: &str, step: u64) -> io::Result<()> {
+/// The links that an improvement changes, in this order. `tina serve` answers with the last one unless it is told otherwise.
+const LINKS: [&str; 2] = ["best", "latest"];
+/// The file in an improved adapter's folder that names what the links pointed to before, a line for each.
+const REPLACED: &str = "replaced.txt";
+
+/// Saves an adapter with these files as `improved-N`, makes it `best` and `latest`, and returns its name. A name is never
+/// used twice, because servers keep adapters by their folders.
+pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<String> {
+    let mut names = (1..).map(|number| format!("improved-{number}"));
+    let name = names
+        .find(|name| !folder.join(name).exists())
+        .unwrap_or_default();
+    let mut replaced = String::new();
+    for link in LINKS {
+        replaced += &format!("{}\n", fs::read_link(folder.join(link))?.display());
+    }
+    replace_folder(
+        &folder.join(&name),
+        &[files, &[(REPLACED, replaced.as_bytes())]].concat(),
+    )?;
+    LINKS
+        .iter()
+        .try_for_each(|link| point(folder, link, &name))?;
+    Ok(name)
+}
+
+/// Makes the links point to what the improvement that is `best` has replaced, and returns the name of the best adapter then.
+pub fn undo_improvement(folder: &Path) -> io::Result<String> {
+    let replaced = fs::read_to_string(folder.join("best").join(REPLACED)).map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            "there is nothing to undo: the best adapter is one of the run's own steps",
+        )
+    })?;
+    let names: Vec<&str> = replaced.lines().collect();
+    if let Some(gone) = names.iter().find(|name| !folder.join(name).is_dir()) {
+        return Err(io::Error::other(format!(
+            "the adapter {gone} that was replaced has been deleted since"
+        )));
+    }
+    // `best` names the improvement, so it changes last.
+    for (link, name) in LINKS.iter().zip(&names).rev() {
+        point(folder, link, name)?;
+    }
+    Ok(names.first().copied().unwrap_or_default().to_owned())
+}
+
+/// Makes `link` point to the adapter with this name, whatever it pointed to before.
+fn point(folder: &Path, link: &str, name: &str) -> io::Result<()> {
     let fresh = folder.join(format!(".{link}.new"));
     if fresh.symlink_metadata().is_ok() {
         fs::remove_file(&fresh)?;
     }
-    std::os::unix::fs::symlink(name(step), &fresh)?;
+    std::os::unix::fs::symlink(name, &fresh)?;
     fs::rename(&fresh, folder.join(link))
 }
 

@@ -41,6 +41,12 @@ pub const TOKENIZER_FILE: &str = "tokenizer.json";
 /// The file that says how many problems there are, and what was left out.
 pub const PROBLEMS_FILE: &str = "problems.txt";
 
+/// What people have said about the model's answers. It is theirs, so it stays when the run is overwritten.
+pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
+
+/// All conversations of `tina serve --keep-conversations`.
+pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
+
 /// Everything that a run leaves in its folder.
 const PARTS: [&str; 17] = [
     ERROR_FILE,
@@ -101,6 +107,13 @@ pub fn lock(run_dir: &Path) -> Result<File, FolderError> {
         ))),
         Err(TryLockError::Error(source)) => Err(FolderError::file(&path, &source)),
     }
+}
+
+/// The number of rows in a run's file of corrections.
+pub fn count_corrections(run_dir: &Path) -> usize {
+    let bytes = fs::read(run_dir.join(CORRECTIONS_FILE)).unwrap_or_default();
+    let lines = bytes.split(|byte| *byte == b'\n');
+    lines.filter(|line| line.contains(&b'{')).count()
 }
 
 /// The last `most` bytes of a log, without a line that is cut at their beginning.

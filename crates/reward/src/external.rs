@@ -13,15 +13,18 @@ section! {
         #[check = program]
         command: Vec<String>;
         /// Number of processes, each of which judges one completion at a time.
+        #[resume = may_change]
         #[unit = "processes"]
         #[range = 1..=256]
         slots: u32 = 1;
         /// Time limit for one completion. A process that exceeds it is killed and restarted, and the completion
         /// is not judged.
+        #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 10.0;
         /// Additional time for a process to start, up to its first answer. Unset: 60.
+        #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         start_timeout_s: Option<f64> = None;

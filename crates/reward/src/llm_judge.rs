@@ -38,11 +38,13 @@ section! {
     /// OpenAI-compatible server can judge: `tina serve` with a larger model, Ollama, vLLM, a paid one.
     LlmJudge {
         /// Address of the API up to its version, such as `http://127.0.0.1:8000/v1`.
+        #[resume = may_change]
         #[check = address]
         url: String;
         /// The model's name at that server. Unset: the server's only one.
         model: Option<String> = None;
         /// Name of the environment variable that has the API key.
+        #[resume = may_change]
         key_env: Option<String> = None;
         /// What a good completion is like: texts, or `{ text = "...", weight = 2.0 }`. Each should say one thing that can
         /// be answered with yes or no.
@@ -53,10 +55,12 @@ section! {
         /// the best one is.
         compare: Compare = Compare::Each;
         /// Questions that are asked at the same time.
+        #[resume = may_change]
         #[unit = "questions"]
         #[range = 1..=1024]
         slots: u32 = 8;
         /// Time limit for one answer of the judge, retries included. After it the completion is not judged.
+        #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 300.0;
@@ -65,10 +69,12 @@ section! {
         #[range = 16..=1_000_000]
         max_tokens: u32 = 1024;
         /// Price of what the judge reads. It counts in the run's cost and in cost.budget_usd.
+        #[resume = may_change]
         #[unit = "USD per million tokens"]
         #[range = 0.0..]
         input_price: f64 = 0.0;
         /// Price of what the judge writes.
+        #[resume = may_change]
         #[unit = "USD per million tokens"]
         #[range = 0.0..]
         output_price: f64 = 0.0;

@@ -21,6 +21,8 @@ pub struct KeyInfo {
     pub unit: &'static str,
     /// What a number must be, in words; empty: any goes.
     pub range: String,
+    /// Whether a run may be resumed with another value.
+    pub may_change: bool,
     /// The docstring.
     pub doc: String,
 }
@@ -77,6 +79,7 @@ pub fn key_info<T: FromNode>(
             .map(|value| value.to_string()),
         unit,
         range,
+        may_change: false,
         doc: join_doc(doc),
     }
 }
@@ -90,6 +93,7 @@ pub fn join_doc(lines: &[&str]) -> String {
 /// Declares a section: `/// doc`, then `name: Type = default;`. A key without a default is required.
 ///
 /// Between them may stand, in this order:
+/// - `#[resume = may_change]`: a run may be resumed with another value, because the key doesn't decide what it computes
 /// - `#[unit = "..."]`
 /// - `#[range = 1..=9]`, or any other range, for a number; `#[range = 2.., "why"]` gives the reason with
 ///   the error
@@ -101,6 +105,7 @@ macro_rules! section {
         $section:ident {
             $(
                 $(#[doc = $doc:expr])*
+                $(#[resume = $resume:ident])?
                 $(#[unit = $unit:literal])?
                 $(#[range = $range:expr $(, $why:literal)?])?
                 $(#[check = $check:expr])?
@@ -122,13 +127,15 @@ macro_rules! section {
                     doc: $crate::join_doc(&[$($section_doc),*]),
                     keys: vec![$({
                         let default: Option<$type> = $crate::section!(@default $($default)?);
-                        $crate::key_info(
+                        let info = $crate::key_info(
                             stringify!($field),
                             default,
                             concat!($($unit)?),
                             String::new() $(+ &$crate::in_words::<$type>(&$range))?,
                             &[$($doc),*],
-                        )
+                        );
+                        $(let info = $crate::KeyInfo { $resume: true, ..info };)?
+                        info
                     }),*],
                 }
             }

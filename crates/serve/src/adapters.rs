@@ -20,6 +20,7 @@ pub(crate) fn list(adapters: Option<&Path>) -> Vec<(String, Option<PathBuf>)> {
             ("latest", _) => (0, name),
             ("best", _) => (1, name),
             (_, Ok(step)) => (step.saturating_add(2), format!("step-{step}")),
+            (other, _) if other.starts_with("improved-") => (u64::MAX, name),
             _ => return None,
         };
         Some((place, name, Some(entry.path())))

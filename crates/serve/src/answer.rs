@@ -93,7 +93,11 @@ pub(crate) async fn answer(
             }
             SampleEvent::Failed(error) => return Err(ApiError::internal(error)),
         }
-        tell(reply, choice, events).await?;
+        // A client may send feedback as soon as it has the last chunk.
+        if let Some(feedback) = engine.feedback().filter(|_| left == 0) {
+            feedback.remember(reply, &choices);
+        }
+        tell(reply, &mut choices[at], events).await?;
     }
     Ok(choices)
 }

@@ -282,6 +282,10 @@ fn pass_on(event: Event, in_flight: &mut HashMap<u64, InFlight>) {
 }
 
 impl EngineHandle {
+    pub(crate) fn feedback(&self) -> Option<&crate::Feedback> {
+        self.served.feedback.as_ref()
+    }
+
     /// Compiles the form of a plan's answers. The engine has it then, and an error reaches the client as its own.
     pub(crate) async fn check_form(&self, plan: &Plan) -> Result<(), ApiError> {
         let Some(form) = Form::from_wire(&plan.params.form) else {

@@ -10,18 +10,22 @@
 //! - [`ChatRequest`]: a chat that is answered by something else than an engine of this crate.
 //! - `translation`: other APIs of chats, as translations to this one and back.
 //! - `generate`: tokens in and tokens out, as vLLM has it.
-//! - `answer`: carries a plan out; `server`: the routes; `cors`: which web pages may ask.
+//! - `corrections`: what people have said about answers; `feedback`: the routes that take it.
+//! - `answer`: carries a plan out; `server`: the routes; `on_demand`: the same for `tina show`; `cors`: which web pages may ask.
 
 mod adapters;
 mod answer;
 mod chat;
+mod corrections;
 mod cors;
 pub mod engines;
 mod error;
+mod feedback;
 mod form;
 mod generate;
 mod logprobs;
 mod messages;
+mod on_demand;
 mod reply;
 mod request;
 mod server;
@@ -38,7 +42,10 @@ use tina_model::{Decoder, Distribution, TextModel};
 use tina_proto::v1::SamplingParams;
 
 pub use chat::{ChatRequest, ChatResponse};
+pub use corrections::{Asking, Correction};
 pub use error::ApiError;
+pub use feedback::Feedback;
+pub use on_demand::on_demand;
 pub use server::{serve, write_as_anthropic};
 pub use translation::{ChatApi, Translation};
 
@@ -73,6 +80,8 @@ pub struct Served {
     pub adapters: Option<PathBuf>,
     /// How `/v1/chat/completions` asks questions. `None` leaves them as they are.
     pub ask_as_trained: Option<AskAsTrained>,
+    /// Takes corrections, if a run is served.
+    pub feedback: Option<Feedback>,
 }
 
 impl ChatFormat {
@@ -116,6 +125,7 @@ impl Served {
             decoder: Arc::new(decoder),
             adapters: None,
             ask_as_trained: None,
+            feedback: None,
         }
     }
 

@@ -112,6 +112,15 @@ impl Choice {
         Ok(())
     }
 
+    /// What was answered, as a correction has it: the calls if there are any, and else the text.
+    pub(crate) fn answer(&self) -> Value {
+        if self.calls.is_empty() {
+            return self.text[self.begin..].into();
+        }
+        let call = |Call { name, arguments }: &Call| json!({"name": name, "arguments": serde_json::from_str::<Value>(arguments).unwrap_or_default()});
+        self.calls.iter().map(call).collect()
+    }
+
     /// The text that can be sent to a stream now. Text that may be cut off later, or may become a
     /// call, is held back.
     fn news(&mut self, reply: &Reply) -> String {
@@ -155,6 +164,11 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    /// The part of its id that is the same in all APIs.
+    pub(crate) fn name(&self) -> String {
+        format!("{}-{}", self.created, self.id)
+    }
+
     fn envelope(&self, chunk: bool, choices: Vec<Value>) -> Value {
         let (prefix, object) = match (self.plan.chat, chunk) {
             (true, false) => ("chatcmpl", "chat.completion"),
@@ -162,7 +176,7 @@ impl Reply {
             (false, _) => ("cmpl", "text_completion"),
         };
         json!({
-            "id": format!("{prefix}-{}-{}", self.created, self.id),
+            "id": format!("{prefix}-{}", self.name()),
             "object": object, "created": self.created, "model": self.model, "choices": choices,
         })
     }

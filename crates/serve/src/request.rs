@@ -25,6 +25,8 @@ pub(crate) struct Plan {
     /// An answer of a conversation, not the continuation of a text.
     pub(crate) chat: bool,
     pub(crate) prompts: Vec<Vec<u32>>,
+    /// The conversation as the client sent it, where feedback may follow.
+    pub(crate) messages: Option<Vec<Value>>,
     /// The model's context.
     pub(crate) context_tokens: usize,
     /// Answers to each prompt.
@@ -67,7 +69,7 @@ impl<'a> Fields<'a> {
         value.map_err(|error| ApiError::field(name, in_json_terms(&error.to_string())))
     }
 
-    fn flag(self, name: &str) -> Result<bool, ApiError> {
+    pub(crate) fn flag(self, name: &str) -> Result<bool, ApiError> {
         Ok(self.get(name)?.unwrap_or(false))
     }
 
@@ -107,11 +109,15 @@ fn in_json_terms(message: &str) -> String {
 /// The plan of a request to `/v1/chat/completions`.
 pub(crate) fn chat(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
     let format = &served.format;
-    chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
+    let mut plan = chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
         check_length("messages", text, format)?;
         let tokens = format.text.tokenizer.encode(text);
         tokens.map_err(|error| ApiError::field("messages", error))
-    })
+    })?;
+    if served.feedback.is_some() {
+        plan.messages = Fields(body).get("messages")?;
+    }
+    Ok(plan)
 }
 
 /// [`chat`], where `encode` makes the prompt of the conversation's text.

@@ -31,7 +31,7 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use crate::{
     ApiError, ChatApi, Served, adapters, answer, chat, cors,
     engines::{EngineHandle, Engines},
-    generate,
+    feedback, generate,
     reply::Reply,
     request::{self, Plan},
     translation::Translation,
@@ -77,6 +77,17 @@ pub async fn serve(
     page: impl FnOnce(Admission) -> Option<Router>,
 ) -> Result<tina_http::Served, ListenError> {
     let listener = Listener::bind(options, token).await?;
+    Ok(tina_http::serve(listener, |admission| {
+        let page = page(admission.clone());
+        let api = router(served, admission);
+        match page {
+            Some(page) => api.fallback_service(page),
+            None => api.fallback(missing),
+        }
+    }))
+}
+
+pub(crate) fn router(served: Served, admission: Admission) -> Router {
     let served = Arc::new(served);
     let api = Arc::new(Api {
         engines: Engines::new(Arc::clone(&served), true),
@@ -85,17 +96,6 @@ pub async fn serve(
         large_request: Arc::new(Semaphore::new(1)),
         started: now(),
     });
-    Ok(tina_http::serve(listener, |admission| {
-        let page = page(admission.clone());
-        let api = router(api, admission);
-        match page {
-            Some(page) => api.fallback_service(page),
-            None => api.fallback(missing),
-        }
-    }))
-}
-
-fn router(api: Arc<Api>, admission: Admission) -> Router {
     let open = Router::new()
         .route("/health", get(async || json_response(200, &json!({}))))
         .route("/v1/{*path}", any(missing));
@@ -110,6 +110,8 @@ fn router(api: Arc<Api>, admission: Admission) -> Router {
         .route("/v1/messages/count_tokens", reading(count_tokens))
         .route("/v1/completions", post(completions))
         .route("/inference/v1/generate", post(generate))
+        .route("/v1/feedback", reading(feedback::add))
+        .route("/v1/improve", reading(feedback::improve))
         .route("/tokenize", reading(request::tokenize))
         .route("/detokenize", reading(request::detokenize))
         .method_not_allowed_fallback(wrong_method)

@@ -94,6 +94,7 @@ pub(crate) fn served() -> Served {
         decoder: Arc::new(decoder),
         adapters: None,
         ask_as_trained: None,
+        feedback: None,
     }
 }
 

@@ -164,7 +164,7 @@ impl Draft {
     /// The config as a file with comments.
     pub(super) fn to_toml(&self) -> String {
         format!(
-            "# All keys: docs/configuration.md or `tina check --keys`. Unset keys have defaults or are derived from the model.\n\n\
+            "# All keys: docs/keys.md or `tina check --keys`. Unset keys have defaults or are derived from the model.\n\n\
              [run]\nname = {}\n# Ctrl-C stops the run early and saves it; the same command with --resume continues it.\n\
              steps = {}\n\n\
              [model]\n# Larger models can learn harder problems, but are slower.\nsource = {}\n\n\

@@ -206,7 +206,9 @@ __device__ inline void attend_back(const Packed& pass, const BackTile* tiles, fl
             multiply<WIDTH>(ds, held[1], &now.rows[1][start]);
 #pragma unroll
             for (int i = 0; i < 8; i++) {
-                const int other = start + i / 4 * 8 + 2 * p + i % 2, at = begin + other, mine = index[i / 2 % 2];
+                const int other = start + i / 4 * 8 + 2 * p + i % 2, at = begin + other;
+                // For keys this takes a register less, and differs only in rows that aren't written.
+                const int mine = KEYS ? index[0] + i / 2 % 2 * 8 : index[i / 2 % 2];
                 const float2 sums = KEYS ? now.sums[other] : own_sums[i / 2 % 2];
                 float &score = scores[i / 4][i % 4], &d = ds[i / 4][i % 4];
                 bool seen = KEYS ? at >= mine && at < all : at <= mine;

@@ -118,6 +118,15 @@ pub fn demand(path: &str) -> Roles {
         ("tina.v1.Adapters", "Publish") => LEARNER,
         ("tina.v1.Status", "GetStatus" | "WatchStatus") => READERS,
         ("tina.v1.Control", "Pause" | "Resume" | "Stop") => OPERATOR,
+        // These change what the model answers.
+        ("v1", "feedback" | "improve") => OPERATOR,
+        // `tina show` has the same API for each run.
+        ("runs", route) => match route.find('/').map(|at| &route[at..]) {
+            Some(route) if route.starts_with("/v1/") && !route.contains(['%', '?', '#']) => {
+                demand(route)
+            }
+            _ => Roles::NONE,
+        },
         // The page of a run uses the first, and OpenAI's API the second.
         ("data" | "v1", _) => READERS,
         // This is vLLM's route for token ids, which samples like `/v1/completions`.
@@ -181,6 +190,26 @@ mod tests {
             "/tina.v1.Status",
             "tina.v1.Status/GetStatus",
             "/other.Service/GetStatus",
+        ] {
+            assert!(demand(path).is_empty(), "{path}");
+        }
+    }
+
+    #[test]
+    fn readers_may_ask_a_model_but_not_change_it() {
+        for api in ["/v1", "/runs/tickets/v1"] {
+            assert!(demand(&format!("{api}/chat/completions")).has(Role::Reader));
+            for route in ["feedback", "improve"] {
+                assert_eq!(
+                    demand(&format!("{api}/{route}")),
+                    Roles::of(&[Role::Operator])
+                );
+            }
+        }
+        for path in [
+            "/runs/tickets/v1/%69mprove",
+            "/runs/tickets/tina.v1.Rollouts/Work",
+            "/runs",
         ] {
             assert!(demand(path).is_empty(), "{path}");
         }

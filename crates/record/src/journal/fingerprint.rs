@@ -7,48 +7,6 @@ use tina_config::{RunConfig, without_retired_keys};
 /// Sections that say where and how a run computes, but not what.
 const FREE_SECTIONS: [&str; 3] = ["rollout", "cluster", "cost"];
 
-/// Keys that may change between two starts of one run. If `run.steps` changes, the schedule changes
-/// with it, unless the config sets the schedule.
-const FREE_KEYS: [(&str, &str); 24] = [
-    ("run", "name"),
-    ("run", "dir"),
-    ("run", "steps"),
-    ("run", "keep_every"),
-    ("run", "keep_last"),
-    ("run", "max_steps_without_signal"),
-    ("run", "max_hours"),
-    ("run", "trackers"),
-    ("run", "store"),
-    ("eval", "patience"),
-    ("learner", "schedule_steps"),
-    ("learner", "warmup_steps"),
-    ("learner", "device"),
-    ("learner", "micro_batch_tokens"),
-    ("learner", "memory_mb"),
-    ("learner", "checkpoint_every"),
-    ("learner", "ranks"),
-    ("learner", "rank_devices"),
-    ("learner", "ranks_listen"),
-    ("learner", "rank_timeout_s"),
-    ("learner", "rank_transport"),
-    // The same teacher may have moved to another server.
-    ("teacher", "url"),
-    ("teacher", "key_env"),
-    // If this is lowered, samples that are now too old are sampled again.
-    ("algorithm", "max_staleness"),
-];
-
-/// Keys of every `[[reward]]` that may change: where its program or judge is asked, and at what pace and price.
-const FREE_REWARD_KEYS: [&str; 7] = [
-    "url",
-    "key_env",
-    "slots",
-    "timeout_s",
-    "start_timeout_s",
-    "input_price",
-    "output_price",
-];
-
 /// The part of a config that decides what a run computes, as TOML.
 pub fn of(config: &RunConfig) -> String {
     without_free_keys(&config.to_toml())
@@ -64,18 +22,15 @@ fn without_free_keys(config: &str) -> String {
     for section in FREE_SECTIONS {
         table.remove(section);
     }
-    for (section, key) in FREE_KEYS {
-        if let Some(Value::Table(section)) = table.get_mut(section) {
-            section.remove(key);
+    for (section, key) in RunConfig::keys_that_may_change() {
+        // Rewards are a list of tables.
+        let tables = match table.get_mut(section) {
+            Some(Value::Array(tables)) => tables.iter_mut().collect(),
+            table => Vec::from_iter(table),
+        };
+        for table in tables.into_iter().filter_map(Value::as_table_mut) {
+            table.remove(key);
         }
-    }
-    let rewards = table.get_mut("reward").and_then(Value::as_array_mut);
-    for reward in rewards
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_table_mut)
-    {
-        reward.retain(|key, _| !FREE_REWARD_KEYS.contains(&key));
     }
     table.to_string()
 }

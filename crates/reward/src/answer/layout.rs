@@ -33,6 +33,18 @@ pub(super) fn data(text: &str) -> Option<Value> {
     (value.is_array() || value.is_object()).then_some(value)
 }
 
+/// A JSON list of several rows of numbers, with a line for each row.
+pub(super) fn grid_in_lines(text: &str) -> Option<String> {
+    let rows: Vec<Vec<serde_json::Number>> = serde_json::from_str(text).ok()?;
+    let line = |row: &Vec<_>| {
+        row.iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    (rows.len() > 1).then(|| rows.iter().map(line).collect::<Vec<_>>().join("\n"))
+}
+
 /// Words in each line of a text, or in each part of a list.
 fn lengths(text: &str) -> Vec<usize> {
     let count = |line: &str| line.split_whitespace().count();

@@ -162,14 +162,23 @@ impl Gold {
     pub fn judge(&self, completion: &str, question: Option<&str>) -> Judgement {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
-        self.judge_found(question, |gold, fuel| {
+        let judgement = self.judge_found(question, |gold, fuel| {
             find::Search {
                 gold,
                 question,
                 fuel,
             }
             .answer(&text)
-        })
+        });
+        // A grid of numbers reads as mathematics, which has no lines.
+        let is_open = judgement.outcome != Outcome::Equal && !text.contains('[');
+        let lines = is_open
+            .then(|| layout::grid_in_lines(self.text()))
+            .flatten();
+        let in_lines = lines.map(|lines| Self::read(&lines).judge(completion, question));
+        in_lines
+            .filter(|other| other.outcome == Outcome::Equal)
+            .unwrap_or(judgement)
     }
 
     /// Judges what the last box of a completion holds, and nothing else.

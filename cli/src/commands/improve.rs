@@ -1,0 +1,161 @@
+//! `tina improve`: a run's best adapter learns the corrections in its folder.
+//!
+//! `student` trains and answers; `report` is what is shown. Nothing in the folder changes until the new adapter has passed.
+
+mod report;
+mod student;
+
+use std::path::{Path, PathBuf};
+
+use tina_config::RunConfig;
+use tina_data::{DataSet, PromptRenderer, QuestionTemplate};
+use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder};
+use tina_record::{
+    adapters,
+    folder::{self, ADAPTERS, CORRECTIONS_FILE},
+};
+use tina_serve::{Asking, ChatFormat};
+
+use self::{
+    report::{HeldOut, Report},
+    student::{Lesson, Student},
+};
+use crate::{Failure, policy};
+
+/// Learn from a run's corrections, and take up the new adapter if the held-out problems are answered no worse
+///
+/// Corrections come from the run's page or from POST /v1/feedback, and are in RUN/corrections.jsonl.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Folder of a run, e.g. runs/NAME
+    run: PathBuf,
+    /// Go back to the adapter that was there before the last improvement
+    #[arg(long)]
+    undo: bool,
+    /// Learn for at most so many rounds; each ends with a look at corrections and held-out problems
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Take up the new adapter although so many fewer held-out problems are right
+    #[arg(long, value_name = "PROBLEMS", default_value_t = 0)]
+    tolerance: usize,
+    /// Current location of the run's model, if it was moved after training
+    #[arg(long, value_name = "SOURCE")]
+    model: Option<String>,
+    #[command(flatten)]
+    compute: policy::Compute,
+    /// Print only the report, as one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
+    let run = super::report::folder(&args.run);
+    let config = policy::run_config(&run, args.model.as_deref())?;
+    let busy = |_| {
+        format!(
+            "{} is being trained or improved; wait until that has ended",
+            run.display()
+        )
+    };
+    let _lock = folder::lock(&run).map_err(busy)?;
+    let report = if args.undo {
+        Report::of_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
+    } else {
+        improve(args, &run, &config).await?
+    };
+    if args.json {
+        println!("{}", serde_json::to_string(&report)?);
+    } else {
+        print!("{}", report.table());
+    }
+    if !report.changed {
+        return Err(report.message.into());
+    }
+    if !args.json {
+        println!("{}", report.message);
+    }
+    Ok(())
+}
+
+async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, Failure> {
+    let file = run.join(CORRECTIONS_FILE);
+    if config.has_environment() {
+        return Err(
+            "a run with an [environment] has no held-out answers to check an improvement by".into(),
+        );
+    }
+    if folder::count_corrections(run) == 0 {
+        let (file, run) = (file.display(), run.display());
+        return Err(format!("{file} has no corrections; `tina serve {run}` takes them, on its page or by /v1/feedback").into());
+    }
+    let best = tina_coordinator::evaluation::adapter_folder("best", run)?;
+    let compute = args.compute.as_in_run(config);
+    let (mut text, decoder, adapter) = compute.load(
+        &config.model.source,
+        Some(&AdapterFolder::open(&best)?),
+        true,
+    )?;
+    let data = DataSet::load(config, &PromptRenderer::new(config, &mut text)?)?;
+    let format = ChatFormat::of_run(config, text);
+    let template = QuestionTemplate::of(config).ok();
+    let corrections = Asking {
+        format: &format,
+        template: template.as_ref(),
+    }
+    .read(&file)?;
+    let lessons = corrections
+        .into_iter()
+        .map(|one| Lesson::new(one, &format.text));
+    let lessons: Vec<Lesson> = lessons.collect::<Result<_, _>>()?;
+    let adapter = adapter.ok_or("the run has no adapter")?;
+    let mut student = Student::new(config, &format, &data, &lessons, decoder, adapter)?;
+
+    let say = |text: String| {
+        if !args.json {
+            eprintln!("{text}");
+        }
+    };
+    let first = student.answer_corrections()?;
+    let before = student.right_held_out().await?;
+    let mut held_out = HeldOut {
+        problems: student.held_out_len(),
+        before,
+        after: before,
+    };
+    say(format!(
+        "before: {} of {} corrections met, {before} of {} held-out problems right",
+        met(&first),
+        lessons.len(),
+        held_out.problems
+    ));
+    let (mut last, mut passed) = (first.clone(), None);
+    let mut most_met = met(&first);
+    for round in (1..=args.rounds).take_while(|_| met(&first) < lessons.len()) {
+        student.learn_a_round().await?;
+        last = student.answer_corrections()?;
+        held_out.after = student.right_held_out().await?;
+        say(format!(
+            "round {round}: {} corrections met, {} held-out problems right",
+            met(&last),
+            held_out.after
+        ));
+        if met(&last) > most_met && held_out.after + args.tolerance >= before {
+            most_met = met(&last);
+            passed = Some((student.adapter_file()?, last.clone(), held_out));
+        }
+        if most_met == lessons.len() {
+            break;
+        }
+    }
+    let Some((weights, last, held_out)) = passed else {
+        return Ok(Report::new(&lessons, [first, last], held_out, None));
+    };
+    let peft = std::fs::read(best.join(ADAPTER_CONFIG))?;
+    let files = [(ADAPTER_WEIGHTS, &*weights), (ADAPTER_CONFIG, &*peft)];
+    let name = adapters::adopt_improvement(&run.join(ADAPTERS), &files)?;
+    Ok(Report::new(&lessons, [first, last], held_out, Some(name)))
+}
+
+fn met(answers: &[report::Answer]) -> usize {
+    answers.iter().filter(|answer| answer.meets).count()
+}

@@ -1,0 +1,142 @@
+//! What an improvement has changed, for people and as JSON.
+
+use std::fmt::Write as _;
+
+use serde::Serialize;
+use tina_reward::calls::shown_gold;
+
+use super::{met, student::Lesson};
+
+/// The characters of a question or an answer that a terminal shows.
+const SHOWN: usize = 100;
+
+/// The model's answer to the prompt of a correction.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Answer {
+    pub(super) text: String,
+    /// Whether it is the right answer, or another one than that which was rated as bad.
+    pub(super) meets: bool,
+}
+
+/// How many held-out problems there are, and how many of them are answered rightly.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct HeldOut {
+    pub(super) problems: usize,
+    pub(super) before: usize,
+    pub(super) after: usize,
+}
+
+#[derive(Debug, Serialize)]
+struct Compared {
+    question: String,
+    answer: String,
+    reward: f64,
+    before: Answer,
+    after: Answer,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    /// Whether `best` and `latest` are another adapter now.
+    pub(super) changed: bool,
+    /// The name of that adapter.
+    adapter: Option<String>,
+    pub(super) message: String,
+    held_out: Option<HeldOut>,
+    corrections: Vec<Compared>,
+}
+
+impl Report {
+    /// `adapter` is the name of the new adapter, if it was taken up.
+    pub(super) fn new(
+        lessons: &[Lesson],
+        [first, last]: [Vec<Answer>; 2],
+        held_out: HeldOut,
+        adapter: Option<String>,
+    ) -> Self {
+        let HeldOut {
+            problems,
+            before,
+            after,
+        } = held_out;
+        let (met_before, met_after, all) = (met(&first), met(&last), lessons.len());
+        let figures = format!(
+            "{met_after} of {all} corrections are met ({met_before} before), and {after} of {problems} held-out problems are \
+             right ({before} before)"
+        );
+        let message = match &adapter {
+            Some(name) => format!(
+                "The adapter {name} is now `best` and `latest`: {figures}. `tina improve RUN --undo` goes back."
+            ),
+            None if met_before == all => {
+                "The model meets all corrections already, so it stays as it is.".to_owned()
+            }
+            None if met_after <= met_before => format!(
+                "The model stays as it was: after learning, {figures}. More --rounds may help, or more corrections of the same kind."
+            ),
+            None => format!(
+                "The model stays as it was: after learning, {figures}. Look for corrections that contradict the run's own \
+                 problems, or accept the loss with `tina improve RUN --tolerance {}`.",
+                before.saturating_sub(after)
+            ),
+        };
+        let compared = lessons
+            .iter()
+            .zip(first)
+            .zip(last)
+            .map(|((lesson, before), after)| Compared {
+                question: lesson.correction.question.clone(),
+                answer: shown_gold(&lesson.correction.answer).into_owned(),
+                reward: lesson.correction.reward,
+                before,
+                after,
+            });
+        Self {
+            changed: adapter.is_some(),
+            adapter,
+            message,
+            held_out: Some(held_out),
+            corrections: compared.collect(),
+        }
+    }
+
+    pub(super) fn of_undo(adapter: &str) -> Self {
+        Self {
+            changed: true,
+            adapter: Some(adapter.to_owned()),
+            message: format!("The adapter {adapter} is `best` again. The corrections are kept."),
+            held_out: None,
+            corrections: Vec::new(),
+        }
+    }
+
+    /// Each correction, with the model's answers before and after.
+    pub(super) fn table(&self) -> String {
+        let mut text = String::new();
+        for one in &self.corrections {
+            let said = if one.reward >= 1.0 {
+                "right".to_owned()
+            } else {
+                format!("rated {}", one.reward)
+            };
+            let _ = writeln!(
+                text,
+                "{}\n  {said:8}   {}",
+                line(&one.question),
+                line(&one.answer)
+            );
+            for (when, answer) in [("before", &one.before), ("after", &one.after)] {
+                let mark = if answer.meets { '✓' } else { '✗' };
+                let _ = writeln!(text, "  {when:8} {mark} {}", line(&answer.text));
+            }
+        }
+        text
+    }
+}
+
+/// The beginning of a text, without characters that a terminal would act on.
+fn line(text: &str) -> String {
+    let plain = text.chars().map(|c| if c.is_control() { ' ' } else { c });
+    let more = text.chars().nth(SHOWN).map(|_| '…');
+    plain.take(SHOWN).chain(more).collect()
+}

@@ -1,0 +1,356 @@
+//! An adapter that learns corrections. Each step has some of them beside the adapter's own right answers to problems of its
+//! run, so that it forgets neither what it answered nor how.
+
+use std::sync::Arc;
+
+use tina_config::RunConfig;
+use tina_coordinator::scoring::Scorer;
+use tina_data::{DataSet, Prompt, answer_tokens};
+use tina_model::{Adapter, Decoder, TextModel};
+use tina_proto::v1::{FinishReason, SamplingParams};
+use tina_reward::{
+    CompletionView, Gold, OutcomeCache, Tokens,
+    calls::{WantedCall, calls_of_answer, share_of_calls},
+};
+use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
+use tina_serve::{ChatFormat, Correction};
+use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
+
+use super::report::Answer;
+use crate::Failure;
+
+/// The most corrections in a step, and the number of the run's own problems beside them.
+const CORRECTIONS_PER_STEP: usize = 12;
+const PROBLEMS_PER_STEP: usize = 12;
+/// A round has this many steps at least, and goes through the corrections at least twice.
+const STEPS_PER_ROUND: usize = 10;
+/// The learning rate, as a multiple of the run's `learner.lr`.
+const LR_FACTOR: f64 = 3.0;
+/// The rate rises during this many steps. A new optimiser's first steps move every weight by the whole rate.
+const RAMP_STEPS: usize = 3;
+
+/// A correction as tokens.
+pub(super) struct Lesson {
+    pub(super) correction: Correction,
+    sequence: TrainingSequence,
+}
+
+impl Lesson {
+    pub(super) fn new(correction: Correction, model: &TextModel) -> Result<Self, Failure> {
+        let prompt = match model.chat {
+            Some(_) => model.tokenizer.encode(&correction.prompt)?,
+            None => model.tokenizer.encode_document(&correction.prompt)?,
+        };
+        let tokens = answer_tokens(model, &correction.answer, &correction.prompt)?;
+        let (length, context) = (prompt.len() + tokens.len(), model.config.max_positions);
+        if length > context {
+            let question: String = correction.question.chars().take(60).collect();
+            return Err(format!("the correction of {question:?} has {length} tokens, and the model takes {context}; shorten or delete it").into());
+        }
+        let sequence = TrainingSequence {
+            // A reward of one half teaches nothing.
+            advantage: (2.0 * correction.reward - 1.0).into(),
+            ..TrainingSequence::new(prompt, tokens)
+        };
+        Ok(Self {
+            correction,
+            sequence,
+        })
+    }
+}
+
+/// A greedy answer.
+struct Completion {
+    tokens: Vec<u32>,
+    text: String,
+    is_truncated: bool,
+}
+
+pub(super) struct Student<'a> {
+    config: &'a RunConfig,
+    format: &'a ChatFormat,
+    lessons: &'a [Lesson],
+    /// The log-prob of each lesson's answer before learning, if it is a rated one.
+    first_logprobs: Vec<Option<f32>>,
+    held_out: Vec<Arc<Prompt>>,
+    /// Right answers to the run's problems, by the adapter as it was at first.
+    own: Vec<TrainingSequence>,
+    problems: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
+    first: PolicyAdapter,
+    engine: Engine,
+    trainer: Trainer,
+    scorer: Scorer,
+    steps: usize,
+}
+
+impl<'a> Student<'a> {
+    pub(super) fn new(
+        config: &'a RunConfig,
+        format: &'a ChatFormat,
+        data: &'a DataSet,
+        lessons: &'a [Lesson],
+        decoder: Decoder,
+        adapter: Adapter,
+    ) -> Result<Self, Failure> {
+        // A problem that was corrected is no test any more, and its old answer may be what was wrong.
+        let is_left = move |problem: &Arc<Prompt>| {
+            lessons
+                .iter()
+                .all(|lesson| lesson.correction.prompt != problem.text)
+        };
+        let mut held_out = data.held_out(config.eval_problems());
+        held_out.retain(is_left);
+        if held_out.is_empty() || !data.train().any(|problem| is_left(&problem)) {
+            return Err(
+                "the run has no held-out problems (data.held_out) to check an improvement by"
+                    .into(),
+            );
+        }
+        let decoder = Arc::new(decoder);
+        let options = EngineOptions {
+            max_sequence_tokens: format.text.config.max_positions,
+            kv_bytes: decoder.available_bytes().map(|bytes| bytes / 4),
+            shares_gpu: true,
+            ..EngineOptions::new(Arc::new(format.text.tokenizer.clone()))
+        };
+        let first = PolicyAdapter::from_weights(0, adapter.clone())?;
+        let trainer = Trainer::new(Arc::clone(&decoder), adapter, TrainerOptions::default())?;
+        let mut student = Self {
+            config,
+            format,
+            lessons,
+            first_logprobs: Vec::new(),
+            held_out,
+            own: Vec::new(),
+            problems: Box::new(
+                (1..)
+                    .flat_map(|step| data.prompts_of_step(step))
+                    .filter(is_left),
+            ),
+            first,
+            engine: Engine::new(decoder, options)?,
+            trainer,
+            scorer: Scorer::start(config, None),
+            steps: 0,
+        };
+        student.engine.load_adapter(student.first.clone());
+        student.first_logprobs = lessons
+            .iter()
+            .map(|lesson| student.rated_logprob(lesson))
+            .collect::<Result<_, _>>()?;
+        Ok(student)
+    }
+
+    pub(super) fn held_out_len(&self) -> usize {
+        self.held_out.len()
+    }
+
+    pub(super) fn adapter_file(&self) -> Result<Arc<[u8]>, Failure> {
+        Ok(self.trainer.adapter_file()?)
+    }
+
+    pub(super) async fn learn_a_round(&mut self) -> Result<(), Failure> {
+        let steps = STEPS_PER_ROUND.max((2 * self.lessons.len()).div_ceil(CORRECTIONS_PER_STEP));
+        let problems: Vec<_> = self
+            .problems
+            .by_ref()
+            .take(steps * PROBLEMS_PER_STEP)
+            .collect();
+        self.engine.load_adapter(self.first.clone());
+        let right = self.right_answers(&problems).await?;
+        self.own = right
+            .into_iter()
+            .map(|(prompt, tokens)| TrainingSequence::new(prompt, tokens))
+            .collect();
+        for step in 0..steps {
+            self.learn(step, steps)?;
+        }
+        let adapter = self.trainer.adapter().clone();
+        self.engine
+            .load_adapter(PolicyAdapter::from_weights(self.steps as u64, adapter)?);
+        Ok(())
+    }
+
+    /// Step `step` of a round of `steps`. The rate falls within a round, so that the adapter has settled when it is checked.
+    fn learn(&mut self, step: usize, steps: usize) -> Result<(), Failure> {
+        let mut batch: Vec<_> = self.own.iter().skip(step).step_by(steps).cloned().collect();
+        let count = self.lessons.len().min(CORRECTIONS_PER_STEP);
+        for at in (0..count).map(|offset| (self.steps * count + offset) % self.lessons.len()) {
+            let mut sequence = self.lessons[at].sequence.clone();
+            if let Some((now, first)) = self
+                .rated_logprob(&self.lessons[at])?
+                .zip(self.first_logprobs[at])
+            {
+                // This is the policy gradient of the answer's reward. It fades once a bad answer has become unlikely.
+                sequence.weight = f64::from(now - first).exp().min(1.0).into();
+            } else {
+                sequence.weight = 1.0.into();
+            }
+            batch.push(sequence);
+        }
+        let tokens: usize = batch.iter().map(TrainingSequence::target_count).sum();
+        for sequence in &mut batch {
+            sequence.weight = (sequence.weight.same().unwrap_or(1.0) / tokens as f64).into();
+        }
+        self.trainer
+            .forward_backward(&batch, &Loss::CROSS_ENTROPY)?;
+        self.steps += 1;
+        let risen = (self.steps as f64 / (RAMP_STEPS + 1) as f64).min(1.0);
+        let fallen = (2.0 * (steps - step) as f64 / steps as f64).min(1.0);
+        let lr = LR_FACTOR
+            * self
+                .config
+                .learner
+                .lr
+                .ok_or("the run's config.toml has no learner.lr")?;
+        self.trainer.step(&AdamW {
+            lr: lr * risen * fallen,
+            ..AdamW::default()
+        })?;
+        Ok(())
+    }
+
+    /// The log-prob of a rated answer now. A right answer needs none.
+    fn rated_logprob(&self, lesson: &Lesson) -> Result<Option<f32>, Failure> {
+        if lesson.correction.is_right() {
+            return Ok(None);
+        }
+        let sequence = TrainingSequence {
+            advantage: 1.0.into(),
+            ..lesson.sequence.clone()
+        };
+        let output = self.trainer.forward(&[sequence], &Loss::CROSS_ENTROPY)?;
+        Ok(Some(
+            output.logprobs.iter().flat_map(|all| all.iter()).sum(),
+        ))
+    }
+
+    pub(super) async fn right_held_out(&mut self) -> Result<usize, Failure> {
+        Ok(self.right_answers(&self.held_out.clone()).await?.len())
+    }
+
+    /// Answers problems, and returns the tokens of prompt and answer where the run's rewards find it right.
+    async fn right_answers(
+        &mut self,
+        problems: &[Arc<Prompt>],
+    ) -> Result<Vec<(Vec<u32>, Vec<u32>)>, Failure> {
+        let prompts = problems.iter().map(|problem| problem.tokens.clone());
+        let completions = self.complete(prompts.collect(), self.config.eval_max_tokens())?;
+        let views = problems
+            .iter()
+            .zip(&completions)
+            .map(|(problem, completion)| {
+                let view = CompletionView {
+                    text: &completion.text,
+                    tokens: Tokens::Ids(&completion.tokens),
+                    gold: &problem.gold,
+                    prompt: &problem.text,
+                    truncated: completion.is_truncated,
+                    outcomes: OutcomeCache::default(),
+                };
+                (view, problem.row.as_deref())
+            });
+        let rewards = self.scorer.judge_all(&views.collect::<Vec<_>>()).await?;
+        let all = problems.iter().zip(completions).zip(rewards);
+        let right = all.filter(|(_, rewards)| self.scorer.total(rewards).correct);
+        Ok(right
+            .map(|((problem, completion), _)| (problem.tokens.clone(), completion.tokens))
+            .collect())
+    }
+
+    pub(super) fn answer_corrections(&mut self) -> Result<Vec<Answer>, Failure> {
+        let sequences = || self.lessons.iter().map(|lesson| &lesson.sequence);
+        let longest = sequences()
+            .map(TrainingSequence::target_count)
+            .max()
+            .unwrap_or(0);
+        let prompts = sequences()
+            .map(|sequence| sequence.prompt.to_vec())
+            .collect();
+        let completions =
+            self.complete(prompts, self.config.eval_max_tokens().max(longest as u32))?;
+        let answers = self.lessons.iter().zip(completions);
+        Ok(answers
+            .map(|(lesson, completion)| self.compare(&lesson.correction, completion.text.trim()))
+            .collect())
+    }
+
+    fn compare(&self, correction: &Correction, text: &str) -> Answer {
+        let wanted = WantedCall::of_gold(&correction.answer);
+        let calls = calls_of_answer(text, &wanted, &correction.prompt);
+        let reward = self.config.reward.get(self.config.eval_reward());
+        let judge = reward
+            .and_then(|reward| reward.kind.rule().judge())
+            .filter(|_| correction.is_right());
+        let is_same = if wanted.is_empty() {
+            let judged = |judge: tina_reward::Judge| {
+                judge.explain(&Gold::read(&correction.answer), text, &correction.prompt)
+            };
+            text == correction.answer
+                || judge.is_some_and(|judge| judged(judge).outcome.reason().is_none())
+        } else {
+            share_of_calls(&wanted, &calls) >= 1.0
+        };
+        let shown: Vec<String> = calls.iter().map(ToString::to_string).collect();
+        Answer {
+            text: if calls.is_empty() {
+                text.to_owned()
+            } else {
+                shown.join("\n")
+            },
+            meets: is_same == (correction.reward >= 0.5),
+        }
+    }
+
+    /// Greedy answers without a form, as `tina serve` gives them.
+    fn complete(
+        &mut self,
+        prompts: Vec<Vec<u32>>,
+        max_tokens: u32,
+    ) -> Result<Vec<Completion>, Failure> {
+        let (text, count) = (&self.format.text, prompts.len());
+        for (id, prompt) in (0..).zip(prompts) {
+            let room = text.config.max_positions.saturating_sub(prompt.len()) as u32;
+            let params = SamplingParams {
+                temperature: 0.0,
+                max_tokens: max_tokens.min(room),
+                ..self.format.sampling.clone()
+            };
+            self.engine.submit(
+                &Arc::new(Request {
+                    id,
+                    prompt,
+                    params,
+                    ..Request::default()
+                }),
+                &[0],
+            );
+        }
+        let mut done = Vec::with_capacity(count);
+        while !self.engine.is_idle() || done.len() < count {
+            for event in self.engine.step() {
+                match event {
+                    Event::Completed {
+                        request,
+                        completion,
+                    } => done.push((request.id, completion)),
+                    Event::Failed { error, .. } => return Err(error.into()),
+                    Event::Tokens { .. } | Event::AdapterLoaded { .. } => {}
+                }
+            }
+        }
+        done.sort_by_key(|(id, _)| *id);
+        let read = done.into_iter().map(|(_, completion)| {
+            Ok(Completion {
+                text: if self.config.rewards_calls() {
+                    tina_chat::text_with_marks(&completion.tokens, &text.tokenizer)?
+                } else {
+                    text.tokenizer.decode(&completion.tokens, true)?
+                },
+                is_truncated: completion.finish_reason() == FinishReason::Length,
+                tokens: completion.tokens,
+            })
+        });
+        read.collect()
+    }
+}

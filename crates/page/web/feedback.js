@@ -1,0 +1,116 @@
+// Corrections of answers, and the button that has the model learn them.
+
+/** @typedef {{ name: string, api?: string, corrections?: number }} ServedRun */
+/** @typedef {{ text: string, meets: boolean }} CheckedAnswer */
+/** @typedef {{ question: string, answer: string, reward: number, before: CheckedAnswer, after: CheckedAnswer }} Compared */
+
+/**
+ * Calls the API of a run's model: by POST if there is a body. It throws the server's message if that refuses.
+ * @param {ServedRun} run
+ * @param {string} route
+ * @param {object} [body]
+ */
+async function callApi(run, route, body) {
+  const headers = { 'content-type': 'application/json', ...(token ? { authorization: `Bearer ${token}` } : {}) };
+  const url = `${run.api?.replace('{run}', encodeURIComponent(run.name))}/${route}`;
+  const reply = await fetch(url, body ? { method: 'POST', headers, body: JSON.stringify(body) } : { headers });
+  if (reply.ok) return reply;
+  const isJson = reply.headers.get('content-type')?.includes('json');
+  throw new Error(isJson ? (await reply.json()).error.message : await reply.text());
+}
+
+/**
+ * A text with its line breaks. Of a long one the first lines are shown, and a button shows the rest.
+ * @param {string} text
+ */
+function folded(text) {
+  if (text.length <= 300 && text.split('\n').length <= 4) return el('div', { class: 'question' }, text);
+  const shown = el('div', { class: 'question long folded' }, text);
+  const toggle = () => {
+    const isFolded = shown.classList.toggle('folded');
+    button.textContent = isFolded ? 'show all' : 'show less';
+    button.setAttribute('aria-expanded', String(!isFolded));
+  };
+  const button = el('button', { class: 'link', 'aria-expanded': 'false', onclick: toggle }, 'show all');
+  return el('div', { class: 'fold' }, shown, button);
+}
+
+/**
+ * The controls below an answer: right, wrong, or the right answer. There are none where no model stands behind the page.
+ * @param {ServedRun} run
+ * @param {object} answer Names the answer as `/v1/feedback` takes it.
+ */
+function feedback(run, answer) {
+  if (!run.api) return null;
+  const status = el('span', { class: 'soft', role: 'status' });
+  const send = async (/** @type {object} */ verdict) => {
+    status.textContent = 'saving …';
+    try {
+      const { corrections } = await (await callApi(run, 'feedback', { ...answer, ...verdict })).json();
+      status.textContent = 'saved';
+      showImprove({ ...run, corrections });
+    } catch (error) {
+      status.textContent = /** @type {Error} */ (error).message;
+    }
+  };
+  const rate = (/** @type {string} */ name, /** @type {number} */ reward) =>
+    el('button', { type: 'button', onclick: () => send({ reward }) }, name);
+  const right = el('textarea', { required: true, rows: 1, placeholder: 'the right answer', 'aria-label': 'the right answer' });
+  const form = el('form', { class: 'feedback' }, rate('Right', 1), rate('Wrong', 0), right, el('button', {}, 'Correct'), status);
+  submitOnEnter(right, form);
+  form.onsubmit = (/** @type {SubmitEvent} */ event) => {
+    event.preventDefault();
+    send({ answer: right.value });
+  };
+  return form;
+}
+
+/**
+ * Enter sends the form, and Shift with Enter begins a line.
+ * @param {HTMLTextAreaElement} field
+ * @param {HTMLFormElement} form
+ */
+function submitOnEnter(field, form) {
+  field.onkeydown = (event) => {
+    if (event.key !== 'Enter' || event.shiftKey || event.isComposing) return;
+    event.preventDefault();
+    form.requestSubmit();
+  };
+}
+
+/** @param {Compared[]} corrections */
+function beforeAndAfterTable(corrections) {
+  const cell = (/** @type {CheckedAnswer} */ { text, meets }) =>
+    el('div', { class: meets ? 'right' : 'wrong' }, folded(`${meets ? '✓' : '✗'} ${text}`));
+  const said = (/** @type {Compared} */ one) => (one.reward < 1 ? `${one.answer} (rated ${one.reward})` : one.answer);
+  const rows = corrections.map((one) => [folded(one.question), folded(said(one)), cell(one.before), cell(one.after)]);
+  return table(['Question', 'Correction', 'Before', 'After'], rows);
+}
+
+/**
+ * Shows how many corrections a run has, with the buttons that learn them and go back.
+ * @param {ServedRun} run
+ */
+function showImprove(run) {
+  const root = /** @type {HTMLElement} */ (document.getElementById('improve'));
+  root.hidden = !run.api || !run.corrections;
+  if (root.dataset.run !== run.name) {
+    root.dataset.run = run.name;
+    const outcome = el('div', { role: 'status' });
+    const start = async (/** @type {boolean} */ undo) => {
+      buttons.forEach((button) => (button.disabled = true));
+      outcome.replaceChildren(undo ? '' : 'The model learns. This takes minutes; meanwhile it answers as before.');
+      try {
+        const { message, corrections } = await (await callApi(run, 'improve', { undo })).json();
+        outcome.replaceChildren(el('p', {}, message), beforeAndAfterTable(corrections));
+      } catch (error) {
+        outcome.replaceChildren(el('p', { class: 'wrong' }, /** @type {Error} */ (error).message));
+      }
+      buttons.forEach((button) => (button.disabled = false));
+    };
+    const buttons = [el('button', { onclick: () => start(false) }, 'Improve'), el('button', { onclick: () => start(true) }, 'Undo')];
+    root.replaceChildren(el('div', { class: 'controls' }, el('b'), buttons), outcome);
+  }
+  const count = /** @type {HTMLElement} */ (root.querySelector('b'));
+  count.textContent = `${run.corrections} correction${run.corrections === 1 ? '' : 's'}`;
+}

@@ -1,0 +1,232 @@
+//! `POST /v1/feedback` adds to a run's corrections, and `POST /v1/improve` has `tina improve` learn from them.
+
+use std::{
+    collections::VecDeque,
+    ffi::OsString,
+    fs::File,
+    io::{BufRead as _, BufReader},
+    path::PathBuf,
+    process::Command,
+    sync::{Mutex, PoisonError},
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use tina_data::QuestionTemplate;
+use tina_record::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_corrections};
+use tina_reward::calls::WantedCall;
+
+use crate::{
+    ApiError, Served,
+    corrections::{Asking, Row, append},
+    reply::{Choice, Reply},
+    request::Fields,
+};
+
+/// The most bytes of recent conversations that are held in memory for feedback.
+const MOST_RECENT: usize = 64 << 20;
+
+/// The run whose model is served, and what takes feedback for it.
+#[derive(Debug)]
+pub struct Feedback {
+    folder: PathBuf,
+    template: Option<QuestionTemplate>,
+    /// Whether all conversations are written to the run's folder.
+    keeps_conversations: bool,
+    /// The arguments of this program that improve the run.
+    improve: Vec<OsString>,
+    recent: Mutex<Recent>,
+}
+
+/// The newest conversations as JSON, each with its id.
+#[derive(Debug, Default)]
+struct Recent {
+    conversations: VecDeque<(String, String)>,
+    bytes: usize,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Conversation {
+    id: String,
+    model: String,
+    /// The tokens give the prompt exactly as it was, whatever the request did to the template.
+    prompt_tokens: Vec<u32>,
+    messages: Option<Vec<Value>>,
+    tools: Vec<Value>,
+    answers: Vec<Value>,
+}
+
+impl Feedback {
+    pub fn new(
+        folder: PathBuf,
+        template: Option<QuestionTemplate>,
+        improve: Vec<OsString>,
+    ) -> Self {
+        Self {
+            folder,
+            template,
+            keeps_conversations: false,
+            improve,
+            recent: Mutex::default(),
+        }
+    }
+
+    #[must_use]
+    pub fn keeping_conversations(self) -> Self {
+        Self {
+            keeps_conversations: true,
+            ..self
+        }
+    }
+
+    /// Holds a conversation until feedback comes, or newer ones push it out.
+    pub(crate) fn remember(&self, reply: &Reply, choices: &[Choice]) {
+        let [prompt] = &reply.plan.prompts[..] else {
+            return;
+        };
+        let conversation = Conversation {
+            id: reply.name(),
+            model: reply.model.clone(),
+            prompt_tokens: prompt.clone(),
+            messages: reply.plan.messages.clone(),
+            tools: reply.plan.tools.clone(),
+            answers: choices.iter().map(Choice::answer).collect(),
+        };
+        let line = json!(conversation).to_string();
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.keeps_conversations
+            && let Err(error) = append(&self.folder.join(CONVERSATIONS_FILE), &line)
+        {
+            tracing::warn!("a conversation can't be kept in {CONVERSATIONS_FILE}: {error}");
+        }
+        recent.bytes += line.len();
+        recent.conversations.push_back((conversation.id, line));
+        while recent.bytes > MOST_RECENT
+            && let Some((_, oldest)) = recent.conversations.pop_front()
+        {
+            recent.bytes -= oldest.len();
+        }
+    }
+
+    /// Finds a conversation in memory, or among those that were kept.
+    fn find(&self, id: &str) -> Result<Conversation, ApiError> {
+        // Each API has its own letters before the number.
+        let id = id.trim_start_matches(|c: char| !c.is_ascii_digit());
+        let read = |line: &str| serde_json::from_str::<Conversation>(line).ok();
+        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let found = recent.conversations.iter().rfind(|(own, _)| own == id);
+        let found = found.and_then(|(_, line)| read(line));
+        drop(recent);
+        let kept = || {
+            let lines =
+                BufReader::new(File::open(self.folder.join(CONVERSATIONS_FILE)).ok()?).lines();
+            let candidates = lines.map_while(Result::ok).filter(|line| line.contains(id));
+            candidates
+                .filter_map(|line| read(&line))
+                .find(|one| one.id == id)
+        };
+        let problem = "no recent answer has it; `tina serve --keep-conversations` keeps all of them, also over a restart";
+        found.or_else(kept).ok_or_else(|| ApiError {
+            status: 404,
+            ..ApiError::field("id", problem)
+        })
+    }
+}
+
+fn of_run(served: &Served) -> Result<&Feedback, ApiError> {
+    let problem = "only a run learns from feedback: start `tina serve RUN`";
+    served
+        .feedback
+        .as_ref()
+        .ok_or_else(|| ApiError::new(404, problem))
+}
+
+/// Adds a row to the corrections. The request names an answer by its `id`, or has a `prompt` with the `rated` answer.
+pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+    let (feedback, fields) = (of_run(served)?, Fields(body));
+    let asking = Asking {
+        format: &served.format,
+        template: feedback.template.as_ref(),
+    };
+    let (mut row, given) = match (fields.get::<String>("id")?, fields.get::<String>("prompt")?) {
+        (Some(id), None) => {
+            let found = feedback.find(&id)?;
+            let prompt = served
+                .format
+                .text
+                .tokenizer
+                .decode(&found.prompt_tokens, served.format.text.chat.is_none())?;
+            let given = found
+                .answers
+                .into_iter()
+                .nth(fields.get("index")?.unwrap_or(0));
+            (
+                asking.row(&prompt, found.messages, Some(found.tools)),
+                given,
+            )
+        }
+        (None, Some(prompt)) => (
+            asking.row(&prompt, None, None),
+            fields.value("rated").cloned(),
+        ),
+        _ => return Err(ApiError::field("id", "the id of the answer is needed")),
+    };
+    let field = if fields.value("answer").is_some() {
+        "answer"
+    } else {
+        "reward"
+    };
+    match (fields.value("answer"), fields.get::<f64>("reward")?, given) {
+        (Some(answer), None, _) => row.answer = Some(answer.clone()),
+        (None, Some(1.0), Some(given)) => row.answer = Some(given),
+        (None, Some(reward @ 0.0..1.0), Some(given)) => {
+            (row.rated, row.reward) = (Some(given), Some(reward))
+        }
+        (None, Some(0.0..=1.0), None) => {
+            return Err(ApiError::field("index", "there is no such answer to rate"));
+        }
+        _ => {
+            return Err(ApiError::field(
+                field,
+                "either the right `answer` is needed, or a `reward` from 0 to 1",
+            ));
+        }
+    }
+    let checked = asking
+        .check(&row)
+        .map_err(|problem| ApiError::field(field, problem))?;
+    if checked.is_right() && !WantedCall::of_gold(&checked.answer).is_empty() {
+        row.answer = serde_json::from_str(&checked.answer).ok();
+    }
+    write(feedback, &row)
+}
+
+fn write(feedback: &Feedback, row: &Row) -> Result<Value, ApiError> {
+    let path = feedback.folder.join(CORRECTIONS_FILE);
+    let written = append(&path, &json!(row).to_string());
+    written.map_err(|error| {
+        ApiError::internal(format!("{CORRECTIONS_FILE} can't be written: {error}"))
+    })?;
+    Ok(json!({"correction": row, "corrections": count_corrections(&feedback.folder)}))
+}
+
+/// Runs `tina improve` to its end, and returns its report. It is a process of its own, so that its memory is free afterwards, and
+/// its failure leaves the server running.
+pub(crate) fn improve(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+    let mut command = Command::new(std::env::current_exe().map_err(ApiError::internal)?);
+    command.args(&of_run(served)?.improve).arg("--json");
+    if Fields(body).flag("undo")? {
+        command.arg("--undo");
+    }
+    let ended = command.output().map_err(ApiError::internal)?;
+    serde_json::from_slice(&ended.stdout).map_err(|_| {
+        let said = String::from_utf8_lossy(&ended.stderr);
+        let problem = said
+            .split_once("error: ")
+            .map(|(_, problem)| problem.trim().to_owned());
+        ApiError::new(
+            409,
+            problem.unwrap_or_else(|| format!("tina improve ended with {}", ended.status)),
+        )
+    })
+}

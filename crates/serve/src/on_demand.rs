@@ -1,0 +1,56 @@
+//! The API of any run under `/runs/NAME/`, for `tina show`. A model is loaded when it is first asked, and only one at a time.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Path, Request},
+    response::Response,
+    routing::any,
+};
+use tina_http::guard;
+use tina_net::{auth::Admission, platform};
+use tokio::sync::Mutex;
+use tower_service::Service as _;
+
+use crate::{ApiError, Served, server};
+
+/// Routes for the runs that `load` opens by their names. It may block.
+pub fn on_demand(
+    load: impl Fn(&str) -> Result<Served, String> + Send + Sync + 'static,
+    admission: Admission,
+) -> Router {
+    let (load, inner) = (Arc::new(load), admission.clone());
+    let loaded = Arc::new(Mutex::new(None::<(String, Router)>));
+    let answer = async move |Path((run, path)): Path<(String, String)>, mut request: Request| {
+        let mut loaded = loaded.lock().await;
+        let mut routes = match loaded.take_if(|(name, _)| *name == run) {
+            Some((_, routes)) => routes,
+            None => {
+                *loaded = None;
+                let name = run.clone();
+                let served = platform::run_blocking(move || load(&name)).await;
+                let served = served
+                    .map_err(ApiError::internal)?
+                    .map_err(|problem| ApiError::new(404, problem))?;
+                server::router(served, inner)
+            }
+        };
+        *loaded = Some((run, routes.clone()));
+        drop(loaded);
+        let mut uri = request.uri().clone().into_parts();
+        uri.path_and_query = Some(
+            format!("/v1/{path}")
+                .parse()
+                .map_err(|_| ApiError::new(404, "there is no such route"))?,
+        );
+        *request.uri_mut() = uri.try_into().map_err(ApiError::internal)?;
+        let Ok(response) = routes.call(request).await;
+        Ok::<Response, ApiError>(response)
+    };
+    guard(
+        admission,
+        Router::new(),
+        Router::new().route("/runs/{run}/v1/{*path}", any(answer)),
+    )
+}
