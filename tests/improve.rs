@@ -23,7 +23,9 @@ fn trained() -> Bench {
 fn train(bench: Bench, more: &[&str]) -> Bench {
     // The prompt has to end where the answer begins.
     let path = bench.path("model/tokenizer_config.json");
-    let template = fs::read_to_string(&path).unwrap().replace(">{% endif %}", ">assistant\\n{% endif %}");
+    let template = fs::read_to_string(&path)
+        .unwrap()
+        .replace(">{% endif %}", ">assistant\\n{% endif %}");
     fs::write(path, template).unwrap();
     let rows = (0..24).map(|i| format!("{{\"question\": \"say {i}\", \"answer\": \"a\"}}\n"));
     fs::write(bench.path("problems.jsonl"), rows.collect::<String>()).unwrap();
@@ -35,7 +37,10 @@ fn train(bench: Bench, more: &[&str]) -> Bench {
         "reward.0.pattern='^a$'",
     ];
     let ended = bench
-        .up("run", &[&sets.map(|set| ["--set", set]).concat(), more].concat())
+        .up(
+            "run",
+            &[&sets.map(|set| ["--set", set]).concat(), more].concat(),
+        )
         .finish();
     assert_eq!(ended.summary()["accuracy_after"], 1.0);
     bench
@@ -174,7 +179,8 @@ fn feedback_is_checked_and_outlasts_a_restart_if_conversations_are_kept() {
 fn the_model_stays_unless_the_new_adapter_has_passed() {
     // The held-out problems look like the one that will be corrected, and have another answer.
     let bench = Bench::new();
-    let held_out = (1..5).map(|i| format!("{{\"question\": \"WHAT IS XYZ{i} ZZZ ZZZ\", \"answer\": \"a\"}}\n"));
+    let held_out = (1..5)
+        .map(|i| format!("{{\"question\": \"WHAT IS XYZ{i} ZZZ ZZZ\", \"answer\": \"a\"}}\n"));
     fs::write(bench.path("held.jsonl"), held_out.collect::<String>()).unwrap();
     let bench = train(bench, &["--set", "data.held_out_source=held.jsonl"]);
     let before = links(&bench);
@@ -195,6 +201,8 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
         ],
     );
     assert!(refusal(&[]).contains("corrections.jsonl, line 2"));
+    write_corrections(&bench, &[json!({"question": "say 50", "answer": "A"})]);
+    assert!(refusal(&[]).contains("meets all corrections already"));
 
     write_corrections(&bench, &[json!({"question": OTHER, "answer": "b"})]);
     let mut command = tina();
@@ -208,11 +216,7 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
     killed.wait().unwrap();
     assert_eq!(links(&bench), before);
     assert!(refusal(&[]).contains("--tolerance"));
-    assert!(
-        improve(&bench, &["--tolerance", "4"])
-            .status
-            .success()
-    );
+    assert!(improve(&bench, &["--tolerance", "4"]).status.success());
     assert_eq!(links(&bench), ["improved-1", "improved-1"]);
 }
 

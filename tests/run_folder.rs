@@ -121,13 +121,38 @@ fn files_from_windows_are_trained_on_and_exported() {
     let folder = bench.path("My Documents (work)");
     std::fs::create_dir(&folder).unwrap();
     let rows: String = (0..24).map(|n| format!("say {n};{n}\r\n")).collect();
-    std::fs::write(folder.join("my table.csv"), format!("\u{feff}question;answer\r\n{rows}")).unwrap();
+    std::fs::write(
+        folder.join("my table.csv"),
+        format!("\u{feff}question;answer\r\n{rows}"),
+    )
+    .unwrap();
     let config = std::fs::read_to_string(bench.path("run.toml")).unwrap();
-    let config = config.replace("problems.jsonl", "my table.csv").replace("\"model\"", "\"../model\"");
-    std::fs::write(folder.join("my run.toml"), format!("\u{feff}{}", config.replace('\n', "\r\n"))).unwrap();
-    let up = ["up", "my run.toml", "--set", "run.name=mine", "--set", "run.steps=2"];
-    for arguments in [&up[..], &["run", "report", "mine"], &["export", "mine", "--to", "my model"]] {
-        let ended = tina().current_dir(&folder).args(arguments).output().unwrap();
+    let config = config
+        .replace("problems.jsonl", "my table.csv")
+        .replace("\"model\"", "\"../model\"");
+    std::fs::write(
+        folder.join("my run.toml"),
+        format!("\u{feff}{}", config.replace('\n', "\r\n")),
+    )
+    .unwrap();
+    let up = [
+        "up",
+        "my run.toml",
+        "--set",
+        "run.name=mine",
+        "--set",
+        "run.steps=2",
+    ];
+    for arguments in [
+        &up[..],
+        &["run", "report", "mine"],
+        &["export", "mine", "--to", "my model"],
+    ] {
+        let ended = tina()
+            .current_dir(&folder)
+            .args(arguments)
+            .output()
+            .unwrap();
         assert!(ended.status.success(), "{arguments:?}: {ended:?}");
     }
     assert!(folder.join("my model/model.safetensors").exists());

@@ -5,7 +5,10 @@
 mod report;
 mod student;
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use tina_config::RunConfig;
 use tina_data::{DataSet, PromptRenderer, QuestionTemplate};
@@ -14,7 +17,7 @@ use tina_record::{
     adapters,
     folder::{self, ADAPTERS, CORRECTIONS_FILE},
 };
-use tina_serve::{Asking, ChatFormat};
+use tina_serve::{Asking, ChatFormat, Correction};
 
 use self::{
     report::{HeldOut, Report},
@@ -98,11 +101,12 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let data = DataSet::load(config, &PromptRenderer::new(config, &mut text)?)?;
     let format = ChatFormat::of_run(config, text);
     let template = QuestionTemplate::of(config).ok();
-    let corrections = Asking {
+    let mut corrections = Asking {
         format: &format,
         template: template.as_ref(),
     }
     .read(&file)?;
+    spell_as_the_run(&mut corrections, &data);
     let lessons = corrections
         .into_iter()
         .map(|one| Lesson::new(one, &format.text));
@@ -154,6 +158,26 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let files = [(ADAPTER_WEIGHTS, &*weights), (ADAPTER_CONFIG, &*peft)];
     let name = adapters::adopt_improvement(&run.join(ADAPTERS), &files)?;
     Ok(Report::new(&lessons, [first, last], held_out, Some(name)))
+}
+
+/// A label that was typed in other letter case is the run's label, and no new one.
+fn spell_as_the_run(corrections: &mut [Correction], data: &DataSet) {
+    let known: BTreeSet<String> = data
+        .train()
+        .map(|problem| problem.gold.text().to_owned())
+        .collect();
+    for correction in corrections
+        .iter_mut()
+        .filter(|one| one.is_right() && !known.contains(&one.answer))
+    {
+        let typed = correction.answer.to_lowercase();
+        if let Some(label) = known
+            .iter()
+            .find(|label| label.to_lowercase() == typed && !label.starts_with('['))
+        {
+            correction.answer.clone_from(label);
+        }
+    }
 }
 
 fn met(answers: &[report::Answer]) -> usize {

@@ -99,6 +99,16 @@ impl ToolList {
     /// # Errors
     /// A call doesn't fit these functions.
     pub fn gold(&self, answer: &Value) -> Result<String, String> {
+        // Anthropic's clients have a text before the calls.
+        let blocks = answer
+            .as_array()
+            .filter(|blocks| blocks.iter().any(|block| block["type"] == "tool_use"));
+        if let Some(blocks) = blocks {
+            let calls = blocks.iter().filter(|block| block["type"] == "tool_use");
+            let calls = calls
+                .map(|call| serde_json::json!({"name": call["name"], "arguments": call["input"]}));
+            return self.gold(&calls.collect());
+        }
         let text = answer.as_str().map(str::trim).unwrap_or_default();
         let is_name = |name: &str| {
             !name.is_empty()
@@ -115,7 +125,10 @@ impl ToolList {
                     .to_owned(),
             ),
             Some(answer) => answer.check(self).map(|()| answer.into_gold(self)),
-            None => Ok(String::new()),
+            None if answer.is_string() => Ok(String::new()),
+            None => {
+                Err("it is no text, and no list of calls with `name` and `arguments`".to_owned())
+            }
         }
     }
 }

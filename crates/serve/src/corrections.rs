@@ -9,10 +9,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::{QuestionTemplate, ToolList};
+use tina_reward::calls::WantedCall;
 
 use crate::{AskAsTrained, ChatFormat, messages, request::Fields};
 
-/// A line of the file. It has one of `question`, `messages` and `prompt`, and either `answer` or both `rated` and `reward`.
+/// A line of the file. It has one of `question`, `messages` and `prompt`, and an `answer`, or else both `rated` and `reward`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Row {
     /// A user's message that is the whole conversation, without the run's prompt template.
@@ -100,7 +101,7 @@ impl Asking<'_> {
 
     pub(crate) fn check(self, row: &Row) -> Result<Correction, String> {
         let (answer, reward) = match (&row.answer, &row.rated, row.reward) {
-            (Some(answer), None, None) => (self.right_answer(row, answer)?, 1.0),
+            (Some(answer), ..) => (self.right_answer(row, answer)?, 1.0),
             (None, Some(rated), Some(reward)) if (0.0..=1.0).contains(&reward) => {
                 (text_of(rated), reward)
             }
@@ -129,10 +130,14 @@ impl Asking<'_> {
     /// Calls have to fit the functions.
     fn right_answer(self, row: &Row, answer: &Value) -> Result<String, String> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
-        let answer = if tools.is_empty() {
+        let gold = |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.gold(answer);
+        let is_text = |gold: String| WantedCall::of_gold(&gold).is_empty();
+        let answer = if !tools.is_empty() {
+            gold(tools)?
+        } else if self.format.tools.is_empty() || gold(&self.format.tools).is_ok_and(is_text) {
             text_of(answer)
         } else {
-            ToolList::parse(&json!(tools).to_string())?.gold(answer)?
+            return Err("it is a call, but no functions were offered: ask with `tools`, or with `tool_choice` for the run's".to_owned());
         };
         if answer.is_empty() {
             return Err("the answer is empty".to_owned());

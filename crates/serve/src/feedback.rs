@@ -177,7 +177,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
         "reward"
     };
     match (fields.value("answer"), fields.get::<f64>("reward")?, given) {
-        (Some(answer), None, _) => row.answer = Some(answer.clone()),
+        (Some(answer), ..) => row.answer = Some(answer.clone()),
         (None, Some(1.0), Some(given)) => row.answer = Some(given),
         (None, Some(reward @ 0.0..1.0), Some(given)) => {
             (row.rated, row.reward) = (Some(given), Some(reward))

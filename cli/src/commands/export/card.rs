@@ -168,7 +168,10 @@ impl Card<'_> {
             rows.push(("this adapter", format!("of step {step}")));
         }
         if self.step.is_none() && self.journal.is_some() {
-            rows.push(("this adapter", "changed since the run, as by `tina improve`".to_owned()));
+            rows.push((
+                "this adapter",
+                "changed since the run, as by `tina improve`".to_owned(),
+            ));
         }
         if let Some(stored) = self.stored {
             rows.push(("merged weights", stored.to_string()));

@@ -341,3 +341,33 @@ fn a_bad_row_says_what_is_wrong_with_it() {
     let cut = json!({"tools": "[{\"name\": \"pl", "query": "?", "answers": "[]"});
     assert!(read(&cut).unwrap_err().contains("cut off"));
 }
+
+#[test]
+fn a_correction_may_be_a_call_in_any_form() {
+    let parameters =
+        r#"{"type": "object", "properties": {"room": {"type": "string"}}, "required": ["room"]}"#;
+    let tools = ToolList::parse(&format!(
+        r#"[{{"name": "dim", "parameters": {parameters}}}]"#
+    ))
+    .unwrap();
+    let gold = |answer: Value| tools.gold(&answer);
+    let call = r#"{"name":"dim","arguments":{"room":"hall"}}"#;
+    for answer in [
+        serde_json::json!("dim(room = 'hall')"),
+        serde_json::json!([{"function": {"name": "dim", "arguments": "{\"room\": \"hall\"}"}}]),
+        serde_json::json!([{"type": "text", "text": "Yes."}, {"type": "tool_use", "name": "dim", "input": {"room": "hall"}}]),
+    ] {
+        assert_eq!(gold(answer), Ok(format!("[{call}]")));
+    }
+    assert_eq!(
+        gold("dim(room=\"hall\")\ndim(room=\"hall\")".into()),
+        Ok(format!("[{call},{call}]"))
+    );
+    assert_eq!(
+        gold("I can't (sorry)".into()).as_deref(),
+        Ok("I can't (sorry)")
+    );
+    for refused in ["dim()", "brighten(room='hall')", "dim(room=)"] {
+        assert!(gold(refused.into()).is_err(), "{refused}");
+    }
+}
