@@ -56,7 +56,7 @@ function feedback(run, answer) {
   const rate = (/** @type {string} */ name, /** @type {number} */ reward) =>
     el('button', { type: 'button', onclick: () => send({ reward }) }, name);
   const right = el('textarea', { required: true, rows: 1, placeholder: 'the right answer', 'aria-label': 'the right answer' });
-  const form = el('form', { class: 'feedback' }, rate('Right', 1), rate('Wrong', 0), right, el('button', {}, 'Correct'), status);
+  const form = el('form', { class: 'feedback' }, rate('Right', 1), rate('Wrong', 0), right, el('button', {}, 'Save'), status);
   submitOnEnter(right, form);
   form.onsubmit = (/** @type {SubmitEvent} */ event) => {
     event.preventDefault();

@@ -43,6 +43,10 @@ impl Card<'_> {
             _ if !self.is_of_training() => {
                 format!("{base} with a LoRA adapter of rank {}.\n", config.lora.rank)
             }
+            _ if (1..=config.warmup.steps).contains(&config.run.steps) => format!(
+                "{base}, trained with Tina: supervised fine-tuning of a LoRA adapter of rank {}.\n",
+                config.lora.rank
+            ),
             _ => format!(
                 "{base}, trained with Tina: reinforcement learning (GRPO) on a LoRA adapter of rank {}.\n",
                 config.lora.rank
