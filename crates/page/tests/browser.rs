@@ -7,12 +7,16 @@ use std::{
 };
 
 use tina_net::listener::ListenOptions;
-use tina_page::{Runs, save, serve};
+use tina_page::{ModelApi, Runs, save, serve};
 
 use crate::{answers::LOOKED_UP, chromium::Browser, made_up::MadeUp};
 
+/// The number of completions that the cards stand for.
+const COMPLETIONS: &str = "[...document.querySelectorAll('.sample')]\
+    .reduce((sum, card) => sum + parseInt(card.querySelector('.count')?.textContent ?? 1), 0)";
+
 async fn served(folder: &Path) -> String {
-    let runs = Runs::open(folder).unwrap();
+    let runs = Runs::open(folder).unwrap().with_api(ModelApi::Own);
     serve(runs, &ListenOptions::default(), None)
         .await
         .unwrap()
@@ -53,7 +57,7 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
     browser.press("ArrowLeft");
     browser.wait("document.getElementById('at').innerText === 'step 30'");
     browser.press("Enter");
-    browser.wait("document.querySelectorAll('.sample').length === 12");
+    browser.wait(&format!("{COMPLETIONS} === 12"));
     assert_eq!(
         browser.eval("document.querySelector('input[aria-label=step]').value"),
         "30"
@@ -64,7 +68,7 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
         0
     );
     browser.eval(&choose("Show", "right"));
-    browser.wait("document.querySelectorAll('.sample').length < 12");
+    browser.wait(&format!("{COMPLETIONS} < 12"));
     assert_eq!(
         browser.eval("document.querySelectorAll('.sample:not(.is-right)').length"),
         0
@@ -151,9 +155,12 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
     );
     browser.eval("document.querySelector('nav a[href*=ask]').click()");
     browser.wait("document.querySelector('textarea')?.placeholder.includes('for example:')");
+    browser.eval("document.querySelector('select').dispatchEvent(new Event('focus'))");
+    browser.wait("document.querySelector('select').options.length === 2");
+    browser.eval("document.querySelector('select').value = 'best'");
     for (at, line) in [(1, "First"), (2, "Second")] {
         browser.eval(&format!(
-            "{{ const box = document.querySelector('textarea'); box.value = '{line}\\nTotal'; box.focus(); }}"
+            "{{ const box = document.querySelector('textarea[name=question]'); box.value = '{line}\\nTotal'; box.focus(); }}"
         ));
         browser.press("Enter");
         browser.wait(&format!(
@@ -167,7 +174,10 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
         browser.eval(said),
         "base read First\nTotal|best read First\nTotal|base read Second\nTotal|best read Second\nTotal"
     );
-    assert_eq!(browser.eval("document.querySelector('textarea').value"), "");
+    assert_eq!(
+        browser.eval("document.querySelector('textarea[name=question]').value"),
+        ""
+    );
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
 
@@ -200,7 +210,9 @@ async fn two_thousand_steps_are_quick_and_light() {
     browser.open(&format!("file://{}", file.display()));
     browser.wait("document.querySelectorAll('.chart canvas').length > 10");
     browser.eval("document.querySelector('nav a[href*=completions]').click()");
-    browser.wait("document.querySelectorAll('.sample').length === 64");
+    browser.wait(&format!("{COMPLETIONS} === 64"));
+    // Equal completions share a card.
+    browser.wait("document.querySelectorAll('.sample').length < 64");
     println!(
         "first paint {paint:.0} ms, {drawn:.0} ms of work until all curves are drawn, {memory} MB; saved in {saving:.1?}, {size:.1} MB"
     );

@@ -207,13 +207,14 @@ __device__ inline void attend_back(const Packed& pass, const BackTile* tiles, fl
 #pragma unroll
             for (int i = 0; i < 8; i++) {
                 const int other = start + i / 4 * 8 + 2 * p + i % 2, at = begin + other;
-                // For keys this takes a register less, and differs only in rows that aren't written.
+                // For keys, index and position of the lower row follow from the upper one's, which saves registers. That
+                // is wrong only for rows that aren't written.
                 const int mine = KEYS ? index[0] + i / 2 % 2 * 8 : index[i / 2 % 2];
                 const float2 sums = KEYS ? now.sums[other] : own_sums[i / 2 % 2];
                 float &score = scores[i / 4][i % 4], &d = ds[i / 4][i % 4];
                 bool seen = KEYS ? at >= mine && at < all : at <= mine;
                 if (pass.window) {
-                    const int apart = now.places[other].x - position[i / 2 % 2];
+                    const int apart = now.places[other].x - (KEYS ? position[0] + i / 2 % 2 * 8 : position[i / 2 % 2]);
                     seen = seen && (KEYS ? apart : -apart) < pass.window;
                 }
                 score = seen ? power_of_two(score - sums.x) : 0.0f;
