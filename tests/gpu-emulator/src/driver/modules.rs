@@ -38,7 +38,11 @@ fn text(from: *const c_char) -> Outcome<String> {
 
 exported! {
     fn cuModuleLoadData(driver, out: *mut usize, image: *const c_char) {
-        let module = Module::new(&text(image)?)?;
+        let image = text(image)?;
+        if image.starts_with("\x7fELF") {
+            return Err(Failure::new(code::NOT_SUPPORTED, "machine code can't be emulated, only PTX"));
+        }
+        let module = Module::new(&image)?;
         give(out, driver.modules.add(Arc::new(module)))
     }
     fn cuModuleUnload(driver, module: usize) { driver.modules.remove(module).map(|_| ()) }
