@@ -204,17 +204,35 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
     write_corrections(&bench, &[json!({"question": "say 50", "answer": "A"})]);
     assert!(refusal(&[]).contains("meets all corrections already"));
 
-    write_corrections(&bench, &[json!({"question": OTHER, "answer": "b"})]);
+    // No adapter meets both rows, so learning goes on after one has passed that would be taken up at the end.
+    let right = json!({"question": OTHER, "answer": "b"});
+    write_corrections(
+        &bench,
+        &[
+            right.clone(),
+            json!({"question": OTHER, "rated": "c", "reward": 0.5}),
+        ],
+    );
     let mut command = tina();
-    command
-        .current_dir(bench.path("."))
-        .args(["improve", "run", "--rounds", "1000"]);
+    command.current_dir(bench.path(".")).args([
+        "improve",
+        "run",
+        "--rounds",
+        "1000000",
+        "--tolerance",
+        "4",
+    ]);
     let mut killed = command.stderr(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(killed.stderr.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().starts_with("before")));
+    let mut lines = BufReader::new(killed.stderr.take().unwrap())
+        .lines()
+        .take(50);
+    let has_passed = lines.any(|line| line.unwrap().contains(": 1 corrections met"));
     killed.kill().unwrap();
-    killed.wait().unwrap();
+    assert_eq!(killed.wait().unwrap().code(), None);
+    assert!(has_passed);
     assert_eq!(links(&bench), before);
+
+    write_corrections(&bench, &[right]);
     assert!(refusal(&[]).contains("--tolerance"));
     assert!(improve(&bench, &["--tolerance", "4"]).status.success());
     assert_eq!(links(&bench), ["improved-1", "improved-1"]);

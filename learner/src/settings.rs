@@ -299,6 +299,15 @@ memory_mb = 5
     }
 
     #[test]
+    fn the_rate_of_a_warm_up_rises_during_its_ramp() {
+        let mut train = Settings::from_spec(&spec()).unwrap().train;
+        (train.warmup_steps, train.warmup_ramp_steps) = (12, 3);
+        (train.warmup_lr, train.warmup_min_lr_ratio) = (1.0, 1.0);
+        let rates = [0, 1, 2, 3, 11].map(|version| train.adamw(version).lr);
+        assert_eq!(rates, [0.25, 0.5, 0.75, 1.0, 1.0]);
+    }
+
+    #[test]
     fn a_warm_up_has_fewer_checkpoints() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
         train.warmup_steps = 12;

@@ -1,13 +1,14 @@
 //! `tina improve`: a run's best adapter learns the corrections in its folder.
 //!
-//! `student` trains and answers; `report` is what is shown. Nothing in the folder changes until the new adapter has passed.
+//! `improver` trains and answers; `report` is what is shown. Nothing in the folder changes until the new adapter has passed.
 
+mod improver;
 mod report;
-mod student;
 
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use tina_config::RunConfig;
@@ -17,11 +18,11 @@ use tina_record::{
     adapters,
     folder::{self, ADAPTERS, CORRECTIONS_FILE},
 };
-use tina_serve::{Asking, ChatFormat, Correction};
+use tina_serve::{ChatFormat, Correction, CorrectionFormat};
 
 use self::{
-    report::{HeldOut, Report},
-    student::{Lesson, Student},
+    improver::{Improver, TokenizedCorrection},
+    report::{Answer, HeldOut, Report},
 };
 use crate::{Failure, policy};
 
@@ -54,13 +55,12 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let run = super::report::folder(&args.run);
     let config = policy::run_config(&run, args.model.as_deref())?;
-    let busy = |_| {
+    let remedy = |error| {
         format!(
-            "{} is being trained or improved; wait until that has ended",
-            run.display()
+            "{error}; improving needs a run that can be written to, and that nothing else trains or improves"
         )
     };
-    let _lock = folder::lock(&run).map_err(busy)?;
+    let _lock = folder::lock(&run).map_err(remedy)?;
     let report = if args.undo {
         Report::of_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
     } else {
@@ -101,63 +101,97 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let data = DataSet::load(config, &PromptRenderer::new(config, &mut text)?)?;
     let format = ChatFormat::of_run(config, text);
     let template = QuestionTemplate::of(config).ok();
-    let mut corrections = Asking {
+    let mut corrections = CorrectionFormat {
         format: &format,
         template: template.as_ref(),
     }
     .read(&file)?;
     spell_as_the_run(&mut corrections, &data);
-    let lessons = corrections
+    let corrections = corrections
         .into_iter()
-        .map(|one| Lesson::new(one, &format.text));
-    let lessons: Vec<Lesson> = lessons.collect::<Result<_, _>>()?;
+        .map(|one| TokenizedCorrection::new(one, &format.text));
+    let corrections: Vec<TokenizedCorrection> = corrections.collect::<Result<_, _>>()?;
     let adapter = adapter.ok_or("the run has no adapter")?;
-    let mut student = Student::new(config, &format, &data, &lessons, decoder, adapter)?;
+    let mut improver = Improver::new(config, &format, &data, &corrections, decoder, adapter)?;
 
+    let first = improver.answer_corrections()?;
+    let last = learn(args, &mut improver, &first).await?;
+    let mut name = None;
+    if let Some(weights) = &last.weights {
+        let peft = std::fs::read(best.join(ADAPTER_CONFIG))?;
+        let files = [(ADAPTER_WEIGHTS, &**weights), (ADAPTER_CONFIG, &*peft)];
+        name = Some(adapters::adopt_improvement(&run.join(ADAPTERS), &files)?);
+    }
+    Ok(Report::new(
+        &corrections,
+        [first, last.answers],
+        last.held_out,
+        name,
+    ))
+}
+
+/// How an adapter did after a round.
+struct Round {
+    answers: Vec<Answer>,
+    held_out: HeldOut,
+    /// The adapter's file, if it may be taken up.
+    weights: Option<Arc<[u8]>>,
+}
+
+/// Returns the round that has passed and met the most corrections, or else the last one. `first` has the answers before learning.
+async fn learn(
+    args: &Args,
+    improver: &mut Improver<'_>,
+    first: &[Answer],
+) -> Result<Round, Failure> {
     let say = |text: String| {
         if !args.json {
             eprintln!("{text}");
         }
     };
-    let first = student.answer_corrections()?;
-    let before = student.right_held_out().await?;
-    let mut held_out = HeldOut {
-        problems: student.held_out_len(),
-        before,
-        after: before,
-    };
+    let (problems, before) = (improver.held_out_len(), improver.right_held_out().await?);
+    let mut most_met = met(first);
     say(format!(
-        "before: {} of {} corrections met, {before} of {} held-out problems right",
-        met(&first),
-        lessons.len(),
-        held_out.problems
+        "before: {most_met} of {} corrections met, {before} of {problems} held-out problems right",
+        first.len()
     ));
-    let (mut last, mut passed) = (first.clone(), None);
-    let mut most_met = met(&first);
-    for round in (1..=args.rounds).take_while(|_| met(&first) < lessons.len()) {
-        student.learn_a_round().await?;
-        last = student.answer_corrections()?;
-        held_out.after = student.right_held_out().await?;
-        say(format!(
-            "round {round}: {} corrections met, {} held-out problems right",
-            met(&last),
-            held_out.after
-        ));
-        if met(&last) > most_met && held_out.after + args.tolerance >= before {
-            most_met = met(&last);
-            passed = Some((student.adapter_file()?, last.clone(), held_out));
-        }
-        if most_met == lessons.len() {
+    let held_out = |after| HeldOut {
+        problems,
+        before,
+        after,
+    };
+    let mut chosen = Round {
+        answers: first.to_vec(),
+        held_out: held_out(before),
+        weights: None,
+    };
+    for round in 1..=args.rounds {
+        if most_met == first.len() {
             break;
         }
+        improver.learn_a_round().await?;
+        let (answers, after) = (
+            improver.answer_corrections()?,
+            improver.right_held_out().await?,
+        );
+        say(format!(
+            "round {round}: {} corrections met, {after} held-out problems right",
+            met(&answers)
+        ));
+        let has_passed = met(&answers) > most_met && after + args.tolerance >= before;
+        if has_passed {
+            most_met = met(&answers);
+        }
+        if has_passed || chosen.weights.is_none() {
+            let weights = has_passed.then(|| improver.adapter_file()).transpose()?;
+            chosen = Round {
+                answers,
+                held_out: held_out(after),
+                weights,
+            };
+        }
     }
-    let Some((weights, last, held_out)) = passed else {
-        return Ok(Report::new(&lessons, [first, last], held_out, None));
-    };
-    let peft = std::fs::read(best.join(ADAPTER_CONFIG))?;
-    let files = [(ADAPTER_WEIGHTS, &*weights), (ADAPTER_CONFIG, &*peft)];
-    let name = adapters::adopt_improvement(&run.join(ADAPTERS), &files)?;
-    Ok(Report::new(&lessons, [first, last], held_out, Some(name)))
+    Ok(chosen)
 }
 
 /// A label that was typed in other letter case is the run's label, and no new one.
@@ -180,6 +214,6 @@ fn spell_as_the_run(corrections: &mut [Correction], data: &DataSet) {
     }
 }
 
-fn met(answers: &[report::Answer]) -> usize {
+fn met(answers: &[Answer]) -> usize {
     answers.iter().filter(|answer| answer.meets).count()
 }

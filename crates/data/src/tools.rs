@@ -99,16 +99,12 @@ impl ToolList {
     /// # Errors
     /// A call doesn't fit these functions.
     pub fn gold(&self, answer: &Value) -> Result<String, String> {
-        // Anthropic's clients have a text before the calls.
-        let blocks = answer
-            .as_array()
-            .filter(|blocks| blocks.iter().any(|block| block["type"] == "tool_use"));
-        if let Some(blocks) = blocks {
-            let calls = blocks.iter().filter(|block| block["type"] == "tool_use");
-            let calls = calls
-                .map(|call| serde_json::json!({"name": call["name"], "arguments": call["input"]}));
-            return self.gold(&calls.collect());
-        }
+        // Anthropic's and Gemini's clients have the calls among the parts of a turn.
+        let turns = parts::plain(&serde_json::json!({"content": answer}));
+        let answer = turns
+            .last()
+            .and_then(|turn| turn.get("tool_calls"))
+            .unwrap_or(answer);
         let text = answer.as_str().map(str::trim).unwrap_or_default();
         let is_name = |name: &str| {
             !name.is_empty()

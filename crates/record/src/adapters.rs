@@ -196,12 +196,14 @@ pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<S
 
 /// Makes the links point to what the improvement that is `best` has replaced, and returns the name of the best adapter then.
 pub fn undo_improvement(folder: &Path) -> io::Result<String> {
-    let replaced = fs::read_to_string(folder.join("best").join(REPLACED)).map_err(|error| {
-        io::Error::new(
-            error.kind(),
-            "there is nothing to undo: the best adapter is one of the run's own steps",
-        )
-    })?;
+    let replaced = match fs::read_to_string(folder.join("best").join(REPLACED)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Err(io::Error::other(
+                "there is nothing to undo: the best adapter is one of the run's own steps",
+            ));
+        }
+        replaced => replaced?,
+    };
     let names: Vec<&str> = replaced.lines().collect();
     if let Some(gone) = names.iter().find(|name| !folder.join(name).is_dir()) {
         return Err(io::Error::other(format!(

@@ -50,9 +50,9 @@ pub struct Correction {
     pub reward: f64,
 }
 
-/// How a run's model is asked: this turns rows into prompts, and back.
+/// Turns the rows of a run's corrections into prompts and back, in the way in which its model is asked.
 #[derive(Clone, Copy, Debug)]
-pub struct Asking<'a> {
+pub struct CorrectionFormat<'a> {
     pub format: &'a ChatFormat,
     pub template: Option<&'a QuestionTemplate>,
 }
@@ -63,7 +63,7 @@ impl Correction {
     }
 }
 
-impl Asking<'_> {
+impl CorrectionFormat<'_> {
     /// The corrections in a file. Later rows replace what earlier ones say about the same answer, and the right answer to the
     /// same prompt.
     ///
@@ -72,12 +72,8 @@ impl Asking<'_> {
     pub fn read(self, path: &Path) -> Result<Vec<Correction>, String> {
         let mut text = String::new();
         let read = File::open(path).and_then(tina_data::utf8);
-        match read.and_then(|mut file| file.read_to_string(&mut text)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(format!("{}: {error}", path.display()));
-            }
-            _ => {}
-        }
+        read.and_then(|mut file| file.read_to_string(&mut text))
+            .map_err(|error| format!("{}: {error}", path.display()))?;
         let mut all: Vec<Correction> = Vec::new();
         for (line, text) in (1..)
             .zip(text.lines())

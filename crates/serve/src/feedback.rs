@@ -18,7 +18,7 @@ use tina_reward::calls::WantedCall;
 
 use crate::{
     ApiError, Served,
-    corrections::{Asking, Row, append},
+    corrections::{CorrectionFormat, Row, append},
     reply::{Choice, Reply},
     request::Fields,
 };
@@ -144,7 +144,7 @@ fn of_run(served: &Served) -> Result<&Feedback, ApiError> {
 /// Adds a row to the corrections. The request names an answer by its `id`, or has a `prompt` with the `rated` answer.
 pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
     let (feedback, fields) = (of_run(served)?, Fields(body));
-    let asking = Asking {
+    let rows = CorrectionFormat {
         format: &served.format,
         template: feedback.template.as_ref(),
     };
@@ -160,13 +160,10 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
                 .answers
                 .into_iter()
                 .nth(fields.get("index")?.unwrap_or(0));
-            (
-                asking.row(&prompt, found.messages, Some(found.tools)),
-                given,
-            )
+            (rows.row(&prompt, found.messages, Some(found.tools)), given)
         }
         (None, Some(prompt)) => (
-            asking.row(&prompt, None, None),
+            rows.row(&prompt, None, None),
             fields.value("rated").cloned(),
         ),
         _ => return Err(ApiError::field("id", "the id of the answer is needed")),
@@ -192,7 +189,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
             ));
         }
     }
-    let checked = asking
+    let checked = rows
         .check(&row)
         .map_err(|problem| ApiError::field(field, problem))?;
     if checked.is_right() && !WantedCall::of_gold(&checked.answer).is_empty() {

@@ -42,7 +42,7 @@ use tina_model::{Decoder, Distribution, TextModel};
 use tina_proto::v1::SamplingParams;
 
 pub use chat::{ChatRequest, ChatResponse};
-pub use corrections::{Asking, Correction};
+pub use corrections::{Correction, CorrectionFormat};
 pub use error::ApiError;
 pub use feedback::Feedback;
 pub use on_demand::on_demand;

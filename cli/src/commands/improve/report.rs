@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use tina_reward::calls::shown_gold;
 
-use super::{met, student::Lesson};
+use super::{improver::TokenizedCorrection, met};
 
 /// The characters of a question or an answer that a terminal shows.
 const SHOWN: usize = 100;
@@ -49,7 +49,7 @@ pub(super) struct Report {
 impl Report {
     /// `adapter` is the name of the new adapter, if it was taken up.
     pub(super) fn new(
-        lessons: &[Lesson],
+        corrections: &[TokenizedCorrection],
         [first, last]: [Vec<Answer>; 2],
         held_out: HeldOut,
         adapter: Option<String>,
@@ -59,7 +59,7 @@ impl Report {
             before,
             after,
         } = held_out;
-        let (met_before, met_after, all) = (met(&first), met(&last), lessons.len());
+        let (met_before, met_after, all) = (met(&first), met(&last), corrections.len());
         let figures = format!(
             "{met_after} of {all} corrections are met ({met_before} before), and {after} of {problems} held-out problems are \
              right ({before} before)"
@@ -80,14 +80,14 @@ impl Report {
                 before.saturating_sub(after)
             ),
         };
-        let compared = lessons
+        let compared = corrections
             .iter()
             .zip(first)
             .zip(last)
-            .map(|((lesson, before), after)| Compared {
-                question: lesson.correction.question.clone(),
-                answer: shown_gold(&lesson.correction.answer).into_owned(),
-                reward: lesson.correction.reward,
+            .map(|((one, before), after)| Compared {
+                question: one.correction.question.clone(),
+                answer: shown_gold(&one.correction.answer).into_owned(),
+                reward: one.correction.reward,
                 before,
                 after,
             });

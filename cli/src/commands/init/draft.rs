@@ -300,7 +300,7 @@ impl Draft {
                  kind = \"tool_call\""
                     .to_owned()
             }
-            None => "# 1 where the answer is the right one, else 0. docs/rewards.md has 14 other kinds, and rewards in any \
+            None => "# 1 where the answer is the right one, else 0. docs/rewards.md leads to other kinds, and to rewards in any \
                      language.\nkind = \"accuracy\""
                 .to_owned(),
         }

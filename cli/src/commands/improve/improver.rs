@@ -30,12 +30,12 @@ const LR_FACTOR: f64 = 3.0;
 const RAMP_STEPS: usize = 3;
 
 /// A correction as tokens.
-pub(super) struct Lesson {
+pub(super) struct TokenizedCorrection {
     pub(super) correction: Correction,
     sequence: TrainingSequence,
 }
 
-impl Lesson {
+impl TokenizedCorrection {
     pub(super) fn new(correction: Correction, model: &TextModel) -> Result<Self, Failure> {
         let prompt = match model.chat {
             Some(_) => model.tokenizer.encode(&correction.prompt)?,
@@ -66,15 +66,13 @@ struct Completion {
     is_truncated: bool,
 }
 
-pub(super) struct Student<'a> {
+pub(super) struct Improver<'a> {
     config: &'a RunConfig,
     format: &'a ChatFormat,
-    lessons: &'a [Lesson],
-    /// The log-prob of each lesson's answer before learning, if it is a rated one.
+    corrections: &'a [TokenizedCorrection],
+    /// The log-prob of each correction's answer before learning, if it is a rated one.
     first_logprobs: Vec<Option<f32>>,
     held_out: Vec<Arc<Prompt>>,
-    /// Right answers to the run's problems, by the adapter as it was at first.
-    own: Vec<TrainingSequence>,
     problems: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
     first: PolicyAdapter,
     engine: Engine,
@@ -83,20 +81,20 @@ pub(super) struct Student<'a> {
     steps: usize,
 }
 
-impl<'a> Student<'a> {
+impl<'a> Improver<'a> {
     pub(super) fn new(
         config: &'a RunConfig,
         format: &'a ChatFormat,
         data: &'a DataSet,
-        lessons: &'a [Lesson],
+        corrections: &'a [TokenizedCorrection],
         decoder: Decoder,
         adapter: Adapter,
     ) -> Result<Self, Failure> {
         // A problem that was corrected is no test any more, and its old answer may be what was wrong.
         let is_left = move |problem: &Arc<Prompt>| {
-            lessons
+            corrections
                 .iter()
-                .all(|lesson| lesson.correction.prompt != problem.text)
+                .all(|one| one.correction.prompt != problem.text)
         };
         let mut held_out = data.held_out(config.eval_problems());
         held_out.retain(is_left);
@@ -115,13 +113,12 @@ impl<'a> Student<'a> {
         };
         let first = PolicyAdapter::from_weights(0, adapter.clone())?;
         let trainer = Trainer::new(Arc::clone(&decoder), adapter, TrainerOptions::default())?;
-        let mut student = Self {
+        let mut improver = Self {
             config,
             format,
-            lessons,
+            corrections,
             first_logprobs: Vec::new(),
             held_out,
-            own: Vec::new(),
             problems: Box::new(
                 (1..)
                     .flat_map(|step| data.prompts_of_step(step))
@@ -133,12 +130,12 @@ impl<'a> Student<'a> {
             scorer: Scorer::start(config, None),
             steps: 0,
         };
-        student.engine.load_adapter(student.first.clone());
-        student.first_logprobs = lessons
+        improver.engine.load_adapter(improver.first.clone());
+        improver.first_logprobs = corrections
             .iter()
-            .map(|lesson| student.rated_logprob(lesson))
+            .map(|one| improver.rated_logprob(one))
             .collect::<Result<_, _>>()?;
-        Ok(student)
+        Ok(improver)
     }
 
     pub(super) fn held_out_len(&self) -> usize {
@@ -150,7 +147,8 @@ impl<'a> Student<'a> {
     }
 
     pub(super) async fn learn_a_round(&mut self) -> Result<(), Failure> {
-        let steps = STEPS_PER_ROUND.max((2 * self.lessons.len()).div_ceil(CORRECTIONS_PER_STEP));
+        let steps =
+            STEPS_PER_ROUND.max((2 * self.corrections.len()).div_ceil(CORRECTIONS_PER_STEP));
         let problems: Vec<_> = self
             .problems
             .by_ref()
@@ -158,12 +156,12 @@ impl<'a> Student<'a> {
             .collect();
         self.engine.load_adapter(self.first.clone());
         let right = self.right_answers(&problems).await?;
-        self.own = right
+        let own: Vec<_> = right
             .into_iter()
             .map(|(prompt, tokens)| TrainingSequence::new(prompt, tokens))
             .collect();
         for step in 0..steps {
-            self.learn(step, steps)?;
+            self.learn(&own, step, steps)?;
         }
         let adapter = self.trainer.adapter().clone();
         self.engine
@@ -171,20 +169,24 @@ impl<'a> Student<'a> {
         Ok(())
     }
 
-    /// Step `step` of a round of `steps`. The rate falls within a round, so that the adapter has settled when it is checked.
-    fn learn(&mut self, step: usize, steps: usize) -> Result<(), Failure> {
-        let mut batch: Vec<_> = self.own.iter().skip(step).step_by(steps).cloned().collect();
-        let count = self.lessons.len().min(CORRECTIONS_PER_STEP);
-        for at in (0..count).map(|offset| (self.steps * count + offset) % self.lessons.len()) {
-            let mut sequence = self.lessons[at].sequence.clone();
+    /// Learns step `step` of a round of `steps`, with its share of the first adapter's `own` right answers.
+    /// The rate falls within a round, so that the adapter has settled when it is checked.
+    fn learn(
+        &mut self,
+        own: &[TrainingSequence],
+        step: usize,
+        steps: usize,
+    ) -> Result<(), Failure> {
+        let mut batch: Vec<_> = own.iter().skip(step).step_by(steps).cloned().collect();
+        let count = self.corrections.len().min(CORRECTIONS_PER_STEP);
+        for at in (0..count).map(|offset| (self.steps * count + offset) % self.corrections.len()) {
+            let mut sequence = self.corrections[at].sequence.clone();
             if let Some((now, first)) = self
-                .rated_logprob(&self.lessons[at])?
+                .rated_logprob(&self.corrections[at])?
                 .zip(self.first_logprobs[at])
             {
                 // This is the policy gradient of the answer's reward. It fades once a bad answer has become unlikely.
                 sequence.weight = f64::from(now - first).exp().min(1.0).into();
-            } else {
-                sequence.weight = 1.0.into();
             }
             batch.push(sequence);
         }
@@ -211,13 +213,13 @@ impl<'a> Student<'a> {
     }
 
     /// The log-prob of a rated answer now. A right answer needs none.
-    fn rated_logprob(&self, lesson: &Lesson) -> Result<Option<f32>, Failure> {
-        if lesson.correction.is_right() {
+    fn rated_logprob(&self, one: &TokenizedCorrection) -> Result<Option<f32>, Failure> {
+        if one.correction.is_right() {
             return Ok(None);
         }
         let sequence = TrainingSequence {
             advantage: 1.0.into(),
-            ..lesson.sequence.clone()
+            ..one.sequence.clone()
         };
         let output = self.trainer.forward(&[sequence], &Loss::CROSS_ENTROPY)?;
         Ok(Some(
@@ -259,7 +261,7 @@ impl<'a> Student<'a> {
     }
 
     pub(super) fn answer_corrections(&mut self) -> Result<Vec<Answer>, Failure> {
-        let sequences = || self.lessons.iter().map(|lesson| &lesson.sequence);
+        let sequences = || self.corrections.iter().map(|one| &one.sequence);
         let longest = sequences()
             .map(TrainingSequence::target_count)
             .max()
@@ -269,9 +271,9 @@ impl<'a> Student<'a> {
             .collect();
         let completions =
             self.complete(prompts, self.config.eval_max_tokens().max(longest as u32))?;
-        let answers = self.lessons.iter().zip(completions);
+        let answers = self.corrections.iter().zip(completions);
         Ok(answers
-            .map(|(lesson, completion)| self.compare(&lesson.correction, completion.text.trim()))
+            .map(|(one, completion)| self.compare(&one.correction, completion.text.trim()))
             .collect())
     }
 
