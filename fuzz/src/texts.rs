@@ -12,7 +12,7 @@ use tina_config::{BadRows, RunConfig};
 use tina_coordinator::parse_config;
 use tina_data::{Filter, PromptTemplate, RowFormat, Source, read_problems};
 use tina_model::{ChatMessage, ChatTemplate};
-use tina_reward::{Gold, math::MathConfig};
+use tina_reward::{Gold, MathConfig};
 use tina_store::Manifest;
 
 use crate::{file, texts};

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_proto::v1;
-use tina_reward::{Gold, calls::names_of_gold, math::Outcome};
+use tina_reward::{Gold, Outcome, calls::names_of_gold};
 
 use crate::{Completion, statistics::Tally};
 

@@ -2,10 +2,9 @@
 
 use std::{borrow::Cow, cell::RefCell};
 
-use crate::{
-    Compat, Gold, Judge,
-    math::{Judgement, Outcome},
-};
+use tina_answers::{Judgement, Outcome};
+
+use crate::{Compat, Gold, Judge};
 
 /// What is known of a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

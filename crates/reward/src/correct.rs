@@ -1,12 +1,9 @@
 //! Whether a completion's answer is right: the question that several rewards share.
 
+use tina_answers::{Judgement, MathConfig, Outcome};
 use tina_schema::choices;
 
-use crate::{
-    Compat, Gold, calls,
-    math::{Difference, Judgement, MathConfig, Outcome, Unjudged},
-    number,
-};
+use crate::{Compat, Gold, calls};
 
 choices! {
     /// A judge that a config can ask for.
@@ -78,21 +75,32 @@ impl Judge {
         match self {
             Self::Answer => gold.judge(text, Some(prompt).filter(|prompt| !prompt.is_empty())),
             Self::Boxed => gold.judge_box(text),
-            Self::Numeric => {
-                let answer = number::last(text);
-                let outcome = match gold.number() {
-                    None => Outcome::NotJudged(Unjudged::NotANumber(gold.text().to_owned())),
-                    Some(gold) if answer.as_ref() == Some(gold) => Outcome::Equal,
-                    Some(_) if answer.is_none() => Outcome::Different(Difference::NoAnswer),
-                    Some(_) => Outcome::Different(Difference::Unequal),
-                };
-                let answer = answer.map(|number| number.to_string());
-                Judgement { outcome, answer }
-            }
+            Self::Numeric => gold.judge_last_number(text),
             Self::Calls => calls::judge(gold.text(), text, prompt),
             Self::MathVerify => MathConfig::reference().verify(gold.text(), text),
             Self::Paper => MathConfig::tina().verify(gold.text(), text),
             Self::Reversed => MathConfig::reversed().verify(gold.text(), text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Comma;
+
+    #[test]
+    fn any_of_several_answers_is_right() {
+        let texts = ["New York", "NYC", "7"].map(str::to_owned);
+        let gold = Gold::any_of(&texts, Comma::Unknown);
+        for gold in [gold.clone(), Gold::read(gold.text())] {
+            let right = |judge: Judge, text: &str| judge.explain(&gold, text, "").outcome.verdict();
+            assert_eq!(right(Judge::Answer, "It is NYC."), Some(true));
+            assert_eq!(right(Judge::Answer, "New York"), Some(true));
+            assert_eq!(right(Judge::Answer, "Boston"), Some(false));
+            assert_eq!(right(Judge::Boxed, "\\boxed{NYC}"), Some(true));
+            assert_eq!(right(Judge::Numeric, "so 7"), Some(true));
+            assert_eq!(Judge::Numeric.unjudged(&gold), None);
         }
     }
 }

@@ -8,7 +8,7 @@
 //! stands in the prompt ("Think for 1024 tokens."). Published as `len_reward_l1_exact` and
 //! `len_reward_l1_max` (Tina).
 
-use regex::Regex;
+use regex::{Regex, regex};
 use tina_schema::section;
 
 use crate::{

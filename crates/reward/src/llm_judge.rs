@@ -8,13 +8,14 @@
 
 use std::collections::BTreeSet;
 
-use regex::Regex;
+use regex::{Regex, regex};
+use tina_answers::{behind_thoughts, hash};
 use tina_schema::{
     FromNode, Reader, choices, mistyped, positive_to, section, toml,
     tree::{Node, Tree},
 };
 
-use crate::{CompletionView, Finding, Rule, Share, Verdict, behind_thoughts, hash};
+use crate::{CompletionView, Finding, Rule, Share, Verdict};
 
 /// Characters of a reason that are kept.
 const MAX_REASON: usize = 300;

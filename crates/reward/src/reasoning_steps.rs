@@ -5,11 +5,10 @@
 //! `Second,` `Next,` `Finally,`. The published pattern lacks the flag that lets `^` match at every
 //! line, against its own docstring: there a number counts at the text's start only.
 
+use regex::regex;
 use tina_schema::section;
 
 use crate::{Compat, CompletionView, Finding, Rule, Verdict};
-
-const SIGNS: &str = r"Step \d+:|^\d+\.|\n-|\n\*|First,|Second,|Next,|Finally,";
 
 section! {
     /// Counts signs of step-by-step reasoning, such as numbered steps.
@@ -32,8 +31,8 @@ impl Rule for ReasoningSteps {
 impl ReasoningSteps {
     fn value(&self, text: &str) -> Verdict {
         let signs = match self.compat {
-            None => regex!(&format!("(?m){SIGNS}")),
-            Some(_) => regex!(SIGNS),
+            None => regex!(r"(?m)Step \d+:|^\d+\.|\n-|\n\*|First,|Second,|Next,|Finally,"),
+            Some(_) => regex!(r"Step \d+:|^\d+\.|\n-|\n\*|First,|Second,|Next,|Finally,"),
         };
         let found = signs.find_iter(text).take(self.steps as usize).count();
         Verdict::Scored(found as f64 / f64::from(self.steps))

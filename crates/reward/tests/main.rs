@@ -6,8 +6,5 @@
     reason = "tests fail by panicking"
 )]
 
-mod agreement;
 mod calls;
-mod golds;
-mod properties;
 mod sql;

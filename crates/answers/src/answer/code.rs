@@ -1,0 +1,144 @@
+//! Answers that are code: SQL and shell commands have many spellings of the same.
+
+use regex::{Regex, regex};
+
+use super::{
+    find::{LONGEST, Search},
+    read::Answer,
+    text,
+};
+
+/// Options of shell commands that have a value.
+const VALUED: &str = "head cn, tail cn, cut cdf, sort kt, grep ABCefm, tar Cf, git bm, curl HXdo, awk Fv, gcc o, \
+    docker pv";
+
+/// The languages whose answers are compared word by word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Language {
+    Sql,
+    Shell,
+}
+
+impl Language {
+    /// The language of a text that is code as a whole.
+    pub(super) fn of(text: &str) -> Option<Self> {
+        let languages = [Self::Sql, Self::Shell];
+        languages.into_iter().find(|language| {
+            let code = language.first(text);
+            code.is_some_and(|code| text.starts_with(code))
+        })
+    }
+
+    /// The first statement or command in a text.
+    fn first(self, text: &str) -> Option<&str> {
+        Some(self.pattern().captures(text)?.get(1)?.as_str())
+    }
+
+    /// Where a statement or a command stands in a text.
+    fn pattern(self) -> &'static Regex {
+        match self {
+            Self::Sql => regex!(
+                r"(?is)\b((?:select\s.+?\sfrom\s|insert\s+into\s|update\s+\S+\s+set\s|delete\s+from\s|(?:create|drop|alter)\s+(?:table|view|index)\s|with\s+\w+\s+as\s*\().*?)(?:;|\n\s*\n|$)"
+            ),
+            Self::Shell => regex!(
+                r#"(?m)(?:^|: |\bis )((?:[$#] )?(?:sudo )?(?:ls|cat|cp|mv|rm|cd|grep|find|sed|awk|cut|echo|git|tar|curl|wget|chmod|chown|mkdir|rmdir|touch|sort|uniq|head|tail|wc|du|df|ps|kill|ln|xargs|ssh|scp|rsync|zip|unzip|gzip|docker|kubectl|systemctl|apt|pip|npm|cargo|python3?|gcc) (?:[^\n]*\s)?(?:-[\w-]|[|/>*'"~]|\.\.?(?:/|$)|\S+\.[a-z])[^\n]*)$"#
+            ),
+        }
+    }
+
+    /// The words and signs of code that count: without quotation marks, a last semicolon and, in SQL, words for defaults
+    /// and the case of what isn't quoted.
+    fn words(self, code: &str) -> Vec<String> {
+        let mut words = vec![String::new()];
+        let mut quote = None;
+        let code = match self {
+            Self::Sql => code
+                .trim_end_matches(['.', ';', ' ', '\n'])
+                .replace("<>", "!="),
+            Self::Shell => {
+                let code = code.trim_start_matches(['$', '#', ' ']);
+                // These have options without a hyphen, and `head -5` is `head -n5`.
+                let code = regex!(r"^(tar|ps) (\w)").replace(code, "$1 -$2");
+                let code = regex!(r" -(\d)").replace_all(&code, " -n$1");
+                let code = regex!(r"\$\{(\w+)\}(\W|$)").replace_all(&code, "$$$1$2");
+                code.trim_end_matches([';', ' ']).to_owned()
+            }
+        };
+        for (at, c) in code.char_indices() {
+            let is_variable = || regex!(r"^\$[\w({]").is_match(&code[at..]);
+            let is_sign = match self {
+                Self::Sql => !c.is_alphanumeric() && !"_.".contains(c),
+                Self::Shell => "|;&<>".contains(c),
+            };
+            match words.last_mut() {
+                _ if quote == Some(c) => quote = None,
+                // Single quotes keep a variable's name.
+                Some(word) if quote == Some('\'') && is_variable() => word.push_str("\\$"),
+                Some(word) if quote.is_some() => word.push(c),
+                _ if "'\"`".contains(c) => quote = Some(c),
+                _ if c.is_whitespace() => words.push(String::new()),
+                _ if is_sign => words.extend([format!("\0{c}"), String::new()]),
+                Some(word) if self == Self::Sql => word.extend(c.to_lowercase()),
+                Some(word) => word.push(c),
+                None => {}
+            }
+        }
+        words.retain(|word| !word.is_empty());
+        if self == Self::Sql {
+            words.retain(|word| !["as", "asc", "inner", "outer"].contains(&word.as_str()));
+            return words;
+        }
+        let commands = words.split_inclusive(|word| word.starts_with('\0'));
+        commands.flat_map(in_order).collect()
+    }
+
+    pub(super) fn is_same(self, gold: &str, answer: &str) -> bool {
+        self.words(gold) == self.words(answer)
+    }
+}
+
+/// A shell command with its short options one by one, in an order of their own: `ls -al` is `ls -l -a`.
+fn in_order(command: &[String]) -> Vec<String> {
+    // The tests of `find` are words, and their order counts.
+    let Some((name, rest)) = command.split_first().filter(|(name, _)| *name != "find") else {
+        return command.to_vec();
+    };
+    let mut known = VALUED.split(", ").filter_map(|known| known.split_once(' '));
+    let valued = known.find(|known| known.0 == name).unwrap_or_default().1;
+    let (mut options, mut others) = (Vec::new(), vec![name.clone()]);
+    let mut rest = rest.iter();
+    while let Some(word) = rest.next() {
+        let Some(letters) = word.strip_prefix('-').filter(|word| !word.starts_with('-')) else {
+            // A file's name may begin with this folder's, and a folder's end with a slash.
+            others.push(regex!(r"^\./(.)|(\w)/$").replace_all(word, "$1$2").into());
+            continue;
+        };
+        let end = letters.find(|letter| valued.contains(letter));
+        let (flags, value) = letters.split_at(end.unwrap_or(letters.len()));
+        options.extend(flags.chars().map(String::from));
+        let next = if value.len() == 1 { rest.next() } else { None };
+        options.push(value.to_owned() + next.map_or("", |next| next));
+    }
+    options.sort();
+    options.dedup();
+    [options, others].concat()
+}
+
+impl Search<'_> {
+    /// The code that a text gives: its last fenced block in this language, else the first statement or command.
+    pub(super) fn code(&mut self, text: &str, language: Language) -> Option<Answer> {
+        let is_code = |code: &&str| Language::of(code) == Some(language);
+        let blocks = inside(regex!(r"(?s)```[^\S\n]*\w*\n(.*?)(?:```|$)"), text);
+        let block = blocks.filter(is_code).last();
+        let marked = || inside(regex!(r"`([^`\n]+)`"), text).find(is_code);
+        let code = block.or_else(marked).or_else(|| language.first(text));
+        let code = code.unwrap_or(text::head(text, LONGEST));
+        Some(Answer::read(code, false, self.fuel))
+    }
+}
+
+/// What a pattern finds between its marks.
+fn inside<'t>(pattern: &'static Regex, text: &'t str) -> impl Iterator<Item = &'t str> {
+    let found = pattern.captures_iter(text);
+    found.filter_map(|found| Some(found.get(1)?.as_str().trim()))
+}

@@ -1,0 +1,257 @@
+//! Compares two answers.
+
+use num_traits::{One, Signed};
+use regex::regex;
+
+use super::{layout::same_parts, moment::Clock, read::Answer, rules, text};
+use crate::{
+    math::{
+        equal::{Comparison, Stop, equal, shape},
+        expr::{Delimiter, Expr, Function, Relation},
+        fuel::Fuel,
+        measure::Unit,
+    },
+    number::{self, BigRational},
+};
+
+const COMPARISON: Comparison = Comparison {
+    float_rounding: 6,
+    set_relation: true,
+};
+
+/// Whether an answer is the gold one; an error says why that can't be told.
+pub(super) fn same(
+    gold: &Answer,
+    answer: &Answer,
+    question: Option<&str>,
+    fuel: &mut Fuel,
+) -> Result<bool, Stop> {
+    if let Some(language) = gold.language {
+        return Ok(language.is_same(&gold.written, &answer.written));
+    }
+    if !gold.key.is_empty() && gold.key == answer.key {
+        return Ok(true);
+    }
+    let listed = gold.written.contains(',') || gold.written.contains(" and ");
+    let ordered = listed && question.is_some_and(|asked| rules::ORDER.is_match(asked));
+    let sequence = ordered.then(|| Answer {
+        tree: gold.tree.as_ref().map(point),
+        others: gold.others.iter().map(point).collect(),
+        ..gold.clone()
+    });
+    let gold = sequence.as_ref().unwrap_or(gold);
+    if gold.is_laid_out() {
+        return Ok(same_parts(&gold.written, &answer.written));
+    }
+    if let (Some(ours), Some(theirs)) = (gold.letter, answer.letter) {
+        return Ok(ours == theirs && fits_initial(gold, ours, answer, question, fuel));
+    }
+    // One is a letter alone, the other what the question has behind it.
+    let alone = |side: &Answer| side.letter.filter(|_| side.text.is_empty());
+    if let Some(letter) = alone(gold).or(alone(answer)) {
+        return match option(letter, question, fuel) {
+            Some(choice) if alone(gold).is_some() => same(&choice, answer, None, fuel),
+            Some(choice) => same(gold, &choice, None, fuel),
+            None => Ok(false),
+        };
+    }
+    if gold.truth.is_some() {
+        return Ok(gold.truth == answer.truth);
+    }
+    if let Some(date) = &gold.date {
+        return Ok(answer.date.as_ref().is_some_and(|other| date.is(other)));
+    }
+    // `9` may be a time as well.
+    let hour = || Clock::read(&format!("{}:00", answer.text));
+    if let Some(ours) = gold.clock
+        && let Some(theirs) = answer.clock.or_else(hour)
+    {
+        return Ok(ours.is(theirs));
+    }
+    let (Some(ours), Some(theirs)) = (&gold.tree, &answer.tree) else {
+        return Ok(gold.tree.is_none() && same_words(gold, answer, ordered));
+    };
+    let mut settled = settled(theirs, matches!(ours, Expr::Decimal(_)));
+    // `4x + 2x = 6x` says 6x.
+    if let (Expr::Relation { sides, operators }, false) =
+        (settled, matches!(ours, Expr::Relation { .. }))
+        && let [first, .., last] = &**sides
+        && operators
+            .iter()
+            .all(|operator| *operator == Relation::Equal)
+        && equal(first, last, COMPARISON, fuel)?
+    {
+        settled = last;
+    }
+    if is_plain(ours) && is_work(settled, answer, question) {
+        return Ok(false);
+    }
+    same_value(gold, ours, answer, settled, fuel)
+}
+
+/// Whether the words behind a letter agree: `J. Cole` is neither `J. Smith`, nor `J` where the question has no such choice.
+fn fits_initial(
+    gold: &Answer,
+    letter: char,
+    answer: &Answer,
+    question: Option<&str>,
+    fuel: &mut Fuel,
+) -> bool {
+    let [said, wanted] = [answer, gold].map(|side| side.words(false).concat());
+    match question.map(|_| option(letter, question, fuel).is_some()) {
+        _ if !gold.has_initial() => true,
+        Some(is_choice) if is_choice || said.is_empty() => is_choice,
+        _ => said.is_empty() || said.contains(&wanted),
+    }
+}
+
+/// Whether two answers have the same value, by their trees and units.
+fn same_value(
+    gold: &Answer,
+    ours: &Expr,
+    answer: &Answer,
+    theirs: &Expr,
+    fuel: &mut Fuel,
+) -> Result<bool, Stop> {
+    let mut is = |ours: &Expr, theirs: &Expr| equal(ours, theirs, COMPARISON, fuel);
+    if let (Some(ours), Some(theirs)) = (modulus(ours), modulus(theirs))
+        && !is(ours, theirs)?
+    {
+        return Ok(false);
+    }
+    let [wanted, named] = [gold, answer].map(|side| {
+        let found = rules::CURRENCY.captures(&side.written)?;
+        found.iter().skip(1).position(|name| name.is_some())
+    });
+    if wanted != named && wanted.and(named).is_some() {
+        return Ok(false);
+    }
+    // 0.46 may be dollars, and 46 cents the same.
+    let dollars = Unit::read("$").filter(|_| matches!(ours, Expr::Decimal(_)));
+    let factor = match (gold.unit.as_ref().or(dollars.as_ref()), &answer.unit) {
+        (Some(ours), Some(unit)) => match unit.of(ours) {
+            None if gold.unit.is_some() && wanted.and(named).is_none() => return Ok(false),
+            factor => factor,
+        },
+        _ => None,
+    };
+    if let Some(factor) = factor.filter(|factor| !factor.is_one()) {
+        let scaled = Expr::Product(vec![theirs.clone(), Expr::Number(factor)]);
+        let same = is(ours, &scaled)?;
+        if same || gold.unit.is_some() {
+            return Ok(same);
+        }
+    }
+    let (ours, theirs) = match (ours, theirs) {
+        (Expr::Matrix(_), Expr::Delimited { .. }) => (&point(ours), theirs),
+        pair => pair,
+    };
+    // `119,120,121` is one number or three, and `2,5` two or a decimal, whichever the other side is.
+    let golds = gold.others.iter().map(|ours| (ours, theirs));
+    let answers = answer.others.iter().map(|theirs| (ours, theirs));
+    for (ours, theirs) in std::iter::once((ours, theirs)).chain(golds).chain(answers) {
+        if is(ours, theirs)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// What the question has behind a choice's letter: `(B) 12 (C) 14`.
+fn option(letter: char, question: Option<&str>, fuel: &mut Fuel) -> Option<Answer> {
+    let question = question?;
+    let choices = regex!(r"(?:^|[\s({~])\(?([A-J])[).:](?:\s|\}|\\|~)*").captures_iter(question);
+    let mut choices = choices.skip_while(|found| !found[1].starts_with(letter));
+    let (_, behind) = question.split_at(choices.next()?.get(0)?.end());
+    let next = choices.next();
+    let text = next.and_then(|next| behind.split(&next[0]).next());
+    Some(Answer::read(text.unwrap_or(behind).trim(), false, fuel))
+}
+
+/// A row, a column or a list as a point, whose order counts.
+fn point(answer: &Expr) -> Expr {
+    let items = match answer {
+        Expr::Set(items) => items.clone(),
+        Expr::Matrix(rows) if rows.len() == 1 || rows.iter().all(|row| row.len() == 1) => {
+            rows.concat()
+        }
+        other => return other.clone(),
+    };
+    let (open, close) = (Delimiter::Round, Delimiter::Round);
+    Expr::Delimited { open, close, items }
+}
+
+/// 5 of `2 (mod 5)` and of `x = 2 (mod 5)`.
+fn modulus(answer: &Expr) -> Option<&Expr> {
+    match answer {
+        Expr::Call(Function::Mod, items) => items.get(1),
+        Expr::Relation { sides: items, .. } | Expr::Set(items) => modulus(items.last()?),
+        _ => None,
+    }
+}
+
+/// `17 + 25 = 42` says 42, and `\pi \approx 3.14`, where a decimal is asked for, 3.14.
+fn settled(answer: &Expr, decimal: bool) -> &Expr {
+    let Expr::Relation { sides, operators } = answer else {
+        return answer;
+    };
+    let equates = |o: &Relation| *o == Relation::Equal || decimal && *o == Relation::Approximate;
+    let says = operators.iter().all(equates) && sides.iter().all(shape::is_constant);
+    let result = sides.iter().rev().find(|side| is_plain(side));
+    result.filter(|_| says).unwrap_or(answer)
+}
+
+/// A number as it is written when nothing is left to do.
+pub(super) fn is_plain(answer: &Expr) -> bool {
+    match answer {
+        Expr::Number(_) | Expr::Decimal(_) => true,
+        Expr::Negated(inner) | Expr::Percent(inner) => is_plain(inner),
+        _ => false,
+    }
+}
+
+/// Whether an answer only says what is to be worked out: a sum or a product of whole numbers, of
+/// which the question, if it is known, has every one; or anything that stands in the question.
+fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
+    if is_plain(tree) {
+        return false;
+    }
+    let copies = |asked: &str| answer.key.len() > 1 && text::key(asked).contains(&answer.key);
+    if question.is_some_and(copies) {
+        return true;
+    }
+    let known = question.map(number::all);
+    let is_known = |value: &BigRational| {
+        let is = |number: &BigRational| number.abs() == value.abs();
+        known.as_ref().is_none_or(|known| known.iter().any(is))
+    };
+    let is_more = |node: &Expr| match node {
+        Expr::Number(value) => !value.is_integer() || !is_known(value),
+        Expr::Decimal(value) => !is_known(value),
+        Expr::Negated(_) | Expr::Sum(_) | Expr::Product(_) | Expr::Quotient(..) => false,
+        _ => true,
+    };
+    !shape::any(tree, &is_more)
+}
+
+/// Whether two answers in words are the same: spaces say nothing, and unless they have an order what "and" joins
+/// may be turned round, as may the letters of several choices.
+fn same_words(gold: &Answer, answer: &Answer, ordered: bool) -> bool {
+    let parts = |answer: &Answer| {
+        let words = answer.words(gold.signs);
+        let parts = words.split(|word| word == "and").map(<[_]>::concat);
+        match gold.has_choices() {
+            true => parts
+                .flat_map(|part| part.chars().map(String::from).collect::<Vec<_>>())
+                .collect(),
+            false => parts.collect::<Vec<String>>(),
+        }
+    };
+    let (mut ours, mut theirs) = (parts(gold), parts(answer));
+    if ours.concat() == theirs.concat() {
+        return !ours.concat().is_empty();
+    }
+    ours.sort();
+    theirs.sort();
+    !ordered && ours == theirs
+}

@@ -1,0 +1,147 @@
+//! Finds the number or the formula that a sentence comes to.
+
+use std::borrow::Cow;
+
+use regex::{Captures, regex};
+
+use super::{
+    compare::is_plain,
+    find::{LONGEST, Search, is_denied, until_end},
+    formula, numerals,
+    question::answering,
+    read::{Answer, compound},
+    rules::{
+        ASIDE, CONCLUDES, EXPLAINED, FOLLOWS, ITEM, LATER, LEADS, QUANTITY, REASON, STOP, VALUE,
+        VARIABLE,
+    },
+    text,
+};
+use crate::{math::parse::is_function, number};
+
+/// Without brackets that say why or what, where a number is asked for: `5 apples (7 - 2 = 5)`,
+/// `10 (red) + 5 (blue)`. They stand behind a word, or have one.
+pub(super) fn without_asides<'t>(text: &'t str, gold: &Answer) -> Cow<'t, str> {
+    if !gold.tree.as_ref().is_some_and(is_plain) {
+        return Cow::Borrowed(text);
+    }
+    let is_word =
+        |word: &str| word.len() > 1 && !is_function(word) && word.chars().all(char::is_alphabetic);
+    ASIDE.replace_all(text, |found: &Captures<'_>| {
+        let explains = is_word(&found[1])
+            || found[2].contains('=')
+            || found[2].split(|c: char| !c.is_alphabetic()).any(is_word);
+        found[if explains { 1 } else { 0 }].to_owned()
+    })
+}
+
+impl Search<'_> {
+    /// The last formula or number of a text.
+    pub(super) fn last_number(&mut self, text: &str) -> Option<Answer> {
+        let written = |text: &&str| {
+            text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
+                && text.contains(char::is_alphanumeric)
+        };
+        let explained = EXPLAINED.captures(text).and_then(|found| found.get(1));
+        let text = explained.map_or(text, |answer| answer.as_str());
+        let line = text.lines().rev().map(without_number).find(written)?;
+        let line = text::plain(text::tail(line, LONGEST));
+        let asked = self.question.map(text::key).unwrap_or_default();
+        let copied =
+            |part: &str| text::words(part, false).len() > 3 && asked.contains(&text::key(part));
+        let parts = STOP.split(&line).filter(written);
+        let line = parts.filter(|part| !copied(part)).last()?;
+        let line = &numerals::in_digits(&without_asides(line, self.gold));
+        let reason = REASON.captures(line).and_then(|found| found.get(1));
+        let reason = reason.filter(|reason| !FOLLOWS.is_match(reason.as_str()));
+        let line = line.get(..reason.map_or(line.len(), |reason| reason.start()))?;
+        // A hyphen before a list's item is no sign.
+        let line = line.trim_start().trim_start_matches("- ");
+        if let Some(result) = calculated(line, self.gold) {
+            return Some(Answer::read(result, true, self.fuel));
+        }
+        let count = |clause: &str| regex!(r"\d[\d.,:/]*").find_iter(clause).count();
+        let leads = LEADS.captures(line).and_then(|found| found.get(1));
+        let line = leads.map_or(line, |rest| rest.as_str());
+        let single = self.gold.clock.is_some() || self.gold.tree.as_ref().is_some_and(is_plain);
+        let question = self.question.filter(|_| single);
+        let line = question.map_or(line, |question| answering(line, question, count));
+        let start = last_formula(line, self.question)?;
+        // `1 hour and 30 minutes` is one answer.
+        let parts = QUANTITY.find(line.get(..start)?).map(|parts| parts.start());
+        let is_one = |start: &usize| line.get(*start..).and_then(compound).is_some();
+        let start = parts.filter(is_one).unwrap_or(start);
+        let rest = line.get(start..)?;
+        let answer = until_end(rest, formula::length(rest, true));
+        Some(Answer::read(answer, true, self.fuel))
+    }
+}
+
+/// What a sentence works out: 20 % of `90 minutes / 450 minutes * 100 % = 20 % of her time`. None
+/// where a variable stands before the sign, or another number is concluded from it.
+pub(super) fn calculated<'a>(line: &'a str, gold: &Answer) -> Option<&'a str> {
+    gold.tree.as_ref().filter(|tree| is_plain(tree))?;
+    let (work, result) = line.rsplit_once('=')?;
+    let work = numerals::times(&work.rsplit('=').next()?.replace(" x ", " * "));
+    let value = VALUE.captures(result)?.get(1)?;
+    let after = result.get(value.end()..)?;
+    let between = after.split_once(|c: char| c.is_ascii_digit());
+    let concludes = between.is_some_and(|(between, _)| CONCLUDES.is_match(between));
+    // `$18,000/year` is 18,000.
+    let per = regex!(r"^/\pL").is_match(after);
+    let end = if per { 0 } else { until_end(after, 0).len() };
+    let said =
+        text::has_digit(&work) && !VARIABLE.is_match(&work) && !concludes && !LATER.is_match(after);
+    let answer = result.get(value.start()..value.end() + end);
+    answer.filter(|_| said)
+}
+
+/// A line without its number in a list: `2. Add them`, `Step 2: add them`.
+pub(super) fn without_number(line: &str) -> &str {
+    let found = ITEM.captures(line);
+    let rest = found.and_then(|found| found.get(1).or(found.get(2)));
+    rest.map_or(line, |rest| rest.as_str())
+}
+
+/// Where the last formula of a line starts that has a digit in it, or stands between dollar signs. A
+/// number of the question behind a new one is not meant: `5 boxes of 6 balls`.
+fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
+    let question = question.unwrap_or_default();
+    let mut known = number::all(question);
+    known.extend(number::all(&numerals::spelled(text::tail(
+        question, LONGEST,
+    ))));
+    let is_known = |text: &str| {
+        let mut numbers = number::all(text).into_iter();
+        !text.contains('=') && numbers.all(|number| known.contains(&number))
+    };
+    let mut last = None;
+    // Where the last new number ends.
+    let mut new = None;
+    let mut at = 0;
+    let mut inside_word = false;
+    while let Some(c) = line.get(at..).and_then(|rest| rest.chars().next()) {
+        let (before, rest) = line.split_at(at);
+        if formula::begins_unit(before, rest) {
+            break;
+        }
+        let skipped = c.is_whitespace() || "∴→⇒".contains(c);
+        let length = if inside_word && !c.is_ascii_digit() || skipped {
+            0
+        } else {
+            formula::length(rest, true)
+        };
+        let taken = rest.get(..length)?;
+        let says = text::has_digit(taken) || regex!(r"\\(?:infty|emptyset)").is_match(taken);
+        if (says || formula::environment(taken).is_some()) && !is_denied(line, at) {
+            let is_known = is_known(taken);
+            let behind = new.and_then(|new| line.get(new..at));
+            if !is_known || behind.is_none_or(|behind| CONCLUDES.is_match(behind)) {
+                last = Some(at);
+                new = (!is_known).then_some(at + length);
+            }
+        }
+        at += length.max(c.len_utf8());
+        inside_word = length == 0 && c.is_alphabetic();
+    }
+    last
+}

@@ -1,0 +1,236 @@
+//! Finds where a completion says its answer, by [`super::rules`].
+
+use std::borrow::Cow;
+
+use regex::regex;
+use serde_json::Value;
+
+use super::{
+    compare::is_plain,
+    figure::{calculated, without_asides},
+    formula,
+    moment::Date,
+    question::{Labels, answering, in_its_words},
+    read::Answer,
+    rules::{
+        ANNOUNCES, CORRECTS, DENIED, ENDS, FENCE, IS, JOINS, MARK, MARK_END, RESULT, STOP, TURN,
+        WORK,
+    },
+    sentence::last_letter,
+    text,
+};
+use crate::{
+    behind_thoughts,
+    math::{extract::boxed::boxes, fuel::Fuel},
+};
+
+/// Characters of a line or sentence in which an answer is looked for.
+pub(super) const LONGEST: usize = 500;
+
+/// Announcements that are looked at, from the last back.
+const ANNOUNCED: usize = 4;
+
+/// What the last closed box holds, with those before it that `and`, `or` or a comma join to it; and
+/// where it ends. None where there is none but empty ones.
+pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
+    let (mut all, _) = boxes(text);
+    while all.len() > 1 && all.last().is_some_and(|last| is_denied(text, last.0)) {
+        all.pop();
+    }
+    let end = all.last()?.2 + 1;
+    let joined = |pair: &&[(usize, usize, usize)]| {
+        let between = text.get(pair[0].2 + 1..pair[1].0);
+        between.is_some_and(|between| JOINS.is_match(between))
+    };
+    let others = all.windows(2).rev().take(8).take_while(joined).count();
+    let parts = all.iter().skip(all.len() - 1 - others);
+    let mut parts: Vec<&str> = parts.filter_map(|part| text.get(part.1..part.2)).collect();
+    parts.dedup();
+    Some((parts.join(" , "), end))
+}
+
+/// Whether "not" or "more than" stands before a place.
+pub(super) fn is_denied(text: &str, at: usize) -> bool {
+    let before = text.get(..at).unwrap_or_default();
+    DENIED.is_match(text::tail(before, 20).trim_end_matches(['$', ' ']))
+}
+
+/// A text up to what ends an answer in it ([`ENDS`]), behind its first bytes.
+pub(super) fn until_end(text: &str, from: usize) -> &str {
+    let end = ENDS.find_at(text, from.min(text.len()));
+    end.map_or(text, |end| text.get(..end.start()).unwrap_or(text))
+}
+
+/// What follows the words that announce an answer, the last first.
+fn announced_clauses(text: &str) -> Vec<&str> {
+    let follows = |found: regex::Match<'_>| {
+        let rest = text.get(found.end()..)?;
+        let rest = rest.trim_start_matches(|c: char| c.is_whitespace() || "*:=_>".contains(c));
+        (!rest.is_empty()).then_some(rest)
+    };
+    let mut all: Vec<&str> = ANNOUNCES.find_iter(text).filter_map(follows).collect();
+    all.reverse();
+    all.truncate(ANNOUNCED);
+    all
+}
+
+/// The part of a text that answers: behind its thought, if anything is there.
+fn final_part(text: &str) -> &str {
+    let end = TURN.find(text).map_or(text.len(), |turn| turn.start());
+    let text = text.get(..end).unwrap_or(text);
+    let said = behind_thoughts(text);
+    if said.trim().is_empty() { text } else { said }
+}
+
+/// What stands between the last marks of an answer: `<answer>…</answer>`, `[ANSWER]…[/ANSWER]`, `{"answer": …}`. None
+/// where another answer is announced behind them.
+fn marked(text: &str) -> Option<Cow<'_, str>> {
+    let mark = MARK.find_iter(text).last()?;
+    let rest = text.get(mark.end()..)?;
+    let end = if mark.as_str().ends_with(['>', ']']) {
+        MARK_END.find(rest).map_or(rest.len(), |end| end.start())
+    } else {
+        let mut values = serde_json::Deserializer::from_str(rest).into_iter();
+        match values.next()?.ok()? {
+            Value::String(text) => return Some(text.into()),
+            _ => values.byte_offset(),
+        }
+    };
+    let (inside, after) = rest.split_at_checked(end)?;
+    let inside = inside.trim_start_matches(|c: char| c.is_whitespace() || ":=>".contains(c));
+    (!inside.is_empty() && announced_clauses(after).is_empty()).then_some(inside.into())
+}
+
+pub(super) struct Search<'a> {
+    /// It says which kind of answer is looked for.
+    pub(super) gold: &'a Answer,
+    pub(super) question: Option<&'a str>,
+    pub(super) fuel: &'a mut Fuel,
+}
+
+impl Search<'_> {
+    /// The answer that a text gives: the gold, if the text or what marks set apart in it is that; else what its sentences
+    /// say.
+    pub(super) fn answer(&mut self, text: &str) -> Option<Answer> {
+        let question = self.question.unwrap_or_default();
+        let text = &in_its_words(final_part(text), self.gold, question);
+        let phrase = self.gold.phrase.as_ref();
+        let pieces = phrase.map(|phrase| text::joined(text, phrase));
+        let text = pieces.as_deref().unwrap_or(text);
+        let mut rest = text;
+        if let Some((content, end)) = last_box(text) {
+            let after = text.get(end..).unwrap_or_default();
+            if !CORRECTS.is_match(after) || announced_clauses(after).is_empty() {
+                return Some(Answer::read(&content, false, self.fuel));
+            }
+            rest = after;
+        } else if let (_, Some(cut)) = boxes(text) {
+            // What was cut off may have gone on.
+            rest = text.get(..cut).unwrap_or_default();
+        }
+        let marked = marked(rest);
+        if let Some(language) = self.gold.language {
+            return self.code(marked.as_deref().unwrap_or(rest), language);
+        }
+        let whole = rest;
+        let rest = marked.as_deref().unwrap_or(rest);
+        let mut clauses = announced_clauses(rest);
+        if clauses.is_empty() && marked.is_some() && !rest.trim().contains('\n') {
+            clauses.push(rest);
+        }
+        let is_label =
+            self.gold.is_text() && self.gold.truth.is_none() && self.gold.letter.is_none();
+        let labels = is_label.then(|| Labels::of(question, &self.gold.text));
+        if let Some(labels) = labels.flatten() {
+            let said = clauses.iter().filter_map(|one| STOP.split(one).next());
+            let chosen = said.chain([rest]).find_map(|said| labels.chosen(said));
+            let chosen = chosen.unwrap_or(text::tail(rest, LONGEST));
+            return Some(Answer::read(chosen, true, self.fuel));
+        }
+        if self.says_gold(whole) || self.says_gold(rest) {
+            return Some(self.gold.clone());
+        }
+        if self.gold.is_laid_out() {
+            return self.laid_out(text::tail(rest, 10 * LONGEST), clauses.first().copied());
+        }
+        let Some(newest) = clauses.first() else {
+            let result = self.question.and_then(|asked| worked_out(rest, asked));
+            return match result {
+                Some(result) => Some(Answer::read(result, true, self.fuel)),
+                None => self.last_answer(rest),
+            };
+        };
+        let corrected = CORRECTS.find(newest);
+        corrected
+            .and_then(|found| self.last_answer(newest.get(found.end()..)?))
+            .or_else(|| clauses.iter().find_map(|one| self.answer_in_clause(one)))
+            .or_else(|| self.last_answer(newest))
+    }
+
+    /// Whether a text is the gold, word for word, or ends with "is" and the gold, if that is no plain number.
+    fn says_gold(&self, text: &str) -> bool {
+        let ends = |c: char| c.is_whitespace() || ".!*`$".contains(c);
+        let gold = self.gold.written.trim_end_matches(ends).to_lowercase();
+        let text = text::parted(text::tail(text, gold.len() + 40)).to_lowercase();
+        let text = text.trim_start().trim_end_matches(ends);
+        let before = text.strip_suffix(&*gold);
+        let may_follow = gold.len() > 1 && !self.gold.tree.as_ref().is_some_and(is_plain);
+        let stands = |before: &str| before.is_empty() || may_follow && IS.is_match(before);
+        !gold.is_empty() && before.is_some_and(stands)
+    }
+
+    /// The answer that a clause begins with; else the last of its line.
+    fn answer_in_clause(&mut self, clause: &str) -> Option<Answer> {
+        let gold = self.gold;
+        let line: &str = &without_asides(text::head(clause, LONGEST), gold);
+        let short = until_end(line, formula::environment(line).unwrap_or(0));
+        let first = short.split(',').next().unwrap_or_default();
+        let ends = |_: &[String], after: &[String]| after.is_empty();
+        if gold.is_text()
+            && let Some(said) = self.stated_in(&[short, first], ends)
+        {
+            return Some(said);
+        }
+        let answer = Answer::read(calculated(short, gold).unwrap_or(short), true, self.fuel);
+        if answer.fits(gold) {
+            return Some(answer);
+        }
+        self.last_answer(clause.lines().next()?)
+    }
+
+    /// The last answer of a text: a letter, the gold's words, a formula or a number.
+    fn last_answer(&mut self, text: &str) -> Option<Answer> {
+        let gold = self.gold;
+        let text = text::tail(text, 4 * LONGEST);
+        if let Some(letter) = gold.letter.and_then(|_| last_letter(text)) {
+            return Some(Answer::read(letter, true, self.fuel));
+        }
+        if gold.is_text() || !text::has_digit(&gold.written) {
+            let text = FENCE.replace_all(text, "");
+            let mut sentences = STOP.split(&text).filter(|part| !part.trim().is_empty());
+            let first = sentences.next()?;
+            let last = sentences.last().unwrap_or(first);
+            let said = self.last_statement(first, last, &text);
+            let dates = |clause: &str| usize::from(Date::find(clause).is_some());
+            let asked = self.question.filter(|_| gold.date.is_some());
+            let last = &regex!(r",( \d{4})\b").replace_all(last, "$1");
+            let last = asked.map_or(&**last, |question| answering(last, question, dates));
+            if said.is_some() || gold.is_text() {
+                return said.or_else(|| Some(Answer::read(last, true, self.fuel)));
+            }
+        }
+        self.last_number(text)
+    }
+}
+
+/// Asked for `17 + 25`, a text that has `17 + 25 = 42` says 42, whatever it talks about afterwards.
+fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
+    let asked = WORK.find(question)?;
+    let others = question.replacen(asked.as_str(), "", 1);
+    let asked = text::key(asked.as_str());
+    let is_asked = |work: &regex::Match<'_>| text::key(work.as_str()) == asked;
+    let works = WORK.find_iter(text).filter(is_asked);
+    let after = text.get(works.last()?.end()..)?;
+    let counts = !text::has_digit(&others) && !CORRECTS.is_match(after);
+    Some(RESULT.captures(after).filter(|_| counts)?.get(1)?.as_str())
+}

@@ -1,0 +1,146 @@
+//! Finds where mathematics ends and words begin.
+
+use regex::regex;
+
+use super::{
+    rules::BASED,
+    text::{head, tail},
+};
+use crate::math::{measure::Unit, parse::is_function};
+
+/// Characters of a formula between dollar signs.
+const LONGEST: usize = 400;
+
+/// Length of the mathematics that a text (without fonts, see [`super::text::plain`]) starts with.
+/// Words end it, and in a sentence (`prose`) so do its full stop and a line's end.
+pub(super) fn length(text: &str, prose: bool) -> usize {
+    if let Some(found) = BASED.find(text) {
+        return found.end();
+    }
+    let mut depth = 0_usize;
+    let mut at = 0;
+    while let Some(c) = text.get(at..).and_then(|rest| rest.chars().next()) {
+        let (before, rest) = text.split_at(at);
+        let width = c.len_utf8();
+        let after = rest.get(width..).unwrap_or_default();
+        at += match c {
+            '{' => {
+                depth += 1;
+                width
+            }
+            '}' => {
+                depth = depth.saturating_sub(1);
+                width
+            }
+            _ if let Some(length) = environment(rest) => length,
+            _ if depth == 0 && begins_unit(before, rest) => break,
+            '\\' => {
+                let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
+                let sign = after.chars().next().map_or(0, char::len_utf8);
+                width + if letters > 0 { letters } else { sign }
+            }
+            _ if depth > 0 => width,
+            'a'..='z' | 'A'..='Z' => {
+                let letters = rest.bytes().take_while(u8::is_ascii_alphabetic).count();
+                let (word, after) = rest.split_at(letters);
+                if !belongs(word, before, after, prose) {
+                    break;
+                }
+                letters
+            }
+            // `42'dir`: a suffix.
+            '\'' if before.ends_with(|c: char| c.is_ascii_digit())
+                && after.starts_with(|c: char| c.is_ascii_alphabetic()) =>
+            {
+                break;
+            }
+            '\n' | '?' | '"' | '“' | '”' | '`' if prose => break,
+            '.' | '!' if prose && after.chars().next().is_none_or(char::is_whitespace) => break,
+            c if c.is_alphabetic() && !('α'..='ω').contains(&c) && c != 'Δ' => break,
+            _ => width,
+        };
+    }
+    let taken = text.get(..at).unwrap_or(text);
+    let taken = taken.trim_end_matches(|c: char| c.is_whitespace() || ",;:.(".contains(c));
+    if taken.contains(|c: char| c.is_alphanumeric() || c == '\\' || c == '∞' || c == '∅') {
+        taken.len()
+    } else {
+        0
+    }
+}
+
+/// Whether what stands behind a number is a unit of measure: `5 m/s`, `3 s`, `20°C`; but `3m` is a product, and an
+/// angle's degrees may belong to a function.
+pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
+    let number = before.trim_end();
+    let stands =
+        number.len() < before.len() || !rest.starts_with(|c: char| c.is_ascii_alphabetic());
+    let is_unit = |words: &str| Unit::read(words).is_some_and(|unit| Some(unit) != Unit::read("°"));
+    stands
+        && rest.starts_with(|c: char| c.is_alphabetic() || "\\°^€£¥₹".contains(c))
+        && regex!(r"(?:[0-9}]|\^\(-?\d+\))$").is_match(tail(number, 8))
+        && rest.len() < 40
+        && is_unit(rest)
+}
+
+/// Length of the formula between `$`, `\(` or `\[` and its other half that a text starts with.
+/// `$5 and $6` is money.
+pub(super) fn environment(text: &str) -> Option<usize> {
+    let formula = regex!(r"(?s)^(?:\$\$.+?\$\$|\$[^$\n]*[^$\s][^$\n]*\$|\\\(.+?\\\)|\\\[.+?\\\])");
+    let found = formula.find(head(text, LONGEST))?;
+    let money = regex!(r"^\$[0-9].* \$$").is_match(found.as_str());
+    (!money).then_some(found.len())
+}
+
+/// Whether letters outside of braces are mathematics, by what stands around them.
+fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
+    let spaced = before.ends_with(char::is_whitespace);
+    let last = before.trim_end().chars().next_back();
+    // The point of `.5` ends nothing.
+    let behind = after.trim_start();
+    let decimal = behind.trim_start_matches('.').chars().next();
+    let digit = decimal.filter(char::is_ascii_digit);
+    let next = digit.or(behind.chars().next());
+    let operator = |c: Option<char>| c.is_some_and(|c| "+-*/=^_<>≤≥≈·×÷|([,&".contains(c));
+    // `is -50`: a minus that stands close to its number joins nothing.
+    let signed = regex!(r"^ -(?:[^ ]|$)").is_match(after);
+    let closes = next.is_none_or(|c| "+-*/=^_<>≤≥≈·×÷|)],&.;$\\'".contains(c));
+    let starts = |c: char| c.is_ascii_digit() || "-$\\([√±".contains(c);
+    match word.to_lowercase().as_str() {
+        "and" | "or" => {
+            let mut rest = after.trim_start().chars();
+            let first = rest.next();
+            let named = first.is_some_and(|c| c.is_ascii_alphabetic())
+                && rest
+                    .find(|c| !c.is_whitespace())
+                    .is_none_or(|c| "=<>,".contains(c));
+            !before.trim().is_empty() && (first.is_some_and(starts) || named)
+        }
+        "percent" | "percentage" | "degrees" | "degree" => last.is_some(),
+        "pi" | "sqrt" | "infinity" | "mod" | "theta" | "alpha" | "beta" => true,
+        _ if is_function(word) => {
+            let mut rest = after.trim_start().chars();
+            next.is_some_and(|c| c.is_ascii_digit() || "({\\^_|".contains(c))
+                || rest
+                    .next()
+                    .is_some_and(|c| c.is_ascii_lowercase() && c != 'a')
+                    && !rest.next().is_some_and(char::is_alphabetic)
+        }
+        _ if word.len() == 1 => {
+            let attached = !spaced && last.is_some();
+            let called = after.starts_with('(');
+            !prose || attached || called || (closes && !before.ends_with("  "))
+        }
+        // `2xy`, `= abc`; not `5 km`, `42cookies`, `AB`.
+        _ if word.len() <= 3 && word.bytes().all(|b| b.is_ascii_lowercase()) => {
+            let factors = !spaced && last.is_some();
+            let product = word.as_bytes().is_sorted() || factors && word.len() == 2;
+            let ends = !signed && next.is_none_or(|c| "+-*/=^_)]},.·".contains(c));
+            product
+                && ends
+                && (factors || operator(last) || last.is_none())
+                && Unit::read(word).is_none()
+        }
+        _ => false,
+    }
+}

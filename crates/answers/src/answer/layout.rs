@@ -1,0 +1,97 @@
+//! Golds of several lines, lists and objects: grids, steps, JSON. What sets their parts apart says nothing; the
+//! order of the parts counts, but for an object's fields.
+
+use regex::regex;
+use serde_json::Value;
+
+use super::{figure::without_number, find::Search, read::Answer, text};
+use crate::literal;
+
+/// Brackets that are tried as the beginning of a list or an object.
+const OPENINGS: usize = 20;
+
+impl Answer {
+    /// Whether it has several lines or is a list or an object, and is no mathematics.
+    pub(super) fn is_laid_out(&self) -> bool {
+        let listed = self.written.starts_with(['[', '{']) || self.written.contains('\n');
+        listed && self.tree.is_none() && self.letter.is_none()
+    }
+
+    /// Whether it is data and no prose: a list, an object, or lines of equally many words.
+    pub(super) fn is_data(&self) -> bool {
+        let lengths = lengths(&self.written);
+        let equal = lengths.windows(2).all(|pair| pair[0] == pair[1]);
+        self.is_laid_out() && (equal || data(&self.written).is_some())
+    }
+}
+
+/// A list or an object as JSON or Python writes it.
+pub(super) fn data(text: &str) -> Option<Value> {
+    let text = text.to_lowercase().replace("none", "null");
+    // 5.0 is 5.
+    let text = regex!(r"([^\d.]\d+)\.0+([^\d.])").replace_all(&text, "$1$2");
+    let value = literal::read(&text, &literal::PYTHON)?;
+    (value.is_array() || value.is_object()).then_some(value)
+}
+
+/// A JSON list of several rows of numbers, with a line for each row.
+pub(super) fn grid_in_lines(text: &str) -> Option<String> {
+    let rows: Vec<Vec<serde_json::Number>> = serde_json::from_str(text).ok()?;
+    let line = |row: &Vec<_>| {
+        row.iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    (rows.len() > 1).then(|| rows.iter().map(line).collect::<Vec<_>>().join("\n"))
+}
+
+/// Words in each line of a text, or in each part of a list.
+fn lengths(text: &str) -> Vec<usize> {
+    let count = |line: &str| line.split_whitespace().count();
+    let lines = text.lines().map(without_number).map(count);
+    match data(text) {
+        Some(Value::Array(parts)) => {
+            let count = |part: &Value| count(part.as_str().unwrap_or("1"));
+            parts.iter().map(count).collect()
+        }
+        _ => lines.filter(|length| *length > 0).collect(),
+    }
+}
+
+/// Whether two texts have the same parts.
+pub(super) fn same_parts(gold: &str, answer: &str) -> bool {
+    // `[[7, 0], [6, 9]]` is two lines as well, `7 0` and `6 9`.
+    let bare = |text: &str| {
+        let lines: Vec<&str> = text.lines().map(without_number).collect();
+        text::key(&lines.join("\n").replace(['[', ']', '"', '\'', ','], " "))
+    };
+    match (data(gold), data(answer)) {
+        (Some(gold), Some(answer)) => gold == answer,
+        _ => bare(gold) == bare(answer),
+    }
+}
+
+impl Search<'_> {
+    /// The gold, where a text says it as a whole or behind `said`, in brackets, or in as many lines; else
+    /// what looks like it.
+    pub(super) fn laid_out(&mut self, text: &str, said: Option<&str>) -> Option<Answer> {
+        let gold = self.gold.written.as_str();
+        let (open, close) = (gold.chars().next()?, gold.chars().next_back()?);
+        let end = text.rfind(close).map_or(0, |at| at + close.len_utf8());
+        let openings = text.match_indices(open).rev().take(OPENINGS);
+        let listed =
+            openings.filter_map(|(at, _)| text.get(at..end).filter(|part| data(part).is_some()));
+        let (wanted, all) = (lengths(gold), lengths(text));
+        let mut lines: Vec<&str> = text.lines().collect();
+        lines.retain(|line| !line.trim().is_empty());
+        let mut blocks = all.windows(wanted.len().max(1));
+        let at = blocks.rposition(|block| block == wanted);
+        let block = at.and_then(|at| Some(lines.get(at..at + wanted.len())?.join("\n")));
+        let found = [Some(text), said, listed.last(), block.as_deref()];
+        let mut found = found.into_iter().flatten();
+        let right = found.clone().find(|found| same_parts(gold, found));
+        let answer = right.or_else(|| found.next_back())?;
+        Some(Answer::read(answer, false, self.fuel))
+    }
+}

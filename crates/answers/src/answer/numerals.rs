@@ -1,0 +1,330 @@
+//! Numbers in words, and numbers as other countries write them.
+
+use std::borrow::Cow;
+
+use std::sync::LazyLock;
+
+use regex::{Captures, Regex, regex};
+
+use crate::math::pattern;
+use serde::{Deserialize, Serialize};
+
+use super::text;
+use crate::math::measure::Unit;
+
+const ONES: &str = "zero one two three four five six seven eight nine ten eleven twelve thirteen \
+    fourteen fifteen sixteen seventeen eighteen nineteen";
+const TENS: &str = "twenty thirty forty fifty sixty seventy eighty ninety";
+const ORDINALS: &str = "zeroth first second third fourth fifth sixth seventh eighth ninth tenth eleventh \
+    twelfth thirteenth fourteenth fifteenth sixteenth seventeenth eighteenth nineteenth twentieth";
+
+/// Signs and codes of currencies.
+const CURRENCIES: &str = "[₠-₿]|RM|DH|Dhs?|Rs|Rp|[Kk]r|zł|Kč|Ft|[Ll]ei|Tk|KSh|TL|Fr|AED|ARS|AUD|BDT|BGN|BRL|CAD|CHF|CLP|\
+    CNY|COP|CZK|DKK|EGP|EUR|GBP|HKD|HUF|IDR|ILS|INR|JPY|KES|KRW|LKR|MAD|MXN|MYR|NGN|NOK|NZD|PHP|PKR|PLN|RMB|RON|RUB|\
+    SAR|SEK|SGD|THB|TRY|TWD|UAH|USD|VND|ZAR";
+
+/// What a word multiplies a number by: `5 million`.
+pub(super) fn scale(word: &str) -> Option<u64> {
+    Some(match word {
+        "dozen" => 12,
+        "hundred" => 100,
+        "thousand" => 1_000,
+        "million" => 1_000_000,
+        "billion" => 1_000_000_000,
+        "trillion" => 1_000_000_000_000,
+        _ => return None,
+    })
+}
+
+/// The number that one word in lower case is: `three`, `third`, `3rd`.
+pub(super) fn single(word: &str) -> Option<u64> {
+    let place = |names: &str| names.split(' ').position(|name| name == word);
+    let digits = word.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    match word.get(digits.len()..)? {
+        "st" | "nd" | "rd" | "th" => digits.parse().ok(),
+        _ => place(ONES).or(place(ORDINALS)).map(|value| value as u64),
+    }
+}
+
+/// The number that a text begins with in words, and the length of these words.
+fn leading(text: &str) -> Option<(u64, usize)> {
+    let (mut total, mut part) = (0_u64, None::<u64>);
+    let (mut end, mut at) = (0, 0);
+    for word in text.split_inclusive([' ', '-']) {
+        at += word.len();
+        let letters = word.trim_end_matches(|c: char| !c.is_alphabetic());
+        let name = letters.to_lowercase();
+        let place = |names: &str| Some(names.split(' ').position(|known| known == name)? as u64);
+        let known = part.unwrap_or(0);
+        part = Some(match (place(ONES), place(TENS), scale(&name)) {
+            // `twenty one`, `one hundred five`; `one two` is no number.
+            (Some(value), ..)
+                if part.is_none() || known % 10 == 0 && known % 100 != 10 && value > 0 =>
+            {
+                known + value
+            }
+            (_, Some(tens), _) if known % 100 == 0 => known + 10 * (tens + 2),
+            (Some(_), ..) | (_, Some(_), _) => return None,
+            (.., Some(times)) if part.is_some() && times > 100 => {
+                total = total.checked_add(known.checked_mul(times)?)?;
+                0
+            }
+            (.., Some(times)) if part.is_some() => known.checked_mul(times)?,
+            _ if name == "and" && part.is_some() => continue,
+            _ => break,
+        });
+        end = at - (word.len() - letters.len());
+        // `five, six`, `five.`
+        if word.trim_end_matches([' ', '-']) != letters {
+            break;
+        }
+    }
+    Some((total.checked_add(part?)?, end))
+}
+
+/// What a part of one is called that a text begins with (`half`, `quarters`): how many make one, and
+/// the length.
+fn part(text: &str) -> Option<(u64, usize)> {
+    let length = text.bytes().take_while(u8::is_ascii_alphabetic).count();
+    let word = text.get(..length)?;
+    let count = match word.strip_suffix('s').unwrap_or(word) {
+        "half" | "halve" => 2,
+        "quarter" => 4,
+        name => {
+            single(name).filter(|count| (3..=20).contains(count) && name.ends_with(['d', 'h']))?
+        }
+    };
+    Some((count, length))
+}
+
+/// The text with its numbers in words as digits: `3/4` for `three quarters`, `2 1/2` for `two and a half`,
+/// `-5` for `minus five`. Where other numbers stand in digits, only their signs and halves change. A `one`
+/// may be anything ("no one"); it is a number where the text begins with it.
+pub(super) fn in_digits(text: &str) -> String {
+    let sign = regex!(r"(?i)(^|[^\d\s]\s*)\b(?:negative|minus)\s+(\$?\.?\d)");
+    let mut plain = match text::has_digit(text) {
+        true => times(text),
+        false => spelled(text),
+    };
+    for (name, part) in [("half", "1/2"), ("third", "1/3"), ("quarter", "1/4")] {
+        plain = plain.replace(&format!(" and a {name}"), &format!(" and {part}"));
+    }
+    let plain = regex!(r"\b(\d+) and (\d+/\d+)\b").replace_all(&plain, "$1 $2");
+    sign.replace_all(&plain, "${1}-${2}").into_owned()
+}
+
+/// The text with `*` for an `x` between numbers.
+pub(super) fn times(text: &str) -> String {
+    let cross = regex!(r"([\d.]\d|[1-9])\s*[xX]\s*(\$?\d)");
+    // The second number of one product may be the first of the next.
+    let once = cross.replace_all(text, "$1*$2");
+    cross.replace_all(&once, "$1*$2").into_owned()
+}
+
+/// The text with its numbers in words as digits, also beside other digits.
+pub(super) fn spelled(text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    let mut rest = text;
+    while !rest.is_empty() {
+        let number = one(rest).or_else(|| counted(rest, &plain));
+        let (word, length) = number.unwrap_or_else(|| {
+            let length = rest.find([' ', '-']).map_or(rest.len(), |space| space + 1);
+            (rest.get(..length).unwrap_or_default().to_owned(), length)
+        });
+        plain += &word;
+        rest = rest.get(length..).unwrap_or_default();
+    }
+    plain
+}
+
+/// The number that a text begins with behind another, in digits, and the length of its words. A `one` may be
+/// anything, and `Seven Samurai` is a name.
+fn counted(text: &str, before: &str) -> Option<(String, usize)> {
+    let (number, length) = leading(text)?;
+    let after = text.get(length..)?;
+    let behind = after.trim_start_matches([' ', '-']);
+    if let Some((count, part)) = part(behind).filter(|(count, _)| number < *count) {
+        let length = text.len() - behind.len() + part;
+        return Some((format!("{number}/{count}"), length));
+    }
+    let counted = regex!(r"(?i)\b(?:minus|negative|only|just|exactly) $");
+    let alone = number == 1 && !counted.is_match(text::tail(before, 10)) && !before.is_empty();
+    let counts = !alone || after.starts_with(" and a ");
+    (counts && !behind.starts_with(char::is_uppercase)).then(|| (number.to_string(), length))
+}
+
+/// `half`, `half a dozen`, `a quarter`: what a text begins with that is one, without the word, in digits, and
+/// its length.
+fn one(text: &str) -> Option<(String, usize)> {
+    let found = regex!(r"^((?:[Aa] )?[Hh]alf (?:an? )?|[Aa] )?(\pL+)").captures(text)?;
+    let (length, name) = (found[0].len(), found[2].to_lowercase());
+    let behind = text.get(length..)?.trim_start();
+    let digits = match (name.as_str(), found.get(1)) {
+        _ if behind.starts_with(char::is_uppercase) => return None,
+        ("half", _) => "1/2".to_owned(),
+        (name, Some(half)) if half.len() > 2 => {
+            scale(name).map_or(format!("1/2 {}", &found[2]), |all| (all / 2).to_string())
+        }
+        ("quarter", Some(_)) => "1/4".to_owned(),
+        (name, Some(_)) => scale(name)?.to_string(),
+        _ => return None,
+    };
+    Some((digits, length))
+}
+
+/// A text that begins with a number as other countries write it, with the number as English has it:
+/// `1234.5` for `1.234,5`, `1 234,5` and `1'234.5`; `2.5` for `2,5`; `100000` for `1,00,000`.
+pub(super) fn in_english(text: &str) -> Option<String> {
+    let number = regex!(
+        r"^([^\d,.()\[\]]{0,3})(?:(\d{1,3}(?:[.' ]\d{3})+|\d+),(\d{1,2}|\d{4,})(?:$|[^\d,]|,\D)|(\d{1,3}(?:\.\d{3}){2,}|\d{1,3}(?:'\d{3})+|\d\d?(?:,\d\d)+,\d{3})(?:$|[^\d,]))"
+    );
+    let found = number.captures(text)?;
+    let (whole, last) = (
+        found.get(2).or(found.get(4))?,
+        found.get(3).or(found.get(4))?,
+    );
+    let digits = whole.as_str().replace(|c: char| !c.is_ascii_digit(), "");
+    let fraction = found.get(3).map(|part| format!(".{}", part.as_str()));
+    Some(
+        [
+            &found[1],
+            &digits,
+            &fraction.unwrap_or_default(),
+            text.get(last.end()..)?,
+        ]
+        .concat(),
+    )
+}
+
+/// A text that ends with an amount of money, without its currency unless that is a unit of measure: `30.00` for
+/// `RM 30.00`. Before two decimals any capitals are a currency.
+pub(super) fn money(text: &str) -> Option<String> {
+    static AMOUNT: LazyLock<Regex> = LazyLock::new(|| {
+        pattern(&format!(
+            r"^(.*[\s:=])?(?:({CURRENCIES})\.?|[A-Z]{{1,3}}\$|([A-Z]{{2,4}}))\s?(-?\d[\d.,' ]*?)(?:/-)?\.?$|^(.*\d)\s?(?:({CURRENCIES})\.?|/-)$"
+        ))
+    });
+    let found = AMOUNT.captures(text)?;
+    let part = |at| found.get(at).map_or("", |part| part.as_str());
+    let has_cents = regex!(r"[.,]\d\d$").is_match(part(4));
+    let name = [part(2), part(6)].concat();
+    let unit = Unit::read(&name).map_or("", |_| &name);
+    let amount = format!("{}{}{} {unit}", part(1), part(4), part(5));
+    (part(3).is_empty() || has_cents).then(|| amount.trim_end().to_owned())
+}
+
+/// What a comma between digits means in the gold answers of a file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Comma {
+    /// It is not known: `2,5` is taken for two answers as well as for 2.5.
+    #[default]
+    Unknown,
+    /// It stands before decimals: `2,5` is 2.5 and `1.250` is 1250.
+    Decimal,
+}
+
+impl Comma {
+    /// What most of a file's gold answers show that have a comma or a point between digits.
+    pub fn of<'a>(golds: impl IntoIterator<Item = &'a str>) -> Self {
+        let comma = regex!(r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$");
+        let other = regex!(r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d");
+        let (mut commas, mut others) = (0, 0);
+        for gold in golds {
+            others += usize::from(other.is_match(gold));
+            commas += usize::from(comma.is_match(gold) && Self::is_decimal(gold));
+        }
+        if commas > 10 * others {
+            Self::Decimal
+        } else {
+            Self::Unknown
+        }
+    }
+
+    /// Whether the comma can't be one of thousands.
+    fn is_decimal(gold: &str) -> bool {
+        let after = gold.split(',').next_back().unwrap_or_default();
+        after.bytes().take_while(u8::is_ascii_digit).count() != 3 || gold.starts_with("0,")
+    }
+
+    /// A gold answer with its numbers as English has them.
+    pub(super) fn in_english(self, gold: &str) -> Cow<'_, str> {
+        let number = regex!(r"\d+(?:\.\d{3})*(?:,\d+)?");
+        match self {
+            Self::Unknown => Cow::Borrowed(gold),
+            Self::Decimal => number.replace_all(gold, |found: &Captures<'_>| {
+                found[0].replace('.', "").replace(',', ".")
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_in_words_become_digits() {
+        for (text, digits) in [
+            ("five", "5"),
+            ("Forty-two cookies", "42 cookies"),
+            ("one hundred and five", "105"),
+            ("two thousand and three hundred four men", "2304 men"),
+            ("three million", "3000000"),
+            ("two dozen eggs", "24 eggs"),
+            ("six and a half", "6 1/2"),
+            ("2 and a half hours", "2 1/2 hours"),
+            ("three quarters of it", "3/4 of it"),
+            ("Two thirds.", "2/3."),
+            ("one", "1"),
+            ("a thousand", "1000"),
+            ("Half of it", "1/2 of it"),
+            ("minus five", "-5"),
+            ("It is negative one half.", "It is -1/2."),
+            ("The answer is negative 5", "The answer is -5"),
+            ("10 minus 4 is 6", "10 minus 4 is 6"),
+            ("ten minus four", "10 minus 4"),
+            ("Tom has five, Ann six.", "Tom has 5, Ann 6."),
+            ("Evelyn", "Evelyn"),
+            ("no one knows", "no one knows"),
+            ("Seven Samurai", "Seven Samurai"),
+        ] {
+            assert_eq!(in_digits(text), digits, "{text}");
+        }
+    }
+
+    #[test]
+    fn numbers_of_other_countries_are_read() {
+        for (text, english) in [
+            ("2,5", Some("2.5")),
+            ("-1.234,5 €", Some("-1234.5 €")),
+            ("1 234,50", Some("1234.50")),
+            ("12'345", Some("12345")),
+            ("1.000.000 people", Some("1000000 people")),
+            ("1,00,000", Some("100000")),
+            ("1,250", None),
+            ("1.250", None),
+            ("2,5,7", None),
+            ("2, 5", None),
+        ] {
+            assert_eq!(in_english(text).as_deref(), english, "{text}");
+        }
+        // Spreadsheets set no-break spaces between thousands.
+        let gold = crate::Gold::read("1\u{a0}750");
+        assert_eq!(gold.meaning().number.as_ref().unwrap().to_string(), "1750");
+    }
+
+    #[test]
+    fn the_other_golds_say_what_a_comma_means() {
+        assert_eq!(Comma::of(["3,14", "7", "0,5", "1.250"]), Comma::Decimal);
+        assert_eq!(Comma::of(["1\u{a0}250,5"]), Comma::Decimal);
+        for golds in [
+            ["3.14", "2,5"],
+            ["1,250", "7"],
+            ["1, 2", "2,5"],
+            ["1,2,3", "4,5"],
+        ] {
+            assert_eq!(Comma::of(golds), Comma::Unknown, "{golds:?}");
+        }
+        assert_eq!(Comma::Decimal.in_english("1.250,5 kg"), "1250.5 kg");
+    }
+}

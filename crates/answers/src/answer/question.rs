@@ -1,0 +1,271 @@
+//! What the question says about its answer: which labels it offers, and how the words of an answer are meant.
+
+use std::borrow::Cow;
+
+use regex::{Captures, regex};
+
+use crate::number;
+
+use super::{compare::is_plain, find::LONGEST, moment, numerals, read::Answer, rules, text};
+
+/// Labels that a question offers, where the gold is one of them: `Answer with one of: Billing, Kitchen.`
+#[derive(Debug)]
+pub(super) struct Labels<'a> {
+    /// Each label as the question writes it, and its words in one piece.
+    all: Vec<(String, String)>,
+    /// The name of what is asked for: `What is the intent?`
+    asked: Vec<String>,
+    question: &'a str,
+}
+
+/// The place of a label that a part of a sentence names, and doesn't deny.
+type Said = (usize, How);
+
+/// How a label is named. What comes later here counts more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum How {
+    /// Somewhere in a sentence about the text or its writer: `the user wants to know their balance`.
+    Mentioned,
+    /// With no other words, as in a list.
+    Alone,
+    /// By a word such as "is".
+    Assigned,
+}
+
+impl<'a> Labels<'a> {
+    pub(super) fn of(question: &'a str, gold: &str) -> Option<Self> {
+        let plain = rules::TAGS.replace_all(question, "\n");
+        let behind = plain.get(rules::OFFERS.find(&plain)?.start()..)?;
+        let wanted = text::words(gold, false).concat();
+        let bullets = rules::BULLET.captures_iter(behind);
+        let listed = bullets.filter_map(|found| Some(found.get(1)?.as_str()));
+        let sentences = regex!(r"[:?!()\n]|\.(?:\s|$)").split(behind).map(items);
+        let lists: Vec<Vec<&str>> = std::iter::once(listed.collect()).chain(sentences).collect();
+        let mut lists = lists.into_iter().rev().map(|items| {
+            let named = |item: &&str| (item.trim().to_owned(), text::words(item, false).concat());
+            let mut all: Vec<_> = items.iter().map(named).collect();
+            all.retain(|(_, words)| !words.is_empty());
+            // `card lost` comes before `card`.
+            all.sort_by_cached_key(|(_, words)| (std::cmp::Reverse(words.len()), words.clone()));
+            all.dedup_by(|one, other| one.1 == other.1);
+            all
+        });
+        let all =
+            lists.find(|all| all.len() > 1 && all.iter().any(|(_, words)| *words == wanted))?;
+        let asked = rules::ASKED.captures_iter(&plain).last();
+        let asked = asked.map_or(Vec::new(), |found| text::words(&found[1], false));
+        Some(Self {
+            all,
+            asked,
+            question,
+        })
+    }
+
+    /// The label that a text decides for: one that stands alone, which later sentences may explain, or else what the
+    /// last sentence says that assigns one. `None` where a text names several, or only talks about one.
+    pub(super) fn chosen(&self, text: &str) -> Option<&str> {
+        let mut named: Vec<Said> = Vec::new();
+        for sentence in rules::STOP.split(text) {
+            let sentence = answering(sentence, self.question, |clause| self.said(clause).len());
+            let mut corrections = sentence.rsplit(" but ");
+            let last = corrections.find(|part| !self.said(part).is_empty());
+            let sentence = rules::NO_LABELS.replace_all(last.unwrap_or(sentence), " ");
+            let parts = rules::PARTS.split(&sentence);
+            let mut said: Vec<Said> = parts.flat_map(|part| self.said(part)).collect();
+            let strongest = |all: &[Said]| all.iter().map(|said| said.1).max();
+            let (known, new) = (strongest(&named), strongest(&said));
+            said.retain(|said| said.1 != How::Mentioned || new == Some(How::Mentioned));
+            let is_explained = known == Some(How::Alone) && self.agreed(&named).is_some();
+            if new == known && new != Some(How::Assigned) {
+                named.extend(said);
+            } else if new >= known && !is_explained {
+                named = said;
+            }
+        }
+        self.agreed(&named)
+    }
+
+    /// The label that all of these are.
+    fn agreed(&self, named: &[Said]) -> Option<&str> {
+        let (first, _) = named.first()?;
+        let is_one = named.iter().all(|(label, _)| label == first);
+        Some(self.all.get(*first).filter(|_| is_one)?.0.as_str())
+    }
+
+    /// The labels that a part of a sentence says.
+    fn said(&self, part: &str) -> Vec<Said> {
+        let mut words = text::words(part, false);
+        // A zero and its index stand for each label.
+        for (label, (_, phrase)) in self.all.iter().enumerate() {
+            for at in 0..words.len() {
+                let rest = words.get(at..);
+                if let Some(length) = rest.and_then(|rest| text::phrase_length(rest, phrase)) {
+                    words.splice(at..at + length, [format!("\0{label}")]);
+                }
+            }
+        }
+        // Adverbs say how sure someone is.
+        let says_nothing = regex!(r"ly$|^(?:very|and|or|would|should)$");
+        words.retain(|word| !says_nothing.is_match(word));
+        let is_list = words.iter().all(|word| word.starts_with('\0'));
+        let mut said = Vec::new();
+        // A label that stands right behind another is named as that one is.
+        let mut last = is_list.then_some(How::Alone);
+        for (at, word) in words.iter().enumerate() {
+            let (before, after) = words.split_at(at);
+            let is_open = |word: &String| denies(word) || rules::OPEN.is_match(word);
+            let how = self.how(before, &after[1..]).max(last);
+            let how = how.filter(|_| !before.iter().any(is_open));
+            let label = word.strip_prefix('\0').and_then(|label| label.parse().ok());
+            last = how.filter(|_| label.is_some());
+            said.extend(label.zip(how));
+        }
+        said
+    }
+
+    /// How a label is named that has these words around it: `the intent is _`, `this is about _`, `_ is the right team`.
+    fn how(&self, before: &[String], after: &[String]) -> Option<How> {
+        let is = |word: &String| rules::IS_LABEL.is_match(word);
+        let is_asked = |word: &String| self.asked.contains(word);
+        let chooses = |word: &String| is_asked(word) || rules::CHOOSES.is_match(word);
+        let starts = |fits: &dyn Fn(&String) -> bool| after.first().is_some_and(fits);
+        let is_topic = |word: &String| is_asked(word) || rules::TEXT.is_match(word);
+        match before {
+            [.., last] if last == "your" || before.len() == 1 && last == "as" => None,
+            _ if starts(&chooses) => Some(How::Assigned),
+            [] if after.len() == 1 => Some(How::Alone),
+            [] => (starts(&is) && after.iter().any(chooses)).then_some(How::Assigned),
+            [.., last] if is(last) => Some(How::Assigned),
+            [.., is_before, _] if is(is_before) => Some(How::Assigned),
+            _ if after.is_empty() && before.iter().any(chooses) => Some(How::Assigned),
+            _ if starts(&is) || before.iter().any(|word| word == "you") => None,
+            _ => before.iter().any(is_topic).then_some(How::Mentioned),
+        }
+    }
+}
+
+/// Whether a word denies what stands beside it.
+pub(super) fn denies(word: &str) -> bool {
+    rules::DENIES.is_match(word)
+}
+
+/// Whether words deny what they say; a comparison doesn't.
+pub(super) fn is_negative(words: &[String]) -> bool {
+    words.iter().any(|word| word != "than" && denies(word))
+}
+
+/// The items of a sentence that lists some: `positive, negative or neutral`. Of the first one the last word counts as
+/// well: `Is it positive`.
+fn items(sentence: &str) -> Vec<&str> {
+    let has_comma = sentence.contains(',');
+    let between = match has_comma {
+        true => regex!(r",\s*(?:(?:and|or)\s+)?|\s+or\s+"),
+        false => regex!(r"\s+(?:or|and)\s+|\s*[|/]\s*"),
+    };
+    let mut items: Vec<&str> = between.split(sentence).collect();
+    let last = items.last().filter(|_| has_comma);
+    if let Some((first, last)) = last.and_then(|item| item.split_once(" and ")) {
+        items.extend([first, last]);
+    }
+    if items.len() > 1
+        && let Some((_, word)) = items[0].trim_end().rsplit_once(' ')
+    {
+        items.push(word);
+    }
+    items
+}
+
+/// The clause of a sentence that repeats what the question asks about, where another one is about something else:
+/// `Ravi is 13` of `Ravi is 13 and Tia is 22`. Only clauses with a value count, and only one value may stand in it.
+pub(super) fn answering<'t>(
+    sentence: &'t str,
+    question: &str,
+    values: impl Fn(&str) -> usize,
+) -> &'t str {
+    let clauses = rules::CLAUSES.split(sentence);
+    let clauses: Vec<&str> = clauses.filter(|clause| values(clause) > 0).collect();
+    let asked = rules::ASKS.captures_iter(question).last();
+    let asked = asked.and_then(|asked| Some(asked.get(1).or(asked.get(2))?.as_str()));
+    let (Some(asked), [_, .., last]) = (asked, &*clauses) else {
+        return sentence;
+    };
+    // `Nora had 16 marbles and kept 11` has one subject.
+    let has_name = regex!(r"[A-Z]|^(?:his|her|their|the)\s").is_match(last);
+    let asked = asked.split_whitespace();
+    let asked = asked.filter(|word| has_name || !word.starts_with(char::is_uppercase));
+    let asked = text::words(&asked.collect::<Vec<_>>().join(" "), false);
+    let repeated = |clause: &str| {
+        let words = text::words(clause, false);
+        let is_said = |asked: &&String| words.iter().any(|word| text::is_same_verb(asked, word));
+        let said = asked
+            .iter()
+            .filter(|word| !rules::FILLS.is_match(word))
+            .filter(is_said);
+        if is_negative(&words) == is_negative(&asked) {
+            said.count()
+        } else {
+            0
+        }
+    };
+    let known = number::all(question);
+    let best = clauses.iter().max_by_key(|clause| repeated(clause));
+    let is_topic = |word: &String| !rules::FILLS.is_match(word) && values(word) == 0;
+    let has_topic = text::words(last, false).iter().any(is_topic);
+    let counts = |best: &&&str| {
+        let are_single = values(best) == 1 && values(last) == 1;
+        // A conclusion may go back to a number of the question: `14 of the 20 are right, so 6 are wrong`.
+        let is_known = |clause: &str| number::all(clause).iter().all(|one| known.contains(one));
+        let concludes =
+            *best != last && rules::TOTAL.is_match(last) && (is_known(best) || !is_known(last));
+        are_single && has_topic && !concludes && repeated(best) > 0
+    };
+    best.filter(counts).unwrap_or(&sentence)
+}
+
+/// A text in the words that the question and the gold have: `infinity` as `\infty`, `4` for `4 out of 5`, `7` for
+/// `7 dozen` where dozens are asked for.
+pub(super) fn in_its_words<'t>(text: &'t str, gold: &Answer, question: &str) -> Cow<'t, str> {
+    let Some(tree) = &gold.tree else {
+        return match gold.date {
+            Some(_) => regex!(r"(?i)\s*\n\W*time\W*:\W*").replace(text, " at "),
+            None => text.into(),
+        };
+    };
+    let text = match gold.clock {
+        Some(_) => moment::in_digits(text),
+        None if regex!(r"(?i)\bhow many dozens?\b").is_match(question) => {
+            regex!(r"(?i)(\d|\w\w) dozens?\b").replace_all(text, "$1")
+        }
+        None => text.into(),
+    };
+    let share = |found: &Captures<'_>| numerals::in_digits(&found[1]) + &found[2];
+    // Where all digits repeat the question, the answer may be a word: `Thirteen are left after 4 ran away`.
+    let known = number::all(question);
+    let is_known = |text: &str| number::all(text).iter().all(|one| known.contains(one));
+    let mut text = match text::has_digit(&text) {
+        true if is_plain(tree) && is_known(text::tail(&text, LONGEST)) => numerals::spelled(&text),
+        true => rules::SHARE.replace_all(&text, share).into_owned(),
+        false => numerals::in_digits(&text),
+    };
+    let mut replace = |pattern: &regex::Regex, by: &str| {
+        if pattern.is_match(&text) {
+            text = pattern.replace_all(&text, by).into_owned();
+        }
+    };
+    for (signs, words, by) in rules::SIGN_WORDS.iter() {
+        if signs.split(' ').any(|sign| gold.written.contains(sign)) {
+            replace(words, by);
+        }
+    }
+    if is_plain(tree) {
+        replace(&rules::OUT_OF, "$1");
+        replace(regex!(r"(\d) ?[x×]( [a-z]{2}|\W*$)"), "$1 times$2");
+        if gold.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
+            replace(&rules::NONE, "0");
+        }
+        if rules::SCORE.is_match(question) || Labels::of(question, &gold.text).is_some() {
+            replace(regex!(r"\b(\d+)\s*/\s*\d+\b"), "$1");
+        }
+    }
+    text.into()
+}

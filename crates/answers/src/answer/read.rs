@@ -1,0 +1,320 @@
+//! Reads an answer's text in every way that a person could.
+
+use num_bigint::BigInt;
+use regex::{Regex, regex};
+
+use super::{
+    MOST_WORDS,
+    code::Language,
+    formula,
+    layout::data,
+    moment::{Clock, Date},
+    numerals,
+    rules::{CHOICE, HEDGE, INITIAL, INITIALS, LABEL, LITERAL, SIGNS},
+    sentence::truth,
+    text,
+};
+use crate::{
+    math::{
+        expr::Expr,
+        fuel::Fuel,
+        measure::Unit,
+        parse::{ParseError, Repairs, Syntax, parse},
+    },
+    number::BigRational,
+};
+
+/// An answer, read in all the ways that a person could.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Answer {
+    pub(super) written: String,
+    /// The same for answers that differ in layout alone.
+    pub(super) key: String,
+    /// Of a multiple choice: `C`, `(C) 12`.
+    pub(super) letter: Option<char>,
+    /// What it says without the letter and a label; empty: a letter is all there is.
+    pub(super) text: String,
+    /// Whether signs count in it: `C++`, `{'a': 1}`.
+    pub(super) signs: bool,
+    /// Of yes, no, true and false.
+    pub(super) truth: Option<bool>,
+    pub(super) date: Option<Date>,
+    pub(super) clock: Option<Clock>,
+    /// The unit of measure behind its number.
+    pub(super) unit: Option<Unit>,
+    /// As mathematics; none: it is not.
+    pub(super) tree: Option<Expr>,
+    /// Other readings: `119,120,121` as a list, where `tree` is one number; `2,5` as a decimal.
+    pub(super) others: Vec<Expr>,
+    /// Of a gold, what stays in one piece where it stands in a text.
+    pub(super) phrase: Option<Regex>,
+    /// Of a gold that is code, its language.
+    pub(super) language: Option<Language>,
+    /// Why it is no mathematics.
+    pub(super) problem: Option<ParseError>,
+}
+
+/// Bytes of the longest answer.
+const LONGEST: usize = 5_000;
+
+impl Answer {
+    /// Reads an answer: what a box holds, or of a sentence (`prose`) what follows "is".
+    pub(super) fn read(written: &str, prose: bool, fuel: &mut Fuel) -> Self {
+        let mut answer = Self {
+            written: text::parted(written.trim()),
+            key: text::key(written),
+            ..Self::default()
+        };
+        if written.len() > LONGEST || fuel.spend(written.len() as u64).is_err() {
+            answer.problem = Some(ParseError::TooLarge);
+            return answer;
+        }
+        let amount = numerals::money(&answer.written);
+        let written = amount.as_deref().unwrap_or(written);
+        let mut plain = text::plain(written).replace("per cent", "percent");
+        for mark in ["\\(", "\\)", "\\[", "\\]", "$", "`"] {
+            plain = plain.replace(mark, "");
+        }
+        let plain = plain.trim();
+        let mut rest = without_label(plain);
+        if let Some(found) = CHOICE.captures(rest).filter(|_| !INITIALS.is_match(rest)) {
+            let letter = found.iter().skip(1).take(3).flatten().next();
+            answer.letter = letter.and_then(|letter| letter.as_str().chars().next());
+            answer.letter = answer.letter.map(|letter| letter.to_ascii_uppercase());
+            // `e` may be a number as well.
+            if rest.len() > 1 || found.get(3).is_none() {
+                rest = found.get(4).map_or("", |rest| rest.as_str());
+            }
+        }
+        rest = without_label(rest);
+        answer.text = rest.trim_matches(['\'', '"']).to_owned();
+        answer.truth = truth(&answer.text);
+        let date = Date::find(rest);
+        let is_date = date.as_ref().is_some_and(|(_, whole)| *whole);
+        answer.date = date.filter(|_| is_date || prose).map(|(date, _)| date);
+        answer.clock = Clock::read(rest);
+        answer.signs = SIGNS.is_match(&answer.text);
+        if rest.is_empty() || answer.truth.is_some() || is_date {
+            return answer;
+        }
+        if let Some(number) = numerals::single(&answer.text.to_lowercase()) {
+            answer.tree = Some(Expr::Number(BigRational::from_integer(number.into())));
+            return answer;
+        }
+        if is_name(&answer.text) {
+            return answer;
+        }
+        let digits = numerals::in_digits(rest);
+        // As it was written, if nothing of that is missing.
+        let latex = if digits == plain { written } else { &digits };
+        answer.read_mathematics(&digits, latex, prose, fuel);
+        // All signs count in mathematics, but for what joins answers.
+        let is_sign = |c: char| !c.is_alphanumeric() && !",; ".contains(c);
+        answer.signs |= answer.tree.is_some() && answer.text.contains(is_sign);
+        answer
+    }
+
+    /// Reads plain text, which is the same as `latex`.
+    fn read_mathematics(&mut self, text: &str, latex: &str, prose: bool, fuel: &mut Fuel) {
+        self.tree = in_base(text).map(Expr::Number);
+        // `cab` of `abc`.
+        let variables = text.len() > 1 && are_variables(text);
+        if variables {
+            self.tree = product(text, fuel);
+        }
+        if variables || self.tree.is_some() {
+            return;
+        }
+        let (head, tail) = text.split_at(formula::length(text, prose));
+        let is_ordinal = regex!(r"^(?:st|nd|rd|th) ").is_match(tail);
+        let tail = tail.trim();
+        let scale = tail.split_whitespace().next().and_then(numerals::scale);
+        let total = compound(text);
+        let counts =
+            text::has_digit(head) || head.contains(['+', '-', '*', '/', '^', 'π', '√', '∞']);
+        // Mathematics, or `1665 to 1666`, `51,331 (Fall 2016)`.
+        let goes_on = !prose
+            && (text::has_digit(tail) || tail.contains('\\'))
+            && scale.is_none()
+            && Unit::read(tail).is_none();
+        let is_text = !tail.is_empty() && !counts
+            || goes_on && total.is_none() && !tail.contains(['+', '*', '^']);
+        // `19th century` is no number, `a router` no variable, and `14 December 1972` no product.
+        if is_ordinal || is_text && !text.contains(['=', '\\', '<', '>']) {
+            return;
+        }
+        if let Some((total, unit)) = total {
+            (self.tree, self.unit) = (Some(Expr::Number(total)), Some(unit));
+            return;
+        }
+        // Two dollar signs are a formula's.
+        let signs: Vec<&str> = self.written.matches(['$', '€', '£', '¥', '₹']).collect();
+        let is_amount = tail.is_empty() && signs.len() % 2 == 1;
+        let sign = signs.last().filter(|_| is_amount);
+        // `30 km in 5 days` has no inches.
+        let words = tail.split(" in ").next().unwrap_or(tail);
+        self.unit = Unit::leading(sign.unwrap_or(&words));
+        let mut read = |text: &str| parse(text, Syntax::Latex, Repairs::SLIPS, fuel);
+        let is_whole = tail.is_empty() || head.is_empty() || goes_on;
+        let whole = if is_whole { latex } else { head };
+        let commas = whole.contains(',');
+        let listed = commas.then(|| read(&whole.replace(',', ", ")).ok());
+        let english = numerals::in_english(head).and_then(|text| read(&text).ok());
+        // `2,5` may be two answers; `1.234,5` and `12'345` are one.
+        let certain = !head.contains(',') || head.matches([',', '.', '\'']).count() > 1;
+        self.tree = match (read(whole), scale) {
+            _ if certain && english.is_some() => english.clone(),
+            (Ok(Expr::Number(value) | Expr::Decimal(value)), Some(scale)) => {
+                Some(Expr::Number(value * BigInt::from(scale)))
+            }
+            (Ok(tree), _) => Some(tree),
+            (Err(problem), _) => {
+                self.problem = Some(problem);
+                None
+            }
+        };
+        let others = [listed.flatten(), english].into_iter().flatten();
+        let differs = |other: &Expr| Some(other) != self.tree.as_ref();
+        self.others = others.filter(differs).collect();
+    }
+
+    /// Its words, and its signs where these count in the gold.
+    pub(super) fn words(&self, signs: bool) -> Vec<String> {
+        text::words(&self.text, signs)
+    }
+
+    /// Takes a gold that looks like a number, and is none, for the text that it is.
+    pub(super) fn into_gold(mut self) -> Self {
+        if let Some(language) = Language::of(&self.written) {
+            return Self {
+                written: self.written,
+                key: self.key,
+                text: self.text,
+                language: Some(language),
+                ..Self::default()
+            };
+        }
+        // A gold `right` may be a side.
+        let asked = ["yes", "no", "true", "false"].contains(&self.key.as_str());
+        self.truth = self.truth.filter(|_| asked);
+        // `5 Hours` and `3 Million` are numbers.
+        let is_name = |name: &str| {
+            let first = name.split(' ').next().unwrap_or_default().to_lowercase();
+            Unit::read(name).is_none() && numerals::scale(&first).is_none()
+        };
+        let literal = LITERAL.captures(&self.text);
+        let is_literal = self.clock.is_none()
+            && literal.is_some_and(|found| found.get(1).is_none_or(|name| is_name(name.as_str())));
+        if is_literal || data(&self.written).is_some_and(|data| data.to_string().contains('"')) {
+            (self.tree, self.unit) = (None, None);
+        }
+        let words: Vec<String> = self.text.split_whitespace().map(regex::escape).collect();
+        let phrase = format!("(?i){}", words.join(r"\s+").trim_end_matches(r"\."));
+        self.phrase = match words.len() {
+            _ if self.has_initial() => Some(INITIAL.clone()),
+            2..=MOST_WORDS if self.is_text() && !self.is_laid_out() => Regex::new(&phrase).ok(),
+            _ => None,
+        };
+        self
+    }
+
+    /// Whether its letter may be an initial: `J. Cole`.
+    pub(super) fn has_initial(&self) -> bool {
+        self.letter.is_some() && !self.text.is_empty() && self.key.get(1..2) == Some(".")
+    }
+
+    /// Whether it names several choices: `AD`. Letters without a gap, `ABC`, may be an order.
+    pub(super) fn has_choices(&self) -> bool {
+        let letters = self.text.as_bytes();
+        let rise = |pair: &[u8]| matches!(pair, [b'A'..=b'I', b'B'..=b'J']) && pair[0] < pair[1];
+        let gap = letters.windows(2).any(|pair| pair[0] + 1 < pair[1]);
+        letters.len() > 1 && letters.windows(2).all(rise) && (gap || letters.len() == 2)
+    }
+
+    /// Whether it is words, and no mathematics.
+    pub(super) fn is_text(&self) -> bool {
+        self.tree.is_none() && !self.text.is_empty()
+    }
+
+    /// Whether this is an answer of the gold's kind.
+    pub(super) fn fits(&self, gold: &Self) -> bool {
+        match (&gold.tree, gold.letter) {
+            (Some(_), None) => self.tree.is_some() || self.letter.is_some(),
+            (Some(_), Some(_)) => self.tree.is_some() || self.letter == gold.letter,
+            (None, Some(_)) => self.letter.is_some() || !gold.text.is_empty(),
+            (None, None) => !self.text.is_empty(),
+        }
+    }
+}
+
+/// Without `Answer:`, `the total is`, `about`.
+fn without_label(text: &str) -> &str {
+    let label = LABEL.captures(text).and_then(|found| found.get(1));
+    let label = label.map_or("", |label| label.as_str());
+    let counts = label.contains(|c: char| c.is_ascii_digit() || c == '\\')
+        || text.contains(':') && !label.is_empty();
+    let rest = if counts { label } else { text };
+    let hedge = HEDGE.find(rest).map_or(0, |hedge| hedge.end());
+    let rest = rest.get(hedge..).unwrap_or_default();
+    if rest.is_empty() { text } else { rest }
+}
+
+/// Whether letters, perhaps with digits behind them, are a word or a name (`cow`, `B12`, `H_2O`), or an
+/// order of growth. Letters that stand side by side in the alphabet are variables: `abc`, `xy`.
+fn is_name(text: &str) -> bool {
+    let capitals = text.chars().filter(char::is_ascii_uppercase).count();
+    let name = match capitals {
+        0 | 1 => text.to_owned(),
+        _ => text.replace(['_', '{', '}'], ""),
+    };
+    text.starts_with("O(")
+        || name.starts_with(char::is_alphabetic)
+            && name.chars().all(char::is_alphanumeric)
+            && !are_variables(&name)
+            && numerals::in_digits(text) == text
+            && !["pi", "infinity", "infty"].contains(&name.as_str())
+}
+
+/// Whether letters are variables: one, or several that stand side by side in the alphabet.
+fn are_variables(letters: &str) -> bool {
+    let mut sorted: Vec<u8> = letters.bytes().collect();
+    sorted.sort_unstable();
+    letters.len() == 1
+        || letters.bytes().all(|b| b.is_ascii_lowercase())
+            && sorted.windows(2).all(|pair| pair[0] + 1 == pair[1])
+}
+
+/// A few small letters as the product of variables.
+fn product(letters: &str, fuel: &mut Fuel) -> Option<Expr> {
+    let few = letters.len() <= 4 && letters.bytes().all(|b| b.is_ascii_lowercase());
+    let factors: Vec<String> = letters.chars().map(String::from).collect();
+    few.then(|| parse(&factors.join(" "), Syntax::Latex, Repairs::SLIPS, fuel).ok())?
+}
+
+/// A whole number in a base that its beginning says: `0x2A`, `0b101`.
+fn in_base(text: &str) -> Option<BigRational> {
+    let (start, digits) = text.split_at_checked(2)?;
+    let base = match start {
+        "0x" | "0X" => 16,
+        "0o" => 8,
+        "0b" => 2,
+        _ => return None,
+    };
+    Some(BigInt::parse_bytes(digits.as_bytes(), base)?.into())
+}
+
+/// `7 minutes and 5 seconds`: the sum, in the last unit.
+pub(super) fn compound(text: &str) -> Option<(BigRational, Unit)> {
+    let part = regex!(r"^(\d{1,9})\s*([A-Za-z]+)\.?(?:\s*,?\s*(?:and\s+)?)");
+    let mut rest = text;
+    let mut parts: Vec<(BigRational, Unit)> = Vec::new();
+    while let Some(found) = part.captures(rest).filter(|_| parts.len() < 4) {
+        parts.push((found[1].parse().ok()?, Unit::read(&found[2])?));
+        rest = rest.get(found[0].len()..)?;
+    }
+    let complete = parts.len() > 1 && !text::has_digit(rest);
+    let (_, last) = parts.last().filter(|_| complete)?;
+    let size = |(number, unit): &(BigRational, Unit)| Some(number * unit.of(last)?);
+    let total: Option<BigRational> = parts.iter().map(size).sum();
+    Some((total?, last.clone()))
+}

@@ -1,0 +1,148 @@
+//! What a sentence says where the gold has words, is a letter, or is yes or no.
+
+use regex::regex;
+
+use super::{
+    find::{Search, is_denied},
+    question::{denies, is_negative},
+    read::Answer,
+    rules::{CHOICES, CORRECTS, LETTER, PARTS},
+    text,
+};
+
+/// The letter of a choice that a text ends with; empty where it names several. A reason at its end may talk about the
+/// other choices.
+pub(super) fn last_letter(text: &str) -> Option<&str> {
+    let reason = regex!(r"[,\s](?:because|since)\s[^\n]*$").find(text);
+    let before = reason.and_then(|reason| text.get(..reason.start()));
+    before.and_then(letter_in).or_else(|| letter_in(text))
+}
+
+fn letter_in(text: &str) -> Option<&str> {
+    let all = LETTER.captures_iter(text);
+    let all = all.filter_map(|found| found.iter().skip(1).flatten().next());
+    let letter = all
+        .filter(|letter| !is_denied(text, letter.start()) && !text::is_initial(text, letter.end()))
+        .last()?;
+    // The capital before it, and what stands between.
+    let (before, _) = text.split_at(letter.start());
+    let mut parts = before.rsplit(|c: char| c.is_ascii_uppercase());
+    let between = parts.next().filter(|_| parts.next().is_some());
+    let several = between.is_some_and(|between| CHOICES.is_match(between));
+    Some(if several { "" } else { letter.as_str() })
+}
+
+impl Search<'_> {
+    /// What the last sentence says of a gold in words, or the first (`Yes, because …`).
+    pub(super) fn last_statement(&mut self, first: &str, last: &str, text: &str) -> Option<Answer> {
+        let gold = self.gold;
+        let mut parts = vec![last];
+        // Each of `Monday, Tuesday, Wednesday` is one of several.
+        let single = |part: &&str| part.split_whitespace().count() == 1;
+        if gold.truth.is_some() || PARTS.split(last).skip(1).filter(single).count() < 2 {
+            parts.extend(PARTS.split(last));
+        }
+        let is = |before: &[String]| {
+            let last = before.last().map_or("is", String::as_str);
+            ["is", "are", "was"].contains(&last)
+        };
+        let opening = [first.split(',').next().unwrap_or_default()];
+        let opens = self.stated_in(&opening, |before, after| after.is_empty() && is(before));
+        let opens = opens.filter(|_| first == last || !CORRECTS.is_match(text));
+        if gold.truth.is_some() && opens.is_some() {
+            return opens;
+        }
+        // `It` and `on` begin many a sentence.
+        let long = gold.text.len() > 3 || gold.text.contains(char::is_uppercase);
+        let anywhere = gold.signs && gold.tree.is_none() && gold.text.len() > 1
+            || gold.text.contains(text::is_unspaced);
+        let ends = |before: &[String], after: &[String]| {
+            anywhere || after.is_empty() || before.is_empty() && long
+        };
+        self.stated_in(&parts, ends).or(opens)
+    }
+
+    /// The gold, where one of these parts says it: its words stand in a place that counts, nothing is joined
+    /// to them, and nothing beside them denies it. For yes and no: what the first part says that says either.
+    pub(super) fn stated_in(
+        &mut self,
+        parts: &[&str],
+        counts: impl Fn(&[String], &[String]) -> bool,
+    ) -> Option<Answer> {
+        let gold = self.gold;
+        let whole = text::words(parts.first()?, false);
+        if whole.iter().any(|word| word == "or") && !gold.text.contains(" or ") {
+            return None;
+        }
+        if gold.truth.is_some() {
+            let mut said = parts.iter().rev().map(|part| text::words(part, false));
+            let says = said
+                .find_map(|words| yes_or_no(&words).or_else(|| repeats(&words, self.question?)))?;
+            let said = if says { "yes" } else { "no" };
+            return Some(Answer::read(said, true, self.fuel));
+        }
+        let mut wanted = gold.words(gold.signs);
+        let several = wanted.len() > 1 || gold.has_choices();
+        wanted.retain(|word| !several || word != "and");
+        let phrase = wanted.concat();
+        // One sign may stand anywhere.
+        let is_sign = phrase.chars().count() == 1 && !phrase.contains(char::is_alphanumeric);
+        let says = |part: &&str| {
+            let mut words = text::words(part, gold.signs);
+            words.retain(|word| !several || word != "and");
+            text::places(&words, &phrase).any(|(before, after)| {
+                let joins = |word: &String| word == "and" || word == "-";
+                counts(before, after)
+                    && (!is_sign || words.len() == 1)
+                    && !before.last().is_some_and(joins)
+                    && !after.first().is_some_and(joins)
+                    && !before.iter().chain(after).any(|word| denies(word))
+            })
+        };
+        (!phrase.is_empty() && parts.iter().any(says)).then(|| gold.clone())
+    }
+}
+
+/// What words say that repeat the question: `51 is not a prime number`.
+fn repeats(words: &[String], question: &str) -> Option<bool> {
+    let asked =
+        regex!(r"(?i)(?:^|[\n.!:]\s*)((?:is|are|was|were|do|does|did|can|has|have)\s[^?\n]+)\?");
+    let asks = regex!(r"^(?:is|are|was|were|do|does|did|can|has|have|number)$");
+    let mut asked = text::words(&asked.captures_iter(question).last()?[1], false);
+    let mut said = words.to_vec();
+    for words in [&mut asked, &mut said] {
+        words.retain(|word| !denies(word) && !asks.is_match(word));
+    }
+    let repeats = said.len() <= asked.len() + 1 && asked.len() > 1 && said.len() < words.len();
+    (repeats && said.ends_with(&asked[1..])).then_some(!is_negative(words))
+}
+
+/// What words say to a question of yes or no: `yes it is`, `the claim is not true`; but `there is no …` says nothing.
+fn yes_or_no(words: &[String]) -> Option<bool> {
+    let text = words.join(" ");
+    let opens = regex!(r"^(?:yes\b|no (?:it|they|he|she|that|this|there|you|we|i)\b|\S+$)");
+    let says = regex!(
+        r"\b(?:is|are|was|its|thats|not|say|means) (yeah|yep|true|correct|right|nope|false|incorrect|wrong|untrue|(?:yes|no)$)\b| (true|false)$"
+    );
+    let denied = regex!(r"\b(?:not|isnt|arent|wasnt)\b").is_match(&text);
+    let has = |name: &str| words.iter().any(|word| word == name);
+    match words.first()?.as_str() {
+        _ if has("yes") && has("no") => None,
+        first if opens.is_match(&text) => truth(first),
+        "no" => None,
+        _ => {
+            let found = says.captures(&text)?;
+            Some(truth(found.get(1).or(found.get(2))?.as_str())? != denied)
+        }
+    }
+}
+
+/// What a word says to a question of yes or no.
+pub(super) fn truth(word: &str) -> Option<bool> {
+    let word = word.trim_matches(|c: char| !c.is_alphanumeric());
+    match word.to_lowercase().as_str() {
+        "yes" | "yeah" | "yep" | "true" | "correct" | "right" => Some(true),
+        "no" | "nope" | "false" | "incorrect" | "wrong" | "untrue" => Some(false),
+        _ => None,
+    }
+}

@@ -1,0 +1,73 @@
+//! Verdicts as a person would give them.
+
+use super::*;
+
+/// Pairs of a gold answer and a completion, and the right verdict, of the folder `tests/answers`.
+///
+/// All are labelled by a model. `smollm2.jsonl` has what SmolLM2-135M-Instruct said (`tina sample`, temperature
+/// 0.7) to sums and to problems of ASDiv; also with what it said taken for the gold.
+#[test]
+fn pairs_are_judged_as_a_person_would() {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers");
+    let mut wrong = Vec::new();
+    let mut count = 0;
+    let files = std::fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    for path in files {
+        let text = std::fs::read_to_string(&path).unwrap();
+        for (at, line) in text.lines().enumerate() {
+            let case: serde_json::Value = serde_json::from_str(line).unwrap();
+            let field = |name: &str| case[name].as_str();
+            let gold = Gold::read(field("gold").unwrap());
+            let judgement = gold.judge(field("completion").unwrap(), field("question"));
+            count += 1;
+            if judgement.outcome.verdict() != case["expected"].as_bool() {
+                let name = path.file_name().unwrap().display();
+                wrong.push(format!(
+                    "{name}:{} {line}\n   {} {judgement:?}",
+                    at + 1,
+                    gold.kind()
+                ));
+            }
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "{} of {count} are wrong:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
+}
+
+/// `TINA_PAIRS=FILE cargo test --release -p tina-answers pairs -- --nocapture` prints how many verdicts on
+/// other pairs are right, by their field `why`, and those that are not. Here "not judged" counts as wrong.
+#[test]
+fn pairs_of_another_file() {
+    let Ok(path) = std::env::var("TINA_PAIRS") else {
+        return;
+    };
+    let mut kinds = std::collections::BTreeMap::<String, [usize; 2]>::new();
+    for line in std::fs::read_to_string(path).unwrap().lines() {
+        let case: serde_json::Value = serde_json::from_str(line).unwrap();
+        let field = |name: &str| case[name].as_str();
+        let gold = Gold::read(field("gold").unwrap());
+        let judgement = gold.judge(field("completion").unwrap(), field("question"));
+        let right = judgement.outcome == Outcome::Equal;
+        let [all, agree] = kinds
+            .entry(field("why").unwrap_or_default().to_owned())
+            .or_default();
+        *all += 1;
+        if case["expected"].as_bool() == Some(right) {
+            *agree += 1;
+        } else {
+            println!("{line}\n   {} {judgement:?}", gold.kind());
+        }
+    }
+    let mut total = [0; 2];
+    for (kind, [all, agree]) in &kinds {
+        total = [total[0] + all, total[1] + agree];
+        println!("{agree} of {all}: {kind}");
+    }
+    println!("{} of {} in all", total[1], total[0]);
+}

@@ -1,0 +1,266 @@
+//! Where a text says its answer by the rules of math-verify 0.9.0, written anew.
+//!
+//! A rule has a priority; the lower, the earlier it is asked: 0 "final answer is … I hope", 50 "final
+//! answer … is", 100 "answer:", 200 "answer", 300 anywhere; a box at the priority that the configuration gives. Of the
+//! finds of one priority the one that ends last comes first, then the longest; the caller reads them until one parses.
+
+pub(crate) mod boxed;
+mod environments;
+#[cfg(test)]
+mod tests;
+
+use std::{borrow::Cow, cmp::Reverse, ops::Range, sync::LazyLock};
+
+use regex::{Captures, Regex, regex};
+
+use super::{
+    parse::{Repairs, Syntax},
+    pattern,
+};
+use environments::{Environment, environments};
+
+/// Priorities, and what stands before and behind an answer; it may start as soon as `.{…}?` allows.
+const RULES: [(i32, &str, &str); 5] = [
+    (0, r"(?i:final answer is):?\s*", r"\.?\s?I hope"),
+    (50, r"(?i:final answer.{0,100}?)\s+is:?\s*", ""),
+    (100, r"(?i:answer):.{0,50}?", ""),
+    (200, r"(?i:answer).{0,50}?", ""),
+    (300, "", ""),
+];
+const ANYWHERE: i32 = 300;
+/// Environments that are one answer, at most.
+const JOINED: usize = 6;
+/// Bytes before an environment in which its announcement is looked for.
+const WINDOW: usize = 200;
+
+/// Which of several boxes are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Boxes {
+    /// All, joined by commas: inside of an environment.
+    All,
+    /// The last, and those before it that belong to it: outside.
+    Last,
+}
+
+/// How answers in LaTeX are found: the reference's `LatexExtractionConfig`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LatexExtraction {
+    /// Also anywhere, not only behind the word "answer".
+    pub anywhere: bool,
+    /// When boxes are asked for; none never asks (the reference's -1).
+    pub boxed_priority: Option<i32>,
+    pub repairs: Repairs,
+}
+
+/// How an answer is found in a text: the arguments of the reference's `parse`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Extraction {
+    /// None: no LaTeX is looked for.
+    pub latex: Option<LatexExtraction>,
+    /// Numbers and sums of them are found as typed, too: the reference's `ExprExtractionConfig`.
+    pub typed: bool,
+    /// Only the first find is read, even if it does not parse (`extraction_mode="first_match"`); otherwise the first
+    /// that parses.
+    pub first_only: bool,
+}
+
+/// A place where an answer may stand.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Find<'t> {
+    range: Range<usize>,
+    /// What stands there; several parts are one set of answers. Each comes without its delimiters, boxes opened, and with
+    /// whether a percent sign or word stands behind it.
+    pub parts: Vec<(Cow<'t, str>, bool)>,
+    pub syntax: Syntax,
+    pub repairs: Repairs,
+}
+
+impl Extraction {
+    /// The priorities of all rules, in order.
+    pub(crate) fn priorities(&self) -> Vec<i32> {
+        let boxed = self.latex.and_then(|latex| latex.boxed_priority);
+        let mut all: Vec<i32> = RULES.iter().map(|rule| rule.0).chain(boxed).collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+}
+
+/// A text, and its environments.
+#[derive(Debug)]
+pub(crate) struct Source<'t> {
+    text: &'t str,
+    environments: Vec<Environment>,
+}
+
+impl<'t> Source<'t> {
+    /// Looks for environments; time linear in the text.
+    pub(crate) fn new(text: &'t str) -> Self {
+        let environments = environments(text);
+        Self { text, environments }
+    }
+
+    /// The finds of one priority, the best first: ending last, then the longest, then LaTeX.
+    pub(crate) fn finds(&self, how: &Extraction, priority: i32) -> Vec<Find<'t>> {
+        let mut finds = Vec::new();
+        if let Some(latex) = &how.latex {
+            self.latex(latex, priority, &mut finds);
+        }
+        if how.typed {
+            self.typed(priority, &mut finds);
+        }
+        // Stable, as the reference's.
+        finds.sort_by_key(|find| (Reverse(find.range.end), find.range.start));
+        finds
+    }
+
+    fn latex(&self, config: &LatexExtraction, priority: i32, finds: &mut Vec<Find<'t>>) {
+        static BEFORE: LazyLock<[Regex; 5]> =
+            LazyLock::new(|| RULES.map(|(_, before, _)| pattern(&format!("(?s){before}$"))));
+        static HOPE: LazyLock<Regex> = LazyLock::new(|| pattern(&format!("^{}", RULES[0].2)));
+        let rule = RULES.iter().position(|rule| rule.0 == priority);
+        if let Some(rule) = rule.filter(|_| priority != ANYWHERE || config.anywhere) {
+            let all: Vec<&Environment> = self.environments.iter().collect();
+            let mut free = 0;
+            for (range, group) in self.groups(&all, priority != ANYWHERE) {
+                // "final answer" may have a formula behind it before its "is".
+                let from = if priority < 100 { 0 } else { free };
+                let from = floor(self.text, from.max(range.start.saturating_sub(WINDOW)));
+                let before = self.text.get(from..range.start).unwrap_or_default();
+                let rest = self.text.get(range.end..).unwrap_or_default();
+                free = range.end;
+                if let Some(found) = BEFORE[rule].find(before)
+                    && (priority != RULES[0].0 || HOPE.is_match(rest))
+                {
+                    let start = from + found.start();
+                    finds.push(self.find(start..range.end, group, config));
+                }
+            }
+        }
+        if config.boxed_priority == Some(priority) {
+            let boxes: Vec<&Environment> = self.environments.iter().filter(|e| e.boxed).collect();
+            let groups = self.groups(&boxes, false).into_iter();
+            finds.extend(groups.map(|(range, group)| self.find(range, group, config)));
+            finds.extend(self.bare_box(config));
+        }
+    }
+
+    /// Neighbours that "and", "or" or a comma join; behind the word "answer" a space may stand between
+    /// comma and word.
+    fn groups<'e>(
+        &self,
+        all: &'e [&'e Environment],
+        spaced: bool,
+    ) -> Vec<(Range<usize>, &'e [&'e Environment])> {
+        static JOINS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
+            [
+                r"^\s*(?:,?(?:and|or)|,)\s*$",
+                r"^\s*(?:,?\s*(?:and|or)|,)\s*$",
+            ]
+            .map(pattern)
+        });
+        let are_joined = |a: &&Environment, b: &&Environment| {
+            let between = self.text.get(a.end..b.start).unwrap_or("-");
+            between.len() < WINDOW && JOINS[usize::from(spaced)].is_match(between)
+        };
+        let groups = all.chunk_by(are_joined).flat_map(|run| run.chunks(JOINED));
+        let range = |group: &[&Environment]| group[0].start..group[group.len() - 1].end;
+        groups.map(|group| (range(group), group)).collect()
+    }
+
+    fn find(
+        &self,
+        range: Range<usize>,
+        group: &[&Environment],
+        config: &LatexExtraction,
+    ) -> Find<'t> {
+        let part = |environment: &&Environment| {
+            let inside = &self.text[environment.inside.clone()];
+            (boxed::contents(inside, Boxes::All), environment.percent)
+        };
+        Find {
+            range,
+            parts: group.iter().map(part).collect(),
+            syntax: Syntax::Latex,
+            repairs: config.repairs,
+        }
+    }
+
+    /// From the first `\boxed{` to the last `}`: where a box outside of an environment ends is seen
+    /// when it is opened.
+    fn bare_box(&self, config: &LatexExtraction) -> Option<Find<'t>> {
+        let start = self.text.find("\\boxed{")?;
+        let range = start..self.text.rfind('}')? + 1;
+        let inside = self.text.get(range.clone());
+        let inside = inside.filter(|inside| inside.len() > "\\boxed{}".len())?;
+        Some(Find {
+            range,
+            parts: vec![(boxed::contents(inside, Boxes::Last), false)],
+            syntax: Syntax::Latex,
+            repairs: config.repairs,
+        })
+    }
+
+    fn typed(&self, priority: i32, finds: &mut Vec<Find<'t>>) {
+        static PATTERNS: LazyLock<Vec<(i32, Regex)>> = LazyLock::new(|| {
+            const PART: &str = r"[\d.\s+*×/^()÷-]";
+            let start = r"(?:^|[\s=])(?:\*\*)?";
+            let sum = format!(
+                r"{start}(?<sum>-?\(?-?\d{PART}*[+*×/^()÷-]{PART}+)(?:\*\*)?(?:[.,:\s)$]|$)"
+            );
+            let number = format!(
+                r"{start}\p{{Sc}}?(?:(?<grouped>-?[1-9]\d{{0,2}}(?:[ ,]\d{{3}})+(?:\.\d+)?)|(?<number>-?\d+(?:[.,]\d+)?|\.\d+))(?<percent>\s*(?:%|[Pp]ercent|[Pp]ct))?"
+            );
+            let either = format!("(?:{sum}|{number})");
+            let rule = |(priority, before, after): &(i32, &str, &str)| {
+                // Behind "answer" the last `=` of the line comes first.
+                let before = before.replace(".{0,50}?", r"(?:.{0,100}=\s*|.{0,50}?)");
+                (*priority, pattern(&format!("{before}{either}{after}")))
+            };
+            let anchored = RULES.iter().filter(|rule| rule.0 != ANYWHERE).map(rule);
+            let anywhere = [&sum, &number].map(|answer| (ANYWHERE, pattern(answer)));
+            anchored.chain(anywhere).collect()
+        });
+        for (_, pattern) in PATTERNS.iter().filter(|(asked, _)| *asked == priority) {
+            let found = pattern.captures_iter(self.text).filter(|found| {
+                let end = found.get(0).map_or(0, |all| all.end());
+                let rest = self.text.get(end..).unwrap_or_default();
+                // The answer is what is behind the sign.
+                !matches!(priority, 100 | 200) || !rest.trim_start().starts_with('=')
+            });
+            finds.extend(found.filter_map(|found| typed(&found)));
+        }
+    }
+}
+
+fn typed<'t>(found: &Captures<'t>) -> Option<Find<'t>> {
+    let part = |name| found.name(name).map(|part: regex::Match<'t>| part.as_str());
+    let text = match (part("sum"), part("grouped")) {
+        (Some(sum), _) => Cow::Borrowed(sum),
+        (_, grouped) => {
+            let number = match grouped {
+                Some(grouped) => grouped.replace([',', ' '], ""),
+                None => part("number")?.replace(',', "."),
+            };
+            // `-007` is -7, and `.5` is 0.5.
+            let number = regex!(r"^(-?)0+([0-9])").replace(&number, "$1$2");
+            let number = regex!(r"^(-?)\.").replace(&number, "${1}0.");
+            number.into_owned().into()
+        }
+    };
+    Some(Find {
+        range: found.get(0)?.range(),
+        parts: vec![(text, part("percent").is_some())],
+        syntax: Syntax::Plain,
+        // What the reference repairs in LaTeX it does not in text as typed.
+        repairs: Repairs::default(),
+    })
+}
+
+/// The last boundary of a character not behind `at`.
+fn floor(text: &str, mut at: usize) -> usize {
+    while !text.is_char_boundary(at) {
+        at -= 1;
+    }
+    at
+}

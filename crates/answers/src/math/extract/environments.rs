@@ -1,0 +1,93 @@
+//! LaTeX environments of a text: `$…$`, `$$…$$`, `\(…\)`, `\[…\]`, ` […] `, and a plain
+//! `\frac{1}{2}`.
+
+use std::ops::Range;
+
+use regex::regex;
+
+#[derive(Clone, Debug)]
+pub(super) struct Environment {
+    pub(super) start: usize,
+    /// One past the last byte, of a percent sign behind it too.
+    pub(super) end: usize,
+    /// Without its delimiters.
+    pub(super) inside: Range<usize>,
+    pub(super) percent: bool,
+    pub(super) boxed: bool,
+}
+
+/// All environments, from left to right, in one pass over the text.
+pub(super) fn environments(text: &str) -> Vec<Environment> {
+    let mut all = Vec::new();
+    let mut at = 0;
+    // Where each delimiter stands last: beyond it none is looked for.
+    let last = ["$$", "\\]", "\\)"].map(|close| text.rfind(close).unwrap_or(0));
+    let next = |at: usize| text.get(at..)?.find(['$', '\\', '[', '-']);
+    while let Some(found) = next(at) {
+        let start = at + found;
+        let Some((inside, end)) = environment(text, start, last) else {
+            // The character behind a backslash is its own.
+            let escaped = ["\\\\", "\\$"]
+                .iter()
+                .any(|sign| text[start..].starts_with(sign));
+            at = start + if escaped { 2 } else { 1 };
+            continue;
+        };
+        let rest = text.get(end..).unwrap_or_default();
+        let percent = regex!(r"^\s*(?:\\?%|[Pp]ercent(?:age)?|[Pp]ct)").find(rest);
+        let content = text.get(inside.clone()).unwrap_or_default();
+        let (open, close) = (content.find("\\boxed{"), content.rfind('}'));
+        let boxed = open.is_some_and(|open| close > Some(open + "\\boxed{".len()));
+        at = end + percent.map_or(0, |percent| percent.end());
+        all.push(Environment {
+            start,
+            end: at,
+            inside,
+            percent: percent.is_some(),
+            boxed,
+        });
+    }
+    all
+}
+
+/// The inside of the environment that starts at `start`, and where it ends.
+fn environment(text: &str, start: usize, last: [usize; 3]) -> Option<(Range<usize>, usize)> {
+    let fraction = regex!(r"^-?\\frac\{-?\d+(?:[.,]\d+)?\}\{-?\d+(?:[.,]\d+)?\}");
+    let rest = text.get(start..)?;
+    let before = text.get(..start)?.chars().next_back();
+    if rest.starts_with(['-', '\\'])
+        && let Some(found) = fraction.find(rest)
+    {
+        let end = start + found.end();
+        return Some((start..end, end));
+    }
+    if rest.starts_with('[') {
+        let length = rest.get(1..)?.find(['\n', '[', ']'])?;
+        let close = start + 1 + length;
+        let behind = text.get(close..)?.strip_prefix(']')?.chars().next()?;
+        let stands = before?.is_whitespace() && behind.is_whitespace() && length > 0;
+        return stands.then_some((start + 1..close, close + 1));
+    }
+    if before == Some('\\') {
+        return None;
+    }
+    let (open, close, lines, last) = match rest.as_bytes() {
+        [b'$', b'$', ..] => ("$$", "$$", true, last[0]),
+        // Behind a digit it is money.
+        [b'$', ..] if !before.is_some_and(|c| c.is_ascii_digit()) => ("$", "$", false, usize::MAX),
+        [b'\\', b'[', ..] => ("\\[", "\\]", true, last[1]),
+        [b'\\', b'(', ..] => ("\\(", "\\)", false, last[2]),
+        _ => return None,
+    };
+    let from = start + open.len();
+    if last < from {
+        return None;
+    }
+    let rest = text.get(from..)?;
+    let line = rest.split('\n').next()?;
+    let line = if lines { rest } else { line };
+    // A backslash takes the dollar sign its meaning.
+    let mut ends = line.match_indices(close).map(|(at, _)| at);
+    let length = ends.find(|at| !line.get(..*at).is_some_and(|inside| inside.ends_with('\\')))?;
+    (length > 0).then_some((from..from + length, from + length + close.len()))
+}

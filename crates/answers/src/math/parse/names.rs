@@ -1,0 +1,179 @@
+//! Bare words, names with their subscripts and primes, and groups that are names.
+
+use regex::regex;
+
+use super::{Constant, Kind, SetOperation, commands, lexer::Lexer, words};
+
+/// Letters of the longest word that is known.
+const LONGEST: usize = 24;
+
+impl<'a> Lexer<'a> {
+    /// Bare letters: a function, a connective, a unit, or variables.
+    pub(super) fn letters(&mut self) {
+        let rest = self.rest();
+        let letters = rest.bytes().take(LONGEST + 1);
+        let length = letters.take_while(u8::is_ascii_alphabetic).count();
+        let (word, behind) = rest.split_at(length);
+        // A long run is no word that is known.
+        if length <= LONGEST
+            && let Some(kind) = self.word(word, behind)
+        {
+            // `a.m.`, `sq. ft.`: the point belongs to the word.
+            let stop = matches!(kind, Kind::Text(_)) && behind.starts_with('.');
+            self.push(kind);
+            self.at += length + usize::from(stop);
+            return;
+        }
+        // One letter, or the functions that end a run of letters: `2xsinx` is left alone.
+        let c = rest.chars().next().unwrap_or('x');
+        let last = self.tokens.last();
+        let power = rest.chars().skip(1).filter(|c| !c.is_whitespace()).take(3);
+        let times = c == 'x'
+            && matches!(last, Some(Kind::Digits(_) | Kind::Decimal(_)))
+            && power.eq("10^".chars());
+        self.at += 1;
+        // `e_1`, `i_2` are variables.
+        let alone = !self.subscript_follows();
+        match c {
+            'x' if times => self.push(Kind::Times),
+            'e' if alone => self.push(Kind::Constant(Constant::E)),
+            'i' if alone => self.push(Kind::Constant(Constant::I)),
+            _ => self.push_name(c.to_ascii_lowercase(), c.is_ascii_uppercase()),
+        }
+    }
+
+    pub(super) fn subscript_follows(&self) -> bool {
+        self.behind_space().1.starts_with('_')
+    }
+
+    /// What a word means that has this behind it.
+    fn word(&self, word: &str, behind: &str) -> Option<Kind> {
+        if word.len() < 2 {
+            return None;
+        }
+        match word.to_lowercase().as_str() {
+            "and" => return Some(Kind::And),
+            "or" => return Some(Kind::Or),
+            "percent" | "percentage" | "pct" => return Some(Kind::Percent),
+            "degrees" | "degree" | "deg" if self.after_operand() => return Some(Kind::Degree),
+            "if" if self.after_operand() => return Some(Kind::Where(false)),
+            "where" if !self.tokens.is_empty() => return Some(Kind::Where(true)),
+            _ => {}
+        }
+        let calls = |c: char| c.is_ascii_alphanumeric() || "({\\^_|[".contains(c);
+        let called = behind.trim_start().starts_with(calls);
+        if let Some(kind) = commands::function(word)
+            && (called || !words::is_unit(word))
+            && !matches!(kind, Kind::Operator(_))
+        {
+            return Some(kind);
+        }
+        match word {
+            "sqrt" => return Some(Kind::Root { latex: false }),
+            "pi" | "Pi" | "PI" => return Some(Kind::Constant(Constant::Pi)),
+            "infinity" | "inf" | "infty" | "oo" | "Infinity" => {
+                return Some(Kind::Constant(Constant::Infinity));
+            }
+            "pm" if !self.after_operand() => return Some(Kind::PlusMinus(true)),
+            "mod" => return Some(Kind::Modulo),
+            "union" => return Some(Kind::Set(SetOperation::Union)),
+            _ => {}
+        }
+        // Not the rest of a run that was found to be variables.
+        let before = self.text.get(..self.at).unwrap_or_default();
+        let whole = !before.ends_with(|c: char| c.is_ascii_alphabetic());
+        if whole && self.after_operand() && words::is_unit(word) {
+            return Some(Kind::Text(word.to_lowercase()));
+        }
+        let greek = word.len() > 2 && word.chars().all(|c| c.is_ascii_lowercase());
+        let (name, capital) = (commands::symbol(word).filter(|_| greek)?.to_string(), false);
+        Some(Kind::Symbol { name, capital })
+    }
+
+    /// The inside of the group that follows, without its braces; one character or command where none is
+    /// opened. And where it ends.
+    pub(super) fn ahead_group(&mut self) -> (&'a str, usize) {
+        let (spaces, rest) = self.behind_space();
+        let (inside, length) = match rest.as_bytes() {
+            [b'{', ..] => match closing_brace(rest) {
+                Some(end) => (&rest[1..end], end + 1),
+                None => (&rest[1..], rest.len()),
+            },
+            [b'\\', name @ ..] => {
+                let letters = name.iter().take_while(|b| b.is_ascii_alphabetic()).count();
+                (&rest[..letters + 1], letters + 1)
+            }
+            _ => {
+                let length = rest.chars().next().map_or(0, char::len_utf8);
+                (&rest[..length], length)
+            }
+        };
+        self.seen += spaces + length;
+        (inside, self.at + spaces + length)
+    }
+
+    /// Passes the group that follows, and gives its inside.
+    pub(super) fn group(&mut self) -> &'a str {
+        let (inside, end) = self.ahead_group();
+        self.at = end;
+        inside
+    }
+
+    /// Subscript and primes behind a name go into the name.
+    pub(super) fn scripts(&mut self) {
+        loop {
+            let (spaces, rest) = self.behind_space();
+            let primes = ["^\\prime", "^{\\prime}", "^{'}", "^{\\prime }"];
+            if rest.starts_with('_') {
+                self.at += spaces + 1;
+                let inner = normal_name(self.group());
+                self.attach_subscript(&inner);
+            } else if let Some(behind) = self.rest().strip_prefix(['\'', '’', '′']) {
+                self.at = self.text.len() - behind.len();
+                self.attach_subscript("'");
+            } else if let Some(prime) = primes.iter().find(|prime| rest.starts_with(**prime)) {
+                self.at += spaces + prime.len();
+                self.attach_subscript("'");
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Puts a subscript into the name of the last token; false when that is no name.
+    pub(super) fn attach_subscript(&mut self, subscript: &str) -> bool {
+        let Some(Kind::Symbol { name, .. }) = self.tokens.last_mut() else {
+            return false;
+        };
+        // A prime inside the subscript is the name's: `x_{a'}` is `x_a'`.
+        let bare = name.trim_end_matches('\'');
+        let inner = subscript.trim_end_matches('\'');
+        let primes = "'".repeat(name.len() - bare.len() + subscript.len() - inner.len());
+        let line = if inner.is_empty() { "" } else { "_" };
+        *name = format!("{bare}{line}{inner}{primes}");
+        true
+    }
+}
+
+/// Where the brace that a text begins with is closed.
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut depth = 0_usize;
+    let mut escaped = false;
+    text.bytes().position(|byte| {
+        match byte {
+            b'{' if !escaped => depth += 1,
+            b'}' if !escaped => depth -= 1,
+            _ => {}
+        }
+        escaped = byte == b'\\' && !escaped;
+        depth == 0
+    })
+}
+
+/// A name's normal form: lower-cased, without spaces, braces and commands that only set type.
+pub(super) fn normal_name(name: &str) -> String {
+    let nothing = regex!(
+        r"\\(?:math(?:rm|it|bf)|text(?:rm)?|rm|operatorname|left|right|[,!;])|\\?[\s{}$~]|\\([^A-Za-z]|$)"
+    );
+    nothing.replace_all(name, "$1").to_lowercase()
+}

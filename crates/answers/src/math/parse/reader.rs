@@ -1,0 +1,228 @@
+//! The lexer's rules for LaTeX commands.
+
+use regex::regex;
+
+use super::{
+    Constant, Fuel, Kind, ParseError, Relation,
+    commands::{self, Command, command},
+    lexer::Lexer,
+    names::normal_name,
+    numbers::MAX_DIGITS,
+    words::{self, Meaning},
+};
+
+/// Environments whose lines are a list.
+const LISTS: &str = "aligned align gathered gather split eqnarray equation multline alignat math \
+    displaymath center";
+
+/// What `\not` may stand before.
+const NEGATED: [(&str, Kind); 6] = [
+    ("\\in", Kind::Relation(Relation::NotIn)),
+    ("=", Kind::Relation(Relation::NotEqual)),
+    ("\\equiv", Kind::Relation(Relation::NotEqual)),
+    ("\\mid", Kind::NamedRelation("notdivides")),
+    ("\\subseteq", Kind::NamedRelation("notsubset")),
+    ("\\subset", Kind::NamedRelation("notsubset")),
+];
+
+impl Lexer<'_> {
+    pub(super) fn command(&mut self, fuel: &mut Fuel) -> Result<(), ParseError> {
+        self.at += 1;
+        let rest = self.rest();
+        let letters = rest.bytes().take(32).take_while(u8::is_ascii_alphabetic);
+        let name = &rest[..letters.count()];
+        if !name.is_empty() {
+            // `\quadx`: letters run into a command.
+            let mut lengths = (name.len().min(2)..=name.len()).rev();
+            let found = lengths.find_map(|length| Some((command(name.get(..length)?)?, length)));
+            let Some((meaning, length)) = found else {
+                return Err(self.error(format!("the command \\{name} is not known")));
+            };
+            self.at += length;
+            return self.apply(meaning, fuel);
+        }
+        let Some(sign) = rest.chars().next() else {
+            return Ok(());
+        };
+        // `\\frac` is a slip for `\frac` where no lines can end.
+        let doubled = sign == '\\' && self.listing.is_empty();
+        let slip = doubled && rest[1..].starts_with(|c: char| c.is_ascii_alphabetic());
+        let name = if sign.is_whitespace() { ',' } else { sign };
+        match command(name.encode_utf8(&mut [0; 4])).filter(|_| !slip) {
+            Some(meaning) => {
+                self.at += sign.len_utf8();
+                self.apply(meaning, fuel)
+            }
+            // `\'`, `\.` and the like: the character alone.
+            None => Ok(()),
+        }
+    }
+
+    /// Does what a command asks for, which was passed.
+    fn apply(&mut self, meaning: Command, fuel: &mut Fuel) -> Result<(), ParseError> {
+        match meaning {
+            Command::Token(Kind::Bar) => self.push(self.bar()),
+            Command::Token(Kind::Symbol { name, .. }) => self.push_name(name, false),
+            Command::Token(Kind::Newline) => {
+                let list = self.listing.last() == Some(&true);
+                self.push(if list { Kind::Comma } else { Kind::Newline });
+                // `\\[4pt]`; but `\\[1, 2]` starts a line with a bracket.
+                let size = self.rest().split(']').next().unwrap_or_default();
+                let mut units = ["pt", "em", "ex", "mm", "cm"].iter();
+                if units.any(|unit| size.ends_with(unit)) {
+                    self.skip_optional();
+                }
+            }
+            Command::Token(kind) => self.push(kind),
+            Command::Space => self.spaced = true,
+            Command::Skip => {}
+            Command::SkipGroup => {
+                self.group();
+            }
+            Command::Text(roman) => self.text(roman, fuel)?,
+            Command::Letters => {
+                let (inner, end) = self.ahead_group();
+                if let Some(digits) = spaced_digits(inner) {
+                    self.push(Kind::Digits(digits));
+                    self.at = end;
+                } else if inner == "i" || inner == "e" {
+                    // `\mathbf{i}` is a vector, not the imaginary unit.
+                    self.at = end;
+                    self.push_name(inner, false);
+                }
+            }
+            Command::Accent(accent) => {
+                let (inner, end) = self.ahead_group();
+                if accent == "bar" && inner.contains(|c| "+-*/=^()0123456789".contains(c)) {
+                    self.push(Kind::Overline);
+                } else {
+                    self.at = end;
+                    self.push_name(format!("{accent}{{{}}}", normal_name(inner)), true);
+                }
+            }
+            Command::Operator => {
+                self.at += usize::from(self.rest().starts_with('*'));
+                let name = normal_name(self.group());
+                self.push(commands::function(&name).unwrap_or(Kind::Operator(name)));
+            }
+            Command::Side(side) => self.side = side,
+            Command::Environment(begins) => {
+                let name = self.group();
+                self.environment(name.trim_end_matches('*'), begins);
+            }
+            Command::Not => self.negated()?,
+        }
+        Ok(())
+    }
+
+    fn negated(&mut self) -> Result<(), ParseError> {
+        let (spaces, rest) = self.behind_space();
+        let found = NEGATED.iter().find(|(sign, _)| rest.starts_with(sign));
+        let Some((sign, kind)) = found else {
+            return Err(self.error("what \\not negates is not known"));
+        };
+        self.push(kind.clone());
+        self.at += spaces + sign.len();
+        Ok(())
+    }
+
+    fn environment(&mut self, name: &str, begins: bool) {
+        if !begins {
+            if self.listing.pop() != Some(true) {
+                self.push(Kind::End(name.to_string()));
+            }
+            return;
+        }
+        let list = LISTS.split(' ').any(|list| list == name);
+        self.listing.push(list);
+        if matches!(name, "array" | "tabular" | "alignat") {
+            self.skip_optional();
+            self.group();
+        }
+        if !list {
+            self.push(Kind::Begin(name.to_string()));
+        }
+    }
+
+    /// `\text{…}` and its kin: words, unless it is mathematics.
+    fn text(&mut self, roman: bool, fuel: &mut Fuel) -> Result<(), ParseError> {
+        let content = self.group();
+        let word = content.trim();
+        let upright = match word {
+            "e" if roman => Some(Kind::Constant(Constant::E)),
+            "i" if roman => Some(Kind::Constant(Constant::I)),
+            "T" | "d" if roman => Some(Kind::Symbol {
+                name: word.to_lowercase(),
+                capital: word == "T",
+            }),
+            _ => spaced_digits(word).map(Kind::Digits),
+        };
+        if let Some(kind) = upright {
+            self.push(kind);
+            return Ok(());
+        }
+        self.spaced |= content.starts_with(char::is_whitespace);
+        if let Some(kind) = commands::function(word).filter(|_| roman || !self.after_operand()) {
+            self.push(kind);
+            return Ok(());
+        }
+        if word.contains('$') || is_formula(content) {
+            return self.read_in_place(content, fuel);
+        }
+        for meaning in words::meanings(word) {
+            match meaning {
+                Meaning::Token(kind) => self.push(kind),
+                Meaning::Mathematics => self.read_in_place(content, fuel)?,
+                Meaning::Words(words) => self.words(words, fuel)?,
+            }
+        }
+        self.spaced |= content.ends_with(char::is_whitespace);
+        // A single letter in text takes a subscript as a variable does.
+        if self.subscript_follows()
+            && let Some(Kind::Text(name)) = self.tokens.last()
+            && name.chars().count() == 1
+            && name.chars().all(char::is_alphabetic)
+        {
+            let name = name.clone();
+            self.tokens.pop();
+            self.places.pop();
+            self.push_name(name, true);
+        }
+        Ok(())
+    }
+
+    /// Words of a text. What is mathematics once brackets and the like are gone is so with them
+    /// (`\text{\(0}`), and so is a single sign that is so outside (`\text{π}`).
+    fn words(&mut self, words: String, fuel: &mut Fuel) -> Result<(), ParseError> {
+        let sign = words.chars().next();
+        let sign = sign.filter(|sign| sign.len_utf8() == words.len());
+        if let Some(latex) = sign.and_then(commands::unicode) {
+            return self.read_in_place(latex, fuel);
+        }
+        let means_more = match words::meanings(&words).as_slice() {
+            [Meaning::Words(same)] => *same != words || commands::function(&words).is_some(),
+            _ => true,
+        };
+        if means_more {
+            return self.read_in_place(&words, fuel);
+        }
+        self.push(Kind::Text(words));
+        Ok(())
+    }
+}
+
+/// `\mathbf{2 6 2}`: a number in bold, its digits set apart.
+fn spaced_digits(text: &str) -> Option<String> {
+    let digits: String = text.chars().filter(|c| !c.is_whitespace()).collect();
+    let fits = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    (fits && digits.len() <= MAX_DIGITS).then_some(digits)
+}
+
+/// Whether what stands in `\text{…}` is a formula: commands, and no words of three letters beside them.
+/// (The name of a group right behind a command is none.)
+fn is_formula(text: &str) -> bool {
+    let mut words = regex!(r"\\[A-Za-z]+(?:\{[A-Za-z]*)?|[A-Za-z]{3}")
+        .find_iter(text)
+        .map(|word| word.as_str().starts_with('\\'));
+    words.next() == Some(true) && words.all(|command| command)
+}

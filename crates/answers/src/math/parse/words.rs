@@ -1,0 +1,132 @@
+//! Words: units, connectives, and texts that are the answer.
+
+use regex::regex;
+
+use super::{Kind, commands};
+
+/// Units of measure that [`is_word`] takes for variables.
+const MEASURES: &str = "s sec min h hr day yr mm cm dm m km in ft foot feet yd mi mg g gm kg oz lb ml l gal \
+    cent deg rad eur inr jpy gbp";
+
+/// Whether bare letters are a word, and no product of variables: these stand in the order of the
+/// alphabet (`abc`, `xyz`), and a function may have run into its argument (`sinx`).
+pub(super) fn is_word(letters: &str) -> bool {
+    let lower = letters.to_lowercase();
+    let applies = |length: usize| lower.get(..length).and_then(commands::function).is_some();
+    let applied = [1, 2].map(|rest| applies(lower.len().saturating_sub(rest)));
+    lower.len() > 2 && !lower.as_bytes().is_sorted() && applied == [false; 2]
+}
+
+/// Whether a bare word behind an operand is a unit: any is, of two letters those of measure.
+pub(super) fn is_unit(word: &str) -> bool {
+    let lower = word.to_lowercase();
+    let is_measure = |name| matches!(lower.strip_prefix(name), Some("" | "s" | "es"));
+    match word {
+        "AM" | "PM" => true,
+        // `x in S`.
+        "in" => false,
+        _ => is_word(word) || MEASURES.split(' ').any(is_measure),
+    }
+}
+
+/// Whether a bare word on its own is an answer in words.
+fn is_answer(word: &str) -> bool {
+    let named = ["infinity", "infty", "sqrt"].contains(&word.to_lowercase().as_str());
+    is_word(word)
+        && !named
+        && commands::symbol(word).is_none()
+        && commands::function(word).is_none()
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Meaning {
+    Token(Kind),
+    Mathematics,
+    /// Words, lower-cased and without spaces.
+    Words(String),
+}
+
+/// Splits words at `and` and `or` on their ends, and says what each part is.
+pub(super) fn meanings(text: &str) -> Vec<Meaning> {
+    let text = text.replace("\\!", "").replace("\\,", " ");
+    let text = text.replace(['~', '\n', '\t'], " ");
+    let parts = regex!(r"(?is)^,?\s*(?:(and|or)\b[ ,]*)?(.*?)(?:[ ,]+(and|or))?$");
+    let parts = parts.captures(text.trim());
+    let part = |at| parts.as_ref().and_then(|parts| parts.get(at));
+    let joins = |at| {
+        let is_and = part(at)?.as_str().eq_ignore_ascii_case("and");
+        Some(Meaning::Token(if is_and { Kind::And } else { Kind::Or }))
+    };
+    let middle = match text.trim() {
+        // The comma joins as well.
+        "," => Some(Meaning::Mathematics),
+        _ => meaning(part(2).map_or("", |middle| middle.as_str())),
+    };
+    [joins(1), middle, joins(3)].into_iter().flatten().collect()
+}
+
+/// What words say, if they say anything.
+fn meaning(text: &str) -> Option<Meaning> {
+    let stripped = text.trim().trim_end_matches(['.', ',', ';']).trim();
+    let lower = stripped.to_lowercase();
+    if lower.is_empty() {
+        return text.contains([',', ';']).then_some(Meaning::Mathematics);
+    }
+    let token = match lower.as_str() {
+        "percent" | "percentage" | "pct" | "%" | "\\%" | "percents" => Some(Kind::Percent),
+        "degree" | "degrees" | "deg" | "°" => Some(Kind::Degree),
+        "if" | "when" | "for" | "such that" | "provided" | "provided that" | "unless"
+        | "otherwise" | "whenever" => Some(Kind::Where(false)),
+        "where" | "with" | "for all" | "for any" | "for every" | "for each" | "for some" => {
+            Some(Kind::Where(true))
+        }
+        _ => None,
+    };
+    if let Some(token) = token {
+        return Some(Meaning::Token(token));
+    }
+    // `5 cm` in one text.
+    let head = lower.split_whitespace().next().unwrap_or_default();
+    let counts = regex!(r"^[-$\\]*[0-9][0-9.,/:%]*$").is_match(head);
+    if counts || lower == ":" || is_mathematics(stripped) {
+        return Some(Meaning::Mathematics);
+    }
+    let counts = |c: &char| !c.is_whitespace() && !"$\\{}()".contains(*c);
+    let words: String = lower.chars().filter(counts).collect();
+    (!words.is_empty()).then_some(Meaning::Words(words))
+}
+
+/// A number, a letter or a list of them in brackets of any kind, as they stand in `\text{…}`.
+fn is_mathematics(text: &str) -> bool {
+    let listed = text.contains(',');
+    let fits = |c: char| {
+        c.is_ascii_digit() || " ,.+-/()%√π∞≤≥<>=×·^".contains(c) || listed && c.is_alphabetic()
+    };
+    let mut words = text.split(|c: char| !c.is_alphabetic());
+    text.chars().all(fits)
+        && words.all(|word| word.chars().count() < 2)
+        && (listed || text.contains(|c: char| c.is_ascii_digit()))
+}
+
+/// Whether a text is a sentence and no mathematics, to be taken as the words that it is: letters
+/// and their punctuation alone, two words of two letters or more among them.
+pub(super) fn is_prose(text: &str) -> bool {
+    let proper = |c: char| c.is_alphabetic() || c.is_whitespace() || "'-,.’!?".contains(c);
+    if !text.chars().all(proper) {
+        return false;
+    }
+    let words = text
+        .split(|c: char| !c.is_alphabetic())
+        .filter(|word| !word.is_empty());
+    let long = |word: &&str| {
+        // In capitals alone they are numerals or the names of segments: `I, II and III`.
+        word.chars().count() >= 2
+            && word.chars().any(char::is_lowercase)
+            && !["and", "or"].contains(&word.to_lowercase().as_str())
+            && commands::function(word).is_none()
+    };
+    match words.clone().collect::<Vec<_>>().as_slice() {
+        [one] if is_answer(one) => true,
+        _ => words.filter(long).count() >= 2,
+    }
+}

@@ -1,0 +1,127 @@
+//! The verdict on a completion.
+
+use super::{
+    MathConfig,
+    equal::equal,
+    fuel::{Fuel, VERDICT},
+    parse::ParseError::{self, OutOfFuel},
+    read::{Answer, read},
+};
+
+/// What the verdict is, and what it rests on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Judgement {
+    pub outcome: Outcome,
+    /// The completion's answer as it is written there; none if none was found.
+    pub answer: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The answer is the gold.
+    Equal,
+    /// It is not.
+    Different(Difference),
+    /// It could not be told: not the same as [`Outcome::Different`].
+    NotJudged(Unjudged),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Difference {
+    #[error("no answer found")]
+    NoAnswer,
+    #[error("the answer is not understood: {0}")]
+    NotUnderstood(ParseError),
+    #[error("not equal")]
+    Unequal,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unjudged {
+    #[error("no answer found in the gold")]
+    NoGold,
+    #[error("the gold answer {0:?} is not a number")]
+    NotANumber(String),
+    #[error("the gold is not understood: {0}")]
+    Gold(String),
+    #[error("{0}")]
+    TooMuchWork(String),
+}
+
+impl Outcome {
+    /// True, false, or not known.
+    pub fn verdict(&self) -> Option<bool> {
+        self.decided().ok()
+    }
+
+    /// Right or wrong, or why that is not known.
+    pub fn decided(&self) -> Result<bool, String> {
+        match self {
+            Self::NotJudged(why) => Err(why.to_string()),
+            judged => Ok(*judged == Self::Equal),
+        }
+    }
+
+    /// Whether there was no gold answer to judge by.
+    pub fn lacks_gold(&self) -> bool {
+        use Unjudged::{NoGold, NotANumber};
+        matches!(self, Self::NotJudged(NoGold | NotANumber(_)))
+    }
+
+    /// Whether published code takes the answer for right: it does so without a gold answer too.
+    pub fn published(&self) -> bool {
+        *self == Self::Equal || self.lacks_gold()
+    }
+
+    /// Why it is not true; none if it is.
+    pub fn reason(&self) -> Option<String> {
+        match self {
+            Self::Equal => None,
+            Self::Different(why) => Some(why.to_string()),
+            Self::NotJudged(why) => Some(why.to_string()),
+        }
+    }
+}
+
+impl MathConfig {
+    /// Judges a completion. `gold` is a text as well: `$\frac{1}{2}$`, `1/2`, `The answer is 1/2.`
+    ///
+    /// Time is linear in the texts' lengths to find the answers, and bounded from there on. Never panics.
+    pub fn verify(&self, gold: &str, completion: &str) -> Judgement {
+        let mut fuel = Fuel::new(VERDICT);
+        let gold = read(gold, &self.gold, &mut fuel);
+        let answer = read(completion, &self.answer, &mut fuel);
+        let outcome = self.compare(&gold, &answer, &mut fuel);
+        Judgement {
+            outcome,
+            answer: answer.extracted,
+        }
+    }
+
+    fn compare(&self, gold: &Answer, answer: &Answer, fuel: &mut Fuel) -> Outcome {
+        let (Some(_), Some(gold_tree)) = (&gold.extracted, &gold.tree) else {
+            return Outcome::NotJudged(Unjudged::NoGold);
+        };
+        // Text is compared with text alone, as written.
+        if gold.text == answer.text {
+            return Outcome::Equal;
+        }
+        let same = match (gold_tree, &answer.tree) {
+            (Ok(gold), Some(Ok(answer))) if self.swapped => {
+                equal(answer, gold, self.comparison, fuel)
+            }
+            (Ok(gold), Some(Ok(answer))) => equal(gold, answer, self.comparison, fuel),
+            (Err(OutOfFuel(why)), _) | (Ok(_), Some(Err(OutOfFuel(why)))) => Err((*why).into()),
+            (Err(problem), _) => return Outcome::NotJudged(Unjudged::Gold(problem.to_string())),
+            (Ok(_), Some(Err(problem))) if answer.extracted.is_some() => {
+                return Outcome::Different(Difference::NotUnderstood(problem.clone()));
+            }
+            _ => return Outcome::Different(Difference::NoAnswer),
+        };
+        match same {
+            Ok(true) => Outcome::Equal,
+            Ok(false) => Outcome::Different(Difference::Unequal),
+            Err(why) => Outcome::NotJudged(Unjudged::TooMuchWork(why.to_string())),
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Gold answers, repeated, written otherwise, and changed: of lists that are made here, and as data sets have them.
+//!
+//! `TINA_DATA=FOLDER cargo test --release -p tina-answers golds:: -- --nocapture` reads every file
+//! of JSON lines with a field `answer` in a folder, and prints for each how many golds are judged right
+//! when they are repeated in a box and when they are written otherwise, how many are judged wrong when
+//! they are changed, and the first that are not.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    time::Instant,
+};
+
+use tina_answers::{Gold, Judgement, Kind};
+
+/// Shares of right verdicts that every file must have: repeated, written otherwise, changed.
+const LEAST: [f64; 3] = [0.99, 0.98, 0.98];
+/// Wrong verdicts that are printed of each file, by sort.
+const SHOWN: usize = 8;
+
+/// What stands for the marks in [`LISTS`].
+const PARTS: [(&str, &str); 8] = [
+    ("%f", "Ann|John|Mary|Jean-Luc|Dr.|T. S.|B. D.|Zoë|Will|Ida"),
+    (
+        "%l",
+        "Kennedy|No|Ward|van der Berg|O'Neil|Good|Summer|Young|Or|McBee|Hope",
+    ),
+    (
+        "%t",
+        "Men|of Summer|or Nothing|and Sons|but Happy|(Remix)|as It Is|Who?|vs. Evil|in Paris",
+    ),
+    (
+        "%p",
+        "Paris|St. Louis|Mt. Airy|San José|Washington, D.C.|Ohio|Bath|the U.S.",
+    ),
+    ("%m", "March|May|June|August|December"),
+    ("%u", "N|J|W|V|A|K|kPa|°C|mol|km/h|m/s^2|\\Omega|MB"),
+    ("%v", "x|y|items|user_id|a[0]|None"),
+    ("%d", "0|1|2|3|4|5|6|7|8|9"),
+];
+
+/// The forms of golds: a list a line.
+const LISTS: &str = r#"%f %l; %f F. %l; the %l Prize; %f %l (1%d%d%d); %f %l as %f %l
+The %l %t; %d%d %l %t; To Be %l %t; A %l %t; %l, %t
+%d %m 19%d%d; %m %d, 18%d%d; %m 20%d%d; 19%d%d-%d%d; 1%d%d%d–1%d%d%d; 2%d %m 19%d%d UTC; early 1%d%d%d
+%d-%d; %d%d–%d%d; %d-%d, %d-%d; %d-%d-%d-%d; %d to %d%; 10%d-11%d minutes
+%p, %p; Route %d%d%d; 1%d %l Street; 2%dB %l Road; 0%d%d%d%d; Area %d%d; the %l in %p
+%d%d %u; %d.%d %u
+%v.append(%d); %v[%d:1%d]; %v**%d + %d; f(%v, %d); %v == %d; 0xe%d%d%d; if %v: return %d; "%v, %d"; lambda: %v * %d
+%d %d %d|%d %d %d|%d %d %d; %d %d|%d %d; _ Q _ %d|Q _ _ %d; move %d to %v|move %d to %v
+{"name": "%f %l", "age": %d}; ["%v", "%l", "%l"]; {"%v": [%d, %d], "b": {"c": %d}}; ["%f %l", "%v"]
+A%d; -%d%d; %d%d/7; %d\sqrt{%d}; x^%d+%d; (%d, %d%d); %d%%; \frac{%d}{1%d}"#;
+
+/// Golds that are made of each list, and the share of verdicts that may be wrong.
+const MADE: usize = 400;
+const MOST_WRONG: f64 = 1.0 / 500.0;
+
+#[test]
+fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
+    let mut state = 5_u64;
+    let mut random = |below: usize| {
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        (state >> 33) as usize % below
+    };
+    let mut tally = Tally::default();
+    for list in LISTS.lines() {
+        let forms: Vec<&str> = list.split("; ").collect();
+        let mut made = |form: &str| {
+            let mut gold = form.replace('|', "\n");
+            for (mark, words) in PARTS {
+                let words: Vec<&str> = words.split('|').collect();
+                while gold.contains(mark) {
+                    gold = gold.replacen(mark, words[random(words.len())], 1);
+                }
+            }
+            gold
+        };
+        let golds: BTreeSet<String> = (0..MADE).map(|at| made(forms[at % forms.len()])).collect();
+        let golds: Vec<String> = golds.into_iter().collect();
+        for (at, text) in golds.iter().enumerate() {
+            let gold = Gold::read(text);
+            let other = &golds[(at + golds.len() / 2) % golds.len()];
+            for (said, right) in [(text, true), (other, false)] {
+                for frame in [
+                    "_",
+                    "The answer is _.",
+                    "It is _.",
+                    "<answer>_</answer>",
+                    "\\boxed{_}",
+                ] {
+                    let answer = frame.replacen('_', said, 1);
+                    tally.count(&gold, &answer, &gold.judge(&answer, None), right);
+                }
+            }
+        }
+    }
+    let wrong = tally.wrong.len() as f64 / tally.all as f64;
+    assert!(
+        wrong <= MOST_WRONG,
+        "{wrong} of {}: {:#?}",
+        tally.all,
+        tally.wrong
+    );
+}
+
+#[test]
+fn golds_of_a_folder() {
+    let Ok(folder) = std::env::var("TINA_DATA") else {
+        println!("TINA_DATA is not set: skipped");
+        return;
+    };
+    let shown = std::env::var("TINA_SHOWN").map_or(SHOWN, |shown| shown.parse().unwrap());
+    let mut files: Vec<_> = fs::read_dir(folder)
+        .unwrap()
+        .map(|f| f.unwrap().path())
+        .collect();
+    files.retain(|path| path.extension().is_some_and(|end| end == "jsonl"));
+    files.sort();
+    let mut failed = Vec::new();
+    for path in files {
+        let name = path.file_stem().unwrap().display().to_string();
+        let [mut repeated, mut otherwise, mut changed] = [(); 3].map(|()| Tally::default());
+        let mut seconds = 0.0;
+        let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
+        for line in fs::read_to_string(&path).unwrap().lines() {
+            let row: serde_json::Value = serde_json::from_str(line).unwrap();
+            let answer = row["answer"].as_str().unwrap();
+            let gold = Gold::read(answer);
+            *kinds.entry(gold.kind().to_string()).or_default() += 1;
+            // Behind a solution, as models write them.
+            let solution = row["solution"].as_str().unwrap_or_default();
+            let start = Instant::now();
+            let text = format!("{solution}\n\nThe final answer is $\\boxed{{{answer}}}$.");
+            let judgement = gold.judge(&text, row["problem"].as_str());
+            seconds += start.elapsed().as_secs_f64();
+            repeated.count(&gold, answer, &judgement, true);
+            for text in written_otherwise(answer, gold.kind()) {
+                otherwise.judge(&gold, &text, true);
+            }
+            for text in made_wrong(answer, gold.kind()) {
+                changed.judge(&gold, &text, false);
+            }
+        }
+        let rate = repeated.all as f64 / seconds;
+        println!("{name}: {kinds:?}, {rate:.0} verdicts a second");
+        let all = [
+            ("repeated", repeated),
+            ("otherwise", otherwise),
+            ("changed", changed),
+        ];
+        for ((sort, tally), least) in all.into_iter().zip(LEAST) {
+            let share = 1.0 - tally.wrong.len() as f64 / tally.all.max(1) as f64;
+            println!("  {sort}: {:.2} % of {}", 100.0 * share, tally.all);
+            tally
+                .wrong
+                .iter()
+                .take(shown)
+                .for_each(|wrong| println!("    {wrong}"));
+            if share < least {
+                failed.push(format!("{name}, {sort}: {:.2} %", 100.0 * share));
+            }
+        }
+    }
+    assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[derive(Default)]
+struct Tally {
+    all: usize,
+    wrong: Vec<String>,
+}
+
+impl Tally {
+    fn judge(&mut self, gold: &Gold, answer: &str, right: bool) {
+        let judgement = gold.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
+        self.count(gold, answer, &judgement, right);
+    }
+
+    fn count(&mut self, gold: &Gold, answer: &str, judgement: &Judgement, right: bool) {
+        self.all += 1;
+        if judgement.outcome.verdict() != Some(right) {
+            let reason = judgement.outcome.reason().unwrap_or_default();
+            self.wrong.push(format!(
+                "{} ({}) | {answer} | {reason}",
+                gold.text(),
+                gold.kind()
+            ));
+        }
+    }
+}
+
+/// The same answer as others would write it.
+fn written_otherwise(answer: &str, kind: &Kind) -> Vec<String> {
+    let mut all = vec![
+        answer.replace("\\frac", "\\dfrac"),
+        answer.replace("\\left", "").replace("\\right", ""),
+        answer
+            .replace('+', " + ")
+            .replace('=', " = ")
+            .replace("\\cdot", "\\times "),
+        format!("\\text{{Answer: }} {answer}"),
+    ];
+    if *kind == Kind::Expression
+        && let Some((first, second)) = answer.split_once('+')
+        && !answer.contains(['(', '{', '[', '-', '='])
+    {
+        all.push(format!("{}+{}", second.trim(), first.trim()));
+    }
+    if let Some(fraction) = answer.strip_prefix("\\frac{")
+        && let Some((above, below)) = fraction.strip_suffix('}').and_then(|f| f.split_once("}{"))
+        && let (Ok(above), Ok(below)) = (above.parse::<i64>(), below.parse::<i64>())
+        && [1, 2, 4, 5, 8, 10, 16, 20, 25, 40, 50, 100].contains(&below)
+    {
+        all.push((above as f64 / below as f64).to_string());
+        all.push(format!("{above}/{below}"));
+    }
+    all.retain(|text| text != answer);
+    all.dedup();
+    all
+}
+
+/// Other answers: a digit, the sign, the order or a unit of time is another.
+fn made_wrong(answer: &str, kind: &Kind) -> Vec<String> {
+    let mut all = Vec::new();
+    if let Some(at) = answer.rfind(|c: char| c.is_ascii_digit()) {
+        let digit = answer.as_bytes()[at] - b'0';
+        all.push(format!(
+            "{}{}{}",
+            &answer[..at],
+            (digit + 1) % 10,
+            &answer[at + 1..]
+        ));
+    }
+    let signed = matches!(kind, Kind::Number | Kind::Expression);
+    match answer.strip_prefix('-') {
+        Some(rest) if signed && !rest.contains(['+', '-']) => all.push(rest.to_owned()),
+        None if signed
+            && answer.starts_with(|c: char| c.is_ascii_digit() && c != '0')
+            && !answer.contains(['+', '-', ' ']) =>
+        {
+            all.push(format!("-{answer}"))
+        }
+        _ => {}
+    }
+    if *kind == Kind::Point
+        && let Some(items) = answer
+            .strip_prefix('(')
+            .and_then(|rest| rest.strip_suffix(')'))
+        && !items.contains(['(', '{'])
+    {
+        let mut turned: Vec<&str> = items.split(',').map(str::trim).collect();
+        turned.reverse();
+        if turned.join(",") != items.replace(' ', "") {
+            all.push(format!("({})", turned.join(",")));
+        }
+    }
+    for (one, other) in [
+        ("a.m.", "p.m."),
+        ("p.m.", "a.m."),
+        ("hours", "minutes"),
+        ("minutes", "hours"),
+        ("days", "weeks"),
+        ("seconds", "minutes"),
+    ] {
+        if answer.contains(one) {
+            all.push(answer.replacen(one, other, 1));
+        }
+    }
+    if *kind == Kind::Text && answer.len() > 2 && answer.bytes().all(|b| b.is_ascii_uppercase()) {
+        let turned: String = answer.chars().rev().collect();
+        if turned != answer {
+            all.push(turned);
+        }
+    }
+    all
+}

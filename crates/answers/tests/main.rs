@@ -1,0 +1,10 @@
+//! Tests of whole verdicts: one program, so that all is linked once.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "tests fail by panicking"
+)]
+
+mod golds;
+mod properties;

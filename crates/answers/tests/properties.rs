@@ -1,0 +1,168 @@
+//! What must hold of any text.
+
+use std::time::{Duration, Instant};
+
+use proptest::{collection::vec, prelude::*, sample::select};
+use tina_answers::{Gold, MathConfig, Outcome};
+
+/// What answers and the prose around them are made of, beside [`SPACED`].
+const FRAGMENTS: &str = r##"$ $$ \[ \] \( \) \boxed{ \fbox{ } { \{ \} 0 1 7 -3 1,234 0.5 .5 5. 9^{9^{9^9}} 1e9999 10^{100} 99!!
+\frac \frac{1}{2} \frac12 \dfrac \sqrt \sqrt[3] \binom ^ _ + - * / \cdot \times \div \pm = < \le \in
+\cup \cap \setminus ( ) [ ] \left( \right] | \lfloor \rceil , ; : ! % \% ' x y n i e \pi \infty
+\alpha \theta \sin \log_ \ln \text{ \text{cm} \mathrm{ \begin{pmatrix} \end{pmatrix} \begin{cases}
+\end{cases} & \\ \sum_ \int \lim \overline{ ^\circ ° π √ ½ × − ∞ ≤ ∪ é east A percent # ~ && 𝟙"##;
+const SPACED: &str = " |\n|\u{a0}| and | or |Answer: |The final answer is | I hope|\u{0}|\u{feff}";
+
+fn text() -> impl Strategy<Value = String> {
+    let fragments: Vec<&str> = FRAGMENTS
+        .split_whitespace()
+        .chain(SPACED.split('|'))
+        .collect();
+    vec(select(fragments), 0..40).prop_map(|fragments| fragments.concat())
+}
+
+/// Gold answers of every kind, and such that are none.
+const GOLDS: &str = r"42|-3.5|2,5|\frac{1}{2}|5 cm|25\%|x^2+1|xy|n|\pi|1, 2, 3|(2, 3)|[0, 1)|x > 3|y = 2x|B|b|(C) Paris|
+D) 7|no|True|hot|it|Ann and Bob|3:30 PM|3:4|2024-03-15|July 4|19th century|C++|=|O(n log n)|{'a': 1}|[]|10.0.0.1|
+#FF0000|/usr/bin|Fe^{3+}|(A) and (B)|x > 3 or|12 Main St.|北京|😀||?|\frac{|3 +|...|<";
+
+/// Words that are in no gold answer.
+const WORDS: &str = "bananas like likes river green slowly walked under Java Hello they was is the of very so because \
+    idea without any doubt good bad";
+
+/// A text about something else.
+fn prose() -> impl Strategy<Value = String> {
+    let word = (
+        select(WORDS.split_whitespace().collect::<Vec<_>>()),
+        select(&[" ", " ", " ", ", ", ". ", "! ", "\n", ": ", " (", ") "]),
+    );
+    vec(word, 1..20).prop_map(|words| words.iter().flat_map(|(word, end)| [*word, *end]).collect())
+}
+
+/// Answers that are plain values, in several spellings.
+fn value() -> impl Strategy<Value = String> {
+    let number = (-99_i32..100, 1_i32..50);
+    prop_oneof![
+        number.clone().prop_map(|(a, _)| a.to_string()),
+        number
+            .clone()
+            .prop_map(|(a, b)| format!("\\frac{{{a}}}{{{b}}}")),
+        number.clone().prop_map(|(a, b)| format!("{a}/{b}")),
+        number
+            .clone()
+            .prop_map(|(a, b)| format!("{a}\\sqrt{{{b}}}")),
+        number
+            .clone()
+            .prop_map(|(a, b)| format!("\\sqrt{{{}}}", a * a * b)),
+        number.clone().prop_map(|(a, b)| format!("{a}+{b}\\pi")),
+        number.clone().prop_map(|(a, b)| format!("{a}.{b}")),
+        number
+            .clone()
+            .prop_map(|(a, b)| format!("2^{{{}}}{a:+}", b % 9)),
+        number.prop_map(|(a, b)| format!("{a}-{b}i")),
+    ]
+}
+
+fn bounded(gold: &str, completion: &str) {
+    let start = Instant::now();
+    Gold::read(gold).judge(completion, Some(completion));
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "{gold} {completion}"
+    );
+    for config in [MathConfig::reference(), MathConfig::tina()] {
+        let start = Instant::now();
+        config.verify(gold, completion);
+        // Generous: tests run unoptimized and beside others.
+        assert!(
+            start.elapsed() < Duration::from_secs(2),
+            "{gold} {completion}"
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1000))]
+
+    #[test]
+    fn any_text_gets_a_verdict(gold in text(), completion in text()) {
+        bounded(&gold, &completion);
+        bounded(&format!("${gold}$"), &format!("\\boxed{{{completion}}}"));
+    }
+
+    #[test]
+    fn any_characters_get_a_verdict(gold in any::<String>(), completion in any::<String>()) {
+        bounded(&gold, &completion);
+        bounded(&format!("${gold}$"), &format!("\\boxed{{{completion}}}"));
+    }
+
+    #[test]
+    fn an_unrelated_text_is_never_right(
+        known in select(GOLDS.split('|').collect::<Vec<_>>()),
+        any in text(),
+        prose in prose(),
+        question in proptest::option::of(prose()),
+    ) {
+        for gold in [known, &any] {
+            for completion in [prose.clone(), format!("\\boxed{{{prose}}}"), format!("Answer: {prose}")] {
+                let judgement = Gold::read(gold).judge(&completion, question.as_deref());
+                prop_assert_ne!(judgement.outcome, Outcome::Equal, "{} {}", gold, completion);
+            }
+        }
+    }
+
+    #[test]
+    fn a_value_equals_itself(a in value()) {
+        let judgement = MathConfig::reference().verify(&format!("${a}$"), &format!("\\boxed{{{a} + 0}}"));
+        prop_assert_eq!(judgement.outcome, Outcome::Equal);
+    }
+
+    #[test]
+    fn values_are_equal_both_ways(a in value(), b in value()) {
+        let config = MathConfig::reference();
+        let [one, other] = [(&a, &b), (&b, &a)].map(|(gold, answer)| {
+            config.verify(&format!("${gold}$"), &format!("\\boxed{{{answer}}}")).outcome.verdict()
+        });
+        prop_assert_eq!(one, other);
+    }
+}
+
+#[test]
+fn long_texts_cost_linear_time() {
+    // Each would take quadratic time of a rule that looks ahead from every place.
+    for unit in [
+        "$",
+        "$x",
+        "\\[",
+        "\\( ",
+        "\\boxed{",
+        "answer ",
+        "final answer ",
+        "1 ",
+        "1+",
+        "=1 ",
+        "{",
+        " [",
+        "1,000",
+        "-\\frac{1",
+        "answer:=",
+        "\\boxed{1}, ",
+    ] {
+        let text = unit.repeat(100_000 / unit.len());
+        bounded("$1$", &text);
+        bounded(&text, "\\boxed{1}");
+    }
+}
+
+#[test]
+fn towers_are_cheap() {
+    for tower in [
+        "9^{9^{9^9}}",
+        "2003^{2002^{2001}}",
+        "(10^{10})!",
+        "((99!)!)!",
+        "\\binom{10^{9}}{10^{8}}",
+    ] {
+        bounded(&format!("${tower}$"), &format!("\\boxed{{{tower}+1}}"));
+    }
+}
