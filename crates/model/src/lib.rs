@@ -4,6 +4,7 @@
 //! - [`Decoder`]: the layers. [`Decoder::advance`] samples over a [`KvCache`], and [`Decoder::forward`] stores a
 //!   [`Tape`] for gradients.
 //! - `cpu`: the layers on a CPU, with the functions of [`kernels`]. `cuda`: the layers on a GPU.
+//! - `mixers`: attention and recurrent layers, a folder for each kind.
 //! - [`Export`]: a model with its adapter merged in, for other programs.
 //! - [`Adapter`]: the weights of LoRA. [`Distribution`]: how tokens are drawn from logits.
 
@@ -21,6 +22,7 @@ mod kv;
 mod load;
 mod memory;
 mod merged;
+mod mixers;
 mod packed_rows;
 mod ranked;
 mod shared;

@@ -1,17 +1,16 @@
 //! Loads a model's weights, and packs them for the kernels of a CPU or a GPU.
 
-mod mixers;
-
 use std::sync::{Arc, Mutex};
 
 use candle_core::Tensor;
 use half::bf16;
 
 use crate::{
-    cpu::{CpuLayer, CpuLinear, CpuMixer, CpuModel, CpuNorm, Matrix},
+    cpu::{CpuLayer, CpuLinear, CpuModel, CpuNorm, Matrix},
     cuda::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight},
     decoder::Body,
     kernels::matmul::{Format, fastest_format},
+    mixers::CpuMixer,
 };
 use tina_model_files::{
     Dtype, ModelError, Result,
@@ -96,11 +95,11 @@ pub fn gpu_memory(device: &str) -> Option<crate::GpuMemory> {
 
 /// Converts weights into the form that the device computes with.
 pub(crate) struct Loader<'a> {
-    config: &'a ModelConfig,
+    pub(crate) config: &'a ModelConfig,
     weights: &'a dyn Weights,
-    options: &'a LoadOptions,
+    pub(crate) options: &'a LoadOptions,
     /// Whether weights are also packed for gradients.
-    pack_twice: bool,
+    pub(crate) pack_twice: bool,
 }
 
 /// The number of weights of the largest model that a learner on a CPU packs twice. Larger models pack each matrix for
@@ -380,7 +379,7 @@ impl<'a> Loader<'a> {
         Ok(Some(to_blocks(&weight, format)?))
     }
 
-    fn tensor(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
+    pub(crate) fn tensor(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
         Ok(in_f32(&self.weights.load(name, shape)?)?)
     }
 

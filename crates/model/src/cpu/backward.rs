@@ -88,19 +88,19 @@ impl LayerGradients {
 }
 
 /// The inputs for the gradients of one layer.
-pub(super) struct LayerBackward<'a> {
-    pub(super) model: &'a CpuModel,
-    pub(super) layer: &'a CpuLayer,
-    pub(super) activations: &'a Activations,
+pub(crate) struct LayerBackward<'a> {
+    pub(crate) model: &'a CpuModel,
+    pub(crate) layer: &'a CpuLayer,
+    pub(crate) activations: &'a Activations,
     pub(super) lora: &'a LayerLora<'a>,
     /// The angles for each rotation of the model.
-    pub(super) turns: &'a [Turns],
-    pub(super) segments: &'a [Segment],
+    pub(crate) turns: &'a [Turns],
+    pub(crate) segments: &'a [Segment],
 }
 
 impl CpuNorm {
     /// Computes the gradient of x from that of the normed rows.
-    pub(super) fn run_backward(&self, x: &[f32], d: &[f32], d_x: &mut Vec<f32>) {
+    pub(crate) fn run_backward(&self, x: &[f32], d: &[f32], d_x: &mut Vec<f32>) {
         sized(d_x, x.len());
         rows::rms_norm_backward(x, &self.weight, self.eps, d, d_x);
     }
@@ -173,7 +173,7 @@ impl LayerBackward<'_> {
     }
 
     /// Prepares the gradients of a linear layer with the input `x`. The gradient of x is added to `add`.
-    pub(super) fn linear<'b>(
+    pub(crate) fn linear<'b>(
         &'b self,
         module: LoraModule,
         x: &'b [f32],
@@ -188,7 +188,7 @@ impl LayerBackward<'_> {
     }
 }
 
-pub(super) struct LinearBackward<'a> {
+pub(crate) struct LinearBackward<'a> {
     layer: &'a LayerBackward<'a>,
     module: LoraModule,
     /// The layer's input, `[rows, inner]`.
@@ -201,7 +201,7 @@ impl LinearBackward<'_> {
     /// B to `sums`.
     ///
     /// With u = s dY B and t = s dropout(x) Aᵀ: dB = dYᵀ t, dA = uᵀ dropout(x), dx = dY W + dropout(u A).
-    pub(super) fn run(
+    pub(crate) fn run(
         &self,
         d: &[f32],
         sums: &mut LayerGradients,

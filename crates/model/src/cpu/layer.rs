@@ -37,7 +37,7 @@ pub(crate) struct LayerContext<'a> {
 
 impl CpuNorm {
     /// Writes the normed rows of x `[rows, width]` to `out`.
-    pub(super) fn run(&self, x: &[f32], out: &mut Vec<f32>) {
+    pub(crate) fn run(&self, x: &[f32], out: &mut Vec<f32>) {
         sized(out, x.len());
         rows::rms_norm(x, &self.weight, self.eps, out, None);
     }
@@ -95,14 +95,14 @@ impl CpuModel {
 }
 
 /// A frozen linear layer with its LoRA pair, if the adapter has one.
-pub(super) struct AdaptedLinear<'a> {
+pub(crate) struct AdaptedLinear<'a> {
     linear: &'a CpuLinear,
     module: LoraModule,
     lora: Option<&'a LayerLora<'a>>,
 }
 
 impl CpuLayer {
-    pub(super) fn linear<'a>(
+    pub(crate) fn linear<'a>(
         &'a self,
         module: LoraModule,
         lora: Option<&'a LayerLora<'a>>,
@@ -136,7 +136,7 @@ impl AdaptedLinear<'_> {
     }
 
     /// out = x Wᵀ + b + low Bᵀ + add, `[rows, outer]`.
-    pub(super) fn forward(
+    pub(crate) fn forward(
         &self,
         x: Operand<'_>,
         low: &mut Vec<f32>,

@@ -2,18 +2,19 @@
 //!
 //! - `layer`: one layer forward, for sampling and learning
 //! - `backward`: the gradients of one layer, from its stored activations
-//! - `attention`, `delta_net`, `convolution`: the part of a layer in which tokens see each other, forward and backward
 //! - `sampling`: passes over rows of prompts and tokens of slots
 //! - `sampled_rows`: what learning takes from sampling
 //! - `tape`: learning passes; `vocabulary`: log-probs and their gradient
 //! - `buffers`: the memory of passes, allocated once
+//!
+//! `crate::mixers` has the part of a layer in which tokens see each other.
+//!
+//! Rows come in three forms. `wide` rows are f32. `half` rows are the same rounded to bf16, for products with bf16 weights. `low`
+//! rows are x Aᵀ, the low-rank product of a LoRA pair. `turns` are the angles of the rotary embedding.
 
-mod attention;
-mod backward;
+pub(crate) mod backward;
 mod buffers;
-mod convolution;
-mod delta_net;
-mod layer;
+pub(crate) mod layer;
 mod sampled_rows;
 mod sampling;
 mod tape;
@@ -33,6 +34,7 @@ use crate::{
         memory::sized,
         rows,
     },
+    mixers::{CpuMixer, attention::CpuAttention, recurrent::CpuConvolution},
 };
 use tina_model_files::{
     Result,
@@ -43,9 +45,7 @@ use tina_model_files::{
 
 pub(crate) use backward::LayerGradients;
 pub(crate) use buffers::{Activations, Pool, Scratch, Workspace, lock};
-pub(crate) use convolution::CpuConvolution;
-pub(crate) use delta_net::CpuDeltaNet;
-use layer::Attend;
+pub(crate) use layer::Attend;
 pub(crate) use sampled_rows::SampledRows;
 pub(crate) use tape::CpuTape;
 
@@ -78,25 +78,6 @@ pub(crate) struct CpuLayer {
     /// In the order of [`LoraModule::ALL`].
     pub(crate) linears: [CpuLinear; 7],
     pub(crate) mixer: CpuMixer,
-}
-
-/// The part of a layer in which its tokens see each other.
-#[derive(Debug)]
-pub(crate) enum CpuMixer {
-    Attention(CpuAttention),
-    DeltaNet(Box<CpuDeltaNet>),
-    Convolution(CpuConvolution),
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CpuAttention {
-    /// The layer's index among those with attention.
-    pub(crate) index: usize,
-    pub(crate) rotation: usize,
-    /// Whether the q projection also computes gates for the result.
-    pub(crate) gated: bool,
-    /// The number of tokens that a token sees, including itself.
-    pub(crate) window: usize,
 }
 
 /// The weight of an RMSNorm.
@@ -142,7 +123,7 @@ impl CpuLinear {
     }
 
     /// W, packed for `x W`. If the layer doesn't store that form, it is packed now into `room`.
-    fn for_gradients<'a>(&'a self, room: &'a mut Option<Frozen>) -> &'a Frozen {
+    pub(crate) fn for_gradients<'a>(&'a self, room: &'a mut Option<Frozen>) -> &'a Frozen {
         match &self.backward {
             Some(packed) => packed,
             None => self.forward.transpose(room),
@@ -150,7 +131,7 @@ impl CpuLinear {
     }
 
     /// Computes x Wᵀ without an adapter.
-    fn project(&self, x: Operand<'_>, out: &mut Vec<f32>) {
+    pub(crate) fn project(&self, x: Operand<'_>, out: &mut Vec<f32>) {
         sized(
             out,
             x.wide.len() / self.forward.inner() * self.forward.columns(),
@@ -263,9 +244,9 @@ impl<'a> LayerLora<'a> {
 
 /// The rows that a product reads, in f32 and in the product's own type.
 #[derive(Clone, Copy)]
-struct Operand<'a> {
+pub(crate) struct Operand<'a> {
     wide: &'a [f32],
-    rows: Rows<'a>,
+    pub(crate) rows: Rows<'a>,
 }
 
 impl CpuModel {
@@ -323,7 +304,7 @@ impl CpuModel {
         Operand { wide, rows }
     }
 
-    fn operand<'a>(&self, wide: &'a [f32], half: &'a mut Vec<bf16>) -> Operand<'a> {
+    pub(crate) fn operand<'a>(&self, wide: &'a [f32], half: &'a mut Vec<bf16>) -> Operand<'a> {
         if let Some(half) = self.rounded(wide.len(), half) {
             to_bf16(wide, half);
         }
@@ -345,7 +326,7 @@ impl CpuModel {
     }
 
     /// Rotates all heads of x `[rows, heads * width]` by the angles of their rows, or back if `sign` is −1.
-    fn turn(&self, x: &mut [f32], angles: &Angles, sign: f32) {
+    pub(crate) fn turn(&self, x: &mut [f32], angles: &Angles, sign: f32) {
         let stride = x.len().checked_div(angles.rows).unwrap_or(0);
         let (cos, sin) = (&angles.cos, &angles.sin);
         rows::rotate_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);

@@ -10,45 +10,22 @@ use super::{
     dropout::Rows,
     gpu::{Argument, Buffer},
     products::{Factors, Out, Shape},
-    sampling::{Gate, Pass},
+    sampling::Pass,
     tape::{Activations, Back, CudaTape},
     vocabulary::Scored,
-    weights::{CudaAttention, CudaMixer, PairPlace},
+    weights::PairPlace,
 };
 use crate::{
     adapter::Adapter,
     cpu::{Turns, lock},
-    kernels::attention::Heads,
+    mixers::CudaMixer,
 };
 use tina_model_files::{Result, config::Activation};
 
-/// `Packed` of `attend_back.cu`.
-#[repr(C)]
-struct Packed {
-    q: u64,
-    kv: u64,
-    d: u64,
-    sums: u64,
-    places: u64,
-    pitch: i32,
-    heads: i32,
-    kv_heads: i32,
-    window: i32,
-}
-
-/// `Turned` of `rotate_back.cu`.
-#[repr(C)]
-struct Turned([u64; 3]);
-
-// SAFETY: these are the fields of the C struct, in the same order.
-unsafe impl Argument for Packed {}
-// SAFETY: as above.
-unsafe impl Argument for Turned {}
-
-pub(super) struct Backward<'a, 'p> {
-    pub(super) pass: Pass<'p>,
-    tape: &'a CudaTape,
-    pub(super) at: Back,
+pub(crate) struct Backward<'a, 'p> {
+    pub(crate) pass: Pass<'p>,
+    pub(crate) tape: &'a CudaTape,
+    pub(crate) at: Back,
     /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and then Bᵀ.
     gradients: &'a Buffer<f32>,
     /// The s in s B.
@@ -178,84 +155,6 @@ impl Backward<'_, '_> {
         self.pass.gpu.launch("rms_norm_back", grid, 128, &arguments)
     }
 
-    /// Replaces the gradient of gated rows in `dx` by that of attention's result, and computes that of the gates.
-    fn gates(&self, gate: &Gate, own: &Activations, inner: usize, pitch: i32) -> Result<()> {
-        let Back { dx, qkv, .. } = self.at;
-        let arguments: [&dyn Argument; 6] =
-            [gate, &own.ungated, &dx, &pitch, &qkv, &(inner as i32)];
-        let grid = [self.pass.step.rows, inner.div_ceil(1024), 1];
-        self.pass.gpu.launch("gate_back", grid, 128, &arguments)
-    }
-
-    /// Computes the gradient of the product of q, k and v from that of attention's result in `dx`.
-    fn attention(
-        &self,
-        attention: &CudaAttention,
-        layer: &CudaLayer,
-        own: &Activations,
-        low: usize,
-    ) -> Result<()> {
-        let Heads {
-            queries,
-            keys,
-            width,
-        } = self.pass.heads;
-        let (Back { dx, sums, qkv, .. }, heads) = (self.at, self.at.heads);
-        let (gpu, rows) = (self.pass.gpu, self.pass.step.rows);
-        let [queries_i, keys_i, width_i] = [queries, keys, width].map(|n| n as i32);
-        let pitch = (queries * width + low) as i32;
-        if attention.gated {
-            self.gates(
-                &self.pass.gate(layer, attention),
-                own,
-                queries * width,
-                pitch,
-            )?;
-        }
-        let arguments: [&dyn Argument; 8] = [
-            &own.totals,
-            &own.ungated,
-            &dx,
-            &sums,
-            &pitch,
-            &queries_i,
-            &width_i,
-            &(rows as i32),
-        ];
-        let grid = [(rows * queries).div_ceil(4), 1, 1];
-        gpu.launch("attend_sums", grid, 128, &arguments)?;
-
-        let packed = Packed {
-            q: own.q,
-            kv: own.kv,
-            d: dx,
-            sums,
-            places: self.pass.step.at.places,
-            pitch,
-            heads: queries_i,
-            kv_heads: keys_i,
-            window: attention.window.unwrap_or(0),
-        };
-        let parts = width.div_ceil(128);
-        let [(key_tiles, key_count), (query_tiles, query_count)] = self.tape.plan.back;
-        let [dq, dk, dv] = heads;
-        let arguments: [&dyn Argument; 4] = [&packed, &key_tiles, &dk, &dv];
-        let kernel = format!("attend_keys_back_{width}");
-        gpu.launch(&kernel, [queries, key_count, parts], 256, &arguments)?;
-        let arguments: [&dyn Argument; 3] = [&packed, &query_tiles, &dq];
-        let kernel = format!("attend_queries_back_{width}");
-        gpu.launch(&kernel, [queries, query_count, parts], 256, &arguments)?;
-
-        let at = &self.pass.step.at;
-        let model = self.pass.heads_of(layer, attention);
-        let turned = Turned(heads);
-        let arguments: [&dyn Argument; 7] = [
-            &turned, &at.qkv, &model, &at.places, &qkv, &queries_i, &keys_i,
-        ];
-        let grid = [(rows * (queries + 2 * keys)).div_ceil(4), 1, 1];
-        gpu.launch(&format!("rotate_back_{width}"), grid, 128, &arguments)
-    }
-
     /// Computes the gradient of a product's input x in `dx` from `d`, that of its result, and the gradients of its
     /// pairs. Returns the number of columns after those of x.
     fn linear(
@@ -378,6 +277,6 @@ impl Backward<'_, '_> {
 }
 
 /// The address of the bf16 with this index.
-pub(super) fn bf16_at(start: u64, index: usize) -> u64 {
+pub(crate) fn bf16_at(start: u64, index: usize) -> u64 {
     start + (index * size_of::<bf16>()) as u64
 }

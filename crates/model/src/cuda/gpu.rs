@@ -45,7 +45,7 @@ pub struct Gpu {
 ///
 /// # Safety
 /// The type has the size and the fields of the kernel's parameter.
-pub(super) unsafe trait Argument {}
+pub(crate) unsafe trait Argument {}
 
 // SAFETY: `int`.
 unsafe impl Argument for i32 {}
@@ -168,7 +168,7 @@ impl Gpu {
 
     /// Launches a kernel with `grid` blocks. Its addresses must be those of [`Buffer`]s. These may be dropped before it
     /// ends, because their memory is freed on the same stream.
-    pub(super) fn launch(
+    pub(crate) fn launch(
         &self,
         name: &str,
         grid: [usize; 3],
@@ -239,7 +239,7 @@ impl Gpu {
     }
 
     /// Sets bytes of a [`Buffer`] to 0.
-    pub(super) fn zero(&self, at: u64, bytes: usize) -> Result<()> {
+    pub(crate) fn zero(&self, at: u64, bytes: usize) -> Result<()> {
         let stream = self.stream()?.cu_stream();
         // SAFETY: the memory is freed after this.
         Ok(unsafe { result::memset_d8_async(at, 0, bytes, stream) }?)
@@ -309,7 +309,7 @@ impl<T: DeviceRepr> Buffer<T> {
     }
 
     /// Creates a buffer with these values.
-    pub(super) fn of(gpu: &Gpu, values: &[T]) -> Result<Self> {
+    pub(crate) fn of(gpu: &Gpu, values: &[T]) -> Result<Self> {
         let mut buffer = Self::new(gpu, values.len())?;
         buffer.write(values)?;
         Ok(buffer)

@@ -10,12 +10,14 @@
 //! - `tape`: learning passes; `packed`: their inputs for the GPU; `vocabulary`: log-probs and their gradient;
 //!   `backward`: the gradients of layers; `gradients`: their sum over passes; `dropout`
 //! - `sampling_memory`: how much memory sampling passes take
-//! - `recurrent`, `recurrent_back`: layers without attention
 //! - `speed`: measures how fast the GPU copies and multiplies
 //! - `*.cu`: kernels, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
+//!
+//! `crate::mixers` has attention and recurrent layers. `half` rows are bf16, `low` columns are x Aᵀ of a LoRA pair, and `turns`
+//! are the angles of the rotary embedding.
 
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
-mod backward;
+pub(crate) mod backward;
 #[allow(unsafe_code, reason = "as above")]
 mod blocks;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
@@ -24,7 +26,7 @@ mod drawing;
 #[allow(unsafe_code, reason = "as above")]
 mod dropout;
 #[allow(unsafe_code, reason = "the driver is C")]
-mod gpu;
+pub(crate) mod gpu;
 mod gradients;
 mod graphs;
 #[allow(unsafe_code, reason = "the driver is C")]
@@ -37,16 +39,12 @@ mod pages;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod products;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
-mod recurrent;
-#[allow(unsafe_code, reason = "as above")]
-mod recurrent_back;
-#[allow(unsafe_code, reason = "as above")]
-mod sampling;
+pub(crate) mod sampling;
 mod sampling_memory;
 mod speed;
-mod tape;
+pub(crate) mod tape;
 mod vocabulary;
-mod weights;
+pub(crate) mod weights;
 mod workspace;
 
 use std::sync::{Arc, Mutex, Weak};
@@ -58,8 +56,6 @@ pub(crate) use gradients::CudaGradients;
 use graphs::Graphs;
 pub(crate) use pages::CudaPages;
 use products::Products;
-use recurrent::CudaRecurrent;
-pub(crate) use recurrent::{HostDeltaNet, HostRecurrent};
 pub(crate) use sampling::PassRows;
 pub use speed::GpuSpeed;
 pub(crate) use tape::CudaTape;
@@ -67,6 +63,7 @@ use tape::Spare;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 use workspace::Workspace;
 
+use crate::mixers::recurrent::gpu::CudaRecurrent;
 use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 
 /// A model's frozen weights on a GPU.

@@ -2,11 +2,11 @@
 
 use super::{
     gpu::{Buffer, Gpu},
-    recurrent::run_words,
     workspace::{Addresses, Step, prefill_tiles},
 };
 use crate::{
     kernels::attention::{Heads, PAGE, Segment},
+    mixers::recurrent::gpu::run_words,
     packed_rows::PackedRows,
 };
 use tina_model_files::{Result, config::ModelConfig};
@@ -16,14 +16,14 @@ const HELD: usize = 128;
 
 /// The inputs that all launches of a pass share.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// The pass's step, without the addresses of activations.
     pub(super) step: Step,
     pub(super) pages: usize,
     /// The number of tokens in the longest sequence.
     pub(super) longest: usize,
     /// The address and number of tiles, for the gradients of keys and of queries.
-    pub(super) back: [(u64, usize); 2],
+    pub(crate) back: [(u64, usize); 2],
     _inputs: Buffer<i32>,
     _states: PromptStates,
 }

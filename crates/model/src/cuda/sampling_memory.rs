@@ -4,12 +4,12 @@ use half::bf16;
 
 use super::{
     CudaModel,
-    recurrent::RecurrentWidths,
     sampling::{SLICE, SPLIT},
     weights::{low_columns, mixer_columns},
     workspace::padded,
 };
 use crate::decoder::PREFILL_ROWS;
+use crate::mixers::recurrent::gpu::RecurrentWidths;
 use tina_model_files::{config::ModelConfig, lora::LoraConfig};
 
 const F32: usize = size_of::<f32>();

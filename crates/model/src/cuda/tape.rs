@@ -13,8 +13,6 @@ use super::{
     gpu::{Buffer, Gpu},
     packed::Plan,
     products::Products,
-    recurrent::{RecurrentRows, RecurrentWidths},
-    recurrent_back::RecurrentBack,
     sampling::{Pass, SLICE, TILE},
     vocabulary::Scored,
     weights::{PRODUCTS, low_columns, mixer_columns, product_columns},
@@ -26,6 +24,8 @@ use crate::{
     dropout::Dropout,
     kernels::attention::{Heads, PAGE},
     memory::{PassMemory, PassShape, gpu_weight_bytes},
+    mixers::recurrent::gpu::{RecurrentRows, RecurrentWidths},
+    mixers::recurrent::gpu_backward::RecurrentBack,
     packed_rows::PackedRows,
     tape::KeptLast,
 };
@@ -37,7 +37,7 @@ pub(crate) struct CudaTape {
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) kept: bool,
     pub(crate) scored: Option<Scored>,
-    pub(super) plan: Plan,
+    pub(crate) plan: Plan,
     /// The input of each layer, `[rows, hidden]` in f32, and the result of the last one.
     pub(super) stream: Vec<u64>,
     /// The activations of each layer. Layers from `whole_from` on have their own memory.
@@ -50,7 +50,7 @@ pub(crate) struct CudaTape {
 
 /// Divides memory into places, one after the other.
 #[derive(Debug, Default)]
-pub(super) struct Places(u64);
+pub(crate) struct Places(u64);
 
 impl Places {
     /// Begins at an address.
@@ -58,7 +58,7 @@ impl Places {
         Self(start)
     }
 
-    pub(super) fn take<T>(&mut self, n: usize) -> u64 {
+    pub(crate) fn take<T>(&mut self, n: usize) -> u64 {
         let at = self.0;
         self.0 = (at + (n * size_of::<T>()) as u64).next_multiple_of(256);
         at
@@ -118,17 +118,17 @@ impl Widths {
 
 /// The addresses of a layer's activations for its backward pass, `[rows, ...]`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Activations {
+pub(crate) struct Activations {
     /// The residual stream after attention.
     pub(super) middle: u64,
     /// The product before attention or a recurrent layer, if a backward pass needs it.
     pub(super) qkv: Option<u64>,
-    pub(super) q: u64,
-    pub(super) kv: u64,
-    pub(super) totals: u64,
+    pub(crate) q: u64,
+    pub(crate) kv: u64,
+    pub(crate) totals: u64,
     pub(super) mixed_rows: u64,
     /// `mixed_rows` without attention's gates.
-    pub(super) ungated: u64,
+    pub(crate) ungated: u64,
     pub(super) gate_up: u64,
     /// The results of attention and MLP before their norms.
     pub(super) results: [u64; 2],
@@ -180,18 +180,18 @@ pub(super) struct Work {
 
 /// The addresses of buffers for the backward pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Back {
+pub(crate) struct Back {
     /// The gradient of the residual stream in f32 and bf16.
     pub(super) d: u64,
     pub(super) half: u64,
     /// The gradient of a product's input.
-    pub(super) dx: u64,
+    pub(crate) dx: u64,
     /// The gradients of queries, keys and values for each query head, in f32.
-    pub(super) heads: [u64; 3],
-    pub(super) sums: u64,
+    pub(crate) heads: [u64; 3],
+    pub(crate) sums: u64,
     /// The gradient of the product of q, k and v.
-    pub(super) qkv: u64,
-    pub(super) recurrent: RecurrentBack,
+    pub(crate) qkv: u64,
+    pub(crate) recurrent: RecurrentBack,
 }
 
 impl Work {

@@ -9,7 +9,6 @@ use super::{
     CudaModel,
     blocks::CudaBlocks,
     gpu::{Buffer, Gpu},
-    recurrent::{CudaRecurrent, HostRecurrent},
 };
 use crate::{
     adapter::{Adapter, LayerPairs},
@@ -17,6 +16,8 @@ use crate::{
         bf16::{round, to_bf16},
         blocks::Blocks,
     },
+    mixers::recurrent::gpu::{CudaRecurrent, HostRecurrent},
+    mixers::{CudaMixer, attention::CudaAttention},
 };
 use tina_model_files::{
     Result,
@@ -42,34 +43,15 @@ pub(crate) struct CudaLayer {
     /// bf16.
     pub(super) input_norm: Buffer<f32>,
     pub(super) post_norm: Buffer<f32>,
-    pub(super) q_norm: Option<Buffer<f32>>,
-    pub(super) k_norm: Option<Buffer<f32>>,
+    pub(crate) q_norm: Option<Buffer<f32>>,
+    pub(crate) k_norm: Option<Buffer<f32>>,
     /// The biases of q, k and v.
-    pub(super) bias: Option<Buffer<bf16>>,
+    pub(crate) bias: Option<Buffer<bf16>>,
     /// The products in the order of [`PRODUCTS`].
-    pub(super) products: [CudaLinear; 4],
+    pub(crate) products: [CudaLinear; 4],
     /// The norms on the results of attention and MLP, if the model has them.
     pub(super) result_norms: [Option<Buffer<f32>>; 2],
     pub(super) mixer: CudaMixer,
-}
-
-/// The part of a layer in which its tokens see each other.
-#[derive(Debug)]
-pub(super) enum CudaMixer {
-    Attention(CudaAttention),
-    Recurrent(CudaRecurrent),
-}
-
-/// The attention of a layer, without its products.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CudaAttention {
-    /// The layer's index among those with attention.
-    pub(super) index: usize,
-    pub(super) rotation: usize,
-    /// How many positions a token sees, including its own, or `None` if it sees all.
-    pub(super) window: Option<i32>,
-    /// Whether the q projection also computes gates for the result.
-    pub(super) gated: bool,
 }
 
 /// A linear layer that will be copied to the GPU.
@@ -138,7 +120,7 @@ impl CudaLayer {
 #[derive(Debug)]
 pub(crate) struct CudaLinear {
     pub(super) weights: CudaWeights,
-    pub(super) outer: usize,
+    pub(crate) outer: usize,
     pub(super) inner: usize,
 }
 

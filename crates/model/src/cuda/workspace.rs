@@ -6,13 +6,13 @@ use super::{
     CudaModel, CudaPages, PassRows,
     drawing::{self, Found},
     gpu::{Buffer, Gpu, sized},
-    recurrent::{RecurrentRows, RecurrentWidths, run_words},
     sampling::{SLICE, SPLIT, TILE},
     weights::mixer_columns,
 };
 use crate::{
     cpu::{Angles, Turns},
     kernels::attention::{Heads, PAGE, Span},
+    mixers::recurrent::gpu::{RecurrentRows, RecurrentWidths, run_words},
 };
 use tina_model_files::{ModelError, Result};
 
@@ -55,36 +55,36 @@ pub(super) struct Workspace {
 
 /// Everything that launches of a pass depend on, except for weights and pages. Equal steps have the same launches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Step {
-    pub(super) rows: usize,
+pub(crate) struct Step {
+    pub(crate) rows: usize,
     /// The number of rows at the end whose sequences have one token each, and rows without a token behind them.
-    pub(super) decoding: usize,
+    pub(crate) decoding: usize,
     /// The number of attention tiles over the other rows.
-    pub(super) tiles: usize,
+    pub(crate) tiles: usize,
     /// The number of splits of the longest sequence with one token.
-    pub(super) splits: usize,
+    pub(crate) splits: usize,
     /// The number of pages in each table.
-    pub(super) table: usize,
+    pub(crate) table: usize,
     /// The number of rows whose logits are wanted.
     pub(super) wanted: usize,
     /// The number of pages that begin as copies of others.
-    pub(super) forks: usize,
+    pub(crate) forks: usize,
     /// The number of sequences, if the model has recurrent layers.
-    pub(super) runs: usize,
+    pub(crate) runs: usize,
     /// The address and size of the prompts' states in a learning pass.
-    pub(super) prompt_states: (u64, usize),
-    pub(super) at: Addresses,
+    pub(crate) prompt_states: (u64, usize),
+    pub(crate) at: Addresses,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Addresses {
-    pub(super) places: u64,
-    pub(super) tiles: u64,
+pub(crate) struct Addresses {
+    pub(crate) places: u64,
+    pub(crate) tiles: u64,
     pub(super) asked: u64,
     pub(super) tokens: u64,
-    pub(super) tables: u64,
+    pub(crate) tables: u64,
     pub(super) wanted: u64,
-    pub(super) turns: TurnTables,
+    pub(crate) turns: TurnTables,
     /// The residual stream before a layer, after its attention, and after the layer.
     pub(super) h: u64,
     pub(super) middle: u64,
@@ -92,11 +92,11 @@ pub(super) struct Addresses {
     pub(super) x: u64,
     /// The result of attention, after and before its gates. Both may have the same address.
     pub(super) mixed_rows: u64,
-    pub(super) ungated: u64,
-    pub(super) qkv: u64,
-    pub(super) q: u64,
-    pub(super) mixed: u64,
-    pub(super) weights: u64,
+    pub(crate) ungated: u64,
+    pub(crate) qkv: u64,
+    pub(crate) q: u64,
+    pub(crate) mixed: u64,
+    pub(crate) weights: u64,
     pub(super) gate_up: u64,
     /// The results of attention and MLP before their norms.
     pub(super) results: [u64; 2],
@@ -105,32 +105,32 @@ pub(super) struct Addresses {
     pub(super) logits: u64,
     pub(super) drawn: u64,
     /// For a backward pass, and else 0. See `rotate.cu`, `prefill.cu` and `fork.cu`.
-    pub(super) kv: u64,
-    pub(super) totals: u64,
-    pub(super) forks: u64,
+    pub(crate) kv: u64,
+    pub(crate) totals: u64,
+    pub(crate) forks: u64,
     /// The sequences for recurrent layers, as in `recurrent.cuh`, and the buffers of these layers.
-    pub(super) runs: u64,
-    pub(super) recurrent: RecurrentRows,
+    pub(crate) runs: u64,
+    pub(crate) recurrent: RecurrentRows,
 }
 
 /// The addresses of cosines and sines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct TurnTables {
+pub(crate) struct TurnTables {
     /// The tables of keys and of queries for the first rotation.
     first: [u64; 2],
     /// The distance from one rotation's table to the next in bytes.
     pitch: u64,
     positions: usize,
     /// The number of rotated pairs in a head.
-    pub(super) half: usize,
+    pub(crate) half: usize,
 }
 
 impl TurnTables {
-    pub(super) fn keys(&self, rotation: usize) -> u64 {
+    pub(crate) fn keys(&self, rotation: usize) -> u64 {
         self.first[0] + rotation as u64 * self.pitch
     }
 
-    pub(super) fn queries(&self, rotation: usize) -> u64 {
+    pub(crate) fn queries(&self, rotation: usize) -> u64 {
         self.first[1] + rotation as u64 * self.pitch
     }
 }

@@ -3,16 +3,16 @@
 
 use std::ops::Range;
 
-use super::{
+use crate::cpu::{
     Activations, Attend, CpuLayer, CpuModel, Operand, Workspace,
     backward::{LayerBackward, LayerGradients},
     layer::LayerContext,
-    sized,
 };
 use crate::kernels::{
     delta_net::{Convolution, previous_rows},
     elementwise::multiply,
     matmul::Add,
+    memory::sized,
 };
 use tina_model_files::{
     Result,
@@ -30,7 +30,7 @@ pub(crate) struct CpuConvolution {
 impl CpuModel {
     /// Computes C ∗ convolution(B ∗ x) of the normed rows into `a.mixed`. B, C and x have the places of queries, keys
     /// and values.
-    pub(super) fn gated_convolution(
+    pub(crate) fn gated_convolution(
         &self,
         layer: &CpuLayer,
         convolution: &CpuConvolution,
@@ -55,7 +55,7 @@ impl CpuModel {
 
 impl LayerBackward<'_> {
     /// Computes the gradient of the layer's normed input, `back.normed`, from that of the result, `back.mixed`.
-    pub(super) fn gated_convolution(
+    pub(crate) fn gated_convolution(
         &self,
         convolution: &CpuConvolution,
         sums: &mut LayerGradients,

@@ -5,16 +5,16 @@
 
 use std::ops::Range;
 
-use super::{
-    Activations, Attend, CpuConvolution, CpuLayer, CpuLinear, CpuModel, CpuNorm, Operand,
-    Workspace,
+use super::CpuConvolution;
+use crate::cpu::{
+    Activations, Attend, CpuLayer, CpuLinear, CpuModel, CpuNorm, Operand, Workspace,
     backward::{LayerBackward, LayerGradients},
     layer::LayerContext,
-    sized,
 };
 use crate::kernels::{
     delta_net::{self, Decay, DeltaHeads, DeltaRows, gates, gates_backward, previous_rows},
     matmul::{Add, Then, product},
+    memory::sized,
     rows::{self, Activation},
 };
 use tina_model_files::{
@@ -53,7 +53,7 @@ impl CpuNorm {
 
 impl CpuModel {
     /// Computes the net for the normed rows `x`. The result is `a.mixed`.
-    pub(super) fn delta_net(
+    pub(crate) fn delta_net(
         &self,
         layer: &CpuLayer,
         net: &CpuDeltaNet,
@@ -110,7 +110,7 @@ impl CpuDeltaNet {
 
 impl LayerBackward<'_> {
     /// Computes the gradient of the layer's normed input, `back.normed`, from that of the net's result, `back.mixed`.
-    pub(super) fn delta_net(
+    pub(crate) fn delta_net(
         &self,
         net: &CpuDeltaNet,
         sums: &mut LayerGradients,

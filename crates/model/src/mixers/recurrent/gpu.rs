@@ -7,7 +7,7 @@
 
 use half::bf16;
 
-use super::{
+use crate::cuda::{
     gpu::{Argument, Buffer, Gpu},
     sampling::{Operand, Pass},
     weights::HostLinear,
@@ -16,15 +16,15 @@ use crate::kernels::delta_net::{Decay, DeltaHeads};
 use tina_model_files::{ModelError, Result, config::ModelConfig};
 
 /// The widths of keys and values that the kernels support.
-pub(super) const HEAD: usize = 128;
+pub(crate) const HEAD: usize = 128;
 /// The number of blocks that share the state of a head.
-pub(super) const PARTS: usize = 4;
+pub(crate) const PARTS: usize = 4;
 /// The number of channels of a row in a block of the convolution kernels.
-pub(super) const CHANNELS: usize = 512;
+pub(crate) const CHANNELS: usize = 512;
 
 /// `Convolution` of `recurrent.cuh`.
 #[repr(C)]
-pub(super) struct Convolution {
+pub(crate) struct Convolution {
     x: u64,
     weight: u64,
     rows: u64,
@@ -37,7 +37,7 @@ pub(super) struct Convolution {
 
 /// `DeltaNet` of `delta_net.cuh`.
 #[repr(C)]
-pub(super) struct DeltaNet {
+pub(crate) struct DeltaNet {
     x: u64,
     gates: u64,
     decay: u64,
@@ -55,7 +55,7 @@ unsafe impl Argument for DeltaNet {}
 
 /// The words of a `Run` in `recurrent.cuh`: the first row and number of rows of a sequence, the same for its prompt,
 /// and the address of the state.
-pub(super) fn run_words(rows: [usize; 4], state: u64) -> [i32; 6] {
+pub(crate) fn run_words(rows: [usize; 4], state: u64) -> [i32; 6] {
     let [first, count, prompt, prompt_count] = rows.map(|n| n as i32);
     let state = [state as i32, (state >> 32) as i32];
     [first, count, prompt, prompt_count, state[0], state[1]]
@@ -83,26 +83,26 @@ pub(crate) struct HostDeltaNet {
 
 /// The recurrent part of a layer, without its products.
 #[derive(Debug)]
-pub(super) struct CudaRecurrent {
+pub(crate) struct CudaRecurrent {
     /// `[taps, channels]`
     weight: Buffer<f32>,
     taps: usize,
-    pub(super) channels: usize,
+    pub(crate) channels: usize,
     state: usize,
-    pub(super) net: Option<CudaDeltaNet>,
+    pub(crate) net: Option<CudaDeltaNet>,
 }
 
 /// The delta net that follows a convolution.
 #[derive(Debug)]
-pub(super) struct CudaDeltaNet {
-    pub(super) heads: DeltaHeads,
+pub(crate) struct CudaDeltaNet {
+    pub(crate) heads: DeltaHeads,
     /// The factors of the value heads, then the biases before the softplus.
     decay: Buffer<f32>,
-    pub(super) norm: Buffer<bf16>,
+    pub(crate) norm: Buffer<bf16>,
 }
 
 impl CudaRecurrent {
-    pub(super) fn new(gpu: &Gpu, host: &HostRecurrent) -> Result<Self> {
+    pub(crate) fn new(gpu: &Gpu, host: &HostRecurrent) -> Result<Self> {
         let channels = host.weight.len() / host.taps;
         let tap = |tap: usize| (0..channels).map(move |c| host.weight[c * host.taps + tap]);
         let weight: Vec<f32> = (0..host.taps).flat_map(tap).collect();
@@ -123,7 +123,7 @@ impl CudaRecurrent {
     }
 
     /// Refuses delta nets that the kernels don't support.
-    pub(super) fn check(config: &ModelConfig) -> Result<()> {
+    pub(crate) fn check(config: &ModelConfig) -> Result<()> {
         let Some(heads) = config.delta_heads() else {
             return Ok(());
         };
@@ -140,14 +140,14 @@ impl CudaRecurrent {
 
 /// The number of floats for a row in the buffers of recurrent layers, or 0 if the model has none.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RecurrentWidths {
-    pub(super) convolved: usize,
+pub(crate) struct RecurrentWidths {
+    pub(crate) convolved: usize,
     /// The results of a delta net.
-    pub(super) results: usize,
+    pub(crate) results: usize,
 }
 
 impl RecurrentWidths {
-    pub(super) fn of(config: &ModelConfig) -> Self {
+    pub(crate) fn of(config: &ModelConfig) -> Self {
         let Some(net) = &config.recurrent else {
             return Self::default();
         };
@@ -160,14 +160,14 @@ impl RecurrentWidths {
 
 /// The addresses of these buffers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct RecurrentRows {
-    pub(super) convolved: u64,
-    pub(super) results: u64,
+pub(crate) struct RecurrentRows {
+    pub(crate) convolved: u64,
+    pub(crate) results: u64,
 }
 
 impl Pass<'_> {
     /// Computes the input of the next product from the first one, whose rows have `pitch` floats.
-    pub(super) fn recurrent(
+    pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,
         pitch: usize,
@@ -203,7 +203,7 @@ impl Pass<'_> {
     }
 
     /// The convolution over the first product, or over b * x in LFM2.
-    pub(super) fn convolution(&self, layer: &CudaRecurrent, pitch: usize) -> Convolution {
+    pub(crate) fn convolution(&self, layer: &CudaRecurrent, pitch: usize) -> Convolution {
         let at = &self.step.at;
         let (x, pitch) = match layer.net {
             Some(_) => (at.qkv, pitch),
@@ -230,7 +230,7 @@ impl Pass<'_> {
         }
     }
 
-    pub(super) fn heads_of_net(
+    pub(crate) fn heads_of_net(
         &self,
         layer: &CudaRecurrent,
         net: &CudaDeltaNet,
@@ -251,7 +251,7 @@ impl Pass<'_> {
     }
 
     /// Computes b * x for LFM2.
-    pub(super) fn gate_inputs(&self, layer: &CudaRecurrent) -> Result<()> {
+    pub(crate) fn gate_inputs(&self, layer: &CudaRecurrent) -> Result<()> {
         let (at, width) = (&self.step.at, layer.channels);
         let convolved = at.recurrent.convolved;
         self.begin_states()?;
@@ -262,7 +262,7 @@ impl Pass<'_> {
 
     /// Computes the results of a delta net's heads. For a backward pass, `kept` and `read` are addresses for the values
     /// that `delta` stores.
-    pub(super) fn delta_net(
+    pub(crate) fn delta_net(
         &self,
         layer: &CudaRecurrent,
         net: &CudaDeltaNet,

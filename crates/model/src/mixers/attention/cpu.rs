@@ -1,14 +1,14 @@
 //! The attention of a layer, forward and backward.
 
-use super::{
-    Activations, Attend, CpuAttention, CpuLayer, CpuModel, Operand, Workspace,
+use crate::cpu::{
+    Activations, Attend, CpuLayer, CpuModel, Operand, Workspace,
     backward::{LayerBackward, LayerGradients},
     layer::LayerContext,
-    sized,
 };
 use crate::kernels::{
     attention::{self, AttentionRows},
     matmul::Add,
+    memory::sized,
     rows,
 };
 use tina_model_files::{
@@ -16,9 +16,20 @@ use tina_model_files::{
     lora::LoraModule::{K, Q, V},
 };
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CpuAttention {
+    /// The layer's index among those with attention.
+    pub(crate) index: usize,
+    pub(crate) rotation: usize,
+    /// Whether the q projection also computes gates for the result.
+    pub(crate) gated: bool,
+    /// The number of tokens that a token sees, including itself.
+    pub(crate) window: usize,
+}
+
 impl CpuModel {
     /// Computes attention of the normed rows `x` into `a.mixed`.
-    pub(super) fn attention(
+    pub(crate) fn attention(
         &self,
         layer: &CpuLayer,
         attention: &CpuAttention,
@@ -72,7 +83,7 @@ impl CpuModel {
 
 impl LayerBackward<'_> {
     /// Computes the gradient of the layer's normed input, `back.normed`, from that of attention's result, `back.mixed`.
-    pub(super) fn attention(
+    pub(crate) fn attention(
         &self,
         attention: &CpuAttention,
         sums: &mut LayerGradients,

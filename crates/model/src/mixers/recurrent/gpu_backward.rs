@@ -1,9 +1,9 @@
 //! The gradients of recurrent layers.
 
-use super::{
+use super::gpu::{CHANNELS, CudaDeltaNet, CudaRecurrent, HEAD, PARTS, RecurrentWidths};
+use crate::cuda::{
     backward::{Backward, bf16_at},
     gpu::Argument,
-    recurrent::{CHANNELS, CudaDeltaNet, CudaRecurrent, HEAD, PARTS, RecurrentWidths},
     tape::Places,
 };
 use tina_model_files::Result;
@@ -29,14 +29,14 @@ unsafe impl Argument for DeltaBack {}
 
 /// The addresses of buffers for the gradients of recurrent layers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RecurrentBack {
+pub(crate) struct RecurrentBack {
     delta: DeltaBack,
     sums: u64,
 }
 
 impl RecurrentBack {
     /// Lays out the buffers for `rows` rows in `runs` sequences.
-    pub(super) fn new(
+    pub(crate) fn new(
         places: &mut Places,
         widths: &RecurrentWidths,
         rows: usize,
@@ -64,7 +64,7 @@ impl RecurrentBack {
 impl Backward<'_, '_> {
     /// Computes the gradient of the first product, in rows of `pitch`, from that of the layer's result, in rows of
     /// `dx_pitch`.
-    pub(super) fn recurrent(
+    pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,
         pitch: usize,

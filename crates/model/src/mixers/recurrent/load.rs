@@ -1,16 +1,20 @@
-//! Loads the part of a layer in which tokens see each other: attention, a short convolution or a gated delta net. Its
-//! LoRA modules are loaded with the other linear layers.
+//! Loads the weights of a short convolution or a gated delta net. Its LoRA modules are loaded with the other linear layers.
 
 use half::bf16;
 
-use super::Loader;
+use super::{
+    CpuConvolution, CpuDeltaNet,
+    gpu::{HostDeltaNet, HostRecurrent},
+};
 use crate::{
-    cpu::{CpuAttention, CpuConvolution, CpuDeltaNet, CpuLinear, CpuMixer, CpuNorm, Matrix},
-    cuda::{HostDeltaNet, HostLinear, HostRecurrent, HostWeight},
+    cpu::{CpuLinear, CpuNorm, Matrix},
+    cuda::{HostLinear, HostWeight},
     kernels::{
         delta_net::{Convolution, Decay, DeltaHeads},
         matmul::Format,
     },
+    load::Loader,
+    mixers::CpuMixer,
 };
 use tina_model_files::{Dtype, Result, config::Recurrent, gguf::to_blocks, tensors::cpu_tensor};
 
@@ -28,20 +32,15 @@ struct DeltaNetWeights {
 }
 
 impl Loader<'_> {
-    /// Loads attention or the recurrent part of a layer for a CPU.
-    pub(super) fn mixer(&self, layer: usize, format: Format) -> Result<CpuMixer> {
-        let config = self.config;
-        let before = config.index_in_kind(layer);
-        let Some(net) = config.recurrent_of(layer) else {
-            return Ok(CpuMixer::Attention(CpuAttention {
-                index: before,
-                rotation: config.rotation_of(layer),
-                gated: config.attention_gate,
-                window: config.window_of(layer),
-            }));
-        };
+    /// Loads the recurrent part of a layer for a CPU.
+    pub(crate) fn recurrent_for_cpu(
+        &self,
+        layer: usize,
+        net: &Recurrent,
+        format: Format,
+    ) -> Result<CpuMixer> {
         // The states of recurrent layers follow each other in memory.
-        let state = before * net.state_floats(config.hidden_size);
+        let state = self.config.index_in_kind(layer) * net.state_floats(self.config.hidden_size);
         match net.heads {
             Some(heads) => {
                 let net = self.delta_net(layer, net, heads, state, format)?;
@@ -63,7 +62,7 @@ impl Loader<'_> {
     }
 
     /// Loads the recurrent part of a layer for a GPU.
-    pub(super) fn recurrent(&self, layer: usize) -> Result<Option<HostRecurrent>> {
+    pub(crate) fn recurrent(&self, layer: usize) -> Result<Option<HostRecurrent>> {
         let hidden = self.config.hidden_size;
         let Some(net) = self.config.recurrent_of(layer) else {
             return Ok(None);

@@ -1,0 +1,209 @@
+//! Attention on a GPU, over the pages of keys and values.
+
+use crate::cuda::{
+    CudaLayer,
+    gpu::{Argument, Buffer},
+    sampling::{Operand, Pass},
+};
+use tina_model_files::Result;
+
+/// The attention of a layer, without its products.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CudaAttention {
+    /// The layer's index among those with attention.
+    pub(crate) index: usize,
+    pub(crate) rotation: usize,
+    /// How many positions a token sees, including its own, or `None` if it sees all.
+    pub(crate) window: Option<i32>,
+    /// Whether the q projection also computes gates for the result.
+    pub(crate) gated: bool,
+}
+
+/// `Cache` of `kernels.cuh`.
+#[repr(C)]
+struct Cache {
+    pages: u64,
+    tables: u64,
+    rows: u64,
+    table: i32,
+    heads: i32,
+    kv_heads: i32,
+    window: i32,
+}
+
+/// `Parts` of `kernels.cuh`.
+#[repr(C)]
+struct Parts {
+    mixed: u64,
+    weights: u64,
+    splits: i32,
+    window: i32,
+}
+
+/// `Gate` of `kernels.cuh`.
+#[repr(C)]
+pub(crate) struct Gate {
+    x: u64,
+    pitch: i32,
+    width: i32,
+}
+
+impl Gate {
+    /// The gates of the rows behind the first ones.
+    fn skip(self, rows: usize) -> Self {
+        let before = rows * self.pitch as usize * size_of::<f32>();
+        let x = if self.x == 0 {
+            0
+        } else {
+            self.x + before as u64
+        };
+        Self { x, ..self }
+    }
+}
+
+/// `Prefill` of `prefill.cu`.
+#[repr(C)]
+struct Prefill {
+    q: u64,
+    tiles: u64,
+    x: u64,
+    totals: u64,
+    pitch: i32,
+}
+
+/// `Heads` of `rotate.cuh`.
+#[repr(C)]
+pub(crate) struct HeadsOfRows {
+    bias: u64,
+    q_norm: u64,
+    k_norm: u64,
+    q_turns: u64,
+    k_turns: u64,
+    kv: u64,
+    eps: f32,
+    rows: i32,
+    half: i32,
+    gated: i32,
+}
+
+// SAFETY: these are the fields of the C struct, in the same order.
+unsafe impl Argument for Cache {}
+// SAFETY: as above.
+unsafe impl Argument for Parts {}
+// SAFETY: as above.
+unsafe impl Argument for Gate {}
+// SAFETY: as above.
+unsafe impl Argument for Prefill {}
+// SAFETY: as above.
+unsafe impl Argument for HeadsOfRows {}
+
+impl Pass<'_> {
+    /// Computes the next product's rows from queries, keys and values.
+    pub(crate) fn attention(
+        &self,
+        attention: &CudaAttention,
+        layer: &CudaLayer,
+        out: Operand,
+    ) -> Result<()> {
+        let (queries, keys, width) = (self.heads.queries, self.heads.keys, self.heads.width);
+        let (gpu, at, rows) = (self.gpu, &self.step.at, self.step.rows);
+        let cache = Cache {
+            pages: self.pages[0] + attention.index as u64 * self.pages[1],
+            tables: at.tables,
+            rows: at.places,
+            table: self.step.table as i32,
+            heads: queries as i32,
+            kv_heads: keys as i32,
+            window: attention.window.unwrap_or(i32::MAX),
+        };
+        let (gate, prompts) = (self.gate(layer, attention), rows - self.step.decoding);
+        let mut heads = self.heads_of(layer, attention);
+        if prompts > 0 {
+            heads.rows = prompts as i32;
+            let grid = [(prompts * (queries + 2 * keys)).div_ceil(4), 1, 1];
+            let arguments: [&dyn Argument; 4] = [&at.qkv, &heads, &at.q, &cache];
+            gpu.launch(&format!("rotate_{width}"), grid, 128, &arguments)?;
+            if self.step.forks > 0 {
+                let arguments: [&dyn Argument; 3] = [&cache, &at.forks, &(width as i32)];
+                gpu.launch("fork", [self.step.forks, keys, 1], 128, &arguments)?;
+            }
+            self.attend_prompts(&cache, &gate, out.part(0..prompts))?;
+        }
+        if prompts < rows {
+            self.attend_tokens(&heads, cache, &gate.skip(prompts), out.part(prompts..rows))?;
+        }
+        Ok(())
+    }
+
+    /// Attention of the first rows. The tokens of a sequence share each key that is read.
+    fn attend_prompts(&self, cache: &Cache, gate: &Gate, out: Operand) -> Result<()> {
+        let (at, width) = (&self.step.at, self.heads.width);
+        let pass = Prefill {
+            q: at.q,
+            tiles: at.tiles,
+            x: at.ungated,
+            totals: at.totals,
+            pitch: out.inner + out.low,
+        };
+        self.gpu.launch(
+            &format!("prefill_{width}"),
+            [self.heads.keys, self.step.tiles, 1],
+            256,
+            &[&pass, cache],
+        )?;
+        self.write("low_rank", out, &[&at.places, &at.ungated, gate])
+    }
+
+    /// Attention of the last rows, whose sequences have one token each. Many blocks share the keys of a sequence.
+    fn attend_tokens(
+        &self,
+        heads: &HeadsOfRows,
+        mut cache: Cache,
+        gate: &Gate,
+        out: Operand,
+    ) -> Result<()> {
+        let (at, rows, width) = (&self.step.at, self.step.decoding, self.heads.width);
+        let before = self.step.rows - rows;
+        cache.rows += (before * size_of::<[i32; 2]>()) as u64;
+        let qkv = at.qkv + (before * gate.pitch as usize * size_of::<f32>()) as u64;
+        let parts = Parts {
+            mixed: at.mixed,
+            weights: at.weights,
+            splits: self.step.splits as i32,
+            window: cache.window,
+        };
+        self.gpu.launch(
+            &format!("attend_{width}"),
+            [rows, self.heads.keys, self.step.splits],
+            128,
+            &[&qkv, heads, &cache, &parts],
+        )?;
+        self.write("join", out, &[&parts, &cache.rows, gate])
+    }
+
+    /// The gates on the result of attention.
+    pub(crate) fn gate(&self, layer: &CudaLayer, attention: &CudaAttention) -> Gate {
+        Gate {
+            x: if attention.gated { self.step.at.qkv } else { 0 },
+            pitch: layer.products[0].outer as i32,
+            width: self.heads.width as i32,
+        }
+    }
+
+    /// The inputs for rotating the heads of a layer's rows.
+    pub(crate) fn heads_of(&self, layer: &CudaLayer, attention: &CudaAttention) -> HeadsOfRows {
+        let norm = |weight: &Option<Buffer<f32>>| weight.as_ref().map_or(0, |b| b.at(0));
+        HeadsOfRows {
+            bias: layer.bias.as_ref().map_or(0, |bias| bias.at(0)),
+            q_norm: norm(&layer.q_norm),
+            k_norm: norm(&layer.k_norm),
+            q_turns: self.step.at.turns.queries(attention.rotation),
+            k_turns: self.step.at.turns.keys(attention.rotation),
+            kv: self.step.at.kv,
+            eps: self.eps[1],
+            rows: self.step.rows as i32,
+            half: self.step.at.turns.half as i32,
+            gated: i32::from(attention.gated),
+        }
+    }
+}

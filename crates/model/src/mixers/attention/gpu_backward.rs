@@ -1,0 +1,116 @@
+//! The gradient of attention on a GPU.
+
+use super::gpu::{CudaAttention, Gate};
+use crate::{
+    cuda::{
+        CudaLayer,
+        backward::Backward,
+        gpu::Argument,
+        tape::{Activations, Back},
+    },
+    kernels::attention::Heads,
+};
+use tina_model_files::Result;
+
+/// `Packed` of `attend_back.cu`.
+#[repr(C)]
+struct Packed {
+    q: u64,
+    kv: u64,
+    d: u64,
+    sums: u64,
+    places: u64,
+    pitch: i32,
+    heads: i32,
+    kv_heads: i32,
+    window: i32,
+}
+
+/// `Turned` of `rotate_back.cu`.
+#[repr(C)]
+struct Turned([u64; 3]);
+
+// SAFETY: these are the fields of the C struct, in the same order.
+unsafe impl Argument for Packed {}
+// SAFETY: as above.
+unsafe impl Argument for Turned {}
+
+impl Backward<'_, '_> {
+    /// Replaces the gradient of gated rows in `dx` by that of attention's result, and computes that of the gates.
+    fn gates(&self, gate: &Gate, own: &Activations, inner: usize, pitch: i32) -> Result<()> {
+        let Back { dx, qkv, .. } = self.at;
+        let arguments: [&dyn Argument; 6] =
+            [gate, &own.ungated, &dx, &pitch, &qkv, &(inner as i32)];
+        let grid = [self.pass.step.rows, inner.div_ceil(1024), 1];
+        self.pass.gpu.launch("gate_back", grid, 128, &arguments)
+    }
+
+    /// Computes the gradient of the product of q, k and v from that of attention's result in `dx`.
+    pub(crate) fn attention(
+        &self,
+        attention: &CudaAttention,
+        layer: &CudaLayer,
+        own: &Activations,
+        low: usize,
+    ) -> Result<()> {
+        let Heads {
+            queries,
+            keys,
+            width,
+        } = self.pass.heads;
+        let (Back { dx, sums, qkv, .. }, heads) = (self.at, self.at.heads);
+        let (gpu, rows) = (self.pass.gpu, self.pass.step.rows);
+        let [queries_i, keys_i, width_i] = [queries, keys, width].map(|n| n as i32);
+        let pitch = (queries * width + low) as i32;
+        if attention.gated {
+            self.gates(
+                &self.pass.gate(layer, attention),
+                own,
+                queries * width,
+                pitch,
+            )?;
+        }
+        let arguments: [&dyn Argument; 8] = [
+            &own.totals,
+            &own.ungated,
+            &dx,
+            &sums,
+            &pitch,
+            &queries_i,
+            &width_i,
+            &(rows as i32),
+        ];
+        let grid = [(rows * queries).div_ceil(4), 1, 1];
+        gpu.launch("attend_sums", grid, 128, &arguments)?;
+
+        let packed = Packed {
+            q: own.q,
+            kv: own.kv,
+            d: dx,
+            sums,
+            places: self.pass.step.at.places,
+            pitch,
+            heads: queries_i,
+            kv_heads: keys_i,
+            window: attention.window.unwrap_or(0),
+        };
+        let parts = width.div_ceil(128);
+        let [(key_tiles, key_count), (query_tiles, query_count)] = self.tape.plan.back;
+        let [dq, dk, dv] = heads;
+        let arguments: [&dyn Argument; 4] = [&packed, &key_tiles, &dk, &dv];
+        let kernel = format!("attend_keys_back_{width}");
+        gpu.launch(&kernel, [queries, key_count, parts], 256, &arguments)?;
+        let arguments: [&dyn Argument; 3] = [&packed, &query_tiles, &dq];
+        let kernel = format!("attend_queries_back_{width}");
+        gpu.launch(&kernel, [queries, query_count, parts], 256, &arguments)?;
+
+        let at = &self.pass.step.at;
+        let model = self.pass.heads_of(layer, attention);
+        let turned = Turned(heads);
+        let arguments: [&dyn Argument; 7] = [
+            &turned, &at.qkv, &model, &at.places, &qkv, &queries_i, &keys_i,
+        ];
+        let grid = [(rows * (queries + 2 * keys)).div_ceil(4), 1, 1];
+        gpu.launch(&format!("rotate_back_{width}"), grid, 128, &arguments)
+    }
+}
