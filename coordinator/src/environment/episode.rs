@@ -208,19 +208,17 @@ impl Episode {
         let prepared = run_blocking(move || {
             let body = read(&body)?;
             let prepared = episode.prepare(&*api.to_chat(&body)?, reply);
-            let (question, call) = prepared.map_err(|error| api.error(error))?;
-            let tokenizer = &episode.format.text.tokenizer;
-            let translation = question.request.translation(api, &body, tokenizer)?;
-            Ok::<_, ApiError>((question, call, translation))
+            let (mut question, call) = prepared.map_err(|error| api.error(error))?;
+            question
+                .request
+                .answer_by(api, &body, &episode.format.text.tokenizer)?;
+            Ok::<_, ApiError>((question, call))
         });
-        let (question, call, translation) = prepared.await.map_err(ApiError::internal)??;
+        let (question, call) = prepared.await.map_err(ApiError::internal)??;
         self.model.send(call).map_err(|_| over())?;
         let completion = answer.await.map_err(|_| over())?;
         let episode = Arc::clone(&self);
-        let recorded = run_blocking(move || {
-            let (response, number) = episode.record(question, &completion)?;
-            Ok((translation.response(response)?, number))
-        });
+        let recorded = run_blocking(move || episode.record(question, &completion));
         recorded.await.map_err(ApiError::internal)?
     }
 
@@ -336,7 +334,7 @@ impl Episode {
         }
     }
 
-    fn record(&self, question: Question, completion: &Completion) -> Answered {
+    fn record(&self, mut question: Question, completion: &Completion) -> Answered {
         let (wire, tokenizer) = (completion.wire(), &self.format.text.tokenizer);
         let text = tokenizer.decode(&wire.tokens, false)?;
         let mut state = self.state();
@@ -346,11 +344,9 @@ impl Episode {
         let response = question
             .request
             .response(question.number, wire, tokenizer)?;
-        let tool_calls = response.json.pointer("/choices/0/message/tool_calls");
-        for call in tool_calls.and_then(Value::as_array).into_iter().flatten() {
-            let id = call["id"].as_str().unwrap_or_default().to_owned();
+        for id in &response.call_ids {
             let written = tina_chat::text_with_marks(&wire.tokens, tokenizer)?;
-            state.tool_calls.insert(id, written);
+            state.tool_calls.insert(id.clone(), written);
         }
         state.worker = completion.worker.clone();
         let form = self.form(question.request.params());

@@ -21,7 +21,7 @@ use axum::{
 use serde_json::{Value, json};
 use tina_http::{guard, now, read_bodies, typed, write_errors};
 use tina_net::listener::{ListenError, ListenOptions, Listener};
-use tina_serve::{ApiError, ChatApi, ChatResponse, write_as_anthropic};
+use tina_serve::{ApiError, ChatApi, write_as_anthropic};
 use tokio::task::JoinHandle;
 
 use super::{
@@ -188,11 +188,7 @@ fn chat(api: ChatApi) -> MethodRouter<Episodes> {
                     .await
             };
             match answer.await {
-                Ok(ChatResponse {
-                    events: Some(events),
-                    ..
-                }) => typed(200, "text/event-stream", events),
-                Ok(ChatResponse { json, .. }) => json_response(&json),
+                Ok(response) => typed(200, response.content_type, response.body),
                 Err(error) => refuse(error),
             }
         },

@@ -14,7 +14,7 @@ use crate::{
     ApiError,
     engines::{Completions, EngineHandle, SampleEvent},
     logprobs,
-    reply::{Choice, Reply},
+    reply::{AnswerWriter, Choice, Reply},
     request::Plan,
 };
 
@@ -24,30 +24,35 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// A stream that its client doesn't read for this long ends, because it keeps an engine from other adapters.
 const UNREAD: Duration = Duration::from_secs(60);
 
-pub(crate) type Events = mpsc::Sender<Result<String, std::convert::Infallible>>;
-
-async fn send(events: &Events, text: String) -> Result<(), ApiError> {
-    let sent = events.send_timeout(Ok(text), UNREAD).await;
-    sent.map_err(|_| ApiError::new(499, "the client has hung up"))
+/// The server-sent events of one request.
+#[derive(Debug)]
+pub(crate) struct EventStream {
+    pub(crate) writer: Box<dyn AnswerWriter>,
+    pub(crate) client: mpsc::Sender<Result<String, std::convert::Infallible>>,
 }
 
-/// Sends an answer as a stream. It ends when the client has gone, which cancels the rest of the
-/// answer.
-pub(crate) async fn stream(reply: &Reply, engine: &EngineHandle, by: &Tokenizer, events: &Events) {
-    let done = async {
-        let choices = answer(reply, engine, by, Some(events)).await?;
-        if let Some(usage) = reply.usage_chunk(&choices) {
-            send(events, format!("data: {usage}\n\n")).await?;
+impl EventStream {
+    async fn send(&mut self, text: String) -> Result<(), ApiError> {
+        if text.is_empty() {
+            return Ok(());
         }
-        send(events, "data: [DONE]\n\n".to_owned()).await
-    };
-    let done = tokio::select! {
-        done = done => done,
-        () = events.closed() => return,
-    };
-    if let Err(error) = done {
+        let sent = self.client.send_timeout(Ok(text), UNREAD).await;
+        sent.map_err(|_| ApiError::new(499, "the client has hung up"))
+    }
+
+    /// Sends an answer. It ends when the client has gone, which cancels the rest of the answer.
+    pub(crate) async fn run(mut self, reply: &Reply, engine: &EngineHandle, by: &Tokenizer) {
+        let client = self.client.clone();
+        let last = tokio::select! {
+            choices = answer(reply, engine, by, Some(&mut self)) => choices,
+            () = client.closed() => return,
+        };
+        let last = match last {
+            Ok(choices) => self.writer.end(reply, &choices),
+            Err(error) => self.writer.fail(reply, &error),
+        };
         // The client may be gone.
-        let _ = send(events, format!("data: {}\n\n", error.json())).await;
+        let _ = self.send(last).await;
     }
 }
 
@@ -56,14 +61,14 @@ pub(crate) async fn answer(
     reply: &Reply,
     engine: &EngineHandle,
     by: &Tokenizer,
-    events: Option<&Events>,
+    mut events: Option<&mut EventStream>,
 ) -> Result<Vec<Choice>, ApiError> {
     let plan = &reply.plan;
     let mut choices = choices(plan, by)?;
     if only_scores(plan) {
         for (choice, prompt) in choices.iter_mut().zip(each_prompt(plan)) {
             score(choice, prompt, reply, engine, by).await?;
-            tell(reply, choice, events).await?;
+            tell(reply, choice, events.as_deref_mut()).await?;
         }
         return Ok(choices);
     }
@@ -71,8 +76,8 @@ pub(crate) async fn answer(
     let mut left = choices.len();
     while left > 0 {
         let Ok(event) = timeout(SILENCE, completions.recv()).await else {
-            if let Some(events) = events {
-                send(events, ": wait\n\n".to_owned()).await?;
+            if let Some(events) = &mut events {
+                events.send(": wait\n\n".to_owned()).await?;
             }
             continue;
         };
@@ -97,7 +102,7 @@ pub(crate) async fn answer(
         if let Some(feedback) = engine.feedback().filter(|_| left == 0) {
             feedback.remember(reply, &choices);
         }
-        tell(reply, &mut choices[at], events).await?;
+        tell(reply, &mut choices[at], events.as_deref_mut()).await?;
     }
     Ok(choices)
 }
@@ -136,14 +141,14 @@ fn choices(plan: &Plan, by: &Tokenizer) -> Result<Vec<Choice>, ApiError> {
     each_prompt(plan).enumerate().map(choice).collect()
 }
 
-async fn tell(reply: &Reply, choice: &mut Choice, events: Option<&Events>) -> Result<(), ApiError> {
+async fn tell(
+    reply: &Reply,
+    choice: &mut Choice,
+    events: Option<&mut EventStream>,
+) -> Result<(), ApiError> {
     let Some(events) = events else { return Ok(()) };
-    let chunks = reply.chunks(choice).into_iter();
-    let text: String = chunks.map(|chunk| format!("data: {chunk}\n\n")).collect();
-    if text.is_empty() {
-        return Ok(());
-    }
-    send(events, text).await
+    let text = events.writer.events(reply, choice)?;
+    events.send(text).await
 }
 
 /// Whether one pass over the prompt gives the whole answer. Programs that score given answers send

@@ -8,9 +8,8 @@ use tina_proto::v1::{Completion, SamplingParams};
 
 use crate::{
     ApiError, ChatApi, ChatFormat, Served, logprobs,
-    reply::{Choice, Reply},
+    reply::{AnswerWriter, Choice, CompletionWriter, Reply},
     request::{self, Plan},
-    translation::Translation,
 };
 
 /// What to do for a request by this API, and how its answer is written.
@@ -18,25 +17,28 @@ pub(crate) fn plan(
     api: ChatApi,
     request: &Map<String, Value>,
     served: &Served,
-) -> Result<(Plan, Translation), ApiError> {
+) -> Result<(Plan, Box<dyn AnswerWriter>), ApiError> {
     let plan = request::chat(&*api.to_chat(request)?, served);
     let plan = plan.map_err(|error| api.error(error))?;
-    let translation = Translation::new(api, request, &plan, &served.format.text.tokenizer)?;
-    Ok((plan, translation))
+    let writer = api.writer(request, &plan, &served.format.text.tokenizer)?;
+    Ok((plan, writer))
 }
 
 /// A checked request to `/v1/chat/completions`.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct ChatRequest {
     model: String,
     plan: Plan,
+    writer: Box<dyn AnswerWriter>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChatResponse {
-    pub json: Value,
-    /// The answer as server-sent events, if the client asked for a stream.
-    pub events: Option<String>,
+    pub content_type: &'static str,
+    /// JSON, or server-sent events if the client asked for a stream.
+    pub body: String,
+    /// The ids of the answer's calls of functions.
+    pub call_ids: Vec<String>,
 }
 
 impl ChatRequest {
@@ -55,7 +57,12 @@ impl ChatRequest {
             ));
         }
         let model = request::Fields(body).get("model")?.unwrap_or_default();
-        Ok(Self { model, plan })
+        let writer = Box::new(CompletionWriter);
+        Ok(Self {
+            model,
+            plan,
+            writer,
+        })
     }
 
     pub fn prompt(&self) -> &[u32] {
@@ -66,20 +73,21 @@ impl ChatRequest {
         &self.plan.params
     }
 
-    /// Translates the response to this API, by which `request` came.
-    pub fn translation(
-        &self,
+    /// Makes the response one of this API, by which `request` came.
+    pub fn answer_by(
+        &mut self,
         api: ChatApi,
         request: &Map<String, Value>,
         by: &Tokenizer,
-    ) -> Result<Translation, ApiError> {
-        Translation::new(api, request, &self.plan, by)
+    ) -> Result<(), ApiError> {
+        self.writer = api.writer(request, &self.plan, by)?;
+        Ok(())
     }
 
     /// The response for the tokens that the model sampled. `id` must be unique among the responses
     /// that a client gets.
     pub fn response(
-        &self,
+        &mut self,
         id: u64,
         completion: &Completion,
         by: &Tokenizer,
@@ -105,14 +113,23 @@ impl ChatRequest {
             let places: Vec<_> = completion.tokens.iter().copied().zip(&ranked).collect();
             choice.logprobs = logprobs::of_chat(by, &places)?;
         }
-        let mut choices = [choice];
-        let json = reply.whole(&choices);
-        let events = self.plan.stream.then(|| {
-            let chunks = reply.chunks(&mut choices[0]);
-            let all = chunks.into_iter().chain(reply.usage_chunk(&choices));
-            let events = all.map(|chunk| format!("data: {chunk}\n\n"));
-            events.collect::<String>() + "data: [DONE]\n\n"
-        });
-        Ok(ChatResponse { json, events })
+        let call_ids = choice.calls(&reply).into_iter().map(|(id, _)| id).collect();
+        let (content_type, body) = if self.plan.stream {
+            let events = self.writer.events(&reply, &mut choice)?;
+            (
+                "text/event-stream",
+                events + &self.writer.end(&reply, &[choice]),
+            )
+        } else {
+            (
+                "application/json",
+                self.writer.whole(&reply, &mut [choice])?.to_string(),
+            )
+        };
+        Ok(ChatResponse {
+            content_type,
+            body,
+            call_ids,
+        })
     }
 }

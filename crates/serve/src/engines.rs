@@ -366,7 +366,12 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::{answer, reply::Reply, request::Plan, testing::served};
+    use crate::{
+        answer::EventStream,
+        reply::{CompletionWriter, Reply},
+        request::Plan,
+        testing::served,
+    };
 
     fn tokens(id: u64, index: u32) -> Event {
         Event::Tokens {
@@ -437,6 +442,10 @@ mod tests {
             },
         };
         let (events, client) = mpsc::channel(1);
+        let stream = EventStream {
+            writer: Box::new(CompletionWriter),
+            client: events,
+        };
         let by = &served.format.text.tokenizer;
         let gone = async {
             let Some(EngineCall::Sample(request, _in_flight)) = inbox.recv().await else {
@@ -446,7 +455,7 @@ mod tests {
             let next = inbox.recv().await;
             assert!(matches!(next, Some(EngineCall::Cancel(id)) if id == request.id));
         };
-        let both = async { tokio::join!(answer::stream(&reply, &engine, by, &events), gone) };
+        let both = async { tokio::join!(stream.run(&reply, &engine, by), gone) };
         // This is less time than a stream waits before its sign of life.
         assert!(timeout(Duration::from_secs(5), both).await.is_ok());
     }

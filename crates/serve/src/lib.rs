@@ -8,7 +8,7 @@
 //! - `adapters`: what may be asked for by `model`.
 //! - [`engines`]: a sampling engine for each adapter that is asked for.
 //! - [`ChatRequest`]: a chat that is answered by something else than an engine of this crate.
-//! - `translation`: other APIs of chats, as translations to this one and back.
+//! - `translation`: other APIs of chats, whose requests are translated to this one, and the writers of their answers.
 //! - `generate`: tokens in and tokens out, as vLLM has it.
 //! - `corrections`: what people have said about answers; `feedback`: the routes that take it.
 //! - `answer`: carries a plan out; `server`: the routes; `on_demand`: the same for `tina show`; `cors`: which web pages may ask.
@@ -47,7 +47,7 @@ pub use error::ApiError;
 pub use feedback::Feedback;
 pub use on_demand::on_demand;
 pub use server::{serve, write_as_anthropic};
-pub use translation::{ChatApi, Translation};
+pub use translation::ChatApi;
 
 /// How a conversation becomes a prompt, and the defaults for requests.
 #[derive(Debug)]

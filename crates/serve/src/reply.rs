@@ -1,4 +1,4 @@
-//! Turns tokens into an answer in OpenAI's format as they come, whole or in chunks.
+//! Turns tokens into an answer as they come, and writes it in OpenAI's format, whole or in chunks.
 
 use serde_json::{Value, json};
 use tina_form::ThoughtReader;
@@ -6,7 +6,71 @@ use tina_model::{ModelError, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
 use tina_reward::calls::{self, Call, before};
 
-use crate::request::Plan;
+use crate::{ApiError, request::Plan};
+
+/// What an answer has gained since a stream was last told of it. Each API writes these in its own way.
+#[derive(Clone, Debug)]
+pub(crate) enum Delta {
+    Begin,
+    /// The thoughts before an answer of a given form.
+    Thoughts(String),
+    Text {
+        text: String,
+        logprobs: Value,
+    },
+    /// Calls of functions, each with its id.
+    Calls(Vec<(String, Call)>),
+    End {
+        ending: Ending,
+        tokens: usize,
+    },
+}
+
+/// Why an answer has ended.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Ending {
+    /// OpenAI's `finish_reason`.
+    pub(crate) reason: &'static str,
+    /// The stop string that was found.
+    pub(crate) stop: Option<String>,
+}
+
+/// Writes the answer to one request in the format of an API. Events are the text of server-sent events.
+pub(crate) trait AnswerWriter: std::fmt::Debug + Send + Sync {
+    fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError>;
+    /// The events for what a choice has gained.
+    fn events(&mut self, reply: &Reply, choice: &mut Choice) -> Result<String, ApiError>;
+    /// The events that follow the last choice's end.
+    fn end(&mut self, reply: &Reply, choices: &[Choice]) -> String;
+    /// The events that end a stream with an error.
+    fn fail(&mut self, reply: &Reply, error: &ApiError) -> String;
+}
+
+/// Writes OpenAI's completions and chat completions.
+#[derive(Debug)]
+pub(crate) struct CompletionWriter;
+
+fn event(data: impl std::fmt::Display) -> String {
+    format!("data: {data}\n\n")
+}
+
+impl AnswerWriter for CompletionWriter {
+    fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError> {
+        Ok(reply.whole(choices))
+    }
+
+    fn events(&mut self, reply: &Reply, choice: &mut Choice) -> Result<String, ApiError> {
+        Ok(reply.chunks(choice).into_iter().map(event).collect())
+    }
+
+    fn end(&mut self, reply: &Reply, choices: &[Choice]) -> String {
+        reply.usage_chunk(choices).map(event).unwrap_or_default() + &event("[DONE]")
+    }
+
+    fn fail(&mut self, _: &Reply, error: &ApiError) -> String {
+        event(error.json())
+    }
+}
 
 /// An answer that is being sampled.
 #[derive(Debug)]
@@ -30,7 +94,7 @@ pub(crate) struct Choice {
     /// The calls that follow `text`.
     calls: Vec<Call>,
     pub(crate) logprobs: Value,
-    end: Option<(&'static str, Option<String>)>,
+    end: Option<Ending>,
 }
 
 impl Choice {
@@ -108,7 +172,10 @@ impl Choice {
             self.calls = found;
             finish = "tool_calls";
         }
-        self.end = Some((finish, stop));
+        self.end = Some(Ending {
+            reason: finish,
+            stop,
+        });
         Ok(())
     }
 
@@ -119,6 +186,41 @@ impl Choice {
         }
         let call = |Call { name, arguments }: &Call| json!({"name": name, "arguments": serde_json::from_str::<Value>(arguments).unwrap_or_default()});
         self.calls.iter().map(call).collect()
+    }
+
+    /// Its calls, each with its id. An id has nine digits, since Mistral's templates refuse any other.
+    pub(crate) fn calls(&self, reply: &Reply) -> Vec<(String, Call)> {
+        let id = |at| {
+            format!(
+                "{:06}{}{:02}",
+                reply.id % 1_000_000,
+                self.index % 10,
+                at % 100
+            )
+        };
+        (0..).map(id).zip(self.calls.iter().cloned()).collect()
+    }
+
+    /// Returns what the answer has gained since the last call.
+    pub(crate) fn take_deltas(&mut self, reply: &Reply) -> Vec<Delta> {
+        let mut deltas = Vec::new();
+        if reply.plan.chat && !std::mem::replace(&mut self.introduced, true) {
+            deltas.push(Delta::Begin);
+        }
+        if let Some(thoughts) = self.thoughts().filter(|_| !self.told_thoughts) {
+            deltas.push(Delta::Thoughts(thoughts.to_owned()));
+            self.told_thoughts = true;
+        }
+        let (text, logprobs) = (self.news(reply), self.logprobs.take());
+        if !text.is_empty() || !logprobs.is_null() {
+            deltas.push(Delta::Text { text, logprobs });
+        }
+        if !self.calls.is_empty() {
+            deltas.push(Delta::Calls(self.calls(reply)));
+        }
+        let tokens = self.tokens.len();
+        deltas.extend(self.end.clone().map(|ending| Delta::End { ending, tokens }));
+        deltas
     }
 
     /// The text that can be sent to a stream now. Text that may be cut off later, or may become a
@@ -144,6 +246,11 @@ impl Choice {
         self.told += ready;
         news
     }
+}
+
+fn tool_calls(calls: &[(String, Call)]) -> Value {
+    let one = |(at, (id, Call { name, arguments })): (usize, &(String, Call))| json!({"index": at, "id": id, "type": "function", "function": {"name": name, "arguments": arguments}});
+    calls.iter().enumerate().map(one).collect()
 }
 
 pub(crate) fn usage(prompt: usize, completion: usize) -> Value {
@@ -181,24 +288,6 @@ impl Reply {
         })
     }
 
-    fn calls(&self, choice: &Choice) -> Value {
-        let calls = choice.calls.iter().enumerate();
-        let calls = calls.map(|(at, Call { name, arguments })| {
-            // The id has nine digits, since Mistral's templates refuse any other.
-            let id = format!(
-                "{:06}{}{:02}",
-                self.id % 1_000_000,
-                choice.index % 10,
-                at % 100
-            );
-            json!({
-                "index": at, "id": id, "type": "function",
-                "function": {"name": name, "arguments": arguments},
-            })
-        });
-        calls.collect()
-    }
-
     fn usage(&self, choices: &[Choice]) -> Value {
         let prompt: usize = self.plan.prompts.iter().map(Vec::len).sum();
         let completion: usize = choices.iter().map(|choice| choice.tokens.len()).sum();
@@ -216,7 +305,7 @@ impl Reply {
                     one["message"]["reasoning_content"] = thoughts.into();
                 }
                 if !choice.calls.is_empty() {
-                    one["message"]["tool_calls"] = self.calls(choice);
+                    one["message"]["tool_calls"] = tool_calls(&choice.calls(self));
                 }
             } else {
                 one["text"] = choice.text.clone().into();
@@ -235,9 +324,8 @@ impl Reply {
 
     /// Adds why the answer ended, and its tokens.
     fn ending(&self, one: &mut Value, choice: &Choice) {
-        let (finish, stop) = choice.end.clone().unzip();
-        one["finish_reason"] = json!(finish);
-        one["stop_reason"] = json!(stop.flatten());
+        one["finish_reason"] = json!(choice.end.as_ref().map(|end| end.reason));
+        one["stop_reason"] = json!(choice.end.as_ref().map(|end| &end.stop));
         if self.plan.token_ids {
             one["token_ids"] = json!(choice.tokens);
         }
@@ -255,33 +343,19 @@ impl Reply {
             }
             one
         };
-        let mut chunks = Vec::new();
-        if self.plan.chat && !std::mem::replace(&mut choice.introduced, true) {
-            let role = json!({"role": "assistant", "content": ""});
-            chunks.push(chunk(role, Value::Null));
-        }
-        let thoughts = choice.thoughts().filter(|_| !choice.told_thoughts);
-        if let Some(thoughts) = thoughts {
-            chunks.push(chunk(json!({"reasoning_content": thoughts}), Value::Null));
-            choice.told_thoughts = true;
-        }
-        let news = choice.news(self);
-        if !news.is_empty() || !choice.logprobs.is_null() {
-            chunks.push(chunk(json!({"content": news}), choice.logprobs.take()));
-        }
-        if !choice.calls.is_empty() {
-            chunks.push(chunk(
-                json!({"tool_calls": self.calls(choice)}),
-                Value::Null,
-            ));
-        }
-        if choice.end.is_some() {
-            let mut last = chunk(json!({}), Value::Null);
-            self.ending(&mut last, choice);
-            chunks.push(last);
-        }
-        let alone = |one| self.envelope(true, vec![one]);
-        chunks.into_iter().map(alone).collect()
+        let deltas = choice.take_deltas(self).into_iter();
+        let chunks = deltas.map(|delta| match delta {
+            Delta::Begin => chunk(json!({"role": "assistant", "content": ""}), Value::Null),
+            Delta::Thoughts(thoughts) => chunk(json!({"reasoning_content": thoughts}), Value::Null),
+            Delta::Text { text, logprobs } => chunk(json!({"content": text}), logprobs),
+            Delta::Calls(calls) => chunk(json!({"tool_calls": tool_calls(&calls)}), Value::Null),
+            Delta::End { .. } => {
+                let mut last = chunk(json!({}), Value::Null);
+                self.ending(&mut last, choice);
+                last
+            }
+        });
+        chunks.map(|one| self.envelope(true, vec![one])).collect()
     }
 
     /// The last chunk, if the client asks for the usage.

@@ -26,15 +26,16 @@ use tina_net::{
     platform,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    ApiError, ChatApi, Served, adapters, answer, chat, cors,
+    ApiError, ChatApi, Served, adapters,
+    answer::{self, EventStream},
+    chat, cors,
     engines::{EngineHandle, Engines},
     feedback, generate,
-    reply::Reply,
+    reply::{AnswerWriter, CompletionWriter, Reply},
     request::{self, Plan},
-    translation::Translation,
 };
 
 /// Bytes of a request at most: conversations of agents are long.
@@ -208,13 +209,22 @@ fn count_tokens(body: &Map<String, Value>, served: &Served) -> Result<Value, Api
 }
 
 async fn completions(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
-    let read =
-        |body: &_, served: &_| Ok((request::completion(body, served)?, Translation::default()));
+    let read = |body: &_, served: &_| {
+        Ok((
+            request::completion(body, served)?,
+            Box::new(CompletionWriter) as _,
+        ))
+    };
     complete(&api, body, read).await
 }
 
 async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
-    let read = |body: &_, served: &_| Ok((generate::plan(body, served)?, Translation::default()));
+    let read = |body: &_, served: &_| {
+        Ok((
+            generate::plan(body, served)?,
+            Box::new(CompletionWriter) as _,
+        ))
+    };
     let admitted = admit(&api, body, read).await?;
     let answer = generate::answer(&admitted.reply.plan, &admitted.engine).await?;
     Ok(json_response(200, &answer))
@@ -238,13 +248,13 @@ async fn parse<T: Send + 'static>(
     made.await.map_err(ApiError::internal)?
 }
 
-type Planned = Result<(Plan, Translation), ApiError>;
+type Planned = Result<(Plan, Box<dyn AnswerWriter>), ApiError>;
 
 /// A request that is being answered.
 struct Admitted {
     reply: Reply,
     engine: EngineHandle,
-    translation: Translation,
+    writer: Box<dyn AnswerWriter>,
     /// The room that its answers take.
     room: OwnedSemaphorePermit,
 }
@@ -256,7 +266,7 @@ async fn admit(
     read: impl FnOnce(&Map<String, Value>, &Served) -> Planned + Send + 'static,
 ) -> Result<Admitted, ApiError> {
     static REPLIES: AtomicU64 = AtomicU64::new(0);
-    let ((plan, translation), (model, adapter)) = parse(api, body, move |body, served| {
+    let ((plan, writer), (model, adapter)) = parse(api, body, move |body, served| {
         let name = request::Fields(body).get("model")?;
         let found = adapters::find(name, served.adapters.as_deref())?;
         Ok((read(body, served)?, found))
@@ -275,7 +285,7 @@ async fn admit(
     Ok(Admitted {
         reply,
         engine,
-        translation,
+        writer,
         room,
     })
 }
@@ -289,21 +299,22 @@ async fn complete(
     let Admitted {
         reply,
         engine,
-        mut translation,
+        mut writer,
         room,
     } = admit(api, body, read).await?;
     let tokenizer = api.served.format.text.tokenizer.clone();
     if !reply.plan.stream {
-        let choices = answer::answer(&reply, &engine, &tokenizer, None).await?;
-        let answer = translation.whole(reply.whole(&choices))?;
-        return Ok(json_response(200, &answer));
+        let mut choices = answer::answer(&reply, &engine, &tokenizer, None).await?;
+        return Ok(json_response(200, &writer.whole(&reply, &mut choices)?));
     }
-    let (events, chunks) = mpsc::channel(CHUNKS);
+    let (client, chunks) = mpsc::channel(CHUNKS);
     tokio::spawn(async move {
         let _room = room;
-        answer::stream(&reply, &engine, &tokenizer, &events).await;
+        EventStream { writer, client }
+            .run(&reply, &engine, &tokenizer)
+            .await;
     });
-    let chunks = ReceiverStream::new(chunks).map(move |Ok(events)| translation.events(events));
+    let chunks = ReceiverStream::new(chunks);
     Ok(typed(200, "text/event-stream", Body::from_stream(chunks)))
 }
 

@@ -6,7 +6,7 @@ use super::{
     Answer, Change, Format, Part,
     conversation::{self, Conversation, set_thinking},
 };
-use crate::{ApiError, messages::content_text, request::Fields};
+use crate::{ApiError, messages::content_text, reply::Ending, request::Fields};
 
 /// The names of fields in chat completions and here.
 pub(super) const FIELDS: &[(&str, &str)] = &[
@@ -189,14 +189,15 @@ fn usage(answer: &Answer) -> Value {
 }
 
 fn ending(answer: &Answer) -> Value {
-    let reason = match answer.finish.as_str() {
-        Some("length") if answer.fills_context() => "model_context_window_exceeded",
-        Some("length") => "max_tokens",
-        Some("tool_calls") => "tool_use",
-        _ if answer.stop.is_string() => "stop_sequence",
+    let Ending { reason, stop } = &answer.ending;
+    let reason = match *reason {
+        "length" if answer.fills_context() => "model_context_window_exceeded",
+        "length" => "max_tokens",
+        "tool_calls" => "tool_use",
+        _ if stop.is_some() => "stop_sequence",
         _ => "end_turn",
     };
-    json!({"stop_reason": reason, "stop_sequence": answer.stop})
+    json!({"stop_reason": reason, "stop_sequence": stop})
 }
 
 fn block(part: &Part) -> Value {
@@ -280,10 +281,7 @@ impl Format for Messages {
         vec![last, json!({"type": "message_stop"})]
     }
 
-    fn fail(&self, _: &Answer, error: &Value) -> Vec<Value> {
-        vec![error_json(
-            500,
-            error["message"].as_str().unwrap_or_default(),
-        )]
+    fn fail(&self, _: &Answer, error: &ApiError) -> Vec<Value> {
+        vec![error_json(500, &error.message)]
     }
 }

@@ -1,5 +1,5 @@
-//! OpenAI's Responses API and Anthropic's Messages API, as translations: a request to one of chat completions, and the
-//! answer back, whole or as a stream. Pure.
+//! OpenAI's Responses API and Anthropic's Messages API, as translations: a request becomes one of chat completions, and the
+//! answer's deltas become the API's events, or its whole answer. Pure.
 //!
 //! `responses` and `anthropic` know one API each; `conversation` and `parts` are what they share.
 
@@ -19,7 +19,8 @@ use self::{
     responses::Responses,
 };
 use crate::{
-    ApiError, ChatResponse,
+    ApiError,
+    reply::{AnswerWriter, Choice, CompletionWriter, Delta, Ending, Reply},
     request::{Fields, Plan},
 };
 
@@ -48,6 +49,21 @@ impl ChatApi {
             Self::Responses => responses::to_chat(request).map(Cow::Owned),
             Self::Messages => anthropic::to_chat(request).map(Cow::Owned),
         }
+    }
+
+    /// The writer of the answer. `request` is the client's own, and `plan` what there is to do for it.
+    pub(crate) fn writer(
+        self,
+        request: &Map<String, Value>,
+        plan: &Plan,
+        tokenizer: &Tokenizer,
+    ) -> Result<Box<dyn AnswerWriter>, ApiError> {
+        let format: Box<dyn Format> = match self {
+            Self::Completions => return Ok(Box::new(CompletionWriter)),
+            Self::Responses => Box::new(Responses::new(request)),
+            Self::Messages => Box::new(Messages),
+        };
+        Ok(Box::new(PartWriter::new(format, plan, tokenizer)?))
     }
 
     /// An error of chat completions, in terms of the client's own request.
@@ -79,7 +95,7 @@ impl ChatApi {
     }
 }
 
-/// An answer of chat completions that becomes one of another API.
+/// An answer as far as it is known.
 #[derive(Debug, Default)]
 pub(crate) struct Answer {
     id: String,
@@ -92,9 +108,7 @@ pub(crate) struct Answer {
     prompt_tokens: usize,
     sampled_tokens: usize,
     thought_tokens: usize,
-    /// `finish_reason` and `stop_reason` of chat completions.
-    finish: Value,
-    stop: Value,
+    ending: Ending,
 }
 
 impl Answer {
@@ -104,23 +118,19 @@ impl Answer {
 }
 
 /// Writes answers as an API has them. Events are objects with a `type`.
-trait Format: std::fmt::Debug + Send {
+trait Format: std::fmt::Debug + Send + Sync {
     fn numbers_events(&self) -> bool;
     fn whole(&self, answer: &Answer) -> Value;
     fn begin(&self, answer: &Answer) -> Vec<Value>;
     /// The part with this number begins, grows or ends.
     fn change(&self, answer: &Answer, part: usize, change: &Change) -> Vec<Value>;
     fn end(&self, answer: &Answer) -> Vec<Value>;
-    /// `error` is the one that a stream of chat completions has.
-    fn fail(&self, answer: &Answer, error: &Value) -> Vec<Value>;
+    fn fail(&self, answer: &Answer, error: &ApiError) -> Vec<Value>;
 }
 
-/// Translates the answer to one request. The default leaves it as it is.
-#[derive(Debug, Default)]
-pub struct Translation(Option<Translator>);
-
+/// Writes an answer for an API that lists its parts.
 #[derive(Debug)]
-struct Translator {
+struct PartWriter {
     format: Box<dyn Format>,
     answer: Answer,
     tokenizer: Tokenizer,
@@ -128,19 +138,8 @@ struct Translator {
     events: u64,
 }
 
-impl Translation {
-    /// `request` is the client's own, and `plan` what there is to do for it.
-    pub(crate) fn new(
-        api: ChatApi,
-        request: &Map<String, Value>,
-        plan: &Plan,
-        tokenizer: &Tokenizer,
-    ) -> Result<Self, ApiError> {
-        let format: Box<dyn Format> = match api {
-            ChatApi::Completions => return Ok(Self(None)),
-            ChatApi::Responses => Box::new(Responses::new(request)),
-            ChatApi::Messages => Box::new(Messages),
-        };
+impl PartWriter {
+    fn new(format: Box<dyn Format>, plan: &Plan, tokenizer: &Tokenizer) -> Result<Self, ApiError> {
         let prompt = plan.prompts.first().map_or(&[][..], Vec::as_slice);
         let last = &prompt[prompt.len().saturating_sub(parts::OPEN.len() + 2)..];
         let last = tokenizer.decode(last, false)?;
@@ -151,7 +150,7 @@ impl Translation {
         } else {
             Place::Begin
         };
-        Ok(Self(Some(Translator {
+        Ok(Self {
             format,
             answer: Answer {
                 parts: Parts::new(place),
@@ -161,120 +160,82 @@ impl Translation {
             },
             tokenizer: tokenizer.clone(),
             events: 0,
-        })))
-    }
-
-    /// The translation of a response that is there already.
-    pub fn response(mut self, chat: ChatResponse) -> Result<ChatResponse, ApiError> {
-        Ok(match chat.events {
-            Some(events) => ChatResponse {
-                events: Some(self.events(events)?),
-                ..chat
-            },
-            None => ChatResponse {
-                json: self.whole(chat.json)?,
-                events: None,
-            },
         })
     }
 
-    /// The translation of a whole answer.
-    pub fn whole(&mut self, chat: Value) -> Result<Value, ApiError> {
-        let Some(own) = &mut self.0 else {
-            return Ok(chat);
-        };
-        own.read(&chat);
-        own.finish()?;
-        Ok(own.format.whole(&own.answer))
+    /// Names the answer, and returns the events that begin its stream.
+    fn begin(&mut self, reply: &Reply) -> Vec<Value> {
+        let answer = &mut self.answer;
+        (answer.id, answer.created, answer.model) =
+            (reply.name(), reply.created, reply.model.clone());
+        self.format.begin(answer)
     }
 
-    /// The translation of the next server-sent events, which must not be cut.
-    pub fn events(&mut self, chat: String) -> Result<String, ApiError> {
-        let Some(own) = &mut self.0 else {
-            return Ok(chat);
-        };
-        let mut out = String::new();
-        for event in chat.split_terminator("\n\n") {
-            let Some(data) = event.strip_prefix("data: ") else {
-                // A sign of life.
-                out += &format!("{event}\n\n");
-                continue;
-            };
-            for event in own.event(data)? {
-                own.write(event, &mut out);
-            }
-        }
-        Ok(out)
-    }
-}
-
-impl Translator {
-    fn event(&mut self, data: &str) -> Result<Vec<Value>, ApiError> {
-        let is_first = self.answer.id.is_empty();
-        if data == "[DONE]" {
-            let changes = self.finish()?;
-            let mut events = self.describe(&changes);
-            events.extend(self.format.end(&self.answer));
-            return Ok(events);
-        }
-        let chunk: Value = serde_json::from_str(data).map_err(ApiError::internal)?;
-        let changes = self.read(&chunk);
+    /// Adds a delta to the answer, and returns its events.
+    fn add(&mut self, reply: &Reply, delta: Delta) -> Result<Vec<Value>, ApiError> {
         let mut events = Vec::new();
-        if is_first {
-            events = self.format.begin(&self.answer);
+        let is_last = matches!(delta, Delta::End { .. });
+        match &delta {
+            Delta::Begin => events = self.begin(reply),
+            Delta::End { ending, tokens } => {
+                (self.answer.ending, self.answer.sampled_tokens) = (ending.clone(), *tokens)
+            }
+            _ => {}
         }
-        events.extend(self.describe(&changes));
-        if !chunk["error"].is_null() {
-            events.extend(self.format.fail(&self.answer, &chunk["error"]));
+        for (part, change) in self.answer.parts.add(delta) {
+            events.extend(self.format.change(&self.answer, part, &change));
+        }
+        if is_last && let Some(Part::Thought { text, close }) = self.answer.parts.all.first() {
+            let thought = self.tokenizer.encode(&format!("{text}{close}"))?;
+            self.answer.thought_tokens = thought.len();
         }
         Ok(events)
     }
 
-    fn describe(&self, changes: &[(usize, Change)]) -> Vec<Value> {
-        let events = changes
-            .iter()
-            .flat_map(|(part, change)| self.format.change(&self.answer, *part, change));
-        events.collect()
-    }
-
-    fn write(&mut self, mut event: Value, out: &mut String) {
-        if self.format.numbers_events() {
-            event["sequence_number"] = self.events.into();
+    fn write(&mut self, events: Vec<Value>) -> String {
+        let one = |mut event: Value| {
+            if self.format.numbers_events() {
+                event["sequence_number"] = self.events.into();
+            }
             self.events += 1;
+            let kind = event["type"].as_str().unwrap_or_default();
+            format!("event: {kind}\ndata: {event}\n\n")
+        };
+        events.into_iter().map(one).collect()
+    }
+}
+
+impl AnswerWriter for PartWriter {
+    fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError> {
+        for delta in choices
+            .iter_mut()
+            .flat_map(|choice| choice.take_deltas(reply))
+        {
+            self.add(reply, delta)?;
         }
-        let kind = event["type"].as_str().unwrap_or_default();
-        *out += &format!("event: {kind}\ndata: {event}\n\n");
+        Ok(self.format.whole(&self.answer))
     }
 
-    /// Reads a chat completion, or a chunk of one.
-    fn read(&mut self, chat: &Value) -> Vec<(usize, Change)> {
-        let answer = &mut self.answer;
-        if let Some(id) = chat["id"].as_str() {
-            let id = id.strip_prefix("chatcmpl-").unwrap_or(id);
-            id.clone_into(&mut answer.id);
-            answer.created = chat["created"].as_u64().unwrap_or_default();
-            let model = chat["model"].as_str().unwrap_or_default();
-            model.clone_into(&mut answer.model);
+    fn events(&mut self, reply: &Reply, choice: &mut Choice) -> Result<String, ApiError> {
+        let mut events = Vec::new();
+        for delta in choice.take_deltas(reply) {
+            events.extend(self.add(reply, delta)?);
         }
-        if let Some(tokens) = chat["usage"]["completion_tokens"].as_u64() {
-            answer.sampled_tokens = tokens as usize;
-        }
-        let choice = &chat["choices"][0];
-        if !choice["finish_reason"].is_null() {
-            answer.finish = choice["finish_reason"].clone();
-            answer.stop = choice["stop_reason"].clone();
-        }
-        let message = choice.get("message").unwrap_or(&choice["delta"]);
-        answer.parts.add(message, &choice["logprobs"])
+        Ok(self.write(events))
     }
 
-    fn finish(&mut self) -> Result<Vec<(usize, Change)>, ApiError> {
-        let changes = self.answer.parts.finish();
-        if let Some(Part::Thought { text, close }) = self.answer.parts.all.first() {
-            let thought = self.tokenizer.encode(&format!("{text}{close}"));
-            self.answer.thought_tokens = thought.map_err(ApiError::internal)?.len();
-        }
-        Ok(changes)
+    fn end(&mut self, _: &Reply, _: &[Choice]) -> String {
+        self.write(self.format.end(&self.answer))
+    }
+
+    fn fail(&mut self, reply: &Reply, error: &ApiError) -> String {
+        let mut events = if self.events == 0 {
+            self.begin(reply)
+        } else {
+            Vec::new()
+        };
+        events.extend(self.format.fail(&self.answer, error));
+        self.write(events)
     }
 }
 

@@ -1,8 +1,10 @@
-//! An answer of chat completions as the parts that other APIs list: a thought, a text, calls of functions.
+//! An answer as the parts that other APIs list: a thought, a text, calls of functions.
 
 use serde_json::Value;
 
-use tina_reward::calls::before;
+use tina_reward::calls::{Call, before};
+
+use crate::reply::Delta;
 
 pub(super) const OPEN: &str = "<think>";
 pub(super) const CLOSE: &str = "</think>";
@@ -67,60 +69,68 @@ impl Parts {
         }
     }
 
-    /// Adds a message of chat completions, or the delta of one. Returns what changes, with the
-    /// number of the part.
-    pub(super) fn add(&mut self, message: &Value, logprobs: &Value) -> Vec<(usize, Change)> {
+    /// Adds what an answer has gained. Returns what changes, with the number of the part.
+    pub(super) fn add(&mut self, delta: Delta) -> Vec<(usize, Change)> {
         let mut changes = Vec::new();
-        // Thoughts before an answer of a given form come by themselves.
-        if let Some(thought) = message["reasoning_content"].as_str() {
-            self.think(thought, &mut changes);
-            self.close_thought(USUAL_CLOSE, &mut changes);
+        match delta {
+            Delta::Begin => self.read(&mut changes),
+            Delta::Thoughts(thought) => {
+                self.think(&thought, &mut changes);
+                self.close_thought(USUAL_CLOSE, &mut changes);
+            }
+            Delta::Text { text, logprobs } => {
+                self.held += &text;
+                self.read(&mut changes);
+                self.add_logprobs(&text, &logprobs);
+            }
+            Delta::Calls(calls) => {
+                self.flush(&mut changes);
+                for (
+                    id,
+                    Call {
+                        name,
+                        arguments: all,
+                    },
+                ) in calls
+                {
+                    let arguments = String::new();
+                    self.begin(
+                        Part::Call {
+                            id,
+                            name,
+                            arguments,
+                        },
+                        &mut changes,
+                    );
+                    self.grow(&all, &mut changes);
+                    self.end(&mut changes);
+                }
+            }
+            Delta::End { .. } => {
+                self.flush(&mut changes);
+                // Clients read the first part, so there must be one.
+                if self.all.is_empty() {
+                    self.begin(text_part(), &mut changes);
+                }
+                self.end(&mut changes);
+            }
         }
-        if let Some(text) = message["content"].as_str() {
-            self.held += text;
-            self.read(&mut changes);
-        }
-        if let Some(Part::Text {
-            text,
-            logprobs: told,
-        }) = self.all.last_mut()
-            && let Some(tokens) = logprobs["content"].as_array()
+        changes
+    }
+
+    /// Log-probs come in one piece with the whole `content`. Those of its thoughts are left out.
+    fn add_logprobs(&mut self, content: &str, of_content: &Value) {
+        if let Some(Part::Text { text, logprobs }) = self.all.last_mut()
+            && let Some(tokens) = of_content["content"].as_array()
         {
-            // They come in one piece with the content, and tell of its thoughts too.
-            let content = message["content"].as_str().map_or(0, str::len);
-            let mut thought = content.saturating_sub(text.len());
+            let mut thought = content.len().saturating_sub(text.len());
             let is_text = |token: &&Value| {
                 let is_text = thought == 0;
                 thought = thought.saturating_sub(token["bytes"].as_array().map_or(0, Vec::len));
                 is_text
             };
-            told.extend(tokens.iter().filter(is_text).cloned());
+            logprobs.extend(tokens.iter().filter(is_text).cloned());
         }
-        for call in message["tool_calls"].as_array().into_iter().flatten() {
-            self.flush(&mut changes);
-            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            let arguments = text(&call["function"]["arguments"]);
-            let call = Part::Call {
-                id: text(&call["id"]),
-                name: text(&call["function"]["name"]),
-                arguments: String::new(),
-            };
-            self.begin(call, &mut changes);
-            self.grow(&arguments, &mut changes);
-            self.end(&mut changes);
-        }
-        changes
-    }
-
-    /// Ends the answer. One without parts gets an empty text, since clients read the first part.
-    pub(super) fn finish(&mut self) -> Vec<(usize, Change)> {
-        let mut changes = Vec::new();
-        self.flush(&mut changes);
-        if self.all.is_empty() {
-            self.begin(text_part(), &mut changes);
-        }
-        self.end(&mut changes);
-        changes
     }
 
     /// Moves held text to its part, except what may be the beginning of a mark.

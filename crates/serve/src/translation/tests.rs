@@ -1,5 +1,7 @@
 use serde_json::json;
 
+use tina_reward::calls::Call;
+
 use super::*;
 use crate::testing::{served, tokenizer};
 
@@ -9,62 +11,80 @@ fn map(value: &Value) -> &Map<String, Value> {
     value.as_object().unwrap()
 }
 
-fn translation(api: ChatApi, prompt: &str) -> Translation {
-    let by = tokenizer();
-    let plan = Plan {
-        prompts: vec![by.encode(prompt).unwrap()],
-        ..Plan::default()
+fn writer(api: ChatApi, request: &Value, plan: &Plan) -> PartWriter {
+    let format: Box<dyn Format> = match api {
+        ChatApi::Responses => Box::new(Responses::new(map(request))),
+        _ => Box::new(Messages),
     };
-    Translation::new(api, &Map::new(), &plan, &by).unwrap()
+    PartWriter::new(format, plan, &tokenizer()).unwrap()
 }
 
-/// The answer of chat completions with this message.
-fn chat(content: &str, calls: &Value, finish: &str) -> Value {
-    json!({
-        "id": "chatcmpl-5-7", "created": 5, "model": "best",
-        "choices": [{
-            "message": {"role": "assistant", "content": content, "tool_calls": calls},
-            "finish_reason": finish, "stop_reason": null,
-        }],
-        "usage": {"completion_tokens": 40},
-    })
+fn translation(api: ChatApi, prompt: &str) -> PartWriter {
+    let plan = Plan {
+        prompts: vec![tokenizer().encode(prompt).unwrap()],
+        ..Plan::default()
+    };
+    writer(api, &json!({}), &plan)
+}
+
+fn reply() -> Reply {
+    Reply {
+        id: 7,
+        created: 5,
+        model: "best".to_owned(),
+        plan: Plan::default(),
+    }
+}
+
+fn text_delta(text: impl Into<String>) -> Delta {
+    Delta::Text {
+        text: text.into(),
+        logprobs: Value::Null,
+    }
+}
+
+/// The deltas of an answer with this text, and with these calls as chat completions write them.
+fn chat(content: &str, calls: &Value, reason: &'static str) -> Vec<Delta> {
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let call = |call: &Value| {
+        let (name, arguments) = (
+            text(&call["function"]["name"]),
+            text(&call["function"]["arguments"]),
+        );
+        (text(&call["id"]), Call { name, arguments })
+    };
+    let calls = calls.as_array().unwrap().iter().map(call).collect();
+    let ending = Ending { reason, stop: None };
+    vec![
+        Delta::Begin,
+        text_delta(content),
+        Delta::Calls(calls),
+        Delta::End { ending, tokens: 40 },
+    ]
+}
+
+impl PartWriter {
+    fn whole_of(mut self, deltas: Vec<Delta>) -> Value {
+        for delta in deltas {
+            self.add(&reply(), delta).unwrap();
+        }
+        self.format.whole(&self.answer)
+    }
 }
 
 /// The same answer as a stream in which each character comes by itself.
-fn events(mut translation: Translation, whole: &Value) -> Vec<Value> {
-    let choice = &whole["choices"][0];
-    let chunk = |choices: Value| {
-        let mut chunk = json!({"id": whole["id"], "created": 5, "model": "best"});
-        chunk["choices"] = choices;
-        chunk
-    };
-    let text = choice["message"]["content"].as_str().unwrap();
-    let mut chunks = vec![chunk(
-        json!([{"delta": {"role": "assistant", "content": ""}}]),
-    )];
-    chunks.extend(
-        text.chars()
-            .map(|sign| chunk(json!([{"delta": {"content": sign}}]))),
-    );
-    chunks.push(chunk(
-        json!([{"delta": {"tool_calls": choice["message"]["tool_calls"]}}]),
-    ));
-    let end = json!([{"delta": {}, "finish_reason": choice["finish_reason"], "stop_reason": null}]);
-    chunks.push(chunk(end));
-    let mut last = chunk(json!([]));
-    last["usage"] = whole["usage"].clone();
-    chunks.push(last);
+fn events(mut writer: PartWriter, deltas: &[Delta]) -> Vec<Value> {
+    let deltas = deltas.iter().flat_map(|delta| match delta {
+        Delta::Text { text, .. } => text.chars().map(text_delta).collect(),
+        other => vec![other.clone()],
+    });
     let mut sent = String::new();
-    for chunk in chunks {
-        sent += &translation.events(format!("data: {chunk}\n\n")).unwrap();
+    for delta in deltas {
+        let events = writer.add(&reply(), delta).unwrap();
+        sent += &writer.write(events);
     }
-    sent += &translation
-        .events(": wait\n\ndata: [DONE]\n\n".to_owned())
-        .unwrap();
-    assert!(sent.contains(": wait\n\n"));
-    let events = sent
-        .split_terminator("\n\n")
-        .filter(|event| !event.starts_with(':'));
+    sent += &writer.end(&reply(), &[]);
+    let events = sent.split_terminator("\n\n");
     let read = |event: &str| {
         let (kind, data) = event.split_once('\n').unwrap();
         let data: Value = serde_json::from_str(data.strip_prefix("data: ").unwrap()).unwrap();
@@ -134,7 +154,7 @@ fn a_stream_comes_to_the_whole_answer() {
     for (text, calls, finish) in answers {
         let chat = chat(&text, &calls, finish);
         for prompt in ["Q", "Q<think>\n"] {
-            let whole = |api| translation(api, prompt).whole(chat.clone()).unwrap();
+            let whole = |api| translation(api, prompt).whole_of(chat.clone());
             let sent = events(translation(ChatApi::Messages, prompt), &chat);
             assert_eq!(joined(&sent), whole(ChatApi::Messages), "{text:?}");
             assert_eq!(sent.last().unwrap()["type"], "message_stop");
@@ -158,8 +178,9 @@ fn log_probs_are_those_of_the_text_without_its_thoughts() {
     let text = format!("{THOUGHT}Five");
     let token = |sign: char| json!({"token": sign, "bytes": [0], "logprob": -1.0});
     let mut chat = chat(&text, &json!([]), "stop");
-    chat["choices"][0]["logprobs"] = json!({"content": text.chars().map(token).collect::<Value>()});
-    let response = translation(ChatApi::Responses, "Q").whole(chat).unwrap();
+    let logprobs = json!({"content": text.chars().map(token).collect::<Value>()});
+    chat[1] = Delta::Text { text, logprobs };
+    let response = translation(ChatApi::Responses, "Q").whole_of(chat);
     let told = &response["output"][1]["content"][0]["logprobs"];
     assert_eq!(told, &"Five".chars().map(token).collect::<Value>());
 }
@@ -167,8 +188,8 @@ fn log_probs_are_those_of_the_text_without_its_thoughts() {
 #[test]
 fn thoughts_before_an_answer_of_a_given_form_are_a_part_too() {
     let mut chat = chat("{\"sum\":5}", &json!([]), "stop");
-    chat["choices"][0]["message"]["reasoning_content"] = "2 + 3".into();
-    let message = translation(ChatApi::Messages, "Q").whole(chat).unwrap();
+    chat.insert(1, Delta::Thoughts("2 + 3".to_owned()));
+    let message = translation(ChatApi::Messages, "Q").whole_of(chat);
     let expected = json!([
         {"type": "thinking", "thinking": "2 + 3", "signature": "</think>\n\n"},
         {"type": "text", "text": "{\"sum\":5}"},
@@ -189,9 +210,7 @@ fn the_next_request_has_the_answer_as_it_was_sampled() {
         {"role": "user", "content": "Sure?"},
     ]);
 
-    let response = translation(ChatApi::Responses, "Q")
-        .whole(chat.clone())
-        .unwrap();
+    let response = translation(ChatApi::Responses, "Q").whole_of(chat.clone());
     let mut input = vec![json!({"role": "user", "content": "2 + 3?"})];
     input.extend(response["output"].as_array().unwrap().iter().cloned());
     input.push(json!({"type": "function_call_output", "call_id": "000007000", "output": "5"}));
@@ -200,7 +219,7 @@ fn the_next_request_has_the_answer_as_it_was_sampled() {
     let asked = ChatApi::Responses.to_chat(map(&request)).unwrap();
     assert_eq!(asked["messages"], expected);
 
-    let message = translation(ChatApi::Messages, "Q").whole(chat).unwrap();
+    let message = translation(ChatApi::Messages, "Q").whole_of(chat);
     let request = json!({"messages": [
         {"role": "user", "content": "2 + 3?"},
         {"role": "assistant", "content": message["content"]},
@@ -239,14 +258,14 @@ fn a_tool_that_takes_a_text_is_a_function_to_the_model() {
     let call = json!({"id": "2", "type": "function", "function": call});
     let chat = chat("", &json!([call]), "tool_calls");
     let plan = Plan::default();
-    let translation = || Translation::new(ChatApi::Responses, map(&request), &plan, &tokenizer());
-    let whole = translation().unwrap().whole(chat.clone()).unwrap();
+    let translation = || writer(ChatApi::Responses, &request, &plan);
+    let whole = translation().whole_of(chat.clone());
     let call = &whole["output"][0];
     assert_eq!(
         (&call["type"], &call["input"]),
         (&json!("custom_tool_call"), &json!("+a"))
     );
-    let sent = events(translation().unwrap(), &chat);
+    let sent = events(translation(), &chat);
     let kinds = sent.iter().map(|event| event["type"].as_str().unwrap());
     assert_eq!(
         kinds
@@ -273,14 +292,14 @@ fn functions_of_a_namespace_are_called_by_their_own_names() {
     let call = json!({"id": "2", "type": "function", "function": call});
     let chat = chat("", &json!([call]), "tool_calls");
     let plan = Plan::default();
-    let translation = || Translation::new(ChatApi::Responses, map(&request), &plan, &tokenizer());
-    let whole = translation().unwrap().whole(chat.clone()).unwrap();
+    let translation = || writer(ChatApi::Responses, &request, &plan);
+    let whole = translation().whole_of(chat.clone());
     let called = [
         &whole["output"][0]["namespace"],
         &whole["output"][0]["name"],
     ];
     assert_eq!(called, ["mcp__demo", "lookup"]);
-    let sent = events(translation().unwrap(), &chat);
+    let sent = events(translation(), &chat);
     assert_eq!(sent.last().unwrap()["response"], whole);
 }
 
@@ -337,9 +356,9 @@ fn an_answer_that_fills_the_context_says_so() {
             context_tokens,
             ..Plan::default()
         };
-        let translation = Translation::new(ChatApi::Messages, &Map::new(), &plan, &tokenizer());
-        let whole = translation.unwrap().whole(chat("a", &json!([]), "length"));
-        assert_eq!(whole.unwrap()["stop_reason"], reason);
+        let whole =
+            writer(ChatApi::Messages, &json!({}), &plan).whole_of(chat("a", &json!([]), "length"));
+        assert_eq!(whole["stop_reason"], reason);
     }
 }
 
@@ -495,4 +514,19 @@ fn what_can_t_be_done_is_refused_by_its_name() {
     let error = Messages.error_json(&Messages.error(ApiError::field("stop", "too many")));
     let expected = json!({"type": "invalid_request_error", "message": "stop_sequences: too many"});
     assert_eq!(error, json!({"type": "error", "error": expected}));
+}
+
+#[test]
+fn a_stream_that_fails_at_once_still_begins() {
+    let sent =
+        translation(ChatApi::Responses, "Q").fail(&reply(), &ApiError::internal("no engine"));
+    let kinds: Vec<_> = sent
+        .lines()
+        .filter_map(|line| line.strip_prefix("event: "))
+        .collect();
+    assert_eq!(
+        (kinds[0], kinds[kinds.len() - 1]),
+        ("response.created", "response.failed")
+    );
+    assert!(sent.contains("no engine"), "{sent}");
 }

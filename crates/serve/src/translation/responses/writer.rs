@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::{joined_name, tools_of_namespace};
 use crate::{
+    ApiError,
     request::Fields,
     translation::{Answer, Change, Format, Part},
 };
@@ -98,9 +99,9 @@ impl Responses {
     /// A part as an item of the output. `done` is false for one that begins, and has no content yet.
     fn item(&self, answer: &Answer, at: usize, done: bool) -> Value {
         let part = &answer.parts.all[at];
-        let status = match (done, &answer.finish) {
+        let status = match (done, answer.ending.reason) {
             (false, _) => "in_progress",
-            (true, finish) if finish == "length" => "incomplete",
+            (true, "length") => "incomplete",
             _ => "completed",
         };
         let content = if done {
@@ -171,7 +172,7 @@ impl Format for Responses {
     }
 
     fn whole(&self, answer: &Answer) -> Value {
-        let is_cut = answer.finish == "length";
+        let is_cut = answer.ending.reason == "length";
         let status = if is_cut { "incomplete" } else { "completed" };
         let mut response = self.envelope(answer, status);
         if is_cut {
@@ -272,9 +273,9 @@ impl Format for Responses {
         vec![Self::event(&format!("response.{status}"), response)]
     }
 
-    fn fail(&self, answer: &Answer, error: &Value) -> Vec<Value> {
+    fn fail(&self, answer: &Answer, error: &ApiError) -> Vec<Value> {
         let mut response = self.envelope(answer, "failed");
-        response["error"] = json!({"code": "server_error", "message": error["message"]});
+        response["error"] = json!({"code": "server_error", "message": error.message});
         vec![Self::event("response.failed", response)]
     }
 }
