@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use serde_json::{Value, json};
 use tina_learner::{
     LearnerRun,
-    batch::{Batch, Group, Sample},
+    batch::{Batch, Group, ScoredSample},
     checkpoint::CheckpointStore,
     settings::{Settings, TrainSettings},
 };
@@ -46,6 +46,7 @@ pub(crate) fn measure(model: &Model, training: &Training) -> Result<Value> {
         dtype: config.model.dtype,
         max_sequence_tokens: training.prompt + training.completion,
         train: TrainSettings::new(config, model.probe()),
+        loaded_with: Default::default(),
     };
     let loaded = tina_learner::Model {
         settings,
@@ -109,7 +110,7 @@ fn group(id: u64, prompt: Vec<u32>, mut completions: Vec<(Vec<u32>, Vec<f32>)>) 
         completions.push((vec![0], vec![0.0]));
     }
     let prompt: Arc<[u32]> = prompt.into();
-    let sample = |(index, (tokens, logprobs)): (usize, (Vec<u32>, Vec<f32>))| Sample {
+    let sample = |(index, (tokens, logprobs)): (usize, (Vec<u32>, Vec<f32>))| ScoredSample {
         index: index as u32,
         sequences: vec![TrainingSequence {
             logprobs: logprobs.into(),

@@ -30,10 +30,6 @@ pub(crate) enum CertsError {
         "{0} is there already, and is not overwritten: name another folder, or move that one away"
     )]
     Exists(PathBuf),
-    #[error(
-        "{0:?} is no host: give a name like trainer.example.org or an IP address, without port"
-    )]
-    Host(String),
     #[error("certificates for {0} days: 1 to {MAX_DAYS} are possible")]
     Days(u32),
     #[error("{path}: can't be written")]
@@ -43,6 +39,8 @@ pub(crate) enum CertsError {
     },
     #[error("a certificate can't be made")]
     Certificate(#[from] rcgen::Error),
+    #[error("{0}")]
+    Other(String),
 }
 
 #[derive(Clone, Debug)]
@@ -123,7 +121,9 @@ fn check_host(host: &str) -> Result<(), CertsError> {
     if fine {
         Ok(())
     } else {
-        Err(CertsError::Host(host.to_owned()))
+        Err(CertsError::Other(format!(
+            "{host:?} is no host: give a name like trainer.example.org or an IP address, without port"
+        )))
     }
 }
 

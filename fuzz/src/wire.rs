@@ -245,13 +245,14 @@ fn model() -> ModelConfig {
 pub fn worker_commands(bytes: &[u8]) -> Option<()> {
     use v1::worker_command::Command as C;
     let model = model();
-    let mut plan = check::run_plan(&SAID.spec, &model).expect("a plan");
+    let plan_of = |spec| check::run_plan(&check::Run::parse(spec)?, &model);
+    let mut plan = plan_of(SAID.spec.clone()).expect("a plan");
     let mut taken = false;
     for message in messages::<v1::WorkerCommand>(bytes) {
         match message.command {
             Some(C::Welcome(welcome)) => {
                 let spec = welcome.spec.unwrap_or_default();
-                if let Ok(new) = check::run_plan(&spec, &model) {
+                if let Ok(new) = plan_of(spec) {
                     plan = new;
                 }
             }

@@ -22,12 +22,12 @@ pub struct Group {
     pub id: u64,
     /// The samples by their index. They share their prompt, or for episodes the beginning of their
     /// conversations.
-    pub samples: Vec<Sample>,
+    pub samples: Vec<ScoredSample>,
 }
 
 /// One completion or episode, with its reward.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Sample {
+pub struct ScoredSample {
     pub index: u32,
     /// What is learnt: the completion, or each conversation of an episode. It is empty if no token
     /// was sampled.
@@ -41,7 +41,7 @@ pub struct Sample {
     pub staleness: (u64, u64),
 }
 
-impl Sample {
+impl ScoredSample {
     /// How many tokens the policy sampled.
     pub fn token_count(&self) -> usize {
         let sequences = self.sequences.iter();
@@ -51,13 +51,13 @@ impl Sample {
 
 impl Batch {
     /// All samples, group by group.
-    pub fn samples(&self) -> impl Iterator<Item = &Sample> + Clone {
+    pub fn samples(&self) -> impl Iterator<Item = &ScoredSample> + Clone {
         self.groups.iter().flat_map(|group| &group.samples)
     }
 
     /// The average staleness of a token, in policy versions.
     pub fn staleness_mean(&self) -> f64 {
-        let tokens: usize = self.samples().map(Sample::token_count).sum();
+        let tokens: usize = self.samples().map(ScoredSample::token_count).sum();
         let sum: u64 = self.samples().map(|sample| sample.staleness.0).sum();
         sum as f64 / tokens.max(1) as f64
     }
@@ -192,7 +192,7 @@ impl Assembly {
         form: &str,
         completion: Completion,
         reward: Option<f64>,
-    ) -> Result<Sample, String> {
+    ) -> Result<ScoredSample, String> {
         if let Some(reward) = reward.filter(|reward| !reward.is_finite()) {
             return Err(format!("its reward is {reward}"));
         }
@@ -222,7 +222,7 @@ impl Assembly {
             let count = sampled.0.len();
             return Err(format!("{count} tokens are of no conversation"));
         }
-        Ok(Sample {
+        Ok(ScoredSample {
             index: completion.sample_index,
             staleness,
             sequences,

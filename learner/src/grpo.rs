@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The learner gives up after this many steps in a row whose gradient is not finite.
-pub(crate) const MAX_SKIPPED: u32 = 3;
+const MAX_SKIPPED: u32 = 3;
 
 /// How many versions are remembered. This is more than a run may sample ahead.
 const REMEMBERED: usize = 256;
@@ -162,7 +162,10 @@ impl LearnerRun {
         let step = self.version.step + 1;
         self.skipped += 1;
         if self.skipped >= MAX_SKIPPED {
-            return Err(LearnerError::NotFinite { step, norm });
+            return Err(LearnerError::Other(format!(
+                "step {step}: the gradient's norm is {norm}, and {MAX_SKIPPED} steps in a row had none \
+                 that is finite; lower learner.lr, or set learner.max_grad_norm if it is 0"
+            )));
         }
         warn!(
             step,

@@ -12,7 +12,7 @@ use tina_trainer::{
 };
 
 use crate::{
-    batch::{Batch, Group, Sample},
+    batch::{Batch, Group, ScoredSample},
     settings::TrainSettings,
 };
 
@@ -62,7 +62,11 @@ impl Rewards {
 }
 
 /// The sequences of a sample. All tokens have this advantage and weight.
-fn weigh(sample: &Sample, advantage: f64, weight: f64) -> impl Iterator<Item = TrainingSequence> {
+fn weigh(
+    sample: &ScoredSample,
+    advantage: f64,
+    weight: f64,
+) -> impl Iterator<Item = TrainingSequence> {
     let sequences = sample.sequences.iter();
     sequences.map(move |sequence| TrainingSequence {
         advantage: advantage.into(),
@@ -73,7 +77,7 @@ fn weigh(sample: &Sample, advantage: f64, weight: f64) -> impl Iterator<Item = T
 
 /// All sequences of a batch. Tokens of judged samples have this weight, and the others are left out.
 fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
-    let of_sample = |sample: &Sample| match sample.reward {
+    let of_sample = |sample: &ScoredSample| match sample.reward {
         Some(_) => weight,
         None => 0.0,
     };
@@ -87,7 +91,7 @@ fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
 /// It is computed without the sampling parameters.
 pub(crate) fn example_sequences(batch: &Batch) -> Vec<TrainingSequence> {
     let examples = batch.samples().filter(|sample| sample.reward.is_some());
-    let tokens: usize = examples.map(Sample::token_count).sum();
+    let tokens: usize = examples.map(ScoredSample::token_count).sum();
     let mut sequences = judged_sequences(batch, 1.0 / tokens as f64);
     for sequence in &mut sequences {
         sequence.distribution = Distribution::FULL;
@@ -144,7 +148,7 @@ pub(crate) fn weighted_sequences(
     rewards: &[Vec<Option<f64>>],
 ) -> Vec<TrainingSequence> {
     let mut normaliser = Normaliser::new(batch.samples().count(), settings.max_completion_tokens);
-    let in_loss = |sample: &Sample| {
+    let in_loss = |sample: &ScoredSample| {
         sample.reward.is_some() && !(settings.algorithm.mask_truncated && sample.truncated)
     };
     for (index, group) in batch.groups.iter().enumerate() {

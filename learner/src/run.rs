@@ -63,12 +63,16 @@ impl LearnerRun {
             return Ok(Self { damage, ..run });
         }
         let missing = if damages.is_empty() {
-            LearnerError::NoCheckpoint {
-                resume: resume.short().to_string(),
-                folder: checkpoints.folder().to_path_buf(),
-            }
+            LearnerError::Other(format!(
+                "the run stands at version {}, and {} holds no checkpoint that leads there; put the \
+                 run's checkpoints back (--state-dir says where they are), or start a new run",
+                resume.short(),
+                checkpoints.folder().display()
+            ))
         } else {
-            LearnerError::DamagedCheckpoints(damage.clone())
+            LearnerError::Other(format!(
+                "the run can't go on from any checkpoint: {damage}. Put back a copy of one, or start a new run from the last adapter (lora.init_from)"
+            ))
         };
         // If no checkpoint was due yet, the steps can be repeated from the seed.
         let train = &model.settings.train;
@@ -90,9 +94,8 @@ impl LearnerRun {
             None => Adapter::init(&train.lora, decoder.config(), seed::adapter(train.seed))?,
             Some(folder) => AdapterFolder::open(folder)
                 .and_then(|given| given.load_for(&train.lora, decoder.config(), decoder.device()))
-                .map_err(|source| LearnerError::Start {
-                    folder: folder.clone(),
-                    source,
+                .map_err(|source| {
+                    LearnerError::Other(format!("lora.init_from, {}: {source}", folder.display()))
                 })?,
         };
         let trainer = Trainer::new(decoder.clone(), adapter, model.trainer_options())?;

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use tina_config::{Advantage, AlgorithmSection, LearnerSection, RewardAggregation, RunConfig};
+use tina_config::{
+    Advantage, AlgorithmSection, LearnerSection, Reload, RewardAggregation, RunConfig,
+};
 use tina_model::{Dtype, LoraConfig, ModelSource};
 use tina_proto::v1::RunSpec;
 use tina_trainer::{
@@ -60,6 +62,8 @@ pub struct Settings {
     /// The longest sequence that the run can ask for, in tokens.
     pub max_sequence_tokens: usize,
     pub train: TrainSettings,
+    /// The specification, with only those keys in its config that make a learner load anew.
+    pub loaded_with: RunSpec,
 }
 
 impl Settings {
@@ -73,10 +77,20 @@ impl Settings {
             ("max_sequence_tokens is 0", spec.max_sequence_tokens == 0),
         ];
         if let Some((problem, _)) = missing.into_iter().find(|(_, is_missing)| *is_missing) {
-            return Err(LearnerError::Incomplete(problem));
+            return Err(LearnerError::Other(format!(
+                "the run's specification: {problem}"
+            )));
         }
-        let source = config.model.source.parse().map_err(LearnerError::Source)?;
+        let source = config
+            .model
+            .source
+            .parse()
+            .map_err(|error| LearnerError::Other(format!("model.source: {error}")))?;
         let dtype = config.model.dtype;
+        let loaded_with = RunSpec {
+            config: config.loaded_with(Reload::Learner).join("\n"),
+            ..spec.clone()
+        };
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
             teacher.policy_beginning = spec.policy_beginning.clone();
@@ -89,31 +103,13 @@ impl Settings {
             dtype,
             max_sequence_tokens: spec.max_sequence_tokens as usize,
             train,
+            loaded_with,
         })
     }
 
     /// Whether a model and a trainer with these settings can be used for the others.
     pub fn serve(&self, others: &Self) -> bool {
-        self.used() == others.used()
-    }
-
-    /// Drops the keys that the learner doesn't use, because a run may continue with other values.
-    /// The device is the one with which the learner was started.
-    fn used(&self) -> Self {
-        let mut used = self.clone();
-        let TrainSettings {
-            algorithm, learner, ..
-        } = &mut used.train;
-        algorithm.prompts_per_step = 0;
-        algorithm.completions_per_prompt = 0;
-        algorithm.max_staleness = 0;
-        algorithm.max_resamples = 0;
-        learner.device.clear();
-        learner.rank_devices = None;
-        learner.ranks_listen.clear();
-        // This comes from learner.memory_mb, or was measured when the model was loaded.
-        used.train.memory = None;
-        used
+        self.loaded_with == others.loaded_with
     }
 }
 

@@ -96,7 +96,8 @@ impl Teacher {
             None => Self::load_here(settings, model, device)?,
             Some(url) => {
                 let (name, key) = (section.model.as_deref(), section.key_env.as_deref());
-                let server = OpenAiServer::new(url, name, key).map_err(LearnerError::TeacherKey)?;
+                let server = OpenAiServer::new(url, name, key)
+                    .map_err(|error| LearnerError::Other(format!("teacher.key_env: {error}")))?;
                 let policy = model.decoder.clone();
                 Place::Server { server, policy }
             }
@@ -130,9 +131,8 @@ impl Teacher {
             let folder = Path::new(folder);
             AdapterFolder::open(folder)
                 .and_then(|folder| folder.load(decoder.config(), decoder.device()))
-                .map_err(|source| LearnerError::TeacherAdapter {
-                    folder: folder.to_path_buf(),
-                    source,
+                .map_err(|source| {
+                    LearnerError::Other(format!("teacher.adapter, {}: {source}", folder.display()))
                 })
         });
         let longest = model.settings.max_sequence_tokens + settings.teacher_beginning.len();

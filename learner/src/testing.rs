@@ -10,7 +10,7 @@ use tina_trainer::TrainingSequence;
 
 use crate::{
     LearnerRun, Model,
-    batch::{Batch, Group, Sample},
+    batch::{Batch, Group, ScoredSample},
     checkpoint::CheckpointStore,
     settings::{Settings, TrainSettings},
 };
@@ -134,7 +134,7 @@ pub(crate) fn log_probs(
 }
 
 /// Makes a sample's gradient infinite, because its ratio is too large for f32.
-pub(crate) fn spoil(sample: &mut Sample) {
+pub(crate) fn spoil(sample: &mut ScoredSample) {
     Arc::make_mut(&mut sample.sequences[0].logprobs).fill(-1e30);
     sample.reward = Some(-9.0);
 }
@@ -151,7 +151,7 @@ pub(crate) fn batch(decoder: &Decoder, adapter: &Adapter, version: &PolicyVersio
             let tokens: Vec<u32> = (0..1 + (s * 2 + g) % 6)
                 .map(|i| (11 * i + 3 * s + 13 * g + 2) % 48)
                 .collect();
-            Sample {
+            ScoredSample {
                 index: s,
                 sequences: vec![TrainingSequence {
                     logprobs: log_probs(decoder, Some(adapter), &prompt, &tokens, &distribution)

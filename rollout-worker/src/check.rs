@@ -2,13 +2,36 @@
 
 use std::sync::Arc;
 
-use tina_config::{AdapterSwap, MAX_STOP_BYTES, MAX_STOPS, RunConfig};
+use tina_config::{AdapterSwap, MAX_STOP_BYTES, MAX_STOPS, Reload, RunConfig};
 use tina_model::{Distribution, LoraConfig, ModelConfig};
 use tina_proto::v1::{RunSpec, Sample, SampleFailed, SamplingParams};
 use tina_sampler::{Request, SwapMode};
 
 /// The most samples that one message may ask for.
 const MAX_INDICES: usize = 4096;
+
+/// A run as the Welcome describes it, with its config parsed.
+#[derive(Clone, Debug)]
+pub struct Run {
+    pub spec: RunSpec,
+    pub config: RunConfig,
+}
+
+impl Run {
+    pub fn parse(spec: RunSpec) -> Result<Self, String> {
+        let config = RunConfig::from_toml(&spec.config).map_err(|error| error.to_string())?;
+        Ok(Self { spec, config })
+    }
+
+    /// Whether a model and an engine that were made for this run can be used for the other.
+    pub(crate) fn serves(&self, other: &Self) -> bool {
+        let (a, b) = (&self.spec, &other.spec);
+        a.run_id == b.run_id
+            && a.probe_tokens == b.probe_tokens
+            && a.max_sequence_tokens == b.max_sequence_tokens
+            && self.config.loaded_with(Reload::Workers) == other.config.loaded_with(Reload::Workers)
+    }
+}
 
 /// The part of a run's specification that this crate uses, checked.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,8 +48,8 @@ pub struct RunPlan {
 
 /// Checks the coordinator's specification against the model. The error names the part that is
 /// wrong.
-pub fn run_plan(spec: &RunSpec, model: &ModelConfig) -> Result<RunPlan, String> {
-    let config = RunConfig::from_toml(&spec.config).map_err(|error| error.to_string())?;
+pub fn run_plan(run: &Run, model: &ModelConfig) -> Result<RunPlan, String> {
+    let Run { spec, config } = run;
     let longest = spec.max_sequence_tokens as usize;
     if longest < 2 || longest > model.max_positions {
         return Err(format!(

@@ -25,7 +25,7 @@ use tina_net::{
     session::{self, Commands, End, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
-    DeviceInfo, PolicyVersion, RunSpec, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerWelcome,
+    DeviceInfo, PolicyVersion, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerWelcome,
     worker_command::Command, worker_message::Message,
 };
 use tina_sampler::{Engine, EngineOptions, EngineThread};
@@ -40,7 +40,7 @@ use tracing::info;
 
 use crate::{
     adapter::{AdapterLoader, ReadyAdapter},
-    check,
+    check::{self, Run},
     state::{Action, LoadedModel, State},
     stored::Stored,
 };
@@ -85,14 +85,11 @@ pub enum WorkerError {
     /// The coordinator's specification doesn't fit this model or this program.
     #[error("the run's specification: {0}")]
     Spec(String),
-    /// The coordinator broke the protocol.
-    #[error("the coordinator at {url} breaks the protocol: {problem}; is it of another version?")]
-    Protocol { url: String, problem: String },
     /// The coordinator ended this worker, but the run isn't over.
     #[error("told to end before the run is over: {0}")]
     Stopped(String),
-    #[error("the sampling engine stopped unexpectedly: {0}")]
-    Engine(String),
+    #[error("{0}")]
+    Other(String),
 }
 
 /// Runs a rollout worker. Returns `Ok` when the run is over or `shutdown` completes, and an error
@@ -156,15 +153,15 @@ impl Worker {
 
     fn act(&mut self, action: Action, session: &Session<Self>) -> Result<(), End<WorkerError>> {
         match action {
-            Action::LoadModel { spec, offer } => {
+            Action::LoadModel { run, offer } => {
                 // Drop the previous run's model first, to free its memory.
                 self.engine = None;
                 self.fetches = JoinSet::new();
                 let options = self.options.clone();
-                self.stored = Stored::of(&spec, &options.coordinator.url).map(Arc::new);
+                self.stored = Stored::of(&run.config.run, &options.coordinator.url).map(Arc::new);
                 let links = self.links.clone();
                 self.model_task = Some(platform::run_blocking(move || {
-                    load(*spec, &offer, &options, &links)
+                    load(run, &offer, &options, &links)
                 }));
             }
             Action::Fetch {
@@ -210,9 +207,10 @@ impl Worker {
             }
             Action::Stop(stop) if stop.over => return Err(End::Stopped(stop.reason)),
             Action::Stop(stop) => return Err(WorkerError::Stopped(stop.reason).into()),
+            Action::BadConfig(problem) => return Err(WorkerError::Spec(problem).into()),
             Action::Fail(problem) => {
                 let url = self.options.coordinator.url.clone();
-                return Err(WorkerError::Protocol { url, problem }.into());
+                return Err(WorkerError::Other(format!("the coordinator at {url} breaks the protocol: {problem}; is it of another version?")).into());
             }
         }
         Ok(())
@@ -345,18 +343,17 @@ async fn make_ready(
 }
 
 fn engine_gone(why: &str) -> WorkerError {
-    WorkerError::Engine(why.to_owned())
+    WorkerError::Other(format!("the sampling engine stopped unexpectedly: {why}"))
 }
 
 /// Opens and loads the run's model, and builds the engine. This blocks for seconds.
-fn load(spec: RunSpec, offer: &WorkerWelcome, options: &WorkerOptions, links: &GpuLinks) -> Loaded {
+fn load(run: Arc<Run>, offer: &WorkerWelcome, options: &WorkerOptions, links: &GpuLinks) -> Loaded {
     let [slots, max_slots] = slots(options.slots, offer)?;
-    let config = RunConfig::from_toml(&spec.config);
-    let config = config.map_err(|error| WorkerError::Spec(error.to_string()))?;
+    let config = &run.config;
     let source: ModelSource = config.model.source.parse()?;
     info!(source = %source, device = options.device, "loading the model");
     let model = tina_model::open(&source)?;
-    let plan = check::run_plan(&spec, &model.text.config).map_err(WorkerError::Spec)?;
+    let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
     let dtype = config.model.dtype;
     let decoder = if options.with_learner {
         Decoder::load_shared(&model, &options.device, dtype)?
@@ -375,7 +372,7 @@ fn load(spec: RunSpec, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
         slots: slots as usize,
         max_slots: max_slots as usize,
         kv_bytes: match offer.kv_memory_mb {
-            0 => kv_bytes(&config, &decoder, options, plan.max_sequence_tokens)?,
+            0 => kv_bytes(config, &decoder, options, plan.max_sequence_tokens)?,
             mb => usize::try_from(mb << 20).ok(),
         },
         shares_gpu: config.learner.device == options.device,
@@ -387,7 +384,7 @@ fn load(spec: RunSpec, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
     let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl
         && options.device.starts_with("cuda");
     let loaded = LoadedModel {
-        spec,
+        run,
         digest: model.digest,
         slots,
         device: device_info(&options.device, decoder.numerics()),

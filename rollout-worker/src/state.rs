@@ -1,12 +1,11 @@
 //! A worker's decisions (pure): commands, engine events and lost connections come in; messages and
 //! actions go out. [`crate::service`] carries them out.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
-use tina_config::RunConfig;
 use tina_proto::v1::{
-    AdapterLoaded, DeviceInfo, LoadAdapter, PolicyVersion, RunSpec, Sample, SampleFailed,
-    WorkerHeartbeat, WorkerHello, WorkerReady, WorkerStop, WorkerWelcome, worker_command::Command,
+    AdapterLoaded, DeviceInfo, LoadAdapter, PolicyVersion, Sample, SampleFailed, WorkerHeartbeat,
+    WorkerHello, WorkerReady, WorkerStop, WorkerWelcome, worker_command::Command,
     worker_message::Message,
 };
 use tina_sampler::{EngineCommand, Event, SwapMode};
@@ -14,7 +13,7 @@ use tracing::{info, warn};
 
 use crate::{
     adapter::ReadyAdapter,
-    check::{self, RunPlan},
+    check::{self, Run, RunPlan},
     samples::Samples,
 };
 
@@ -26,7 +25,7 @@ const MAX_PENDING: usize = 4096;
 pub(crate) enum Action {
     /// Load this run's model, then call [`State::model_loaded`].
     LoadModel {
-        spec: Box<RunSpec>,
+        run: Arc<Run>,
         /// What the Welcome says about slots and memory.
         offer: WorkerWelcome,
     },
@@ -42,12 +41,14 @@ pub(crate) enum Action {
     Stop(WorkerStop),
     /// Fail, because the coordinator broke the protocol.
     Fail(String),
+    /// Fail, because the run's config can't be read.
+    BadConfig(String),
 }
 
 /// A model that is ready to sample.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedModel {
-    pub(crate) spec: RunSpec,
+    pub(crate) run: Arc<Run>,
     /// SHA-256 in hex over configuration and weights.
     pub(crate) digest: String,
     /// How many sequences are sampled at a time.
@@ -63,10 +64,7 @@ pub(crate) struct LoadedModel {
 #[derive(Debug)]
 enum ModelState {
     None,
-    Loading {
-        spec: Box<RunSpec>,
-        offer: WorkerWelcome,
-    },
+    Loading { run: Arc<Run>, offer: WorkerWelcome },
     Ready(Box<LoadedModel>),
 }
 
@@ -173,13 +171,17 @@ impl State {
             ));
             return;
         };
+        let run = match Run::parse(spec) {
+            Ok(run) => Arc::new(run),
+            Err(problem) => return actions.push(Action::BadConfig(problem)),
+        };
         self.welcomed = true;
         let known = match &self.model {
             ModelState::None => None,
-            ModelState::Loading { spec, .. } => Some(&**spec),
-            ModelState::Ready(model) => Some(&model.spec),
+            ModelState::Loading { run, .. } => Some(run),
+            ModelState::Ready(model) => Some(&model.run),
         };
-        if known.is_some_and(|known| same_run(known, &spec)) {
+        if known.is_some_and(|known| known.serves(&run)) {
             self.announce();
             return;
         }
@@ -189,23 +191,22 @@ impl State {
         self.held = None;
         self.loading = None;
         self.samples = Samples::default();
-        let spec = Box::new(spec);
         self.model = ModelState::Loading {
-            spec: spec.clone(),
+            run: run.clone(),
             offer: offer.clone(),
         };
         if !under_way {
-            actions.push(Action::LoadModel { spec, offer });
+            actions.push(Action::LoadModel { run, offer });
         }
     }
 
     /// Takes the model, once the engine is ready as well.
     pub(crate) fn model_loaded(&mut self, model: LoadedModel) -> Vec<Action> {
-        if let ModelState::Loading { spec, offer } = &self.model
-            && !same_run(spec, &model.spec)
+        if let ModelState::Loading { run, offer } = &self.model
+            && !model.run.serves(run)
         {
             return vec![Action::LoadModel {
-                spec: spec.clone(),
+                run: run.clone(),
                 offer: offer.clone(),
             }];
         }
@@ -454,19 +455,6 @@ fn samples_in(command: &Command) -> usize {
         Command::Sample(sample) => sample.sample_indices.len(),
         _ => 0,
     }
-}
-
-/// Whether a model and an engine that were made for one specification can be used for the other.
-fn same_run(a: &RunSpec, b: &RunSpec) -> bool {
-    let used = |spec: &RunSpec| {
-        let config = RunConfig::from_toml(&spec.config).ok()?;
-        let swap = config.adapter_swap();
-        Some((config.run.seed, config.model, config.lora, swap))
-    };
-    a.run_id == b.run_id
-        && a.probe_tokens == b.probe_tokens
-        && a.max_sequence_tokens == b.max_sequence_tokens
-        && (a.config == b.config || used(a) == used(b))
 }
 
 #[cfg(test)]

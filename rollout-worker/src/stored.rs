@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
-use tina_config::RunConfig;
+use tina_config::RunSection;
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     host::is_loopback,
 };
-use tina_proto::v1::{PolicyVersion, RunSpec};
+use tina_proto::v1::PolicyVersion;
 use tina_store::Store;
 use tokio::time::timeout;
 use tracing::info;
@@ -31,11 +31,10 @@ pub(crate) struct Stored {
 impl Stored {
     /// The store that the run's config names. Returns `None` if it names none, or if the
     /// coordinator at `url` is on this machine.
-    pub(crate) fn of(spec: &RunSpec, url: &str) -> Option<Self> {
+    pub(crate) fn of(run: &RunSection, url: &str) -> Option<Self> {
         let host = url.split_once("://").map_or(url, |(_, host)| host);
-        let run = RunConfig::from_toml(&spec.config).ok()?.run;
-        let root = run.store.filter(|_| !is_loopback(host))?;
-        let store = Store::open(&root, &run.name);
+        let root = run.store.as_ref().filter(|_| !is_loopback(host))?;
+        let store = Store::open(root, &run.name);
         let store = store.inspect_err(|error| info!("adapters come from the coordinator: {error}"));
         Some(Self {
             store: store.ok()?,

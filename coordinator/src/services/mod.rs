@@ -20,7 +20,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tina_config::{ClusterSection, DEFAULT_ADDRESS};
 use tina_net::{
     adapters::AdapterStore,
-    auth::{Admission, Gate, Role, TokenError, read_token, role_of_token},
+    auth::{Admission, Gate, TokenError, read_token, role_of_token},
     listener::{ListenError, ListenOptions, Listener, ServerTls},
     tls::PemError,
 };
@@ -49,16 +49,12 @@ pub enum ServiceError {
     Listen(#[from] ListenError),
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The token belongs to a role, but the coordinator needs the secret.
-    #[error(
-        "the coordinator's token (cluster.token_file or TINA_TOKEN) is that of the role {0}: it needs \
-         the secret that roles' tokens are made from"
-    )]
-    RoleToken(Role),
     #[error(transparent)]
     Pem(#[from] PemError),
     #[error("reflection can't be set up: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
+    #[error("{0}")]
+    Other(String),
 }
 
 #[derive(Debug)]
@@ -89,7 +85,10 @@ impl Services {
     pub async fn bind(cluster: &ClusterSection) -> Result<Self, ServiceError> {
         let secret = read_token(cluster.token_file.as_deref().map(Path::new))?;
         if let Some(role) = secret.as_deref().and_then(role_of_token) {
-            return Err(ServiceError::RoleToken(role));
+            return Err(ServiceError::Other(format!(
+                "the coordinator's token (cluster.token_file or TINA_TOKEN) is that of the role {role}: it needs \
+                 the secret that roles' tokens are made from"
+            )));
         }
         let options = ListenOptions {
             address: cluster.listen.clone(),

@@ -52,11 +52,11 @@ pub use sections::{
 
 use tina_net::auth::{Role, TokenError, read_token};
 use tina_reward::Reward;
-pub use tina_schema::Reader;
 use tina_schema::{
     Finding, FromNode as _, Section as _, SectionInfo, nearest, toml,
     tree::{self, Node, Place, Tree},
 };
+pub use tina_schema::{Reader, Reload};
 
 use files::Files;
 

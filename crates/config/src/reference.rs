@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use tina_reward::Reward;
-use tina_schema::SectionInfo;
+use tina_schema::{Reload, SectionInfo};
 
 use super::RunConfig;
 
@@ -36,6 +36,22 @@ impl RunConfig {
         keys.filter(|(_, key)| key.may_change)
             .map(|(section, key)| (section, key.name))
             .collect()
+    }
+
+    /// The keys that make this role load anew when they change, each with its value.
+    pub fn loaded_with(&self, role: Reload) -> Vec<String> {
+        let sections = Self::sections();
+        let reloads = |section: &str, name: &str| {
+            let own = sections.iter().filter(|(own, _)| *own == section);
+            let mut keys = own.flat_map(|(_, info)| &info.keys);
+            keys.any(|key| key.name == name && [role, Reload::Both].contains(&key.reload))
+        };
+        let mut found = Vec::new();
+        for (section, entries) in self.tables() {
+            let entries = entries.into_iter().filter(|(key, _)| reloads(section, key));
+            found.extend(entries.map(|(key, value)| format!("{section}.{key} = {value}")));
+        }
+        found
     }
 
     /// The keys whose name or description has this text, in any case: each with its default, and its description below.
@@ -185,6 +201,33 @@ mod tests {
             .map(|(section, key)| format!("{section}.{key}"))
             .collect();
         assert_eq!(Vec::from_iter(found).join(" "), expected);
+    }
+
+    #[test]
+    fn each_role_loads_anew_for_its_own_keys() {
+        let usual = RunConfig::from_toml("[run]\nname = 't'\n[model]\nsource = 'hf:a/b'\n[data]\nsource = 'arithmetic:addmix'\n[[reward]]\nkind = 'numeric'").unwrap();
+        let reloads = |change: fn(&mut RunConfig)| {
+            let mut other = usual.clone();
+            change(&mut other);
+            [Reload::Learner, Reload::Workers]
+                .map(|role| usual.loaded_with(role) != other.loaded_with(role))
+        };
+        assert_eq!(reloads(|config| config.run.seed += 1), [true, true]);
+        assert_eq!(reloads(|config| config.lora.rank += 1), [true, true]);
+        assert_eq!(reloads(|config| config.warmup.steps += 1), [true, false]);
+        assert_eq!(
+            reloads(|config| config.sampling.max_tokens = Some(9)),
+            [true, false]
+        );
+        assert_eq!(
+            reloads(|config| config.algorithm.max_staleness = 1),
+            [false, true]
+        );
+        assert_eq!(
+            reloads(|config| config.algorithm.prompts_per_step += 1),
+            [false, false]
+        );
+        assert_eq!(reloads(|config| config.run.steps += 1), [false, false]);
     }
 
     fn page(name: &str) -> String {

@@ -29,6 +29,7 @@ section! {
         #[resume = may_change]
         dir: String = String::from("runs");
         /// Random seed of the whole run: adapter initialisation, prompts, sampling, dropout.
+        #[reload = Both]
         seed: u64 = 42;
         /// Number of optimiser steps. 0, or unset when data.epochs is set: as many as the epochs take.
         #[resume = may_change]
@@ -69,6 +70,7 @@ section! {
 
 section! {
     /// The base model. Its weights stay frozen.
+    #[reload = Both]
     ModelSection {
         /// `hf:ORG/NAME[@REV]` (Hugging Face hub), `wheel:PACKAGE==VERSION` (a GGUF file in a Python package), a
         /// folder in Hugging Face layout, or a `.gguf` file. Paths are relative to the config file.
@@ -84,6 +86,7 @@ section! {
 
 section! {
     /// The LoRA adapter that is trained. Rank and alpha default to the paper's values.
+    #[reload = Both]
     LoraSection {
         /// Rank of the adapter.
         #[range = 1..=4096]
@@ -268,6 +271,7 @@ section! {
         #[range = 0.0..1.0]
         min_p: f64 = 0.0;
         /// Maximum length of a completion (the paper: 3584). Unset: derived from the model and the problems.
+        #[reload = Learner]
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
         max_tokens: Option<u32> = None;
@@ -416,6 +420,7 @@ choices! {
 
 section! {
     /// The training algorithm: GRPO and its variants.
+    #[reload = Learner]
     AlgorithmSection {
         /// Name of the loss (docs/algorithms.md). It defines the loss per token, how it is averaged, and the
         /// defaults of advantage, clip_low and clip_high.
@@ -432,10 +437,12 @@ section! {
         /// `whitened`.
         multi_objective_aggregation: RewardAggregation = RewardAggregation::SumThenNormalize;
         /// Prompts per step. The completions of one prompt form a group.
+        #[reload = Nobody]
         #[unit = "prompts"]
         #[range = 1..=MAX_PROMPTS]
         prompts_per_step: u32 = 8;
         /// Completions per prompt, i.e. the group size (the paper: 4).
+        #[reload = Nobody]
         #[unit = "completions"]
         #[range = 2.., "an advantage is relative to the group's others"]
         completions_per_prompt: u32 = 8;
@@ -473,12 +480,14 @@ section! {
         /// and training alternate, and the run is reproducible byte for byte. Above 0: workers sample up to this
         /// many steps ahead while the learner trains (docs/algorithms.md describes the corrections).
         #[resume = may_change]
+        #[reload = Workers]
         #[unit = "steps"]
         #[range = ..=64]
         max_staleness: u64 = 0;
         /// If all completions of a prompt get the same reward, there is nothing to learn from them: replace the
         /// prompt by another one, up to this many times (DAPO's dynamic sampling, arXiv 2503.14476, section 3.2).
         /// Rewards that are given to a group as a whole don't count here. 0: never.
+        #[reload = Nobody]
         max_resamples: u32 = 0;
         /// Leave completions that were truncated by the token limit out of the loss.
         mask_truncated: bool = false;
@@ -499,6 +508,7 @@ section! {
     /// Examples before rewards: the first steps of a run learn from right answers by the usual supervised loss, and
     /// the steps after them from rewards. Where answers are labels or extracts, this is the quickest way to the
     /// first rewards. Where they have to be worked out, it teaches to guess.
+    #[reload = Learner]
     WarmupSection {
         /// How many of the run's first steps learn from examples. 0: none. run.steps: all, which is supervised
         /// fine-tuning. Few are best: a model that has seen many examples explores less afterwards.
@@ -529,6 +539,7 @@ section! {
     /// A model that teaches: the policy samples, the teacher reads it, and tokens that the teacher finds likelier become
     /// likelier (on-policy distillation). It helps where rewards are rare, beside them or without any. There is a
     /// teacher as soon as `source`, `url`, `adapter` or `system_prompt` is set.
+    #[reload = Learner]
     TeacherSection {
         /// A larger model with the same vocabulary, written like model.source. Unset: the run's own model, which takes no
         /// more memory.
@@ -558,9 +569,11 @@ section! {
 
 section! {
     /// The optimiser (AdamW with linear warm-up and cosine decay) and the learner's resources.
+    #[reload = Learner]
     LearnerSection {
         /// `cpu` or `cuda:N`.
         #[resume = may_change]
+        #[reload = Nobody]
         #[check = device]
         device: String = String::from("cpu");
         /// Peak learning rate (the paper: 1e-6). Unset: derived from the model.
@@ -624,11 +637,13 @@ section! {
         /// the others by hand (`tina learner-rank`). Unset: start all of them, on the CPU or on the GPUs after
         /// learner.device.
         #[resume = may_change]
+        #[reload = Nobody]
         #[check = devices]
         rank_devices: Option<Vec<String>> = None;
         /// Address and port where a learner started on this machine listens for other ranks. Port 0: any free
         /// port. Addresses other than loopback require a token and TLS.
         #[resume = may_change]
+        #[reload = Nobody]
         ranks_listen: String = String::from("127.0.0.1:0");
         /// After finishing its own share of a step, the learner waits for another rank for as long as that share
         /// took, plus this time. Then it computes that rank's share itself.
@@ -701,6 +716,7 @@ section! {
         /// the new adapter. Evaluations, and all samples of a run without algorithm.max_staleness, always finish
         /// with the adapter that they started with. Unset: `keep` if algorithm.max_staleness is above 0, else
         /// `drain`.
+        #[reload = Workers]
         adapter_swap: Option<AdapterSwap> = None;
     }
 }

@@ -44,9 +44,11 @@ pub fn examples(
         if let Some(own) = own.get(&prompt.tokens) {
             return Ok(own.clone());
         }
-        let failed = |message: String| DataError::Example {
-            id: prompt.id.clone(),
-            message,
+        let failed = |message: String| {
+            DataError::Other(format!(
+                "warmup: the example of problem {} can't be used: {message}",
+                prompt.id
+            ))
         };
         let answer = answer(prompt, config.warmup.solution_field.as_deref()).map_err(failed)?;
         let tokens = turn.tokens(model, &answer, &prompt.text);

@@ -188,10 +188,14 @@ fn wrapped(
         ([(_, list)], ..) | (_, [(_, list)], _) | (_, [], Some((_, list))) => {
             Ok(Some((*list).clone()))
         }
-        _ => Err(DataError::SeveralLists {
-            file: name.to_owned(),
-            lists: lists.iter().map(|(key, _)| key.clone()).collect(),
-        }),
+        _ => {
+            let lists: Vec<&str> = lists.iter().map(|(key, _)| key.as_str()).collect();
+            let (first, all) = (lists[0], lists.join(", "));
+            Err(DataError::Other(format!(
+                "{name}: the file has several lists, {all}; write the one with the problems to a file of its own: \
+                 jq -c '.{first}[]' {name} > problems.jsonl"
+            )))
+        }
     }
 }
 

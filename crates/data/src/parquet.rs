@@ -33,9 +33,10 @@ pub(super) fn rows(
 ) -> Result<Rows, DataError> {
     let file = File::open(path).map_err(|error| DataError::unreadable(name, error))?;
     let name = name.to_owned();
-    let failed = move |message: String| DataError::Parquet {
-        file: name.clone(),
-        message,
+    let failed = move |message: String| {
+        DataError::Other(format!(
+            "{name}: not a Parquet file that can be read: {message}"
+        ))
     };
     let open = || {
         let reader = SerializedFileReader::new(file)?;

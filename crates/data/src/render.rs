@@ -70,7 +70,8 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
                 source,
             })?
         }
-        None => model.chat.clone().ok_or(DataError::NoChatTemplate)?,
+        None => model.chat.clone().ok_or(DataError::Other("the model has no chat template; set data.chat_template to a file, or data.chat = false to \
+         ask with the bare text of data.prompt_template".to_owned()))?,
     };
     if config.data.tool_signatures
         && let Some(text) = template_with_tools(&template, &model.tokenizer, Signatures)

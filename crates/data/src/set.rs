@@ -168,7 +168,10 @@ impl DataSet {
                 true => String::new(),
                 false => format!("; data.held_out keeps {wanted} problems for evaluation"),
             };
-            DataError::NothingLeft(format!("{}{kept}", sources.join("; ")))
+            DataError::Other(format!(
+                "nothing is left to train on: {}{kept}",
+                sources.join("; ")
+            ))
         };
         if !has_own {
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
@@ -223,10 +226,12 @@ impl DataSet {
             pool.retain(|_| all.next().is_some_and(|rate| (from..=to).contains(rate)));
         }
         if self.train_len() < self.prompts_per_step || self.train.iter().any(Vec::is_empty) {
-            return Err(DataError::PassRate {
-                summary: self.report.counts(),
-                wanted: self.prompts_per_step,
-            });
+            return Err(DataError::Other(format!(
+                "data.pass_rate: too few problems are left; a step asks {}, and every source needs one: widen the \
+                 range, or bring more problems ({})",
+                self.prompts_per_step,
+                self.report.counts()
+            )));
         }
         Ok(())
     }
@@ -449,7 +454,9 @@ fn held_out_of(
     mut report: SourceReport,
 ) -> Result<(Vec<u32>, SourceReport), DataError> {
     if prompts.is_empty() && config.data.held_out > 0 {
-        return Err(DataError::NoHeldOut(report.to_string()));
+        return Err(DataError::Other(format!(
+            "data.held_out_source: none of its problems can be asked ({report})"
+        )));
     }
     let wanted = config.data.held_out.min(prompts.len());
     let order = order_by("held out", config.run.seed, 0, prompts.len());

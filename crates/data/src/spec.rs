@@ -78,9 +78,10 @@ impl SourceSpec {
                 // Earlier releases refused a row without one.
                 needs_answer: needs_answers(config) || how.asked_with < AskedWith::Parts,
                 with_windows: how.with_windows,
-                template: PromptTemplate::parse(template).map_err(DataError::Template)?,
+                template: PromptTemplate::parse(template)
+                    .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
                 answer_template: PromptTemplate::parse(answer_template)
-                    .map_err(DataError::AnswerTemplate)?,
+                    .map_err(|error| DataError::Other(format!("data.answer_template: {error}")))?,
                 filter: filter
                     .map(|text| Filter::parse(text))
                     .collect::<Result<_, _>>()?,

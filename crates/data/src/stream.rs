@@ -10,6 +10,7 @@ use super::{
     SourceReport, arithmetic,
     choices::{are_shown, is_letter},
     doubts::{self, Labels},
+    error::list_bad_rows,
     fields::first_rows_as,
     problem::read_problem,
     rows::{RawRow, Row, field, numbered},
@@ -190,17 +191,21 @@ impl RowReader<'_> {
     fn finish(self, bad_rows: BadRows, fields: &Fields) -> Result<SourceReport, DataError> {
         let report = self.report;
         if report.rows == report.bad {
-            return Err(DataError::Empty {
-                file: report.source,
-                rows: report.rows,
-                first_bad: report.first_bad.into_iter().next(),
-            });
+            let (file, rows) = (&report.source, report.rows);
+            let all_bad = report
+                .first_bad
+                .first()
+                .map(|row| format!("; all its {rows} rows are bad, the first: {row}"));
+            let all_bad = all_bad.unwrap_or_default();
+            return Err(DataError::Other(format!(
+                "{file}: there are no problems in it{all_bad}"
+            )));
         }
         if report.bad > 0 && bad_rows == BadRows::Fail {
-            return Err(DataError::BadRows {
-                first: report.first_bad,
-                count: report.bad,
-            });
+            return Err(DataError::Other(list_bad_rows(
+                &report.first_bad,
+                report.bad,
+            )));
         }
         let mut filters = self.format.filter.iter().zip(&self.filter_fields);
         match filters.find(|(_, there)| !there.load(Ordering::Relaxed)) {

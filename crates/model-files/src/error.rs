@@ -1,6 +1,6 @@
 //! Errors of loading and running a model. Each message says what a person can do about it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use cudarc::{
     cublaslt::{result::CublasError, sys::cublasStatus_t},
@@ -25,22 +25,6 @@ pub enum ModelError {
         name: String,
         expected: Vec<usize>,
         place: String,
-    },
-    /// A weight has another shape than the configuration calls for.
-    #[error("tensor `{name}` has shape {found:?}, expected {expected:?}")]
-    Shape {
-        name: String,
-        expected: Vec<usize>,
-        found: Vec<usize>,
-    },
-    /// A file is damaged, cut short, or not what its name says.
-    #[error("{}: {message}", path.display())]
-    BadFile { path: PathBuf, message: String },
-    /// A file or folder cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    Io {
-        path: PathBuf,
-        source: std::io::Error,
     },
     /// A model can't be fetched from its source.
     #[error("{place}: {message}")]
@@ -68,12 +52,6 @@ pub enum ModelError {
     /// An argument is outside of the range that the model accepts.
     #[error("out of range: {0}")]
     OutOfRange(String),
-    /// A GPU has too little free memory for a model. Both sizes are in GB.
-    #[error(
-        "the model takes {needed:.1} GB on a GPU, and {free:.1} GB are free there: take a smaller model, end other \
-         programs that use the GPU, or compute on the CPU (device `cpu`)"
-    )]
-    TooLarge { needed: f64, free: f64 },
     /// The Hub refuses or lacks a model.
     #[error(transparent)]
     Hub(#[from] tina_hub::Error),
@@ -84,6 +62,8 @@ pub enum ModelError {
     /// A tensor operation failed.
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
+    #[error("{0}")]
+    Other(String),
 }
 
 impl ModelError {
@@ -116,17 +96,11 @@ impl ModelError {
     }
 
     pub fn bad_file(path: &Path, message: impl Into<String>) -> Self {
-        Self::BadFile {
-            path: path.to_path_buf(),
-            message: message.into(),
-        }
+        Self::Other(format!("{}: {}", path.display(), message.into()))
     }
 
     pub fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Self + '_ {
-        move |source| Self::Io {
-            path: path.to_path_buf(),
-            source,
-        }
+        move |source| Self::Other(format!("{}: {source}", path.display()))
     }
 }
 

@@ -77,11 +77,9 @@ pub fn check_shape(name: &str, found: &[usize], expected: &[usize]) -> Result<()
     if found == expected {
         return Ok(());
     }
-    Err(ModelError::Shape {
-        name: name.to_owned(),
-        expected: expected.to_vec(),
-        found: found.to_vec(),
-    })
+    Err(ModelError::Other(format!(
+        "tensor `{name}` has shape {found:?}, expected {expected:?}"
+    )))
 }
 
 /// Checks that a model's files have all tensors that the model needs, and no unknown ones, before any is loaded.

@@ -75,9 +75,6 @@ impl fmt::Debug for ClientOptions {
 pub enum ClientError {
     #[error("coordinator address {url:?}: {problem}; write it as http://HOST:PORT")]
     BadUrl { url: String, problem: String },
-    /// The address asks for TLS, but there is no authority to trust.
-    #[error("coordinator address {url:?}: https needs the authority's certificate (a PEM file)")]
-    NoAuthority { url: String },
     /// There is a client's certificate, but no TLS.
     #[error(
         "coordinator address {url:?}: a client's certificate needs the authority's beside it (a PEM \
@@ -92,15 +89,14 @@ pub enum ClientError {
         url: String,
         source: tonic::transport::Error,
     },
-    /// The token can't stand in a header.
-    #[error("the token holds characters that a header can't carry; use visible ASCII")]
-    BadToken,
     /// No coordinator answers at this address.
     #[error("no coordinator answers at {url}: {}", innermost(source))]
     Connect {
         url: String,
         source: tonic::transport::Error,
     },
+    #[error("{0}")]
+    Other(String),
 }
 
 /// The cause at the bottom. tonic's own message is only "transport error".
@@ -129,9 +125,10 @@ impl ClientOptions {
             _ if self.identity.is_some() && !tls => Err(ClientError::NoTls {
                 url: self.url.clone(),
             }),
-            "https" if !tls => Err(ClientError::NoAuthority {
-                url: self.url.clone(),
-            }),
+            "https" if !tls => Err(ClientError::Other(format!(
+                "coordinator address {:?}: https needs the authority's certificate (a PEM file)",
+                self.url
+            ))),
             "http" | "https" | "" => Ok(format!("{}://{rest}", if tls { "https" } else { "http" })),
             _ => Err(bad("its scheme is neither http nor https")),
         }
@@ -213,7 +210,7 @@ impl AuthInterceptor {
             .map(|token| {
                 let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
                     .parse()
-                    .map_err(|_| ClientError::BadToken)?;
+                    .map_err(|_| ClientError::Other("the token holds characters that a header can't carry; use visible ASCII".to_owned()))?;
                 value.set_sensitive(true);
                 Ok(value)
             })

@@ -84,8 +84,6 @@ impl Default for ListenOptions {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    #[error("{0:?} isn't an IP address and a port, e.g. 127.0.0.1:7461")]
-    Address(String),
     /// The port is beyond loopback, and there is no token.
     #[error(
         "{0} can be reached from other machines: set a token (TINA_TOKEN or a token file) or mutual \
@@ -105,6 +103,8 @@ pub enum ListenError {
     },
     #[error("TLS can't be set up: {0:?}")]
     Tls(#[from] Error),
+    #[error("{0}")]
+    Other(String),
 }
 
 /// An open port. Calls wait until it is served.
@@ -120,7 +120,12 @@ impl Listener {
     /// Opens the port, if that is allowed. `token` is what callers have to show.
     pub async fn bind(options: &ListenOptions, token: Option<&str>) -> Result<Self, ListenError> {
         let address = options.address.parse::<SocketAddr>();
-        let address = address.map_err(|_| ListenError::Address(options.address.clone()))?;
+        let address = address.map_err(|_| {
+            ListenError::Other(format!(
+                "{:?} isn't an IP address and a port, e.g. 127.0.0.1:7461",
+                options.address
+            ))
+        })?;
         let tls = options.tls.as_ref();
         let mutual = tls.is_some_and(|tls| tls.client_ca_pem.is_some());
         let private = tls.is_some() || options.insecure;

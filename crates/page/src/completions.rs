@@ -24,11 +24,11 @@ pub(crate) struct Group {
     /// The prompt as the model sees it, or the task of an environment.
     prompt: String,
     gold: String,
-    samples: Vec<Sample>,
+    samples: Vec<ShownSample>,
 }
 
 #[derive(Serialize)]
-struct Sample {
+struct ShownSample {
     index: u32,
     worker: String,
     text: String,
@@ -89,7 +89,7 @@ pub(crate) fn batch(
         let samples = own.map(|one| {
             let episode = one.wire().episode.as_ref().zip(episodes.as_mut());
             let episode = episode.map(|(episode, reader)| reader.read(episode, one.tokens()));
-            Ok(Sample {
+            Ok(ShownSample {
                 episode: episode.transpose()?,
                 ..sample(one, judge, &gold, &prompt.text)
             })
@@ -108,14 +108,14 @@ pub(crate) fn batch(
     Ok(groups)
 }
 
-fn sample(scored: &Completion, judge: Option<Judge>, gold: &Gold, prompt: &str) -> Sample {
+fn sample(scored: &Completion, judge: Option<Judge>, gold: &Gold, prompt: &str) -> ShownSample {
     let judged = judge.map(|judge| judge.explain(gold, &scored.text, prompt));
     let value = |value: Option<f64>| value.map_or(Value::Null, Value::from);
     let rewards = scored.rewards.iter();
     let rewards = rewards.map(|reward| (reward.name.to_string(), value(reward.value)));
     let reasons = scored.rewards.iter();
     let reasons = reasons.filter_map(|one| Some((one.name.to_string(), one.reason.clone()?)));
-    Sample {
+    ShownSample {
         reasons: reasons.collect(),
         index: scored.id().index,
         worker: scored.worker.to_string(),

@@ -24,7 +24,7 @@ const SHRINK_ABOVE: f64 = 0.9;
 
 /// One completion of a request.
 #[derive(Clone, Debug)]
-pub(crate) struct Sample {
+pub(crate) struct QueuedSample {
     pub(crate) request: Arc<Request>,
     /// The completion's number in its request.
     pub(crate) index: u32,
@@ -80,9 +80,9 @@ pub(crate) struct QueueFull {
 #[derive(Debug)]
 pub(crate) struct BatchScheduler {
     /// Samples without a slot, in the order in which they arrived.
-    waiting: VecDeque<Sample>,
+    waiting: VecDeque<QueuedSample>,
     /// The sample in each slot of the KV cache.
-    running: Vec<Option<Sample>>,
+    running: Vec<Option<QueuedSample>>,
     pub(crate) limit: SlotLimit,
     low_latency: bool,
 }
@@ -109,12 +109,12 @@ impl BatchScheduler {
         self.waiting.is_empty() && self.running() == 0
     }
 
-    pub(crate) fn slots(&self) -> &[Option<Sample>] {
+    pub(crate) fn slots(&self) -> &[Option<QueuedSample>] {
         &self.running
     }
 
     /// All samples, waiting and running.
-    pub(crate) fn samples(&self) -> impl Iterator<Item = &Sample> {
+    pub(crate) fn samples(&self) -> impl Iterator<Item = &QueuedSample> {
         self.waiting.iter().chain(self.running.iter().flatten())
     }
 
@@ -128,7 +128,7 @@ impl BatchScheduler {
         if waiting + indices.len() > MAX_WAITING {
             return Err(QueueFull { waiting });
         }
-        let sample = |index: &u32| Sample {
+        let sample = |index: &u32| QueuedSample {
             request: Arc::clone(request),
             index: *index,
         };
@@ -138,7 +138,7 @@ impl BatchScheduler {
 
     /// Removes completions of a request, or all of them if `indices` is empty. Returns the slots that became free.
     pub(crate) fn cancel(&mut self, id: u64, indices: &[u32]) -> Vec<usize> {
-        let cancelled = |sample: &Sample| {
+        let cancelled = |sample: &QueuedSample| {
             sample.request.id == id && (indices.is_empty() || indices.contains(&sample.index))
         };
         self.waiting.retain(|sample| !cancelled(sample));

@@ -23,8 +23,19 @@ pub struct KeyInfo {
     pub range: String,
     /// Whether a run may be resumed with another value.
     pub may_change: bool,
+    /// Who has to load anew when the key changes.
+    pub reload: Reload,
     /// The docstring.
     pub doc: String,
+}
+
+/// The processes that have to load their model anew when a key changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reload {
+    Nobody,
+    Learner,
+    Workers,
+    Both,
 }
 
 /// What is known of one section.
@@ -68,6 +79,7 @@ pub fn key_info<T: FromNode>(
     default: Option<T>,
     unit: &'static str,
     range: String,
+    reload: Reload,
     doc: &[&str],
 ) -> KeyInfo {
     KeyInfo {
@@ -80,6 +92,7 @@ pub fn key_info<T: FromNode>(
         unit,
         range,
         may_change: false,
+        reload,
         doc: join_doc(doc),
     }
 }
@@ -94,6 +107,8 @@ pub fn join_doc(lines: &[&str]) -> String {
 ///
 /// Between them may stand, in this order:
 /// - `#[resume = may_change]`: a run may be resumed with another value, because the key doesn't decide what it computes
+/// - `#[reload = Learner]`: who has to load anew when it changes ([`Reload`]). Before the section's name, this is the default
+///   of its keys. Without either, nobody has to.
 /// - `#[unit = "..."]`
 /// - `#[range = 1..=9]`, or any other range, for a number; `#[range = 2.., "why"]` gives the reason with
 ///   the error
@@ -102,10 +117,12 @@ pub fn join_doc(lines: &[&str]) -> String {
 macro_rules! section {
     (
         $(#[doc = $section_doc:expr])*
+        $(#[reload = $section_reload:ident])?
         $section:ident {
             $(
                 $(#[doc = $doc:expr])*
                 $(#[resume = $resume:ident])?
+                $(#[reload = $reload:ident])?
                 $(#[unit = $unit:literal])?
                 $(#[range = $range:expr $(, $why:literal)?])?
                 $(#[check = $check:expr])?
@@ -123,6 +140,7 @@ macro_rules! section {
             const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
 
             fn info() -> $crate::SectionInfo {
+                let _usual = $crate::section!(@reload $crate::Reload::Nobody $(, $section_reload)?);
                 $crate::SectionInfo {
                     doc: $crate::join_doc(&[$($section_doc),*]),
                     keys: vec![$({
@@ -132,6 +150,7 @@ macro_rules! section {
                             default,
                             concat!($($unit)?),
                             String::new() $(+ &$crate::in_words::<$type>(&$range))?,
+                            $crate::section!(@reload _usual $(, $reload)?),
                             &[$($doc),*],
                         );
                         $(let info = $crate::KeyInfo { $resume: true, ..info };)?
@@ -163,6 +182,8 @@ macro_rules! section {
             }
         }
     };
+    (@reload $usual:expr) => { $usual };
+    (@reload $usual:expr, $own:ident) => { $crate::Reload::$own };
     (@default) => { None };
     (@default $default:expr) => { Some($default) };
 }

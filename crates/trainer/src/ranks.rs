@@ -123,7 +123,11 @@ pub(crate) fn gradient(
         outcomes,
         ..
     } = gathering;
-    let missing = |pass: usize| TrainError::Ranks(format!("nobody computed pass {pass}"));
+    let missing = |pass: usize| {
+        TrainError::Other(format!(
+            "no gradient came back from the ranks: nobody computed pass {pass}"
+        ))
+    };
     let sum = fold_from(
         root,
         &mut |node| gradients.remove(&node),

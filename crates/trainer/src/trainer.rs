@@ -60,9 +60,6 @@ pub enum TrainError {
     /// What was saved doesn't fit the model.
     #[error("{0}")]
     Saved(String),
-    /// The learner's ranks between them left something out.
-    #[error("no gradient came back from the ranks: {0}")]
-    Ranks(String),
     /// An answer doesn't have the form that it had to have.
     #[error("the form of an answer: {0}")]
     Form(#[from] FormError),
@@ -72,6 +69,9 @@ pub enum TrainError {
     /// Called off through [`Progress::cancel`].
     #[error("the step was called off")]
     Cancelled,
+    /// Any other fault, as a text.
+    #[error("{0}")]
+    Other(String),
 }
 
 /// How a trainer works. The default is right for most.

@@ -10,7 +10,7 @@ use tina_trainer::{FormedAnswer, Progress};
 
 use super::*;
 use crate::{
-    batch::{Group, Sample},
+    batch::{Group, ScoredSample},
     testing::{decoder, settings, trainer},
 };
 
@@ -94,7 +94,7 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
         let answer = text.tokenizer.decode(&completion.tokens, false).unwrap();
         // The first letter is a choice, and behind "ab" whether there is more.
         choices += 1 + u64::from(answer.starts_with("ab"));
-        samples.push(Sample {
+        samples.push(ScoredSample {
             index: index as u32,
             sequences: vec![TrainingSequence {
                 logprobs: completion.logprobs.into(),

@@ -7,7 +7,7 @@ use tina_trainer::{Progress, TrainingSequence, memory::StepMemory};
 
 use crate::{
     LearnerRun, Model,
-    batch::{Batch, Group, Sample},
+    batch::{Batch, Group, ScoredSample},
     checkpoint::CheckpointStore,
     host::peak_rss_bytes,
     testing,
@@ -63,7 +63,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     // 4 passes of 1 prompt of 40 tokens with 15 completions of 64.
     let group = |g: u32| {
         let prompt: Arc<[u32]> = (0..40).map(|i| (g * 97 + i * 31) % 8192).collect();
-        let sample = |s: u32| Sample {
+        let sample = |s: u32| ScoredSample {
             index: s,
             sequences: vec![TrainingSequence {
                 logprobs: [-9.0; 64].into(),

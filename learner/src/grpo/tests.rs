@@ -8,7 +8,7 @@ use tina_trainer::{Trainer, TrainerOptions, loss::Aggregation};
 
 use super::*;
 use crate::{
-    batch::{Group, Sample},
+    batch::{Group, ScoredSample},
     checkpoint::CheckpointStore,
     settings::TrainSettings,
     testing::{batch, decoder, lively, log_probs, model, settings, spoil, trainer},
@@ -174,7 +174,7 @@ fn a_step_makes_the_rewarded_completion_likelier_and_the_other_less() {
         )
     };
     let before = (all(&trainer, &good), all(&trainer, &bad));
-    let sample = |index, tokens: &[u32], logprobs: &[f32], reward| Sample {
+    let sample = |index, tokens: &[u32], logprobs: &[f32], reward| ScoredSample {
         index,
         sequences: vec![TrainingSequence {
             logprobs: logprobs.into(),

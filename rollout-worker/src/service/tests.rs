@@ -15,8 +15,8 @@ use tina_net::{
 };
 use tina_proto::{
     v1::{
-        AdapterChunk, AdapterRequest, Completion, CompletionAck, LoadAdapter, PublishReply, Sample,
-        SamplingParams, WorkerCommand, WorkerReady, WorkerStop, WorkerWelcome,
+        AdapterChunk, AdapterRequest, Completion, CompletionAck, LoadAdapter, PublishReply,
+        RunSpec, Sample, SamplingParams, WorkerCommand, WorkerReady, WorkerStop, WorkerWelcome,
         adapters_server::{Adapters, AdaptersServer},
         rollouts_server::{Rollouts, RolloutsServer},
     },

@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use tina_proto::v1::{Cancel, Completion, CompletionAck, VersionSpan, WorkerStop};
+use tina_proto::v1::{Cancel, Completion, CompletionAck, RunSpec, VersionSpan, WorkerStop};
 use tina_sampler::Request;
 
 use super::*;
@@ -13,6 +13,7 @@ use crate::{
 fn spec(run_id: &str) -> RunSpec {
     RunSpec {
         run_id: run_id.to_owned(),
+        config: "[run]\nname = 't'\n[model]\nsource = 'hf:a/b'\n[data]\nsource = 'arithmetic:addmix'\n[[reward]]\nkind = 'numeric'".to_owned(),
         ..RunSpec::default()
     }
 }
@@ -29,7 +30,7 @@ fn welcome(run_id: &str) -> Command {
 
 fn model(run_id: &str) -> LoadedModel {
     LoadedModel {
-        spec: spec(run_id),
+        run: Arc::new(Run::parse(spec(run_id)).unwrap()),
         digest: "model".to_owned(),
         slots: 4,
         device: DeviceInfo {
@@ -129,7 +130,7 @@ fn said(state: &mut State) -> Vec<String> {
 /// The worker's actions in short form.
 fn done(actions: Vec<Action>) -> Vec<String> {
     let told = |action| match action {
-        Action::LoadModel { spec, .. } => format!("model {}", spec.run_id),
+        Action::LoadModel { run, .. } => format!("model {}", run.spec.run_id),
         Action::Fetch { version, .. } => format!("fetch {}", version.step),
         Action::Engine(EngineCommand::Submit { request, indices }) => {
             format!("sample {}{indices:?}", request.id)
@@ -140,7 +141,7 @@ fn done(actions: Vec<Action>) -> Vec<String> {
             format!("load {}", adapter.version().step)
         }
         Action::Stop(stop) => format!("stop {}", stop.reason),
-        Action::Fail(problem) => format!("fail {problem}"),
+        Action::Fail(problem) | Action::BadConfig(problem) => format!("fail {problem}"),
     };
     actions.into_iter().map(told).collect()
 }

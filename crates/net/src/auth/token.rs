@@ -51,7 +51,9 @@ pub fn new_secret() -> Result<String, TokenError> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| TokenError::NoRandomness)?;
+        .map_err(|_| {
+            TokenError::Other("the system gives no randomness to make a secret of".to_owned())
+        })?;
     Ok(hex(&bytes))
 }
 
@@ -134,11 +136,6 @@ impl Interceptor for TokenCheck {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    #[error("token file {path}: {source}")]
-    File {
-        path: String,
-        source: std::io::Error,
-    },
     /// The token is empty, or can't stand in a header.
     #[error("the token from {origin} {problem}; write one line of letters, digits or signs")]
     Bad {
@@ -146,9 +143,8 @@ pub enum TokenError {
         origin: String,
         problem: &'static str,
     },
-    /// The system gives no random numbers to make a secret of.
-    #[error("the system gives no randomness to make a secret of")]
-    NoRandomness,
+    #[error("{0}")]
+    Other(String),
 }
 
 /// Reads the secret or token from `file`, or else from the environment variable `TINA_TOKEN`. White
@@ -157,10 +153,8 @@ pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
     let (text, origin) = match file {
         Some(path) => {
             let path_text = path.display().to_string();
-            let text = fs::read_to_string(path).map_err(|source| TokenError::File {
-                path: path_text.clone(),
-                source,
-            })?;
+            let text = fs::read_to_string(path)
+                .map_err(|source| TokenError::Other(format!("token file {path_text}: {source}")))?;
             (text, path_text)
         }
         None => match env::var(TOKEN_VARIABLE) {

@@ -27,7 +27,7 @@ fn running(samples: u32) -> BatchScheduler {
 
 /// The sample in each slot, as request and index.
 fn placed(scheduler: &BatchScheduler) -> Vec<Option<(u64, u32)>> {
-    let name = |sample: &Sample| (sample.request.id, sample.index);
+    let name = |sample: &QueuedSample| (sample.request.id, sample.index);
     let slots = scheduler.slots().iter();
     slots.map(|sample| sample.as_ref().map(name)).collect()
 }
