@@ -209,8 +209,11 @@ impl Worker {
             Action::Stop(stop) => return Err(WorkerError::Stopped(stop.reason).into()),
             Action::BadConfig(problem) => return Err(WorkerError::Spec(problem).into()),
             Action::Fail(problem) => {
-                let url = self.options.coordinator.url.clone();
-                return Err(WorkerError::Other(format!("the coordinator at {url} breaks the protocol: {problem}; is it of another version?")).into());
+                let url = &self.options.coordinator.url;
+                let problem = format!(
+                    "the coordinator at {url} breaks the protocol: {problem}; is it of another version?"
+                );
+                return Err(WorkerError::Other(problem).into());
             }
         }
         Ok(())

@@ -70,8 +70,11 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
                 source,
             })?
         }
-        None => model.chat.clone().ok_or(DataError::Other("the model has no chat template; set data.chat_template to a file, or data.chat = false to \
-         ask with the bare text of data.prompt_template".to_owned()))?,
+        None => model.chat.clone().ok_or_else(|| {
+            let problem = "the model has no chat template; set data.chat_template to a file, or data.chat = false to \
+                           ask with the bare text of data.prompt_template";
+            DataError::Other(problem.to_owned())
+        })?,
     };
     if config.data.tool_signatures
         && let Some(text) = template_with_tools(&template, &model.tokenizer, Signatures)

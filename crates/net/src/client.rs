@@ -208,9 +208,11 @@ impl AuthInterceptor {
     pub fn new(token: Option<&str>) -> Result<Self, ClientError> {
         let header = token
             .map(|token| {
+                let problem =
+                    "the token holds characters that a header can't carry; use visible ASCII";
                 let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
                     .parse()
-                    .map_err(|_| ClientError::Other("the token holds characters that a header can't carry; use visible ASCII".to_owned()))?;
+                    .map_err(|_| ClientError::Other(problem.to_owned()))?;
                 value.set_sensitive(true);
                 Ok(value)
             })

@@ -249,8 +249,11 @@ impl Choice {
 }
 
 fn tool_calls(calls: &[(String, Call)]) -> Value {
-    let one = |(at, (id, Call { name, arguments })): (usize, &(String, Call))| json!({"index": at, "id": id, "type": "function", "function": {"name": name, "arguments": arguments}});
-    calls.iter().enumerate().map(one).collect()
+    let calls = calls.iter().enumerate().map(|(at, (id, call))| {
+        let function = json!({"name": call.name, "arguments": call.arguments});
+        json!({"index": at, "id": id, "type": "function", "function": function})
+    });
+    calls.collect()
 }
 
 pub(crate) fn usage(prompt: usize, completion: usize) -> Value {
