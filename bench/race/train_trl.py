@@ -38,7 +38,7 @@ args = parser.parse_args()
 config = tomllib.loads((args.run / "config.toml").read_text())
 algorithm, learner, sampling = (config[name] for name in ("algorithm", "learner", "sampling"))
 warm_up = config["warmup"]["steps"]
-torch.set_num_threads(os.cpu_count() or 1)
+torch.set_num_threads(len(os.sched_getaffinity(0)))
 torch.manual_seed(config["run"]["seed"])
 
 
@@ -138,6 +138,9 @@ if warm_up > 0:
     examples = [
         {"prompt": one["prompt"], "completion": one["gold"]} for one in prompts("train", 1, warm_up)
     ]
+    # As in Tina, the rate falls in a straight line, and one that falls begins higher.
+    floor = config["warmup"]["min_lr_ratio"]
+    rate = config["warmup"].get("lr", (10 if floor < 1 else 2) * learner["lr"])
     supervised = SFTTrainer(
         model=model,
         train_dataset=Dataset.from_list(examples),
@@ -146,8 +149,9 @@ if warm_up > 0:
         args=SFTConfig(
             max_steps=warm_up,
             per_device_train_batch_size=algorithm["prompts_per_step"] // args.passes,
-            learning_rate=config["warmup"].get("lr", 2 * learner["lr"]),
-            lr_scheduler_type="constant",
+            learning_rate=rate,
+            lr_scheduler_type="polynomial" if floor < 1 else "constant",
+            lr_scheduler_kwargs={"lr_end": floor * rate} if floor < 1 else {},
             completion_only_loss=True,
             **shared,
         ),
