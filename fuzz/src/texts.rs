@@ -76,7 +76,6 @@ fn problems(path: &Path) -> Option<()> {
     let formats = [
         RowFormat {
             filter: vec![Filter::parse("level >= 2").expect("a filter")],
-            keep: vec!["extra".to_owned()],
             ..RowFormat::new(
                 "question",
                 "extra.answer",

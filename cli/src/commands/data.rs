@@ -5,7 +5,9 @@ use std::{fmt, path::PathBuf};
 use serde::Serialize;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
-use tina_data::{DataReport, DataSet, Golds, PromptRenderer, Reading, SourceReport, WINDOWS_NOTE};
+use tina_data::{
+    DataReport, DataSet, Golds, PromptRenderer, ReaderVersion, SourceReport, WINDOWS_NOTE,
+};
 use tina_model::{ModelSource, Tokenizer};
 use tina_reward::calls::shown_gold;
 
@@ -79,11 +81,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;
-    let how = Reading {
-        note: &|text| eprintln!("{text}"),
-        ..Reading::default()
-    };
-    let data = DataSet::read(&config, &renderer, &how)?;
+    let note = |text| eprintln!("{text}");
+    let data = DataSet::read(&config, &renderer, ReaderVersion::Current, &note)?;
     config.settle_steps(data.train_len());
     let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
     let page = page(&config, &data, &text.tokenizer)?;

@@ -6,7 +6,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_data::{
-    AskedWith, ChoiceAnswer, Fields, Problem, PromptTemplate, RowFormat, Source, first_rows,
+    DataError, Fields, Problem, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
     read_problem,
     rows::{Row, field, text},
     scores_by_program,
@@ -40,6 +40,7 @@ fn on_hub(dataset: &str, split: &str) -> String {
 /// Fields that may hold the question, and the gold answer. The config's own fields are tried first.
 const QUESTIONS: [&str; 3] = ["problem", "question", "Question"];
 const ANSWERS: [&str; 4] = ["answer", "expected_answer", "solution", "Correct Answer"];
+const IDS: [&str; 3] = ["id", "unique_id", "Record ID"];
 /// The wrong choices in a row that has the right one in `Correct Answer`.
 const WRONG_CHOICES: [&str; 3] = [
     "Incorrect Answer 1",
@@ -138,92 +139,95 @@ pub(super) fn read(
 ) -> Result<Vec<Problem>, CoordinatorError> {
     let bad = |message: String| of_suite(&suite.name, &message);
     let template = match style {
-        PromptStyle::Paper => None,
-        PromptStyle::Config => {
-            Some(PromptTemplate::parse(&config.data.prompt_template).map_err(&bad)?)
-        }
+        PromptStyle::Paper => PromptTemplate::field("question"),
+        PromptStyle::Config => PromptTemplate::parse(&config.data.prompt_template).map_err(&bad)?,
     };
     let files = source.parse::<Source>()?.files()?;
-    let sample = first_rows(&files)?;
-    let fields = Fields::of_rows(&sample).with_labels(&files);
-    let asking = Asking {
-        config,
-        template,
-        with_tools: RowFormat::of_calls(config, &sample, &fields)?,
-        fields,
-        sample,
-    };
+    let reader = SuiteReader::new(&files, config, style, template)?;
     let mut problems = Vec::new();
     for file in files {
         for row in file.rows(&[])?.take(limit - problems.len()) {
             let (line, row) = row?.parse();
-            let problem = row.and_then(|row| asking.problem(&row, line));
+            let problem = row.and_then(|row| reader.problem(row, line));
             problems.push(problem.map_err(|error| bad(format!("{file}:{line}: {error}")))?);
         }
     }
     if problems.is_empty() {
-        Err(bad(format!("{source}: there are no problems in it")))
-    } else {
-        Ok(problems)
+        return Err(bad(format!("{source}: there are no problems in it")));
     }
+    Ok(problems)
 }
 
-struct Asking<'a> {
+/// Reads a suite as a source of training is read: its first rows decide the format of all.
+struct SuiteReader<'a> {
     config: &'a RunConfig,
-    /// The config's template, or `None` for the paper's prompt.
-    template: Option<PromptTemplate>,
-    /// The format of all rows, if the run is about functions and the rows call some.
-    with_tools: Option<RowFormat>,
+    style: PromptStyle,
+    format: RowFormat,
     fields: Fields,
-    sample: Vec<Row>,
+    /// The run is about functions, and the rows call some. They are asked as they are in training.
+    has_calls: bool,
 }
 
-impl Asking<'_> {
-    fn problem(&self, row: &Row, line: usize) -> Result<Problem, String> {
-        if let Some(format) = &self.with_tools {
-            return read_problem(row, None, line, format);
+impl<'a> SuiteReader<'a> {
+    fn new(
+        files: &[SourceFile],
+        config: &'a RunConfig,
+        style: PromptStyle,
+        template: PromptTemplate,
+    ) -> Result<Self, DataError> {
+        let sample = first_rows(files)?;
+        let fields = Fields::of_rows(&sample).with_labels(files);
+        let of_calls = RowFormat::of_calls(config, &sample, &fields)?;
+        let has_calls = of_calls.is_some();
+        let format = of_calls.unwrap_or_else(|| {
+            let first = sample
+                .first()
+                .and_then(|row| field_names(row, config, &fields).ok());
+            let [question, answer] = first.unwrap_or(["question", "answer"]);
+            let mut format = RowFormat::new(question, answer, template);
+            format.keep_row = scores_by_program(config);
+            format.completed(&sample, &fields)
+        });
+        Ok(Self {
+            config,
+            style,
+            format,
+            fields,
+            has_calls,
+        })
+    }
+
+    fn problem(&self, mut row: Row, line: usize) -> Result<Problem, String> {
+        if self.has_calls {
+            return read_problem(&row, None, line, &self.format);
         }
-        let own = &self.config.data;
-        let question = named(row, &own.question_field, &QUESTIONS, &self.fields.question)
-            .ok_or_else(|| no_field(row, "question", &QUESTIONS))?;
-        let answer = named(row, &own.answer_field, &ANSWERS, &self.fields.answer)
-            .ok_or_else(|| no_field(row, "answer", &ANSWERS))?;
-        let mut format = RowFormat::new(question, answer, PromptTemplate::field("question"));
-        format.keep_row = scores_by_program(self.config);
-        if let Some(template) = &self.template {
-            format.template = template.clone();
-        }
-        format = format.completed(&self.sample, &self.fields);
-        let wrong: Vec<String> = WRONG_CHOICES
-            .iter()
-            .filter_map(|name| value(row, name))
-            .collect();
-        let mut problem = match value(row, "Correct Answer").zip(value(row, question)) {
-            Some((right, asked)) if !wrong.is_empty() => {
-                let (question, letter) =
-                    lettered(&asked, &right, wrong, self.config.run.seed, line);
-                let mut row = row.clone();
-                row.insert(format.question_field.clone(), question.into());
-                row.insert(format.answer_field.clone(), letter.into());
-                format.choice_answer = Some(ChoiceAnswer::Label);
-                // The question has its choices now.
-                format.asked_with = AskedWith::Choices;
-                read_problem(&row, None, line, &format)?
-            }
-            _ => read_problem(row, None, line, &format)?,
-        };
-        if let Some(id) = ["id", "unique_id", "Record ID"]
-            .iter()
-            .find_map(|name| value(row, name))
+        let mut format = self.format.clone();
+        // A file that was joined from several suites has other fields in each part.
+        let [question, answer] = field_names(&row, self.config, &self.fields)?;
+        (format.question_field, format.answer_field) = (question.to_owned(), answer.to_owned());
+        let mut has_choices = format.choice_answer.is_some();
+        let wrong = WRONG_CHOICES.iter().filter_map(|name| value(&row, name));
+        let wrong: Vec<String> = wrong.collect();
+        if let Some((right, asked)) = value(&row, "Correct Answer").zip(value(&row, question))
+            && !wrong.is_empty()
         {
+            let (asked, letter) = lettered(&asked, &right, wrong, self.config.run.seed, line);
+            row.insert(question.to_owned(), asked.into());
+            row.insert(answer.to_owned(), letter.into());
+            // The question has its choices now, so they must not be added again.
+            (has_choices, format.choice_answer) = (true, None);
+        }
+        let mut problem = read_problem(&row, None, line, &format)?;
+        if let Some(id) = IDS.iter().find_map(|name| value(&row, name)) {
             problem.id = id;
         }
-        if self.template.is_none() {
-            let header = match format.choice_answer {
-                Some(_) => CHOICE_PROMPT,
-                None => MATH_PROMPT,
+        if self.style == PromptStyle::Paper {
+            let header = if has_choices {
+                CHOICE_PROMPT
+            } else {
+                MATH_PROMPT
             };
-            problem.prompt = format!("{header}{}", problem.prompt);
+            problem.prompt.insert_str(0, header);
         }
         Ok(problem)
     }
@@ -233,25 +237,34 @@ fn value(row: &Row, name: &str) -> Option<String> {
     field(row, name).and_then(|value| text(&value))
 }
 
-/// The first of these fields that has a text, or else the field that the suite's rows suggest.
-fn named<'a>(
+/// The fields of a row's question and answer. Each is the config's, a usual one, or else the one that the suite's rows suggest.
+fn field_names<'a>(
     row: &Row,
-    own: &'a str,
-    others: &[&'a str],
-    found: &'a Option<String>,
-) -> Option<&'a str> {
-    let mut all = std::iter::once(own).chain(others.iter().copied());
-    let filled = |name: &&str| value(row, name).is_some_and(|text| !text.trim().is_empty());
-    all.find(filled).or(found.as_deref())
-}
-
-fn no_field(row: &Row, what: &str, names: &[&str]) -> String {
-    let fields: Vec<&str> = row.keys().map(String::as_str).collect();
-    format!(
-        "no field for the {what}: the row has {}; looked for are data.{what}_field of the config, {}",
-        fields.join(", "),
-        names.join(", ")
-    )
+    config: &'a RunConfig,
+    fields: &'a Fields,
+) -> Result<[&'a str; 2], String> {
+    let find = |what: &str, own: &'a str, usual: &[&'a str], found: &'a Option<String>| {
+        let mut all = std::iter::once(own).chain(usual.iter().copied());
+        let is_filled = |name: &&str| value(row, name).is_some_and(|text| !text.trim().is_empty());
+        all.find(is_filled).or(found.as_deref()).ok_or_else(|| {
+            let names: Vec<&str> = row.keys().map(String::as_str).collect();
+            format!(
+                "no field for the {what}: the row has {}; looked for are data.{what}_field of the config, {}",
+                names.join(", "),
+                usual.join(", ")
+            )
+        })
+    };
+    let data = &config.data;
+    Ok([
+        find(
+            "question",
+            &data.question_field,
+            &QUESTIONS,
+            &fields.question,
+        )?,
+        find("answer", &data.answer_field, &ANSWERS, &fields.answer)?,
+    ])
 }
 
 /// The question with its choices, and the letter of the right one. Its place follows from the run's

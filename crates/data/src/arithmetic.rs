@@ -33,12 +33,13 @@ pub(super) fn rows(task: &str) -> Result<Vec<Row>, DataError> {
         "add3" => pairs(1..=20, 1..=20)
             .flat_map(|(a, b)| (1..=20).map(move |c| row(&format!("{a} + {b} + {c}"), a + b + c)))
             .collect(),
-        _ => {
-            return Err(DataError::UnknownTask {
-                task: task.to_owned(),
-            });
-        }
+        _ => return Err(unknown(task)),
     })
+}
+
+pub(super) fn unknown(task: &str) -> DataError {
+    let message = format!("no task {task:?}; built in are {}", TASKS.join(", "));
+    DataError::source("data.source", message)
 }
 
 fn row(expression: &str, answer: i64) -> Row {

@@ -5,7 +5,7 @@ mod written;
 use serde_json::Value;
 
 use super::{
-    AskedWith,
+    ReaderVersion,
     fields::plain,
     object::cell,
     rows::{Row, answers_as, field, text},
@@ -66,26 +66,21 @@ pub enum ChoiceAnswer {
 impl Choices {
     /// The choices of a row that has some: a list of texts, ARC's lists of texts and labels, an object of letters and
     /// texts, one text with all of them, a field each, the right one and the wrong ones apart, or texts with ids.
-    pub fn of(row: &Row) -> Option<Self> {
-        Self::of_as(row, AskedWith::All)
-    }
-
-    /// [`Choices::of`] as this release finds them.
-    pub(super) fn of_as(row: &Row, asked_with: AskedWith) -> Option<Self> {
-        let (is_today, names) = match asked_with {
-            AskedWith::Question | AskedWith::Choices => return Self::listed(row),
-            AskedWith::Parts => (false, &COLUMNS[..7]),
-            AskedWith::All => (true, &COLUMNS[..]),
+    pub(super) fn of(row: &Row, version: ReaderVersion) -> Option<Self> {
+        let (is_current, names) = match version {
+            ReaderVersion::QuestionOnly | ReaderVersion::WithChoices => return Self::listed(row),
+            ReaderVersion::WithParts => (false, &COLUMNS[..7]),
+            ReaderVersion::Current => (true, &COLUMNS[..]),
         };
         let listed = |row: &Row| {
             LISTS.iter().find_map(|name| {
                 let (field, value) = row.iter().find(|(own, _)| plain(own) == plain(name))?;
                 let found = match value {
                     Value::String(list) => match cell(list) {
-                        Some(value) => labelled(&value, is_today),
+                        Some(value) => labelled(&value, is_current),
                         None => written::split(list).map(|texts| (texts, Vec::new())),
                     },
-                    value => labelled(value, is_today),
+                    value => labelled(value, is_current),
                 };
                 Some((vec![field.clone()], found?))
             })
@@ -113,13 +108,13 @@ impl Choices {
         Some(Self {
             written: texts,
             first,
-            takes_lists: is_today,
+            takes_lists: is_current,
             ..choices
         })
     }
 
     /// [`Choices::of`] as it was when only lists and fields were choices.
-    pub(super) fn listed(row: &Row) -> Option<Self> {
+    fn listed(row: &Row) -> Option<Self> {
         let listed = LISTS[..5]
             .iter()
             .find_map(|name| Some((*name, row.get(*name)?)));
@@ -173,18 +168,18 @@ impl Choices {
     /// How the answers of these rows name their choices: in the first way that fits all. A JSON number is a place, as
     /// in MMLU, unless the choices are numbers too.
     pub fn named_by(rows: &[Row], answer_field: &str) -> Option<ChoiceAnswer> {
-        Self::named_by_as(rows, answer_field, AskedWith::All)
+        Self::named_by_as(rows, answer_field, ReaderVersion::Current)
     }
 
-    /// [`Choices::named_by`] as this release finds them.
+    /// [`Choices::named_by`] as this version finds them.
     pub(super) fn named_by_as(
         rows: &[Row],
         answer_field: &str,
-        asked_with: AskedWith,
+        version: ReaderVersion,
     ) -> Option<ChoiceAnswer> {
         let pairs = rows.iter().filter_map(|row| {
             let answer = field(row, answer_field)?.into_owned();
-            Some((Self::of_as(row, asked_with)?, answer))
+            Some((Self::of(row, version)?, answer))
         });
         let pairs: Vec<(Self, Value)> = pairs.collect();
         let (first, answer) = pairs.first()?;
@@ -208,9 +203,9 @@ impl Choices {
     }
 
     /// Whether a template that names this field shows the choices of these rows.
-    pub(super) fn are_in(rows: &[Row], name: &str, asked_with: AskedWith) -> bool {
+    pub(super) fn are_in(rows: &[Row], name: &str, version: ReaderVersion) -> bool {
         let own = name.split('.').next().unwrap_or(name);
-        let mut all = rows.iter().filter_map(|row| Self::of_as(row, asked_with));
+        let mut all = rows.iter().filter_map(|row| Self::of(row, version));
         all.any(|choices| choices.fields[0] == own)
     }
 
@@ -291,7 +286,7 @@ fn with_wrong(row: &Row) -> Option<Found> {
     let fields: Vec<(&String, &Value)> = wrong.chain([right]).collect();
     // Only texts and lists of them are choices, in every release.
     let texts = fields.iter();
-    let texts = texts.map(|(_, value)| answers_as(value, AskedWith::Parts));
+    let texts = texts.map(|(_, value)| answers_as(value, ReaderVersion::WithParts));
     let mut texts = texts.collect::<Option<Vec<_>>>()?.concat();
     texts.sort_unstable();
     let names = fields.iter().map(|(name, _)| (*name).clone());
@@ -403,7 +398,7 @@ mod tests {
         assert_eq!(by, Some(ChoiceAnswer::Index(1)));
         let row = rows(&[json!({"A": "Rome", "B": "Paris", "C": "", "right": "B"})]);
         assert_eq!(Choices::named_by(&row, "right"), Some(ChoiceAnswer::Label));
-        let right = Choices::of(&row[0])
+        let right = Choices::of(&row[0], ReaderVersion::Current)
             .unwrap()
             .right(&json!("B"), ChoiceAnswer::Label);
         assert_eq!(right.unwrap(), ["B", "Paris"]);
@@ -416,7 +411,7 @@ mod tests {
     #[test]
     fn choices_are_shown_once() {
         let row = json!({"choices": ["Rome", "Paris"]});
-        let choices = Choices::of(row.as_object().unwrap()).unwrap();
+        let choices = Choices::of(row.as_object().unwrap(), ReaderVersion::Current).unwrap();
         let below = |question, template: &[&str]| choices.below(question, template.iter().copied());
         assert_eq!(
             below("Capital of France?", &["question"]),

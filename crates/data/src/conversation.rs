@@ -5,7 +5,7 @@ use serde_json::Value;
 use tina_model_files::ChatMessage;
 
 use super::{
-    AskedWith,
+    ReaderVersion,
     rows::{Row, text},
 };
 
@@ -32,16 +32,16 @@ pub fn turn(role: &str, content: impl Into<String>) -> ChatMessage {
     }
 }
 
-pub(super) fn is_turn(row: &Row, asked_with: AskedWith) -> bool {
-    speaker(row, asked_with).is_some()
+pub(super) fn is_turn(row: &Row, version: ReaderVersion) -> bool {
+    speaker(row, version).is_some()
 }
 
 /// The role of a turn by the names that chat templates know, and what was said.
-fn speaker(turn: &Row, asked_with: AskedWith) -> Option<(&str, &Value)> {
+fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
     let read = |who: &str, what: &str| Some((turn.get(who)?.as_str()?, turn.get(what)?));
     if let Some((name, said)) = LAYOUTS.iter().find_map(|(who, what)| read(who, what)) {
-        let role = match asked_with {
-            AskedWith::All => role(name),
+        let role = match version {
+            ReaderVersion::Current => role(name),
             _ => earlier_role(name),
         };
         return Some((role.unwrap_or(name), said));
@@ -53,7 +53,7 @@ fn speaker(turn: &Row, asked_with: AskedWith) -> Option<(&str, &Value)> {
         let (name, said) = read(who, what)?;
         Some((role(name)?, said))
     });
-    found.filter(|_| asked_with == AskedWith::All)
+    found.filter(|_| version.is_current())
 }
 
 /// The name that chat templates have for who speaks.
@@ -85,24 +85,24 @@ fn pair(row: &Row) -> Option<Vec<(&str, &Value)>> {
 }
 
 /// The turns of a value; `None`: it is no conversation.
-fn turns(value: &Value, asked_with: AskedWith) -> Option<Vec<(&str, &Value)>> {
+fn turns(value: &Value, version: ReaderVersion) -> Option<Vec<(&str, &Value)>> {
     let items = value.as_array().filter(|items| !items.is_empty())?;
     let turns = items.iter().map(|item| {
         let item = item.as_object()?;
-        let turn = speaker(item, asked_with).map(|turn| vec![turn]);
-        turn.or_else(|| pair(item).filter(|_| asked_with == AskedWith::All))
+        let turn = speaker(item, version).map(|turn| vec![turn]);
+        turn.or_else(|| pair(item).filter(|_| version.is_current()))
     });
     let turns: Option<Vec<_>> = turns.collect();
     Some(turns?.concat())
 }
 
 /// What was said, of which OpenAI's layout makes a list of parts.
-fn said(content: &Value, asked_with: AskedWith) -> Option<String> {
+fn said(content: &Value, version: ReaderVersion) -> Option<String> {
     let Value::Array(parts) = content else {
         return text(content);
     };
     let parts = parts.iter().map(|part| {
-        let value = part.get("value").filter(|_| asked_with == AskedWith::All);
+        let value = part.get("value").filter(|_| version.is_current());
         text(part.get("text").or(value)?)
     });
     let parts: Option<Vec<String>> = parts.collect();
@@ -110,20 +110,20 @@ fn said(content: &Value, asked_with: AskedWith) -> Option<String> {
 }
 
 /// The last answer in a conversation that ends with one, or the answer that one turn is.
-pub(super) fn last_answer(value: &Value, asked_with: AskedWith) -> Option<String> {
+pub(super) fn last_answer(value: &Value, version: ReaderVersion) -> Option<String> {
     let (role, content) = match value {
-        Value::Object(turn) if asked_with == AskedWith::All => speaker(turn, asked_with)?,
-        value => turns(value, asked_with)?.pop()?,
+        Value::Object(turn) if version.is_current() => speaker(turn, version)?,
+        value => turns(value, version)?.pop()?,
     };
-    (role == "assistant").then(|| said(content, asked_with))?
+    (role == "assistant").then(|| said(content, version))?
 }
 
 /// The turns before a question: as turns, or as Alpaca has them, pairs of what the user and the model said.
-pub(super) fn history(value: &Value, asked_with: AskedWith) -> Option<Vec<ChatMessage>> {
-    if let Some(turns) = turns(value, asked_with) {
+pub(super) fn history(value: &Value, version: ReaderVersion) -> Option<Vec<ChatMessage>> {
+    if let Some(turns) = turns(value, version) {
         let turns = turns.into_iter();
         return turns
-            .map(|(role, content)| Some(turn(role, said(content, asked_with)?)))
+            .map(|(role, content)| Some(turn(role, said(content, version)?)))
             .collect();
     }
     let pairs = value.as_array().filter(|pairs| !pairs.is_empty())?.iter();
@@ -145,14 +145,14 @@ impl Conversation {
     /// Reads a conversation. Answers at its end are left out: the model is to give them. `None`: the value is
     /// none.
     /// An error: a turn without text, or no turn of a user to answer.
-    pub(super) fn read(value: &Value, asked_with: AskedWith) -> Option<Result<Self, String>> {
-        let mut turns = turns(value, asked_with)?;
+    pub(super) fn read(value: &Value, version: ReaderVersion) -> Option<Result<Self, String>> {
+        let mut turns = turns(value, version)?;
         while turns.last().is_some_and(|(role, _)| *role == "assistant") {
             turns.pop();
         }
         let mut earlier = Vec::with_capacity(turns.len());
         for (index, (role, content)) in turns.iter().enumerate() {
-            let Some(content) = said(content, asked_with) else {
+            let Some(content) = said(content, version) else {
                 return Some(Err(format!(
                     "turn {} of the conversation has something other than text, such as a picture, and the model reads \
                      text alone",
@@ -194,24 +194,33 @@ mod tests {
             {"from": "gpt", "value": "5"},
         ]);
         for value in [openai, sharegpt] {
-            let read = Conversation::read(&value, AskedWith::All).unwrap().unwrap();
+            let read = Conversation::read(&value, ReaderVersion::Current)
+                .unwrap()
+                .unwrap();
             assert_eq!(read.question, "And 3 more?");
             let roles: Vec<&str> = read.earlier.iter().map(|turn| turn.role.as_str()).collect();
             assert_eq!(roles, ["system", "user", "assistant"]);
             assert_eq!(read.earlier[1].content, "1 + 1?");
-            assert_eq!(last_answer(&value, AskedWith::All).as_deref(), Some("5"));
+            assert_eq!(
+                last_answer(&value, ReaderVersion::Current).as_deref(),
+                Some("5")
+            );
         }
     }
 
     #[test]
     fn what_is_no_conversation_or_a_broken_one_is_told_apart() {
         for none in [json!("hi"), json!([]), json!(["a"]), json!([{"a": 1}])] {
-            assert_eq!(Conversation::read(&none, AskedWith::All), None, "{none}");
+            assert_eq!(
+                Conversation::read(&none, ReaderVersion::Current),
+                None,
+                "{none}"
+            );
         }
         let image = json!([{"role": "user", "content": [{"type": "image_url", "image_url": "x"}]}]);
         let alone = json!([{"role": "assistant", "content": "2"}]);
         for (broken, word) in [(image, "turn 1"), (alone, "no turn of a user")] {
-            let error = Conversation::read(&broken, AskedWith::All)
+            let error = Conversation::read(&broken, ReaderVersion::Current)
                 .unwrap()
                 .unwrap_err();
             assert!(error.contains(word), "{error}");

@@ -11,7 +11,7 @@ use std::io::BufRead as _;
 
 use self::{layout::Layout, records::Records};
 use super::{
-    AskedWith, DataError,
+    DataError,
     rows::{RawRow, Row, Rows},
     source::{FileReading, extension},
     text::{Text, checked},
@@ -32,7 +32,7 @@ const NO_VALUES: [&[u8]; 8] = [
 /// Reads a table row by row, counted as spreadsheets do: from 1, with whatever stands above the names of the columns.
 /// Rows without any text are passed over. `name` is what errors call it.
 pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
-    if how.asked_with < AskedWith::All {
+    if !how.version.is_current() {
         return earlier::rows(input, name);
     }
     let file = name.to_owned();
@@ -125,16 +125,13 @@ fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::text::utf8;
+    use crate::{ReaderVersion, text::utf8};
 
     type Read = Vec<(usize, Result<String, String>)>;
 
-    fn read_as(text: &str, asked_with: AskedWith) -> Read {
+    fn read_as(text: &str, version: ReaderVersion) -> Read {
         let input = utf8(std::io::Cursor::new(text.to_owned().into_bytes())).unwrap();
-        let how = FileReading {
-            asked_with,
-            ..FileReading::default()
-        };
+        let how = FileReading::new(version);
         let rows = rows(input, "p.csv", &how).unwrap();
         rows.map(|row| {
             let (line, row) = row.unwrap().parse();
@@ -145,14 +142,14 @@ mod tests {
 
     /// Reads a plain table, which every release reads alike.
     fn read(text: &str) -> Read {
-        let today = read_as(text, AskedWith::All);
-        assert_eq!(today, read_as(text, AskedWith::Parts), "{text}");
+        let today = read_as(text, ReaderVersion::Current);
+        assert_eq!(today, read_as(text, ReaderVersion::WithParts), "{text}");
         today
     }
 
     /// The cells of the rows, behind the names of the columns.
     fn cells(text: &str) -> Vec<Vec<String>> {
-        let rows = read_as(text, AskedWith::All).into_iter();
+        let rows = read_as(text, ReaderVersion::Current).into_iter();
         let rows = rows.map(|(_, row)| crate::object(&row.unwrap()).unwrap());
         let rows: Vec<Row> = rows.collect();
         let names = rows[0].keys().cloned().collect();
@@ -248,7 +245,7 @@ mod tests {
             assert_eq!(cells[0].join(" "), names, "{text}");
             assert_eq!(cells.len(), 21, "{text}");
         }
-        assert_eq!(read_as(&tabs, AskedWith::All)[0].0, 1);
+        assert_eq!(read_as(&tabs, ReaderVersion::Current)[0].0, 1);
     }
 
     #[test]

@@ -4,8 +4,6 @@ use std::{fmt, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::arithmetic;
-
 /// A row that is no problem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BadRow {
@@ -39,10 +37,6 @@ pub enum DataError {
         file: String,
         source: std::io::Error,
     },
-    #[error("data.source: no task {task:?}; built in are {}", arithmetic::TASKS.join(", "))]
-    UnknownTask { task: String },
-    #[error("data.filter: {filter:?}: {message}")]
-    Filter { filter: String, message: String },
     #[error("{path}: the chat template can't be used (data.chat_template)")]
     ChatTemplate {
         path: PathBuf,

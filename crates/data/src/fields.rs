@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
-    AskedWith, Choices, DataError, RowFormat, SourceFile,
+    Choices, DataError, ReaderVersion, RowFormat, SourceFile,
     conversation::{Conversation, last_answer},
     decisions::{self, DECISION},
     parts::{INPUT, is_instruction},
@@ -69,18 +69,15 @@ pub struct Fields {
 
 /// The first rows of some files, without those that can't be read.
 pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
-    first_rows_as(files, AskedWith::All)
+    first_rows_as(files, ReaderVersion::Current)
 }
 
-/// [`first_rows`] as this release reads them.
+/// [`first_rows`] as this version reads them.
 pub(super) fn first_rows_as(
     files: &[SourceFile],
-    asked_with: AskedWith,
+    version: ReaderVersion,
 ) -> Result<Vec<Row>, DataError> {
-    let how = FileReading {
-        asked_with,
-        ..FileReading::default()
-    };
+    let how = FileReading::new(version);
     let mut rows = Vec::new();
     for file in files {
         for row in file.rows_as(&[], &how)?.take(SAMPLE - rows.len()) {
@@ -124,11 +121,11 @@ pub(super) fn plain(name: &str) -> String {
 impl Fields {
     /// The fields of these rows.
     pub fn of_rows(rows: &[Row]) -> Self {
-        Self::of_rows_as(rows, AskedWith::All)
+        Self::of_rows_as(rows, ReaderVersion::Current)
     }
 
-    /// [`Fields::of_rows`] as this release finds them.
-    pub(super) fn of_rows_as(rows: &[Row], asked_with: AskedWith) -> Self {
+    /// [`Fields::of_rows`] as this version finds them.
+    pub(super) fn of_rows_as(rows: &[Row], version: ReaderVersion) -> Self {
         let mut names: Vec<String> = Vec::new();
         for name in rows.iter().flat_map(Row::keys) {
             if !names.contains(name) {
@@ -146,31 +143,30 @@ impl Fields {
         let holds_question = |row: &Row, name: &str| {
             field(row, name).is_some_and(|value| {
                 text(&value).is_some_and(|text| !text.trim().is_empty())
-                    || Conversation::read(&value, asked_with).is_some()
+                    || Conversation::read(&value, version).is_some()
             })
         };
         let has_words = |row: &Row, name: &str| {
             let text = field(row, name).and_then(|value| text(&value));
             text.is_some_and(|text| text.split_whitespace().count() >= TEXT_WORDS)
         };
-        let is_today = asked_with == AskedWith::All;
+        let is_current = version.is_current();
         let question = find(QUESTIONS, &holds_question)
             .or_else(|| find(TEXTS, &has_words))
-            .or_else(|| find(LATER_QUESTIONS, &holds_question).filter(|_| is_today));
+            .or_else(|| find(LATER_QUESTIONS, &holds_question).filter(|_| is_current));
         let holds_answer = |row: &Row, name: &str| {
-            let answers = |value: &Value| answers_as(value, asked_with);
+            let answers = |value: &Value| answers_as(value, version);
             question.as_deref() != Some(name)
                 && field(row, name).is_some_and(|value| answers(&value).is_some())
         };
         let in_conversation = || {
             let name = question.clone()?;
-            let ends = |row: &Row| {
-                field(row, &name).is_some_and(|v| last_answer(&v, asked_with).is_some())
-            };
+            let ends =
+                |row: &Row| field(row, &name).is_some_and(|v| last_answer(&v, version).is_some());
             rows.iter().any(ends).then_some(name)
         };
         let label = || {
-            let later = || find(LATER_ANSWERS, &holds_answer).filter(|_| is_today);
+            let later = || find(LATER_ANSWERS, &holds_answer).filter(|_| is_current);
             find(VAGUE_ANSWERS, &holds_answer).or_else(later)
         };
         let answer = find(ANSWERS, &holds_answer)
@@ -179,12 +175,12 @@ impl Fields {
         // Several answers are choices where another field names one of them.
         let several = answer.as_ref().filter(|name| plain(name) == "answers");
         let chosen = several.and_then(|_| find(VAGUE_ANSWERS, &holds_answer));
-        let by = |name: &String| Choices::named_by_as(rows, name, asked_with);
+        let by = |name: &String| Choices::named_by_as(rows, name, version);
         let chosen = chosen.filter(|name| by(name).is_some());
         let are_decisions = answer.as_deref() == Some(DECISION) && decisions::are_in(rows);
         let label = label().filter(|label| are_decisions && decisions::has_labels(rows, label));
         let is_unclear = question.is_none() || answer.is_none() || tools::are_described(rows);
-        let with_calls = (is_today && is_unclear).then(|| tools::fields(rows));
+        let with_calls = (is_current && is_unclear).then(|| tools::fields(rows));
         let (question, answer) = with_calls
             .flatten()
             .map_or((question, answer), |[question, answer]| {
@@ -217,11 +213,11 @@ impl Fields {
     /// Puts the fields found in place of those that the config leaves as they are by default, and that the source
     /// doesn't have.
     pub(super) fn complete(&self, format: &mut RowFormat) {
-        let is_today = format.asked_with >= AskedWith::Parts;
+        let is_current = format.version >= ReaderVersion::WithParts;
         let lacks = |name: &str, found: &Option<String>| {
             let within = found.as_ref().and_then(|found| found.strip_prefix(name));
             let is_nested = within.is_some_and(|rest| rest.starts_with('.'));
-            is_nested && is_today || !self.names.iter().any(|own| own == name)
+            is_nested && is_current || !self.names.iter().any(|own| own == name)
         };
         let default = RowFormat::default();
         let field = &format.question_field;
@@ -234,7 +230,7 @@ impl Fields {
         }
         let field = &format.answer_field;
         if *field == default.answer_field && lacks(field, &self.answer) {
-            let chosen = self.chosen.clone().filter(|_| is_today);
+            let chosen = self.chosen.clone().filter(|_| is_current);
             let found = chosen.or_else(|| self.answer.clone());
             format.answer_field = found.unwrap_or(default.answer_field);
         }

@@ -41,12 +41,11 @@ impl Filter {
     /// number, text in double quotes, `true`, `false`, `null`; after `in` a list). FIELD may be a
     /// path (`extra.level`).
     pub fn parse(text: &str) -> Result<Self, DataError> {
-        let bad = |message: &str| DataError::Filter {
-            filter: text.to_owned(),
-            message: format!(
-                "{message}; write FIELD OP VALUE, e.g. level <= 2, subject == \"Algebra\" or \
+        let bad = |message: &str| {
+            DataError::Other(format!(
+                "data.filter: {text:?}: {message}; write FIELD OP VALUE, e.g. level <= 2, subject == \"Algebra\" or \
                  source in [\"amc\", \"aime\"]"
-            ),
+            ))
         };
         let comparison = text.char_indices().find_map(|(at, _)| {
             let mut known = COMPARISONS.iter();
@@ -101,14 +100,10 @@ impl Filter {
 
     /// The error for a filter whose field no row has.
     pub(super) fn unknown_field(&self, source: &str, fields: &[String]) -> DataError {
-        DataError::Filter {
-            filter: self.text.clone(),
-            message: format!(
-                "no row of {source} has a field {:?}; there are {}",
-                self.field,
-                fields.join(", ")
-            ),
-        }
+        let (text, field, fields) = (&self.text, &self.field, fields.join(", "));
+        DataError::Other(format!(
+            "data.filter: {text:?}: no row of {source} has a field {field:?}; there are {fields}"
+        ))
     }
 }
 

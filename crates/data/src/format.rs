@@ -4,7 +4,7 @@ use tina_config::{Answers, RunConfig};
 use tina_reward::Comma;
 
 use super::{
-    DataError, Fields, Filter, PromptTemplate,
+    DataError, Fields, Filter, PromptTemplate, ReaderVersion,
     choices::{ChoiceAnswer, Choices},
     decisions,
     parts::Parts,
@@ -12,21 +12,6 @@ use super::{
     scores_by_program,
     tools::ToolReader,
 };
-
-/// How much of its row a question is asked with. Later releases find more that belongs to it, and a run that goes on
-/// keeps to what it began with.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AskedWith {
-    /// The field of the question alone.
-    Question,
-    /// The choices too, where the row has a list of them.
-    Choices,
-    /// All that belongs to it: see [`Parts`].
-    Parts,
-    /// The same, and files are read as people mean them: a first row like all others is data, for instance.
-    #[default]
-    All,
-}
 
 /// Which fields of a row are what, how the user's message is made of them, and which rows count. A
 /// field may be a path through what is nested (`extra.answer`, `choices.0`).
@@ -42,13 +27,11 @@ pub struct RowFormat {
     pub tools: Option<ToolReader>,
     /// What else belongs to a question; the first rows of a source show it.
     pub parts: Parts,
-    pub asked_with: AskedWith,
+    pub version: ReaderVersion,
     /// Prompts go through a chat template, so a question that has been through one is taken apart first.
     pub is_chat: bool,
     /// A row without a gold answer is no problem, since a reward compares with it.
     pub needs_answer: bool,
-    /// Read text that isn't UTF-8 as Windows-1252.
-    pub with_windows: bool,
     /// How the gold answer names one of a row's choices, where it does.
     pub choice_answer: Option<ChoiceAnswer>,
     /// The names of the right answers that a file stores as numbers, by number. Empty: answers are as they stand.
@@ -63,8 +46,6 @@ pub struct RowFormat {
     pub filter: Vec<Filter>,
     /// Rows whose gold answer is of another kind are left out.
     pub answers: Answers,
-    /// Further fields to keep in [`super::Problem::extra`].
-    pub keep: Vec<String>,
     /// Keep the whole row, for programs that score.
     pub keep_row: bool,
     /// Rows are tasks of an environment: they are taken as they stand, and need no question or answer.
@@ -81,10 +62,9 @@ impl Default for RowFormat {
             form_field: None,
             tools: None,
             parts: Parts::default(),
-            asked_with: AskedWith::All,
+            version: ReaderVersion::Current,
             is_chat: true,
             needs_answer: true,
-            with_windows: true,
             choice_answer: None,
             label_names: Vec::new(),
             template: PromptTemplate::field("question"),
@@ -92,7 +72,6 @@ impl Default for RowFormat {
             comma: Comma::Unknown,
             filter: Vec::new(),
             answers: Answers::Any,
-            keep: Vec::new(),
             keep_row: false,
             is_task: false,
         }
@@ -100,7 +79,7 @@ impl Default for RowFormat {
 }
 
 impl RowFormat {
-    /// A format without filters that keeps nothing further.
+    /// A format with these fields and this template, and without filters.
     pub fn new(question_field: &str, answer_field: &str, template: PromptTemplate) -> Self {
         Self {
             question_field: question_field.to_owned(),
@@ -125,7 +104,7 @@ impl RowFormat {
             return format;
         }
         let mut are_labels = false;
-        if format.asked_with >= AskedWith::Parts {
+        if format.version >= ReaderVersion::WithParts {
             format.parts = Parts::of(sample, &fields.names, &format);
             let names = fields.labels.get(&format.answer_field).cloned();
             let names = names.unwrap_or_default();
@@ -135,17 +114,17 @@ impl RowFormat {
             let are_asked = (0..names.len()).all(|number| self.template.says(&number.to_string()));
             format.label_names = if are_asked { Vec::new() } else { names };
         }
-        if format.asked_with == AskedWith::All {
+        if format.version.is_current() {
             format.filter.extend(decisions::filter(sample, &format));
         }
         let gold = |row| text(&*field(row, &format.answer_field)?);
         let golds: Vec<String> = sample.iter().filter_map(gold).collect();
         format.comma = Comma::of(golds.iter().map(String::as_str));
-        if format.asked_with >= AskedWith::Choices {
-            let by = Choices::named_by_as(sample, &format.answer_field, format.asked_with);
+        if format.version >= ReaderVersion::WithChoices {
+            let by = Choices::named_by_as(sample, &format.answer_field, format.version);
             // A template that names the choices has its own way with them; an index means nothing to a model, though.
             let mut shown = format.template.fields();
-            let shown = shown.any(|name| Choices::are_in(sample, name, format.asked_with));
+            let shown = shown.any(|name| Choices::are_in(sample, name, format.version));
             let by =
                 by.filter(|by| !are_labels && (!shown || matches!(by, ChoiceAnswer::Index(_))));
             format.choice_answer = by;
@@ -195,8 +174,7 @@ impl RowFormat {
         if self.keep_row || self.choice_answer.is_some() || self.tools.is_some() {
             return Vec::new();
         }
-        let keep = self.keep.iter().map(String::as_str);
-        let wanted = IDS.into_iter().chain(self.used()).chain(keep);
+        let wanted = IDS.into_iter().chain(self.used());
         wanted.map(str::to_owned).collect()
     }
 
@@ -207,7 +185,7 @@ impl RowFormat {
         }
         let are_asked = self.choice_answer.is_some() && self.template.has_question();
         let mut choices = sample.iter().filter(|_| are_asked);
-        let choices = choices.find_map(|row| Choices::of_as(row, self.asked_with));
+        let choices = choices.find_map(|row| Choices::of(row, self.version));
         let used: Vec<&str> = self.used().collect();
         let is_used = |name: &String| {
             let within = |path: &&str| *path == name || path.split('.').next() == Some(name);

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{
-    AskedWith, DataError,
+    DataError, ReaderVersion,
     conversation::is_turn,
     fields::is_question,
     nested,
@@ -44,7 +44,7 @@ pub(super) fn rows(input: Text, name: &str, how: &FileReading) -> Result<Rows, D
         row.is_ok_and(|row| nested::rows(&row).is_some())
     };
     let first = rows.peek().and_then(|first| first.as_ref().ok());
-    if how.asked_with < AskedWith::All || !first.is_some_and(is_nested) {
+    if !how.version.is_current() || !first.is_some_and(is_nested) {
         return Ok(Box::new(rows));
     }
     let rows = rows.flat_map(|row| match row.map(|row| row.parse().1) {
@@ -87,13 +87,13 @@ fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, Da
         if is_list || is_alone || !last.is_some_and(is_whole) {
             let text = start[filled[0].start..].trim_ascii_end();
             let text = text.strip_suffix(b"```").unwrap_or(text);
-            return document(text.to_vec(), name, how.asked_with);
+            return document(text.to_vec(), name, how.version);
         }
     }
     let input = BufReader::new(Box::new(Cursor::new(start).chain(input)) as Box<_>);
-    let asked_with = how.asked_with;
+    let version = how.version;
     Ok(of_lines(input, name, move |number, line| {
-        RawRow::json(number, line, asked_with)
+        RawRow::json(number, line, version)
     }))
 }
 
@@ -104,11 +104,11 @@ fn is_whole(text: &[u8]) -> bool {
 }
 
 /// The rows of a document: in a list, in an object that wraps one, or one after the other.
-fn document(text: Vec<u8>, name: &str, asked_with: AskedWith) -> Result<Rows, DataError> {
+fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, DataError> {
     let outer = values(&text, 0..text.len());
     let is_list = |value: &Range<usize>| text[value.start] == b'[';
     let rows: Vec<Range<usize>> = match &outer[..] {
-        [one] if !is_list(one) => match wrapped(&text, inside(&text, one), name, asked_with)? {
+        [one] if !is_list(one) => match wrapped(&text, inside(&text, one), name, version)? {
             Some(list) => {
                 let rows = inside(&text, &list).into_iter();
                 rows.map(|row| of_viewer(&text, &row).unwrap_or(row))
@@ -116,7 +116,7 @@ fn document(text: Vec<u8>, name: &str, asked_with: AskedWith) -> Result<Rows, Da
             }
             None => {
                 let whole = object_of_line(&text[one.clone()]).ok();
-                if let Some(rows) = whole.and_then(|whole| tables::rows(&whole, asked_with)) {
+                if let Some(rows) = whole.and_then(|whole| tables::rows(&whole, version)) {
                     return Ok(rows);
                 }
                 outer
@@ -138,7 +138,7 @@ fn document(text: Vec<u8>, name: &str, asked_with: AskedWith) -> Result<Rows, Da
     };
     let rows = rows.into_iter().enumerate();
     Ok(Box::new(rows.map(move |(index, row)| {
-        Ok(RawRow::json(index + 1, text[row].to_vec(), asked_with))
+        Ok(RawRow::json(index + 1, text[row].to_vec(), version))
     })))
 }
 
@@ -154,7 +154,7 @@ fn wrapped(
     text: &[u8],
     members: Vec<Range<usize>>,
     name: &str,
-    asked_with: AskedWith,
+    version: ReaderVersion,
 ) -> Result<Option<Range<usize>>, DataError> {
     let mut lists: Vec<(String, &Range<usize>)> = Vec::new();
     // pandas has the names of the columns beside the rows.
@@ -169,10 +169,8 @@ fn wrapped(
             return Ok(None);
         }
         let is_row = match &first {
-            Some(Value::Object(row)) => !is_turn(row, asked_with),
-            Some(Value::Array(cells)) if asked_with == AskedWith::All => {
-                are_cells(cells) && !has_names
-            }
+            Some(Value::Object(row)) => !is_turn(row, version),
+            Some(Value::Array(cells)) if version.is_current() => are_cells(cells) && !has_names,
             _ => false,
         };
         if text[member[1].start] == b'[' && is_row {

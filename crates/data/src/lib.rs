@@ -19,7 +19,7 @@
 //! - [`examples()`]: what the first steps learn from, where a run begins with a warm-up.
 //! - [`DataSet`]: prompts, tokenized once; [`DataSet::prompts_of_step`] is a function of the seed
 //!   and the step alone. `spec`: the sources of a config. `mixture`: their weights.
-//!   [`DataReport`]: what became of the rows.
+//!   [`DataReport`]: what became of the rows. `migration`: the prompts of runs that an earlier release began.
 
 pub mod answer_kinds;
 mod arithmetic;
@@ -43,6 +43,7 @@ mod json;
 mod labelled_lines;
 pub mod looks;
 mod markup;
+mod migration;
 mod mixture;
 mod nested;
 mod object;
@@ -65,21 +66,22 @@ mod text;
 mod tools;
 
 pub use check::check;
-pub use choices::{ChoiceAnswer, Choices};
+pub use choices::Choices;
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
 pub use examples::{Example, StepExamples, answer_tokens, examples};
 pub use fields::{Fields, first_rows};
 pub use filter::Filter;
-pub use format::{AskedWith, RowFormat};
+pub use format::RowFormat;
 pub use golds::{GoldKind, Golds, UnjudgedGold};
+pub use migration::ReaderVersion;
 pub use object::{object, object_of_line};
 pub use parts::Parts;
 pub use problem::{Problem, read_problem};
 pub use question_template::QuestionTemplate;
 pub use render::PromptRenderer;
 pub use report::{DataReport, SourceReport, first_names};
-pub use set::{DataSet, Prompt, Reading};
+pub use set::{DataSet, Prompt};
 pub use source::{Source, SourceFile};
 pub use spec::scores_by_program;
 pub use stream::{SourceProblems, read_problems};

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{AskedWith, Fields, conversation::is_turn, fields::plain, rows::Row};
+use super::{Fields, ReaderVersion, conversation::is_turn, fields::plain, rows::Row};
 
 /// Levels that questions may stand below a row.
 const DEPTH: usize = 3;
@@ -35,7 +35,7 @@ fn instances(row: &Row) -> Option<Vec<Row>> {
 fn below(row: &Row, depth: usize) -> Option<Vec<Row>> {
     let is_turn = |item: &Value| {
         item.as_object()
-            .is_none_or(|item| is_turn(item, AskedWith::All))
+            .is_none_or(|item| is_turn(item, ReaderVersion::Current))
     };
     row.iter().filter(|_| depth > 0).find_map(|(name, value)| {
         let items = value

@@ -17,7 +17,7 @@ use parquet::{
 use serde_json::{Number, Value};
 
 use super::{
-    AskedWith, DataError,
+    DataError, ReaderVersion,
     format::IDS,
     rows::{RawRow, Row, Rows},
     source::FileReading,
@@ -46,7 +46,7 @@ pub(super) fn rows(
         Ok((rows, nanoseconds))
     };
     let (rows, nanoseconds) = guarded(open).map_err(&failed)?;
-    let (mut rows, asked_with) = (Some(rows), how.asked_with);
+    let (mut rows, version) = (Some(rows), how.version);
     let rows = std::iter::from_fn(move || {
         let next = guarded(|| rows.as_mut().and_then(Iterator::next).transpose());
         if next.is_err() {
@@ -56,10 +56,10 @@ pub(super) fn rows(
     });
     Ok(Box::new(rows.enumerate().map(move |(index, row)| {
         let mut row = row?;
-        if asked_with == AskedWith::All {
+        if version.is_current() {
             row = with_times(row, &nanoseconds);
         }
-        Ok(RawRow::ready(index + 1, Ok(object(row, asked_with))))
+        Ok(RawRow::ready(index + 1, Ok(object(row, version))))
     })))
 }
 
@@ -142,14 +142,14 @@ fn short(time: &str) -> &str {
     time.strip_suffix(" 00:00:00").unwrap_or(time)
 }
 
-fn object(row: parquet::record::Row, asked_with: AskedWith) -> Row {
+fn object(row: parquet::record::Row, version: ReaderVersion) -> Row {
     let columns = row.into_columns().into_iter();
-    let columns = columns.map(|(name, field)| (name, value(field, asked_with)));
+    let columns = columns.map(|(name, field)| (name, value(field, version)));
     columns.collect()
 }
 
 /// A field as JSON; what JSON has no word for (dates, decimals, bytes) is text.
-fn value(field: Field, asked_with: AskedWith) -> Value {
+fn value(field: Field, version: ReaderVersion) -> Value {
     let float = |number: f64| Number::from_f64(number).map_or(Value::Null, Value::Number);
     match field {
         Field::Null => Value::Null,
@@ -164,7 +164,7 @@ fn value(field: Field, asked_with: AskedWith) -> Value {
         Field::ULong(number) => number.into(),
         Field::Float16(number) => float(number.into()),
         // The shortest number with the same 32 bits: 0.1, and not 0.10000000149011612.
-        Field::Float(number) if asked_with == AskedWith::All => {
+        Field::Float(number) if version.is_current() => {
             float(number.to_string().parse().unwrap_or(number.into()))
         }
         Field::Float(number) => float(number.into()),
@@ -172,26 +172,24 @@ fn value(field: Field, asked_with: AskedWith) -> Value {
         Field::Str(text) => text.into(),
         // Text whose writer did not say that it is.
         Field::Bytes(bytes) => String::from_utf8_lossy(bytes.data()).into(),
-        Field::Group(row) => Value::Object(object(row, asked_with)),
+        Field::Group(row) => Value::Object(object(row, version)),
         Field::ListInternal(list) => {
             let elements = list.elements().iter().cloned();
-            Value::Array(elements.map(|field| value(field, asked_with)).collect())
+            Value::Array(elements.map(|field| value(field, version)).collect())
         }
         Field::MapInternal(map) => {
             let entries = map.entries().iter();
-            let key = |key: &Field| match value(key.clone(), asked_with) {
+            let key = |key: &Field| match value(key.clone(), version) {
                 Value::String(text) => text,
                 other => other.to_string(),
             };
             Value::Object(
                 entries
-                    .map(|(name, field)| (key(name), value(field.clone(), asked_with)))
+                    .map(|(name, field)| (key(name), value(field.clone(), version)))
                     .collect(),
             )
         }
-        time @ (Field::TimestampMillis(_) | Field::TimestampMicros(_))
-            if asked_with == AskedWith::All =>
-        {
+        time @ (Field::TimestampMillis(_) | Field::TimestampMicros(_)) if version.is_current() => {
             short(&time.to_string()).into()
         }
         other @ (Field::Decimal(_)

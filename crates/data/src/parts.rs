@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::{
-    AskedWith, RowFormat,
+    ReaderVersion, RowFormat,
     conversation::{Conversation, history, turn},
     fields::{is_text, plain},
     rows::{Row, field, text},
@@ -72,8 +72,8 @@ impl Parts {
                 known.split(' ').any(|known| known == name || known == one)
             })
         };
-        let is_today = format.asked_with == AskedWith::All;
-        let later = |known| named(known).filter(move |_| is_today);
+        let is_current = format.version.is_current();
+        let later = |known| named(known).filter(move |_| is_current);
         let input = named(INPUT).next();
         let input = input.filter(|_| is_instruction(&format.question_field));
         let titles = if is_text(&format.question_field) {
@@ -89,7 +89,7 @@ impl Parts {
         };
         let has_turns = |name: &&String| {
             let mut values = sample.iter().filter_map(|row| row.get(*name));
-            values.any(|value| history(value, format.asked_with).is_some())
+            values.any(|value| history(value, format.version).is_some())
         };
         Self {
             contexts: match &format.context_fields {
@@ -125,7 +125,7 @@ impl Parts {
         &self,
         mut asked: Conversation,
         row: &Row,
-        asked_with: AskedWith,
+        version: ReaderVersion,
     ) -> Result<Conversation, String> {
         let is_filled = |name: &&String| row.get(*name).is_some_and(is_media_file);
         let media = self.media.iter().find(is_filled).map(String::as_str);
@@ -144,7 +144,7 @@ impl Parts {
         texts.push(std::mem::take(&mut asked.question));
         texts.extend(self.input.as_ref().and_then(of));
         asked.question = texts.join("\n\n");
-        let history = |name| history(row.get::<String>(name)?, asked_with);
+        let history = |name| history(row.get::<String>(name)?, version);
         let turns = self.history.as_ref().and_then(history);
         let first = asked.earlier.first();
         let has_system = first.is_some_and(|turn| turn.role == "system");

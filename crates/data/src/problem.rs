@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tina_form::Form;
 use tina_model_files::ChatMessage;
 use tina_reward::Gold;
 
 use super::{
-    AskedWith, PromptTemplate, RowFormat,
+    PromptTemplate, ReaderVersion, RowFormat,
     choices::{ChoiceAnswer, Choices},
     conversation::Conversation,
     format::IDS,
@@ -32,8 +32,6 @@ pub struct Problem {
     pub form: String,
     /// The user's message: the template, filled in.
     pub prompt: String,
-    /// Other fields of the row: those of [`RowFormat::keep`] that it has.
-    pub extra: Map<String, Value>,
     /// The whole conversation, where functions can be called in it.
     pub tool_chat: Option<ToolChat>,
     /// The whole row as JSON, where [`RowFormat::keep_row`] asks for it.
@@ -47,12 +45,19 @@ pub fn read_problem(
     line: usize,
     format: &RowFormat,
 ) -> Result<Problem, String> {
-    if format.is_task {
-        return Ok(task_of(row, prefix, line));
-    }
-    if let Some(tools) = &format.tools {
-        return with_tools(row, prefix, line, format, tools);
-    }
+    let problem = match &format.tools {
+        _ if format.is_task => task(row),
+        Some(tools) => with_tools(row, format, tools)?,
+        None => without_tools(row, format)?,
+    };
+    Ok(Problem {
+        id: name(row, prefix, line),
+        row: (format.keep_row || format.is_task).then(|| json(row).into()),
+        ..problem
+    })
+}
+
+fn without_tools(row: &Row, format: &RowFormat) -> Result<Problem, String> {
     let key = "data.question_field";
     let asked = required(
         row,
@@ -66,9 +71,9 @@ pub fn read_problem(
     let Conversation {
         earlier,
         mut question,
-    } = format.parts.add_to(asked, row, format.asked_with)?;
+    } = format.parts.add_to(asked, row, format.version)?;
     let by = format.choice_answer;
-    let choices = by.and_then(|by| Some((by, Choices::of_as(row, format.asked_with)?)));
+    let choices = by.and_then(|by| Some((by, Choices::of(row, format.version)?)));
     let answers = gold_answers(row, format, choices.as_ref())?;
     if let Some((_, choices)) = &choices {
         question += &choices.below(&question, format.template.fields());
@@ -82,41 +87,25 @@ pub fn read_problem(
         filled.map_err(|name| missing(row, &name, key))
     };
     let prompt = fill(&format.template, answers.first(), "data.prompt_template")?;
-    let gold = |answer| {
-        fill(
-            &format.answer_template,
-            Some(answer),
-            "data.answer_template",
-        )
-    };
+    let key = "data.answer_template";
+    let gold = |answer| fill(&format.answer_template, Some(answer), key);
     let golds: Vec<String> = answers.iter().map(gold).collect::<Result<_, _>>()?;
     let form = match &format.form_field {
         Some(name) => form(row, name)?,
         None => String::new(),
     };
-    let kept = format.keep.iter();
-    let extra = kept.filter_map(|name| Some((name.clone(), field(row, name)?.into_owned())));
     Ok(Problem {
-        id: name(row, prefix, line),
-        tool_chat: None,
-        extra: extra.collect(),
-        row: format.keep_row.then(|| json(row)),
         earlier,
         question,
         form,
         answer: Gold::any_of(&golds, format.comma),
         prompt,
+        ..Problem::default()
     })
 }
 
 /// A conversation in which functions can be called. The template is for the user's last message.
-fn with_tools(
-    row: &Row,
-    prefix: Option<&str>,
-    line: usize,
-    format: &RowFormat,
-    tools: &ToolReader,
-) -> Result<Problem, String> {
+fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Problem, String> {
     let fields = [&*format.question_field, &*format.answer_field];
     let ToolRow {
         mut chat, answer, ..
@@ -141,12 +130,7 @@ fn with_tools(
         prompt = filled.map_err(|name| missing(row, &name, "data.prompt_template"))?;
         last["content"] = prompt.as_str().into();
     }
-    let kept = format.keep.iter();
-    let extra = kept.filter_map(|name| Some((name.clone(), field(row, name)?.into_owned())));
     Ok(Problem {
-        id: name(row, prefix, line),
-        extra: extra.collect(),
-        row: format.keep_row.then(|| json(row)),
         question,
         answer: Gold::any_of(answer.as_slice(), format.comma),
         prompt,
@@ -177,13 +161,13 @@ fn form(row: &Row, name: &str) -> Result<String, String> {
 /// The turns of a question that is a conversation: as a list, as the text of one, or in a chat template's marks.
 fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation, String>> {
     let text = match value {
-        Value::String(text) if format.asked_with >= AskedWith::Parts => text,
-        value => return Conversation::read(value, format.asked_with),
+        Value::String(text) if format.version >= ReaderVersion::WithParts => text,
+        value => return Conversation::read(value, format.version),
     };
     match markup::turns(text).filter(|_| format.is_chat) {
-        Some(Ok(turns)) => Conversation::read(&turns, format.asked_with),
+        Some(Ok(turns)) => Conversation::read(&turns, format.version),
         Some(Err(message)) => Some(Err(message)),
-        None => Conversation::read(&cell(text)?, format.asked_with),
+        None => Conversation::read(&cell(text)?, format.version),
     }
 }
 
@@ -197,7 +181,7 @@ fn gold_answers(
     let found = required(row, &format.answer_field, key, |value| {
         // Earlier releases didn't read spans that are marked in a text.
         let value = match row.get(&format.answer_field) {
-            Some(written) if format.asked_with < AskedWith::All => written,
+            Some(written) if !format.version.is_current() => written,
             _ => value,
         };
         match (choices, value.as_i64()) {
@@ -209,7 +193,7 @@ fn gold_answers(
                 name.map(|name| Some(vec![name.clone()]))
                     .ok_or_else(unnamed)
             }
-            _ => Ok(answers_as(value, format.asked_with).map(|found| spelt_out(found, format))),
+            _ => Ok(answers_as(value, format.version).map(|found| spelt_out(found, format))),
         }
     });
     match found {
@@ -221,12 +205,12 @@ fn gold_answers(
 /// SQuAD's answers, where a cell has them as the text of an object.
 fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
     let object = match &answers[..] {
-        [one] if one.starts_with('{') && format.asked_with >= AskedWith::Parts => cell(one),
+        [one] if one.starts_with('{') && format.version >= ReaderVersion::WithParts => cell(one),
         _ => None,
     };
-    let texts = object.and_then(|object| answers_as(object.get("text")?, format.asked_with));
+    let texts = object.and_then(|object| answers_as(object.get("text")?, format.version));
     let mut texts = texts.unwrap_or(answers);
-    if format.asked_with == AskedWith::All {
+    if format.version.is_current() {
         for text in &mut texts {
             text.truncate(markup::without_ending(text).len());
         }
@@ -244,19 +228,17 @@ fn name(row: &Row, prefix: Option<&str>, line: usize) -> String {
     }
 }
 
-fn task_of(row: &Row, prefix: Option<&str>, line: usize) -> Problem {
-    let text = json(row);
+/// The task of an environment is its whole row.
+fn task(row: &Row) -> Problem {
     Problem {
-        id: name(row, prefix, line),
-        question: text.to_string(),
-        prompt: text.to_string(),
-        row: Some(text),
+        question: json(row),
+        prompt: json(row),
         ..Problem::default()
     }
 }
 
-fn json(row: &Row) -> Arc<str> {
-    serde_json::to_string(row).unwrap_or_default().into()
+fn json(row: &Row) -> String {
+    serde_json::to_string(row).unwrap_or_default()
 }
 
 /// What a field holds; an error names the field, and the config's `key` for it.

@@ -6,7 +6,7 @@ use serde::Deserialize as _;
 use serde_json::{Map, Value};
 
 use super::{
-    AskedWith, DataError,
+    DataError, ReaderVersion,
     backslashes::doubled,
     conversation::last_answer,
     object::{cell, exact, object_of_line},
@@ -35,10 +35,10 @@ enum Content {
 }
 
 impl RawRow {
-    /// A row of JSON, read as this release does.
-    pub(super) fn json(number: usize, text: Vec<u8>, asked_with: AskedWith) -> Self {
-        let content = match asked_with {
-            AskedWith::All => Content::Typed(text),
+    /// A row of JSON, read as this version does.
+    pub(super) fn json(number: usize, text: Vec<u8>, version: ReaderVersion) -> Self {
+        let content = match version {
+            ReaderVersion::Current => Content::Typed(text),
             _ => Content::Json(text),
         };
         Self { number, content }
@@ -178,19 +178,19 @@ pub fn question(value: &Value) -> Option<String> {
 /// The answers that a value holds, any of which is right: a text or a number, a list of them, the last answer of a
 /// conversation, or the labels that an object says yes to.
 pub fn answers(value: &Value) -> Option<Vec<String>> {
-    answers_as(value, AskedWith::All)
+    answers_as(value, ReaderVersion::Current)
 }
 
-/// [`answers`] as this release reads them.
-pub(super) fn answers_as(value: &Value, asked_with: AskedWith) -> Option<Vec<String>> {
-    let is_today = asked_with == AskedWith::All;
+/// [`answers`] as this version reads them.
+pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<String>> {
+    let is_current = version.is_current();
     // SQuAD has each answer with its place.
-    let of_item = |item: &Value| text(item.get("text").filter(|_| is_today).unwrap_or(item));
-    let all = match (last_answer(value, asked_with), value) {
+    let of_item = |item: &Value| text(item.get("text").filter(|_| is_current).unwrap_or(item));
+    let all = match (last_answer(value, version), value) {
         (Some(answer), _) => vec![answer],
-        (None, Value::Array(rows)) if is_today && is_grid(rows) => vec![value.to_string()],
+        (None, Value::Array(rows)) if is_current && is_grid(rows) => vec![value.to_string()],
         (None, Value::Array(items)) => items.iter().map(of_item).collect::<Option<_>>()?,
-        (None, Value::Object(labels)) if is_today => labelled(labels)?,
+        (None, Value::Object(labels)) if is_current => labelled(labels)?,
         (None, value) => vec![text(value)?],
     };
     let is_filled = |one: &String| !one.trim().is_empty();

@@ -19,11 +19,11 @@ use tina_proto::version::{Sha256, hex};
 use tina_reward::{Comma, Gold};
 
 use super::{
-    AskedWith, DataError, DataReport, Problem, PromptRenderer, SourceReport,
+    DataError, DataReport, Problem, PromptRenderer, ReaderVersion, SourceReport,
     mixture::Mixture,
     packed::Packed,
     read_problems,
-    sieve::Prepared,
+    sieve::{Note, Prepared},
     spec::{SourceSpec, Sources},
 };
 use tina_config::{BadRows, RunConfig, Shares};
@@ -60,77 +60,26 @@ pub struct DataSet {
     seed: u64,
     shuffle: bool,
     prompts_per_step: usize,
-}
-
-/// How problems are read, where it isn't as usual.
-pub struct Reading<'a> {
-    /// What questions are asked with.
-    pub asked_with: AskedWith,
-    /// Read text that isn't UTF-8 as Windows-1252.
-    pub with_windows: bool,
-    /// Is told how far the reading is, and what was skipped.
-    pub note: &'a (dyn Fn(String) + Sync),
-}
-
-impl Default for Reading<'_> {
-    fn default() -> Self {
-        Self {
-            asked_with: AskedWith::All,
-            with_windows: true,
-            note: &|_: String| {},
-        }
-    }
+    version: ReaderVersion,
 }
 
 impl DataSet {
     /// Reads the problems that the config names, and tokenizes each once.
     pub fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Self, DataError> {
-        Self::read(config, renderer, &Reading::default())
+        Self::read(config, renderer, ReaderVersion::Current, &|_| {})
     }
 
-    /// [`DataSet::load`], read in another way.
+    /// Loads the problems with this version of the reader, and tells `note` of the progress.
     pub fn read(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
-        how: &Reading<'_>,
+        version: ReaderVersion,
+        note: &Note<'_>,
     ) -> Result<Self, DataError> {
-        let sources = Sources::of(config, how)?;
-        let prepared = Prepared::read(config, &sources, renderer, how.note)?;
-        Self::split(config, &sources.train, prepared)
-    }
-
-    /// [`DataSet::read`] for a run that goes on: `begun_with` is the digest of the problems that it began with. It may have
-    /// begun with a release that found less of what belongs to a question, or that skipped text in Windows-1252.
-    pub fn read_again(
-        config: &RunConfig,
-        renderer: &PromptRenderer<'_>,
-        note: &(dyn Fn(String) + Sync),
-        begun_with: Option<&str>,
-    ) -> Result<Self, DataError> {
-        let read = |asked_with, with_windows| {
-            let how = Reading {
-                asked_with,
-                with_windows,
-                note,
-            };
-            Self::read(config, renderer, &how)
-        };
-        let today = read(AskedWith::All, true);
-        let is_same = |data: &Self| begun_with.is_none_or(|digest| digest == data.digest());
-        if today.as_ref().is_ok_and(is_same) || begun_with.is_none() {
-            return today;
-        }
-        let releases = [
-            (AskedWith::Parts, true),
-            (AskedWith::Choices, true),
-            (AskedWith::Choices, false),
-            (AskedWith::Question, true),
-            (AskedWith::Question, false),
-        ];
-        let mut older = releases
-            .into_iter()
-            .filter_map(|(asked, windows)| read(asked, windows).ok());
-        older.find(is_same).map_or(today, Ok)
+        let sources = Sources::of(config, version)?;
+        let prepared = Prepared::read(config, &sources, renderer, note)?;
+        let data = Self::split(config, &sources.train, prepared)?;
+        Ok(Self { version, ..data })
     }
 
     /// Splits prompts into those to train on and those held out.
@@ -140,25 +89,19 @@ impl DataSet {
         prepared: Prepared,
     ) -> Result<Self, DataError> {
         let (seed, wanted) = (config.run.seed, config.data.held_out);
-        let Prepared {
-            packed,
-            sources,
-            held_out: held_out_source,
-            mut lengths,
-        } = prepared;
-        lengths.sort_unstable();
-        let (mut pools, reports): (Vec<Vec<u32>>, Vec<SourceReport>) = sources
-            .into_iter()
+        let sources = prepared.sources.into_iter();
+        let (mut pools, sources): (Vec<Vec<u32>>, Vec<SourceReport>) = sources
             .map(|usable| (usable.prompts, usable.report))
             .unzip();
         let mut report = DataReport {
-            sources: reports,
-            prompt_tokens: lengths,
-            ..DataReport::default()
+            sources,
+            held_out_source: None,
+            prompt_tokens: prepared.lengths,
         };
+        report.prompt_tokens.sort_unstable();
         let mut held_out = Vec::new();
-        let has_own = held_out_source.is_some();
-        if let Some(source) = held_out_source {
+        let has_own = prepared.held_out.is_some();
+        if let Some(source) = prepared.held_out {
             let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
             (held_out, report.held_out_source) = (prompts, Some(own));
         }
@@ -187,22 +130,22 @@ impl DataSet {
             pools = vec![pools.concat()];
         }
         if config.data.balance_labels {
-            pools = by_label(&pools.concat(), &packed);
+            pools = by_label(&pools.concat(), &prepared.packed);
             mixture = Some(Mixture::new(&vec![1.0; pools.len()]));
         }
         if pools.iter().any(Vec::is_empty) {
             return Err(nothing_left(&report));
         }
         Ok(Self {
-            prompts: Arc::new(packed),
+            prompts: Arc::new(prepared.packed),
             train: pools,
             mixture,
             held_out,
-            places: Vec::new(),
             report,
             seed,
             shuffle: config.data.shuffle,
             prompts_per_step: config.algorithm.prompts_per_step as usize,
+            ..Self::default()
         })
     }
 
@@ -356,7 +299,7 @@ impl DataSet {
         let prompts = self.held_out(count);
         let ids: HashSet<&str> = prompts.iter().map(|prompt| &*prompt.id).collect();
         let mut by_text = HashMap::new();
-        for spec in Sources::of(config, &Reading::default())?.all() {
+        for spec in Sources::of(config, self.version)?.all() {
             let prefix = spec
                 .prefix
                 .as_ref()
@@ -374,7 +317,7 @@ impl DataSet {
             .iter()
             .map(|prompt| by_text.remove(&prompt.text))
             .collect();
-        let changed = "this release reads them otherwise than the one that began the run; name their file with --suite";
+        let changed = "their files have changed while they were read; try again";
         found.ok_or_else(|| DataError::source("the held-out problems", changed))
     }
 

@@ -25,6 +25,9 @@ const NAMED: usize = 5;
 /// Problems from which on prompts are cached: fewer are read in a moment.
 const MANY: usize = 50_000;
 
+/// Is told how far the reading is, and what was skipped.
+pub(super) type Note<'a> = dyn Fn(String) + Sync + 'a;
+
 /// Prompts, and what became of the rows of each source.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Prepared {
@@ -44,7 +47,7 @@ impl Prepared {
         config: &RunConfig,
         sources: &Sources,
         renderer: &PromptRenderer<'_>,
-        note: &(dyn Fn(String) + Sync),
+        note: &Note<'_>,
     ) -> Result<Self, DataError> {
         let file = cache::File::of(config, sources, renderer)?;
         if let Some(prepared) = file.as_ref().and_then(cache::File::read) {
@@ -84,7 +87,7 @@ struct Asked {
 /// Takes in the problems of one source after the other.
 struct Sieve<'a, 'm> {
     renderer: &'a PromptRenderer<'m>,
-    note: &'a (dyn Fn(String) + Sync),
+    note: &'a Note<'a>,
     bad_rows: BadRows,
     /// Bounds of a prompt's length, in tokens.
     bounds: RangeInclusive<usize>,
@@ -107,11 +110,7 @@ pub(super) struct Usable {
 }
 
 impl<'a, 'm> Sieve<'a, 'm> {
-    fn new(
-        config: &RunConfig,
-        renderer: &'a PromptRenderer<'m>,
-        note: &'a (dyn Fn(String) + Sync),
-    ) -> Self {
+    fn new(config: &RunConfig, renderer: &'a PromptRenderer<'m>, note: &'a Note<'a>) -> Self {
         let longest = match config.data.max_prompt_tokens {
             // The model never reads the tasks themselves.
             _ if config.has_environment() => usize::MAX,

@@ -16,7 +16,7 @@ use std::{
 use tina_hub::DatasetFile;
 
 use super::{
-    AskedWith, DataError, arithmetic, csv, folder, json, labelled_lines, parquet,
+    DataError, ReaderVersion, arithmetic, csv, folder, json, labelled_lines, parquet,
     rows::Rows,
     text::{unicode, utf8_noting},
 };
@@ -47,24 +47,20 @@ pub enum SourceFile {
 }
 
 /// How files are read, and what turned out about their text.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FileReading {
-    pub(super) asked_with: AskedWith,
-    /// Text that isn't UTF-8 is read as Windows-1252.
-    pub(super) with_windows: bool,
-    /// There was such text.
+    pub(super) version: ReaderVersion,
+    /// Some text wasn't UTF-8, and was read as Windows-1252.
     pub(super) is_windows: Arc<AtomicBool>,
     /// The first line of a table, from 1, whose quoted text goes on over what may be several rows; 0: there is none.
     pub(super) doubtful_line: Arc<AtomicUsize>,
 }
 
-impl Default for FileReading {
-    fn default() -> Self {
+impl FileReading {
+    pub(super) fn new(version: ReaderVersion) -> Self {
         Self {
-            asked_with: AskedWith::All,
-            with_windows: true,
-            is_windows: Arc::default(),
-            doubtful_line: Arc::default(),
+            version,
+            ..Self::default()
         }
     }
 }
@@ -82,9 +78,7 @@ impl FromStr for Source {
     fn from_str(text: &str) -> Result<Self, DataError> {
         if let Some(task) = text.strip_prefix("arithmetic:") {
             if !arithmetic::TASKS.contains(&task) {
-                return Err(DataError::UnknownTask {
-                    task: task.to_owned(),
-                });
+                return Err(arithmetic::unknown(task));
             }
             return Ok(Self::Arithmetic {
                 task: task.to_owned(),
@@ -208,11 +202,11 @@ impl SourceFile {
             return parquet::rows(&path, &name, wanted, how);
         }
         let input = File::open(&path).and_then(|file| {
-            let is_windows = how.is_windows.clone();
-            match how.with_windows {
-                true => utf8_noting(file, move || is_windows.store(true, Ordering::Relaxed)),
-                false => unicode(file),
+            if how.version < ReaderVersion::WithParts {
+                return unicode(file);
             }
+            let is_windows = how.is_windows.clone();
+            utf8_noting(file, move || is_windows.store(true, Ordering::Relaxed))
         });
         let has_ending = EXTENSIONS.iter().any(|end| name.ends_with(end));
         let is_repository = !has_ending && tina_hub::repository_name(&name).is_ok();

@@ -2,7 +2,7 @@
 
 use tina_reward::{Reward, RewardKind};
 
-use super::{AskedWith, DataError, Filter, PromptTemplate, Reading, RowFormat, Source, ToolReader};
+use super::{DataError, Filter, PromptTemplate, ReaderVersion, RowFormat, Source, ToolReader};
 use tina_config::{Answers, RunConfig, SourceSection};
 
 /// One of the sources that a config names, with its own word on each key or that of `[data]`.
@@ -27,19 +27,18 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// The sources of a config, whose problems are read in this way.
-    pub(super) fn of(config: &RunConfig, how: &Reading<'_>) -> Result<Self, DataError> {
+    pub(super) fn of(config: &RunConfig, version: ReaderVersion) -> Result<Self, DataError> {
         let data = &config.data;
         let one = data.source.iter().map(|source| bare(source));
         let named = one.chain(data.sources.iter().cloned());
         let train = named.map(|own| {
-            let spec = SourceSpec::new(config, how, &own)?;
+            let spec = SourceSpec::new(config, version, &own)?;
             let prefix = data.source.is_none().then(|| spec.source.name().to_owned());
             Ok(SourceSpec { prefix, ..spec })
         });
         let held_out = match &data.held_out_source {
             Some(source) => {
-                let mut spec = SourceSpec::new(config, how, &bare(source))?;
+                let mut spec = SourceSpec::new(config, version, &bare(source))?;
                 spec.format.filter.clear();
                 spec.limit = 0;
                 Some(spec)
@@ -58,7 +57,11 @@ impl Sources {
 }
 
 impl SourceSpec {
-    fn new(config: &RunConfig, how: &Reading<'_>, own: &SourceSection) -> Result<Self, DataError> {
+    fn new(
+        config: &RunConfig,
+        version: ReaderVersion,
+        own: &SourceSection,
+    ) -> Result<Self, DataError> {
         let data = &config.data;
         let template = or(&own.prompt_template, &data.prompt_template);
         let answer_template = or(&own.answer_template, &data.answer_template);
@@ -73,11 +76,10 @@ impl SourceSpec {
                 context_fields: context_fields.cloned(),
                 form_field: data.form_field.clone(),
                 tools: ToolReader::of_config(config)?,
-                asked_with: how.asked_with,
+                version,
                 is_chat: data.chat,
                 // Earlier releases refused a row without one.
-                needs_answer: needs_answers(config) || how.asked_with < AskedWith::Parts,
-                with_windows: how.with_windows,
+                needs_answer: needs_answers(config) || version < ReaderVersion::WithParts,
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
                 answer_template: PromptTemplate::parse(answer_template)

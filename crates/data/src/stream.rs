@@ -6,7 +6,7 @@ use rayon::prelude::*;
 use tina_reward::{Comma, Gold, Kind};
 
 use super::{
-    AskedWith, BadRow, DataError, Fields, Parts, Problem, RowFormat, Source, SourceFile,
+    BadRow, DataError, Fields, Parts, Problem, ReaderVersion, RowFormat, Source, SourceFile,
     SourceReport, arithmetic,
     choices::{are_shown, is_letter},
     doubts::{self, Labels},
@@ -64,7 +64,7 @@ pub(super) fn stream_problems(
     take: &mut Take<'_>,
 ) -> Result<SourceProblems, DataError> {
     let files = source.files()?;
-    let (asked_with, sample, fields) = sample(&files, format)?;
+    let (version, sample, fields) = sample(&files, format)?;
     let format = match source {
         // Built-in problems have fields of their own.
         Source::Arithmetic { .. } => RowFormat {
@@ -73,12 +73,9 @@ pub(super) fn stream_problems(
             ..format.clone()
         },
         Source::Files { .. } => {
-            let format = format.clone();
-            RowFormat {
-                asked_with,
-                ..format
-            }
-            .completed(&sample, &fields)
+            let mut format = format.clone();
+            format.version = version;
+            format.completed(&sample, &fields)
         }
     };
     check_context_fields(source, &format, &fields)?;
@@ -97,11 +94,7 @@ pub(super) fn stream_problems(
         let problems = reader.batch(&source.to_string(), None, rows);
         take(problems, &mut reader.report)?;
     }
-    let how = FileReading {
-        asked_with,
-        with_windows: format.with_windows,
-        ..FileReading::default()
-    };
+    let how = FileReading::new(version);
     for file in &files {
         // Lines are counted by file, so its name tells equal ones apart.
         let prefix = (files.len() > 1).then(|| file.stem());
@@ -138,18 +131,18 @@ fn tell_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], fi
 fn sample(
     files: &[SourceFile],
     format: &RowFormat,
-) -> Result<(AskedWith, Vec<Row>, Fields), DataError> {
-    let read = |asked_with| {
-        let rows = first_rows_as(files, asked_with)?;
-        let fields = Fields::of_rows_as(&rows, asked_with).with_labels(files);
+) -> Result<(ReaderVersion, Vec<Row>, Fields), DataError> {
+    let read = |version| {
+        let rows = first_rows_as(files, version)?;
+        let fields = Fields::of_rows_as(&rows, version).with_labels(files);
         let has_all = format.named().all(|name| fields.has(name));
-        Ok::<_, DataError>((has_all, (asked_with, rows, fields)))
+        Ok::<_, DataError>((has_all, (version, rows, fields)))
     };
-    let (has_all, own) = read(format.asked_with)?;
-    if has_all || files.is_empty() || format.asked_with != AskedWith::All {
+    let (has_all, own) = read(format.version)?;
+    if has_all || files.is_empty() || !format.version.is_current() {
         return Ok(own);
     }
-    let (has_all, earlier) = read(AskedWith::Parts)?;
+    let (has_all, earlier) = read(ReaderVersion::WithParts)?;
     Ok(if has_all { earlier } else { own })
 }
 

@@ -4,16 +4,16 @@
 use serde_json::Value;
 
 use super::{
-    AskedWith,
+    ReaderVersion,
     conversation::is_turn,
     fields::is_question,
     rows::{Row, Rows, numbered},
 };
 
 /// The rows of an object that holds columns, or rows by their names; `None`: it is a row itself.
-pub(super) fn rows(object: &Row, asked_with: AskedWith) -> Option<Rows> {
+pub(super) fn rows(object: &Row, version: ReaderVersion) -> Option<Rows> {
     let rows = split(object)
-        .or_else(|| columns(object, asked_with))
+        .or_else(|| columns(object, version))
         .or_else(|| by_name(object))?;
     Some(Box::new(numbered(rows).map(Ok)))
 }
@@ -31,11 +31,11 @@ fn split(object: &Row) -> Option<Vec<Row>> {
 }
 
 /// A list for each column, or an object with the rows' numbers.
-fn columns(object: &Row, asked_with: AskedWith) -> Option<Vec<Row>> {
+fn columns(object: &Row, version: ReaderVersion) -> Option<Vec<Row>> {
     let column = |value: &Value| match value {
         Value::Array(items) => {
             let first = items.first()?.as_object();
-            let is_conversation = first.is_some_and(|first| is_turn(first, asked_with));
+            let is_conversation = first.is_some_and(|first| is_turn(first, version));
             (!is_conversation).then(|| items.clone())
         }
         Value::Object(items) => {
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     fn read(value: &Value) -> Option<Vec<Value>> {
-        let rows = rows(value.as_object().unwrap(), AskedWith::All)?;
+        let rows = rows(value.as_object().unwrap(), ReaderVersion::Current)?;
         Some(
             rows.map(|row| Value::Object(row.unwrap().parse().1.unwrap()))
                 .collect(),

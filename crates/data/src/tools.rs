@@ -21,7 +21,7 @@ use serde_json::Value;
 use tina_config::RunConfig;
 
 use super::{
-    AskedWith, DataError, RowFormat,
+    DataError, RowFormat,
     object::cell,
     rows::{Row, field, text},
 };
@@ -151,7 +151,7 @@ impl ToolReader {
     /// The reader for a source whose first rows are these. `None`: nothing is called in them. Without functions or a reward
     /// for calls in the config only those count that earlier releases left out.
     pub(super) fn of_rows(rows: &[Row], format: &RowFormat) -> Option<Self> {
-        if format.asked_with != AskedWith::All || !format.is_chat {
+        if !format.version.is_current() || !format.is_chat {
             return None;
         }
         let Some(reader) = &format.tools else {

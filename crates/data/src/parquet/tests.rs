@@ -152,7 +152,6 @@ fn problems_are_made_of_a_parquet_file() {
     let source = path.display().to_string().parse().expect("a source");
     let template = PromptTemplate::parse("{question} ({choices.0})").expect("a template");
     let mut format = RowFormat::new("problem", "extra.answer", template);
-    format.keep = vec!["level".to_owned()];
     let read = read_problems(&source, &format, BadRows::Skip).expect("problems");
     assert_eq!(
         (read.report.rows, read.report.bad, read.problems.len()),
@@ -169,7 +168,6 @@ fn problems_are_made_of_a_parquet_file() {
         (&*second.id, &*second.prompt, second.answer.text()),
         ("4", "1 + 1? (a)", "2")
     );
-    assert_eq!(second.extra["level"], 1);
 
     format.answer_field = "answer".to_owned();
     let error = read_problems(&source, &format, BadRows::Fail).expect_err("no field");
@@ -231,9 +229,9 @@ fn labels_are_answered_by_their_names() {
 fn times_and_small_floats_are_written_as_people_would() {
     let schema = "message schema { OPTIONAL INT64 due (TIMESTAMP(NANOS,true)); OPTIONAL INT64 n; }";
     let nanoseconds = nanoseconds(&parse_message_type(schema).expect("a schema"));
-    let read = |name: &str, field: Field, asked_with| {
+    let read = |name: &str, field: Field, version| {
         let row = parquet::record::Row::new(vec![(name.to_owned(), field)]);
-        object(with_times(row, &nanoseconds), asked_with)[name].to_string()
+        object(with_times(row, &nanoseconds), version)[name].to_string()
     };
     for (name, field, written) in [
         (
@@ -259,8 +257,8 @@ fn times_and_small_floats_are_written_as_people_would() {
         ("n", Field::Float(0.1), "0.1"),
         ("n", Field::Float(3.0), "3.0"),
     ] {
-        assert_eq!(read(name, field, AskedWith::All), written);
+        assert_eq!(read(name, field, ReaderVersion::Current), written);
     }
-    let earlier = read("n", Field::Float(0.1), AskedWith::Parts);
+    let earlier = read("n", Field::Float(0.1), ReaderVersion::WithParts);
     assert_eq!(earlier, "0.10000000149011612");
 }

@@ -4,14 +4,14 @@ use super::*;
 use crate::PromptTemplate;
 
 /// Reads a file of this name with the default fields, but for those that are named.
-fn read(name: &str, text: &str, fields: [&str; 2], asked_with: AskedWith) -> SourceProblems {
+fn read(name: &str, text: &str, fields: [&str; 2], version: ReaderVersion) -> SourceProblems {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);
     std::fs::write(&path, text).expect("written");
     let source: Source = path.display().to_string().parse().expect("a source");
     let [question, answer] = fields;
     let format = RowFormat {
-        asked_with,
+        version,
         ..RowFormat::new(question, answer, PromptTemplate::field("question"))
     };
     read_problems(&source, &format, BadRows::Fail).expect(text)
@@ -56,7 +56,7 @@ fn question_and_answer_are_found_in_each_form() {
             rows(&|n| format!(r#"{{"text": "Soup {n}", "cats": {{"good": {}.0, "bad": {}.0}}}}"#, 1 - n % 2, n % 2) + "\n"),
         ),
     ] {
-        let read = read(name, &text, default, AskedWith::All);
+        let read = read(name, &text, default, ReaderVersion::Current);
         let first = &read.problems[0];
         assert_eq!((&*first.prompt, first.answer.text()), ("Soup 0", "good"), "{name}");
         let has_system = first.earlier.first().is_some_and(|turn| turn.content == "Be brief.");
@@ -84,7 +84,7 @@ fn question_and_answer_are_found_in_each_form() {
             ),
         ),
     ] {
-        let read = read(name, &text, unnamed, AskedWith::All);
+        let read = read(name, &text, unnamed, ReaderVersion::Current);
         assert_eq!(read.problems[0].prompt, "Soup 0, or not", "{name}");
         assert!(read.problems.len() >= 20, "{name}");
     }
@@ -93,9 +93,19 @@ fn question_and_answer_are_found_in_each_form() {
 #[test]
 fn a_config_may_name_what_earlier_releases_called_the_columns() {
     let table = rows(&|n| format!("{},Soup {n}\n", ["good", "bad"][n % 2]));
-    let today = read("p.csv", &table, ["column_2", "column_1"], AskedWith::All);
-    let named = read("p.csv", &table, ["Soup 0", "good"], AskedWith::All);
-    let earlier = read("p.csv", &table, ["Soup 0", "good"], AskedWith::Parts);
+    let today = read(
+        "p.csv",
+        &table,
+        ["column_2", "column_1"],
+        ReaderVersion::Current,
+    );
+    let named = read("p.csv", &table, ["Soup 0", "good"], ReaderVersion::Current);
+    let earlier = read(
+        "p.csv",
+        &table,
+        ["Soup 0", "good"],
+        ReaderVersion::WithParts,
+    );
     assert_eq!((today.problems.len(), named.problems.len()), (20, 19));
     assert_eq!(named.problems, earlier.problems);
 }
@@ -103,12 +113,12 @@ fn a_config_may_name_what_earlier_releases_called_the_columns() {
 #[test]
 fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
     let science = r#"{"question": "What?", "support": "Soup is hot.", "correct_answer": "hot"}"#;
-    let prompt = |asked_with| {
-        let read = read("p.jsonl", science, ["question", "answer"], asked_with);
+    let prompt = |version| {
+        let read = read("p.jsonl", science, ["question", "answer"], version);
         read.problems[0].prompt.clone()
     };
-    assert_eq!(prompt(AskedWith::All), "Soup is hot.\n\nWhat?");
-    assert_eq!(prompt(AskedWith::Parts), "What?");
+    assert_eq!(prompt(ReaderVersion::Current), "Soup is hot.\n\nWhat?");
+    assert_eq!(prompt(ReaderVersion::WithParts), "What?");
     let marked = rows(&|n| {
         let decision = if n % 5 == 0 { "reject" } else { "accept" };
         format!(
@@ -116,31 +126,34 @@ fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
             n % 2
         )
     });
-    let count = |asked_with| {
-        let read = read("p.jsonl", &marked, ["text", "label"], asked_with);
+    let count = |version| {
+        let read = read("p.jsonl", &marked, ["text", "label"], version);
         (read.problems.len(), read.report.filtered)
     };
-    assert_eq!(count(AskedWith::All), (16, 4));
-    assert_eq!(count(AskedWith::Parts), (20, 0));
+    assert_eq!(count(ReaderVersion::Current), (16, 4));
+    assert_eq!(count(ReaderVersion::WithParts), (20, 0));
 }
 
 #[test]
 fn runs_of_earlier_releases_read_conversations_as_they_did() {
     let turns = r#"{"question": [{"role": "developer", "content": "Be brief."}, {"role": "User", "content": "Hi"},
         {"role": "ai", "content": "Hello"}, {"role": "user", "content": "Soup?"}], "answer": "good"}"#;
-    let roles = |asked_with| {
+    let roles = |version| {
         let text = turns.replace('\n', "");
-        let read = read("p.jsonl", &text, ["question", "answer"], asked_with);
+        let read = read("p.jsonl", &text, ["question", "answer"], version);
         let turns = read.problems[0].earlier.iter();
         turns.map(|turn| turn.role.clone()).collect::<Vec<_>>()
     };
-    assert_eq!(roles(AskedWith::All), ["system", "user", "assistant"]);
-    assert_eq!(roles(AskedWith::Parts), ["developer", "User", "ai"]);
+    assert_eq!(
+        roles(ReaderVersion::Current),
+        ["system", "user", "assistant"]
+    );
+    assert_eq!(roles(ReaderVersion::WithParts), ["developer", "User", "ai"]);
     let preference = r#"{"prompt": "Soup?", "chosen": "good", "rejected": "bad"}"#;
     let row = serde_json::from_str(preference).expect("a row");
-    let answer = |asked_with| Fields::of_rows_as(std::slice::from_ref(&row), asked_with).answer;
-    assert_eq!(answer(AskedWith::All).as_deref(), Some("chosen"));
-    assert_eq!(answer(AskedWith::Parts), None);
+    let answer = |version| Fields::of_rows_as(std::slice::from_ref(&row), version).answer;
+    assert_eq!(answer(ReaderVersion::Current).as_deref(), Some("chosen"));
+    assert_eq!(answer(ReaderVersion::WithParts), None);
 }
 
 #[test]
@@ -155,7 +168,7 @@ fn what_looks_wrong_is_named_with_a_command() {
     let table = rows(&|n| format!("2024-03-{:02},Soup {n},{}\n", n + 1, label(n)));
     let table = format!("date,said,label\n{table}");
     let warnings = |fields| {
-        read("p.csv", &table, fields, AskedWith::All)
+        read("p.csv", &table, fields, ReaderVersion::Current)
             .report
             .warnings
     };
@@ -177,7 +190,7 @@ fn what_looks_wrong_is_named_with_a_command() {
         ),
     ] {
         let table = format!("said,team,city\n{text}Soup,z,y\n");
-        let read = read("p.csv", &table, ["said", "team"], AskedWith::All);
+        let read = read("p.csv", &table, ["said", "team"], ReaderVersion::Current);
         let all = read.report.warnings;
         let expected = (2, usize::from(!words.is_empty()));
         assert_eq!((read.problems.len(), all.len()), expected, "{all:?}");

@@ -1,5 +1,5 @@
 use super::*;
-use crate::{AskedWith, Filter, PromptTemplate};
+use crate::{Filter, PromptTemplate, ReaderVersion};
 
 fn read_text(text: &str, format: &RowFormat, bad_rows: BadRows) -> Result<SourceProblems, String> {
     let folder = tempfile::tempdir().expect("a folder");
@@ -29,22 +29,18 @@ fn rows_become_problems() {
     assert_eq!(problems[0].prompt, "In m: 1 + 1?");
     assert_eq!(problems[1].id, "b");
     assert_eq!(problems[1].prompt, "In s: x?");
-    assert!(problems[1].extra.is_empty());
 }
 
 #[test]
-fn nested_fields_are_found_and_others_kept_on_request() {
+fn nested_fields_are_found() {
     let text = r#"{"q": {"text": "1 + 1?"}, "a": ["2", "two"], "choices": ["1", "2"], "x": 1}"#;
     let mut format = format("{question} {choices.0} or {choices.1}");
     format.question_field = "q.text".to_owned();
     format.answer_field = "a.0".to_owned();
-    format.keep = vec!["choices".to_owned(), "a.1".to_owned(), "absent".to_owned()];
     let read = read_text(text, &format, BadRows::Fail).expect("rows");
     let problem = &read.problems[0];
     assert_eq!(problem.prompt, "1 + 1? 1 or 2");
     assert_eq!(problem.answer.text(), "2");
-    let extra = serde_json::to_string(&problem.extra).expect("text");
-    assert_eq!(extra, r#"{"choices":["1","2"],"a.1":"two"}"#);
 }
 
 /// As the paper's II-Thought has them: JSON inside of a text.
@@ -606,24 +602,27 @@ fn earlier_releases_asked_less() {
     let row = r#"{"context": "Ice is cold.", "system": "Be brief.", "question": "Which is 5?", "choices": "6|5",
         "options": ["A)6", "B)5"], "answer": "B"}"#
         .replace('\n', " ");
-    let prompt = |asked_with| {
+    let prompt = |version| {
         let format = RowFormat {
-            asked_with,
+            version,
             ..RowFormat::default()
         };
         let read = read_text(&row, &format, BadRows::Fail).expect("a row");
         let problem = &read.problems[0];
         (problem.prompt.clone(), problem.earlier.len())
     };
-    assert_eq!(prompt(AskedWith::Question), ("Which is 5?".to_owned(), 0));
-    let (text, turns) = prompt(AskedWith::All);
+    assert_eq!(
+        prompt(ReaderVersion::QuestionOnly),
+        ("Which is 5?".to_owned(), 0)
+    );
+    let (text, turns) = prompt(ReaderVersion::Current);
     assert!(
         text.starts_with("Ice is cold.") && text.ends_with("B) 5") && turns == 1,
         "{text}"
     );
     let old = row.replace("\"choices\": \"6|5\",", "");
     let format = RowFormat {
-        asked_with: AskedWith::Choices,
+        version: ReaderVersion::WithChoices,
         ..RowFormat::default()
     };
     let read = read_text(&old, &format, BadRows::Fail).expect("a row");
