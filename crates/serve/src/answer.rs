@@ -2,7 +2,6 @@
 
 use std::{
     hash::{BuildHasher as _, Hasher as _, RandomState},
-    iter,
     time::Duration,
 };
 
@@ -12,9 +11,10 @@ use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     ApiError,
+    choice::Choice,
     engines::{Completions, EngineHandle, SampleEvent},
     logprobs,
-    reply::{AnswerWriter, Choice, Reply},
+    reply::{AnswerWriter, Reply},
     request::Plan,
 };
 
@@ -64,10 +64,11 @@ pub(crate) async fn answer(
     mut events: Option<&mut EventStream>,
 ) -> Result<Vec<Choice>, ApiError> {
     let plan = &reply.plan;
-    let mut choices = choices(plan, by)?;
+    let choices = (0..plan.prompts.len() * plan.count as usize).map(|at| Choice::new(at, plan, by));
+    let mut choices: Vec<Choice> = choices.collect::<Result<_, _>>()?;
     if only_scores(plan) {
-        for (choice, prompt) in choices.iter_mut().zip(each_prompt(plan)) {
-            score(choice, prompt, reply, engine, by).await?;
+        for choice in &mut choices {
+            score(choice, reply, engine, by).await?;
             tell(reply, choice, events.as_deref_mut()).await?;
         }
         return Ok(choices);
@@ -89,11 +90,11 @@ pub(crate) async fn answer(
                 left -= 1;
                 choice.finish(completion.finish_reason(), reply, by)?;
                 if let Some(count) = plan.ranked {
-                    let prompt = &plan.prompts[at / plan.count as usize];
+                    let prompt = plan.prompt_of(at);
                     let first = if plan.echo { 0 } else { prompt.len() - 1 };
                     let tokens = [prompt, &choice.tokens[..]].concat();
                     let ranked = engine.ranked(tokens, first, count).await?;
-                    add_logprobs(choice, prompt, &ranked, plan, by)?;
+                    add_logprobs(choice, &ranked, plan, by)?;
                 }
             }
             SampleEvent::Failed(error) => return Err(ApiError::internal(error)),
@@ -116,31 +117,6 @@ pub(crate) async fn sample(plan: &Plan, engine: &EngineHandle) -> Result<Complet
     Ok(engine.sample(&plan.prompts, plan.count, &plan.params, key)?)
 }
 
-fn each_prompt(plan: &Plan) -> impl Iterator<Item = &Vec<u32>> {
-    let times = plan.count as usize;
-    plan.prompts
-        .iter()
-        .flat_map(move |prompt| iter::repeat_n(prompt, times))
-}
-
-fn choices(plan: &Plan, by: &Tokenizer) -> Result<Vec<Choice>, ApiError> {
-    let echo = |prompt: &Vec<u32>| {
-        if plan.echo {
-            by.decode(prompt, false)
-        } else {
-            Ok(String::new())
-        }
-    };
-    let choice = |(at, prompt)| {
-        let choice = Choice::new(at, echo(prompt)?, plan);
-        if plan.has_form() {
-            return Ok(choice.after_thoughts(prompt, by)?);
-        }
-        Ok(choice)
-    };
-    each_prompt(plan).enumerate().map(choice).collect()
-}
-
 async fn tell(
     reply: &Reply,
     choice: &mut Choice,
@@ -160,14 +136,14 @@ fn only_scores(plan: &Plan) -> bool {
 
 async fn score(
     choice: &mut Choice,
-    prompt: &[u32],
     reply: &Reply,
     engine: &EngineHandle,
     by: &Tokenizer,
 ) -> Result<(), ApiError> {
     let plan = &reply.plan;
     let count = plan.ranked.unwrap_or(0).max(1);
-    let mut ranked = engine.ranked(prompt.to_vec(), 0, count).await?;
+    let prompt = plan.prompt_of(choice.index).to_vec();
+    let mut ranked = engine.ranked(prompt, 0, count).await?;
     let mut reason = FinishReason::Length;
     if let Some(last) = ranked.last_mut().filter(|_| plan.params.max_tokens > 0)
         && let Some((token, logprob)) = last.likeliest.first().copied()
@@ -180,7 +156,7 @@ async fn score(
     }
     choice.finish(reason, reply, by)?;
     if plan.ranked.is_some() {
-        add_logprobs(choice, prompt, &ranked, plan, by)?;
+        add_logprobs(choice, &ranked, plan, by)?;
     }
     Ok(())
 }
@@ -189,13 +165,12 @@ async fn score(
 /// echoed.
 fn add_logprobs(
     choice: &mut Choice,
-    prompt: &[u32],
     ranked: &[Ranked],
     plan: &Plan,
     by: &Tokenizer,
 ) -> Result<(), ApiError> {
     let (echoed, unknown) = if plan.echo {
-        (prompt, Some(Ranked::default()))
+        (plan.prompt_of(choice.index), Some(Ranked::default()))
     } else {
         (&[][..], None)
     };

@@ -7,8 +7,10 @@ use tina_model::{Ranked, Tokenizer};
 use tina_proto::v1::{Completion, SamplingParams};
 
 use crate::{
-    ApiError, ChatApi, ChatFormat, Served, logprobs,
-    reply::{AnswerWriter, Choice, CompletionWriter, Reply},
+    ApiError, ChatApi, ChatFormat, Served,
+    choice::Choice,
+    logprobs,
+    reply::{AnswerWriter, CompletionWriter, Reply},
     request::{self, Plan},
 };
 
@@ -51,10 +53,8 @@ impl ChatRequest {
     ) -> Result<Self, ApiError> {
         let plan = request::chat_with(body, format, None, encode)?;
         if plan.count != 1 {
-            return Err(ApiError::field(
-                "n",
-                "one answer at a time is possible here",
-            ));
+            let problem = "one answer at a time is possible here";
+            return Err(ApiError::field("n", problem));
         }
         let model = request::Fields(body).get("model")?.unwrap_or_default();
         let writer = Box::new(CompletionWriter);
@@ -98,10 +98,7 @@ impl ChatRequest {
             model: self.model.clone(),
             plan: self.plan.clone(),
         };
-        let mut choice = Choice::new(0, String::new(), &self.plan);
-        if self.plan.has_form() {
-            choice = choice.after_thoughts(self.prompt(), by)?;
-        }
+        let mut choice = Choice::new(0, &self.plan, by)?;
         choice.push(&completion.tokens, by)?;
         choice.finish(completion.finish_reason(), &reply, by)?;
         if self.plan.ranked.is_some() {
@@ -116,15 +113,11 @@ impl ChatRequest {
         let call_ids = choice.calls(&reply).into_iter().map(|(id, _)| id).collect();
         let (content_type, body) = if self.plan.stream {
             let events = self.writer.events(&reply, &mut choice)?;
-            (
-                "text/event-stream",
-                events + &self.writer.end(&reply, &[choice]),
-            )
+            let end = self.writer.end(&reply, &[choice]);
+            ("text/event-stream", events + &end)
         } else {
-            (
-                "application/json",
-                self.writer.whole(&reply, &mut [choice])?.to_string(),
-            )
+            let whole = self.writer.whole(&reply, &mut [choice])?;
+            ("application/json", whole.to_string())
         };
         Ok(ChatResponse {
             content_type,

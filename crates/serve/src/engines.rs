@@ -413,17 +413,15 @@ mod tests {
         assert!(requests.is_empty());
     }
 
-    /// While a prompt is computed there are no events, so none can fail to reach the client.
-    #[tokio::test]
-    async fn a_stream_whose_client_has_gone_is_cancelled_before_its_first_token() {
+    /// An engine that never answers, the calls that it gets, and a streamed request to it.
+    fn silent_engine() -> (EngineHandle, mpsc::UnboundedReceiver<EngineCall>, Reply) {
         let served = Arc::new(served());
-        // An engine that never answers.
-        let (calls, mut inbox) = mpsc::unbounded_channel();
+        let (calls, inbox) = mpsc::unbounded_channel();
         let engine = EngineHandle {
             calls,
             adapter: PolicyAdapter::base(),
             forms: Arc::new(FormCompiler::new(&served.format.text)),
-            served: Arc::clone(&served),
+            served,
             scoring: Arc::new(Semaphore::new(1)),
         };
         let reply = Reply {
@@ -441,12 +439,35 @@ mod tests {
                 ..Plan::default()
             },
         };
+        (engine, inbox, reply)
+    }
+
+    /// Proxies close a connection that is silent for long.
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_that_waits_for_its_first_token_sends_a_comment() {
+        let (engine, _inbox, reply) = silent_engine();
+        let (events, mut client) = mpsc::channel(1);
+        let stream = EventStream {
+            writer: Box::new(CompletionWriter),
+            client: events,
+        };
+        let first = tokio::select! {
+            () = stream.run(&reply, &engine, &engine.served.format.text.tokenizer) => None,
+            first = client.recv() => first,
+        };
+        assert_eq!(first, Some(Ok(": wait\n\n".to_owned())));
+    }
+
+    /// While a prompt is computed there are no events, so none can fail to reach the client.
+    #[tokio::test]
+    async fn a_stream_whose_client_has_gone_is_cancelled_before_its_first_token() {
+        let (engine, mut inbox, reply) = silent_engine();
         let (events, client) = mpsc::channel(1);
         let stream = EventStream {
             writer: Box::new(CompletionWriter),
             client: events,
         };
-        let by = &served.format.text.tokenizer;
+        let by = &engine.served.format.text.tokenizer;
         let gone = async {
             let Some(EngineCall::Sample(request, _in_flight)) = inbox.recv().await else {
                 panic!("it samples first");

@@ -18,8 +18,9 @@ use tina_reward::calls::WantedCall;
 
 use crate::{
     ApiError, Served,
+    choice::Choice,
     corrections::{CorrectionFormat, Row, append},
-    reply::{Choice, Reply},
+    reply::Reply,
     request::Fields,
 };
 
@@ -151,15 +152,10 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
     let (mut row, given) = match (fields.get::<String>("id")?, fields.get::<String>("prompt")?) {
         (Some(id), None) => {
             let found = feedback.find(&id)?;
-            let prompt = served
-                .format
-                .text
-                .tokenizer
-                .decode(&found.prompt_tokens, served.format.text.chat.is_none())?;
-            let given = found
-                .answers
-                .into_iter()
-                .nth(fields.get("index")?.unwrap_or(0));
+            let text = &served.format.text;
+            let prompt = (text.tokenizer).decode(&found.prompt_tokens, text.chat.is_none())?;
+            let index = fields.get("index")?.unwrap_or(0);
+            let given = found.answers.into_iter().nth(index);
             (rows.row(&prompt, found.messages, Some(found.tools)), given)
         }
         (None, Some(prompt)) => (

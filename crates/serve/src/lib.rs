@@ -4,7 +4,7 @@
 //! - [`ApiError`]: why a request is refused, as OpenAI's clients read it.
 //! - `request`: a request's fields, checked, to a [`request::Plan`]; `messages`: a conversation to a prompt.
 //! - `form`: the form that a request asks its answer to have.
-//! - `reply`: tokens as they come to an answer, whole or in chunks; `logprobs` to it.
+//! - `choice`: tokens as they come to an answer; `reply`: answers in OpenAI's format, whole or in chunks; `logprobs` to them.
 //! - `adapters`: what may be asked for by `model`.
 //! - [`engines`]: a sampling engine for each adapter that is asked for.
 //! - [`ChatRequest`]: a chat that is answered by something else than an engine of this crate.
@@ -16,6 +16,7 @@
 mod adapters;
 mod answer;
 mod chat;
+mod choice;
 mod corrections;
 mod cors;
 pub mod engines;

@@ -1,39 +1,13 @@
-//! Turns tokens into an answer as they come, and writes it in OpenAI's format, whole or in chunks.
+//! Writes the answers of a request in OpenAI's format, whole or in chunks.
 
 use serde_json::{Value, json};
-use tina_form::ThoughtReader;
-use tina_model::{ModelError, TextStream, Tokenizer};
-use tina_proto::v1::FinishReason;
-use tina_reward::calls::{self, Call, before};
+use tina_reward::calls::Call;
 
-use crate::{ApiError, request::Plan};
-
-/// What an answer has gained since a stream was last told of it. Each API writes these in its own way.
-#[derive(Clone, Debug)]
-pub(crate) enum Delta {
-    Begin,
-    /// The thoughts before an answer of a given form.
-    Thoughts(String),
-    Text {
-        text: String,
-        logprobs: Value,
-    },
-    /// Calls of functions, each with its id.
-    Calls(Vec<(String, Call)>),
-    End {
-        ending: Ending,
-        tokens: usize,
-    },
-}
-
-/// Why an answer has ended.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Ending {
-    /// OpenAI's `finish_reason`.
-    pub(crate) reason: &'static str,
-    /// The stop string that was found.
-    pub(crate) stop: Option<String>,
-}
+use crate::{
+    ApiError,
+    choice::{Choice, Delta},
+    request::Plan,
+};
 
 /// Writes the answer to one request in the format of an API. Events are the text of server-sent events.
 pub(crate) trait AnswerWriter: std::fmt::Debug + Send + Sync {
@@ -69,182 +43,6 @@ impl AnswerWriter for CompletionWriter {
 
     fn fail(&mut self, _: &Reply, error: &ApiError) -> String {
         event(error.json())
-    }
-}
-
-/// An answer that is being sampled.
-#[derive(Debug)]
-pub(crate) struct Choice {
-    index: usize,
-    pub(crate) tokens: Vec<u32>,
-    stream: TextStream,
-    /// Takes the model's thoughts out of an answer of a given form.
-    thoughts: Option<ThoughtReader>,
-    /// Whether a stream has been told the thoughts.
-    told_thoughts: bool,
-    /// Whether the request has tools. Then the marks around calls are part of the text.
-    has_tools: bool,
-    text: String,
-    /// Where the answer begins in `text`. An echoed prompt stands before it.
-    begin: usize,
-    /// How much of `text` has been sent to a stream.
-    told: usize,
-    /// Whether a stream has been told the role.
-    introduced: bool,
-    /// The calls that follow `text`.
-    calls: Vec<Call>,
-    pub(crate) logprobs: Value,
-    end: Option<Ending>,
-}
-
-impl Choice {
-    /// An answer without tokens, after the text `echo`.
-    pub(crate) fn new(index: usize, echo: String, plan: &Plan) -> Self {
-        let has_tools = !plan.tools.is_empty();
-        Self {
-            index,
-            tokens: Vec::new(),
-            stream: TextStream::new(!has_tools),
-            thoughts: None,
-            told_thoughts: false,
-            has_tools,
-            begin: echo.len(),
-            text: echo,
-            told: 0,
-            introduced: false,
-            calls: Vec::new(),
-            logprobs: Value::Null,
-            end: None,
-        }
-    }
-
-    /// The same for an answer of a given form, which the model's thoughts are no part of.
-    pub(crate) fn after_thoughts(self, prompt: &[u32], by: &Tokenizer) -> Result<Self, ModelError> {
-        let thoughts = Some(ThoughtReader::new(prompt, by)?);
-        Ok(Self { thoughts, ..self })
-    }
-
-    /// The thoughts before an answer of a given form, once they are complete.
-    fn thoughts(&self) -> Option<&str> {
-        let is_last = self.end.is_some();
-        self.thoughts.as_ref()?.thoughts(is_last)
-    }
-
-    pub(crate) fn push(&mut self, mut tokens: &[u32], by: &Tokenizer) -> Result<(), ModelError> {
-        self.tokens.extend(tokens);
-        if let Some(thoughts) = &mut self.thoughts {
-            let (text, rest) = thoughts.take(tokens, by)?;
-            self.text += &text;
-            tokens = rest;
-        }
-        let told = if self.has_tools {
-            tina_chat::without_other_specials(tokens, by)?
-        } else {
-            tokens.to_vec()
-        };
-        self.text += &self.stream.push(by, &told, false)?;
-        Ok(())
-    }
-
-    /// Ends the answer after its last token: cuts off text that isn't part of it, and finds calls.
-    pub(crate) fn finish(
-        &mut self,
-        reason: FinishReason,
-        reply: &Reply,
-        by: &Tokenizer,
-    ) -> Result<(), ModelError> {
-        self.text += &self.stream.push(by, &[], true)?;
-        let answer = &self.text[self.begin..];
-        let stops = reply.plan.stop.iter();
-        let found = stops.filter_map(|stop| Some((answer.find(stop)?, stop)));
-        let stop = found.min();
-        let mut finish = match reason {
-            FinishReason::Length => "length",
-            _ => "stop",
-        };
-        let cut = stop.map(|(at, _)| self.begin + at);
-        let stop = stop.map(|(_, stop)| stop.clone());
-        self.text.truncate(cut.unwrap_or(self.text.len()));
-        if self.has_tools
-            && let Some((before, found)) = calls::calls(&self.text, &reply.plan.tools)
-        {
-            self.text.truncate(before);
-            self.calls = found;
-            finish = "tool_calls";
-        }
-        self.end = Some(Ending {
-            reason: finish,
-            stop,
-        });
-        Ok(())
-    }
-
-    /// What was answered, as a correction has it: the calls if there are any, and else the text.
-    pub(crate) fn answer(&self) -> Value {
-        if self.calls.is_empty() {
-            return self.text[self.begin..].into();
-        }
-        let call = |Call { name, arguments }: &Call| json!({"name": name, "arguments": serde_json::from_str::<Value>(arguments).unwrap_or_default()});
-        self.calls.iter().map(call).collect()
-    }
-
-    /// Its calls, each with its id. An id has nine digits, since Mistral's templates refuse any other.
-    pub(crate) fn calls(&self, reply: &Reply) -> Vec<(String, Call)> {
-        let id = |at| {
-            format!(
-                "{:06}{}{:02}",
-                reply.id % 1_000_000,
-                self.index % 10,
-                at % 100
-            )
-        };
-        (0..).map(id).zip(self.calls.iter().cloned()).collect()
-    }
-
-    /// Returns what the answer has gained since the last call.
-    pub(crate) fn take_deltas(&mut self, reply: &Reply) -> Vec<Delta> {
-        let mut deltas = Vec::new();
-        if reply.plan.chat && !std::mem::replace(&mut self.introduced, true) {
-            deltas.push(Delta::Begin);
-        }
-        if let Some(thoughts) = self.thoughts().filter(|_| !self.told_thoughts) {
-            deltas.push(Delta::Thoughts(thoughts.to_owned()));
-            self.told_thoughts = true;
-        }
-        let (text, logprobs) = (self.news(reply), self.logprobs.take());
-        if !text.is_empty() || !logprobs.is_null() {
-            deltas.push(Delta::Text { text, logprobs });
-        }
-        if !self.calls.is_empty() {
-            deltas.push(Delta::Calls(self.calls(reply)));
-        }
-        let tokens = self.tokens.len();
-        deltas.extend(self.end.clone().map(|ending| Delta::End { ending, tokens }));
-        deltas
-    }
-
-    /// The text that can be sent to a stream now. Text that may be cut off later, or may become a
-    /// call, is held back.
-    fn news(&mut self, reply: &Reply) -> String {
-        let plan = &reply.plan;
-        let rest = self.text.get(self.told..).unwrap_or_default();
-        let ready = if self.end.is_some() {
-            rest.len()
-        } else if plan.ranked.is_some() {
-            // Log-probs are sent at the end, together with their text.
-            0
-        } else {
-            let stops = plan.stop.iter().map(|stop| before(rest, stop));
-            let ready = stops.fold(rest.len(), usize::min);
-            if self.has_tools {
-                calls::certainly_text(&rest[..ready], self.told == 0, &plan.tools)
-            } else {
-                ready
-            }
-        };
-        let news = rest[..ready].to_owned();
-        self.told += ready;
-        news
     }
 }
 
@@ -301,14 +99,15 @@ impl Reply {
         let one = |choice: &Choice| {
             let mut one = json!({"index": choice.index});
             if self.plan.chat {
-                let silent = choice.text.is_empty() && !choice.calls.is_empty();
+                let calls = choice.calls(self);
+                let silent = choice.text.is_empty() && !calls.is_empty();
                 let content = (!silent).then_some(&choice.text);
                 one["message"] = json!({"role": "assistant", "content": content});
                 if let Some(thoughts) = choice.thoughts() {
                     one["message"]["reasoning_content"] = thoughts.into();
                 }
-                if !choice.calls.is_empty() {
-                    one["message"]["tool_calls"] = tool_calls(&choice.calls(self));
+                if !calls.is_empty() {
+                    one["message"]["tool_calls"] = tool_calls(&calls);
                 }
             } else {
                 one["text"] = choice.text.clone().into();

@@ -49,6 +49,11 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// The prompt of the answer with this number.
+    pub(crate) fn prompt_of(&self, answer: usize) -> &[u32] {
+        &self.prompts[answer / self.count as usize]
+    }
+
     /// Whether the answers must have a form.
     pub(crate) fn has_form(&self) -> bool {
         !self.params.form.is_empty()

@@ -209,22 +209,12 @@ fn count_tokens(body: &Map<String, Value>, served: &Served) -> Result<Value, Api
 }
 
 async fn completions(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
-    let read = |body: &_, served: &_| {
-        Ok((
-            request::completion(body, served)?,
-            Box::new(CompletionWriter) as _,
-        ))
-    };
+    let read = |body: &_, served: &_| request::completion(body, served).map(as_openai);
     complete(&api, body, read).await
 }
 
 async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
-    let read = |body: &_, served: &_| {
-        Ok((
-            generate::plan(body, served)?,
-            Box::new(CompletionWriter) as _,
-        ))
-    };
+    let read = |body: &_, served: &_| generate::plan(body, served).map(as_openai);
     let admitted = admit(&api, body, read).await?;
     let answer = generate::answer(&admitted.reply.plan, &admitted.engine).await?;
     Ok(json_response(200, &answer))
@@ -249,6 +239,10 @@ async fn parse<T: Send + 'static>(
 }
 
 type Planned = Result<(Plan, Box<dyn AnswerWriter>), ApiError>;
+
+fn as_openai(plan: Plan) -> (Plan, Box<dyn AnswerWriter>) {
+    (plan, Box::new(CompletionWriter))
+}
 
 /// A request that is being answered.
 struct Admitted {

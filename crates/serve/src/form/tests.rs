@@ -7,8 +7,9 @@ use tina_proto::v1::FinishReason;
 use super::*;
 use crate::{
     answer,
+    choice::Choice,
     engines::Engines,
-    reply::{Choice, Reply},
+    reply::Reply,
     request::{self, Plan},
     testing::{served, tokenizer_with},
 };
@@ -113,9 +114,7 @@ fn thoughts_come_apart_from_an_answer_of_a_form() {
         ),
         ("no<|im_end|>", Value::Null),
     ] {
-        let prompt = &reply.plan.prompts[0];
-        let mut choice = Choice::new(0, String::new(), &reply.plan);
-        choice = choice.after_thoughts(prompt, by).unwrap();
+        let mut choice = Choice::new(0, &reply.plan, by).unwrap();
         let mut chunks = Vec::new();
         for token in by.encode(said).unwrap() {
             choice.push(&[token], by).unwrap();

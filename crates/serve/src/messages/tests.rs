@@ -13,8 +13,10 @@ use tina_proto::v1::FinishReason;
 use tina_reward::calls::calls;
 
 use crate::{
-    ChatFormat, Served, messages,
-    reply::{Choice, Reply},
+    ChatFormat, Served,
+    choice::Choice,
+    messages,
+    reply::Reply,
     request::{self, Fields},
     testing::{END, random_answer, served, tokenizer_with},
 };
@@ -191,7 +193,7 @@ fn answer(served: &Served, text: &str) -> (Value, String) {
         plan: request::chat(body.as_object().unwrap(), served).unwrap(),
     };
     let by = &served.format.text.tokenizer;
-    let mut choice = Choice::new(0, String::new(), &reply.plan);
+    let mut choice = Choice::new(0, &reply.plan, by).unwrap();
     let mut chunks = Vec::new();
     for token in by.encode(text).unwrap().into_iter().chain([END]) {
         choice.push(&[token], by).unwrap();

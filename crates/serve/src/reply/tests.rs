@@ -1,3 +1,5 @@
+use tina_proto::v1::FinishReason;
+
 use super::*;
 use crate::testing::{END, tokenizer};
 
@@ -19,7 +21,7 @@ fn reply(plan: Plan) -> Reply {
 /// The whole answer, and all chunks of a stream.
 fn written(reply: &Reply, text: &str, reason: FinishReason) -> (Value, Vec<Value>) {
     let by = tokenizer();
-    let mut choice = Choice::new(0, String::new(), &reply.plan);
+    let mut choice = Choice::new(0, &reply.plan, &by).unwrap();
     let mut chunks = Vec::new();
     let end = (reason == FinishReason::Stop).then_some(END);
     for token in by.encode(text).unwrap().into_iter().chain(end) {

@@ -6,7 +6,7 @@ use super::{
     Answer, Change, Format, Part,
     conversation::{self, Conversation, set_thinking},
 };
-use crate::{ApiError, messages::content_text, reply::Ending, request::Fields};
+use crate::{ApiError, choice::Ending, messages::content_text, request::Fields};
 
 /// The names of fields in chat completions and here.
 pub(super) const FIELDS: &[(&str, &str)] = &[

@@ -20,7 +20,8 @@ use self::{
 };
 use crate::{
     ApiError,
-    reply::{AnswerWriter, Choice, CompletionWriter, Delta, Ending, Reply},
+    choice::{Choice, Delta, Ending},
+    reply::{AnswerWriter, CompletionWriter, Reply},
     request::{Fields, Plan},
 };
 

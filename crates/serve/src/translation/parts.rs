@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use tina_reward::calls::{Call, before};
+use tina_reward::calls::before;
 
-use crate::reply::Delta;
+use crate::choice::Delta;
 
 pub(super) const OPEN: &str = "<think>";
 pub(super) const CLOSE: &str = "</think>";
@@ -58,6 +58,8 @@ pub(super) struct Parts {
     place: Place,
     /// Text that may turn out to be the beginning of a mark.
     held: String,
+    /// What the delta that is being added has changed so far, with the number of the part.
+    changes: Vec<(usize, Change)>,
 }
 
 impl Parts {
@@ -71,51 +73,40 @@ impl Parts {
 
     /// Adds what an answer has gained. Returns what changes, with the number of the part.
     pub(super) fn add(&mut self, delta: Delta) -> Vec<(usize, Change)> {
-        let mut changes = Vec::new();
         match delta {
-            Delta::Begin => self.read(&mut changes),
+            Delta::Begin => self.read(),
             Delta::Thoughts(thought) => {
-                self.think(&thought, &mut changes);
-                self.close_thought(USUAL_CLOSE, &mut changes);
+                self.think(&thought);
+                self.close_thought(USUAL_CLOSE);
             }
             Delta::Text { text, logprobs } => {
                 self.held += &text;
-                self.read(&mut changes);
+                self.read();
                 self.add_logprobs(&text, &logprobs);
             }
             Delta::Calls(calls) => {
-                self.flush(&mut changes);
-                for (
-                    id,
-                    Call {
+                self.flush();
+                for (id, call) in calls {
+                    let (name, arguments) = (call.name, String::new());
+                    self.begin(Part::Call {
+                        id,
                         name,
-                        arguments: all,
-                    },
-                ) in calls
-                {
-                    let arguments = String::new();
-                    self.begin(
-                        Part::Call {
-                            id,
-                            name,
-                            arguments,
-                        },
-                        &mut changes,
-                    );
-                    self.grow(&all, &mut changes);
-                    self.end(&mut changes);
+                        arguments,
+                    });
+                    self.grow(&call.arguments);
+                    self.end();
                 }
             }
             Delta::End { .. } => {
-                self.flush(&mut changes);
+                self.flush();
                 // Clients read the first part, so there must be one.
                 if self.all.is_empty() {
-                    self.begin(text_part(), &mut changes);
+                    self.begin(text_part());
                 }
-                self.end(&mut changes);
+                self.end();
             }
         }
-        changes
+        std::mem::take(&mut self.changes)
     }
 
     /// Log-probs come in one piece with the whole `content`. Those of its thoughts are left out.
@@ -134,7 +125,7 @@ impl Parts {
     }
 
     /// Moves held text to its part, except what may be the beginning of a mark.
-    fn read(&mut self, changes: &mut Vec<(usize, Change)>) {
+    fn read(&mut self) {
         if self.place == Place::Begin {
             let said = self.held.trim_start();
             if let Some(rest) = said.strip_prefix(OPEN) {
@@ -146,41 +137,41 @@ impl Parts {
         }
         if self.place == Place::Thought {
             let thought: String = self.held.drain(..before(&self.held, CLOSE)).collect();
-            self.think(&thought, changes);
+            self.think(&thought);
             if let Some(rest) = self.held.strip_prefix(CLOSE) {
                 self.held = rest.to_owned();
-                self.close_thought(CLOSE, changes);
+                self.close_thought(CLOSE);
                 self.place = Place::Between;
             }
         }
         if self.place == Place::Between {
             let space = self.held.len() - self.held.trim_start().len();
             let space: String = self.held.drain(..space).collect();
-            self.close_thought(&space, changes);
+            self.close_thought(&space);
             if !self.held.is_empty() {
                 self.place = Place::Text;
             }
         }
         if self.place == Place::Text && !self.held.is_empty() {
             if !matches!(self.all.last(), Some(Part::Text { .. })) {
-                self.begin(text_part(), changes);
+                self.begin(text_part());
             }
             let text = std::mem::take(&mut self.held);
-            self.grow(&text, changes);
+            self.grow(&text);
         }
     }
 
-    fn think(&mut self, thought: &str, changes: &mut Vec<(usize, Change)>) {
+    fn think(&mut self, thought: &str) {
         if self.all.is_empty() {
             let (text, close) = Default::default();
-            self.begin(Part::Thought { text, close }, changes);
+            self.begin(Part::Thought { text, close });
         }
-        self.grow(thought, changes);
+        self.grow(thought);
     }
 
-    fn close_thought(&mut self, more: &str, changes: &mut Vec<(usize, Change)>) {
+    fn close_thought(&mut self, more: &str) {
         if self.all.is_empty() {
-            self.think("", changes);
+            self.think("");
         }
         if let Some(Part::Thought { close, .. }) = self.all.last_mut() {
             *close += more;
@@ -188,27 +179,27 @@ impl Parts {
     }
 
     /// Nothing follows that could complete a mark, so held text is what it seems.
-    fn flush(&mut self, changes: &mut Vec<(usize, Change)>) {
+    fn flush(&mut self) {
         let held = std::mem::take(&mut self.held);
         match self.place {
-            Place::Thought if !held.is_empty() => self.think(&held, changes),
+            Place::Thought if !held.is_empty() => self.think(&held),
             Place::Begin if !held.is_empty() => {
                 self.place = Place::Text;
                 self.held = held;
-                self.read(changes);
+                self.read();
             }
             _ => {}
         }
     }
 
-    fn begin(&mut self, part: Part, changes: &mut Vec<(usize, Change)>) {
-        self.end(changes);
+    fn begin(&mut self, part: Part) {
+        self.end();
         self.is_open = true;
         self.all.push(part);
-        changes.push((self.all.len() - 1, Change::Begins));
+        self.changes.push((self.all.len() - 1, Change::Begins));
     }
 
-    fn grow(&mut self, more: &str, changes: &mut Vec<(usize, Change)>) {
+    fn grow(&mut self, more: &str) {
         let Some(part) = self.all.last_mut().filter(|_| !more.is_empty()) else {
             return;
         };
@@ -218,12 +209,13 @@ impl Parts {
             arguments: text, ..
         }) = part;
         *text += more;
-        changes.push((self.all.len() - 1, Change::Grows(more.to_owned())));
+        self.changes
+            .push((self.all.len() - 1, Change::Grows(more.to_owned())));
     }
 
-    fn end(&mut self, changes: &mut Vec<(usize, Change)>) {
+    fn end(&mut self) {
         if std::mem::take(&mut self.is_open) {
-            changes.push((self.all.len() - 1, Change::Ends));
+            self.changes.push((self.all.len() - 1, Change::Ends));
         }
     }
 }
