@@ -15,10 +15,7 @@ use tina_proto::v1::Phase;
 use tina_record::{
     answers::labels_text, folder::JOURNAL_FILE, journal::Reader, statistics::Estimate,
 };
-use tokio::{
-    signal::unix::SignalKind,
-    sync::{mpsc, watch},
-};
+use tokio::sync::{mpsc, watch};
 
 use crate::{
     Failure,
@@ -98,9 +95,7 @@ async fn find_stored(
 /// Runs a coordinator to its end; `launch`: and the processes that the config names.
 pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     let config = load_config(&args.config, &args.sets())?;
-    if let Some(problem) = config.missing_program_or_key(&args.config) {
-        return Err(problem.into());
-    }
+    config.check_programs_and_keys(&args.config)?;
     let log = logging::to_run_log();
     let progress = Progress::new(args.json);
     let stored = find_stored(args, &config, &progress).await?;
@@ -289,10 +284,7 @@ impl View {
 
 async fn count_signals(stop: watch::Sender<u32>) {
     loop {
-        tokio::select! {
-            () = shutdown::next(SignalKind::interrupt()) => {}
-            () = shutdown::terminated() => {}
-        }
+        shutdown::requested(None).await;
         stop.send_modify(|count| *count += 1);
     }
 }

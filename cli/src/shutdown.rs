@@ -84,7 +84,7 @@ pub(crate) async fn requested(parent: Option<u32>) {
 }
 
 /// Resolves at SIGTERM, or when the terminal is closed. What is printed from then on goes nowhere, instead of failing.
-pub(crate) async fn terminated() {
+async fn terminated() {
     tokio::select! {
         () = next(SignalKind::terminate()) => {}
         () = next(SignalKind::hangup()), if !ignores_hangups() => {
@@ -104,7 +104,7 @@ fn ignores_hangups() -> bool {
     mask.is_some_and(|mask| mask & 1 == 1)
 }
 
-pub(crate) async fn next(kind: SignalKind) {
+async fn next(kind: SignalKind) {
     let is_heard = match signal(kind) {
         Ok(mut stream) => stream.recv().await.is_some(),
         Err(error) => {

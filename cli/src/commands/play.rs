@@ -1,10 +1,6 @@
 //! `tina play`: a few episodes of an environment, without training.
 
-use std::{
-    io::IsTerminal as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 
 use futures::{StreamExt as _, stream};
 use tina_config::RunConfig;
@@ -103,22 +99,18 @@ fn load(args: &Args) -> Result<Game, Failure> {
         let name = args.target.display();
         return Err(format!("{name} has no [environment] to play in: docs/environments.md").into());
     }
-    if let Some(problem) = config.missing_program_or_key(&config_file) {
-        return Err(problem.into());
-    }
+    config.check_programs_and_keys(&config_file)?;
     // More would only be started.
     let episodes = u32::try_from(args.episodes).unwrap_or(u32::MAX);
     config.environment.processes = config.environment.processes.min(episodes.max(1));
     let compute = args.compute.as_in_run(&config);
     let (mut text, decoder, _) = compute.load(&config.model.source, None, false)?;
-    let data = {
-        let renderer = PromptRenderer::new(&config, &mut text)?;
-        DataSet::load(&config, &renderer)?
-    };
+    let renderer = PromptRenderer::new(&config, &mut text)?;
+    let data = DataSet::load(&config, &renderer)?;
     fill_unset(&mut config, &text, &data);
     let steps = (1..).map(|step| data.prompts_of_step(step));
     let tasks = steps.flatten().take(args.episodes).collect();
-    let adapter = is_run.then(|| folder.join(Path::new("adapters/latest")));
+    let adapter = is_run.then(|| folder.join("adapters/latest"));
     Ok(Game {
         config,
         text,
@@ -163,13 +155,10 @@ fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
             text += &format!("{}\n{mark}> {}{end}\n", read.trim(), said.trim());
         }
     }
-    let reason = played.answer.reason.as_ref();
-    text += &match &played.answer.verdict {
-        Verdict::Scored(reward) => match reason {
-            Some(reason) => format!("reward {reward}: {reason}"),
-            None => format!("reward {reward}"),
-        },
-        Verdict::NotJudged(reason) => format!("not judged: {reason}"),
+    text += &match (&played.answer.verdict, &played.answer.reason) {
+        (Verdict::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
+        (Verdict::Scored(reward), None) => format!("reward {reward}"),
+        (Verdict::NotJudged(reason), _) => format!("not judged: {reason}"),
     };
     for (name, value) in &played.answer.metrics {
         text += &format!(", {name} {value}");

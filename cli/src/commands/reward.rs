@@ -44,9 +44,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         )
         .into());
     }
-    if let Some(problem) = config.missing_program_or_key(&args.config) {
-        return Err(problem.into());
-    }
+    config.check_programs_and_keys(&args.config)?;
     config.fill_token_limits();
     let scorer = Scorer::start(&config, None);
     let mut tokenizer = None;
@@ -68,11 +66,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let views: Vec<_> = completions.iter().map(Given::view).collect();
     let mut judged = scorer.judge_all(&views).await?;
     let mut members = BTreeMap::<usize, Vec<_>>::new();
-    for (group, member) in group_of
-        .into_iter()
-        .zip(completions.iter().zip(&mut judged))
-    {
-        members.entry(group).or_default().push(member);
+    for ((group, given), rewards) in group_of.into_iter().zip(&completions).zip(&mut judged) {
+        members.entry(group).or_default().push((given, rewards));
     }
     for group in members.into_values() {
         let (given, mut rewards): (Vec<&Given>, Vec<_>) = group.into_iter().unzip();
@@ -218,24 +213,23 @@ fn count_tokens(
 
 fn reply(scorer: &Scorer, rewards: &[RewardValue]) -> Value {
     let total = scorer.total(rewards);
-    let values = rewards
-        .iter()
-        .map(|reward| (reward.name.to_string(), reward.value.into()));
+    let (mut values, mut reasons, mut not_judged) = (Map::new(), Map::new(), Map::new());
+    for reward in rewards {
+        let name = reward.name.to_string();
+        values.insert(name.clone(), reward.value.into());
+        match (reward.value, reward.reason.clone()) {
+            (Some(_), Some(reason)) => reasons.insert(name, reason.into()),
+            (None, Some(reason)) => not_judged.insert(name, reason.into()),
+            (_, None) => continue,
+        };
+    }
     let mut reply = json!({
-        "rewards": Value::Object(values.collect()),
+        "rewards": values,
         "reward": total.reward,
         "judged": total.judged,
         "correct": total.correct,
     });
-    for (field, is_judged) in [("not_judged", false), ("reasons", true)] {
-        let reasons = rewards
-            .iter()
-            .filter(|reward| reward.value.is_some() == is_judged);
-        let reasons = reasons.filter_map(|reward| {
-            let reason = reward.reason.clone()?;
-            Some((reward.name.to_string(), reason.into()))
-        });
-        let reasons: Map<String, Value> = reasons.collect();
+    for (field, reasons) in [("not_judged", not_judged), ("reasons", reasons)] {
         if !reasons.is_empty() {
             reply[field] = Value::Object(reasons);
         }

@@ -65,9 +65,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         )
         .into());
     }
-    if let Some(problem) = config.missing_program_or_key(&args.config) {
-        return Err(problem.into());
-    }
+    config.check_programs_and_keys(&args.config)?;
     let launch = config.cluster.launch;
     let view = run::View::of_evaluation(args.json, Default::default(), launch);
     let options = TrialOptions { config, launch };

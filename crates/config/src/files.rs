@@ -7,7 +7,7 @@ use tina_schema::{
     tree::{self, Node, Place, Tree},
 };
 
-use super::{ConfigError, Problem};
+use super::ConfigError;
 
 /// The top-level key that names the file underneath.
 pub(super) const EXTENDS: &str = "extends";
@@ -31,6 +31,15 @@ pub(super) struct SourceFile {
 }
 
 impl SourceFile {
+    fn of_text(text: &str, name: &str, folder: &Path) -> Self {
+        Self {
+            name: name.to_owned(),
+            folder: folder.to_owned(),
+            text: text.to_owned(),
+            identity: None,
+        }
+    }
+
     /// The file at `path`, which errors will call `name`.
     fn read(path: &Path, name: String) -> std::io::Result<Self> {
         let text = std::fs::read_to_string(path)?;
@@ -53,22 +62,16 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Starts with the file at `path`.
     pub(super) fn open(path: &Path) -> Result<Self, ConfigError> {
         if path == Path::new("quickstart") && !path.exists() {
             return Ok(Self::of_text(QUICKSTART, "quickstart", Path::new("")));
         }
         let extension = path.extension().unwrap_or_default().to_string_lossy();
         if PROBLEMS.contains(&&*extension.to_lowercase()) && path.is_file() {
-            let name = path.display().to_string();
-            let message = format!(
-                "this is a file of problems, not a config: `tina init {name}` writes a config for it"
-            );
-            return Err(ConfigError::Problems(vec![Problem {
-                place: name,
-                key: String::new(),
-                message,
-            }]));
+            let name = path.display();
+            return Err(ConfigError::Problems(vec![format!(
+                "{name}: this is a file of problems, not a config: `tina init {name}` writes a config for it"
+            )]));
         }
         let file = SourceFile::read(path, path.display().to_string());
         let file = file.map_err(|source| ConfigError::Unreadable {
@@ -84,27 +87,17 @@ impl Files {
     /// Starts with a text; `folder` is where its relative paths start from.
     pub(super) fn of_text(text: &str, name: &str, folder: &Path) -> Self {
         Self {
-            files: vec![SourceFile {
-                name: name.to_owned(),
-                folder: folder.to_owned(),
-                text: text.to_owned(),
-                identity: None,
-            }],
+            files: vec![SourceFile::of_text(text, name, folder)],
             stored: None,
         }
     }
 
     /// Lets `text`, the config that a run was begun with, give the keys that no file sets.
     pub(super) fn resume(&mut self, text: &str) {
-        self.stored = Some(SourceFile {
-            name: "the run's stored config".to_owned(),
-            folder: PathBuf::new(),
-            text: text.to_owned(),
-            identity: None,
-        });
+        let name = "the run's stored config";
+        self.stored = Some(SourceFile::of_text(text, name, Path::new("")));
     }
 
-    /// Whether a run is resumed with these files.
     pub(super) fn is_resumed(&self) -> bool {
         self.stored.is_some()
     }
@@ -133,7 +126,7 @@ impl Files {
             self.files.extend(below);
         }
         let merged = layers.into_iter().rev().reduce(tree::merge);
-        let merged = merged.ok_or_else(|| complaint("", None, "there is no file".to_owned()))?;
+        let merged = merged.ok_or_else(|| complaint("", None, "there is no file"))?;
         match self.stored {
             Some(_) => Ok(tree::fill(merged, self.parse(self.files.len())?)),
             None => Ok(merged),
@@ -148,7 +141,7 @@ impl Files {
                 file: index,
                 offset: span.start,
             });
-            complaint("", place, message)
+            complaint("", place, &message)
         })
     }
 
@@ -161,32 +154,26 @@ impl Files {
             return Ok(None);
         };
         let entry = entries.swap_remove(at);
-        let refuse = |message: String| complaint(EXTENDS, Some(entry.node.place), message);
+        let refuse = |message: &str| complaint(EXTENDS, Some(entry.node.place), message);
         let wanted = match &entry.node.tree {
             Tree::Text(wanted) if !wanted.is_empty() => wanted,
-            _ => {
-                return Err(refuse(
-                    "expected a config file, relative to this one".to_owned(),
-                ));
-            }
+            _ => return Err(refuse("expected a config file, relative to this one")),
         };
         let above = &self.files[index];
         let name = Path::new(&above.name).parent().unwrap_or(Path::new(""));
         let name = name.join(wanted).display().to_string();
         let path = above.folder.join(wanted);
         let file = SourceFile::read(&path, name)
-            .map_err(|error| refuse(format!("{} can't be read: {error}", path.display())))?;
-        if let Some(first) = self
-            .files
-            .iter()
-            .position(|above| above.identity == file.identity)
-        {
+            .map_err(|error| refuse(&format!("{} can't be read: {error}", path.display())))?;
+        let is_same = |above: &SourceFile| above.identity == file.identity;
+        if let Some(first) = self.files.iter().position(is_same) {
             let mut names: Vec<&str> = self.files[first..].iter().map(|f| &*f.name).collect();
             names.push(&file.name);
-            return Err(refuse(format!("goes in a circle: {}", names.join(" -> "))));
+            let circle = names.join(" -> ");
+            return Err(refuse(&format!("goes in a circle: {circle}")));
         }
         if self.files.len() == MAX_FILES {
-            return Err(refuse(format!("a config is {MAX_FILES} files at most")));
+            return Err(refuse(&format!("a config is {MAX_FILES} files at most")));
         }
         Ok(Some(file))
     }
@@ -218,11 +205,11 @@ impl Files {
     }
 }
 
-fn complaint(key: &str, place: Option<Place>, message: String) -> Finding {
+fn complaint(key: &str, place: Option<Place>, message: &str) -> Finding {
     Finding {
         place,
         key: key.to_owned(),
-        message,
+        message: message.to_owned(),
     }
 }
 

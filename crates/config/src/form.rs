@@ -23,14 +23,10 @@ impl SamplingSection {
         };
         Some(("sampling.schema", form))
     }
-
-    /// Puts the content of a schema's file in place of its path, because workers and learner may run on other machines.
-    pub(crate) fn read_schema(&mut self, folder: &Path) {
-        read_json(&mut self.schema, folder);
-    }
 }
 
-/// Puts the content of a JSON file in place of its path. A path that can't be read stays.
+/// Puts the content of a JSON file in place of its path, because workers and learner may run on other machines. A path
+/// that can't be read stays.
 pub(crate) fn read_json(value: &mut Option<String>, folder: &Path) {
     if let Some(value) = value
         && !value.trim_start().starts_with(['{', '['])

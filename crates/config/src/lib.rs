@@ -31,10 +31,7 @@ mod sections;
 mod tests;
 mod wire;
 
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use reference::SetKey;
@@ -61,16 +58,16 @@ pub use tina_schema::{Reader, Reload};
 use files::Files;
 
 macro_rules! run_config {
-    ($($(#[doc = $doc:expr])* $field:ident: $section:ty,)*) => {
+    ($($field:ident: $section:ty,)*) => {
         /// The whole config of a run. See `docs/keys.md` for every key.
         #[derive(Clone, Debug, PartialEq)]
         pub struct RunConfig {
-            $($(#[doc = $doc])* pub $field: $section,)*
+            $(pub $field: $section,)*
             /// `[[reward]]`, in order.
             pub reward: Vec<Reward>,
         }
 
-        const TABLES: &[&str] = &[$(stringify!($field)),*];
+        const SECTIONS: &[&str] = &[$(stringify!($field),)* "reward"];
 
         impl RunConfig {
             /// Every section in the order of [`RunConfig::to_toml`], with all that is known of its
@@ -107,33 +104,19 @@ macro_rules! run_config {
 }
 
 run_config! {
-    /// `[run]`
     run: RunSection,
-    /// `[model]`
     model: ModelSection,
-    /// `[lora]`
     lora: LoraSection,
-    /// `[data]`
     data: DataSection,
-    /// `[sampling]`
     sampling: SamplingSection,
-    /// `[environment]`
     environment: EnvironmentSection,
-    /// `[warmup]`
     warmup: WarmupSection,
-    /// `[teacher]`
     teacher: TeacherSection,
-    /// `[algorithm]`
     algorithm: AlgorithmSection,
-    /// `[learner]`
     learner: LearnerSection,
-    /// `[rollout]`
     rollout: RolloutSection,
-    /// `[eval]`
     eval: EvalSection,
-    /// `[cluster]`
     cluster: ClusterSection,
-    /// `[cost]`
     cost: CostSection,
 }
 
@@ -160,43 +143,15 @@ pub fn scheme(text: &str) -> Option<&str> {
 /// Why a config was refused: everything that is wrong with it, a line each.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file could not be read.
     #[error("{path}: can't be read")]
     Unreadable {
-        /// The file.
         path: PathBuf,
-        /// Why.
         source: std::io::Error,
     },
-    /// The file was read, and this is wrong with it.
-    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
-    Problems(Vec<Problem>),
-}
-
-/// One thing wrong with a config.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Problem {
-    /// `FILE:LINE:COLUMN`, `--set OVERRIDE`, or the file where the place is unknown.
-    pub place: String,
-    /// The key, as a path from the root.
-    pub key: String,
-    /// What is wrong, and what would be right.
-    pub message: String,
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            place,
-            key,
-            message,
-        } = self;
-        if key.is_empty() {
-            write!(f, "{place}: {message}")
-        } else {
-            write!(f, "{place}: {key}: {message}")
-        }
-    }
+    /// Each line is `PLACE: KEY: MESSAGE`, without the key if it is about none. The place is `FILE:LINE:COLUMN`,
+    /// `--set OVERRIDE`, or the file alone.
+    #[error("{}", .0.join("\n"))]
+    Problems(Vec<String>),
 }
 
 impl RunConfig {
@@ -261,28 +216,21 @@ impl RunConfig {
         sets: &[String],
         check: Check,
     ) -> Result<(Self, Reader), ConfigError> {
+        let root = files.merged();
+        let root = root.map_err(|finding| refusal(vec![finding], files, sets))?;
         let mut reader = Self::reader();
-        let is_resumed = files.is_resumed();
-        let config = match files.merged() {
-            Ok(root) => {
-                if !is_resumed {
-                    escapes::complain(&root, "", &mut reader);
-                }
-                Self::read_all(root, sets, &mut reader).map(|mut config| {
-                    config.resolve(files, &reader);
-                    check::check(&config, &mut reader);
-                    check(&config, &mut reader);
-                    config
-                })
-            }
-            Err(finding) => {
-                reader.findings.push(finding);
-                None
-            }
-        };
+        if !files.is_resumed() {
+            escapes::complain(&root, "", &mut reader);
+        }
+        let mut config = Self::read_all(root, sets, &mut reader);
+        if let Some(config) = &mut config {
+            config.resolve(files, &reader);
+            check::check(config, &mut reader);
+            check(config, &mut reader);
+        }
         match config {
             Some(config) if reader.findings.is_empty() => Ok((config, reader)),
-            _ => Err(ConfigError::Problems(locate(reader.findings, files, sets))),
+            _ => Err(refusal(reader.findings, files, sets)),
         }
     }
 
@@ -301,17 +249,12 @@ impl RunConfig {
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let text = without_retired_keys(text);
         let files = Files::of_text(&text, "the run's config", Path::new(""));
+        let root = files.parse(0);
+        let root = root.map_err(|finding| refusal(vec![finding], &files, &[]))?;
         let mut reader = Self::reader();
-        let config = match files.parse(0) {
-            Ok(root) => Self::read_all(root, &[], &mut reader),
-            Err(finding) => {
-                reader.findings.push(finding);
-                None
-            }
-        };
-        match config {
+        match Self::read_all(root, &[], &mut reader) {
             Some(config) if reader.findings.is_empty() => Ok(config),
-            _ => Err(ConfigError::Problems(locate(reader.findings, &files, &[]))),
+            _ => Err(refusal(reader.findings, &files, &[])),
         }
     }
 
@@ -321,38 +264,14 @@ impl RunConfig {
                 reader.complain("", Some(Place::Set(index)), message);
             }
         }
-        let Node {
-            tree: Tree::Table(entries),
-            ..
-        } = &root
-        else {
+        let Tree::Table(entries) = &root.tree else {
             return None;
         };
-        for entry in entries {
-            let known = || TABLES.iter().copied().chain(["reward"]);
-            if !known().any(|name| name == entry.key) {
-                let near = nearest(&entry.key, known(), 0.75);
-                let message = match entry.node.tree {
-                    _ if entry.key == files::EXTENDS => {
-                        "stands in the file; --set can't change it".to_owned()
-                    }
-                    Tree::Table(_) | Tree::Array(_) => match near {
-                        Some(near) => format!("unknown section; did you mean [{near}]?"),
-                        None => {
-                            let all: Vec<String> =
-                                known().map(|name| format!("[{name}]")).collect();
-                            format!("unknown section; there are {}", all.join(", "))
-                        }
-                    },
-                    _ => match foreign::ours(&entry.key) {
-                        Some(ours) => format!("unknown key; Tina calls it `{ours}`"),
-                        None => {
-                            "a key outside every section; sections are [run], [model], ...".into()
-                        }
-                    },
-                };
-                reader.complain(&entry.key, Some(entry.place), message);
-            }
+        for entry in entries
+            .iter()
+            .filter(|entry| !SECTIONS.contains(&&*entry.key))
+        {
+            reader.complain(&entry.key, Some(entry.place), why_no_section(entry));
         }
         Self::read(entries, reader)
     }
@@ -447,16 +366,10 @@ impl RunConfig {
     /// Whether the policy also learns from a teacher's log-probs.
     pub fn has_teacher(&self) -> bool {
         let teacher = &self.teacher;
-        let keys = [
-            &teacher.source,
-            &teacher.adapter,
-            &teacher.url,
-            &teacher.system_prompt,
-        ];
-        keys.iter().any(|key| key.is_some())
+        let names_a_model = teacher.source.is_some() || teacher.url.is_some();
+        names_a_model || teacher.adapter.is_some() || teacher.system_prompt.is_some()
     }
 
-    /// The run's folder.
     pub fn run_dir(&self) -> PathBuf {
         Path::new(&self.run.dir).join(&self.run.name)
     }
@@ -516,47 +429,27 @@ impl RunConfig {
 
     /// Makes paths absolute: each from the folder of the file that it was written in.
     fn resolve_paths(&mut self, files: &Files, reader: &Reader) {
-        let is_path = |source: &str| !source.is_empty() && scheme(source).is_none();
-        let in_folder = |key: &str, path: &mut String| {
-            let folder = files.folder(reader.place_of(key));
-            *path = folder.join(in_home(path)).display().to_string();
+        let folder_of = |key: &str| files.folder(reader.place_of(key));
+        let resolve_path = |key: &str, path: &mut String| {
+            *path = folder_of(key).join(in_home(path)).display().to_string();
         };
-        let run = &mut self.run;
-        for path in [Some(&mut run.dir), run.store.as_mut()]
-            .into_iter()
-            .flatten()
-        {
-            *path = in_home(path);
-        }
-        let data = &mut self.data;
-        let sources = data.sources.iter_mut().enumerate();
-        let sources = sources
-            .map(|(at, source)| (format!("data.sources.{at}.source"), &mut source.source))
-            .chain(
-                data.source
-                    .iter_mut()
-                    .map(|s| ("data.source".to_owned(), s)),
-            )
-            .chain(
-                data.held_out_source
-                    .iter_mut()
-                    .map(|s| ("data.held_out_source".to_owned(), s)),
-            );
-        for (key, source) in sources {
-            if is_path(source) {
-                in_folder(&key, source);
+        let resolve_source = |key: &str, source: Option<&mut String>| {
+            if let Some(path) = source.filter(|text| !text.is_empty() && scheme(text).is_none()) {
+                resolve_path(key, path);
             }
+        };
+        self.run.dir = in_home(&self.run.dir);
+        self.run.store = self.run.store.as_deref().map(in_home);
+        let data = &mut self.data;
+        for (at, one) in data.sources.iter_mut().enumerate() {
+            resolve_source(&format!("data.sources.{at}.source"), Some(&mut one.source));
         }
-        let teacher = self.teacher.source.iter_mut();
-        let models = [("model.source", &mut self.model.source)]
-            .into_iter()
-            .chain(teacher.map(|source| ("teacher.source", source)));
-        for (key, source) in models.filter(|(_, source)| is_path(source)) {
-            in_folder(key, source);
-        }
-        let folder = files.folder(reader.place_of("sampling.schema"));
-        self.sampling.read_schema(folder);
-        form::read_json(&mut data.tools, files.folder(reader.place_of("data.tools")));
+        resolve_source("data.source", data.source.as_mut());
+        resolve_source("data.held_out_source", data.held_out_source.as_mut());
+        resolve_source("model.source", Some(&mut self.model.source));
+        resolve_source("teacher.source", self.teacher.source.as_mut());
+        form::read_json(&mut self.sampling.schema, folder_of("sampling.schema"));
+        form::read_json(&mut data.tools, folder_of("data.tools"));
         let cluster = &mut self.cluster;
         let optional = [
             ("lora.init_from", &mut self.lora.init_from),
@@ -571,12 +464,12 @@ impl RunConfig {
         ];
         for (key, path) in optional {
             if let Some(path) = path {
-                in_folder(key, path);
+                resolve_path(key, path);
             }
         }
 
         for (key, command) in programs::commands(self) {
-            programs::find_files(command, files.folder(reader.place_of(&key)));
+            programs::find_files(command, folder_of(&key));
         }
     }
 
@@ -603,8 +496,25 @@ impl RunConfig {
     }
 }
 
-/// Findings in the order they were written, each with its file, line and column (from 1).
-fn locate(mut findings: Vec<Finding>, files: &Files, sets: &[String]) -> Vec<Problem> {
+/// Says what is wrong with an entry at the top of a config that is none of its sections.
+fn why_no_section(entry: &tree::Entry) -> String {
+    if entry.key == files::EXTENDS {
+        return "stands in the file; --set can't change it".to_owned();
+    }
+    if !matches!(entry.node.tree, Tree::Table(_) | Tree::Array(_)) {
+        return match foreign::ours(&entry.key) {
+            Some(ours) => format!("unknown key; Tina calls it `{ours}`"),
+            None => "a key outside every section; sections are [run], [model], ...".to_owned(),
+        };
+    }
+    match nearest(&entry.key, SECTIONS.iter().copied(), 0.75) {
+        Some(near) => format!("unknown section; did you mean [{near}]?"),
+        None => format!("unknown section; there are [{}]", SECTIONS.join("], [")),
+    }
+}
+
+/// The error that lists findings in the order they were written, each with its file, line and column (from 1).
+fn refusal(mut findings: Vec<Finding>, files: &Files, sets: &[String]) -> ConfigError {
     findings.sort_by_key(|finding| match finding.place {
         Some(Place::File { file, offset }) => (0, file, offset),
         Some(Place::Set(index)) => (1, index, 0),
@@ -620,12 +530,9 @@ fn locate(mut findings: Vec<Finding>, files: &Files, sets: &[String]) -> Vec<Pro
         }
         None => files.name().to_owned(),
     };
-    findings
-        .into_iter()
-        .map(|f| Problem {
-            place: place_of(f.place),
-            key: f.key,
-            message: f.message,
-        })
-        .collect()
+    let line = |finding: &Finding| match finding.key.as_str() {
+        "" => format!("{}: {}", place_of(finding.place), finding.message),
+        key => format!("{}: {key}: {}", place_of(finding.place), finding.message),
+    };
+    ConfigError::Problems(findings.iter().map(line).collect())
 }

@@ -3,7 +3,7 @@
 //! Programs run in the folder where tina is started, and relative paths in their commands start there. A file that isn't
 //! there is looked for beside the config, as data is.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use tina_reward::RewardKind;
 
@@ -40,57 +40,45 @@ pub(super) fn find_files(command: &mut [String], folder: &Path) {
 fn missing(command: &[String]) -> Option<&str> {
     let (program, arguments) = command.split_first()?;
     let is_script = |word: &&String| {
-        let ending = Path::new(word)
-            .extension()
-            .and_then(|ending| ending.to_str());
-        ending.is_some_and(|ending| SCRIPTS.contains(&ending))
-            && !word.contains(char::is_whitespace)
+        let ending = Path::new(word).extension().unwrap_or_default();
+        SCRIPTS.iter().any(|script| ending == *script) && !word.contains(char::is_whitespace)
     };
-    let script = arguments
-        .iter()
-        .find(|word| *word != "-u")
-        .filter(is_script);
+    let first_argument = arguments.iter().find(|word| *word != "-u");
     let program = Some(program).filter(|program| program.contains('/'));
-    let mut files = program.into_iter().chain(script);
-    files
-        .find(|word| !Path::new(word).exists())
-        .map(String::as_str)
+    let mut files = program.into_iter().chain(first_argument.filter(is_script));
+    Some(files.find(|word| !Path::new(word).exists())?)
 }
 
 impl RunConfig {
     /// Says what rewards and environment need and this process lacks: a program's file that is neither where tina is
     /// started nor beside `config_file`, this config's, or the API key of a judge. For those who are about to use them.
-    pub fn missing_program_or_key(&self, config_file: &Path) -> Option<String> {
+    pub fn check_programs_and_keys(&self, config_file: &Path) -> Result<(), String> {
         for (at, reward) in self.reward.iter().enumerate() {
             if let RewardKind::LlmJudge(judge) = &reward.kind
                 && let Some(name) = &judge.key_env
                 && std::env::var_os(name).is_none_or(|key| key.is_empty())
             {
-                return Some(format!(
+                return Err(format!(
                     "reward.{at}.key_env: the environment variable {name} isn't set"
                 ));
             }
         }
         let here = std::env::current_dir().unwrap_or_default();
-        let beside = here
-            .join(config_file)
-            .parent()
-            .map(PathBuf::from)
-            .unwrap_or_default();
-        let mut config = self.clone();
-        commands(&mut config).find_map(|(key, command)| {
-            let file = missing(command)?;
-            let nowhere = if here == beside {
-                format!("in {}", here.display())
-            } else {
-                format!(
-                    "in {}, where tina is started, nor in {}, where the config is",
-                    here.display(),
-                    beside.display()
-                )
+        let config_file = here.join(config_file);
+        let beside = config_file.parent().unwrap_or(Path::new(""));
+        for (key, command) in commands(&mut self.clone()) {
+            let Some(file) = missing(command) else {
+                continue;
             };
-            Some(format!("{key}: there is no {file} {nowhere}"))
-        })
+            let mut problem = format!("{key}: there is no {file} in {}", here.display());
+            if here != beside {
+                let beside = beside.display();
+                problem +=
+                    &format!(", where tina is started, nor in {beside}, where the config is");
+            }
+            return Err(problem);
+        }
+        Ok(())
     }
 }
 

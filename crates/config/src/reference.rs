@@ -64,13 +64,11 @@ impl RunConfig {
         for (section, info) in sections.chain(kinds) {
             for key in info.keys {
                 let name = format!("{section}.{}", key.name);
-                if format!("{name} {}", key.doc)
-                    .to_lowercase()
-                    .contains(&wanted.to_lowercase())
-                {
+                let searched = format!("{name} {}", key.doc).to_lowercase();
+                if searched.contains(&wanted.to_lowercase()) {
                     let default = key
                         .default
-                        .map_or_else(String::new, |default| format!(" = {default}"));
+                        .map_or(String::new(), |value| format!(" = {value}"));
                     let _ = writeln!(text, "{name}{default}\n    {}", key.doc);
                 }
             }

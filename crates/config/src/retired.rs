@@ -19,13 +19,11 @@ pub fn without_retired_keys(text: &str) -> String {
         changed |= section.is_some_and(|section| section.remove(key).is_some());
     }
     let rewards = config.get_mut("reward").and_then(Value::as_array_mut);
-    for reward in rewards
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_table_mut)
-    {
-        let judge = reward.get("judge").and_then(Value::as_str);
-        if judge.is_some_and(|judge| JUDGES.contains(&judge)) {
+    for reward in rewards.into_iter().flatten() {
+        if let Value::Table(reward) = reward
+            && let Some(Value::String(judge)) = reward.get("judge")
+            && JUDGES.contains(&judge.as_str())
+        {
             changed |= reward.remove("judge").is_some();
         }
     }

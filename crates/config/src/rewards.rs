@@ -1,6 +1,6 @@
 //! `[[reward]]`: what follows from other sections, and what must fit together.
 
-use tina_reward::{Accuracy, Reward, RewardKind};
+use tina_reward::{Accuracy, Judge, Reward, RewardKind};
 use tina_schema::Reader;
 
 use super::{RewardAggregation, RunConfig};
@@ -44,6 +44,11 @@ impl RunConfig {
             .position(|reward| Some(reward.name.as_str()) == wanted)
             .unwrap_or(0)
     }
+
+    /// How the reward of evaluations compares an answer with the right one, if it does.
+    pub fn eval_judge(&self) -> Option<Judge> {
+        self.reward.get(self.eval_reward())?.kind.rule().judge()
+    }
 }
 
 /// Complains about everything impossible in `[[reward]]`, and in `eval.reward`.
@@ -62,26 +67,23 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     }
     for (at, reward) in rewards.iter().enumerate() {
         let (path, name) = (format!("reward.{at}"), &reward.name);
-        reader.demand(
-            &format!("{path}.name"),
-            rewards.iter().filter(|other| other.name == *name).count() == 1,
-            format!("two rewards are called {name:?}: give them names"),
-        );
+        if rewards.iter().filter(|other| other.name == *name).count() > 1 {
+            let message = format!("two rewards are called {name:?}: give them names");
+            reader.complain_at(&format!("{path}.name"), message);
+        }
         if let Some((key, message)) = reward.kind.rule().misfit() {
             reader.complain_at(&format!("{path}.{key}"), message);
         }
     }
-    reader.demand(
-        "reward.0.weight",
-        config.has_teacher() || rewards.iter().any(|reward| reward.weight != 0.0),
-        "all weights are 0: nothing is learnt without a [teacher]",
-    );
+    if !config.has_teacher() && rewards.iter().all(|reward| reward.weight == 0.0) {
+        let message = "all weights are 0: nothing is learnt without a [teacher]";
+        reader.complain_at("reward.0.weight", message);
+    }
     let has_spread = |reward: &Reward| reward.weight != 0.0 && !reward.kind.rule().is_relative();
-    reader.demand(
-        "algorithm.max_resamples",
-        config.algorithm.max_resamples == 0 || rewards.iter().any(has_spread),
-        "needs a reward that judges each completion by itself: before the group is complete, all others are equal",
-    );
+    if config.algorithm.max_resamples > 0 && !rewards.iter().any(has_spread) {
+        let message = "needs a reward that judges each completion by itself: before the group is complete, all others are equal";
+        reader.complain_at("algorithm.max_resamples", message);
+    }
     let Some(name) = &config.eval.reward else {
         return;
     };
@@ -109,19 +111,16 @@ fn check_environment(config: &RunConfig, reader: &mut Reader) {
         let message = "the program of [environment] gives the reward: leave one of them out";
         reader.complain_at("reward", message);
     }
-    reader.demand(
-        "eval.reward",
-        config.eval.reward.as_deref() == Some(ENVIRONMENT_REWARD),
-        format!("with an [environment] it can only be {ENVIRONMENT_REWARD:?}"),
-    );
-    reader.demand(
-        "algorithm.multi_objective_aggregation",
-        config.algorithm.multi_objective_aggregation == RewardAggregation::SumThenNormalize,
-        "needs several [[reward]], and the program of [environment] gives a single one",
-    );
-    reader.demand(
-        "data.pass_rate",
-        config.data.pass_rate.is_none(),
-        "isn't possible with an [environment]",
-    );
+    if config.eval.reward.as_deref() != Some(ENVIRONMENT_REWARD) {
+        let message = format!("with an [environment] it can only be {ENVIRONMENT_REWARD:?}");
+        reader.complain_at("eval.reward", message);
+    }
+    if config.algorithm.multi_objective_aggregation != RewardAggregation::SumThenNormalize {
+        let message =
+            "needs several [[reward]], and the program of [environment] gives a single one";
+        reader.complain_at("algorithm.multi_objective_aggregation", message);
+    }
+    if config.data.pass_rate.is_some() {
+        reader.complain_at("data.pass_rate", "isn't possible with an [environment]");
+    }
 }

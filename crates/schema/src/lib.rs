@@ -16,7 +16,7 @@ mod values;
 pub use arguments::Arguments;
 pub use ranges::{POSITIVE, Ranged, Rule, in_words, outside, positive_to};
 pub use reader::{Finding, Reader, nearest};
-pub use section::{KeyInfo, Reload, Section, SectionInfo, join_doc, key_info};
+pub use section::{KeyInfo, Reload, Section, SectionInfo, join_doc};
 /// What the macros write values with.
 pub use toml;
 pub use values::{FromNode, mistyped};

@@ -1,6 +1,6 @@
 //! Reads values out of the tree, and collects everything that is wrong with them.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, iter::successors};
 
 use crate::{
     FromNode, Rule,
@@ -18,9 +18,7 @@ pub struct Finding {
     pub message: String,
 }
 
-/// Reads sections out of the tree, and collects everything that is wrong with them.
 pub struct Reader {
-    /// Everything that is wrong so far.
     pub findings: Vec<Finding>,
     places: HashMap<String, Place>,
     /// Every section's keys, to point at a key that stands in the wrong section.
@@ -30,7 +28,6 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// `known`: every section's keys; `ours`: our key for what another program calls so.
     pub fn new(
         known: Vec<(&'static str, Vec<&'static str>)>,
         ours: fn(&str) -> Option<&'static str>,
@@ -52,26 +49,11 @@ impl Reader {
         });
     }
 
-    /// [`Reader::complain_at`] where it is not `fine`.
-    pub fn demand(&mut self, path: &str, fine: bool, message: impl Into<String>) {
-        if !fine {
-            self.complain_at(path, message);
-        }
-    }
-
     /// Complains about a key by its path, at the place where it was written; a key that was not
     /// written is looked for in what surrounds it.
     pub fn complain_at(&mut self, path: &str, message: impl Into<String>) {
-        let mut scope = path;
-        let place = loop {
-            if let Some(place) = self.places.get(scope) {
-                break Some(*place);
-            }
-            match scope.rsplit_once('.') {
-                Some((outer, _)) => scope = outer,
-                None => break None,
-            }
-        };
+        let mut scopes = successors(Some(path), |scope| Some(scope.rsplit_once('.')?.0));
+        let place = scopes.find_map(|scope| self.place_of(scope));
         self.complain(path, place, message);
     }
 

@@ -2,14 +2,13 @@
 //! its defaults and its documentation.
 
 use crate::{
-    FromNode, Reader,
+    Reader,
     tree::{Entry, Node},
 };
 
 /// What is known of one key, for documentation and error messages.
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
-    /// The key's name in its section.
     pub name: &'static str,
     /// What it holds, in words.
     pub kind: String,
@@ -25,7 +24,6 @@ pub struct KeyInfo {
     pub may_change: bool,
     /// Who has to load anew when the key changes.
     pub reload: Reload,
-    /// The docstring.
     pub doc: String,
 }
 
@@ -38,10 +36,8 @@ pub enum Reload {
     Both,
 }
 
-/// What is known of one section.
 #[derive(Clone, Debug)]
 pub struct SectionInfo {
-    /// The docstring of the section.
     pub doc: String,
     /// Its keys, in order.
     pub keys: Vec<KeyInfo>,
@@ -49,10 +45,8 @@ pub struct SectionInfo {
 
 /// A table that is a struct here; [`section!`](crate::section) declares one.
 pub trait Section: Sized {
-    /// Names of the keys.
     const KEYS: &'static [&'static str];
 
-    /// What is known of it.
     fn info() -> SectionInfo;
 
     /// Reads its own keys among a table's; `None`: one is missing, which the reader was told.
@@ -70,30 +64,6 @@ pub trait Section: Sized {
             }
         }
         Self::from_entries(entries, path, reader)
-    }
-}
-
-/// What is known of a key, from its declaration.
-pub fn key_info<T: FromNode>(
-    name: &'static str,
-    default: Option<T>,
-    unit: &'static str,
-    range: String,
-    reload: Reload,
-    doc: &[&str],
-) -> KeyInfo {
-    KeyInfo {
-        name,
-        kind: T::kind(),
-        required: default.is_none(),
-        default: default
-            .and_then(|value| value.to_toml())
-            .map(|value| value.to_string()),
-        unit,
-        range,
-        may_change: false,
-        reload,
-        doc: join_doc(doc),
     }
 }
 
@@ -145,14 +115,17 @@ macro_rules! section {
                     doc: $crate::join_doc(&[$($section_doc),*]),
                     keys: vec![$({
                         let default: Option<$type> = $crate::section!(@default $($default)?);
-                        let info = $crate::key_info(
-                            stringify!($field),
-                            default,
-                            concat!($($unit)?),
-                            String::new() $(+ &$crate::in_words::<$type>(&$range))?,
-                            $crate::section!(@reload _usual $(, $reload)?),
-                            &[$($doc),*],
-                        );
+                        let info = $crate::KeyInfo {
+                            name: stringify!($field),
+                            kind: <$type as $crate::FromNode>::kind(),
+                            default: $crate::FromNode::to_toml(&default).map(|toml| toml.to_string()),
+                            required: default.is_none(),
+                            unit: concat!($($unit)?),
+                            range: String::new() $(+ &$crate::in_words::<$type>(&$range))?,
+                            may_change: false,
+                            reload: $crate::section!(@reload _usual $(, $reload)?),
+                            doc: $crate::join_doc(&[$($doc),*]),
+                        };
                         $(let info = $crate::KeyInfo { $resume: true, ..info };)?
                         info
                     }),*],
@@ -200,7 +173,6 @@ macro_rules! choices {
         pub enum $name { $($(#[doc = $doc])* $variant,)* }
 
         impl $name {
-            /// All of them.
             pub const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
 
             /// As the config writes it.

@@ -2,16 +2,18 @@
 
 use std::ops::Range;
 
-use toml::de::{DeTable, DeValue};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
 
 /// Where a key or a value was written.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Place {
-    /// In a file of the config.
     File {
         /// Index of the file: 0 is the one that was named, 1 the one that it extends, and so on.
         file: usize,
-        /// Byte offset into it.
+        /// The offset into the file, in bytes.
         offset: usize,
     },
     /// The override of this index.
@@ -21,25 +23,25 @@ pub enum Place {
 /// A value and where it was written.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// The value.
     pub tree: Tree,
-    /// Where it stands.
     pub place: Place,
 }
 
-/// What a value is.
+impl Node {
+    fn empty_table(place: Place) -> Self {
+        let tree = Tree::Table(Vec::new());
+        Self { tree, place }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub enum Tree {
     Text(String),
-    /// A whole number.
     Integer(i64),
-    /// Any other number.
     Float(f64),
-    /// True or false.
     Bool(bool),
     /// TOML that no key takes (dates), or numbers out of range.
     Other(&'static str),
-    /// A list.
     Array(Vec<Node>),
     /// A table, in no particular order.
     Table(Vec<Entry>),
@@ -51,7 +53,6 @@ pub struct Entry {
     pub key: String,
     /// Where the key stands.
     pub place: Place,
-    /// The value.
     pub node: Node,
 }
 
@@ -144,16 +145,13 @@ fn from_table(table: &DeTable<'_>, place: &dyn Fn(usize) -> Place) -> Tree {
     let entries = table.iter().map(|(key, value)| Entry {
         key: key.get_ref().to_string(),
         place: place(key.span().start),
-        node: Node {
-            tree: from_value(value.get_ref(), place),
-            place: place(value.span().start),
-        },
+        node: from_value(value, place),
     });
     Tree::Table(entries.collect())
 }
 
-fn from_value(value: &DeValue<'_>, place: &dyn Fn(usize) -> Place) -> Tree {
-    match value {
+fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Place) -> Node {
+    let tree = match value.get_ref() {
         DeValue::String(text) => Tree::Text(text.to_string()),
         DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
             .map_or(Tree::Other("a number out of range"), Tree::Integer),
@@ -163,17 +161,13 @@ fn from_value(value: &DeValue<'_>, place: &dyn Fn(usize) -> Place) -> Tree {
             .map_or(Tree::Other("not a number"), Tree::Float),
         DeValue::Boolean(value) => Tree::Bool(*value),
         DeValue::Datetime(_) => Tree::Other("a date"),
-        DeValue::Array(items) => Tree::Array(
-            items
-                .iter()
-                .map(|item| Node {
-                    tree: from_value(item.get_ref(), place),
-                    place: place(item.span().start),
-                })
-                .collect(),
-        ),
+        DeValue::Array(items) => {
+            Tree::Array(items.iter().map(|item| from_value(item, place)).collect())
+        }
         DeValue::Table(table) => from_table(table, place),
-    }
+    };
+    let place = place(value.span().start);
+    Node { tree, place }
 }
 
 /// Lays `section.key=value` over the tree. The value is TOML; what is not (a bare word, a path)
@@ -198,10 +192,7 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
                     ));
                 }
                 if at == items.len() {
-                    items.push(Node {
-                        tree: Tree::Table(Vec::new()),
-                        place,
-                    });
+                    items.push(Node::empty_table(place));
                 }
                 &mut items[at]
             }
@@ -211,10 +202,7 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
                     entries.push(Entry {
                         key: step.to_owned(),
                         place,
-                        node: Node {
-                            tree: Tree::Table(Vec::new()),
-                            place,
-                        },
+                        node: Node::empty_table(place),
                     });
                     entries.len() - 1
                 });
@@ -226,19 +214,17 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
             }
         };
     }
-    *node = Node {
-        tree: set_value(text.trim(), place),
-        place,
-    };
+    *node = set_value(text.trim(), place);
     Ok(())
 }
 
-fn set_value(text: &str, place: Place) -> Tree {
-    let line = format!("value = {text}");
-    let parsed = DeTable::parse(&line).ok();
-    let value = parsed.as_ref().filter(|table| table.get_ref().len() == 1);
-    match value.and_then(|table| table.get_ref().get("value")) {
-        Some(value) => from_value(value.get_ref(), &|_| place),
-        None => Tree::Text(text.to_owned()),
+fn set_value(text: &str, place: Place) -> Node {
+    if let Ok(table) = DeTable::parse(&format!("value = {text}"))
+        && table.get_ref().len() == 1
+        && let Some(value) = table.get_ref().get("value")
+    {
+        return from_value(value, &|_| place);
     }
+    let tree = Tree::Text(text.to_owned());
+    Node { tree, place }
 }

@@ -23,11 +23,8 @@ pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut Reader) -> Op
         Tree::Float(number) => number.to_string(),
         other => other.kind().to_owned(),
     };
-    reader.complain(
-        path,
-        Some(node.place),
-        format!("expected {}, found {found}", T::kind()),
-    );
+    let message = format!("expected {}, found {found}", T::kind());
+    reader.complain(path, Some(node.place), message);
     None
 }
 
@@ -115,12 +112,9 @@ impl<T: FromNode> FromNode for Option<T> {
 
 impl<T: FromNode> FromNode for Vec<T> {
     fn kind() -> String {
-        format!(
-            "a list of {}",
-            T::kind()
-                .trim_start_matches("a ")
-                .trim_start_matches("one of ")
-        )
+        let kind = T::kind();
+        let items = kind.trim_start_matches("a ").trim_start_matches("one of ");
+        format!("a list of {items}")
     }
     fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
         let Tree::Array(items) = &node.tree else {
@@ -135,9 +129,8 @@ impl<T: FromNode> FromNode for Vec<T> {
         read.into_iter().collect()
     }
     fn to_toml(&self) -> Option<toml::Value> {
-        Some(toml::Value::Array(
-            self.iter().filter_map(FromNode::to_toml).collect(),
-        ))
+        let items = self.iter().filter_map(FromNode::to_toml);
+        Some(toml::Value::Array(items.collect()))
     }
 }
 
@@ -149,11 +142,8 @@ impl<T: Section> FromNode for T {
         T::from_node(Some(node), path, reader)
     }
     fn to_toml(&self) -> Option<toml::Value> {
-        let entries = self.entries().into_iter();
-        Some(toml::Value::Table(
-            entries
-                .map(|(key, value)| (key.to_owned(), value))
-                .collect(),
-        ))
+        let owned = |(key, value): (&str, _)| (key.to_owned(), value);
+        let table = self.entries().into_iter().map(owned).collect();
+        Some(toml::Value::Table(table))
     }
 }
