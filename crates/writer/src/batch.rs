@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 use tina_reward::behind_thoughts;
 
-use crate::task::{Example, Kind, NO_FUNCTION, SHOWN, Task, calling};
+use crate::task::{Example, NO_FUNCTION, ProblemKind, SHOWN, Task, calling};
 
 /// How many examples a batch asks for.
 pub(crate) const EXAMPLES: usize = 8;
@@ -60,7 +60,7 @@ impl Flaw {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch<'a> {
     pub(crate) task: &'a Task,
-    pub(crate) kind: &'a Kind,
+    pub(crate) kind: &'a ProblemKind,
     /// Counts the batches of this kind, from 0.
     pub(crate) number: usize,
 }
@@ -73,10 +73,8 @@ impl Batch<'_> {
             let example = json!({"request": example.request(), "answer": example.answer});
             prompt += &format!("\nA real example: {example}");
         }
-        let (people, place) = (
-            PEOPLE[self.number % PEOPLE.len()],
-            PLACES[self.number % PLACES.len()],
-        );
+        let people = PEOPLE[self.number % PEOPLE.len()];
+        let place = PLACES[self.number % PLACES.len()];
         let names: Vec<String> = fields.keys().cloned().collect();
         prompt += &format!(
             "\n\nThe requests are by people {people}. Use the language of the texts above, and names and values that occur in \
@@ -106,15 +104,11 @@ impl Batch<'_> {
         let text = json!({"type": "string"});
         let mut fields = Map::from_iter([("request".to_owned(), text.clone())]);
         let prompt = match self.kind {
-            Kind::Call(function) => return self.calls(function),
-            Kind::NoCall => {
-                let functions = self
-                    .task
-                    .tools
-                    .functions()
-                    .iter()
-                    .map(|tool| &tool["function"]);
-                let line = |one: &Value| {
+            ProblemKind::Call(function) => return self.calls(function),
+            ProblemKind::NoCall => {
+                let functions = self.task.tools.functions().iter();
+                let line = |tool: &Value| {
+                    let one = &tool["function"];
                     format!("{}: {:.200}\n", one["name"], one["description"].to_string())
                 };
                 format!(
@@ -123,13 +117,13 @@ impl Batch<'_> {
                     functions.map(line).collect::<String>()
                 )
             }
-            Kind::Label(label) => format!(
+            ProblemKind::Label(label) => format!(
                 "Texts are sorted by these labels: {}.\nWrite {EXAMPLES} new texts, here called requests, that clearly have \
                  the label {}, without naming it.",
                 self.task.labels().join(", "),
                 json!(label)
             ),
-            Kind::Open => {
+            ProblemKind::Open => {
                 fields.insert("answer".to_owned(), text);
                 format!(
                     "Write {EXAMPLES} new requests like the real examples, each with its right answer in the same form."
@@ -149,12 +143,11 @@ impl Batch<'_> {
             schema = function["parameters"].clone();
         }
         for (name, value) in self.focus(&function["parameters"]) {
-            prompt += &match &value {
-                Some(value) => format!("\nIn each request {name} is {value}."),
-                None => format!("\nMost requests say the {name}."),
-            };
             if let Some(value) = value {
+                prompt += &format!("\nIn each request {name} is {value}.");
                 schema["properties"][name] = json!({"enum": [value]});
+            } else {
+                prompt += &format!("\nMost requests say the {name}.");
             }
         }
         let mut fields = Map::new();
@@ -189,10 +182,8 @@ impl Batch<'_> {
             if !is_required(name) {
                 optional.extend(values.into_iter().map(|value| Some((name.as_str(), value))));
             } else if values.len() > 1 {
-                focus.push((
-                    name.as_str(),
-                    values[(self.number + round) % values.len()].clone(),
-                ));
+                let value = values[(self.number + round) % values.len()].clone();
+                focus.push((name.as_str(), value));
                 round += self.number / values.len();
             }
         }
@@ -228,34 +219,27 @@ impl Batch<'_> {
             let mut arguments = written[key].as_object()?.clone();
             // Models write these for what a request doesn't say.
             arguments.retain(|_, value| !value.is_null() && value != "");
-            let fits = self
-                .task
-                .tools
-                .refusal(self.kind.name(), &arguments)
-                .is_none();
-            fits.then(|| json!({"name": self.kind.name(), "arguments": arguments}))
+            let name = self.kind.name();
+            let fits = self.task.tools.refusal(name, &arguments).is_none();
+            fits.then(|| json!({"name": name, "arguments": arguments}))
         };
         let mut messages = Vec::new();
         let answer = match self.kind {
-            Kind::Call(_) => {
+            ProblemKind::Call(_) => {
                 if let Some(earlier) = user("earlier_request") {
                     let called = calling(vec![call("earlier_arguments")?]);
                     let result = json!({"role": "tool", "tool_call_id": called["tool_calls"][0]["id"], "content": "ok"});
-                    messages = vec![
-                        earlier,
-                        called,
-                        result,
-                        json!({"role": "assistant", "content": "Done."}),
-                    ];
+                    let done = json!({"role": "assistant", "content": "Done."});
+                    messages = vec![earlier, called, result, done];
                 }
                 json!([call("arguments")?]).to_string()
             }
-            Kind::NoCall => NO_FUNCTION.to_owned(),
-            Kind::Label(label) => {
+            ProblemKind::NoCall => NO_FUNCTION.to_owned(),
+            ProblemKind::Label(label) => {
                 let is_other = text("answer").is_some_and(|said| !said.eq_ignore_ascii_case(label));
                 (!is_other).then(|| label.clone())?
             }
-            Kind::Open => match &written["answer"] {
+            ProblemKind::Open => match &written["answer"] {
                 Value::Null | Value::String(_) => text("answer")?.to_owned(),
                 value => value.to_string(),
             },

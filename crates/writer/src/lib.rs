@@ -14,4 +14,4 @@ mod writer;
 
 pub use remote::{Price, Question, RemoteModel, Reply};
 pub use task::Task;
-pub use writer::{Outcome, Writer};
+pub use writer::{Writer, WriterReport};

@@ -29,10 +29,8 @@ impl FromStr for Price {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let number = |text: &str| {
-            text.trim()
-                .parse()
-                .ok()
-                .filter(|usd| (0.0..1e6).contains(usd))
+            let usd: f64 = text.trim().parse().ok()?;
+            (0.0..1e6).contains(&usd).then_some(usd)
         };
         let both = text.split_once(',');
         let both = both.and_then(|(input, output)| number(input).zip(number(output)));
@@ -58,23 +56,20 @@ impl Question {
     /// A problem as a run asks it. `system` is the system message of one that has none.
     pub fn of(problem: &Problem, system: Option<&str>) -> Self {
         let turn = |role: &str, content: &str| json!({"role": role, "content": content});
-        let (mut messages, tools) = match &problem.tool_chat {
-            Some(chat) => (chat.messages.clone(), chat.tools.functions().to_vec()),
-            None => {
-                let earlier = problem
+        let (mut messages, mut tools) = (Vec::new(), Vec::new());
+        if let Some(chat) = &problem.tool_chat {
+            messages.extend_from_slice(&chat.messages);
+            tools.extend_from_slice(chat.tools.functions());
+        } else {
+            messages.extend(
+                problem
                     .earlier
                     .iter()
-                    .map(|one| turn(&one.role, &one.content));
-                (
-                    earlier.chain([turn("user", &problem.prompt)]).collect(),
-                    Vec::new(),
-                )
-            }
-        };
-        if messages
-            .first()
-            .is_some_and(|first| first["role"] != "system")
-        {
+                    .map(|one| turn(&one.role, &one.content)),
+            );
+            messages.push(turn("user", &problem.prompt));
+        }
+        if messages.first().is_some_and(|one| one["role"] != "system") {
             messages.splice(..0, system.map(|text| turn("system", text)));
         }
         Self { messages, tools }
@@ -87,10 +82,8 @@ impl Question {
         let calls = messages
             .iter_mut()
             .filter_map(|one| one.get_mut("tool_calls")?.as_array_mut());
-        for arguments in calls
-            .flatten()
-            .map(|call| &mut call["function"]["arguments"])
-        {
+        for call in calls.flatten() {
+            let arguments = &mut call["function"]["arguments"];
             if !arguments.is_string() {
                 *arguments = arguments.to_string().into();
             }
@@ -136,7 +129,8 @@ impl RemoteModel {
     }
 
     /// The replies to these requests. After an error no more are sent, and the replies end before the first that is missing.
-    pub fn ask_all(&self, requests: &[Value]) -> (Vec<Reply>, Option<String>) {
+    pub fn ask_all(&self, requests: impl Iterator<Item = Value>) -> (Vec<Reply>, Option<String>) {
+        let requests: Vec<Value> = requests.collect();
         let replies: Vec<OnceLock<Reply>> = requests.iter().map(|_| OnceLock::new()).collect();
         let (waiting, error) = (Mutex::new(requests.iter().zip(&replies)), OnceLock::new());
         let next = || {

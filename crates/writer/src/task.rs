@@ -30,7 +30,7 @@ pub struct Task {
 }
 
 /// A question with its right answer.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Example {
     pub(crate) messages: Vec<Value>,
     /// A text, or a list of calls as JSON.
@@ -39,7 +39,7 @@ pub(crate) struct Example {
 
 /// The problems of one kind. Each kind gets its share of all problems.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Kind {
+pub(crate) enum ProblemKind {
     /// Requests for the function with this description.
     Call(Value),
     NoCall,
@@ -48,7 +48,7 @@ pub(crate) enum Kind {
     Open,
 }
 
-impl Kind {
+impl ProblemKind {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Call(function) => function["name"].as_str().unwrap_or_default(),
@@ -131,27 +131,22 @@ impl Task {
     }
 
     /// The kinds of problems, each with its share of `rows`.
-    pub(crate) fn shares(&self, rows: usize) -> Vec<(Kind, usize)> {
-        let calls = self
-            .tools
-            .functions()
-            .iter()
-            .map(|tool| Kind::Call(tool["function"].clone()));
-        let labels = self
-            .labels()
-            .into_iter()
-            .map(|label| Kind::Label(label.to_owned()));
-        let (kinds, without_call): (Vec<Kind>, _) = match self.has_tools() {
-            true => (calls.collect(), rows / WITHOUT_CALL),
-            false => (labels.collect(), 0),
+    pub(crate) fn shares(&self, rows: usize) -> Vec<(ProblemKind, usize)> {
+        let call = |tool: &Value| ProblemKind::Call(tool["function"].clone());
+        let label = |label: &str| ProblemKind::Label(label.to_owned());
+        let (kinds, without_call): (Vec<ProblemKind>, _) = if self.has_tools() {
+            let calls = self.tools.functions().iter().map(call);
+            (calls.collect(), rows / WITHOUT_CALL)
+        } else {
+            (self.labels().into_iter().map(label).collect(), 0)
         };
         if kinds.is_empty() {
-            return vec![(Kind::Open, rows)];
+            return vec![(ProblemKind::Open, rows)];
         }
         let (rest, count) = (rows - without_call, kinds.len());
         let share = |(at, kind)| (kind, rest / count + usize::from(at < rest % count));
         let shares = kinds.into_iter().enumerate().map(share);
-        let shares = shares.chain([(Kind::NoCall, without_call)]);
+        let shares = shares.chain([(ProblemKind::NoCall, without_call)]);
         shares.filter(|(_, share)| *share > 0).collect()
     }
 
@@ -164,11 +159,8 @@ impl Task {
                 rule += &format!(" It is one of: {}.", self.labels().join(", "));
             }
             messages.push(json!({"role": "system", "content": rule}));
-            for shown in self
-                .given
-                .iter()
-                .step_by(self.given.len().div_ceil(SHOWN).max(1))
-            {
+            let every = self.given.len().div_ceil(SHOWN).max(1);
+            for shown in self.given.iter().step_by(every) {
                 messages.push(json!({"role": "user", "content": shown.request()}));
                 messages.push(json!({"role": "assistant", "content": shown.answer}));
             }

@@ -17,7 +17,7 @@ use crate::{
     RemoteModel, Reply, Task,
     batch::{Batch, EXAMPLES, Flaw},
     lines::LineFile,
-    task::{Example, Kind},
+    task::{Example, ProblemKind},
 };
 
 /// A kind is given up after this many batches in a row that brought no problem.
@@ -32,7 +32,7 @@ const ANSWER_TOKENS: usize = 40;
 /// How far the problems of one kind are.
 #[derive(Debug)]
 struct Share {
-    kind: Kind,
+    kind: ProblemKind,
     wanted: usize,
     kept: usize,
     batches: usize,
@@ -40,9 +40,19 @@ struct Share {
     fruitful: usize,
 }
 
+impl Share {
+    fn lacking(&self) -> usize {
+        self.wanted - self.kept
+    }
+
+    fn is_open(&self) -> bool {
+        self.lacking() > 0 && self.batches < self.fruitful + VAIN_BATCHES
+    }
+}
+
 /// What a writer has done, in all its starts together.
 #[derive(Clone, Debug, Default)]
-pub struct Outcome {
+pub struct WriterReport {
     pub kept: usize,
     pub input_tokens: u64,
     pub output_tokens: u64,
@@ -53,11 +63,22 @@ pub struct Outcome {
     left_out: BTreeMap<Flaw, usize>,
 }
 
-impl Outcome {
+impl WriterReport {
     /// What was left out, and why.
     pub fn left_out(&self) -> Vec<String> {
         let line = |(flaw, count): (&Flaw, _)| format!("{count} {}", flaw.as_str());
         self.left_out.iter().map(line).collect()
+    }
+
+    fn leave_out(&mut self, flaw: Flaw) {
+        *self.left_out.entry(flaw).or_default() += 1;
+    }
+
+    fn count(&mut self, replies: &[Reply]) {
+        for reply in replies {
+            self.input_tokens += reply.input_tokens;
+            self.output_tokens += reply.output_tokens;
+        }
     }
 }
 
@@ -74,7 +95,7 @@ pub struct Writer {
     /// Has the key of each problem that was ever added to the file, so that none comes back that a person has corrected.
     added_file: LineFile,
     added: HashSet<String>,
-    outcome: Outcome,
+    report: WriterReport,
 }
 
 impl Writer {
@@ -117,7 +138,7 @@ impl Writer {
             seen: task.given.iter().map(Example::key).collect(),
             problems: LineFile::open::<Value>(file)?.0,
             added: added.into_iter().collect(),
-            outcome: Outcome::default(),
+            report: WriterReport::default(),
             task,
             model,
             slots,
@@ -129,11 +150,7 @@ impl Writer {
     /// About how many tokens the model will read and write, if a fifth of its examples is left out.
     pub fn estimate(&self) -> (u64, u64) {
         let tokens = |value: &Value| value.to_string().len() / TOKEN_BYTES;
-        let empty = Example {
-            messages: Vec::new(),
-            answer: String::new(),
-        };
-        let check = tokens(&self.task.question(&empty).request(0)) + EXAMPLE_TOKENS;
+        let check = tokens(&self.task.question(&Example::default()).request(0)) + EXAMPLE_TOKENS;
         let (mut input, mut output) = (0, 0);
         for Share { kind, wanted, .. } in &self.shares {
             let examples = wanted * 5 / 4;
@@ -150,18 +167,18 @@ impl Writer {
     }
 
     /// Writes until each kind has its share or is given up. `progress` gets the number of problems after each round.
-    pub fn run(mut self, progress: impl Fn(usize)) -> Outcome {
+    pub fn run(mut self, progress: impl Fn(usize)) -> WriterReport {
         let ended = self.rounds(progress);
         let wanted: usize = self.shares.iter().map(|share| share.wanted).sum();
-        let is_poor = 2 * self.outcome.kept < wanted;
+        let is_poor = 2 * self.report.kept < wanted;
         let poor = is_poor.then(|| "too little of what it writes can be used".to_owned());
         let short = self.shares.iter().filter(|share| share.kept < share.wanted);
         let short =
             short.map(|share| format!("{} {} of {}", share.kind.name(), share.kept, share.wanted));
-        Outcome {
+        WriterReport {
             failure: ended.err().or(poor),
             short: short.collect(),
-            ..self.outcome
+            ..self.report
         }
     }
 
@@ -172,33 +189,27 @@ impl Writer {
         loop {
             let batches = self.next_batches();
             let asked: usize = self.shares.iter().map(|share| share.batches).sum();
-            if batches.is_empty() || self.outcome.kept == 0 && asked >= FIRST_BATCHES {
+            if batches.is_empty() || self.report.kept == 0 && asked >= FIRST_BATCHES {
                 return Ok(());
             }
             let examples = self.write(&batches)?;
             self.check(examples)?;
-            progress(self.outcome.kept);
+            progress(self.report.kept);
         }
     }
 
     /// The batches of the next round, each as the place of its share and its number. A round has work for all slots.
     fn next_batches(&self) -> Vec<(usize, usize)> {
-        let is_open = |share: &&Share| {
-            share.kept < share.wanted && share.batches < share.fruitful + VAIN_BATCHES
-        };
-        let each = self
-            .slots
-            .div_ceil(self.shares.iter().filter(is_open).count().max(1));
-        let open = self
-            .shares
-            .iter()
-            .enumerate()
-            .filter(|(_, share)| is_open(share));
-        let batches = open.flat_map(|(at, share)| {
-            let count = (share.wanted - share.kept).div_ceil(EXAMPLES).min(each);
-            (share.batches..share.batches + count).map(move |number| (at, number))
-        });
-        batches.collect()
+        let open_shares = self.shares.iter().filter(|share| share.is_open()).count();
+        let each = self.slots.div_ceil(open_shares.max(1));
+        let mut batches = Vec::new();
+        for (at, share) in self.shares.iter().enumerate() {
+            if share.is_open() {
+                let count = share.lacking().div_ceil(EXAMPLES).min(each);
+                batches.extend((share.batches..share.batches + count).map(|number| (at, number)));
+            }
+        }
+        batches
     }
 
     /// Asks for batches. Returns the examples that are new and fit their schemas, each with the place of its share.
@@ -208,26 +219,22 @@ impl Writer {
             kind: &self.shares[at].kind,
             number,
         };
-        let requests: Vec<Value> = numbers
+        let requests = numbers
             .iter()
-            .map(|one| batch(one).request(self.max_tokens))
-            .collect();
-        let (replies, error) = self.model.ask_all(&requests);
-        let read = numbers
-            .iter()
-            .zip(&replies)
-            .map(|(one, reply)| (one.0, batch(one).read(&reply.text)));
-        let read: Vec<_> = read.collect();
-        self.count(&replies);
+            .map(|one| batch(one).request(self.max_tokens));
+        let (replies, error) = self.model.ask_all(requests);
+        self.report.count(&replies);
         error.map_or(Ok(()), Err)?;
+        let read = |(one, reply): (&(usize, usize), Reply)| (one.0, batch(one).read(&reply.text));
+        let read: Vec<_> = numbers.iter().zip(replies).map(read).collect();
         let mut new = Vec::new();
         for (at, examples) in read {
             self.shares[at].batches += 1;
             for example in examples {
                 match example {
                     Ok(example) if self.seen.insert(example.key()) => new.push((at, example)),
-                    Ok(_) => self.leave_out(Flaw::Repeated),
-                    Err(flaw) => self.leave_out(flaw),
+                    Ok(_) => self.report.leave_out(Flaw::Repeated),
+                    Err(flaw) => self.report.leave_out(flaw),
                 }
             }
         }
@@ -237,12 +244,8 @@ impl Writer {
     /// Asks examples again without their answers, and keeps those that get the same one. It asks no more than are lacking.
     fn check(&mut self, mut waiting: Vec<(usize, Example)>) -> Result<(), String> {
         while !waiting.is_empty() {
-            waiting.retain(|(at, _)| self.shares[*at].kept < self.shares[*at].wanted);
-            let mut lacking: Vec<usize> = self
-                .shares
-                .iter()
-                .map(|share| share.wanted - share.kept)
-                .collect();
+            waiting.retain(|(at, _)| self.shares[*at].lacking() > 0);
+            let mut lacking: Vec<usize> = self.shares.iter().map(Share::lacking).collect();
             let asked = waiting.extract_if(.., |(at, _)| {
                 let is_needed = lacking[*at] > 0;
                 lacking[*at] -= usize::from(is_needed);
@@ -252,19 +255,17 @@ impl Writer {
             let request = |(_, example): &(usize, Example)| {
                 self.task.question(example).request(self.max_tokens)
             };
-            let (replies, error) = self
-                .model
-                .ask_all(&asked.iter().map(request).collect::<Vec<_>>());
-            self.count(&replies);
+            let (replies, error) = self.model.ask_all(asked.iter().map(request));
+            self.report.count(&replies);
             for ((at, example), reply) in asked.iter().zip(&replies) {
                 if !self.task.agrees(example, &reply.text) {
-                    self.leave_out(Flaw::Disputed);
+                    self.report.leave_out(Flaw::Disputed);
                     continue;
                 }
                 self.add(example)?;
                 let share = &mut self.shares[*at];
                 (share.kept, share.fruitful) = (share.kept + 1, share.batches);
-                self.outcome.kept += 1;
+                self.report.kept += 1;
             }
             error.map_or(Ok(()), Err)?;
         }
@@ -278,16 +279,5 @@ impl Writer {
             self.added_file.append(&example.key().into())?;
         }
         Ok(())
-    }
-
-    fn leave_out(&mut self, flaw: Flaw) {
-        *self.outcome.left_out.entry(flaw).or_default() += 1;
-    }
-
-    fn count(&mut self, replies: &[Reply]) {
-        for reply in replies {
-            self.outcome.input_tokens += reply.input_tokens;
-            self.outcome.output_tokens += reply.output_tokens;
-        }
     }
 }

@@ -65,22 +65,18 @@ impl Rival {
         let Some(url) = &args.against else {
             return Ok(None);
         };
-        let reward = config.reward.get(config.eval_reward());
         let judge = match own_rewards {
-            true => reward.and_then(|reward| reward.kind.rule().judge()),
+            true => config.eval_judge().filter(|_| !config.has_environment()),
             false => Some(Judge::Answer),
         };
-        let judge = judge.filter(|_| !own_rewards || !config.has_environment()).ok_or(
+        let judge = judge.ok_or(
             "--against: the run's evaluations (eval.reward) must compare with right answers, as accuracy and tool_call do",
         )?;
-        let server = OpenAiServer::new(
-            url,
-            args.against_model.as_deref(),
-            args.against_key_env.as_deref(),
-        )
-        .map_err(|error| format!("--against-key-env: {error}"))?;
+        let model = args.against_model.as_deref();
+        let server = OpenAiServer::new(url, model, args.against_key_env.as_deref())
+            .map_err(|error| format!("--against-key-env: {error}"))?;
         Ok(Some(Self {
-            name: args.against_model.as_ref().unwrap_or(url).clone(),
+            name: model.unwrap_or(url).to_owned(),
             server: server.with_patience(PATIENCE),
             price: args.against_price,
             judge,
@@ -92,25 +88,19 @@ impl Rival {
         let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
         let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
         let results = |suite: &SuiteProblems| {
-            let requests: Vec<_> = questions(suite)
-                .map(|one| one.request(max_tokens))
-                .collect();
-            let (replies, error) = model.ask_all(&requests);
+            let requests = questions(suite).map(|one| one.request(max_tokens));
+            let (replies, error) = model.ask_all(requests);
             if let Some(error) = error {
                 return Err(format!(
                     "--against: {error}. The same command goes on where it was"
                 ));
             }
-            let right = suite
-                .problems
-                .iter()
-                .zip(&replies)
-                .map(|((problem, _), reply)| {
-                    let judged = self
-                        .judge
-                        .explain(&problem.answer, &reply.text, &problem.prompt);
-                    f64::from(judged.outcome.verdict() == Some(true))
-                });
+            let mut right = Vec::new();
+            for ((problem, _), reply) in suite.problems.iter().zip(&replies) {
+                let (gold, prompt) = (&problem.answer, &problem.prompt);
+                let judged = self.judge.explain(gold, &reply.text, prompt);
+                right.push(f64::from(judged.outcome.verdict() == Some(true)));
+            }
             let mean = |of: &dyn Fn(&Reply) -> f64| {
                 replies.iter().map(of).sum::<f64>() / replies.len().max(1) as f64
             };
@@ -119,7 +109,7 @@ impl Rival {
             Ok(Results {
                 model: self.name.clone(),
                 suite: suite.name.clone(),
-                pass_at_1: mean_share(&right.collect::<Vec<_>>()),
+                pass_at_1: mean_share(&right),
                 ms_per_answer: 1000.0 * mean(&|reply| reply.seconds),
                 usd_per_thousand: self.price.map(|price| 1000.0 * usd(price)),
             })

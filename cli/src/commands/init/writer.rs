@@ -81,30 +81,17 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         None => (task_of_rows(args)?, args.tools.clone()),
     };
     let [question, answer] = task.fields().map(|field| Some(field.to_owned()));
-    let server = OpenAiServer::new(
-        url,
-        own.writer_model.as_deref(),
-        own.writer_key_env.as_deref(),
-    )
-    .map_err(|error| format!("--writer-key-env: {error}"))?
-    .with_patience(Duration::from_secs(own.writer_timeout.into()));
-    let (file, rows) = (&own.writer_out, own.writer_rows.get());
-    let writer = Writer::open(
-        task,
-        server,
-        file,
-        rows,
-        own.writer_slots.get(),
-        own.writer_max_tokens,
-    )?;
+    let (model, key_env) = (own.writer_model.as_deref(), own.writer_key_env.as_deref());
+    let server = OpenAiServer::new(url, model, key_env)
+        .map_err(|error| format!("--writer-key-env: {error}"))?
+        .with_patience(Duration::from_secs(own.writer_timeout.into()));
+    let file = &own.writer_out;
+    let (rows, slots) = (own.writer_rows.get(), own.writer_slots.get());
+    let writer = Writer::open(task, server, file, rows, slots, own.writer_max_tokens)?;
     let cost = |input: u64, output: u64| {
-        let usd = own
-            .writer_price
-            .map_or(0.0, |price| price.usd(input, output));
-        format!(
-            "{input} tokens to read and {output} to write{}",
-            words::cost(", ", usd)
-        )
+        let usd = own.writer_price.map(|price| price.usd(input, output));
+        let usd = words::cost(", ", usd.unwrap_or(0.0));
+        format!("{input} tokens to read and {output} to write{usd}")
     };
     let (input, output) = writer.estimate();
     println!(
@@ -112,22 +99,22 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         file.display(),
         cost(input, output)
     );
-    let outcome = writer.run(|kept| println!("{kept} of {rows}"));
+    let report = writer.run(|kept| println!("{kept} of {rows}"));
     println!(
         "{} has {} problems by the writer. That took {}",
         file.display(),
-        outcome.kept,
-        cost(outcome.input_tokens, outcome.output_tokens)
+        report.kept,
+        cost(report.input_tokens, report.output_tokens)
     );
     for (what, items) in [
-        ("Left out", outcome.left_out()),
-        ("Less than their share", outcome.short),
+        ("Left out", report.left_out()),
+        ("Less than their share", report.short),
     ] {
         if !items.is_empty() {
             println!("{what}: {}", items.join("; "));
         }
     }
-    if let Some(failure) = outcome.failure {
+    if let Some(failure) = report.failure {
         return Err(stopped(&failure, file).into());
     }
     Ok(Args {
@@ -144,17 +131,11 @@ fn task_of_rows(args: &Args) -> Result<Task, Failure> {
     let columns = Columns::of(args, &source)?;
     let problems = draft::read(args, &source, &columns)?.problems;
     if problems.is_empty() {
-        return Err(format!(
-            "{}: there are neither functions nor problems in it",
-            args.problems
-        )
-        .into());
+        let file = &args.problems;
+        return Err(format!("{file}: there are neither functions nor problems in it").into());
     }
-    Ok(Task::of_rows(
-        &problems,
-        [&columns.question, &columns.answer],
-        args.tools.is_some(),
-    ))
+    let fields = [columns.question.as_str(), &columns.answer];
+    Ok(Task::of_rows(&problems, fields, args.tools.is_some()))
 }
 
 fn stopped(failure: &str, file: &Path) -> String {
