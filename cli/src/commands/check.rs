@@ -50,9 +50,13 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    fn completion_tokens(&self, config: &RunConfig) -> usize {
+    fn gpu_run(&self, config: RunConfig) -> Result<GpuRun, Failure> {
         let longest = config.max_tokens() as usize;
-        self.completion_tokens.unwrap_or(longest)
+        let lengths = Lengths {
+            prompt: self.prompt_tokens,
+            completion: self.completion_tokens.unwrap_or(longest),
+        };
+        GpuRun::open(config, lengths)
     }
 }
 
@@ -93,13 +97,12 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 
 /// The memory that a run takes on its GPUs, as comments of a config: on those here, or else on the usual ones.
 fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
-    let completion = args.completion_tokens(&config);
-    let run = GpuRun::open(config, args.prompt_tokens)?;
+    let run = args.gpu_run(config)?;
     let mut lines = Vec::new();
     for device in gpus(&run.config) {
         let found = match parse_device(device).ok().and_then(|gpu| gpu_bytes(&gpu)) {
-            Some(bytes) => format!("{device}  {}", run.verdict(device, completion, bytes)?),
-            None => run.table(device, completion)?,
+            Some(bytes) => format!("{device}  {}", run.verdict(device, bytes)?),
+            None => run.table(device)?,
         };
         lines.extend(found.lines().map(|line| format!("# {line}")));
     }
@@ -130,44 +133,32 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = load_config(path, &args.sets)?;
     // Roles on a CPU are planned as if they were on the first GPU.
-    let workers = config.rollout.workers.iter_mut();
-    for device in workers
-        .map(|worker| &mut worker.device)
-        .chain([&mut config.learner.device])
-    {
-        *device = device.replace("cpu", "cuda:0");
+    config.learner.device = config.learner.device.replace("cpu", "cuda:0");
+    for worker in &mut config.rollout.workers {
+        worker.device = worker.device.replace("cpu", "cuda:0");
     }
-    let completion = args.completion_tokens(&config);
-    let run = GpuRun::open(config, args.prompt_tokens)?;
-    let lengths = Lengths {
-        prompt: args.prompt_tokens,
-        completion,
-    };
+    let run = args.gpu_run(config)?.on_gpus_of(kind.memory as usize);
     let name = match kind.name {
         Some(name) => name.to_owned(),
         None => format!("{:.0} GB", kind.memory / 1e9),
     };
     println!(
         "Estimate for GPUs like {name}, with prompts of {} and completions of {} tokens (not verified on a GPU):",
-        lengths.prompt, lengths.completion
+        run.lengths.prompt, run.lengths.completion
     );
-    let run = run.on_gpus_of(kind.memory as usize, completion);
     let mut fits = true;
     for device in gpus(&run.config) {
-        println!(
-            "{device}   {}",
-            run.verdict(device, completion, kind.memory)?
-        );
-        fits &= run.plan(device, completion)?.least() <= kind.memory as usize;
+        println!("{device}   {}", run.verdict(device, kind.memory)?);
+        fits &= run.plan(device)?.least() <= kind.memory as usize;
     }
     let Some(speed) = kind.speed.filter(|_| fits) else {
         return Ok(());
     };
     let sequences = |device: &str| {
-        let plan = run.plan(device, completion);
+        let plan = run.plan(device);
         plan.map_or(1, |plan| plan.sequences(kind.memory as usize))
     };
-    let found = Forecast::new(&run.config, &run.model, speed, lengths, sequences);
+    let found = Forecast::new(&run.config, &run.model, speed, run.lengths, sequences);
     let step = found.sampling + found.learning;
     println!(
         "a step   {step:.2} s: sampling {:.2}, learning {:.2} (at least {:.2})",

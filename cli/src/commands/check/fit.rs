@@ -5,6 +5,7 @@ use tina_coordinator::widest_that_fits;
 use tina_model::{BlockFormat, Dtype, ModelConfig, ModelError, ModelSource, open_text};
 use tina_trainer::gpu_plan::GpuPlan;
 
+use super::forecast::Lengths;
 use crate::Failure;
 
 /// The usual sizes of GPUs, in GB.
@@ -15,13 +16,13 @@ const SHORTEST: usize = 128;
 const SMALL_RANK: u32 = 8;
 
 /// A run with the shapes of its models.
+#[derive(Clone)]
 pub(super) struct GpuRun {
     pub(super) config: RunConfig,
     pub(super) model: ModelConfig,
     /// The model that the learner loads beside its own, if there is one.
     teacher: Option<ModelConfig>,
-    /// The length of the longest prompt.
-    prompt: usize,
+    pub(super) lengths: Lengths,
 }
 
 /// The GPUs that a run uses.
@@ -37,7 +38,7 @@ pub(super) fn gpus(config: &RunConfig) -> Vec<&str> {
 
 impl GpuRun {
     /// Opens the shapes of the run's models.
-    pub(super) fn open(config: RunConfig, prompt: usize) -> Result<Self, Failure> {
+    pub(super) fn open(config: RunConfig, lengths: Lengths) -> Result<Self, Failure> {
         let shape = |source: &str| -> Result<ModelConfig, Failure> {
             let source: ModelSource = source.parse()?;
             Ok(open_text(&source)?.config)
@@ -49,110 +50,83 @@ impl GpuRun {
             config,
             model,
             teacher,
-            prompt,
+            lengths,
         })
     }
 
     /// The same run with the type of weights that it takes on GPUs of `total` bytes. If it fits with none, this is the one that
     /// takes the least memory.
-    pub(super) fn on_gpus_of(&self, total: usize, completion: usize) -> Self {
-        let (mut config, longest) = (self.config.clone(), self.prompt + completion);
-        if config.model.dtype == Dtype::Auto {
-            let gpus: Vec<(&str, usize)> = gpus(&self.config)
-                .into_iter()
-                .map(|device| (device, total))
-                .collect();
-            let widest = widest_that_fits(&config, &self.model, longest, &gpus);
-            config.model.dtype = widest.unwrap_or(Dtype::Blocks(BlockFormat::Q4_0));
+    pub(super) fn on_gpus_of(&self, total: usize) -> Self {
+        let mut run = self.clone();
+        if run.config.model.dtype == Dtype::Auto {
+            let with_size = |device| (device, total);
+            let gpus: Vec<_> = gpus(&self.config).into_iter().map(with_size).collect();
+            let widest = widest_that_fits(&self.config, &self.model, self.longest(), &gpus);
+            run.config.model.dtype = widest.unwrap_or(Dtype::Blocks(BlockFormat::Q4_0));
         }
-        Self {
-            config,
-            model: self.model.clone(),
-            teacher: self.teacher.clone(),
-            prompt: self.prompt,
-        }
+        run
     }
 
-    /// The memory of the roles on a device, with completions of `completion` tokens.
-    pub(super) fn plan(&self, device: &str, completion: usize) -> Result<GpuPlan, ModelError> {
-        self.plan_with(&self.config, device, completion)
+    /// The tokens of a prompt with its completion.
+    fn longest(&self) -> usize {
+        self.lengths.prompt + self.lengths.completion
     }
 
-    fn plan_with(
-        &self,
-        config: &RunConfig,
-        device: &str,
-        completion: usize,
-    ) -> Result<GpuPlan, ModelError> {
-        let plan = GpuPlan::new(config, &self.model, device, self.prompt + completion)?;
+    /// The memory of the roles on a device.
+    pub(super) fn plan(&self, device: &str) -> Result<GpuPlan, ModelError> {
+        let plan = GpuPlan::new(&self.config, &self.model, device, self.longest())?;
         match &self.teacher {
-            Some(teacher) if config.learner.device == device => {
-                plan.with_model(teacher, config.model.dtype)
+            Some(teacher) if self.config.learner.device == device => {
+                plan.with_model(teacher, self.config.model.dtype)
             }
             _ => Ok(plan),
         }
     }
 
     /// Says what the roles on a device can do with `total` bytes, or which keys make them fit.
-    pub(super) fn verdict(
-        &self,
-        device: &str,
-        completion: usize,
-        total: f64,
-    ) -> Result<String, ModelError> {
+    pub(super) fn verdict(&self, device: &str, total: f64) -> Result<String, ModelError> {
         let bytes = total as usize;
-        let run = self.on_gpus_of(bytes, completion);
-        let plan = run.plan(device, completion)?;
+        let run = self.on_gpus_of(bytes);
+        let plan = run.plan(device)?;
         if plan.least() <= bytes {
             return Ok(format!("fits: {}", run.fits(&plan, bytes)));
         }
-        let gb = |bytes: f64| bytes / 1e9;
-        let help = match run.remedy(device, completion, bytes)? {
+        let help = match run.remedy(device, bytes)? {
             Some(keys) => format!("fits with {keys}"),
             None => "take a smaller model".to_owned(),
         };
+        let (least_gb, total_gb) = (plan.least() as f64 / 1e9, total / 1e9);
         Ok(format!(
-            "doesn't fit: it takes at least {:.1} GB of {:.1}; {help}",
-            gb(plan.least() as f64),
-            gb(total)
+            "doesn't fit: it takes at least {least_gb:.1} GB of {total_gb:.1}; {help}"
         ))
     }
 
     /// The changes of the config that make a device's roles fit. Completions get shorter only if nothing else helps.
-    fn remedy(
-        &self,
-        device: &str,
-        completion: usize,
-        total: usize,
-    ) -> Result<Option<String>, ModelError> {
-        let mut tokens = completion;
+    fn remedy(&self, device: &str, total: usize) -> Result<Option<String>, ModelError> {
+        // Each of these is tried on top of those before it.
+        let savings: [fn(&mut Self); 4] = [
+            |_| {},
+            |run| {
+                let tokens = run.config.micro_batch_tokens().min(run.longest() as u32);
+                run.config.learner.micro_batch_tokens = Some(tokens);
+            },
+            |run| {
+                run.config.rollout.share_model = true;
+                run.config.algorithm.max_staleness = 0;
+            },
+            |run| run.config.lora.rank = run.config.lora.rank.min(SMALL_RANK),
+        ];
+        let mut tokens = self.lengths.completion;
         loop {
-            let steps = [
-                (false, false, u32::MAX),
-                (true, false, u32::MAX),
-                (true, true, u32::MAX),
-                (true, true, SMALL_RANK),
-            ];
-            let types = [self.config.model.dtype, Dtype::Blocks(BlockFormat::Q4_0)];
-            let steps = types
-                .into_iter()
-                .flat_map(|dtype| steps.map(|step| (dtype, step)));
-            for (dtype, (short_passes, in_turns, rank)) in steps {
-                let mut config = self.config.clone();
-                config.model.dtype = dtype;
-                config.lora.rank = config.lora.rank.min(rank);
-                if short_passes {
-                    let longest = (self.prompt + tokens) as u32;
-                    config.learner.micro_batch_tokens =
-                        Some(longest.min(config.micro_batch_tokens()));
-                }
-                if in_turns {
-                    config.rollout.share_model = true;
-                    config.algorithm.max_staleness = 0;
-                }
-                if self.plan_with(&config, device, tokens)?.least() <= total {
-                    let shorter = (tokens < completion).then_some(tokens);
-                    return Ok(Some(self.changes(&config, shorter)));
+            for dtype in [self.config.model.dtype, Dtype::Blocks(BlockFormat::Q4_0)] {
+                let mut run = self.clone();
+                run.config.model.dtype = dtype;
+                run.lengths.completion = tokens;
+                for save in savings {
+                    save(&mut run);
+                    if run.plan(device)?.least() <= total {
+                        return Ok(Some(self.changes_to(&run)));
+                    }
                 }
             }
             tokens /= 2;
@@ -162,41 +136,33 @@ impl GpuRun {
         }
     }
 
-    /// The arguments with which the run gets this config, and completions of `tokens` tokens.
-    fn changes(&self, config: &RunConfig, tokens: Option<usize>) -> String {
-        type Value = fn(&RunConfig) -> String;
-        let keys: [(&str, Value); 5] = [
-            ("model.dtype", |config| {
-                config.model.dtype.as_str().to_owned()
-            }),
-            ("learner.micro_batch_tokens", |config| {
-                config.micro_batch_tokens().to_string()
-            }),
-            ("rollout.share_model", |config| {
-                config.rollout.share_model.to_string()
-            }),
-            ("algorithm.max_staleness", |config| {
-                config.algorithm.max_staleness.to_string()
-            }),
-            ("lora.rank", |config| config.lora.rank.to_string()),
-        ];
-        let changed = keys.into_iter();
-        let changed = changed.filter(|(_, value)| value(&self.config) != value(config));
-        let changed = changed.map(|(key, value)| format!("--set {key}={}", value(config)));
-        let mut changes: Vec<String> = changed.collect();
-        changes.extend(tokens.map(|tokens| format!("--set sampling.max_tokens={tokens}")));
-        changes.join(" ")
+    /// The arguments that make the `other` run of this one.
+    fn changes_to(&self, other: &Self) -> String {
+        let keys = |run: &Self| {
+            let config = &run.config;
+            [
+                format!("model.dtype={}", config.model.dtype.as_str()),
+                format!("learner.micro_batch_tokens={}", config.micro_batch_tokens()),
+                format!("rollout.share_model={}", config.rollout.share_model),
+                format!("algorithm.max_staleness={}", config.algorithm.max_staleness),
+                format!("lora.rank={}", config.lora.rank),
+                format!("sampling.max_tokens={}", run.lengths.completion),
+            ]
+        };
+        let own = keys(self);
+        let changed = keys(other).into_iter().filter(|key| !own.contains(key));
+        let arguments: Vec<String> = changed.map(|key| format!("--set {key}")).collect();
+        arguments.join(" ")
     }
 
     /// Which usual GPUs have room for the roles on a device, a line each. The last one has room for everything.
-    pub(super) fn table(&self, device: &str, completion: usize) -> Result<String, ModelError> {
-        let least = self.on_gpus_of(0, completion);
-        let least = least.plan(device, completion)?.least() as f64;
+    pub(super) fn table(&self, device: &str) -> Result<String, ModelError> {
+        let least = self.on_gpus_of(0).plan(device)?.least() as f64;
         let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);
         for gb in SIZES.into_iter().filter(|gb| gb * 1e9 >= least) {
             let bytes = (gb * 1e9) as usize;
-            let run = self.on_gpus_of(bytes, completion);
-            let plan = run.plan(device, completion)?;
+            let run = self.on_gpus_of(bytes);
+            let plan = run.plan(device)?;
             lines += &format!("\n  {gb:>3} GB  {}", run.fits(&plan, bytes));
             if plan.sequences(bytes) >= plan.slots
                 && plan.layers_kept(bytes).is_none_or(|n| n >= 1.0)
@@ -251,11 +217,16 @@ mod tests {
             "num_hidden_layers": 28, "num_attention_heads": 12, "num_key_value_heads": 2, "hidden_act": "silu",
             "max_position_embeddings": 131_072, "rms_norm_eps": 1e-6, "tie_word_embeddings": true,
         });
+        let config = parse_config(CONFIG, "run.toml", Path::new("/"), sets).unwrap();
+        let lengths = Lengths {
+            prompt: 200,
+            completion: config.max_tokens() as usize,
+        };
         GpuRun {
-            config: parse_config(CONFIG, "run.toml", Path::new("/"), sets).unwrap(),
+            config,
             model: ModelConfig::from_hf_json(&json.to_string()).unwrap(),
             teacher: None,
-            prompt: 200,
+            lengths,
         }
     }
 
@@ -267,11 +238,7 @@ mod tests {
                 format!("algorithm.max_staleness={staleness}"),
                 format!("sampling.max_tokens={tokens}"),
             ];
-            let verdict = |sets: &[String]| {
-                let run = run(sets);
-                let tokens = run.config.max_tokens() as usize;
-                run.verdict("cuda:0", tokens, gb * 1e9).unwrap()
-            };
+            let verdict = |sets: &[String]| run(sets).verdict("cuda:0", gb * 1e9).unwrap();
             let refused = verdict(&sets);
             assert!(refused.starts_with("doesn't fit"), "{refused}");
             let (_, keys) = refused.split_once("fits with").unwrap();
@@ -279,7 +246,7 @@ mod tests {
             sets.extend(keys.map(|key| key.trim().to_owned()));
             assert!(verdict(&sets).starts_with("fits"), "{refused}");
         }
-        let tiny = run(&[]).verdict("cuda:0", 512, 1.5e9).unwrap();
+        let tiny = run(&[]).verdict("cuda:0", 1.5e9).unwrap();
         assert!(tiny.ends_with("take a smaller model"), "{tiny}");
     }
 }

@@ -57,10 +57,8 @@ impl Forecast {
             let slots = worker.slots.unwrap_or(config.rollout.slots) as usize;
             let batch = slots.min(share).min(sequences(&worker.device)).max(1);
             let rounds = share.div_ceil(batch) as f64;
-            sampling = f64::max(
-                sampling,
-                rounds * decoding((model, config.model.dtype), speed, lengths, batch),
-            );
+            let round = decoding(model, config.model.dtype, speed, lengths, batch);
+            sampling = f64::max(sampling, rounds * round);
         }
         Self {
             sampling,
@@ -74,7 +72,8 @@ impl Forecast {
 /// values of each sequence, which is half-way through its completion on average. Prompts are not counted: that takes less
 /// than learning, which computes them too.
 fn decoding(
-    (model, dtype): (&ModelConfig, Dtype),
+    model: &ModelConfig,
+    dtype: Dtype,
     speed: GpuSpeed,
     lengths: Lengths,
     batch: usize,
@@ -164,7 +163,7 @@ mod tests {
             prompt: 1,
             completion: 1,
         };
-        let seconds = |speed, batch| decoding((&model(), Dtype::Bf16), speed, lengths, batch);
+        let seconds = |speed, batch| decoding(&model(), Dtype::Bf16, speed, lengths, batch);
         let gain = |batch| seconds(slow, batch) / seconds(fast, batch);
         assert!((gain(1) - 2.0).abs() < 1e-9);
         assert!((gain(1000) - 1.0).abs() < 1e-9);
