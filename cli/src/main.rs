@@ -4,10 +4,8 @@
 //! - `progress`, `words`, `status_text`: what people read.
 //! - `run`: the subcommands `up` and `coordinator`.
 //! - `policy`: a loaded model for `sample`, `serve` and `logprobs`.
-//! - `certificates`: those of a cluster beyond one machine.
 //! - `connection`, `shutdown`, `logging`: what several commands share.
 
-mod certificates;
 mod commands;
 mod connection;
 mod example;
@@ -81,10 +79,8 @@ enum Command {
     Verify(verify::Args),
     /// Run only the coordinator; the learner and the rollout workers join with their own commands
     Coordinator(RunArgs),
-    #[command(name = "rollout-worker")]
     RolloutWorker(rollout_worker::Args),
     Learner(learner::Args),
-    #[command(name = "learner-rank")]
     LearnerRank(learner_rank::Args),
     Certs(certs::Args),
     Token(token::Args),

@@ -186,18 +186,13 @@ impl Progress {
 
 /// What goes on now, in one line.
 fn now(status: &v1::RunStatus) -> String {
-    let mut text = words::phase(status);
-    if status.phase_total > 0 {
-        text += &format!(" {}/{}", status.phase_done, status.phase_total);
-    }
+    let mut text = words::phase_progress(status);
     let rates = status.workers.iter().map(|worker| worker.tokens_per_second);
     let rate: f64 = rates.sum();
     if rate > 0.0 {
         text += &format!("  {rate:.0} tok/s");
     }
-    if status.remaining_seconds > 0.0 {
-        text += &format!("  {} left", words::clock(status.remaining_seconds));
-    }
+    text += &words::time_left("  ", status.remaining_seconds);
     text += &words::cost("  ", status.cost_usd);
     if !status.message.is_empty() {
         text += &format!("  {}", status.message);

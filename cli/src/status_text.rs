@@ -1,6 +1,6 @@
 //! A run's status as a page for people, and as JSON for programs.
 
-use std::{fmt::Write as _, path::Path};
+use std::path::Path;
 
 use serde_json::Value;
 use tina_proto::v1;
@@ -10,73 +10,57 @@ use crate::words;
 
 /// Everything that a person may want to know, a few lines.
 pub(crate) fn page(status: &v1::RunStatus) -> String {
-    let mut text = String::new();
+    let mut lines = Vec::new();
     // Who names no run sees whose status this is.
     if let Some(name) = Path::new(&status.run_dir).file_name() {
-        let _ = writeln!(text, "run {}, {}", name.display(), status.run_dir);
+        lines.push(format!("run {}, {}", name.display(), status.run_dir));
     }
-    let progress = match status.phase_total {
-        0 => String::new(),
-        total => format!(" {}/{total}", status.phase_done),
-    };
-    let _ = writeln!(
-        text,
-        "{}: {}{progress}, step {}/{}, policy {}",
+    lines.push(format!(
+        "{}: {}, step {}/{}, policy {}",
         status.run_id,
-        words::phase(status),
+        words::phase_progress(status),
         status.step,
         status.steps,
         words::version(status.version.as_ref()),
-    );
-    let remaining = match status.remaining_seconds {
-        left if left > 0.0 => format!(", {} left", words::clock(left)),
-        _ => String::new(),
-    };
-    let _ = writeln!(
-        text,
+    ));
+    let remaining = words::time_left(", ", status.remaining_seconds);
+    lines.push(format!(
         "{} elapsed{remaining}{}, {} tokens sampled, {} trained on",
         words::clock(status.elapsed_seconds),
         words::cost(", ", status.cost_usd),
         status.tokens_sampled,
         status.tokens_trained,
-    );
+    ));
     if !status.error.is_empty() {
-        let _ = writeln!(text, "failed: {}", status.error);
+        lines.push(format!("failed: {}", status.error));
     } else if !status.message.is_empty() {
-        let _ = writeln!(text, "{}", status.message);
+        lines.push(status.message.clone());
     }
-    for warning in &status.warnings {
-        let _ = writeln!(text, "warning {warning}");
-    }
-    for note in &status.notes {
-        let _ = writeln!(text, "note: {note}");
-    }
-    write_roles(&mut text, status);
+    lines.extend(status.warnings.iter().map(|text| format!("warning {text}")));
+    lines.extend(status.notes.iter().map(|text| format!("note: {text}")));
+    add_roles(&mut lines, status);
     if let Some(queues) = &status.queues {
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "queues: {} groups waiting, {} samples in flight, {} groups complete",
             queues.groups_waiting, queues.samples_in_flight, queues.groups_complete
-        );
+        ));
     }
-    let _ = writeln!(
-        text,
+    lines.push(format!(
         "idle: learner {} (waiting for batches), workers {} (waiting for the learner); coordinator busy for \
          {:.2} s",
         words::clock(status.learner_wait_seconds),
         words::clock(status.rollout_wait_seconds),
         status.coordinator_seconds,
-    );
-    write_steps(&mut text, status);
-    text
+    ));
+    add_steps(&mut lines, status);
+    lines.join("\n") + "\n"
 }
 
 /// A line for each worker, and one for the learner.
-fn write_roles(text: &mut String, status: &v1::RunStatus) {
+fn add_roles(lines: &mut Vec<String>, status: &v1::RunStatus) {
     for worker in &status.workers {
         let device = worker.device.clone().unwrap_or_default();
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "worker {} ({}): {}, {} {}, {}/{} slots, {}{:.0} tok/s, policy {}, last heartbeat {:.1} s ago",
             worker.worker_id,
             worker.address,
@@ -89,12 +73,11 @@ fn write_roles(text: &mut String, status: &v1::RunStatus) {
             worker.tokens_per_second,
             words::version(worker.version.as_ref()),
             worker.seconds_since_heartbeat,
-        );
+        ));
     }
     if let Some(learner) = &status.learner {
         let device = learner.device.clone().unwrap_or_default();
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "learner {} ({}): {} {}/{}, {} {}, policy {}, {} of {} parameters trainable, last heartbeat {:.1} s \
              ago",
             learner.learner_id,
@@ -108,38 +91,33 @@ fn write_roles(text: &mut String, status: &v1::RunStatus) {
             learner.trainable_parameters,
             learner.model_parameters,
             learner.seconds_since_heartbeat,
-        );
+        ));
     }
 }
 
 /// The rewards so far, the last step and the evaluations.
-fn write_steps(text: &mut String, status: &v1::RunStatus) {
+fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
     let sampled = status.tail.iter().filter(|step| has_completions(step));
     let sampled: Vec<&v1::StepRecord> = sampled.collect();
     if let [first, .., last] = *sampled {
         let rewards: Vec<f64> = sampled.iter().map(|step| step.reward_mean).collect();
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "reward {} {:.3} (step {}) to {:.3} (step {})",
             words::curve(&rewards),
             first.reward_mean,
             first.step,
             last.reward_mean,
             last.step
-        );
+        ));
     }
     if let Some(last) = status.tail.last() {
-        let _ = writeln!(text, "{}", words::step(last, status.steps, 0.0));
-        if let Some(metrics) = &last.learner {
-            let _ = writeln!(text, "{}", words::log_prob_difference(metrics));
-        }
+        lines.push(words::step(last, status.steps, 0.0));
+        lines.extend(last.learner.as_ref().map(words::log_prob_difference));
     }
-    for eval in &status.evals {
-        let _ = writeln!(text, "{}", words::evaluation(eval));
-    }
+    lines.extend(status.evals.iter().map(words::evaluation));
     let labels = status.evals.last().map(|eval| &*eval.labels);
     if let Some(labels) = labels_text(labels.unwrap_or_default()) {
-        let _ = writeln!(text, "right for each label: {labels}");
+        lines.push(format!("right for each label: {labels}"));
     }
 }
 

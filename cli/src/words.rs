@@ -52,15 +52,21 @@ pub(crate) fn cost(separator: &str, usd: f64) -> String {
     }
 }
 
+/// `2:10 left`, behind a separator. Returns nothing where the time isn't known.
+pub(crate) fn time_left(separator: &str, seconds: f64) -> String {
+    if seconds > 0.0 {
+        format!("{separator}{} left", clock(seconds))
+    } else {
+        String::new()
+    }
+}
+
 /// `12·9f3a1c2b`: step and the digest's first bytes.
 pub(crate) fn version(version: Option<&v1::PolicyVersion>) -> String {
-    version.map_or_else(
-        || "none".to_owned(),
-        |version| {
-            let digest = version.digest_hex();
-            format!("{}·{}", version.step, digest.get(..8).unwrap_or(&digest))
-        },
-    )
+    let Some(version) = version else {
+        return "none".to_owned();
+    };
+    format!("{}·{:.8}", version.step, version.digest_hex())
 }
 
 /// A text as one argument of a shell's command. It is quoted only if it has to be.
@@ -85,13 +91,18 @@ pub(crate) fn phase(status: &v1::RunStatus) -> String {
     }
 }
 
+/// `sampling 5/64`, or the phase alone where nothing is counted.
+pub(crate) fn phase_progress(status: &v1::RunStatus) -> String {
+    match status.phase_total {
+        0 => phase(status),
+        total => format!("{} {}/{total}", phase(status), status.phase_done),
+    }
+}
+
 /// One line for a step that is done.
 pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
     let width = steps.to_string().len();
-    let left = match remaining_seconds {
-        left if left > 0.0 => format!("  {} left", clock(left)),
-        _ => String::new(),
-    };
+    let left = time_left("  ", remaining_seconds);
     let cost = cost("  ", record.cost_usd);
     if !has_completions(record) {
         let loss = record.learner.unwrap_or_default().loss;
@@ -179,12 +190,8 @@ pub(crate) fn number(mean: Estimate) -> String {
 
 /// `29.0 % (21.0 to 38.6)`: a share and its 95 % interval.
 pub(crate) fn percent(share: Estimate) -> String {
-    format!(
-        "{:.1} % ({:.1} to {:.1})",
-        100.0 * share.mean,
-        100.0 * share.low,
-        100.0 * share.high
-    )
+    let [mean, low, high] = [share.mean, share.low, share.high].map(|share| 100.0 * share);
+    format!("{mean:.1} % ({low:.1} to {high:.1})")
 }
 
 /// A row of bars, lowest to highest.

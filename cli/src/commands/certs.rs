@@ -1,11 +1,10 @@
 //! `tina certs`: an authority and certificates for a cluster beyond one machine.
 
+mod certificates;
+
 use std::path::PathBuf;
 
-use crate::{
-    Failure,
-    certificates::{CertsOptions, make_certificates},
-};
+use crate::Failure;
 
 /// Create certificates for a cluster: a certificate authority, and certificates of the coordinator and of each
 /// role
@@ -26,12 +25,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    let options = CertsOptions {
-        folder: args.out.clone(),
-        hosts: args.hosts.clone(),
-        days: args.days,
-    };
-    for file in make_certificates(&options)? {
+    for file in certificates::make_certificates(args)? {
         println!("{}", file.display());
     }
     let folder = args.out.display();

@@ -106,20 +106,15 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         load_config(&args.config, &args.sets)?
     };
     // A run is evaluated as it evaluates itself, and everything else as in the paper.
-    let eval = &config.eval;
-    let (samples, temperature, top_p, max_tokens, prompt) = if is_run {
-        let top_p = eval.top_p.unwrap_or(config.sampling.top_p);
-        let max_tokens = config.eval_max_tokens();
-        (
-            eval.samples,
-            eval.temperature,
-            top_p,
-            max_tokens,
-            Prompt::Config,
-        )
-    } else {
-        (1, 0.6, 0.95, 32_768, Prompt::Paper)
-    };
+    let (mut samples, mut temperature, mut top_p) = (1, 0.6, 0.95);
+    let (mut max_tokens, mut prompt) = (32_768, Prompt::Paper);
+    if is_run {
+        samples = config.eval.samples;
+        temperature = config.eval.temperature;
+        top_p = config.eval.top_p.unwrap_or(config.sampling.top_p);
+        max_tokens = config.eval_max_tokens();
+        prompt = Prompt::Config;
+    }
     let mut suites = args.suites.clone();
     if suites.is_empty() {
         suites.push(HELD_OUT.to_owned());

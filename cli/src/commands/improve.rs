@@ -93,11 +93,8 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     }
     let best = tina_coordinator::evaluation::adapter_folder("best", run)?;
     let compute = args.compute.as_in_run(config);
-    let (mut text, decoder, adapter) = compute.load(
-        &config.model.source,
-        Some(&AdapterFolder::open(&best)?),
-        true,
-    )?;
+    let lora = AdapterFolder::open(&best)?;
+    let (mut text, decoder, adapter) = compute.load(&config.model.source, Some(&lora), true)?;
     let data = DataSet::load(config, &PromptRenderer::new(config, &mut text)?)?;
     let format = ChatFormat::of_run(config, text);
     let template = QuestionTemplate::of(config).ok();
@@ -122,12 +119,8 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
         let files = [(ADAPTER_WEIGHTS, &**weights), (ADAPTER_CONFIG, &*peft)];
         name = Some(adapters::adopt_improvement(&run.join(ADAPTERS), &files)?);
     }
-    Ok(Report::new(
-        &corrections,
-        [first, last.answers],
-        last.held_out,
-        name,
-    ))
+    let answers = [first, last.answers];
+    Ok(Report::new(&corrections, answers, last.held_out, name))
 }
 
 /// How an adapter did after a round.
@@ -170,10 +163,8 @@ async fn learn(
             break;
         }
         improver.learn_a_round().await?;
-        let (answers, after) = (
-            improver.answer_corrections()?,
-            improver.right_held_out().await?,
-        );
+        let answers = improver.answer_corrections()?;
+        let after = improver.right_held_out().await?;
         say(format!(
             "round {round}: {} corrections met, {after} held-out problems right",
             met(&answers)
@@ -200,14 +191,12 @@ fn spell_as_the_run(corrections: &mut [Correction], data: &DataSet) {
         .train()
         .map(|problem| problem.gold.text().to_owned())
         .collect();
-    for correction in corrections
-        .iter_mut()
-        .filter(|one| one.is_right() && !known.contains(&one.answer))
-    {
+    for correction in corrections {
         let typed = correction.answer.to_lowercase();
-        if let Some(label) = known
-            .iter()
-            .find(|label| label.to_lowercase() == typed && !label.starts_with('['))
+        let is_meant = |label: &&String| label.to_lowercase() == typed && !label.starts_with('[');
+        if correction.is_right()
+            && !known.contains(&correction.answer)
+            && let Some(label) = known.iter().find(is_meant)
         {
             correction.answer.clone_from(label);
         }

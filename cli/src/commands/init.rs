@@ -89,7 +89,7 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
     let columns = Columns::of(args, source)?;
     let model: ModelSource = args.model.parse()?;
     let mut model = tina_model::open_text(&model)?;
-    let draft = Draft::of(args, (source, columns), out, &model)?;
+    let draft = Draft::of(args, source, columns, out, &model)?;
     let text = draft.to_toml();
     let folder = out.parent().unwrap_or(Path::new(""));
     let mut config = parse_config(&text, &out.display().to_string(), folder, &[])?;
@@ -134,9 +134,7 @@ fn write(path: &Path, text: &str, overwrite: bool) -> Result<(), Failure> {
     let mut options = File::options();
     options.write(true).truncate(true);
     options.create(overwrite).create_new(!overwrite);
-    let written = options
-        .open(path)
-        .and_then(|mut file| file.write_all(text.as_bytes()));
-    written.map_err(|error| format!("{}: {error}", path.display()))?;
-    Ok(())
+    let failed = |error| format!("{}: {error}", path.display());
+    let mut file = options.open(path).map_err(failed)?;
+    Ok(file.write_all(text.as_bytes()).map_err(failed)?)
 }

@@ -12,9 +12,10 @@ use tina_net::{
     auth::Role,
     listener::{ListenOptions, ServerTls},
 };
-use tina_rollout_worker::{WorkerError, WorkerOptions};
+use tina_rollout_worker::WorkerOptions;
 use tokio::sync::Notify;
 
+use super::rollout_worker;
 use crate::{Failure, connection, shutdown};
 
 /// Join a run as its learner, from any machine
@@ -48,10 +49,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
-    let mut options = LearnerOptions::new(
-        join.client_options(Role::Learner).await?,
-        join.id(Role::Learner),
-    );
+    let coordinator = join.client_options(Role::Learner).await?;
+    let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner));
     options.device.clone_from(&join.device);
     options.state_dir.clone_from(&args.state_dir);
     options.listen = ListenOptions {
@@ -67,7 +66,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         }),
         None => None,
     };
-    let ended = shutdown::watched(join.exit_with_parent, async |shutdown| {
+    shutdown::watched(join.exit_with_parent, async |shutdown| {
         // If one role ends with an error, the other is asked to end and is waited for, so that the learner can save.
         let failed = Notify::new();
         let shutdown = select(shutdown, Box::pin(failed.notified()))
@@ -78,17 +77,12 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         let worker = worker.map(|options| tina_rollout_worker::run(options, shutdown.clone()));
         let worker = worker.map(|worker| worker.inspect_err(|_| failed.notify_one()));
         match join!(learner, OptionFuture::from(worker)) {
-            (Ok(()) | Err(LearnerError::Stopped(_)), Some(Err(error))) => Err(Failure::from(error)),
+            (Ok(()) | Err(LearnerError::Stopped(_)), Some(Err(error))) => {
+                Err(rollout_worker::failure(error))
+            }
+            (Err(LearnerError::Stopped(_)), _) => Err(shutdown::Stopped.into()),
             (learned, _) => Ok(learned?),
         }
-    });
-    ended.await.map_err(|error: Failure| {
-        let learner = matches!(error.downcast_ref(), Some(LearnerError::Stopped(_)));
-        let worker = matches!(error.downcast_ref(), Some(WorkerError::Stopped(_)));
-        if learner || worker {
-            shutdown::Stopped.into()
-        } else {
-            error
-        }
     })
+    .await
 }

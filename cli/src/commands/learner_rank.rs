@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use tina_learner::ranks::{ADDRESS_FILE, Rank0, RankOptions};
-
 use tina_net::auth::Role;
 
 use crate::{Failure, connection::Credentials, shutdown};
@@ -38,11 +37,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     let id = args.id.clone();
     let id = id.unwrap_or_else(|| super::default_id("learner-rank"));
-    let mut options = RankOptions::new(
-        rank0,
-        args.credentials.client_options("", Role::Learner)?,
-        id,
-    );
+    let client = args.credentials.client_options("", Role::Learner)?;
+    let mut options = RankOptions::new(rank0, client, id);
     options.device.clone_from(&args.device);
     shutdown::watched(args.exit_with_parent, |shutdown| {
         tina_learner::ranks::run(options, shutdown)

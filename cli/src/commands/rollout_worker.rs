@@ -1,5 +1,6 @@
 //! `tina rollout-worker`: samples completions for a coordinator.
 
+use futures::TryFutureExt as _;
 use tina_net::auth::Role;
 use tina_rollout_worker::{WorkerError, WorkerOptions};
 
@@ -17,17 +18,18 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
-    let mut options = WorkerOptions::new(
-        join.client_options(Role::Worker).await?,
-        join.id(Role::Worker),
-    );
+    let coordinator = join.client_options(Role::Worker).await?;
+    let mut options = WorkerOptions::new(coordinator, join.id(Role::Worker));
     options.device.clone_from(&join.device);
     options.slots = args.slots;
-    let ended = shutdown::watched(join.exit_with_parent, |shutdown| {
-        tina_rollout_worker::run(options, shutdown)
-    });
-    ended.await.map_err(|error| match error.downcast_ref() {
-        Some(WorkerError::Stopped(_)) => shutdown::Stopped.into(),
-        _ => error,
-    })
+    let worker = |shutdown| tina_rollout_worker::run(options, shutdown).map_err(failure);
+    shutdown::watched(join.exit_with_parent, worker).await
+}
+
+/// A worker that was told to stop ends the process as [`shutdown::Stopped`].
+pub(super) fn failure(error: WorkerError) -> Failure {
+    match error {
+        WorkerError::Stopped(_) => shutdown::Stopped.into(),
+        error => error.into(),
+    }
 }

@@ -46,19 +46,14 @@ pub(crate) struct Args {
     prompts: Vec<String>,
 }
 
-impl Args {
-    fn distribution(&self) -> Distribution {
-        Distribution {
-            temperature: self.temperature,
-            top_p: self.top_p,
-            top_k: self.top_k,
-            min_p: self.min_p,
-        }
-    }
-}
-
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    args.distribution().check()?;
+    let distribution = Distribution {
+        temperature: args.temperature,
+        top_p: args.top_p,
+        top_k: args.top_k,
+        min_p: args.min_p,
+    };
+    distribution.check()?;
     if args.max_tokens == 0 {
         return Err("--max-tokens must be 1 or more".into());
     }
@@ -102,12 +97,8 @@ struct Talk {
 
 impl Talk {
     fn new(args: &Args) -> Result<Self, Failure> {
-        let policy::Policy {
-            mut text,
-            decoder,
-            adapter,
-            config: run,
-        } = policy::Policy::load(&args.policy)?;
+        let policy = policy::Policy::load(&args.policy)?;
+        let (mut text, run) = (policy.text, policy.config);
         if args.raw || run.as_ref().is_some_and(|run| !run.data.chat) {
             text.chat = None;
         } else {
@@ -140,8 +131,8 @@ impl Talk {
             slots: 1,
             ..EngineOptions::new(tokenizer)
         };
-        let mut engine = Engine::new(Arc::new(decoder), options)?.with_token_events();
-        if let Some(adapter) = adapter {
+        let mut engine = Engine::new(Arc::new(policy.decoder), options)?.with_token_events();
+        if let Some(adapter) = policy.adapter {
             engine.load_adapter(PolicyAdapter::from_weights(0, adapter)?);
         }
         let template = run.as_ref().map(QuestionTemplate::of).transpose();

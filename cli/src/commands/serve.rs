@@ -158,24 +158,21 @@ impl Usage {
 fn load(args: &Args) -> Result<(Served, Option<Usage>), Failure> {
     let (name, compute) = (args.served.as_str(), &args.compute);
     if !Path::new(name).join(CONFIG_FILE).exists() {
+        let needs_run = |flag| format!("{flag} needs the folder of a run, and {name} isn't one");
         if args.keep_conversations {
-            return Err(format!(
-                "--keep-conversations needs the folder of a run, and {name} isn't one"
-            )
-            .into());
+            return Err(needs_run("--keep-conversations").into());
         }
         if args.model.is_some() {
-            return Err(format!("--model needs the folder of a run, and {name} isn't one").into());
+            return Err(needs_run("--model").into());
         }
         let (text, decoder, _) = compute.load(name, None, false)?;
         return Ok((Served::new(ChatFormat::of_model(text), decoder), None));
     }
     let (mut served, config) = load_run(Path::new(name), args.model.as_deref(), compute)?;
-    served
-        .ask_as_trained
-        .take_if(|_| args.ask_as_trained == AskAs::Never);
-    if let Some(ask) = &mut served.ask_as_trained {
-        ask.every_turn = args.ask_as_trained == AskAs::Every;
+    match (args.ask_as_trained, &mut served.ask_as_trained) {
+        (AskAs::Never, ask) => *ask = None,
+        (which, Some(ask)) => ask.every_turn = which == AskAs::Every,
+        (_, None) => {}
     }
     if args.keep_conversations {
         served.feedback = served.feedback.map(Feedback::keeping_conversations);
@@ -191,10 +188,8 @@ pub(super) fn load_run(
     compute: &policy::Compute,
 ) -> Result<(Served, RunConfig), Failure> {
     let config = policy::run_config(run, model)?;
-    let (mut text, decoder, _) =
-        compute
-            .as_in_run(&config)
-            .load(&config.model.source, None, false)?;
+    let as_in_run = compute.as_in_run(&config);
+    let (mut text, decoder, _) = as_in_run.load(&config.model.source, None, false)?;
     PromptRenderer::new(&config, &mut text)?;
     let template = QuestionTemplate::of(&config).ok();
     let mut improve = vec!["improve".into(), std::path::absolute(run)?.into()];

@@ -73,10 +73,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
     let mut client = status_client(channel, options.interceptor()?);
     let status = client.get_status(call(v1::StatusRequest {})).await;
-    show(
-        &status.map_err(|status| reason(&status))?.into_inner(),
-        args.json,
-    )
+    let status = status.map_err(|status| reason(&status))?;
+    show(status.get_ref(), args.json)
 }
 
 /// What the folder of a run tells that no coordinator works on.

@@ -20,14 +20,14 @@ pub(super) enum Form {
 
 pub(super) struct Card<'a> {
     pub(super) config: &'a RunConfig,
-    /// None where the run's is gone.
+    /// It is `None` if the run's journal is gone.
     pub(super) journal: Option<&'a Reader>,
-    /// That made the adapter; 0: there is none. None for an adapter that isn't the run's.
+    /// The step that made the adapter: 0 for the base model, and `None` for an adapter that isn't the run's.
     pub(super) step: Option<u64>,
     pub(super) form: Form,
     /// How merged matrices are stored.
     pub(super) stored: Option<StoredAs>,
-    /// Of the file or folder.
+    /// The name of the exported file or folder.
     pub(super) name: String,
     pub(super) example: Example,
 }
@@ -38,19 +38,16 @@ impl Card<'_> {
         let base = self
             .repository()
             .unwrap_or_else(|| shown(&config.model.source));
+        let adapter = format!("a LoRA adapter of rank {}", config.lora.rank);
         let made = match self.step {
             Some(0) => format!("{base}, as it was before training.\n"),
-            _ if !self.is_of_training() => {
-                format!("{base} with a LoRA adapter of rank {}.\n", config.lora.rank)
+            _ if !self.is_of_training() => format!("{base} with {adapter}.\n"),
+            _ if (1..=config.warmup.steps).contains(&config.run.steps) => {
+                format!("{base}, trained with Tina: supervised fine-tuning of {adapter}.\n")
             }
-            _ if (1..=config.warmup.steps).contains(&config.run.steps) => format!(
-                "{base}, trained with Tina: supervised fine-tuning of a LoRA adapter of rank {}.\n",
-                config.lora.rank
-            ),
-            _ => format!(
-                "{base}, trained with Tina: reinforcement learning (GRPO) on a LoRA adapter of rank {}.\n",
-                config.lora.rank
-            ),
+            _ => {
+                format!("{base}, trained with Tina: reinforcement learning (GRPO) on {adapter}.\n")
+            }
         };
         let rows: String = self
             .rows()?
@@ -83,23 +80,19 @@ impl Card<'_> {
         if !config.has_teacher() {
             return String::new();
         }
-        let source = match (&teacher.url, &teacher.model) {
-            // Its address says nothing to others.
-            (Some(_), name) => name
-                .as_deref()
-                .map_or("a model behind a server".into(), shown),
-            _ => shown(teacher.source.as_ref().unwrap_or(&config.model.source)),
+        let mut text = match (&teacher.url, &teacher.model) {
+            // A server's address says nothing to others.
+            (Some(_), Some(name)) => shown(name),
+            (Some(_), None) => "a model behind a server".to_owned(),
+            (None, _) => shown(teacher.source.as_ref().unwrap_or(&config.model.source)),
         };
-        let adapter = teacher.adapter.as_ref().map(|_| ", with an adapter");
-        let system = teacher
-            .system_prompt
-            .as_ref()
-            .map(|_| ", with a system message of its own");
-        format!(
-            "{source}{}{}",
-            adapter.unwrap_or_default(),
-            system.unwrap_or_default()
-        )
+        if teacher.adapter.is_some() {
+            text += ", with an adapter";
+        }
+        if teacher.system_prompt.is_some() {
+            text += ", with a system message of its own";
+        }
+        text
     }
 
     /// The base model's name on the Hub, if it is there.
@@ -126,6 +119,7 @@ impl Card<'_> {
         )
     }
 
+    /// The rows of the card's table. Those with an empty value are not shown.
     fn rows(&self) -> Result<Vec<(&'static str, String)>, Failure> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
@@ -163,20 +157,15 @@ impl Card<'_> {
             let seconds = journal.counters()?.elapsed_seconds;
             let cost = words::cost(", ", seconds / 3600.0 * config.cost.usd_per_hour);
             let steps = words::steps(journal.steps_done()?);
-            rows.push((
-                "the run",
-                format!("{steps} in {}{cost}", words::clock(seconds)),
-            ));
+            let time = words::clock(seconds);
+            rows.push(("the run", format!("{steps} in {time}{cost}")));
         }
-        if let Some(step) = self.step.filter(|step| *step > 0) {
-            rows.push(("this adapter", format!("of step {step}")));
-        }
-        if self.step.is_none() && self.journal.is_some() {
-            rows.push((
-                "this adapter",
-                "changed since the run, as by `tina improve`".to_owned(),
-            ));
-        }
+        let adapter = match (self.step, self.journal) {
+            (Some(step @ 1..), _) => format!("of step {step}"),
+            (None, Some(_)) => "changed since the run, as by `tina improve`".to_owned(),
+            _ => String::new(),
+        };
+        rows.push(("this adapter", adapter));
         if let Some(stored) = self.stored {
             rows.push(("merged weights", stored.to_string()));
         }

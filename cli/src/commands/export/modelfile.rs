@@ -72,14 +72,11 @@ fn quoted(text: &str) -> String {
 
 /// The token that every program puts before a text by itself; often none.
 fn first_token(model: &TextModel) -> String {
-    let ids = |around: bool| match around {
-        true => model.tokenizer.encode_document("a"),
-        false => model.tokenizer.encode("a"),
-    };
-    match (ids(true), ids(false)) {
+    let tokenizer = &model.tokenizer;
+    match (tokenizer.encode_document("a"), tokenizer.encode("a")) {
         (Ok(around), Ok(bare)) if around.first() != bare.first() => {
-            let first = around.first().copied().into_iter().collect::<Vec<_>>();
-            model.tokenizer.decode(&first, false).unwrap_or_default()
+            let first = around.get(..1).unwrap_or_default();
+            tokenizer.decode(first, false).unwrap_or_default()
         }
         _ => String::new(),
     }

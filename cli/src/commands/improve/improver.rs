@@ -113,17 +113,14 @@ impl<'a> Improver<'a> {
         };
         let first = PolicyAdapter::from_weights(0, adapter.clone())?;
         let trainer = Trainer::new(Arc::clone(&decoder), adapter, TrainerOptions::default())?;
+        let problems = (1..).flat_map(|step| data.prompts_of_step(step));
         let mut improver = Self {
             config,
             format,
             corrections,
             first_logprobs: Vec::new(),
             held_out,
-            problems: Box::new(
-                (1..)
-                    .flat_map(|step| data.prompts_of_step(step))
-                    .filter(is_left),
-            ),
+            problems: Box::new(problems.filter(is_left)),
             first,
             engine: Engine::new(decoder, options)?,
             trainer,
@@ -155,11 +152,7 @@ impl<'a> Improver<'a> {
             .take(steps * PROBLEMS_PER_STEP)
             .collect();
         self.engine.load_adapter(self.first.clone());
-        let right = self.right_answers(&problems).await?;
-        let own: Vec<_> = right
-            .into_iter()
-            .map(|(prompt, tokens)| TrainingSequence::new(prompt, tokens))
-            .collect();
+        let own = self.right_answers(&problems).await?;
         for step in 0..steps {
             self.learn(&own, step, steps)?;
         }
@@ -180,11 +173,9 @@ impl<'a> Improver<'a> {
         let mut batch: Vec<_> = own.iter().skip(step).step_by(steps).cloned().collect();
         let count = self.corrections.len().min(CORRECTIONS_PER_STEP);
         for at in (0..count).map(|offset| (self.steps * count + offset) % self.corrections.len()) {
-            let mut sequence = self.corrections[at].sequence.clone();
-            if let Some((now, first)) = self
-                .rated_logprob(&self.corrections[at])?
-                .zip(self.first_logprobs[at])
-            {
+            let one = &self.corrections[at];
+            let mut sequence = one.sequence.clone();
+            if let Some((now, first)) = self.rated_logprob(one)?.zip(self.first_logprobs[at]) {
                 // This is the policy gradient of the answer's reward. It fades once a bad answer has become unlikely.
                 sequence.weight = f64::from(now - first).exp().min(1.0).into();
             }
@@ -199,12 +190,8 @@ impl<'a> Improver<'a> {
         self.steps += 1;
         let risen = (self.steps as f64 / (RAMP_STEPS + 1) as f64).min(1.0);
         let fallen = (2.0 * (steps - step) as f64 / steps as f64).min(1.0);
-        let lr = LR_FACTOR
-            * self
-                .config
-                .learner
-                .lr
-                .ok_or("the run's config.toml has no learner.lr")?;
+        let run_lr = self.config.learner.lr;
+        let lr = LR_FACTOR * run_lr.ok_or("the run's config.toml has no learner.lr")?;
         self.trainer.step(&AdamW {
             lr: lr * risen * fallen,
             ..AdamW::default()
@@ -231,11 +218,11 @@ impl<'a> Improver<'a> {
         Ok(self.right_answers(&self.held_out.clone()).await?.len())
     }
 
-    /// Answers problems, and returns the tokens of prompt and answer where the run's rewards find it right.
+    /// Answers problems, and returns the answers that the run's rewards find right, each with its prompt.
     async fn right_answers(
         &mut self,
         problems: &[Arc<Prompt>],
-    ) -> Result<Vec<(Vec<u32>, Vec<u32>)>, Failure> {
+    ) -> Result<Vec<TrainingSequence>, Failure> {
         let prompts = problems.iter().map(|problem| problem.tokens.clone());
         let completions = self.complete(prompts.collect(), self.config.eval_max_tokens())?;
         let views = problems
@@ -253,24 +240,22 @@ impl<'a> Improver<'a> {
                 (view, problem.row.as_deref())
             });
         let rewards = self.scorer.judge_all(&views.collect::<Vec<_>>()).await?;
-        let all = problems.iter().zip(completions).zip(rewards);
-        let right = all.filter(|(_, rewards)| self.scorer.total(rewards).correct);
-        Ok(right
-            .map(|((problem, completion), _)| (problem.tokens.clone(), completion.tokens))
-            .collect())
+        let mut right = Vec::new();
+        for ((problem, answer), rewards) in problems.iter().zip(completions).zip(rewards) {
+            if self.scorer.total(&rewards).correct {
+                right.push(TrainingSequence::new(problem.tokens.clone(), answer.tokens));
+            }
+        }
+        Ok(right)
     }
 
     pub(super) fn answer_corrections(&mut self) -> Result<Vec<Answer>, Failure> {
-        let sequences = || self.corrections.iter().map(|one| &one.sequence);
-        let longest = sequences()
-            .map(TrainingSequence::target_count)
-            .max()
-            .unwrap_or(0);
-        let prompts = sequences()
-            .map(|sequence| sequence.prompt.to_vec())
-            .collect();
-        let completions =
-            self.complete(prompts, self.config.eval_max_tokens().max(longest as u32))?;
+        let (mut prompts, mut max_tokens) = (Vec::new(), self.config.eval_max_tokens());
+        for one in self.corrections {
+            prompts.push(one.sequence.prompt.to_vec());
+            max_tokens = max_tokens.max(one.sequence.target_count() as u32);
+        }
+        let completions = self.complete(prompts, max_tokens)?;
         let answers = self.corrections.iter().zip(completions);
         Ok(answers
             .map(|(one, completion)| self.compare(&one.correction, completion.text.trim()))
@@ -280,10 +265,7 @@ impl<'a> Improver<'a> {
     fn compare(&self, correction: &Correction, text: &str) -> Answer {
         let wanted = WantedCall::of_gold(&correction.answer);
         let calls = calls_of_answer(text, &wanted, &correction.prompt);
-        let reward = self.config.reward.get(self.config.eval_reward());
-        let judge = reward
-            .and_then(|reward| reward.kind.rule().judge())
-            .filter(|_| correction.is_right());
+        let judge = self.config.eval_judge().filter(|_| correction.is_right());
         let is_same = if wanted.is_empty() {
             let judged = |judge: tina_reward::Judge| {
                 judge.explain(&Gold::read(&correction.answer), text, &correction.prompt)
@@ -318,15 +300,13 @@ impl<'a> Improver<'a> {
                 max_tokens: max_tokens.min(room),
                 ..self.format.sampling.clone()
             };
-            self.engine.submit(
-                &Arc::new(Request {
-                    id,
-                    prompt,
-                    params,
-                    ..Request::default()
-                }),
-                &[0],
-            );
+            let request = Request {
+                id,
+                prompt,
+                params,
+                ..Request::default()
+            };
+            self.engine.submit(&Arc::new(request), &[0]);
         }
         let mut done = Vec::with_capacity(count);
         while !self.engine.is_idle() || done.len() < count {

@@ -88,7 +88,8 @@ impl Draft {
     /// Reads the problems; `out` is where the config will be.
     pub(super) fn of(
         args: &Args,
-        (source, columns): (&Source, Columns),
+        source: &Source,
+        columns: Columns,
         out: &Path,
         model: &TextModel,
     ) -> Result<Self, Failure> {

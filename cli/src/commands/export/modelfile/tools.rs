@@ -44,26 +44,12 @@ pub(super) fn template(model: &TextModel, tools: &[Value]) -> Option<String> {
 
 /// The template for what [`conversation`] is rendered as, without a system message and with one.
 fn of_texts(text: &str, with_system: &str) -> Option<String> {
-    let (mut parts, mut rest) = (Vec::new(), text);
-    for mark in MARKS {
-        let (before, behind) = rest.split_once(mark)?;
-        parts.push(before);
-        rest = behind;
+    let (mut parts, mut rest) = ([""; MARKS.len()], text);
+    for (part, mark) in parts.iter_mut().zip(MARKS) {
+        (*part, rest) = rest.split_once(mark)?;
     }
-    let [
-        start,
-        call,
-        arguments,
-        next_call,
-        _,
-        result,
-        next_result,
-        answer,
-        user,
-    ] = parts[..]
-    else {
-        return None;
-    };
+    let [start, call, arguments, next_call, ..] = parts;
+    let [.., result, next_result, answer, user] = parts;
     // Ollama takes the text with which calls begin from the template, so that one must be plain.
     let call = call
         .strip_prefix(rest)

@@ -18,6 +18,8 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 use tina_net::auth::Role;
 
+use super::Args;
+
 /// On its own machine the coordinator is always dialled by one of these names.
 const OWN_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The clocks of a cluster's machines may differ by this much.
@@ -25,7 +27,7 @@ const CLOCK_SLACK: Duration = Duration::days(1);
 const MAX_DAYS: u32 = 3650;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CertsError {
+pub(super) enum CertsError {
     #[error(
         "{0} is there already, and is not overwritten: name another folder, or move that one away"
     )]
@@ -39,17 +41,10 @@ pub(crate) enum CertsError {
     },
     #[error("a certificate can't be made")]
     Certificate(#[from] rcgen::Error),
-    #[error("{0}")]
-    Other(String),
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct CertsOptions {
-    /// The folder to write to. It is created if it doesn't exist.
-    pub(crate) folder: PathBuf,
-    /// Names and IP addresses by which other machines dial the coordinator.
-    pub(crate) hosts: Vec<String>,
-    pub(crate) days: u32,
+    #[error(
+        "{0:?} is no host: give a name like trainer.example.org or an IP address, without port"
+    )]
+    Host(String),
 }
 
 /// A certificate and its key, as PEM.
@@ -61,15 +56,15 @@ struct Pair {
 
 /// Makes `ca`, `coordinator`, `worker`, `learner`, `reader` and `operator`, each with `.pem` (mode
 /// 0644) and `.key` (mode 0600), and returns the files. Files that exist are not overwritten.
-pub(crate) fn make_certificates(options: &CertsOptions) -> Result<Vec<PathBuf>, CertsError> {
+pub(super) fn make_certificates(options: &Args) -> Result<Vec<PathBuf>, CertsError> {
     if !(1..=MAX_DAYS).contains(&options.days) {
         return Err(CertsError::Days(options.days));
     }
-    for host in &options.hosts {
-        check_host(host)?;
+    if let Some(host) = options.hosts.iter().find(|host| !is_host(host)) {
+        return Err(CertsError::Host(host.clone()));
     }
     let pairs = make(options)?;
-    let folder = &options.folder;
+    let folder = &options.out;
     let files: Vec<(PathBuf, &str, u32)> = pairs
         .iter()
         .flat_map(|pair| {
@@ -84,50 +79,31 @@ pub(crate) fn make_certificates(options: &CertsOptions) -> Result<Vec<PathBuf>, 
     if let Some((path, ..)) = files.iter().find(|(path, ..)| path.exists()) {
         return Err(CertsError::Exists(path.clone()));
     }
-    fs::create_dir_all(folder).map_err(|source| CertsError::File {
-        path: folder.clone(),
+    let unwritable = |path: &Path, source| CertsError::File {
+        path: path.to_owned(),
         source,
-    })?;
+    };
+    fs::create_dir_all(folder).map_err(|source| unwritable(folder, source))?;
     for (path, text, mode) in &files {
-        write(path, text, *mode)?;
+        write(path, text, *mode).map_err(|source| unwritable(path, source))?;
     }
     Ok(files.into_iter().map(|(path, ..)| path).collect())
 }
 
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), CertsError> {
-    let file = fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path);
-    file.and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    })
-    .map_err(|source| CertsError::File {
-        path: path.to_owned(),
-        source,
-    })
+fn write(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
+    let mut options = fs::OpenOptions::new();
+    let mut file = options.write(true).create_new(true).mode(mode).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
 }
 
-fn check_host(host: &str) -> Result<(), CertsError> {
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    };
-    let fine = host.parse::<IpAddr>().is_ok() || (host.len() <= 253 && host.split('.').all(label));
-    if fine {
-        Ok(())
-    } else {
-        Err(CertsError::Other(format!(
-            "{host:?} is no host: give a name like trainer.example.org or an IP address, without port"
-        )))
-    }
+fn is_host(host: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.chars().all(is_plain);
+    host.parse::<IpAddr>().is_ok() || (host.len() <= 253 && host.split('.').all(is_label))
 }
 
-fn make(options: &CertsOptions) -> Result<Vec<Pair>, CertsError> {
+fn make(options: &Args) -> Result<Vec<Pair>, CertsError> {
     // Certificates need the wall clock, because other machines read them.
     let now = OffsetDateTime::now_utc();
     let until = now + Duration::days(options.days.into());
@@ -135,13 +111,10 @@ fn make(options: &CertsOptions) -> Result<Vec<Pair>, CertsError> {
         let mut params = CertificateParams::new(hosts)?;
         params.not_before = now - CLOCK_SLACK;
         params.not_after = until;
-        params.distinguished_name = rcgen::DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::OrganizationName, "Tina");
-        params
-            .distinguished_name
-            .push(DnType::CommonName, format!("tina {name}"));
+        let mut subject = rcgen::DistinguishedName::new();
+        subject.push(DnType::OrganizationName, "Tina");
+        subject.push(DnType::CommonName, format!("tina {name}"));
+        params.distinguished_name = subject;
         Ok(params)
     };
 
@@ -172,11 +145,8 @@ fn make(options: &CertsOptions) -> Result<Vec<Pair>, CertsError> {
     hosts.extend(options.hosts.iter().cloned());
     hosts.sort();
     hosts.dedup();
-    sign(
-        "coordinator",
-        params("coordinator", hosts)?,
-        ExtendedKeyUsagePurpose::ServerAuth,
-    )?;
+    let server = params("coordinator", hosts)?;
+    sign("coordinator", server, ExtendedKeyUsagePurpose::ServerAuth)?;
     for role in Role::ALL {
         let mut named = params(role.as_str(), Vec::new())?;
         named.subject_alt_names = vec![SanType::URI(role.uri().try_into()?)];
@@ -191,9 +161,9 @@ mod tests {
 
     use super::*;
 
-    fn options(folder: &Path) -> CertsOptions {
-        CertsOptions {
-            folder: folder.to_owned(),
+    fn options(folder: &Path) -> Args {
+        Args {
+            out: folder.to_owned(),
             hosts: vec!["10.1.2.3".into(), "trainer.example.org".into()],
             days: 30,
         }
@@ -244,7 +214,7 @@ mod tests {
     fn hosts_and_days_that_cannot_be_are_refused_by_name() {
         let folder = tempfile::tempdir().unwrap();
         for host in ["", "https://a", "a:7461", "a b", "a..b", "bücher.example"] {
-            let options = CertsOptions {
+            let options = Args {
                 hosts: vec![host.into()],
                 ..options(folder.path())
             };
@@ -252,7 +222,7 @@ mod tests {
             assert!(error.contains(&format!("{host:?}")), "{error}");
         }
         for days in [0, MAX_DAYS + 1] {
-            let options = CertsOptions {
+            let options = Args {
                 days,
                 ..options(folder.path())
             };
