@@ -42,7 +42,6 @@ impl ChatTemplate {
     /// # Errors
     /// When the template is not valid; the error names the line.
     pub fn new(template: &str, special_tokens: &[(String, String)]) -> Result<Self> {
-        let text = template.to_owned();
         let mut environment = Environment::new();
         let syntax = SyntaxConfig::builder()
             .trim_blocks(true)
@@ -63,20 +62,8 @@ impl ChatTemplate {
         environment.add_test("iterable", |value: &Value| {
             !value.is_none() && value.try_iter().is_ok()
         });
-        // `{% generation %}` marks the assistant's text for training. Here it has no effect.
-        let template = match Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}") {
-            Ok(marks) => marks.replace_all(template, |found: &regex::Captures<'_>| {
-                let block = if found.get(2).is_some() {
-                    "endif"
-                } else {
-                    "if true"
-                };
-                format!("{{%{} {block} {}%}}", &found[1], &found[3])
-            }),
-            Err(error) => return Err(ModelError::Template(error.to_string())),
-        };
         environment
-            .add_template_owned(NAME, template.into_owned())
+            .add_template_owned(NAME, without_generation_marks(template)?)
             .map_err(failed)?;
         // `transformers` always defines both.
         for name in ["tools", "documents"] {
@@ -89,6 +76,7 @@ impl ChatTemplate {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| since.as_secs());
+        let text = template.to_owned();
         Ok(Self { text, environment }.at(now))
     }
 
@@ -122,11 +110,10 @@ impl ChatTemplate {
     /// `None` if the template refuses the conversation that this is tried with.
     pub fn end_of_turn(&self) -> Option<String> {
         const WORDS: &str = "Forty-two";
-        let message = |role: &str, content: &str| ChatMessage {
+        let turns = [("user", "?"), ("assistant", WORDS)].map(|(role, content)| ChatMessage {
             role: role.to_owned(),
             content: content.to_owned(),
-        };
-        let turns = [message("user", "?"), message("assistant", WORDS)];
+        });
         let text = self.render(&turns, false).ok()?;
         let (_, end) = text.rsplit_once(WORDS)?;
         Some(end.trim_start().to_owned())
@@ -146,9 +133,6 @@ impl ChatTemplate {
 
     /// Like [`ChatTemplate::render`], for messages with any fields, such as `tool_calls`. `arguments` are for this
     /// rendering alone, such as `tools`.
-    ///
-    /// # Errors
-    /// See [`ChatTemplate::render`].
     pub fn render_json(
         &self,
         messages: &[Json],
@@ -166,6 +150,17 @@ impl ChatTemplate {
         let template = self.environment.get_template(NAME).map_err(failed)?;
         template.render(values).map_err(failed)
     }
+}
+
+/// `{% generation %}` marks the assistant's text for training. It is replaced by a block without effect.
+fn without_generation_marks(template: &str) -> Result<String> {
+    let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}")
+        .map_err(|error| ModelError::Template(error.to_string()))?;
+    let replaced = marks.replace_all(template, |found: &regex::Captures<'_>| {
+        let block = found.get(2).map_or("if true", |_| "endif");
+        format!("{{%{} {block} {}%}}", &found[1], &found[3])
+    });
+    Ok(replaced.into_owned())
 }
 
 fn failed(error: Error) -> ModelError {

@@ -17,10 +17,8 @@ mod rope;
 #[cfg(test)]
 mod tests;
 
-pub use families::FAMILIES;
-pub use families::{Architecture, Multipliers, QueryScaling};
-pub use hf_json::read_json;
-pub use hf_json::stop_token_ids;
+pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
+pub use hf_json::{read_json, stop_token_ids};
 pub use mixers::{LayerKind, Recurrent, SlidingWindow};
 pub use names::{Names, StoredMatrix, StoredTensor, is_left_out};
 pub use rope::{RopeScaling, Rotation};
@@ -73,23 +71,6 @@ pub struct ModelConfig {
 }
 
 impl ModelConfig {
-    /// Reads `config.json`. Missing keys get the defaults of `transformers`.
-    ///
-    /// # Errors
-    /// When the text is not such a file, a value is missing or impossible, or Tina doesn't support the model; the
-    /// error names the key.
-    pub fn from_hf_json(text: &str) -> Result<Self> {
-        hf_json::parse(text)
-    }
-
-    /// Writes a `config.json` that [`ModelConfig::from_hf_json`] reads.
-    ///
-    /// # Errors
-    /// When that file has no key for a part of the model.
-    pub fn to_hf_json(&self) -> Result<serde_json::Map<String, serde_json::Value>> {
-        hf_json::write(self)
-    }
-
     /// The same model without its image encoder.
     pub fn for_text(&self) -> Self {
         let architecture = match self.architecture {
@@ -116,25 +97,20 @@ impl ModelConfig {
 
     /// Name and shape of every weight. The names are Llama's, whatever the model's own files say.
     pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
-        let layers = (0..self.layers).flat_map(|layer| self.tensors_of(layer));
-        self.tensors_beside_layers()
-            .into_iter()
-            .chain(layers)
-            .collect()
+        let mut tensors = self.tensors_beside_layers();
+        tensors.extend((0..self.layers).flat_map(|layer| self.tensors_of(layer)));
+        tensors
     }
 
     /// The tensors of [`ModelConfig::tensors`] that belong to no layer.
     fn tensors_beside_layers(&self) -> Vec<(String, Vec<usize>)> {
-        let hidden = self.hidden_size;
+        let embedding = vec![self.vocab_size, self.hidden_size];
         let mut tensors = vec![
-            (
-                "model.embed_tokens.weight".to_owned(),
-                vec![self.vocab_size, hidden],
-            ),
-            ("model.norm.weight".to_owned(), vec![hidden]),
+            ("model.embed_tokens.weight".to_owned(), embedding.clone()),
+            ("model.norm.weight".to_owned(), vec![self.hidden_size]),
         ];
         if !self.tied_embeddings {
-            tensors.push(("lm_head.weight".to_owned(), vec![self.vocab_size, hidden]));
+            tensors.push(("lm_head.weight".to_owned(), embedding));
         }
         tensors
     }
@@ -164,10 +140,8 @@ impl ModelConfig {
         }
         if self.qkv_bias {
             for module in [LoraModule::Q, LoraModule::K, LoraModule::V] {
-                add(
-                    &format!("{}.bias", module.path()),
-                    &[self.widths(layer, module).1],
-                );
+                let (_, outer) = self.widths(layer, module);
+                add(&format!("{}.bias", module.path()), &[outer]);
             }
         }
         if self.qk_norm {
@@ -180,13 +154,18 @@ impl ModelConfig {
     /// The widths of a module's input and output.
     pub fn widths(&self, layer: usize, module: LoraModule) -> (usize, usize) {
         let hidden = self.hidden_size;
-        match (self.recurrent_of(layer), module) {
-            (Some(recurrent), LoraModule::Q | LoraModule::K) => {
-                (hidden, recurrent.widths(hidden).0)
-            }
-            (Some(recurrent), LoraModule::V) => (hidden, recurrent.widths(hidden).1),
-            (Some(recurrent), LoraModule::O) => (recurrent.widths(hidden).1, hidden),
-            _ => module.widths(self),
+        let (heads, kv_heads) = (self.heads * self.head_dim, self.kv_heads * self.head_dim);
+        let gates = if self.attention_gate { heads } else { 0 };
+        let recurrent = self.recurrent_of(layer).map(|net| net.widths(hidden));
+        match (module, recurrent) {
+            (LoraModule::Q | LoraModule::K, Some((keys, _))) => (hidden, keys),
+            (LoraModule::V, Some((_, values))) => (hidden, values),
+            (LoraModule::O, Some((_, values))) => (values, hidden),
+            (LoraModule::Q, None) => (hidden, heads + gates),
+            (LoraModule::K | LoraModule::V, None) => (hidden, kv_heads),
+            (LoraModule::O, None) => (heads, hidden),
+            (LoraModule::Gate | LoraModule::Up, _) => (hidden, self.intermediate_size),
+            (LoraModule::Down, _) => (self.intermediate_size, hidden),
         }
     }
 
@@ -218,9 +197,13 @@ impl ModelConfig {
 
     /// The number of tokens that a token sees in a layer with attention, itself included.
     pub fn window_of(&self, layer: usize) -> usize {
-        let window = self.window.as_ref();
-        let window = window.filter(|window| window.layers.contains(&layer));
+        let window = self.window_at(layer);
         window.map_or(NO_WINDOW, |window| window.tokens)
+    }
+
+    fn window_at(&self, layer: usize) -> Option<&SlidingWindow> {
+        let window = self.window.as_ref();
+        window.filter(|window| window.layers.contains(&layer))
     }
 
     pub fn attention_layers(&self) -> usize {
@@ -260,34 +243,24 @@ impl ModelConfig {
     /// # Errors
     /// Names the first impossible value.
     pub fn check(self) -> Result<Self> {
-        let bounds = [
-            ("vocab_size", self.vocab_size, 1 << 24),
-            ("hidden_size", self.hidden_size, 1 << 17),
-            ("intermediate_size", self.intermediate_size, 1 << 20),
-            ("num_hidden_layers", self.layers, 1 << 10),
-            ("num_attention_heads", self.heads, 1 << 10),
-            ("num_key_value_heads", self.kv_heads, 1 << 10),
-            ("head_dim", self.head_dim, 1 << 12),
-            ("max_position_embeddings", self.max_positions, 1 << 28),
-        ];
-        for (key, value, most) in bounds {
-            if value == 0 || value > most {
-                return bad(format!("{key} is {value}, expected 1 to {most}"));
-            }
-        }
+        within("vocab_size", self.vocab_size, 1 << 24)?;
+        within("hidden_size", self.hidden_size, 1 << 17)?;
+        within("intermediate_size", self.intermediate_size, 1 << 20)?;
+        within("num_hidden_layers", self.layers, 1 << 10)?;
+        within("num_attention_heads", self.heads, 1 << 10)?;
+        within("num_key_value_heads", self.kv_heads, 1 << 10)?;
+        within("head_dim", self.head_dim, 1 << 12)?;
+        within("max_position_embeddings", self.max_positions, 1 << 28)?;
         if !self.heads.is_multiple_of(self.kv_heads) {
             return bad(format!(
                 "num_attention_heads is {}, which num_key_value_heads, {}, does not divide",
                 self.heads, self.kv_heads
             ));
         }
-        if !self.head_dim.is_multiple_of(2) {
-            return bad(format!(
-                "head_dim is {}, expected an even number",
-                self.head_dim
-            ));
-        }
         let (rotary, head) = (self.rotary_dim, self.head_dim);
+        if !head.is_multiple_of(2) {
+            return bad(format!("head_dim is {head}, expected an even number"));
+        }
         if rotary == 0 || rotary > head || !rotary.is_multiple_of(2) {
             return bad(format!(
                 "{rotary} of {head} values of a head are rotated, expected an even number"
@@ -310,6 +283,13 @@ impl ModelConfig {
         }
         Ok(self)
     }
+}
+
+fn within(key: &str, value: usize, most: usize) -> Result<()> {
+    if (1..=most).contains(&value) {
+        return Ok(());
+    }
+    bad(format!("{key} is {value}, expected 1 to {most}"))
 }
 
 fn positive(key: &str, value: f32) -> Result<f32> {

@@ -26,14 +26,9 @@ pub enum ModelError {
         expected: Vec<usize>,
         place: String,
     },
-    /// A model can't be fetched from its source.
+    /// A model can't be fetched. `place` is its source as the user wrote it.
     #[error("{place}: {message}")]
-    Source {
-        /// The source as the user wrote it.
-        place: String,
-        /// What happened, and what the user can do about it.
-        message: String,
-    },
+    Source { place: String, message: String },
     /// The text of a model source cannot be understood.
     #[error(
         "`{text}` is not a model source ({message}); write hf:ORG/NAME[@REVISION], \
@@ -59,7 +54,6 @@ pub enum ModelError {
     Gpu(#[from] DriverError),
     #[error("GPU: cuBLASLt: {}{}", .0, self.gpu_remedy())]
     Product(#[from] CublasError),
-    /// A tensor operation failed.
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
     #[error("{0}")]
@@ -108,4 +102,8 @@ impl From<OutOfRange> for ModelError {
     fn from(error: OutOfRange) -> Self {
         Self::OutOfRange(error.0)
     }
+}
+
+pub(crate) fn unsupported<T>(what: impl Into<String>) -> Result<T> {
+    Err(ModelError::Unsupported(what.into()))
 }

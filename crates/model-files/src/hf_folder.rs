@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     config::{ModelConfig, read_json},
     error::{ModelError, Result},
-    source::{Place, TextModel},
+    source::{Place, TextModel, read_text},
     stored_as::rounded,
     weights::Weights,
 };
@@ -34,13 +34,13 @@ pub fn write(
                 "generation_config.json",
             ] {
                 if source.join(name).exists() {
-                    save(folder, name, &read(source, name)?)?;
+                    save(folder, name, &read_text(&source.join(name))?)?;
                 }
             }
             if shape != text.config {
                 new_config(&shape, text)?
             } else {
-                match read_json(CONFIG, &read(source, CONFIG)?)? {
+                match read_json(CONFIG, &read_text(&source.join(CONFIG))?)? {
                     Value::Object(config) => config,
                     _ => Map::new(),
                 }
@@ -62,10 +62,7 @@ pub fn write(
     config.insert("torch_dtype".to_owned(), json!(torch_name(dtype)));
     // The model's own file may contradict its weights, and LFM2 has another name for this key.
     config.remove("tie_embedding");
-    config.insert(
-        "tie_word_embeddings".to_owned(),
-        json!(shape.tied_embeddings),
-    );
+    config.insert("tie_word_embeddings".into(), shape.tied_embeddings.into());
     save(folder, CONFIG, &pretty(&config.into()))?;
     if let Some(chat) = &text.chat {
         save(folder, TEMPLATE, chat.text())?;
@@ -94,12 +91,8 @@ fn write_weights(
             }
             rounded(name, &tensor, dtype)
         };
-        let mut parts: Vec<Tensor> = stored.parts.iter().map(part).collect::<Result<_>>()?;
-        let tensor = match parts.len() {
-            1 => parts.remove(0),
-            _ => Tensor::cat(&parts, 0)?,
-        };
-        Ok((stored.name, tensor))
+        let parts: Vec<Tensor> = stored.parts.iter().map(part).collect::<Result<_>>()?;
+        Ok((stored.name, Tensor::cat(&parts, 0)?))
     });
     let tensors: Vec<(String, Tensor)> = tensors.collect::<Result<_>>()?;
     let path = folder.join("model.safetensors");
@@ -111,11 +104,6 @@ fn write_weights(
     fs::metadata(folder.join(CONFIG))
         .and_then(|config| fs::set_permissions(&path, config.permissions()))
         .map_err(|error| failed(error.to_string()))
-}
-
-fn read(folder: &Path, name: &str) -> Result<String> {
-    let path = folder.join(name);
-    fs::read_to_string(&path).map_err(ModelError::io(&path))
 }
 
 fn save(folder: &Path, name: &str, contents: &str) -> Result<()> {

@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
+use itertools::Itertools as _;
 use serde_json::json;
 
 use crate::{
@@ -53,28 +54,9 @@ impl LoraModule {
 
     /// The module's path in a layer of a Llama.
     pub fn path(self) -> String {
-        let block = if self < Self::Gate {
-            "self_attn"
-        } else {
-            "mlp"
-        };
-        format!("{block}.{}", self.name())
-    }
-
-    /// The widths of the module's input and output in a layer with attention; [`ModelConfig::widths`] knows those of
-    /// every layer.
-    pub fn widths(self, model: &ModelConfig) -> (usize, usize) {
-        let q = model.heads * model.head_dim;
-        let kv = model.kv_heads * model.head_dim;
         match self {
-            Self::Q => (
-                model.hidden_size,
-                q * (1 + usize::from(model.attention_gate)),
-            ),
-            Self::K | Self::V => (model.hidden_size, kv),
-            Self::O => (q, model.hidden_size),
-            Self::Gate | Self::Up => (model.hidden_size, model.intermediate_size),
-            Self::Down => (model.intermediate_size, model.hidden_size),
+            Self::Q | Self::K | Self::V | Self::O => format!("self_attn.{self}"),
+            Self::Gate | Self::Up | Self::Down => format!("mlp.{self}"),
         }
     }
 }
@@ -91,15 +73,13 @@ impl FromStr for LoraModule {
     type Err = ModelError;
 
     fn from_str(text: &str) -> Result<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|m| m.name() == text)
-            .ok_or_else(|| {
-                let known = Self::ALL.map(Self::name).join(", ");
-                ModelError::Adapter(format!(
-                    "`{text}` is not a target module; known are {known}"
-                ))
-            })
+        let found = Self::ALL.into_iter().find(|module| module.name() == text);
+        found.ok_or_else(|| {
+            let known = Self::ALL.map(Self::name).join(", ");
+            ModelError::Adapter(format!(
+                "`{text}` is not a target module; known are {known}"
+            ))
+        })
     }
 }
 
@@ -124,23 +104,18 @@ fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
         let problem = "adapter_config.json: target_modules is not a list of the modules' names";
         ModelError::Adapter(problem.to_owned())
     })?;
-    let mut modules = Vec::new();
+    let mut modules: Vec<LoraModule> = Vec::new();
     let stored: Vec<StoredMatrix> = (FAMILIES.iter())
         .flat_map(|family| family.names.all_matrices())
         .collect();
     for name in names.iter().filter_map(|name| name.as_str()) {
         let name = name.rsplit('.').next().unwrap_or(name);
-        let named = match stored.iter().find(|matrix| matrix.name() == name) {
-            Some(matrix) => matrix.modules.clone(),
-            None => vec![name.parse()?],
-        };
-        for module in named {
-            if !modules.contains(&module) {
-                modules.push(module);
-            }
+        match stored.iter().find(|matrix| matrix.name() == name) {
+            Some(matrix) => modules.extend(&matrix.modules),
+            None => modules.push(name.parse()?),
         }
     }
-    Ok(modules)
+    Ok(modules.into_iter().unique().collect())
 }
 
 impl LoraConfig {
@@ -153,16 +128,10 @@ impl LoraConfig {
     /// Writes PEFT's `adapter_config.json` for an adapter of this model. A model of the Hub gets the name that Hugging
     /// Face's tools understand.
     pub fn peft_json(&self, base_model: &ModelSource, architecture: Architecture) -> String {
-        let mut modules: Vec<String> = Vec::new();
         let stored = architecture.family().names.all_matrices();
-        for module in &self.target_modules {
-            for matrix in stored.iter().filter(|m| m.modules.contains(module)) {
-                let name = matrix.name().to_owned();
-                if !modules.contains(&name) {
-                    modules.push(name);
-                }
-            }
-        }
+        let holding = |module| stored.iter().filter(move |m| m.modules.contains(module));
+        let matrices = self.target_modules.iter().flat_map(holding);
+        let modules: Vec<&str> = matrices.map(StoredMatrix::name).unique().collect();
         let (base_model, revision) = match base_model {
             ModelSource::Hub { repo, revision } => (repo.clone(), revision.as_deref()),
             other => (other.to_string(), None),
@@ -203,11 +172,9 @@ impl LoraConfig {
         let bad = |what: String| ModelError::Adapter(format!("adapter_config.json: {what}"));
         let json: serde_json::Value =
             serde_json::from_str(text).map_err(|error| bad(error.to_string()))?;
-        if json["peft_type"] != "LORA" {
-            return Err(bad(format!(
-                "peft_type is {}, expected \"LORA\"",
-                json["peft_type"]
-            )));
+        let peft_type = &json["peft_type"];
+        if peft_type != "LORA" {
+            return Err(bad(format!("peft_type is {peft_type}, expected \"LORA\"")));
         }
         let empty = |v: &serde_json::Value| {
             v.is_null()
@@ -272,9 +239,8 @@ impl LoraConfig {
     /// Names the first key that differs, and the value to set it to.
     pub fn check_is(&self, config: &Self) -> Result<()> {
         let keys = |lora: &Self| {
-            let mut modules = lora.target_modules.clone();
-            modules.sort_unstable();
-            let names: Vec<_> = modules.iter().map(|module| module.name()).collect();
+            let modules = lora.target_modules.iter().sorted();
+            let names: Vec<_> = modules.map(|module| module.name()).collect();
             [
                 ("rank", lora.rank.to_string()),
                 ("alpha", lora.alpha.to_string()),
@@ -302,12 +268,10 @@ impl LoraConfig {
 
     /// Refuses impossible ranks, scales and modules.
     pub fn check(&self) -> Result<()> {
-        if self.rank == 0 || self.rank > 1 << 14 {
-            return Err(ModelError::Adapter(format!(
-                "rank is {}, expected 1 to {}",
-                self.rank,
-                1 << 14
-            )));
+        let (rank, most) = (self.rank, 1 << 14);
+        if rank == 0 || rank > most {
+            let message = format!("rank is {rank}, expected 1 to {most}");
+            return Err(ModelError::Adapter(message));
         }
         if self.target_modules.is_empty() {
             return Err(ModelError::Adapter("no target modules".into()));

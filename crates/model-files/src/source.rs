@@ -88,13 +88,9 @@ impl FromStr for ModelSource {
             return bad("the part before the colon is neither hf nor wheel");
         }
         let path = PathBuf::from(text);
-        let gguf = path
-            .extension()
-            .is_some_and(|extension| extension.eq_ignore_ascii_case("gguf"));
-        Ok(if gguf {
-            Self::Gguf(path)
-        } else {
-            Self::Folder(path)
+        Ok(match path.extension() {
+            Some(extension) if extension.eq_ignore_ascii_case("gguf") => Self::Gguf(path),
+            _ => Self::Folder(path),
         })
     }
 }
@@ -102,14 +98,10 @@ impl FromStr for ModelSource {
 impl fmt::Display for ModelSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Hub {
-                repo,
-                revision: None,
-            } => write!(f, "hf:{repo}"),
-            Self::Hub {
-                repo,
-                revision: Some(revision),
-            } => write!(f, "hf:{repo}@{revision}"),
+            Self::Hub { repo, revision } => match revision {
+                Some(revision) => write!(f, "hf:{repo}@{revision}"),
+                None => write!(f, "hf:{repo}"),
+            },
             Self::Wheel { package, version } => write!(f, "wheel:{package}=={version}"),
             Self::Folder(path) | Self::Gguf(path) => write!(f, "{}", path.display()),
         }
@@ -170,9 +162,6 @@ pub fn open(source: &ModelSource) -> Result<Model> {
 }
 
 /// Opens a model without its weights, which aren't fetched if they are separate files.
-///
-/// # Errors
-/// As [`open`].
 pub fn open_text(source: &ModelSource) -> Result<TextModel> {
     match locate(source, Parts::Text)? {
         Place::Folder(path) => Ok(folder::open_text(&path)?.0),
@@ -215,16 +204,12 @@ pub fn stored_weights(source: &ModelSource, names: Names) -> Result<SafetensorsW
     }
 }
 
-fn read_text(path: &Path) -> Result<String> {
+pub(crate) fn read_text(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).map_err(ModelError::io(path))
 }
 
 fn read_text_if_there(path: &Path) -> Result<Option<String>> {
-    if path.exists() {
-        read_text(path).map(Some)
-    } else {
-        Ok(None)
-    }
+    path.exists().then(|| read_text(path)).transpose()
 }
 
 impl TextModel {
@@ -275,12 +260,8 @@ pub fn digest(config: &str, files: &[Arc<MappedFile>]) -> String {
         blocks.iter().for_each(|block| whole.update(block.as_ref()));
         file.release(0..file.len());
     }
-    let whole = whole.finish();
-    whole
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    let hex = |byte: &u8| format!("{byte:02x}");
+    whole.finish().as_ref().iter().map(hex).collect()
 }
 
 #[cfg(test)]

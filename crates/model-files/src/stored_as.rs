@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use candle_core::{DType, Tensor, quantized::GgmlDType};
 
 use crate::{
-    error::{ModelError, Result},
+    error::{ModelError, Result, unsupported},
     tensors::{in_bf16, in_f32, with_slices},
 };
 
@@ -68,7 +68,7 @@ impl FromStr for StoredAs {
                  model-{name}.gguf {name}"
             );
         }
-        Err(ModelError::Unsupported(message))
+        unsupported(message)
     }
 }
 
@@ -82,9 +82,9 @@ pub fn rounded(name: &str, tensor: &Tensor, dtype: DType) -> Result<Tensor> {
     if dtype == DType::F16 && tensor.dtype() != dtype {
         let wide = in_f32(&rounded)?;
         if !with_slices(&[&wide], |s| s[0].iter().all(|value| value.is_finite()))? {
-            return Err(ModelError::Unsupported(format!(
+            return unsupported(format!(
                 "tensor `{name}` in f16: a weight is too large; say bf16"
-            )));
+            ));
         }
     }
     Ok(rounded)

@@ -1,7 +1,8 @@
 //! CPU tensors as slices.
 
-use candle_core::{CpuStorage, DType, Device, Error, Layout, Result, Shape, Storage, Tensor};
+use candle_core::{CpuStorage, DType, Device, Error, Result, Shape, Storage, Tensor};
 use half::{bf16, f16, slice::HalfFloatSliceExt as _};
+use itertools::Itertools as _;
 
 use crate::kernels::{
     bf16::{to_bf16, to_f32},
@@ -12,29 +13,19 @@ use crate::kernels::{
 /// The number of f16 values that one task converts.
 const TASK: usize = 32 * 1024;
 
-fn f32_slice<'a>(storage: &'a CpuStorage, layout: &Layout) -> Result<&'a [f32]> {
-    match (storage, layout.contiguous_offsets()) {
-        (CpuStorage::F32(values), Some((start, end))) => Ok(&values[start..end]),
-        (CpuStorage::F32(_), None) => Err(Error::Msg("a tensor that is not contiguous".into())),
-        _ => Err(Error::Msg("a tensor of f32 was expected".into())),
-    }
-}
-
 /// Runs `f` on the f32 values of CPU tensors, without copying contiguous ones.
 pub fn with_slices<R>(tensors: &[&Tensor], f: impl FnOnce(&[&[f32]]) -> R) -> Result<R> {
-    let tensors = tensors
-        .iter()
-        .map(|t| t.contiguous())
-        .collect::<Result<Vec<_>>>()?;
+    let tensors: Vec<Tensor> = tensors.iter().map(|t| t.contiguous()).try_collect()?;
     let guards: Vec<_> = tensors.iter().map(|t| t.storage_and_layout()).collect();
     let mut slices = Vec::with_capacity(guards.len());
     for (storage, layout) in &guards {
-        match &**storage {
-            Storage::Cpu(storage) => slices.push(f32_slice(storage, layout)?),
-            _ => {
-                return Err(Error::Msg("a tensor on the CPU was expected".into()));
-            }
-        }
+        let Storage::Cpu(storage) = &**storage else {
+            return Err(Error::Msg("a tensor on the CPU was expected".into()));
+        };
+        let CpuStorage::F32(values) = storage else {
+            return Err(Error::Msg("a tensor of f32 was expected".into()));
+        };
+        slices.push(&values[layout.start_offset()..][..layout.shape().elem_count()]);
     }
     Ok(f(&slices))
 }

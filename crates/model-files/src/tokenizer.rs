@@ -21,9 +21,6 @@ pub struct Tokenizer {
 
 impl Tokenizer {
     /// Reads a `tokenizer.json`.
-    ///
-    /// # Errors
-    /// When the file is damaged.
     pub fn from_json(bytes: &[u8]) -> Result<Self> {
         // The library panics on some files, such as one whose merges make tokens that are not there.
         let mut inner = std::panic::catch_unwind(|| tokenizers::Tokenizer::from_bytes(bytes))
@@ -36,9 +33,6 @@ impl Tokenizer {
     }
 
     /// Writes a `tokenizer.json`.
-    ///
-    /// # Errors
-    /// When the library can't write it.
     pub fn to_json(&self) -> Result<String> {
         self.inner.to_string(false).map_err(failed)
     }
@@ -98,9 +92,6 @@ impl Tokenizer {
 
     /// The token ids of a text outside of a chat template, with the tokens that the model expects around it, such as
     /// Llama 3's `<|begin_of_text|>`. If the text begins with that token, no second one is added.
-    ///
-    /// # Errors
-    /// See [`Tokenizer::encode`].
     pub fn encode_document(&self, text: &str) -> Result<Vec<u32>> {
         let mut ids = self.ids(text, true)?;
         if let [first, second, ..] = ids[..]
@@ -143,9 +134,6 @@ impl Tokenizer {
     }
 
     /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token are skipped.
-    ///
-    /// # Errors
-    /// When the decoder fails.
     pub fn decode(&self, ids: &[u32], skip_special: bool) -> Result<String> {
         match self.pieces.get_or_init(|| Pieces::of(&self.inner)) {
             Some(pieces) => Ok(pieces.text(ids, skip_special)),
@@ -164,9 +152,6 @@ impl Tokenizer {
     }
 
     /// The text of each token, including special tokens. A character of several tokens comes with the last of them.
-    ///
-    /// # Errors
-    /// See [`Tokenizer::decode`].
     pub fn split(&self, ids: &[u32]) -> Result<Vec<String>> {
         let mut text = TextStream::new(false);
         let last = ids.len().saturating_sub(1);
@@ -198,9 +183,6 @@ impl TextStream {
 
     /// The text that these tokens add. A character of several tokens (four at most) comes with the last of them, or
     /// when these are the `last` tokens of the stream.
-    ///
-    /// # Errors
-    /// See [`Tokenizer::decode`].
     pub fn push(&mut self, tokenizer: &Tokenizer, ids: &[u32], last: bool) -> Result<String> {
         self.new.extend(ids);
         let before = tokenizer.decode(&self.before, self.skip_special)?;
@@ -215,7 +197,7 @@ impl TextStream {
     }
 }
 
-pub(crate) fn failed(error: tokenizers::Error) -> ModelError {
+pub(crate) fn failed(error: impl std::fmt::Display) -> ModelError {
     ModelError::Tokenizer(error.to_string())
 }
 

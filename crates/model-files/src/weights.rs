@@ -1,11 +1,11 @@
 //! Tensors by name, whatever files they are stored in.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use candle_core::{DType, Device, Tensor};
 
 use crate::config::{ModelConfig, is_left_out};
-use crate::error::{ModelError, Result};
+use crate::error::{ModelError, Result, unsupported};
 
 pub use tina_kernels::blocks;
 
@@ -28,17 +28,12 @@ pub trait Weights: Send + Sync {
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor>;
 
     /// Loads a matrix as it is stored, or `None` if it isn't stored in blocks that the kernels read.
-    ///
-    /// # Errors
-    /// As [`Weights::load`].
-    fn blocks(&self, name: &str, expected: &[usize]) -> Result<Option<Blocks>> {
-        let _ = (name, expected);
+    fn blocks(&self, _name: &str, _expected: &[usize]) -> Result<Option<Blocks>> {
         Ok(None)
     }
 
     /// Whether a tensor is stored in quantised blocks.
-    fn is_quantised(&self, name: &str) -> bool {
-        let _ = name;
+    fn is_quantised(&self, _name: &str) -> bool {
         false
     }
 
@@ -52,10 +47,8 @@ pub struct MapWeights(pub BTreeMap<String, Tensor>);
 
 impl Weights for MapWeights {
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
-        let tensor = self
-            .0
-            .get(name)
-            .ok_or_else(|| missing(name, expected, "memory"))?;
+        let tensor = self.0.get(name);
+        let tensor = tensor.ok_or_else(|| missing(name, expected, "memory"))?;
         check_shape(name, tensor.dims(), expected)?;
         Ok(tensor.to_device(&Device::Cpu)?.contiguous()?)
     }
@@ -83,18 +76,18 @@ pub fn check_shape(name: &str, found: &[usize], expected: &[usize]) -> Result<()
 }
 
 /// Checks that a model's files have all tensors that the model needs, and no unknown ones, before any is loaded.
-/// `stored` has the names and shapes that the model needs.
-pub fn check_tensors(
+pub(crate) fn check_tensors(
     config: &ModelConfig,
-    stored: Vec<(String, Vec<usize>)>,
     found: &BTreeMap<&str, &[usize]>,
-    place: &str,
+    path: &Path,
 ) -> Result<()> {
-    let expected: BTreeMap<_, _> = stored.into_iter().collect();
+    let place = path.display().to_string();
+    let stored = config.stored_tensors().into_iter();
+    let expected: BTreeMap<_, _> = stored.map(|tensor| (tensor.name, tensor.shape)).collect();
     for (name, shape) in &expected {
         match found.get(name.as_str()) {
             Some(found) => check_shape(name, found, shape)?,
-            None => return Err(missing(name, shape, place)),
+            None => return Err(missing(name, shape, &place)),
         }
     }
     // A tied model may store its embedding twice, and old Llamas store their rotary frequencies.
@@ -103,15 +96,13 @@ pub fn check_tensors(
             || name.ends_with("rotary_emb.inv_freq")
             || is_left_out(name)
     };
-    match found
-        .keys()
-        .find(|name| !expected.contains_key(**name) && !ignored(name))
-    {
+    let is_unknown = |name: &&str| !expected.contains_key(*name) && !ignored(name);
+    match found.keys().copied().find(is_unknown) {
         None => Ok(()),
-        Some(name) => Err(ModelError::Unsupported(format!(
+        Some(name) => unsupported(format!(
             "tensor `{name}` in {place}: the architecture {} as configured has none of that name",
             config.architecture.model_type()
-        ))),
+        )),
     }
 }
 

@@ -17,21 +17,16 @@ struct Style {
 /// Python's `json.dumps(value, ensure_ascii=False, …)` with the arguments `indent`, `separators` and `sort_keys`.
 pub(super) fn dumps(value: &Value, arguments: Kwargs) -> Result<Value, Error> {
     let indent: Option<usize> = arguments.get("indent")?;
-    let separators: Option<(String, String)> = match arguments.get::<Option<Value>>("separators")? {
-        Some(pair) => Some((text(&pair, 0)?, text(&pair, 1)?)),
-        None => None,
+    let (item_separator, key_separator) = match arguments.get::<Option<Value>>("separators")? {
+        Some(pair) => (text(&pair, 0)?, text(&pair, 1)?),
+        None if indent.is_some() => (",".to_owned(), ": ".to_owned()),
+        None => (", ".to_owned(), ": ".to_owned()),
     };
-    let (item_separator, key_separator) = separators.unwrap_or_else(|| {
-        let item = if indent.is_some() { "," } else { ", " };
-        (item.to_owned(), ": ".to_owned())
-    });
     let style = Style {
         indent,
         item_separator,
         key_separator,
-        sort_keys: arguments
-            .get::<Option<bool>>("sort_keys")?
-            .unwrap_or_default(),
+        sort_keys: arguments.get::<Option<bool>>("sort_keys")? == Some(true),
     };
     let mut out = String::new();
     style.write(&mut out, value, 0)?;
@@ -44,13 +39,12 @@ fn text(pair: &Value, at: usize) -> Result<String, Error> {
     part.ok_or_else(|| invalid("separators must be two strings"))
 }
 
-fn invalid(problem: impl Into<String>) -> Error {
-    let problem: String = problem.into();
+fn invalid(problem: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::BadSerialization, format!("tojson: {problem}"))
 }
 
 fn quote(text: &str) -> Result<String, Error> {
-    serde_json::to_string(text).map_err(|error| invalid(error.to_string()))
+    serde_json::to_string(text).map_err(invalid)
 }
 
 impl Style {

@@ -3,8 +3,10 @@
 //! One decoder computes all of them. A [`Family`] says which parts its models have; `config.json` says how large they
 //! are.
 
+use itertools::Itertools as _;
+
 use super::{names::Names, positive};
-use crate::error::{ModelError, Result};
+use crate::error::{Result, unsupported};
 
 /// The family that a model belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -85,6 +87,17 @@ const LLAMA: Family = Family {
     names: Names::LLAMA,
 };
 
+const MINISTRAL3: Family = Family {
+    architecture: Architecture::Ministral3,
+    model_type: "ministral3",
+    class: "Ministral3ForCausalLM",
+    gguf: Some("mistral3"),
+    max_positions: 262_144,
+    rms_eps: 1e-5,
+    rope_theta: 1e6,
+    ..LLAMA
+};
+
 const QWEN35: Family = Family {
     architecture: Architecture::Qwen35Text,
     model_type: "qwen3_5_text",
@@ -134,26 +147,13 @@ pub const FAMILIES: [Family; 14] = [
         rope_theta: 2e6,
         ..LLAMA
     },
-    Family {
-        architecture: Architecture::Ministral3,
-        model_type: "ministral3",
-        class: "Ministral3ForCausalLM",
-        gguf: Some("mistral3"),
-        max_positions: 262_144,
-        rms_eps: 1e-5,
-        rope_theta: 1e6,
-        ..LLAMA
-    },
+    MINISTRAL3,
     Family {
         architecture: Architecture::Mistral3,
         model_type: "mistral3",
         class: "Mistral3ForConditionalGeneration",
-        gguf: Some("mistral3"),
-        max_positions: 262_144,
-        rms_eps: 1e-5,
-        rope_theta: 1e6,
         names: Names::BESIDE_IMAGES,
-        ..LLAMA
+        ..MINISTRAL3
     },
     Family {
         architecture: Architecture::Phi3,
@@ -170,7 +170,6 @@ pub const FAMILIES: [Family; 14] = [
         model_type: "granite",
         class: "GraniteForCausalLM",
         gguf: Some("granite"),
-        max_positions: 2048,
         ..LLAMA
     },
     Family {
@@ -231,10 +230,8 @@ const MISSING: [(&str, &str, &str); 5] = [
 
 impl Architecture {
     pub fn family(self) -> Family {
-        let found = FAMILIES
-            .into_iter()
-            .find(|family| family.architecture == self);
-        found.unwrap_or(LLAMA)
+        let is_own = |family: &Family| family.architecture == self;
+        FAMILIES.into_iter().find(is_own).unwrap_or(LLAMA)
     }
 
     /// Finds the architecture of a `config.json` by its `model_type`.
@@ -246,9 +243,6 @@ impl Architecture {
     }
 
     /// Finds the architecture of a GGUF file by its `general.architecture`.
-    ///
-    /// # Errors
-    /// As [`Architecture::from_model_type`].
     pub fn from_gguf(name: &str) -> Result<Self> {
         Self::find(name, |family| family.gguf)
     }
@@ -259,16 +253,21 @@ impl Architecture {
         }
         if let Some((_, part, nearest)) = MISSING.iter().find(|(start, ..)| name.starts_with(start))
         {
-            return Err(ModelError::Unsupported(format!(
+            return unsupported(format!(
                 "architecture `{name}`, which needs {part}; the nearest model that runs is hf:{nearest}"
-            )));
+            ));
         }
-        let mut known: Vec<_> = FAMILIES.iter().filter_map(own).collect();
-        known.dedup();
-        Err(ModelError::Unsupported(format!(
-            "architecture `{name}`; served are {}",
-            known.join(", ")
-        )))
+        let known = FAMILIES.iter().filter_map(own).dedup().join(", ");
+        unsupported(format!("architecture `{name}`; served are {known}"))
+    }
+
+    pub(crate) fn is_qwen35(self) -> bool {
+        matches!(self, Self::Qwen35 | Self::Qwen35Text)
+    }
+
+    /// Whether each head's q and k pass an RMS norm of their own.
+    pub(crate) fn has_qk_norm(self) -> bool {
+        self.is_qwen35() || matches!(self, Self::Qwen3 | Self::Lfm2 | Self::Gemma3)
     }
 
     pub fn model_type(self) -> &'static str {

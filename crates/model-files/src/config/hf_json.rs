@@ -1,21 +1,16 @@
 //! `config.json` and `generation_config.json` as Hugging Face writes them.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
 use self::rope::Rope;
 use super::{Activation, Architecture, ModelConfig, Multipliers, RopeScaling, bad};
-use crate::error::{ModelError, Result};
+use crate::error::{ModelError, Result, unsupported};
 
 mod mixers;
 mod rope;
-
-fn is_qwen35(architecture: Architecture) -> bool {
-    matches!(
-        architecture,
-        Architecture::Qwen35 | Architecture::Qwen35Text
-    )
-}
 
 /// Reads a file that Python wrote. Python's `NaN` and `Infinity`, which JSON doesn't have, are read as `null`.
 pub fn read_json(file: &str, text: &str) -> Result<Value> {
@@ -29,29 +24,81 @@ pub fn read_json(file: &str, text: &str) -> Result<Value> {
     })
 }
 
-pub(super) fn parse(text: &str) -> Result<ModelConfig> {
-    let mut json = read_json("config.json", text)?;
-    let Some(model_type) = json["model_type"].as_str() else {
-        return bad("config.json has no model_type".to_owned());
-    };
-    let architecture = Architecture::from_model_type(model_type)?;
-    // A model that reads images has its sizes in `text_config`, and the other keys outside of it.
-    if let Some(Value::Object(mut inner)) = json.get_mut("text_config").map(Value::take) {
-        for key in [
-            "architectures",
-            "quantization_config",
-            "tie_word_embeddings",
-        ] {
-            if !json[key].is_null() {
-                inner.insert(key.to_owned(), json[key].take());
+impl ModelConfig {
+    /// Reads `config.json`. Missing keys get the defaults of `transformers`.
+    ///
+    /// # Errors
+    /// When the text is not such a file, a value is missing or impossible, or Tina doesn't support the model; the
+    /// error names the key.
+    pub fn from_hf_json(text: &str) -> Result<Self> {
+        let mut json = read_json("config.json", text)?;
+        let Some(model_type) = json["model_type"].as_str() else {
+            return bad("config.json has no model_type".to_owned());
+        };
+        let architecture = Architecture::from_model_type(model_type)?;
+        // A model that reads images has its sizes in `text_config`, and the other keys outside of it.
+        if let Some(Value::Object(mut inner)) = json.get_mut("text_config").map(Value::take) {
+            for key in [
+                "architectures",
+                "quantization_config",
+                "tie_word_embeddings",
+            ] {
+                if !json[key].is_null() {
+                    inner.insert(key.to_owned(), json[key].take());
+                }
             }
+            json = inner.into();
         }
-        json = inner.into();
+        mixers::split_rotations(&mut json);
+        let raw: HfConfig = serde_json::from_value(json)
+            .map_err(|error| ModelError::Config(format!("config.json: {error}")))?;
+        raw.resolve(architecture)
     }
-    mixers::split_rotations(&mut json);
-    let raw: HfConfig = serde_json::from_value(json)
-        .map_err(|error| ModelError::Config(format!("config.json: {error}")))?;
-    raw.resolve(architecture)
+
+    /// Writes a `config.json` that [`ModelConfig::from_hf_json`] reads. It fails if that file has no key for a part of
+    /// the model.
+    pub fn to_hf_json(&self) -> Result<Map<String, Value>> {
+        let family = self.architecture.family();
+        // Hugging Face's Llama with `attention_bias` also has a bias on the output projection.
+        if self.qkv_bias && family.interleaved {
+            return unsupported("a Llama with biases in Hugging Face's layout; write a GGUF file");
+        }
+        let mut json = json!({
+            "architectures": [family.class],
+            "model_type": family.model_type,
+            "vocab_size": self.vocab_size,
+            "hidden_size": self.hidden_size,
+            "intermediate_size": self.intermediate_size,
+            "num_hidden_layers": self.layers,
+            "num_attention_heads": self.heads,
+            "num_key_value_heads": self.kv_heads,
+            "head_dim": self.head_dim,
+            "max_position_embeddings": self.max_positions,
+            "rms_norm_eps": number(self.rms_eps),
+            "rope_theta": number(self.rope_theta),
+            "rope_scaling": rope::write(self)?,
+            "tie_word_embeddings": self.tied_embeddings,
+            "attention_bias": self.qkv_bias,
+            "hidden_act": "silu",
+        });
+        if family.unrotated_interval.is_some() {
+            let rotated = (0..self.layers).map(|layer| u8::from(self.rotation_of(layer) == 0));
+            json["no_rope_layers"] = rotated.collect();
+        }
+        if let Some(attention) = self.multipliers.attention
+            && self.architecture != Architecture::Gemma3
+        {
+            json["embedding_multiplier"] = number(self.multipliers.embedding);
+            json["attention_multiplier"] = number(attention);
+            json["residual_multiplier"] = number(self.multipliers.residual);
+            json["logits_scaling"] = number(self.multipliers.logits);
+        }
+        mixers::write(self, &mut json);
+        match json {
+            Value::Object(map) => Ok(map),
+            _ => bad("config.json is no object".to_owned()),
+        }
+    }
 }
 
 /// The ids that end a completion: every `eos_token_id`, a number or a list, of `config.json` and of
@@ -60,7 +107,7 @@ pub(super) fn parse(text: &str) -> Result<ModelConfig> {
 /// # Errors
 /// When one is not a token id.
 pub fn stop_token_ids(config: &str, generation_config: Option<&str>) -> Result<Vec<u32>> {
-    let mut ids = Vec::new();
+    let mut ids = BTreeSet::new();
     let files = [
         ("config.json", Some(config)),
         ("generation_config.json", generation_config),
@@ -77,14 +124,12 @@ pub fn stop_token_ids(config: &str, generation_config: Option<&str>) -> Result<V
         };
         for id in listed {
             match id.as_u64().and_then(|id| u32::try_from(id).ok()) {
-                Some(id) => ids.push(id),
+                Some(id) => ids.insert(id),
                 None => return bad(format!("{file}: eos_token_id holds {id}, not a token id")),
-            }
+            };
         }
     }
-    ids.sort_unstable();
-    ids.dedup();
-    Ok(ids)
+    Ok(ids.into_iter().collect())
 }
 
 /// The keys of `config.json` that change what a model computes. Others are ignored.
@@ -160,9 +205,7 @@ struct HfConfig {
 }
 
 /// Reads a value so that `null` differs from a missing key.
-fn given<'de, D: Deserializer<'de>>(
-    value: D,
-) -> std::result::Result<Option<Option<usize>>, D::Error> {
+fn given<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Option<usize>>, D::Error> {
     Option::deserialize(value).map(Some)
 }
 
@@ -208,15 +251,8 @@ impl HfConfig {
             tied_embeddings: (self.tie_embedding.or(self.tie_word_embeddings))
                 .unwrap_or(family.tied_embeddings),
             qkv_bias: architecture == Architecture::Qwen2 || self.attention_bias.unwrap_or(false),
-            qk_norm: matches!(
-                architecture,
-                Architecture::Qwen3
-                    | Architecture::Qwen35
-                    | Architecture::Qwen35Text
-                    | Architecture::Lfm2
-                    | Architecture::Gemma3
-            ),
-            attention_gate: is_qwen35(architecture),
+            qk_norm: architecture.has_qk_norm(),
+            attention_gate: architecture.is_qwen35(),
             recurrent: self.recurrent(architecture),
             window: self.window(architecture),
             activation: match architecture {
@@ -277,46 +313,39 @@ impl HfConfig {
     }
 
     fn multipliers(&self, architecture: Architecture) -> Multipliers {
-        if architecture == Architecture::Gemma3 {
-            let scalar = self.query_pre_attn_scalar.unwrap_or(256.0);
-            return Multipliers {
+        match architecture {
+            Architecture::Gemma3 => Multipliers {
                 embedding: (self.hidden_size as f32).sqrt(),
-                attention: Some(1.0 / scalar.sqrt()),
+                attention: Some(1.0 / self.query_pre_attn_scalar.unwrap_or(256.0).sqrt()),
                 ..Multipliers::default()
-            };
-        }
-        use Architecture::{Granite, GraniteHybrid};
-        if !matches!(architecture, Granite | GraniteHybrid) {
-            return Multipliers::default();
-        }
-        Multipliers {
-            embedding: self.embedding_multiplier.unwrap_or(1.0),
-            attention: Some(self.attention_multiplier.unwrap_or(1.0)),
-            residual: self.residual_multiplier.unwrap_or(1.0),
-            logits: self.logits_scaling.unwrap_or(1.0),
+            },
+            Architecture::Granite | Architecture::GraniteHybrid => Multipliers {
+                embedding: self.embedding_multiplier.unwrap_or(1.0),
+                attention: Some(self.attention_multiplier.unwrap_or(1.0)),
+                residual: self.residual_multiplier.unwrap_or(1.0),
+                logits: self.logits_scaling.unwrap_or(1.0),
+            },
+            _ => Multipliers::default(),
         }
     }
 
     /// The share of a head's values that is rotated.
     fn rotated_share(&self, architecture: Architecture) -> f32 {
-        let default = if is_qwen35(architecture) { 0.25 } else { 1.0 };
-        let ropes = [&self.rope_parameters, &self.rope_scaling];
-        let mut shares =
-            (ropes.into_iter().flatten()).filter_map(|rope| rope.partial_rotary_factor);
-        shares
-            .next()
+        let default = if architecture.is_qwen35() { 0.25 } else { 1.0 };
+        let share = |rope: &Option<Rope>| rope.as_ref()?.partial_rotary_factor;
+        share(&self.rope_parameters)
+            .or(share(&self.rope_scaling))
             .or(self.partial_rotary_factor)
             .unwrap_or(default)
     }
 
     fn refuse_what_is_not_served(&self, architecture: Architecture) -> Result<()> {
-        let refuse = |what: String| Err(ModelError::Unsupported(what));
         if let Some(classes) = &self.architectures
             && !classes
                 .iter()
                 .any(|class| class.ends_with("ForCausalLM") || class == architecture.family().class)
         {
-            return refuse(format!(
+            return unsupported(format!(
                 "architectures is {classes:?}; only models for text generation (…ForCausalLM) are served"
             ));
         }
@@ -327,93 +356,45 @@ impl HfConfig {
         if let Some(act) = self.hidden_activation.as_ref().or(self.hidden_act.as_ref())
             && !known.contains(&act.as_str())
         {
-            return refuse(format!("hidden_act `{act}`; only {} is served", known[0]));
+            return unsupported(format!("hidden_act `{act}`; only {} is served", known[0]));
         }
-        let softcaps = [self.attn_logit_softcapping, self.final_logit_softcapping];
-        if let Some(cap) = softcaps.into_iter().flatten().next() {
-            return refuse(format!("softcapping of logits at {cap}"));
+        if let Some(cap) = self.attn_logit_softcapping.or(self.final_logit_softcapping) {
+            return unsupported(format!("softcapping of logits at {cap}"));
         }
         if self.use_bidirectional_attention == Some(true) {
-            return refuse(
-                "use_bidirectional_attention: tokens must see those before them alone".into(),
+            return unsupported(
+                "use_bidirectional_attention: tokens must see those before them alone",
             );
         }
         if self.conv_bias == Some(true) {
-            return refuse("conv_bias: convolutions must have no bias".into());
+            return unsupported("conv_bias: convolutions must have no bias");
         }
         if let Some(experts) = self.num_local_experts.filter(|n| *n > 0) {
-            return refuse(format!(
+            return unsupported(format!(
                 "a mixture of experts (num_local_experts is {experts}); use a dense model of the family"
             ));
         }
         if self.mlp_bias == Some(true) {
-            return refuse("mlp_bias: the MLP's projections must have no bias".to_owned());
+            return unsupported("mlp_bias: the MLP's projections must have no bias");
         }
         self.check_layer_types(architecture)?;
         if self.rope_interleaved == Some(true) {
-            return refuse("rope_interleaved; only half-split rotary embeddings are served".into());
+            return unsupported("rope_interleaved; only half-split rotary embeddings are served");
         }
         let factor = self.rotated_share(architecture);
-        if factor != 1.0 && architecture != Architecture::Phi3 && !is_qwen35(architecture) {
-            return refuse(format!(
+        if factor != 1.0 && architecture != Architecture::Phi3 && !architecture.is_qwen35() {
+            return unsupported(format!(
                 "partial_rotary_factor is {factor}; only 1 is served"
             ));
         }
         if let Some(quantization) = &self.quantization_config {
-            return refuse(format!(
+            let method = quantization["quant_method"].as_str();
+            return unsupported(format!(
                 "quantization_config ({}): give the unquantised model or a .gguf file",
-                quantization["quant_method"]
-                    .as_str()
-                    .unwrap_or("of an unnamed method")
+                method.unwrap_or("of an unnamed method")
             ));
         }
         Ok(())
-    }
-}
-
-/// Writes a `config.json` that [`parse`] reads.
-pub(super) fn write(config: &ModelConfig) -> Result<Map<String, Value>> {
-    let family = config.architecture.family();
-    // Hugging Face's Llama with `attention_bias` also has a bias on the output projection.
-    if config.qkv_bias && family.interleaved {
-        return Err(ModelError::Unsupported(
-            "a Llama with biases in Hugging Face's layout; write a GGUF file".into(),
-        ));
-    }
-    let mut json = json!({
-        "architectures": [family.class],
-        "model_type": family.model_type,
-        "vocab_size": config.vocab_size,
-        "hidden_size": config.hidden_size,
-        "intermediate_size": config.intermediate_size,
-        "num_hidden_layers": config.layers,
-        "num_attention_heads": config.heads,
-        "num_key_value_heads": config.kv_heads,
-        "head_dim": config.head_dim,
-        "max_position_embeddings": config.max_positions,
-        "rms_norm_eps": number(config.rms_eps),
-        "rope_theta": number(config.rope_theta),
-        "rope_scaling": rope::write(config)?,
-        "tie_word_embeddings": config.tied_embeddings,
-        "attention_bias": config.qkv_bias,
-        "hidden_act": "silu",
-    });
-    if family.unrotated_interval.is_some() {
-        let rotated = (0..config.layers).map(|layer| u8::from(config.rotation_of(layer) == 0));
-        json["no_rope_layers"] = rotated.collect();
-    }
-    if let Some(attention) = config.multipliers.attention
-        && config.architecture != Architecture::Gemma3
-    {
-        json["embedding_multiplier"] = number(config.multipliers.embedding);
-        json["attention_multiplier"] = number(attention);
-        json["residual_multiplier"] = number(config.multipliers.residual);
-        json["logits_scaling"] = number(config.multipliers.logits);
-    }
-    mixers::write(config, &mut json);
-    match json {
-        Value::Object(map) => Ok(map),
-        _ => bad("config.json is no object".to_owned()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! How the tokens of a layer see each other, where that isn't attention to all tokens before them.
 
-use super::bad;
+use super::{bad, within};
 use crate::{error::Result, kernels::delta_net::DeltaHeads};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,18 +27,16 @@ pub struct Recurrent {
 impl Recurrent {
     /// The widths of keys (and queries) and of values; `hidden` is the width of the residual stream.
     pub fn widths(&self, hidden: usize) -> (usize, usize) {
-        let heads = self.heads.as_ref();
-        heads.map_or((hidden, hidden), |heads| {
-            (heads.key_row(), heads.value_row())
-        })
+        match &self.heads {
+            Some(heads) => (heads.key_row(), heads.value_row()),
+            None => (hidden, hidden),
+        }
     }
 
     pub fn channels(&self, hidden: usize) -> usize {
-        let (keys, values) = self.widths(hidden);
-        if self.heads.is_some() {
-            2 * keys + values
-        } else {
-            hidden
+        match &self.heads {
+            Some(heads) => 2 * heads.key_row() + heads.value_row(),
+            None => hidden,
         }
     }
 
@@ -54,11 +52,9 @@ impl Recurrent {
         let Some(heads) = &self.heads else {
             return vec![("conv.conv.weight", convolution)];
         };
+        let values = heads.value_row();
         vec![
-            (
-                "linear_attn.in_proj_z.weight",
-                vec![heads.value_row(), hidden],
-            ),
+            ("linear_attn.in_proj_z.weight", vec![values, hidden]),
             ("linear_attn.in_proj_a.weight", vec![heads.values, hidden]),
             ("linear_attn.in_proj_b.weight", vec![heads.values, hidden]),
             ("linear_attn.conv1d.weight", convolution),
@@ -70,23 +66,15 @@ impl Recurrent {
 
     /// Refuses impossible shapes.
     pub(super) fn check(&self) -> Result<()> {
-        let mut bounds = vec![("the length of a convolution", self.taps, 64)];
-        if let Some(heads) = &self.heads {
-            bounds.extend([
-                ("linear_num_key_heads", heads.keys, 1 << 10),
-                ("linear_num_value_heads", heads.values, 1 << 10),
-                ("linear_key_head_dim", heads.key_width, 1 << 12),
-                ("linear_value_head_dim", heads.value_width, 1 << 12),
-            ]);
-        }
-        for (key, value, most) in bounds {
-            if value == 0 || value > most {
-                return bad(format!("{key} is {value}, expected 1 to {most}"));
-            }
-        }
-        if let Some(heads) = &self.heads
-            && !(heads.values.is_multiple_of(heads.keys) && heads.value_width.is_multiple_of(16))
-        {
+        within("the length of a convolution", self.taps, 64)?;
+        let Some(heads) = &self.heads else {
+            return Ok(());
+        };
+        within("linear_num_key_heads", heads.keys, 1 << 10)?;
+        within("linear_num_value_heads", heads.values, 1 << 10)?;
+        within("linear_key_head_dim", heads.key_width, 1 << 12)?;
+        within("linear_value_head_dim", heads.value_width, 1 << 12)?;
+        if !heads.values.is_multiple_of(heads.keys) || !heads.value_width.is_multiple_of(16) {
             return bad(format!(
                 "{} value heads of {} for {} key heads; expected a multiple of the key heads, of a multiple of 16",
                 heads.values, heads.value_width, heads.keys

@@ -1,6 +1,8 @@
 //! The names that each family's files have for tensors. All other code uses Llama's names, such as
 //! `model.layers.0.mlp.gate_proj.weight`.
 
+use itertools::Itertools as _;
+
 use super::{LayerKind, ModelConfig};
 use crate::lora::LoraModule::{self, Down, Gate, K, O, Q, Up, V};
 
@@ -22,11 +24,12 @@ fn without_prefix(name: &str) -> Option<&str> {
     let bodies = ["language_model.model.", "model.language_model.", "model."];
     let rest = bodies.iter().find_map(|body| name.strip_prefix(body))?;
     let parts = ["layers.", "embed_tokens.", "norm.", "embedding_norm."];
-    parts
-        .iter()
-        .any(|part| rest.starts_with(part))
-        .then_some(rest)
+    let is_known = parts.iter().any(|part| rest.starts_with(part));
+    is_known.then_some(rest)
 }
+
+/// The path of a stored matrix, and the modules that it holds.
+type NamedMatrix = (&'static str, &'static [LoraModule]);
 
 /// How the names in a family's files differ from Llama's.
 #[derive(Clone, Copy, Debug)]
@@ -39,9 +42,9 @@ pub struct Names {
     modules: &'static str,
     /// Matrices of attention layers that are stored under other names, or that hold several modules one below the
     /// other.
-    matrices: &'static [(&'static str, &'static [LoraModule])],
+    matrices: &'static [NamedMatrix],
     /// The same for recurrent layers.
-    recurrent_matrices: &'static [(&'static str, &'static [LoraModule])],
+    recurrent_matrices: &'static [NamedMatrix],
     /// Pairs of Llama's and the family's word for other parts of names.
     words: &'static [(&'static str, &'static str)],
     /// Whether the weights of norms are stored minus 1.
@@ -183,21 +186,15 @@ impl Names {
     }
 
     pub fn matrices(&self, kind: LayerKind) -> Vec<StoredMatrix> {
-        let mut all = Vec::new();
-        for module in LoraModule::ALL {
-            match self.matrix_of(module, kind) {
-                None => all.push(StoredMatrix {
-                    path: module.path(),
-                    modules: vec![module],
-                }),
-                Some((path, held)) if held[0] == module => all.push(StoredMatrix {
-                    path: (*path).to_owned(),
-                    modules: held.to_vec(),
-                }),
-                Some(_) => {}
-            }
-        }
-        all
+        let matrix = |module: LoraModule| {
+            let (path, modules) = match self.matrix_of(module, kind) {
+                Some((path, held)) => (path.to_owned(), held.to_vec()),
+                None => (module.path(), vec![module]),
+            };
+            // A matrix with several modules is listed at the first of them.
+            (modules[0] == module).then_some(StoredMatrix { path, modules })
+        };
+        LoraModule::ALL.into_iter().filter_map(matrix).collect()
     }
 
     /// The matrices of every kind of layer that the family has.
@@ -211,16 +208,13 @@ impl Names {
     }
 
     /// The stored matrix that holds a module, or `None` if it is stored under Llama's name.
-    fn matrix_of(
-        &self,
-        module: LoraModule,
-        kind: LayerKind,
-    ) -> Option<&'static (&'static str, &'static [LoraModule])> {
+    fn matrix_of(&self, module: LoraModule, kind: LayerKind) -> Option<NamedMatrix> {
         let named = match kind {
             LayerKind::Recurrent => self.recurrent_matrices,
             LayerKind::Attention => self.matrices,
         };
-        named.iter().find(|(_, held)| held.contains(&module))
+        let found = named.iter().find(|(_, held)| held.contains(&module));
+        found.copied()
     }
 
     /// PEFT's name for the A or B matrix (`side`) of an adapted matrix.
@@ -241,11 +235,11 @@ impl Names {
                 return format!("{}{before}{path}{after}", self.body);
             }
         }
-        let parts = rest.split('.').map(|part| {
+        let mut parts = rest.split('.').map(|part| {
             let own = self.words.iter().find(|(llama, _)| *llama == part);
             own.map_or(part, |(_, own)| own)
         });
-        format!("{}{}", self.body, parts.collect::<Vec<_>>().join("."))
+        format!("{}{}", self.body, parts.join("."))
     }
 }
 

@@ -2,20 +2,19 @@
 
 use std::f32::consts::PI;
 
-use super::{ModelConfig, SlidingWindow};
+use super::ModelConfig;
 
-/// How rotary position embeddings reach beyond the positions that a model was trained on.
+/// How rotary position embeddings reach beyond the positions that a model was trained on. `factor` says how many times
+/// longer the context becomes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RopeScaling {
     None,
     /// Every frequency is divided by `factor`.
     Linear {
-        /// How many times longer the context becomes.
         factor: f32,
     },
     /// Llama 3.1 divides low frequencies by `factor`, keeps high ones, and interpolates between them.
     Llama3 {
-        /// How many times longer the context becomes.
         factor: f32,
         /// Wavelengths above `original_max_positions / low_freq_factor` are divided.
         low_freq_factor: f32,
@@ -38,7 +37,6 @@ pub enum RopeScaling {
     },
     /// YaRN (arXiv 2309.00071) scales each dimension by how often it turns, and scales cosines and sines.
     Yarn {
-        /// How many times longer the context becomes.
         factor: f32,
         /// Dimensions that turn more often than this within the first context are kept.
         beta_fast: f32,
@@ -67,26 +65,19 @@ impl ModelConfig {
         let width = (self.head_dim as f32).sqrt();
         let share = (self.multipliers.attention).map_or(1.0, |own| (own * width).sqrt());
         let (frequencies, factor) = self.rope_frequencies();
-        let unrotated = Rotation {
-            frequencies: vec![0.0; frequencies.len()],
-            factor: share,
-        };
-        let rotated = Rotation {
+        let mut all = vec![Rotation {
             frequencies,
             factor: factor * share,
-        };
-        let mut all = vec![rotated];
+        }];
         if !self.unrotated_layers.is_empty() {
-            all.push(unrotated);
+            all.push(Rotation {
+                frequencies: vec![0.0; all[0].frequencies.len()],
+                factor: share,
+            });
         }
         if let Some(theta) = self.window.as_ref().and_then(|window| window.rope_theta) {
-            let plain = Self {
-                rope_theta: theta,
-                rope_scaling: RopeScaling::None,
-                ..self.clone()
-            };
             all.push(Rotation {
-                frequencies: plain.rope_frequencies().0,
+                frequencies: self.unscaled_frequencies(theta),
                 factor: share,
             });
         }
@@ -95,22 +86,23 @@ impl ModelConfig {
 
     /// The index in [`ModelConfig::rotations`] of a layer's rotation.
     pub fn rotation_of(&self, layer: usize) -> usize {
-        let own =
-            |window: &&SlidingWindow| window.rope_theta.is_some() && window.layers.contains(&layer);
-        match self.window.as_ref().filter(own) {
+        match self.window_at(layer).and_then(|window| window.rope_theta) {
             Some(_) => 1 + usize::from(!self.unrotated_layers.is_empty()),
             None => usize::from(self.unrotated_layers.contains(&layer)),
         }
+    }
+
+    /// The rotary frequencies for the base `theta`, before any [`RopeScaling`].
+    pub(crate) fn unscaled_frequencies(&self, theta: f32) -> Vec<f32> {
+        let frequency = |i| 1.0 / theta.powf(i as f32 / self.rotary_dim as f32);
+        (0..self.rotary_dim).step_by(2).map(frequency).collect()
     }
 
     /// The rotary frequencies, `rotary_dim / 2` of them in radians per position, and the factor on cosines and sines,
     /// as `transformers` computes them.
     pub fn rope_frequencies(&self) -> (Vec<f32>, f32) {
         let dim = self.rotary_dim as f32;
-        let plain = (0..self.rotary_dim)
-            .step_by(2)
-            .map(|i| 1.0 / self.rope_theta.powf(i as f32 / dim))
-            .collect::<Vec<_>>();
+        let plain = self.unscaled_frequencies(self.rope_theta);
         let divided = |factors: &[f32]| plain.iter().zip(factors).map(|(w, f)| w / f).collect();
         match self.rope_scaling {
             RopeScaling::Factors { ref factors } => (divided(factors), 1.0),

@@ -125,6 +125,10 @@ impl GgufFile {
         self.value(key, "a text", text)
     }
 
+    pub(super) fn need_string(&self, key: &str) -> Result<&str> {
+        self.string(key)?.ok_or_else(|| self.lacks(key))
+    }
+
     /// A whole number. Some files repeat it for each layer.
     pub(super) fn integer(&self, key: &str) -> Result<Option<i64>> {
         self.value(key, "one whole number", |value| match value {
@@ -163,18 +167,17 @@ impl GgufFile {
         self.value(key, "a list of whole numbers", |value| list(value, integer))
     }
 
-    pub(super) fn token(&self, key: &str) -> Result<Option<u32>> {
-        self.value(key, "a token id", |value| {
+    /// The id of a special token, such as `bos`.
+    pub(super) fn token(&self, name: &str) -> Result<Option<u32>> {
+        let key = format!("tokenizer.ggml.{name}_token_id");
+        self.value(&key, "a token id", |value| {
             integer(value).and_then(|id| u32::try_from(id).ok())
         })
     }
 }
 
 fn text(value: &Value) -> Option<&str> {
-    match value {
-        Value::String(text) => Some(text),
-        _ => None,
-    }
+    value.to_string().ok().map(String::as_str)
 }
 
 fn integer(value: &Value) -> Option<i64> {
@@ -192,10 +195,7 @@ fn integer(value: &Value) -> Option<i64> {
 }
 
 fn list<'a, T>(value: &'a Value, read: impl Fn(&'a Value) -> Option<T>) -> Option<Vec<T>> {
-    match value {
-        Value::Array(values) => values.iter().map(read).collect(),
-        _ => None,
-    }
+    value.to_vec().ok()?.iter().map(read).collect()
 }
 
 /// Locates a tensor that begins at `start` in a file of `file` bytes. The error says what is wrong with it.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use candle_core::quantized::GgmlDType;
+use itertools::Itertools as _;
 
 use self::{
     file::{GgufFile, TensorInfo},
@@ -14,7 +15,7 @@ use crate::{
     config::{
         Activation, Architecture, ModelConfig, Multipliers, QueryScaling, Recurrent, RopeScaling,
     },
-    error::{ModelError, Result},
+    error::{Result, unsupported},
     kernels::delta_net::DeltaHeads,
     source::{Model, TextModel, digest},
     tokenizer::Tokenizer,
@@ -52,13 +53,7 @@ pub fn open(path: &Path) -> Result<Model> {
     let (text, digest) = rayon::join(|| text(&gguf), || digest("", &files));
     let text = text?;
     let weights = GgufWeights::new(gguf, &text.config)?;
-    let stored = text.config.stored_tensors().into_iter();
-    check_tensors(
-        &text.config,
-        stored.map(|tensor| (tensor.name, tensor.shape)).collect(),
-        &weights.shapes(),
-        &path.display().to_string(),
-    )?;
+    check_tensors(&text.config, &weights.shapes(), path)?;
     Ok(Model {
         weights: Box::new(RenamedWeights::new(weights, &text.config)),
         text,
@@ -91,9 +86,7 @@ fn text(gguf: &GgufFile) -> Result<TextModel> {
 
 /// Reads the model's shape. The keys are those of llama.cpp's converter.
 fn config(gguf: &GgufFile) -> Result<ModelConfig> {
-    let name = gguf
-        .string("general.architecture")?
-        .ok_or_else(|| gguf.lacks("general.architecture"))?;
+    let name = gguf.need_string("general.architecture")?;
     let architecture = Architecture::from_gguf(name)?;
     let metadata = ShapeMetadata {
         gguf,
@@ -122,12 +115,9 @@ impl ShapeMetadata<'_> {
 
     fn size(&self, key: &str) -> Result<Option<usize>> {
         let key = self.key(key);
-        let Some(value) = self.gguf.integer(&key)? else {
-            return Ok(None);
-        };
-        usize::try_from(value)
-            .map(Some)
-            .map_err(|_| self.gguf.bad(format!("{key} is {value}")))
+        let negative = |value: i64| self.gguf.bad(format!("{key} is {value}"));
+        let size = |value| usize::try_from(value).map_err(|_| negative(value));
+        self.gguf.integer(&key)?.map(size).transpose()
     }
 
     fn need(&self, key: &str) -> Result<usize> {
@@ -145,7 +135,6 @@ impl ShapeMetadata<'_> {
         let heads = self.need("attention.head_count")?;
         let hidden_size = self.need("embedding_length")?;
         let (head_dim, rotary_dim) = self.head_widths(hidden_size, heads)?;
-        let is_qwen35 = architecture == Architecture::Qwen35Text;
         let heads_of_layers = self.key_heads_of_layers()?;
         // The last layers may predict a second token. Tina doesn't load them.
         let extra_layers = self.size("nextn_predict_layers")?.unwrap_or(0);
@@ -174,8 +163,8 @@ impl ShapeMetadata<'_> {
             qkv_bias: ["blk.0.attn_q.bias", "blk.0.attn_qkv.bias"]
                 .iter()
                 .any(|name| gguf.tensors.contains_key(*name)),
-            qk_norm: is_qwen35 || [Architecture::Qwen3, Architecture::Lfm2].contains(&architecture),
-            attention_gate: is_qwen35,
+            qk_norm: architecture.has_qk_norm(),
+            attention_gate: architecture.is_qwen35(),
             window: None,
             activation: Activation::Silu,
             result_norms: false,
@@ -191,14 +180,10 @@ impl ShapeMetadata<'_> {
     fn refuse_what_is_not_served(&self) -> Result<()> {
         if self.size("expert_count")?.unwrap_or(0) > 0 {
             let key = self.key("expert_count");
-            return Err(ModelError::Unsupported(format!(
-                "{key}: mixtures of experts"
-            )));
+            return unsupported(format!("{key}: mixtures of experts"));
         }
         if let Some(window) = self.size("attention.sliding_window")? {
-            return Err(ModelError::Unsupported(format!(
-                "sliding-window attention ({window} tokens)"
-            )));
+            return unsupported(format!("sliding-window attention ({window} tokens)"));
         }
         Ok(())
     }
@@ -223,18 +208,15 @@ impl ShapeMetadata<'_> {
                 return Err(self.gguf.bad(message));
             }
         };
-        let is_qwen35 = self.architecture == Architecture::Qwen35Text;
         let rotary_dim = self.size("rope.dimension_count")?.unwrap_or(head_dim);
         let value_dim = self.size("attention.value_length")?.unwrap_or(head_dim);
         for (key, dim) in [
             ("attention.value_length", value_dim),
             ("rope.dimension_count", rotary_dim),
         ] {
-            if dim != head_dim && !(is_qwen35 && dim == rotary_dim) {
-                return Err(ModelError::Unsupported(format!(
-                    "{} is {dim}, a head is {head_dim} wide",
-                    self.key(key)
-                )));
+            if dim != head_dim && !(self.architecture.is_qwen35() && dim == rotary_dim) {
+                let key = self.key(key);
+                return unsupported(format!("{key} is {dim}, a head is {head_dim} wide"));
             }
         }
         Ok((head_dim, rotary_dim))
@@ -261,10 +243,8 @@ impl ShapeMetadata<'_> {
             Some(recurrent) => recurrent.get(*layer) == Some(&true),
             None => !(layer + 1).is_multiple_of(interval.max(1)),
         };
-        let (values, width) = (
-            self.need("ssm.time_step_rank")?,
-            self.need("ssm.state_size")?,
-        );
+        let values = self.need("ssm.time_step_rank")?;
+        let width = self.need("ssm.state_size")?;
         Ok(Recurrent {
             layers: (0..layers).filter(is_recurrent).collect(),
             heads: Some(DeltaHeads {
@@ -329,10 +309,10 @@ impl ShapeMetadata<'_> {
                         .max(1),
                 })
             }
-            other => Err(ModelError::Unsupported(format!(
+            other => unsupported(format!(
                 "{scaling_type} `{other}` in a GGUF file of {max_positions} positions; served are none, linear and \
                  yarn, and Llama 3's factors"
-            ))),
+            )),
         }
     }
 }
@@ -346,14 +326,9 @@ fn rope_factors(gguf: &GgufFile, info: &TensorInfo, frequencies: usize) -> Resul
         )));
     }
     let (floats, _) = gguf.bytes(info).as_chunks::<4>();
-    let factors: Vec<_> = floats
-        .iter()
-        .map(|bytes| f32::from_le_bytes(*bytes))
-        .collect();
-    if !factors
-        .iter()
-        .all(|factor| factor.is_finite() && *factor > 0.0)
-    {
+    let factors: Vec<f32> = floats.iter().copied().map(f32::from_le_bytes).collect();
+    let is_positive = |factor: &f32| factor.is_finite() && *factor > 0.0;
+    if !factors.iter().all(is_positive) {
         return Err(gguf.bad(format!("tensor `{ROPE_FACTORS}` holds what is not above 0")));
     }
     Ok(RopeScaling::Factors { factors })
@@ -374,25 +349,21 @@ fn yarn_log_multiplier(factor: f32, attention_factor: f32) -> f32 {
 }
 
 fn tokenizer(gguf: &GgufFile) -> Result<Tokenizer> {
-    let model = gguf
-        .string("tokenizer.ggml.model")?
-        .ok_or_else(|| gguf.lacks("tokenizer.ggml.model"))?;
+    let model = gguf.need_string("tokenizer.ggml.model")?;
     if model != "gpt2" {
-        return Err(ModelError::Unsupported(format!(
+        return unsupported(format!(
             "tokenizer.ggml.model `{model}`: of GGUF files only those with byte-level BPE (`gpt2`) are read, and none \
              with SentencePiece, which Llama 2 and Mistral 7B have. Use the model's repository or folder in Hugging \
              Face layout, which has a tokenizer.json"
-        )));
+        ));
     }
-    let pre = gguf
-        .string("tokenizer.ggml.pre")?
-        .ok_or_else(|| gguf.lacks("tokenizer.ggml.pre"))?;
+    let pre = gguf.need_string("tokenizer.ggml.pre")?;
     // Older files of Llama 3 don't say whether to add the token. This is llama.cpp's default.
     let llama3 = ["llama-bpe", "llama3", "llama-v3"].contains(&pre);
     let added = |name: &str, default: bool| {
         let add = gguf.bool(&format!("tokenizer.ggml.add_{name}_token"))?;
         if add.unwrap_or(default) {
-            gguf.token(&format!("tokenizer.ggml.{name}_token_id"))
+            gguf.token(name)
         } else {
             Ok(None)
         }
@@ -418,8 +389,7 @@ fn special_tokens(gguf: &GgufFile) -> Result<Vec<(String, String)>> {
     ];
     let mut special = Vec::new();
     for (name, key) in names {
-        let id = gguf.token(&format!("tokenizer.ggml.{key}_token_id"))?;
-        if let Some(text) = id.and_then(|id| tokens.get(id as usize)) {
+        if let Some(text) = gguf.token(key)?.and_then(|id| tokens.get(id as usize)) {
             special.push((name.to_owned(), (*text).to_owned()));
         }
     }
@@ -428,13 +398,8 @@ fn special_tokens(gguf: &GgufFile) -> Result<Vec<(String, String)>> {
 
 /// The tokens that end a text, a turn or a message.
 fn stop_token_ids(gguf: &GgufFile) -> Result<Vec<u32>> {
-    let mut ids = Vec::new();
-    for name in ["eos", "eot", "eom"] {
-        ids.extend(gguf.token(&format!("tokenizer.ggml.{name}_token_id"))?);
-    }
-    ids.sort_unstable();
-    ids.dedup();
-    Ok(ids)
+    let ids = [gguf.token("eos")?, gguf.token("eot")?, gguf.token("eom")?];
+    Ok(ids.into_iter().flatten().sorted().dedup().collect())
 }
 
 #[cfg(test)]

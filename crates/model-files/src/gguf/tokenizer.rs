@@ -1,5 +1,6 @@
 //! The byte-level BPE tokenizer that a GGUF file describes.
 
+use itertools::Itertools as _;
 use tokenizers::{
     AddedToken, PostProcessorWrapper,
     models::bpe::{BPE, Vocab},
@@ -15,7 +16,7 @@ use tokenizers::{
 };
 
 use crate::{
-    error::{ModelError, Result},
+    error::{ModelError, Result, unsupported},
     tokenizer::{Tokenizer, failed},
 };
 
@@ -93,21 +94,13 @@ const WHOLE_PIECES: [&str; 7] = [
 impl Tokenizer {
     /// Builds the byte-level BPE tokenizer that a GGUF file describes. It gives the same ids as llama.cpp.
     pub fn from_gguf(vocabulary: &GgufVocabulary<'_>) -> Result<Self> {
-        let GgufVocabulary {
-            pre,
-            tokens,
-            kinds,
-            merges,
-            bos,
-            eos,
-        } = *vocabulary;
+        let (pre, tokens, kinds) = (vocabulary.pre, vocabulary.tokens, vocabulary.kinds);
         let known = PRE_TOKENIZERS.iter().find(|(name, _)| *name == pre);
         let Some((_, split)) = known else {
-            let names: Vec<_> = PRE_TOKENIZERS.iter().map(|(name, _)| *name).collect();
-            return Err(ModelError::Unsupported(format!(
-                "pre-tokenizer `{pre}` (tokenizer.ggml.pre); known are {}",
-                names.join(", ")
-            )));
+            let names = PRE_TOKENIZERS.iter().map(|(name, _)| name).join(", ");
+            return unsupported(format!(
+                "pre-tokenizer `{pre}` (tokenizer.ggml.pre); known are {names}"
+            ));
         };
         if !kinds.is_empty() && kinds.len() != tokens.len() {
             return Err(ModelError::Tokenizer(format!(
@@ -118,7 +111,7 @@ impl Tokenizer {
         }
         let ids: Vocab = tokens.iter().map(|t| (*t).to_owned()).zip(0u32..).collect();
         let longest = tokens.iter().map(|token| token.len()).max().unwrap_or(0);
-        let pairs = merges.iter().map(|merge| match merge.split_once(' ') {
+        let pair = |merge: &&str| match merge.split_once(' ') {
             // The library panics on a merge that makes a token longer than all others.
             Some((left, right)) if left.len() + right.len() <= longest => {
                 Ok((left.to_owned(), right.to_owned()))
@@ -126,9 +119,9 @@ impl Tokenizer {
             _ => Err(ModelError::Tokenizer(format!(
                 "merge `{merge}` is not two parts of a token"
             ))),
-        });
+        };
         let bpe = BPE::builder()
-            .vocab_and_merges(ids, pairs.collect::<Result<_>>()?)
+            .vocab_and_merges(ids, vocabulary.merges.iter().map(pair).try_collect()?)
             .ignore_merges(WHOLE_PIECES.contains(&pre))
             .build()
             .map_err(failed)?;
@@ -144,12 +137,8 @@ impl Tokenizer {
             normalized: false,
             ..AddedToken::default()
         });
-        inner
-            .add_tokens(recognised.collect::<Vec<_>>())
-            .map_err(failed)?;
-        if let Some(processor) = post_processor(tokens, bos, eos)? {
-            inner.with_post_processor(Some(processor));
-        }
+        inner.add_tokens(recognised.collect_vec()).map_err(failed)?;
+        inner.with_post_processor(post_processor(vocabulary)?);
         Ok(Self::of(inner))
     }
 }
@@ -195,20 +184,17 @@ impl Pattern {
 }
 
 /// Adds the first and last tokens to a document.
-fn post_processor(
-    tokens: &[&str],
-    bos: Option<u32>,
-    eos: Option<u32>,
-) -> Result<Option<PostProcessorWrapper>> {
-    let broken = |message: String| ModelError::Tokenizer(message);
+fn post_processor(vocabulary: &GgufVocabulary<'_>) -> Result<Option<PostProcessorWrapper>> {
+    let tokens = vocabulary.tokens;
     let name = |id: u32| match tokens.get(id as usize) {
         Some(token) => Ok(((*token).to_owned(), id)),
-        None => Err(broken(format!(
+        None => Err(ModelError::Tokenizer(format!(
             "token {id} is to be added, but there are {}",
             tokens.len()
         ))),
     };
-    let (bos, eos) = (bos.map(name).transpose()?, eos.map(name).transpose()?);
+    let bos = vocabulary.bos.map(name).transpose()?;
+    let eos = vocabulary.eos.map(name).transpose()?;
     let special: Vec<_> = bos.iter().chain(&eos).cloned().collect();
     if special.is_empty() {
         return Ok(None);
@@ -218,10 +204,10 @@ fn post_processor(
     let single: Vec<String> = single.into_iter().flatten().collect();
     let template = TemplateProcessing::builder()
         .try_single(single)
-        .map_err(|error| broken(error.to_string()))?
+        .map_err(failed)?
         .special_tokens(special)
         .build()
-        .map_err(|error| broken(error.to_string()))?;
+        .map_err(failed)?;
     Ok(Some(template.into()))
 }
 

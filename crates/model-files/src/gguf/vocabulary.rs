@@ -1,13 +1,14 @@
 //! Writes the tokenizer's metadata that [`super::tokenizer`] reads.
 
 use candle_core::quantized::gguf_file::Value;
+use itertools::Itertools as _;
 use serde_json::Value as Json;
 
 use super::tokenizer::{CONTROL, GgufVocabulary, PRE_TOKENIZERS, USER_DEFINED};
 use crate::{
-    error::{ModelError, Result},
+    error::{Result, unsupported},
     source::TextModel,
-    tokenizer::Tokenizer,
+    tokenizer::{Tokenizer, failed},
 };
 
 const NORMAL: i64 = 1;
@@ -21,8 +22,7 @@ const TRIAL: &str = "Hello World, it's 12345 + 3.14159 = x2\n\n  I'LL say:\tretu
 
 /// The `tokenizer.*` metadata of a model.
 pub(super) fn metadata(text: &TextModel) -> Result<Vec<(String, Value)>> {
-    let json: Json = serde_json::from_str(&text.tokenizer.to_json()?)
-        .map_err(|error| ModelError::Tokenizer(error.to_string()))?;
+    let json: Json = serde_json::from_str(&text.tokenizer.to_json()?).map_err(failed)?;
     let (tokens, kinds) = tokens(&json, text.config.vocab_size);
     let merges = merges(&json);
     let pre = pre_tokenizer(&text.tokenizer, &tokens, &kinds, &merges)?;
@@ -53,10 +53,8 @@ pub(super) fn metadata(text: &TextModel) -> Result<Vec<(String, Value)>> {
     special("unknown_token_id", named("unk_token"));
     special("padding_token_id", named("pad_token"));
     metadata.push(("add_bos_token", Value::Bool(first.is_some())));
-    let named = metadata.into_iter();
-    Ok(named
-        .map(|(key, value)| (format!("tokenizer.ggml.{key}"), value))
-        .collect())
+    let with_prefix = |(key, value)| (format!("tokenizer.ggml.{key}"), value);
+    Ok(metadata.into_iter().map(with_prefix).collect())
 }
 
 /// The texts and kinds of all tokens, one for each row of the embedding.
@@ -87,11 +85,7 @@ fn tokens(json: &Json, rows: usize) -> (Vec<String>, Vec<i64>) {
 fn merges(json: &Json) -> Vec<String> {
     let merges = json["model"]["merges"].as_array().into_iter().flatten();
     let merges = merges.map(|merge| match merge.as_array() {
-        Some(pair) => pair
-            .iter()
-            .filter_map(Json::as_str)
-            .collect::<Vec<_>>()
-            .join(" "),
+        Some(pair) => pair.iter().filter_map(Json::as_str).join(" "),
         None => merge.as_str().unwrap_or_default().to_owned(),
     });
     merges.collect()
@@ -121,11 +115,10 @@ fn pre_tokenizer(
             return Ok(pre);
         }
     }
-    Err(ModelError::Unsupported(
+    unsupported(
         "a GGUF file of this model: its tokenizer is none of the byte-level ones that Tina writes. Export a \
-         folder, and convert that with llama.cpp's convert_hf_to_gguf.py"
-            .into(),
-    ))
+         folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
+    )
 }
 
 /// The token that the tokenizer puts before a document.

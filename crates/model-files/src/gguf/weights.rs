@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     config::ModelConfig,
-    error::{ModelError, Result},
+    error::{ModelError, Result, unsupported},
     kernels::delta_net::DeltaHeads,
     tensors::in_f32,
     weights::{
@@ -73,6 +73,53 @@ impl GgufWeights {
             .iter()
             .map(|(name, info)| (name.as_str(), &info.shape[..]))
             .collect()
+    }
+
+    fn as_stored(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
+        let info = self.find(name, expected)?;
+        let bytes = self.bytes(name, info);
+        let plain = match info.dtype {
+            GgmlDType::F32 => DType::F32,
+            GgmlDType::F16 => DType::F16,
+            GgmlDType::BF16 => DType::BF16,
+            quantised => {
+                let values = match stored_blocks(&bytes, quantised, info.shape[0]) {
+                    Some(blocks) => blocks.values(),
+                    None => dequantise(&bytes, quantised)?,
+                };
+                self.gguf.release(info);
+                return Ok(Tensor::from_vec(values, &info.shape[..], &Device::Cpu)?);
+            }
+        };
+        let tensor = Tensor::from_raw_buffer(&bytes, plain, &info.shape, &Device::Cpu);
+        self.gguf.release(info);
+        Ok(tensor?)
+    }
+
+    fn find(&self, name: &str, expected: &[usize]) -> Result<&TensorInfo> {
+        let place = || self.gguf.file.path().display().to_string();
+        let info = self.tensors.get(name);
+        let info = info.ok_or_else(|| missing(name, expected, &place()))?;
+        check_shape(name, &info.shape, expected)?;
+        Ok(info)
+    }
+
+    /// The bytes of a tensor with its rows in Hugging Face's order. llama.cpp rotates pairs of neighbours in a head,
+    /// and Hugging Face rotates its halves: row `2 j + half` there is row `half * head / 2 + j` here.
+    fn bytes(&self, name: &str, info: &TensorInfo) -> Cow<'_, [u8]> {
+        let (bytes, rows) = (self.gguf.bytes(info), info.shape[0]);
+        let interleaved = self.interleaved.filter(|head| rows.is_multiple_of(*head));
+        let Some(head) = interleaved.filter(|_| is_rotated(name)) else {
+            return Cow::Borrowed(bytes);
+        };
+        let row = bytes.len() / rows;
+        let mut ordered = Vec::with_capacity(bytes.len());
+        for to in 0..rows {
+            let (first, to) = (to / head * head, to % head);
+            let from = first + 2 * (to % (head / 2)) + to / (head / 2);
+            ordered.extend_from_slice(&bytes[from * row..(from + 1) * row]);
+        }
+        Cow::Owned(ordered)
     }
 }
 
@@ -152,55 +199,6 @@ impl Weights for GgufWeights {
     }
 }
 
-impl GgufWeights {
-    fn as_stored(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
-        let info = self.find(name, expected)?;
-        let bytes = self.bytes(name, info);
-        let plain = match info.dtype {
-            GgmlDType::F32 => DType::F32,
-            GgmlDType::F16 => DType::F16,
-            GgmlDType::BF16 => DType::BF16,
-            quantised => {
-                let values = match stored_blocks(&bytes, quantised, info.shape[0]) {
-                    Some(blocks) => blocks.values(),
-                    None => dequantise(&bytes, quantised)?,
-                };
-                self.gguf.release(info);
-                return Ok(Tensor::from_vec(values, &info.shape[..], &Device::Cpu)?);
-            }
-        };
-        let tensor = Tensor::from_raw_buffer(&bytes, plain, &info.shape, &Device::Cpu);
-        self.gguf.release(info);
-        Ok(tensor?)
-    }
-
-    fn find(&self, name: &str, expected: &[usize]) -> Result<&TensorInfo> {
-        let place = || self.gguf.file.path().display().to_string();
-        let info = self.tensors.get(name);
-        let info = info.ok_or_else(|| missing(name, expected, &place()))?;
-        check_shape(name, &info.shape, expected)?;
-        Ok(info)
-    }
-
-    /// The bytes of a tensor with its rows in Hugging Face's order. llama.cpp rotates pairs of neighbours in a head,
-    /// and Hugging Face rotates its halves: row `2 j + half` there is row `half * head / 2 + j` here.
-    fn bytes(&self, name: &str, info: &TensorInfo) -> Cow<'_, [u8]> {
-        let (bytes, rows) = (self.gguf.bytes(info), info.shape[0]);
-        let interleaved = self.interleaved.filter(|head| rows.is_multiple_of(*head));
-        let Some(head) = interleaved.filter(|_| is_rotated(name)) else {
-            return Cow::Borrowed(bytes);
-        };
-        let row = bytes.len() / rows;
-        let mut ordered = Vec::with_capacity(bytes.len());
-        for to in 0..rows {
-            let (first, to) = (to / head * head, to % head);
-            let from = first + 2 * (to % (head / 2)) + to / (head / 2);
-            ordered.extend_from_slice(&bytes[from * row..(from + 1) * row]);
-        }
-        Cow::Owned(ordered)
-    }
-}
-
 /// Rounds a matrix to blocks, as llama.cpp does.
 ///
 /// # Errors
@@ -213,9 +211,10 @@ pub fn to_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
     };
     let (rows, inner) = matrix.dims2()?;
     // A task of this size is worth its overhead.
-    let parts: Vec<usize> = (0..rows).step_by((1 << 20) / inner + 1).collect();
+    let task_rows = (1 << 20) / inner + 1;
+    let parts: Vec<usize> = (0..rows).step_by(task_rows).collect();
     let part = |first: &usize| {
-        let count = (rows - first).min((1 << 20) / inner + 1);
+        let count = (rows - first).min(task_rows);
         // Candle quantises the beginning of a tensor's memory, wherever the tensor itself begins.
         let part = matrix.narrow(0, *first, count)?.force_contiguous()?;
         Ok(QTensor::quantize(&part, dtype)?.data()?.into_owned())
@@ -247,7 +246,7 @@ fn dequantise(bytes: &[u8], dtype: GgmlDType) -> Result<Vec<f32>> {
         .try_for_each(|(values, bytes)| {
             let quantised = dtype.from_data(Cow::Borrowed(bytes));
             let CpuStorage::F32(found) = quantised.dequantize(values.len())? else {
-                return Err(ModelError::Unsupported(format!("dequantising {dtype:?}")));
+                return unsupported(format!("dequantising {dtype:?}"));
             };
             values.copy_from_slice(&found);
             Ok(())
@@ -264,10 +263,8 @@ pub(super) fn is_rotated(name: &str) -> bool {
 pub(super) fn interleaved(tensor: &Tensor, head: usize) -> Result<Tensor> {
     let rows = tensor.dims()[0];
     let halves = tensor.reshape((rows / head, 2, head / 2, ()))?;
-    Ok(halves
-        .transpose(1, 2)?
-        .contiguous()?
-        .reshape(tensor.shape())?)
+    let pairs = halves.transpose(1, 2)?.contiguous()?;
+    Ok(pairs.reshape(tensor.shape())?)
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use super::{
     yarn_log_multiplier,
 };
 use crate::{
-    config::{Architecture, ModelConfig, Multipliers, RopeScaling, StoredTensor},
-    error::{ModelError, Result},
+    config::{Architecture, LayerKind, ModelConfig, RopeScaling, StoredTensor},
+    error::{ModelError, Result, unsupported},
     source::TextModel,
     stored_as::{StoredAs, rounded},
     tensors::in_f32,
@@ -46,9 +46,6 @@ pub fn rewrite(
     let mut metadata: Metadata = gguf.metadata.clone().into_iter().collect();
     // Tensors are written with the format's default alignment.
     metadata.remove(ALIGNMENT);
-    if let Some(chat) = &text.chat {
-        metadata.insert(TEMPLATE.to_owned(), Value::String(chat.text().to_owned()));
-    }
     let mut changed = named_tensors(&text.config)?;
     changed.retain(|_, tensor| tensor.parts.iter().any(|(part, _)| is_changed(part)));
     let mut tensors = Tensors::new();
@@ -66,7 +63,7 @@ pub fn rewrite(
         };
         tensors.insert(name.clone(), tensor);
     }
-    save(path, &metadata, &tensors)
+    save(path, text, metadata, &tensors)
 }
 
 /// Writes a model that came from a folder. `name` is the name that other programs show.
@@ -79,38 +76,31 @@ pub fn write(
 ) -> Result<()> {
     let config = &text.config;
     let Some(architecture) = config.architecture.family().gguf else {
-        return Err(ModelError::Unsupported(format!(
+        return unsupported(format!(
             "{} in a GGUF file. Export a folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
             config.architecture.model_type()
-        )));
+        ));
     };
     let usual = config.architecture.family().unrotated_layers(config.layers);
     if config.unrotated_layers != usual {
-        return Err(ModelError::Unsupported(format!(
+        return unsupported(format!(
             "layers {:?} without rotation in a GGUF file, which takes {usual:?} for such a model; export a folder",
             config.unrotated_layers
-        )));
+        ));
     }
     if let Some(heads) = config.delta_heads()
         && heads.key_width != heads.value_width
     {
-        return Err(ModelError::Unsupported(
-            "keys and values of different widths in a GGUF file; export a folder".into(),
-        ));
+        return unsupported("keys and values of different widths in a GGUF file; export a folder");
     }
     if config.window.is_some() {
-        return Err(ModelError::Unsupported(
-            "a sliding window in a GGUF file; export a folder".into(),
-        ));
+        return unsupported("a sliding window in a GGUF file; export a folder");
     }
     let mut metadata = shape(config, architecture);
     metadata.insert("general.name".to_owned(), Value::String(name.to_owned()));
     metadata.insert(FILE_TYPE.to_owned(), file_type(stored));
     metadata.insert("general.quantization_version".to_owned(), Value::U32(2));
     metadata.extend(vocabulary::metadata(text)?);
-    if let Some(chat) = &text.chat {
-        metadata.insert(TEMPLATE.to_owned(), Value::String(chat.text().to_owned()));
-    }
     let mut tensors = Tensors::new();
     if let Some(factors) = rope(config, architecture, &mut metadata)? {
         let factors = Tensor::new(factors, &Device::Cpu)?;
@@ -125,18 +115,17 @@ pub fn write(
     for (name, tensor) in named_tensors(&config)? {
         tensors.insert(name, matrix(&tensor, weights, &config, stored)?);
     }
-    save(path, &metadata, &tensors)
+    save(path, text, metadata, &tensors)
 }
 
 pub(super) fn named_tensors(config: &ModelConfig) -> Result<BTreeMap<String, StoredTensor>> {
     let named = config.stored_tensors().into_iter().map(|tensor| {
-        let name = gguf_name(&tensor.name, config.architecture);
-        let name = name.ok_or_else(|| {
-            ModelError::Unsupported(format!(
-                "tensor `{}` in a GGUF file: it has no name there",
-                tensor.name
-            ))
-        })?;
+        let own = &tensor.name;
+        let Some(name) = gguf_name(own, config.architecture) else {
+            return unsupported(format!(
+                "tensor `{own}` in a GGUF file: it has no name there"
+            ));
+        };
         Ok((name, tensor))
     });
     named.collect()
@@ -181,113 +170,87 @@ fn size(value: usize) -> Value {
 
 /// The shape of delta nets, if the model has any.
 fn delta_net(config: &ModelConfig) -> Vec<(&'static str, Value)> {
-    let delta_net = config.recurrent.iter().zip(config.delta_heads());
-    let own = delta_net.flat_map(|(net, heads)| {
-        let is_recurrent = |layer| Value::Bool(net.layers.contains(&layer));
-        // The positions of a text are the same in all three dimensions that an image has.
-        let half = config.rotary_dim / 2;
-        let sections = [half.div_ceil(3), (half + 1) / 3, half / 3, 0];
-        [
-            ("ssm.conv_kernel", size(net.taps)),
-            ("ssm.state_size", size(heads.key_width)),
-            ("ssm.group_count", size(heads.keys)),
-            ("ssm.time_step_rank", size(heads.values)),
-            ("ssm.inner_size", size(heads.value_row())),
-            (
-                "attention.recurrent_layers",
-                Value::Array((0..config.layers).map(is_recurrent).collect()),
-            ),
-            (
-                "rope.dimension_sections",
-                Value::Array(sections.map(|n| Value::I32(n as i32)).to_vec()),
-            ),
-        ]
-    });
-    own.collect()
+    let (Some(net), Some(heads)) = (&config.recurrent, config.delta_heads()) else {
+        return Vec::new();
+    };
+    let recurrent = (0..config.layers).map(|layer| Value::Bool(net.layers.contains(&layer)));
+    // The positions of a text are the same in all three dimensions that an image has.
+    let half = config.rotary_dim / 2;
+    let sections = [half.div_ceil(3), (half + 1) / 3, half / 3, 0].map(|n| Value::I32(n as i32));
+    vec![
+        ("ssm.conv_kernel", size(net.taps)),
+        ("ssm.state_size", size(heads.key_width)),
+        ("ssm.group_count", size(heads.keys)),
+        ("ssm.time_step_rank", size(heads.values)),
+        ("ssm.inner_size", size(heads.value_row())),
+        (
+            "attention.recurrent_layers",
+            Value::Array(recurrent.collect()),
+        ),
+        ("rope.dimension_sections", Value::Array(sections.to_vec())),
+    ]
 }
 
 /// The metadata of the model's shape, which [`super::config`] reads.
 fn shape(config: &ModelConfig, name: &str) -> Metadata {
-    let convolution = (config.recurrent.as_ref()).filter(|net| net.heads.is_none());
-    let key_heads = match convolution {
-        None => size(config.kv_heads),
-        // The file marks layers without attention by 0 key heads.
-        Some(net) => {
-            let heads = |layer| {
-                if net.layers.contains(&layer) {
-                    0
-                } else {
-                    config.kv_heads as i32
-                }
-            };
-            Value::Array((0..config.layers).map(heads).map(Value::I32).collect())
-        }
-    };
-    let own = [
-        ("block_count", size(config.layers)),
-        ("context_length", size(config.max_positions)),
-        ("embedding_length", size(config.hidden_size)),
-        ("feed_forward_length", size(config.intermediate_size)),
-        ("vocab_size", size(config.vocab_size)),
-        ("attention.head_count", size(config.heads)),
-        ("attention.head_count_kv", key_heads),
-        ("attention.key_length", size(config.head_dim)),
-        ("attention.value_length", size(config.head_dim)),
-        (
-            "attention.layer_norm_rms_epsilon",
-            Value::F32(config.rms_eps),
-        ),
-        ("rope.dimension_count", size(config.rotary_dim)),
-        ("rope.freq_base", Value::F32(config.rope_theta)),
-    ];
-    let Multipliers {
-        embedding,
-        attention,
-        residual,
-        logits,
-    } = config.multipliers;
-    let granite = attention.into_iter().flat_map(|attention| {
-        let factors = [
-            ("embedding_scale", embedding),
-            ("attention.scale", attention),
-            ("residual_scale", residual),
-            ("logit_scale", logits),
-        ];
-        factors.map(|(key, factor)| (key, Value::F32(factor)))
-    });
-    let taps = convolution.map(|net| ("shortconv.l_cache", size(net.taps)));
-    let growth = config.query_scaling;
-    let growth = growth.map(|queries| ("attention.temperature_scale", Value::F32(queries.beta)));
-    let own = own
-        .into_iter()
-        .chain(granite)
-        .chain(growth)
-        .chain(delta_net(config))
-        .chain(taps);
-    let own = own.map(|(key, value)| (format!("{name}.{key}"), value));
     let architecture = Value::String(name.to_owned());
-    own.chain([("general.architecture".to_owned(), architecture)])
-        .collect()
+    let mut metadata = Metadata::from([("general.architecture".to_owned(), architecture)]);
+    let mut set = |key: &str, value| metadata.insert(format!("{name}.{key}"), value);
+    set("block_count", size(config.layers));
+    set("context_length", size(config.max_positions));
+    set("embedding_length", size(config.hidden_size));
+    set("feed_forward_length", size(config.intermediate_size));
+    set("vocab_size", size(config.vocab_size));
+    set("attention.head_count", size(config.heads));
+    set("attention.key_length", size(config.head_dim));
+    set("attention.value_length", size(config.head_dim));
+    set(
+        "attention.layer_norm_rms_epsilon",
+        Value::F32(config.rms_eps),
+    );
+    set("rope.dimension_count", size(config.rotary_dim));
+    set("rope.freq_base", Value::F32(config.rope_theta));
+    if let Some(convolution) = config.recurrent.as_ref().filter(|net| net.heads.is_none()) {
+        // The file marks layers without attention by 0 key heads.
+        let heads = (0..config.layers).map(|layer| match config.kind_of(layer) {
+            LayerKind::Attention => Value::I32(config.kv_heads as i32),
+            LayerKind::Recurrent => Value::I32(0),
+        });
+        set("attention.head_count_kv", Value::Array(heads.collect()));
+        set("shortconv.l_cache", size(convolution.taps));
+    } else {
+        set("attention.head_count_kv", size(config.kv_heads));
+    }
+    if let Some(attention) = config.multipliers.attention {
+        set("embedding_scale", Value::F32(config.multipliers.embedding));
+        set("attention.scale", Value::F32(attention));
+        set("residual_scale", Value::F32(config.multipliers.residual));
+        set("logit_scale", Value::F32(config.multipliers.logits));
+    }
+    if let Some(queries) = config.query_scaling {
+        set("attention.temperature_scale", Value::F32(queries.beta));
+    }
+    for (key, value) in delta_net(config) {
+        set(key, value);
+    }
+    metadata
 }
 
 /// Adds the metadata about scaled rotary frequencies. Returns the divisor of each frequency if they have to be a
 /// tensor.
 fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Option<Vec<f32>>> {
-    let key = |key: &str| format!("{name}.rope.scaling.{key}");
+    let mut set = |key: &str, value| metadata.insert(format!("{name}.rope.scaling.{key}"), value);
     match &config.rope_scaling {
         RopeScaling::None => Ok(None),
         RopeScaling::Linear { factor } => {
-            metadata.insert(key("type"), Value::String("linear".to_owned()));
-            metadata.insert(key("factor"), Value::F32(*factor));
+            set("type", Value::String("linear".to_owned()));
+            set("factor", Value::F32(*factor));
             Ok(None)
         }
         RopeScaling::Factors { factors } => Ok(Some(factors.clone())),
         RopeScaling::Llama3 { .. } => {
-            let plain = ModelConfig {
-                rope_scaling: RopeScaling::None,
-                ..config.clone()
-            };
-            let (plain, own) = (plain.rope_frequencies().0, config.rope_frequencies().0);
+            let plain = config.unscaled_frequencies(config.rope_theta);
+            let (own, _) = config.rope_frequencies();
             let both = plain.iter().zip(&own);
             Ok(Some(both.map(|(plain, own)| plain / own).collect()))
         }
@@ -300,25 +263,21 @@ fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Opt
         } => {
             let multiplier = yarn_log_multiplier(*factor, *attention_factor);
             if multiplier != 0.0 && config.query_scaling.is_none() {
-                return Err(ModelError::Unsupported(format!(
+                return unsupported(format!(
                     "YaRN with an attention factor of {attention_factor} in a GGUF file; export a folder"
-                )));
+                ));
             }
-            let values = [
-                ("type", Value::String("yarn".to_owned())),
-                ("factor", Value::F32(*factor)),
-                ("original_context_length", size(*original_max_positions)),
-                ("yarn_beta_fast", Value::F32(*beta_fast)),
-                ("yarn_beta_slow", Value::F32(*beta_slow)),
-                ("yarn_log_multiplier", Value::F32(multiplier)),
-            ];
-            metadata.extend(values.map(|(name, value)| (key(name), value)));
+            set("type", Value::String("yarn".to_owned()));
+            set("factor", Value::F32(*factor));
+            set("original_context_length", size(*original_max_positions));
+            set("yarn_beta_fast", Value::F32(*beta_fast));
+            set("yarn_beta_slow", Value::F32(*beta_slow));
+            set("yarn_log_multiplier", Value::F32(multiplier));
             Ok(None)
         }
-        RopeScaling::Long { .. } => Err(ModelError::Unsupported(
-            "LongRoPE in a GGUF file. Export a folder, and convert that with llama.cpp's convert_hf_to_gguf.py"
-                .into(),
-        )),
+        RopeScaling::Long { .. } => unsupported(
+            "LongRoPE in a GGUF file. Export a folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
+        ),
     }
 }
 
@@ -332,7 +291,11 @@ fn file_type(stored: StoredAs) -> Value {
     })
 }
 
-fn save(path: &Path, metadata: &Metadata, tensors: &Tensors) -> Result<()> {
+/// Writes the file, with the chat template of `text` among its metadata.
+fn save(path: &Path, text: &TextModel, mut metadata: Metadata, tensors: &Tensors) -> Result<()> {
+    if let Some(chat) = &text.chat {
+        metadata.insert(TEMPLATE.to_owned(), Value::String(chat.text().to_owned()));
+    }
     let metadata: Vec<_> = metadata.iter().map(|(key, v)| (key.as_str(), v)).collect();
     let tensors: Vec<_> = tensors.iter().map(|(name, t)| (name.as_str(), t)).collect();
     let mut file = BufWriter::new(File::create(path).map_err(ModelError::io(path))?);

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools as _;
 use serde_json::Value;
 
 use super::{Model, TextModel, digest, read_text, read_text_if_there};
@@ -22,18 +23,11 @@ pub(super) fn open(folder: &Path) -> Result<Model> {
     // Some files say that the embedding is the output projection, and have another one. `transformers` then uses that.
     let [embedding, head] = names.embedding_and_head();
     text.config.tied_embeddings &= !weights.differ([&embedding, &head]);
-    let stored = text.config.stored_tensors().into_iter();
-    check_tensors(
-        &text.config,
-        stored.map(|tensor| (tensor.name, tensor.shape)).collect(),
-        &weights.shapes(),
-        &folder.display().to_string(),
-    )?;
-    let digest = digest(&config, &weights.files());
-    let weights = RenamedWeights::new(weights, &text.config);
+    check_tensors(&text.config, &weights.shapes(), folder)?;
+    let digest = digest(&config, weights.files());
     Ok(Model {
+        weights: Box::new(RenamedWeights::new(weights, &text.config)),
         text,
-        weights: Box::new(weights),
         digest,
     })
 }
@@ -67,8 +61,7 @@ fn without_wrappers(name: &str) -> String {
     let name = wrappers
         .iter()
         .fold(name.to_owned(), |name, wrapper| name.replace(wrapper, ""));
-    name.strip_prefix("module.")
-        .map_or(name.clone(), str::to_owned)
+    name.strip_prefix("module.").unwrap_or(&name).to_owned()
 }
 
 /// The subfolder that has such a file: the last checkpoint of a training, or a snapshot in the Hub's cache.
@@ -89,9 +82,7 @@ pub fn below(folder: &Path, file: &str) -> Option<PathBuf> {
 
 fn entries(folder: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut entries: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    entries.sort();
-    entries
+    entries.map(|entry| entry.path()).sorted().collect()
 }
 
 /// Tells users what to do about a folder without `config.json`.
@@ -161,22 +152,16 @@ fn chat_template(
     config: &Value,
     special_tokens: &[(String, String)],
 ) -> Result<Option<ChatTemplate>> {
-    let template = match (
-        read_text_if_there(&folder.join("chat_template.jinja"))?,
-        &config["chat_template"],
-    ) {
-        (Some(template), _) => Some(template),
-        (None, Value::String(template)) => Some(template.clone()),
-        (None, Value::Array(named)) => {
+    let file = read_text_if_there(&folder.join("chat_template.jinja"))?;
+    let in_config = match &config["chat_template"] {
+        Value::Array(named) => {
             let default = named.iter().find(|entry| entry["name"] == "default");
-            default
-                .and_then(|entry| entry["template"].as_str())
-                .map(str::to_owned)
+            default.and_then(|entry| entry["template"].as_str())
         }
-        _ => None,
+        one => one.as_str(),
     };
-    let compile = |template: String| ChatTemplate::new(&template, special_tokens);
-    template.map(compile).transpose()
+    let compile = |template| ChatTemplate::new(template, special_tokens);
+    file.as_deref().or(in_config).map(compile).transpose()
 }
 
 fn special_tokens(config: &Value) -> Vec<(String, String)> {

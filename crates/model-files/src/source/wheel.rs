@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use itertools::Itertools as _;
 use tracing::info;
 
 use crate::error::{ModelError, Result};
@@ -39,9 +40,8 @@ pub(super) fn fetch(package: &str, version: &str) -> Result<PathBuf> {
 /// When none of the variables that could name it is set.
 pub fn cache_folder() -> Result<PathBuf> {
     let set = |name: &str| {
-        std::env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
+        let value = std::env::var_os(name).filter(|value| !value.is_empty());
+        value.map(PathBuf::from)
     };
     set("TINA_CACHE")
         .or_else(|| set("XDG_CACHE_HOME").map(|cache| cache.join("tina")))
@@ -97,19 +97,11 @@ fn fetch_into(cache: &Path, python: &str, package: &str, version: &str) -> Resul
 
 /// Lets pip download the package's wheel into `folder`.
 fn download(python: &str, requirement: &str, folder: &Path) -> Result<(), String> {
-    let pip = [
-        "-m",
-        "pip",
-        "download",
-        "--no-deps",
-        "--only-binary=:all:",
-        "--no-input",
-        "--disable-pip-version-check",
-        "--quiet",
-        "--dest",
-    ];
     let mut command = Command::new(python);
-    command.args(pip).arg(folder).arg("--").arg(requirement);
+    command
+        .args(["-m", "pip", "download", "--no-deps", "--only-binary=:all:"])
+        .args(["--no-input", "--disable-pip-version-check", "--quiet"]);
+    command.arg("--dest").arg(folder).args(["--", requirement]);
     run(&mut command, folder, DOWNLOAD).map_err(|message| {
         format!(
             "{message}\nIt was fetched with `{python} -m pip download`: check that Python 3 and pip \
@@ -188,11 +180,8 @@ fn run(command: &mut Command, scratch: &Path, deadline: Duration) -> Result<Stri
         return Ok(read(&out));
     }
     let words = read(&err);
-    let lines: Vec<_> = words
-        .lines()
-        .filter(|line| !line.trim().is_empty())
-        .collect();
-    let last = lines[lines.len().saturating_sub(4)..].join("\n");
+    let lines = words.lines().filter(|line| !line.trim().is_empty());
+    let last = lines.tail(4).join("\n");
     Err(format!("`{program}` failed ({status}): {last}"))
 }
 

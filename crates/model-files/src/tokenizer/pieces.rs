@@ -80,10 +80,7 @@ pub(super) fn token_bytes(tokenizer: &Tokenizer) -> Option<Vec<Vec<u8>>> {
         return Some(pieces.split());
     }
     let decoder = serde_json::to_string(tokenizer.get_decoder()?).ok()?;
-    if !["ByteFallback", "Metaspace"]
-        .iter()
-        .any(|kind| decoder.contains(kind))
-    {
+    if !decoder.contains("ByteFallback") && !decoder.contains("Metaspace") {
         return None;
     }
     let last = tokenizer.get_vocab(true).into_values().max()?;

@@ -63,9 +63,6 @@ impl<'a> WordEncoder<'a> {
     }
 
     /// The same tokens as [`Tokenizer::encode`] gives.
-    ///
-    /// # Errors
-    /// See [`Tokenizer::encode`].
     // Millions of prompts go through here. Inlined code gets the optimisation level of the crate that reads them.
     #[inline]
     pub fn encode(&self, text: &str) -> Result<Vec<u32>> {
@@ -76,7 +73,7 @@ impl<'a> WordEncoder<'a> {
         let (mut tokens, mut new) = (Vec::new(), Vec::new());
         let pieces = split(text).flat_map(|word| match &self.numbers {
             Some(numbers) => numbers.cut(word),
-            None => Pieces {
+            None => WordPieces {
                 rest: word,
                 digits: 0,
             },
@@ -146,10 +143,10 @@ impl NumberCuts {
 
     /// Cuts a word into its numbers and the text between them, or keeps it whole if cuts could change the tokens.
     #[inline]
-    fn cut<'t>(&self, word: &'t str) -> Pieces<'t> {
+    fn cut<'t>(&self, word: &'t str) -> WordPieces<'t> {
         // Digits of other scripts would belong to the same number.
         let is_cut = word.is_ascii() && !word.contains(&*self.added_starts);
-        Pieces {
+        WordPieces {
             rest: word,
             digits: if is_cut { self.digits } else { 0 },
         }
@@ -157,12 +154,12 @@ impl NumberCuts {
 }
 
 /// The pieces of a word, each with at most `digits` digits. With 0 the word is one piece.
-struct Pieces<'t> {
+struct WordPieces<'t> {
     rest: &'t str,
     digits: usize,
 }
 
-impl<'t> Iterator for Pieces<'t> {
+impl<'t> Iterator for WordPieces<'t> {
     type Item = &'t str;
 
     #[inline]

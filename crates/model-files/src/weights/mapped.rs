@@ -20,10 +20,8 @@ impl MappedFile {
         let file = File::open(path).map_err(ModelError::io(path))?;
         let metadata = file.metadata().map_err(ModelError::io(path))?;
         if !metadata.is_file() || metadata.len() == 0 {
-            return Err(ModelError::bad_file(
-                path,
-                "expected a file that is not empty",
-            ));
+            let message = "expected a file that is not empty";
+            return Err(ModelError::bad_file(path, message));
         }
         #[allow(
             unsafe_code,

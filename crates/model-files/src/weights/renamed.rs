@@ -14,13 +14,13 @@ use crate::{
 /// Finds tensors by Llama's names in files that use other names, or that store several tensors as one.
 pub struct RenamedWeights {
     files: Box<dyn Weights>,
-    places: BTreeMap<String, Place>,
+    places: BTreeMap<String, StoredRows>,
     names: Names,
 }
 
 /// The rows of a stored tensor that are one of Llama's tensors.
 #[derive(Debug)]
-struct Place {
+struct StoredRows {
     stored: String,
     /// The shape of the whole stored tensor.
     shape: Vec<usize>,
@@ -34,7 +34,7 @@ impl RenamedWeights {
         for StoredTensor { name, shape, parts } in config.stored_tensors() {
             let mut first = 0;
             for (part, own) in parts {
-                let place = Place {
+                let place = StoredRows {
                     stored: name.clone(),
                     shape: shape.clone(),
                     first,

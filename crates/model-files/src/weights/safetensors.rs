@@ -6,12 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use candle_core::{DType, Device, Tensor};
+use itertools::Itertools as _;
 use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;
 
 use super::mapped::MappedFile;
 use super::{Weights, check_shape, missing};
 use crate::error::{ModelError, Result};
+use crate::source::read_text;
 
 /// The tensors of one or many mapped files.
 #[derive(Debug, Default)]
@@ -44,10 +46,8 @@ impl SafetensorsWeights {
             let path = folder.join(shard);
             let file = weights.add(&path)?;
             let here = |name: &&String| {
-                weights
-                    .tensors
-                    .get(*name)
-                    .is_some_and(|stored| Arc::ptr_eq(&stored.file, &file))
+                let stored = weights.tensors.get(*name);
+                stored.is_some_and(|stored| Arc::ptr_eq(&stored.file, &file))
             };
             if let Some(name) = names.iter().find(|name| !here(name)) {
                 let message = format!("tensor `{name}` is not in it, where the index expects it");
@@ -72,8 +72,8 @@ impl SafetensorsWeights {
         one.zip(other).is_some_and(|(one, other)| one != other)
     }
 
-    pub fn files(&self) -> Vec<Arc<MappedFile>> {
-        self.files.clone()
+    pub fn files(&self) -> &[Arc<MappedFile>] {
+        &self.files
     }
 
     pub fn shapes(&self) -> BTreeMap<&str, &[usize]> {
@@ -117,11 +117,7 @@ impl Weights for SafetensorsWeights {
 
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
         let Some(stored) = self.tensors.get(name) else {
-            let paths: Vec<_> = self
-                .files
-                .iter()
-                .map(|f| f.path().display().to_string())
-                .collect();
+            let mut paths = self.files.iter().map(|file| file.path().display());
             return Err(missing(name, expected, &paths.join(", ")));
         };
         check_shape(name, &stored.shape, expected)?;
@@ -148,7 +144,7 @@ pub fn shards(index: &Path) -> Result<BTreeMap<String, Vec<String>>> {
     struct Index {
         weight_map: BTreeMap<String, String>,
     }
-    let text = std::fs::read_to_string(index).map_err(ModelError::io(index))?;
+    let text = read_text(index)?;
     let parsed: Index = serde_json::from_str(&text)
         .map_err(|error| ModelError::bad_file(index, format!("not an index of shards: {error}")))?;
     let mut shards = BTreeMap::<String, Vec<String>>::new();

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::{HfConfig, is_qwen35, number};
+use super::{HfConfig, number};
 use crate::{
     config::{Architecture, ModelConfig, Recurrent, SlidingWindow, bad},
-    error::{ModelError, Result},
+    error::{Result, unsupported},
     kernels::delta_net::DeltaHeads,
 };
 
@@ -51,7 +51,7 @@ impl HfConfig {
                 heads: None,
             });
         }
-        if !is_qwen35(architecture) {
+        if !architecture.is_qwen35() {
             return None;
         }
         let interval = self.full_attention_interval.unwrap_or(4).max(1);
@@ -108,7 +108,7 @@ impl HfConfig {
         let served = |kind: &str| match kind {
             // Granite 4 writes `attention`.
             FULL | "attention" | SLIDING => true,
-            DELTA_NET => is_qwen35(architecture),
+            DELTA_NET => architecture.is_qwen35(),
             CONVOLUTION => architecture == Architecture::Lfm2,
             _ => false,
         };
@@ -120,10 +120,10 @@ impl HfConfig {
             Architecture::GraniteHybrid => ": take a Granite 4 without `h` in its name",
             _ => "",
         };
-        Err(ModelError::Unsupported(format!(
+        unsupported(format!(
             "layer_types holds `{kind}`, which models of type {} don't have here{nearest}",
             architecture.model_type()
-        )))
+        ))
     }
 
     pub(super) fn mlp_width(&self, architecture: Architecture) -> Result<usize> {
@@ -150,14 +150,10 @@ impl HfConfig {
 
 /// Writes the keys that describe recurrent layers and windows.
 pub(super) fn write(config: &ModelConfig, json: &mut Value) {
-    let is_sliding = |layer| {
-        let window = config.window.as_ref();
-        window.is_some_and(|window| window.layers.contains(&layer))
-    };
     let kind = |layer| match config.recurrent_of(layer) {
         Some(Recurrent { heads: Some(_), .. }) => DELTA_NET,
         Some(_) => CONVOLUTION,
-        None if is_sliding(layer) => SLIDING,
+        None if config.window_at(layer).is_some() => SLIDING,
         None => FULL,
     };
     if config.recurrent.is_some() || config.window.is_some() {

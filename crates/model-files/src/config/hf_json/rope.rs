@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::number;
 use crate::{
     config::{ModelConfig, QueryScaling, RopeScaling, bad, positive},
-    error::{ModelError, Result},
+    error::{Result, unsupported},
 };
 
 /// `rope_scaling`, which newer files call `rope_parameters`.
@@ -79,17 +79,15 @@ impl Rope {
             }
             "yarn" => self.yarn(original),
             "longrope" => self.long(max_positions, original),
-            other => Err(ModelError::Unsupported(format!(
+            other => unsupported(format!(
                 "rope_scaling of type `{other}`; served are default, linear, llama3, yarn and longrope"
-            ))),
+            )),
         }
     }
 
     fn yarn(&self, original: usize) -> Result<RopeScaling> {
         if self.truncate == Some(false) {
-            return Err(ModelError::Unsupported(
-                "rope_scaling.truncate = false".into(),
-            ));
+            return unsupported("rope_scaling.truncate = false");
         }
         let factor = need("factor", self.factor)?;
         let mscale = |by: f32| {
@@ -144,9 +142,7 @@ fn need(key: &str, value: Option<f32>) -> Result<f32> {
 pub(super) fn write(config: &ModelConfig) -> Result<Value> {
     Ok(match &config.rope_scaling {
         RopeScaling::None => Value::Null,
-        RopeScaling::Linear { factor } => {
-            json!({"rope_type": "linear", "factor": number(*factor)})
-        }
+        RopeScaling::Linear { factor } => json!({"rope_type": "linear", "factor": number(*factor)}),
         RopeScaling::Llama3 {
             factor,
             low_freq_factor,
@@ -174,17 +170,14 @@ pub(super) fn write(config: &ModelConfig) -> Result<Value> {
             let (own, theirs) = (config.rope_frequencies().0, llama3.rope_frequencies().0);
             let mut both = own.iter().zip(&theirs);
             if !both.all(|(own, theirs)| (own / theirs - 1.0).abs() < 1e-4) {
-                return Err(ModelError::Unsupported(
-                    "rotary frequencies in Hugging Face's layout that are not Llama 3's; write a GGUF file"
-                        .into(),
-                ));
+                return unsupported(
+                    "rotary frequencies in Hugging Face's layout that are not Llama 3's; write a GGUF file",
+                );
             }
             write(&llama3)?
         }
         RopeScaling::Long { .. } => {
-            return Err(ModelError::Unsupported(
-                "LongRoPE in a config.json that is not the model's own".into(),
-            ));
+            return unsupported("LongRoPE in a config.json that is not the model's own");
         }
         RopeScaling::Yarn {
             factor,
