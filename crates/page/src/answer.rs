@@ -7,6 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use itertools::Itertools as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tina_config::RunConfig;
@@ -19,9 +20,10 @@ use tina_record::{
         ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, PROBLEMS_FILE, TOKENIZER_FILE, count_corrections,
         end_of_log,
     },
-    journal::{JournalError, PromptRow, Reader},
+    journal::{PromptRow, Reader},
     messages,
     notes::LOOK_BACK,
+    questions,
     summary::best_step,
 };
 use tokio::sync::watch;
@@ -108,10 +110,9 @@ impl Runs {
             tokenizer: Arc::default(),
         };
         if runs.folders()?.is_empty() {
-            Err(PageError::NoRun(folder.to_owned()))
-        } else {
-            Ok(runs)
+            return Err(PageError::NoRun(folder.to_owned()));
         }
+        Ok(runs)
     }
 
     /// Adds the newest reports of the coordinator in this process.
@@ -130,9 +131,8 @@ impl Runs {
     /// The folder of the run with this name.
     pub fn folder_of(&self, name: &str) -> Result<PathBuf, PageError> {
         let found = self.folders()?.into_iter().find(|(known, _)| known == name);
-        Ok(found
-            .ok_or_else(|| PageError::Unknown(format!("run {name}")))?
-            .1)
+        let (_, folder) = found.ok_or_else(|| PageError::Unknown(format!("run {name}")))?;
+        Ok(folder)
     }
 
     /// Returns the JSON that the page gets for a path with these parts.
@@ -201,9 +201,7 @@ impl Runs {
         })?;
         let folders = entries.filter_map(|entry| Some(entry.ok()?.path()));
         let runs = folders.filter(|path| is_run(path));
-        let mut all: Vec<_> = runs.map(|path| (named(&path), path)).collect();
-        all.sort();
-        Ok(all)
+        Ok(runs.map(|path| (named(&path), path)).sorted().collect())
     }
 
     fn find(&self, name: &str) -> Result<Run, PageError> {
@@ -324,16 +322,17 @@ impl Run {
         })
     }
 
-    /// The prompts of a round. The task of an environment is shown with a line for each field.
-    pub(crate) fn prompts(&self, round: RoundId) -> Result<Vec<PromptRow>, JournalError> {
+    /// The prompts of a round, each with its question: the text that sets it apart from the others. The task of an
+    /// environment is shown with a line for each field.
+    pub(crate) fn prompts(&self, round: RoundId) -> Result<Vec<(PromptRow, String)>, PageError> {
         let mut prompts = self.reader.prompts(round)?;
-        let config = self.config.as_ref();
-        if config.is_some_and(RunConfig::has_environment) {
+        if self.config.as_ref().is_some_and(RunConfig::has_environment) {
             for prompt in &mut prompts {
                 prompt.text = task_text(&prompt.text);
             }
         }
-        Ok(prompts)
+        let questions = questions(&prompts.iter().map(|prompt| &*prompt.text).collect_vec());
+        Ok(prompts.into_iter().zip(questions).collect())
     }
 
     fn planned(&self) -> Option<u64> {
@@ -378,9 +377,8 @@ impl Run {
     fn logs(&self) -> Vec<String> {
         let entries = fs::read_dir(self.folder.join("logs")).into_iter().flatten();
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let mut names: Vec<String> = names.filter(|name| name.ends_with(".log")).collect();
-        names.sort();
-        names
+        let logs = names.filter(|name| name.ends_with(".log"));
+        logs.sorted().collect()
     }
 
     /// The last line of the coordinator's log, if it may say why the run ended.

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
-use tina_record::{Completion, GroupId, RoundId, questions};
+use tina_record::{Completion, GroupId, RoundId};
 use tina_reward::{Gold, Judge, calls::shown_gold};
 
 use crate::{
@@ -69,21 +69,16 @@ pub(crate) fn batch(
     tokenizer: impl FnOnce() -> Result<Tokenizer, PageError>,
 ) -> Result<Vec<Group>, PageError> {
     let prompts = run.prompts(round)?;
-    let texts: Vec<&str> = prompts.iter().map(|prompt| &*prompt.text).collect();
-    let questions = questions(&texts);
     let judge = run.config.as_ref().and_then(|config| {
         let reward = config.reward.get(config.eval_reward())?;
         reward.kind.rule().judge()
     });
     let scored = run.reader.batch(round)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
-    let mut episodes = if has_episodes {
-        Some(EpisodeReader::new(tokenizer()?))
-    } else {
-        None
-    };
+    let tokenizer = has_episodes.then(tokenizer).transpose()?;
+    let mut episodes = tokenizer.map(EpisodeReader::new);
     let mut groups: Vec<Group> = Vec::new();
-    for (prompt, question) in prompts.into_iter().zip(questions) {
+    for (prompt, question) in prompts {
         let gold = Gold::read(&prompt.gold);
         let own = scored.iter().filter(|one| one.id().group == prompt.group);
         let samples = own.map(|one| {
@@ -110,9 +105,8 @@ pub(crate) fn batch(
 
 fn sample(scored: &Completion, judge: Option<Judge>, gold: &Gold, prompt: &str) -> ShownSample {
     let judged = judge.map(|judge| judge.explain(gold, &scored.text, prompt));
-    let value = |value: Option<f64>| value.map_or(Value::Null, Value::from);
     let rewards = scored.rewards.iter();
-    let rewards = rewards.map(|reward| (reward.name.to_string(), value(reward.value)));
+    let rewards = rewards.map(|reward| (reward.name.to_string(), reward.value.into()));
     let reasons = scored.rewards.iter();
     let reasons = reasons.filter_map(|one| Some((one.name.to_string(), one.reason.clone()?)));
     ShownSample {

@@ -3,6 +3,7 @@
 
 use tina_config::RunConfig;
 use tina_proto::v1::StepRecord;
+use tina_record::notes::reward_mean;
 
 use crate::{
     answer::State,
@@ -41,11 +42,7 @@ pub(crate) fn transition(steps: &[StepRecord], config: Option<&RunConfig>) -> Op
         rewards.find(|reward| kinds.contains(&reward.kind.as_str()))
     });
     let peak = format.and_then(|format| {
-        let of_step = |step: &StepRecord| {
-            let mut records = step.rewards.iter();
-            let found = records.find(|record| record.name == format.name);
-            found.map_or(f64::NAN, |record| record.mean)
-        };
+        let of_step = |step: &StepRecord| reward_mean(step, &format.name).unwrap_or(f64::NAN);
         turn::find(&curve(&of_step), Shape::Peak)
     });
     let length = curve(&|step| step.completion_tokens_mean);

@@ -1,10 +1,10 @@
 //! The results of each problem at the evaluations.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 use tina_record::{
-    GroupId, RoundId, questions,
+    GroupId, RoundId,
     statistics::{Estimate, Tally, difference},
 };
 use tina_reward::calls::shown_gold;
@@ -43,10 +43,8 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, PageError> {
             tally.samples += 1;
             tally.correct += u32::from(answer.correct);
         }
-        let texts: Vec<&str> = prompts.iter().map(|prompt| &*prompt.text).collect();
-        let questions = questions(&texts);
-        let mut asked = HashMap::new();
-        for (prompt, question) in prompts.into_iter().zip(questions) {
+        let mut asked = BTreeMap::new();
+        for (prompt, question) in prompts {
             let Some(tally) = counts.get(&prompt.group) else {
                 continue;
             };
@@ -68,15 +66,9 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, PageError> {
         tallies.push(asked);
     }
     if let [first, .., last] = &tallies[..] {
-        let asked_twice = first.keys().filter(|at| last.contains_key(at));
-        let mut both: Vec<usize> = asked_twice.copied().collect();
-        both.sort_unstable();
-        let of = |asked: &HashMap<usize, Tally>| -> Vec<Tally> {
-            both.iter()
-                .filter_map(|at| asked.get(at).copied())
-                .collect()
-        };
-        all.change = difference(&of(last), &of(first));
+        let pair = |(at, old): (&usize, &Tally)| Some((*last.get(at)?, *old));
+        let (new, old): (Vec<Tally>, Vec<Tally>) = first.iter().filter_map(pair).unzip();
+        all.change = difference(&new, &old);
     }
     Ok(all)
 }

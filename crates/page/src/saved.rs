@@ -1,7 +1,8 @@
 //! The page as one file that contains everything it needs from one run.
 
-use std::{collections::HashSet, path::Path};
+use std::path::Path;
 
+use itertools::Itertools as _;
 use tina_record::{folder::JOURNAL_FILE, journal::Reader};
 
 use crate::{PageError, Runs, document};
@@ -28,12 +29,11 @@ pub fn save(folder: &Path) -> Result<String, PageError> {
     saved.take_of_run("run", &["0"])?;
     saved.take_of_run("problems", &[])?;
     let ends = [evals.last(), evals.first()].into_iter().flatten();
-    let mut rounds: Vec<_> = ends.map(|eval| ("eval", eval.step.to_string())).collect();
+    let evals = ends.map(|eval| ("eval", eval.step.to_string()));
     let eighths = [8, 0, 4, 2, 6, 1, 3, 5, 7].map(|eighth| (done * eighth / 8).max(1));
     let steps = eighths.iter().filter(|_| done > 0);
-    rounds.extend(steps.map(|step| ("train", step.to_string())));
-    let mut known = HashSet::new();
-    rounds.retain(|round| known.insert(round.clone()));
+    let steps = steps.map(|step| ("train", step.to_string()));
+    let rounds: Vec<_> = evals.chain(steps).unique().collect();
     for (purpose, step) in &rounds {
         saved.take_of_run("batch", &[purpose, step])?;
     }

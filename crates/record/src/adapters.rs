@@ -68,25 +68,23 @@ impl AdapterDir {
             keep,
             best,
         };
-        let (changes, thread) = BlockingWorker::start("adapters", 1, move |changes| match changes
-            .into_iter()
-            .try_for_each(|change| writer.apply(change))
-        {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                let folder = writer.folder.display();
-                let remedy = match error.kind() {
-                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                        "; free some space, then go on with --resume"
-                    }
-                    _ => "",
-                };
-                failed(format!(
-                    "{folder}: the adapter can't be written: {error}{remedy}"
-                ));
-                ControlFlow::Break(())
-            }
-        })?;
+        let write = move |changes: Vec<Change>| {
+            let Err(error) = changes.into_iter().try_for_each(|one| writer.apply(one)) else {
+                return ControlFlow::Continue(());
+            };
+            let folder = writer.folder.display();
+            let remedy = match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    "; free some space, then go on with --resume"
+                }
+                _ => "",
+            };
+            failed(format!(
+                "{folder}: the adapter can't be written: {error}{remedy}"
+            ));
+            ControlFlow::Break(())
+        };
+        let (changes, thread) = BlockingWorker::start("adapters", 1, write)?;
         Ok(Self { changes, thread })
     }
 
@@ -116,7 +114,9 @@ impl Writer {
     fn apply(&mut self, change: Change) -> io::Result<()> {
         match change {
             Change::Save(step, bytes) => {
-                self.save(step, &bytes)?;
+                let config = self.peft_config.as_bytes();
+                let files = [(ADAPTER_WEIGHTS, &*bytes), (ADAPTER_CONFIG, config)];
+                replace_folder(&self.folder.join(name(step)), &files)?;
                 point(&self.folder, "latest", &name(step))?;
                 if self.best.is_none() {
                     point(&self.folder, "best", &name(step))?;
@@ -145,14 +145,6 @@ impl Writer {
             fs::remove_dir_all(self.folder.join(name(stale)))?;
         }
         Ok(())
-    }
-
-    fn save(&self, step: u64, bytes: &[u8]) -> io::Result<()> {
-        let files = [
-            (ADAPTER_WEIGHTS, bytes),
-            (ADAPTER_CONFIG, self.peft_config.as_bytes()),
-        ];
-        replace_folder(&self.folder.join(name(step)), &files)
     }
 
     fn saved_steps(&self) -> io::Result<BTreeSet<u64>> {
@@ -184,13 +176,11 @@ pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<S
     for link in LINKS {
         replaced += &format!("{}\n", fs::read_link(folder.join(link))?.display());
     }
-    replace_folder(
-        &folder.join(&name),
-        &[files, &[(REPLACED, replaced.as_bytes())]].concat(),
-    )?;
-    LINKS
-        .iter()
-        .try_for_each(|link| point(folder, link, &name))?;
+    let files = [files, &[(REPLACED, replaced.as_bytes())]].concat();
+    replace_folder(&folder.join(&name), &files)?;
+    for link in LINKS {
+        point(folder, link, &name)?;
+    }
     Ok(name)
 }
 

@@ -40,15 +40,12 @@ impl Completion {
     /// # Errors
     /// Returns why it is invalid, as the end of "a completion ...".
     pub fn new(wire: v1::Completion) -> Result<Self, String> {
-        let (tokens, logprobs) = (wire.tokens.len(), &wire.logprobs);
-        if logprobs.len() != tokens {
-            return Err(format!(
-                "of {tokens} tokens with {} log-probs",
-                logprobs.len()
-            ));
+        let (tokens, logprobs) = (wire.tokens.len(), wire.logprobs.len());
+        if logprobs != tokens {
+            return Err(format!("of {tokens} tokens with {logprobs} log-probs"));
         }
         let wrong = |p: &&f32| !p.is_finite() || **p > LOGPROB_SLACK;
-        if let Some(p) = logprobs.iter().find(wrong) {
+        if let Some(p) = wire.logprobs.iter().find(wrong) {
             return Err(format!("with a log-prob of {p}"));
         }
         if !(wire.decode_seconds.is_finite() && wire.decode_seconds >= 0.0) {
@@ -131,16 +128,15 @@ fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, St
 
 /// Refuses versions that go back, because a worker never returns to an older adapter.
 fn only_newer(versions: Vec<Version>) -> Result<Vec<Version>, String> {
-    match versions
-        .windows(2)
-        .find(|pair| pair[0].step >= pair[1].step)
-    {
-        Some(pair) => Err(format!(
-            "whose tokens go back from policy version {} to {}",
-            pair[0].step, pair[1].step
-        )),
-        None => Ok(versions),
+    for pair in versions.windows(2) {
+        let (from, to) = (pair[0].step, pair[1].step);
+        if from >= to {
+            return Err(format!(
+                "whose tokens go back from policy version {from} to {to}"
+            ));
+        }
     }
+    Ok(versions)
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

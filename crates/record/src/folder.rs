@@ -187,11 +187,10 @@ impl RunFolder {
             } else {
                 fs::remove_file(&path)
             };
-            match removed {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(FolderError::file(&path, &source));
-                }
-                _ => {}
+            if let Err(source) = removed
+                && source.kind() != io::ErrorKind::NotFound
+            {
+                return Err(FolderError::file(&path, &source));
             }
         }
         Ok(())
@@ -235,15 +234,10 @@ impl RunFolder {
     /// A name that no other run has. It is only a label: nothing is computed from it.
     #[allow(clippy::disallowed_methods, reason = "a label")]
     pub fn new_run_id(&self) -> String {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        format!(
-            "{}-{:x}-{:x}",
-            self.name,
-            since.as_millis(),
-            tina_net::platform::process_id()
-        )
+        let since = SystemTime::now().duration_since(UNIX_EPOCH);
+        let millis = since.unwrap_or_default().as_millis();
+        let process = tina_net::platform::process_id();
+        format!("{}-{millis:x}-{process:x}", self.name)
     }
 
     /// Writes host and port of `url` to a file, by which commands and workers find the run. `host`

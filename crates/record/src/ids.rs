@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use tina_proto::v1;
+use tina_proto::{v1, version::hex};
 
 /// A policy version: the step that made it, and the digest of its adapter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,11 +33,7 @@ impl Version {
 
 impl fmt::Display for Version {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}:", self.step)?;
-        self.digest
-            .iter()
-            .take(6)
-            .try_for_each(|byte| write!(out, "{byte:02x}"))
+        write!(out, "{}:{}", self.step, hex(&self.digest[..6]))
     }
 }
 

@@ -71,12 +71,18 @@ pub fn has_completions(step: &StepRecord) -> bool {
     !step.rewards.is_empty()
 }
 
+/// The mean of the reward with this name in a step.
+pub fn reward_mean(step: &StepRecord, name: &str) -> Option<f64> {
+    let found = step.rewards.iter().find(|record| record.name == name);
+    found.map(|record| record.mean)
+}
+
 /// A share as people read it: `12 %`.
 pub fn percent(share: f64) -> String {
     format!("{:.0} %", 100.0 * share)
 }
 
-/// The mean over the newest steps, and their number. Returns `None` if there are too few.
+/// The mean over the newest steps. Returns `None` if there are too few.
 fn mean(seen: &Seen<'_>, of: impl Fn(&StepRecord) -> f64) -> Option<f64> {
     let count = seen.steps.len();
     (count >= FEWEST).then(|| seen.steps.iter().map(of).sum::<f64>() / count as f64)
@@ -235,11 +241,7 @@ fn right(seen: &Seen<'_>) -> Option<f64> {
         return seen.evals.last().map(|eval| eval.accuracy);
     }
     let reward = config.reward.get(config.eval_reward())?;
-    let of_step = |step: &StepRecord| {
-        let mut rewards = step.rewards.iter();
-        let found = rewards.find(|record| record.name == reward.name);
-        found.map_or(0.0, |record| record.mean)
-    };
+    let of_step = |step: &StepRecord| reward_mean(step, &reward.name).unwrap_or(0.0);
     let says_it = reward.kind.rule().says_what_is_right();
     mean(seen, of_step).filter(|_| says_it)
 }
@@ -293,18 +295,12 @@ fn pace(seen: &Seen<'_>) -> Option<String> {
     if changes.len() < FEWEST || USUAL_CHANGE.contains(&change) {
         return None;
     }
-    let (how, what, factor) = if change < *USUAL_CHANGE.start() {
-        (
-            "hardly changes",
-            "small for a run of a few hundred steps",
-            3.0,
-        )
+    let (how, what, other, factor) = if change < *USUAL_CHANGE.start() {
+        let what = "small for a run of a few hundred steps";
+        ("hardly changes", what, "higher", 3.0)
     } else {
-        (
-            "changes too fast",
-            "large, and the model may lose abilities",
-            1.0 / 3.0,
-        )
+        let what = "large, and the model may lose abilities";
+        ("changes too fast", what, "lower", 1.0 / 3.0)
     };
     let (lr, help) = match lr {
         Some(lr) => {
@@ -313,7 +309,7 @@ fn pace(seen: &Seen<'_>) -> Option<String> {
         }
         None => (String::new(), ".".to_owned()),
     };
-    let (lately, other) = (lately(seen), if factor > 1.0 { "higher" } else { "lower" });
+    let lately = lately(seen);
     Some(format!(
         "The policy {how}: by {change:.4} nats per token and step {lately}. The learner.lr{lr} is {what}. Start again \
          with a {other} one{help}"
@@ -353,21 +349,18 @@ fn not_judged(seen: &Seen<'_>) -> Option<String> {
         f64::from(most.unwrap_or(0)) / f64::from(completions.max(1))
     };
     let share = mean(seen, share).filter(|share| *share >= 0.05)?;
-    let (what, help) = if has_environment(seen) {
-        (
-            "episodes",
-            "The reason stands with each; logs/environment.log has what the program wrote.",
+    let (share, lately) = (percent(share.min(1.0)), lately(seen));
+    Some(if has_environment(seen) {
+        format!(
+            "{share} of episodes could not be judged {lately}. The reason stands with each; logs/environment.log has \
+             what the program wrote."
         )
     } else {
-        (
-            "completions",
-            "`tina data` shows the gold answers, docs/rewards.md describes what each reward accepts.",
+        format!(
+            "{share} of completions could not be judged {lately}. `tina data` shows the gold answers, docs/rewards.md \
+             describes what each reward accepts."
         )
-    };
-    let (share, lately) = (percent(share.min(1.0)), lately(seen));
-    Some(format!(
-        "{share} of {what} could not be judged {lately}. {help}"
-    ))
+    })
 }
 
 fn forgotten(seen: &Seen<'_>) -> Option<String> {

@@ -4,25 +4,21 @@
 /// prompts share (chat template, system prompt, instruction). It begins after a line end or `>`,
 /// and ends before a line end or `<`.
 pub fn questions(texts: &[&str]) -> Vec<String> {
+    let [one, _, ..] = texts else {
+        return texts.iter().map(|text| text.trim().to_owned()).collect();
+    };
     let (mut head, mut tail) = (usize::MAX, usize::MAX);
-    if let Some(one) = texts.first() {
-        for text in texts {
-            let same = one.bytes().zip(text.bytes());
-            head = head.min(same.take_while(|(a, b)| a == b).count());
-            let same = one.bytes().rev().zip(text.bytes().rev());
-            tail = tail.min(same.take_while(|(a, b)| a == b).count());
-        }
+    for text in texts {
+        let same = one.bytes().zip(text.bytes());
+        head = head.min(same.take_while(|(a, b)| a == b).count());
+        let same = one.bytes().rev().zip(text.bytes().rev());
+        tail = tail.min(same.take_while(|(a, b)| a == b).count());
     }
     let question = |text: &&str| {
-        if texts.len() < 2 {
-            return text.trim().to_owned();
-        }
         // The first words of a question may be the same in all texts, so the cut moves to the
         // nearest mark before them. At the end it moves to the nearest mark after them.
         let head = &text[..floor(text, head)];
-        let begin = head.rfind(['\n', '>']).map_or(0, |at| {
-            at + head[at..].chars().next().map_or(1, char::len_utf8)
-        });
+        let begin = head.rfind(['\n', '>']).map_or(0, |at| at + 1);
         let from = floor(text, text.len() - tail.min(text.len() - begin));
         let end = text[from..]
             .find(['\n', '<'])

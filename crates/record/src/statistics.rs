@@ -34,11 +34,7 @@ impl Tally {
 
     /// The share of right completions, or 0 if there are no completions.
     pub fn share(self) -> f64 {
-        if self.samples == 0 {
-            0.0
-        } else {
-            f64::from(self.correct) / f64::from(self.samples)
-        }
+        f64::from(self.correct) / f64::from(self.samples.max(1))
     }
 }
 

@@ -111,10 +111,8 @@ pub fn of_ended_run(
     } else if has_stopped_improving(&evals, config.eval.patience) {
         (v1::Phase::Done, NO_GAIN)
     } else {
-        (
-            v1::Phase::Stopped,
-            "it ended before its last step; --resume goes on",
-        )
+        let message = "it ended before its last step; --resume goes on";
+        (v1::Phase::Stopped, message)
     };
     let report = v1::RunStatus {
         run_id: journal.run_id()?,
@@ -127,9 +125,8 @@ pub fn of_ended_run(
         warnings: messages::warnings(run_dir),
         ..v1::RunStatus::default()
     };
-    Ok(Some(complete_report(
-        report, config, &counters, tail, evals,
-    )))
+    let report = complete_report(report, config, &counters, tail, evals);
+    Ok(Some(report))
 }
 
 #[cfg(test)]

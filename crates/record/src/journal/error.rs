@@ -55,9 +55,8 @@ impl JournalError {
         let adapter = path.with_file_name("adapters").join("latest");
         // An adapter doesn't fit if its shape or its model changed.
         let fits = |line: &String| {
-            !["model.", "lora."]
-                .iter()
-                .any(|section| line.trim_start().starts_with(section))
+            let key = line.trim_start();
+            !key.starts_with("model.") && !key.starts_with("lora.")
         };
         let learn_on = if adapter.exists() && differences.iter().all(fits) {
             format!(

@@ -37,7 +37,7 @@ use tina_net::platform::{self, BlockingWorker};
 use tina_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 
-use self::store::Store;
+use self::store::Writer;
 pub use self::{
     error::JournalError,
     fingerprint::of as fingerprint,
@@ -183,7 +183,7 @@ impl Journal {
         run_id: &str,
         report: impl Fn(Written) + Send + 'static,
     ) -> Result<(Self, Resumed), JournalError> {
-        let mut store = match Store::open(path)? {
+        let mut store = match Writer::open(path)? {
             Some(mut store) => {
                 store.check()?;
                 let differences = fingerprint::differences(&store.config()?, fingerprint);
@@ -196,17 +196,15 @@ impl Journal {
                 store.upgrade()?;
                 store
             }
-            None => Store::create(path, run_id, fingerprint, problems)?,
+            None => Writer::create(path, run_id, fingerprint, problems)?,
         };
         let resumed = store.resume()?;
         let work = move |requests| serve(&mut store, requests, &report);
-        let (requests, thread) =
-            BlockingWorker::start("journal", COMMIT_LIMIT, work).map_err(|error| {
-                JournalError::Other(format!(
-                    "journal {}: no thread for it: {error}",
-                    path.display()
-                ))
-            })?;
+        let started = BlockingWorker::start("journal", COMMIT_LIMIT, work);
+        let (requests, thread) = started.map_err(|error| {
+            let path = path.display();
+            JournalError::Other(format!("journal {path}: no thread for it: {error}"))
+        })?;
         let journal = Self {
             path: path.into(),
             requests,
@@ -223,10 +221,8 @@ impl Journal {
     /// Returns when all earlier writes are on disk.
     pub async fn flush(&self) -> Result<(), JournalError> {
         let (done, wait) = oneshot::channel();
-        let request = Request::Flush(done);
-        self.requests
-            .send(request)
-            .map_err(|_| JournalError::thread_ended())?;
+        // If the thread has ended, `done` is dropped here, and waiting fails.
+        let _ = self.requests.send(Request::Flush(done));
         wait.await.map_err(|_| JournalError::thread_ended())
     }
 
@@ -255,7 +251,7 @@ impl Journal {
 }
 
 /// Writes everything that waits in one transaction, then answers.
-fn serve(store: &mut Store, requests: Vec<Request>, report: &dyn Fn(Written)) -> ControlFlow<()> {
+fn serve(store: &mut Writer, requests: Vec<Request>, report: &dyn Fn(Written)) -> ControlFlow<()> {
     let began = Instant::now();
     let (mut writes, mut flushes) = (Vec::new(), Vec::new());
     for request in requests {

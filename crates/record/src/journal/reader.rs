@@ -9,7 +9,10 @@ use std::{
 };
 
 use prost::Message as _;
-use rusqlite::{Connection, OpenFlags, OptionalExtension as _, Params, Row, types::Type};
+use rusqlite::{
+    Connection, OpenFlags, OptionalExtension as _, Params, Row,
+    types::{FromSql, Type},
+};
 use tina_config::RunConfig;
 use tina_model_files::Dtype;
 use tina_proto::v1;
@@ -70,13 +73,9 @@ impl Reader {
     }
 
     /// Returns the journal if it was begun. One of an earlier release can be read as it is, and is
-    /// written to only after `Store::upgrade`.
+    /// written to only after `Writer::upgrade`.
     pub(super) fn begun(mut self) -> Result<Option<Self>> {
-        let tables = self.wrap(self.db.query_row(
-            "SELECT count(*) FROM sqlite_schema WHERE type = 'table'",
-            [],
-            |row| row.get::<_, i64>(0),
-        ))?;
+        let tables: i64 = self.value("SELECT count(*) FROM sqlite_schema WHERE type = 'table'")?;
         if tables == 0 {
             return Ok(None);
         }
@@ -100,6 +99,11 @@ impl Reader {
 
     pub(super) fn damaged(&self, what: impl std::fmt::Display) -> JournalError {
         JournalError::damaged(&self.path, &what)
+    }
+
+    /// The result of a query that has one row and one column.
+    pub(super) fn value<T: FromSql>(&self, select: &str) -> Result<T> {
+        self.wrap(self.db.query_row(select, [], |row| row.get(0)))
     }
 
     pub(super) fn meta(&self, key: &str) -> Result<Option<String>> {
@@ -155,8 +159,7 @@ impl Reader {
     }
 
     pub fn steps_done(&self) -> Result<u64> {
-        let last = "SELECT coalesce(max(step), 0) FROM steps";
-        let step: i64 = self.wrap(self.db.query_row(last, [], |row| row.get(0)))?;
+        let step: i64 = self.value("SELECT coalesce(max(step), 0) FROM steps")?;
         Ok(step.max(0) as u64)
     }
 
@@ -178,12 +181,9 @@ impl Reader {
         what: &str,
     ) -> Result<Vec<T>> {
         let rows = self.rows(select, params, |row| row.get::<_, Vec<u8>>(0))?;
-        rows.iter()
-            .map(|row| {
-                T::decode(&**row)
-                    .map_err(|error| self.damaged(format!("record of a {what}: {error}")))
-            })
-            .collect()
+        let damaged = |error| self.damaged(format!("record of a {what}: {error}"));
+        let decode = |row: Vec<u8>| T::decode(&*row).map_err(damaged);
+        rows.into_iter().map(decode).collect()
     }
 
     /// Applies `read` to each row.
@@ -246,13 +246,12 @@ impl Reader {
         let select = "SELECT group_id, problem, text, gold, tokens FROM prompts
                       WHERE group_id BETWEEN ?1 AND ?2 ORDER BY group_id";
         self.rows(select, round.groups(), |row| {
-            let tokens: Vec<u8> = row.get(4)?;
             Ok(PromptRow {
                 group: GroupId::from_wire(row.get::<_, i64>(0)? as u64),
                 problem: row.get(1)?,
                 text: row.get(2)?,
                 gold: row.get(3)?,
-                tokens: from_le_bytes(&tokens, u32::from_le_bytes),
+                tokens: numbers(row.get(4)?, u32::from_le_bytes),
             })
         })
     }
@@ -263,12 +262,7 @@ impl Reader {
     pub fn logprob_mismatch(&self, group: GroupId) -> Result<HashMap<u32, Vec<i16>>> {
         let select = "SELECT sample_index, thousandths FROM apart WHERE group_id = ?1";
         let rows = self.rows(select, [group.to_wire() as i64], |row| {
-            let bytes: Vec<u8> = row.get(1)?;
-            let values = bytes.as_chunks::<2>().0.iter();
-            Ok((
-                row.get(0)?,
-                values.map(|value| i16::from_le_bytes(*value)).collect(),
-            ))
+            Ok((row.get(0)?, numbers(row.get(1)?, i16::from_le_bytes)))
         })?;
         Ok(rows.into_iter().collect())
     }
@@ -282,13 +276,9 @@ impl Reader {
                       WHERE group_id BETWEEN ?1 AND ?2 AND sample_index < ?3 GROUP BY group_id";
         let [first, last] = RoundId::eval(step).groups();
         self.rows(select, (first, last, samples), |row| {
-            let tokens = |at| {
-                row.get::<_, Vec<u8>>(at)
-                    .map(|bytes| from_le_bytes(&bytes, u32::from_le_bytes))
-            };
             Ok(BestAnswer {
-                prompt: tokens(0)?,
-                tokens: tokens(1)?,
+                prompt: numbers(row.get(0)?, u32::from_le_bytes),
+                tokens: numbers(row.get(1)?, u32::from_le_bytes),
                 correct: row.get(2)?,
             })
         })
@@ -317,15 +307,15 @@ impl Reader {
 
 fn completion(row: &Row<'_>, episode: Option<v1::Episode>) -> rusqlite::Result<Completion> {
     let versions: Vec<u8> = row.get("versions")?;
-    let tokens: Vec<u8> = row.get("tokens")?;
-    let logprobs: Vec<u8> = row.get("logprobs")?;
+    let tokens = numbers(row.get("tokens")?, u32::from_le_bytes);
+    let logprobs = numbers(row.get("logprobs")?, f32::from_le_bytes);
     let rewards: String = row.get("rewards")?;
     let worker: String = row.get("worker")?;
     let completion = v1::Completion {
         group_id: row.get::<_, i64>("group_id")? as u64,
         sample_index: row.get("sample_index")?,
-        tokens: from_le_bytes(&tokens, u32::from_le_bytes),
-        logprobs: from_le_bytes(&logprobs, f32::from_le_bytes),
+        tokens,
+        logprobs,
         finish_reason: row.get("finish_reason")?,
         versions: spans::from_bytes(&versions),
         decode_seconds: row.get("decode_seconds")?,
@@ -345,8 +335,8 @@ fn completion(row: &Row<'_>, episode: Option<v1::Episode>) -> rusqlite::Result<C
     Ok(completion)
 }
 
-fn from_le_bytes<T>(bytes: &[u8], from: impl Fn([u8; 4]) -> T) -> Vec<T> {
-    let (chunks, _) = bytes.as_chunks::<4>();
+fn numbers<T, const N: usize>(blob: Vec<u8>, from: impl Fn([u8; N]) -> T) -> Vec<T> {
+    let (chunks, _) = blob.as_chunks::<N>();
     chunks.iter().map(|&chunk| from(chunk)).collect()
 }
 

@@ -12,9 +12,9 @@ use super::{
 use crate::{RoundId, Version, summary::TAIL};
 
 /// A journal that is open for writing.
-pub(super) struct Store(Reader);
+pub(super) struct Writer(Reader);
 
-impl Deref for Store {
+impl Deref for Writer {
     type Target = Reader;
 
     fn deref(&self) -> &Reader {
@@ -57,7 +57,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> rusqlite::Result<()> {
 
 type Result<T> = std::result::Result<T, JournalError>;
 
-impl Store {
+impl Writer {
     /// Opens the journal at `path` for writing. Returns `None` if there is none, or one that was
     /// never begun.
     pub(super) fn open(path: &Path) -> Result<Option<Self>> {
@@ -132,8 +132,7 @@ impl Store {
 
     /// Reads the whole database.
     pub(super) fn check(&self) -> Result<()> {
-        let pages = "PRAGMA integrity_check(1)";
-        let found: String = self.wrap(self.db.query_row(pages, [], |row| row.get(0)))?;
+        let found: String = self.value("PRAGMA integrity_check(1)")?;
         if found != "ok" {
             return Err(self.damaged(found.replace('\n', " ")));
         }
@@ -150,19 +149,14 @@ impl Store {
     /// Limits the database to its present pages and `more` new ones, as a full disk would.
     #[cfg(test)]
     pub(super) fn limit(&self, more: u32) {
-        let pages: u32 = self
-            .db
-            .query_row("PRAGMA page_count", [], |row| row.get(0))
-            .unwrap_or(0);
+        let pages: u32 = self.value("PRAGMA page_count").unwrap_or(0);
         let limited = format!("PRAGMA max_page_count = {}", pages.saturating_add(more));
         assert!(self.db.query_row(&limited, [], |_| Ok(())).is_ok());
     }
 
     pub(super) fn resume(&self) -> Result<Resumed> {
         let select = "SELECT step, digest FROM steps ORDER BY step";
-        let steps = self.rows(select, [], |row| {
-            Ok((row.get::<_, i64>(0)?, row.get::<_, Vec<u8>>(1)?))
-        })?;
+        let steps: Vec<(i64, Vec<u8>)> = self.rows(select, [], |row| row.try_into())?;
         let mut versions = Vec::new();
         for (step, digest) in steps {
             let digest = digest.try_into();

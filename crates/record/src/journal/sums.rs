@@ -2,6 +2,7 @@
 //!
 //! SQLite notices a malformed page, but not one flipped bit of a log-prob.
 
+use crc32fast::Hasher;
 use rusqlite::{
     Row, ToSql,
     types::{ToSqlOutput, ValueRef},
@@ -17,57 +18,41 @@ pub(super) const TABLES: [&str; 7] = [
     "evals",
 ];
 
-/// A CRC-32 over the values of a row, each with its type and length.
-#[derive(Default)]
-struct Sum(crc32fast::Hasher);
-
-impl Sum {
-    fn add(&mut self, value: ValueRef<'_>) {
-        let (integer, real);
-        let (kind, bytes): (u8, &[u8]) = match value {
-            // SQLite stores a NaN as NULL.
-            ValueRef::Null => (0, &[]),
-            ValueRef::Real(number) if number.is_nan() => (0, &[]),
-            ValueRef::Integer(number) => {
-                integer = number.to_le_bytes();
-                (1, &integer)
-            }
-            ValueRef::Real(number) => {
-                // SQLite stores -0.0 as 0.0.
-                real = (number + 0.0).to_le_bytes();
-                (2, &real)
-            }
-            ValueRef::Text(text) => (3, text),
-            ValueRef::Blob(blob) => (4, blob),
-        };
-        self.0.update(&[kind]);
-        self.0.update(&(bytes.len() as u64).to_le_bytes());
-        self.0.update(bytes);
-    }
-
-    fn finish(self) -> i64 {
-        i64::from(self.0.finalize())
-    }
+/// Adds a value of a row, with its type and length, to the row's CRC-32.
+fn add(sum: &mut Hasher, value: ValueRef<'_>) {
+    let (kind, bytes): (u8, &[u8]) = match value {
+        // SQLite stores a NaN as NULL.
+        ValueRef::Null => (0, &[]),
+        ValueRef::Real(number) if number.is_nan() => (0, &[]),
+        ValueRef::Integer(number) => (1, &number.to_le_bytes()),
+        // SQLite stores -0.0 as 0.0.
+        ValueRef::Real(number) => (2, &(number + 0.0).to_le_bytes()),
+        ValueRef::Text(text) => (3, text),
+        ValueRef::Blob(blob) => (4, blob),
+    };
+    sum.update(&[kind]);
+    sum.update(&(bytes.len() as u64).to_le_bytes());
+    sum.update(bytes);
 }
 
 pub(super) fn of(values: &[&dyn ToSql]) -> rusqlite::Result<i64> {
-    let mut sum = Sum::default();
+    let mut sum = Hasher::new();
     for value in values {
         match value.to_sql()? {
-            ToSqlOutput::Borrowed(value) => sum.add(value),
-            ToSqlOutput::Owned(value) => sum.add(ValueRef::from(&value)),
+            ToSqlOutput::Borrowed(value) => add(&mut sum, value),
+            ToSqlOutput::Owned(value) => add(&mut sum, ValueRef::from(&value)),
             _ => return Err(rusqlite::Error::InvalidQuery),
         }
     }
-    Ok(sum.finish())
+    Ok(sum.finalize().into())
 }
 
 /// Whether the checksum of a whole row from one of [`TABLES`] is right.
 pub(super) fn holds(row: &Row<'_>) -> rusqlite::Result<bool> {
     let last = row.as_ref().column_count().saturating_sub(1);
-    let mut sum = Sum::default();
+    let mut sum = Hasher::new();
     for column in 0..last {
-        sum.add(row.get_ref(column)?);
+        add(&mut sum, row.get_ref(column)?);
     }
-    Ok(matches!(row.get_ref(last)?, ValueRef::Integer(found) if found == sum.finish()))
+    Ok(row.get_ref(last)? == ValueRef::Integer(sum.finalize().into()))
 }

@@ -144,7 +144,7 @@ fn on_a_full_disk_nothing_is_half_written() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("run.db");
     let config = fingerprint(&config(&[]));
-    let mut store = Store::create(&path, "run", &config, "problems").unwrap();
+    let mut store = Writer::create(&path, "run", &config, "problems").unwrap();
     store.commit(&[start()]).unwrap();
     store.limit(2);
     let round = RoundId::train(1);

@@ -13,7 +13,7 @@ fn of_schema_3(folder: &Path) -> (PathBuf, String, String) {
     );
     let path = folder.join("run.db");
     fs::copy(stored, &path).unwrap();
-    let store = Store::open(&path).unwrap().unwrap();
+    let store = Writer::open(&path).unwrap().unwrap();
     let (config, problems) = (store.config().unwrap(), store.problems().unwrap());
     (path, config, problems)
 }
@@ -55,12 +55,12 @@ async fn a_journal_of_schema_3_is_brought_up_to_date_when_its_run_is_resumed() {
 fn a_migration_that_fails_leaves_the_journal_as_it_was() {
     let folder = tempfile::tempdir().unwrap();
     let (path, config, _) = of_schema_3(folder.path());
-    let mut store = Store::open(&path).unwrap().unwrap();
+    let mut store = Writer::open(&path).unwrap().unwrap();
     store.limit(0);
     let error = store.upgrade().unwrap_err();
     assert!(error.to_string().contains("the disk is full"), "{error}");
     drop(store);
-    let store = Store::open(&path).unwrap().unwrap();
+    let store = Writer::open(&path).unwrap().unwrap();
     store.check().unwrap();
     assert_eq!(store.config().unwrap(), config);
     assert_eq!(store.meta("schema").unwrap().as_deref(), Some("3"));

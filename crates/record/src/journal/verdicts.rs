@@ -8,23 +8,15 @@ use tina_reward::Share;
 use crate::RewardValue;
 
 pub(super) fn to_json(rewards: &[RewardValue]) -> String {
-    let value = |reward: &RewardValue| match reward {
-        RewardValue {
-            share: Some(Share { length, value }),
-            ..
-        } => json!({ "length": length, "value": value }),
-        RewardValue {
-            value,
-            reason: Some(reason),
-            usd,
-            ..
-        } => json!({ "value": value, "reason": reason, "usd": usd }),
-        RewardValue { value, .. } => value.map_or(Value::Null, Value::from),
+    let member = |reward: &RewardValue| {
+        let value = match (&reward.share, &reward.reason) {
+            (Some(Share { length, value }), _) => json!({ "length": length, "value": value }),
+            (None, Some(why)) => json!({ "value": reward.value, "reason": why, "usd": reward.usd }),
+            (None, None) => json!(reward.value),
+        };
+        (reward.name.to_string(), value)
     };
-    let rewards = rewards
-        .iter()
-        .map(|reward| (reward.name.to_string(), value(reward)));
-    Value::Object(rewards.collect()).to_string()
+    Value::Object(rewards.iter().map(member).collect()).to_string()
 }
 
 pub(super) fn from_json(text: &str) -> Vec<RewardValue> {
@@ -42,11 +34,8 @@ fn read(name: &str, value: &Value) -> RewardValue {
         name: name.into(),
         value: explained.unwrap_or(value).as_f64(),
         share,
-        reason: value
-            .get("reason")
-            .and_then(Value::as_str)
-            .map(str::to_owned),
-        usd: value.get("usd").and_then(Value::as_f64).unwrap_or(0.0),
+        reason: value["reason"].as_str().map(str::to_owned),
+        usd: value["usd"].as_f64().unwrap_or(0.0),
     }
 }
 

@@ -64,15 +64,9 @@ fn write_prompt(db: &Transaction<'_>, row: &PromptRow) -> Result<()> {
     };
     let (group, step) = (row.group.to_wire() as i64, round.step() as i64);
     let tokens = le_bytes(&row.tokens, |token| token.to_le_bytes());
-    let PromptRow {
-        problem,
-        text,
-        gold,
-        ..
-    } = row;
-    let into = "INSERT OR REPLACE INTO prompts";
-    let row: [&dyn ToSql; 7] = [&group, &purpose, &step, problem, text, gold, &tokens];
-    insert(db, into, &row)
+    let (problem, text, gold) = (&row.problem, &row.text, &row.gold);
+    let row = params![group, purpose, step, problem, text, gold, tokens];
+    insert(db, "INSERT OR REPLACE INTO prompts", row)
 }
 
 fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
@@ -88,10 +82,9 @@ fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
     let [next, _] = RoundId::eval(version.step).groups();
     db.execute("DELETE FROM steps WHERE step > ?1", [step])?;
     db.execute("DELETE FROM evals WHERE step >= ?1", [step])?;
-    db.execute("DELETE FROM completions WHERE group_id >= ?1", [next])?;
-    db.execute("DELETE FROM episodes WHERE group_id >= ?1", [next])?;
-    db.execute("DELETE FROM apart WHERE group_id >= ?1", [next])?;
-    db.execute("DELETE FROM prompts WHERE group_id >= ?1", [next])?;
+    for table in ["completions", "episodes", "apart", "prompts"] {
+        db.execute(&format!("DELETE FROM {table} WHERE group_id >= ?1"), [next])?;
+    }
     // The step was made again, so its record must name the new version.
     let find = "SELECT record FROM steps WHERE step = ?1";
     let old: Option<Option<Vec<u8>>> = db.query_row(find, [step], |row| row.get(0)).optional()?;
@@ -120,13 +113,6 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
     let tokens = le_bytes(&wire.tokens, |token| token.to_le_bytes());
     let logprobs = le_bytes(&wire.logprobs, |logprob| logprob.to_le_bytes());
     let rewards = verdicts::to_json(&completion.rewards);
-    let Completion {
-        text,
-        reward,
-        judged,
-        correct,
-        ..
-    } = completion;
     let row: [&dyn ToSql; 13] = [
         &group,
         &index,
@@ -136,10 +122,10 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
         &logprobs,
         &finish,
         &wire.decode_seconds,
-        text,
-        reward,
-        judged,
-        correct,
+        &completion.text,
+        &completion.reward,
+        &completion.judged,
+        &completion.correct,
         &rewards,
     ];
     if !known {
@@ -157,9 +143,9 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
     .execute(params![
         group,
         index,
-        reward,
-        judged,
-        correct,
+        completion.reward,
+        completion.judged,
+        completion.correct,
         rewards,
         sums::of(&row)?
     ])?;
