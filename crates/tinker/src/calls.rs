@@ -34,17 +34,6 @@ impl Answer {
     }
 }
 
-impl From<Result<Self, HttpError>> for Answer {
-    /// A failure becomes part of the result, because clients would misunderstand any HTTP status.
-    fn from(result: Result<Self, HttpError>) -> Self {
-        result.unwrap_or_else(|error| {
-            let is_refusal = error.status < 500;
-            let category = if is_refusal { "user" } else { "server" };
-            Self::Json(json!({"error": error.message, "category": category}))
-        })
-    }
-}
-
 type Told = Option<Arc<Answer>>;
 
 #[derive(Debug, Default)]
@@ -79,7 +68,11 @@ impl Promise {
     }
 
     fn tell(&mut self, result: Result<Answer, HttpError>) {
-        let answer = Answer::from(result);
+        // A failure becomes part of the result, because clients would misunderstand any HTTP status.
+        let answer = result.unwrap_or_else(|error| {
+            let category = if error.status < 500 { "user" } else { "server" };
+            Answer::Json(json!({"error": error.message, "category": category}))
+        });
         let mut kept = self.answers.kept();
         let bytes = answer.bytes();
         kept.bytes += bytes;
@@ -102,7 +95,7 @@ impl Drop for Promise {
     fn drop(&mut self) {
         if !self.id.is_empty() {
             // The task that had to answer has ended without doing so.
-            let lost = "this call was lost; the log says why".to_owned();
+            let lost = "this call was lost; the log says why";
             self.tell(Err(HttpError::internal(lost)));
         }
     }

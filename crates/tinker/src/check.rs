@@ -3,12 +3,12 @@
 use prost::Message as _;
 use tina_http::HttpError;
 
-use crate::{loss::NamedLoss, samplers::Ask, sequences, wire::ForwardBackwardRequest};
+use crate::{samplers::Ask, sequences, wire::ForwardBackwardRequest};
 
 /// Reads the body of `forward_backward`.
 pub fn training(body: &[u8]) -> Result<(), HttpError> {
     let asked = ForwardBackwardRequest::decode(body).map_err(HttpError::internal)?;
-    let loss = NamedLoss::new(&asked.loss_fn, &asked.constants()?).map_err(HttpError::refused)?;
+    let loss = asked.loss()?;
     let read = |datum| sequences::read(datum, &loss).map(drop);
     let read = asked.data.iter().try_for_each(read);
     read.map_err(HttpError::refused)

@@ -9,7 +9,7 @@ use tina_http::{HttpError, now};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tina_proto::version::hex;
 
-use crate::{calls::Answer, listing::date, service::Service, store::Place};
+use crate::{calls::Answer, listing::date, service::Service, store::TinkerPath};
 
 /// How many seconds an address is valid.
 const GOOD_FOR: u64 = 3600;
@@ -33,7 +33,7 @@ impl Signer {
 impl Service {
     /// The addresses of a checkpoint's files. `server` is the address by which the client reaches
     /// this server.
-    pub(crate) fn addresses(&self, place: &Place, server: &str) -> Result<Value, HttpError> {
+    pub(crate) fn addresses(&self, place: &TinkerPath, server: &str) -> Result<Value, HttpError> {
         self.store.about(place)?;
         let expires = now() + GOOD_FOR;
         let address = |file: &'static str| {
@@ -60,7 +60,7 @@ impl Service {
         if !expires.parse().is_ok_and(|expires: u64| expires >= now()) {
             return Err(refused());
         }
-        let folder = self.store.folder(&Place::checked(run, kind, name)?);
+        let folder = self.store.folder(&TinkerPath::checked(run, kind, name)?);
         let bytes = fs::read(folder.join(file));
         bytes
             .map(Answer::File)

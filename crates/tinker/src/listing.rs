@@ -6,7 +6,7 @@ use tina_model::LoraModule;
 
 use crate::{
     service::Service,
-    store::{About, Place},
+    store::{About, TinkerPath},
 };
 
 impl Service {
@@ -32,7 +32,7 @@ impl Service {
     }
 
     /// What a client has to know about a checkpoint to go on with it.
-    pub(crate) fn weights_info(&self, place: &Place) -> Result<Value, HttpError> {
+    pub(crate) fn weights_info(&self, place: &TinkerPath) -> Result<Value, HttpError> {
         let (weights, about) = self.store.read(place, false)?;
         let has = |module| weights.lora.target_modules.contains(&module);
         Ok(json!({
@@ -42,7 +42,7 @@ impl Service {
     }
 
     fn listed(&self, run: &str) -> Vec<Value> {
-        let one = |(place, about, bytes): (Place, About, u64)| {
+        let one = |(place, about, bytes): (TinkerPath, About, u64)| {
             json!({
                 "checkpoint_id": format!("{}/{}", place.kind.folder(), place.name),
                 "checkpoint_type": place.kind.names().0,

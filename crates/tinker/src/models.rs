@@ -17,7 +17,7 @@ use crate::{
     record::Record,
     sequences,
     service::Service,
-    store::{About, Kind, Place},
+    store::{About, SaveKind, TinkerPath},
     training::{AdamParams, TrainingRun},
     wire,
 };
@@ -36,11 +36,11 @@ pub(crate) enum Work {
     Step(AdamParams),
     /// Replaces the weights. With `optimiser` it replaces Adam's moments too.
     Load {
-        place: Place,
+        place: TinkerPath,
         optimiser: bool,
     },
     Save {
-        place: Place,
+        place: TinkerPath,
         about: About,
         overwrite: bool,
     },
@@ -59,13 +59,13 @@ pub(crate) type Call = (u64, Work, Promise);
 pub(crate) async fn train(
     service: Arc<Service>,
     id: String,
-    make: impl FnOnce(&Service) -> Result<TrainingRun, HttpError> + Send + 'static,
+    make: impl FnOnce() -> Result<TrainingRun, HttpError> + Send + 'static,
     (created, answer): (Promise, Value),
     mut inbox: mpsc::UnboundedReceiver<Call>,
 ) {
     let (host, name) = (Arc::clone(&service), id.clone());
     let make = move || {
-        let training = make(&host)?;
+        let training = make()?;
         let config = host.store.config(&name, training.lora())?;
         Ok((training, Record::new(host.store.run(&name), config)))
     };
@@ -172,7 +172,7 @@ impl Work {
                 about,
                 overwrite,
             } => {
-                let weights = training.save(place.kind == Kind::Training)?;
+                let weights = training.save(place.kind == SaveKind::Training)?;
                 let updates = weights.optimiser.as_ref().map_or(0, |of| of.0);
                 let about = About { updates, ..about };
                 let folder = service.store.folder(&place);

@@ -81,11 +81,9 @@ impl Ask {
     /// The checked prompt and sampling parameters.
     pub(crate) fn plan(&self, service: &Service) -> Result<(Vec<u32>, SamplingParams), HttpError> {
         let refuse = |problem: String| Err(HttpError::refused(problem));
-        if !(1..=MOST_SAMPLES).contains(&self.num_samples) {
-            return refuse(format!(
-                "num_samples {}: 1 to {MOST_SAMPLES} go",
-                self.num_samples
-            ));
+        let samples = self.num_samples;
+        if !(1..=MOST_SAMPLES).contains(&samples) {
+            return refuse(format!("num_samples {samples}: 1 to {MOST_SAMPLES} go"));
         }
         let mut prompt = Vec::new();
         for chunk in &self.prompt.chunks {
@@ -103,11 +101,9 @@ impl Ask {
                 config.max_positions
             ));
         }
-        if let Some(id) = prompt.iter().find(|id| **id as usize >= config.vocab_size) {
-            return refuse(format!(
-                "token id {id} in a vocabulary of {}",
-                config.vocab_size
-            ));
+        let vocabulary = config.vocab_size;
+        if let Some(id) = prompt.iter().find(|id| **id as usize >= vocabulary) {
+            return refuse(format!("token id {id} in a vocabulary of {vocabulary}"));
         }
         let asked = &self.sampling_params;
         let ends = || service.served.format.text.stop_token_ids.clone();
@@ -235,20 +231,15 @@ impl Service {
     /// Which samples of a sampler have ended since the client last asked. This saves it from asking
     /// for each one.
     pub(crate) async fn ended_samples(&self, asked: EndedSamples) -> Value {
-        let (sampler, clone) = (
-            asked.target.sampling_session_id,
-            asked.target.cloned_sampler_id,
-        );
+        let prefix = format!("{}#", asked.target.sampling_session_id);
         let is_its = |call: &str| {
-            let number = call
-                .strip_prefix(&sampler)
-                .and_then(|rest| rest.strip_prefix('#')?.parse::<u64>().ok());
-            number.is_some_and(|number| number / CLONE == clone)
+            let number = call.strip_prefix(&prefix).map(str::parse::<u64>);
+            matches!(number, Some(Ok(number)) if number / CLONE == asked.target.cloned_sampler_id)
         };
-        let most = asked
-            .timeout
-            .and_then(|most| Duration::try_from_secs_f64(most).ok());
-        let most = most.unwrap_or(POLL).min(POLL);
+        let most = match asked.timeout.map(Duration::try_from_secs_f64) {
+            Some(Ok(most)) => most.min(POLL),
+            _ => POLL,
+        };
         let (ended, cursor) = self.answers.ended(asked.prev_cursor, most, is_its).await;
         let completion = |(id, bytes)| json!({"state": "finished", "request_id": id, "response_payload_uncompressed_size": bytes});
         json!({"completions": ended.into_iter().map(completion).collect::<Vec<_>>(), "cursor": cursor})

@@ -53,10 +53,9 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
     }
     // The tokens of prompts have an advantage of 0, and their log-probs mean nothing. They must not
     // be part of statistics.
-    if let (PerToken::Each(advantages), false) = (
-        &sequence.advantage,
-        matches!(loss.loss.objective, Objective::Quadratic { .. }),
-    ) {
+    if let PerToken::Each(advantages) = &sequence.advantage
+        && !matches!(loss.loss.objective, Objective::Quadratic { .. })
+    {
         let counts = |advantage: &f32| f32::from(u8::from(*advantage != 0.0));
         sequence.weight = PerToken::Each(advantages.iter().map(counts).collect());
     }

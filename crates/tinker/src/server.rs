@@ -22,7 +22,7 @@ use crate::{
     calls::Answer,
     requests::{field, read, unsupported},
     service::{Host, Service},
-    store::{Kind, Place},
+    store::{SaveKind, TinkerPath},
 };
 
 /// The largest request. Clients send 5 MB at a time.
@@ -105,9 +105,9 @@ fn models() -> Routes {
         .route("/get_info", call(|api, body| api.info(&field(body, "model_id")?)))
         .route("/forward_backward", call(|api, body| api.forward_backward(body)))
         .route("/optim_step", call(|api, body| api.optim_step(body)))
-        .route("/save_weights", call(|api, body| api.save(body, Kind::Training)))
-        .route("/save_weights_for_sampler", call(|api, body| api.save(body, Kind::Sampler)))
-        .route("/save_weights_external", call(|api, body| api.save(body, Kind::External)))
+        .route("/save_weights", call(|api, body| api.save(body, SaveKind::Training)))
+        .route("/save_weights_for_sampler", call(|api, body| api.save(body, SaveKind::Sampler)))
+        .route("/save_weights_external", call(|api, body| api.save(body, SaveKind::External)))
 }
 
 #[rustfmt::skip]
@@ -176,8 +176,8 @@ async fn retrieve_ended(State(api): Api, body: Bytes) -> Answered {
 /// The path of a checkpoint: its run, kind and name.
 type Named = Path<(String, String, String)>;
 
-fn place(Path((run, kind, name)): &Named) -> Result<Place, HttpError> {
-    Place::checked(run, kind, name)
+fn place(Path((run, kind, name)): &Named) -> Result<TinkerPath, HttpError> {
+    TinkerPath::checked(run, kind, name)
 }
 
 async fn remove(State(api): Api, named: Named) -> Answered {

@@ -23,11 +23,10 @@ use tokio::{
 use crate::{
     calls::{Answer, Answers},
     download::Signer,
-    loss::NamedLoss,
     models::{self, Call, Work},
     requests::{CreateModel, CreateSampler, LoadWeights, ModelCall, Save, Step, read, unsupported},
     samplers::Ask,
-    store::{About, Kind, Place, Store},
+    store::{About, Checkpoints, SaveKind, TinkerPath},
     training::TrainingRun,
     wire,
 };
@@ -80,7 +79,7 @@ pub(crate) struct State {
 pub(crate) struct Service {
     pub(crate) served: Arc<Served>,
     pub(crate) engines: Engines,
-    pub(crate) store: Store,
+    pub(crate) store: Checkpoints,
     /// Only one training pass is computed at a time.
     pub(crate) training: Semaphore,
     pub(crate) signer: Signer,
@@ -97,7 +96,7 @@ impl Service {
         let architecture = served.decoder.config().architecture;
         Ok(Arc::new(Self {
             engines: Engines::new(Arc::clone(&served), false),
-            store: Store::open(&host.folder, host.source, architecture)?,
+            store: Checkpoints::open(&host.folder, host.source, architecture)?,
             served,
             training: Semaphore::new(1),
             signer: Signer::new()?,
@@ -173,15 +172,12 @@ impl Service {
         let Some(session) = state.sessions.remove(id) else {
             return;
         };
-        let of_session = |name: &String| {
-            name.strip_prefix(id)
-                .is_some_and(|rest| rest.starts_with(':'))
-        };
-        state.models.retain(|name, _| !of_session(name));
+        let prefix = format!("{id}:");
+        state.models.retain(|name, _| !name.starts_with(&prefix));
         for name in &session.snapshots {
             drop_snapshot(state, name);
         }
-        state.samplers.retain(|name, _| !of_session(name));
+        state.samplers.retain(|name, _| !name.starts_with(&prefix));
     }
 
     fn known(&self, base_model: &str) -> Result<(), HttpError> {
@@ -189,10 +185,9 @@ impl Service {
             return Ok(());
         }
         let names = self.names.join(", ");
-        Err(HttpError::new(
-            400,
-            format!("there is no model {base_model:?}; this server has {names} (--name adds one)"),
-        ))
+        Err(HttpError::refused(format!(
+            "there is no model {base_model:?}; this server has {names} (--name adds one)"
+        )))
     }
 
     pub(crate) fn create_model(self: &Arc<Self>, asked: &CreateModel) -> Result<Value, HttpError> {
@@ -211,13 +206,13 @@ impl Service {
         };
         let seed = wanted.seed.unwrap_or(asked.model_seq_id);
         let (shape, decoder) = (lora.clone(), Arc::clone(&self.served.decoder));
-        let make = move |_: &Self| TrainingRun::new(decoder, &shape, seed);
+        let make = move || TrainingRun::new(decoder, &shape, seed);
         self.begin(&asked.session_id, asked.model_seq_id, lora, None, make)
     }
 
     pub(crate) fn load_weights(self: &Arc<Self>, body: &[u8]) -> Result<Value, HttpError> {
         let asked: LoadWeights = read(body)?;
-        let place = asked.path.parse::<Place>();
+        let place = asked.path.parse::<TinkerPath>();
         let (Some(session), Some(number)) = (&asked.session_id, asked.model_seq_id) else {
             let optimiser = asked.optimizer;
             let work = place.map(|place| Work::Load { place, optimiser });
@@ -225,7 +220,7 @@ impl Service {
         };
         let (weights, _) = self.store.read(&place?, asked.optimizer)?;
         let (lora, decoder) = (weights.lora.clone(), Arc::clone(&self.served.decoder));
-        let make = move |_: &Self| TrainingRun::load(decoder, &weights);
+        let make = move || TrainingRun::load(decoder, &weights);
         self.begin(session, number, lora, Some(&asked.path), make)
     }
 
@@ -236,27 +231,21 @@ impl Service {
         number: u64,
         lora: LoraConfig,
         path: Option<&str>,
-        make: impl FnOnce(&Self) -> Result<TrainingRun, HttpError> + Send + 'static,
+        make: impl FnOnce() -> Result<TrainingRun, HttpError> + Send + 'static,
     ) -> Result<Value, HttpError> {
         self.heartbeat(session)?;
         let id = format!("{session}:train:{number}");
         let call = format!("{id}#0");
         if let Some(promise) = self.answers.begin(&call) {
             let (calls, inbox) = mpsc::unbounded_channel();
-            self.state()
-                .models
-                .insert(id.clone(), Model { calls, lora });
+            let model = Model { calls, lora };
+            self.state().models.insert(id.clone(), model);
             let answer = match path {
                 Some(path) => json!({"type": "load_weights", "model_id": id, "path": path}),
                 None => json!({"type": "create_model", "model_id": id}),
             };
-            tokio::spawn(models::train(
-                Arc::clone(self),
-                id.clone(),
-                make,
-                (promise, answer),
-                inbox,
-            ));
+            let (service, id) = (Arc::clone(self), id.clone());
+            tokio::spawn(models::train(service, id, make, (promise, answer), inbox));
         }
         Ok(json!({"request_id": call, "model_id": id}))
     }
@@ -305,15 +294,12 @@ impl Service {
             model_id: asked.model_id.clone(),
             seq_id: asked.seq_id.max(0) as u64,
         };
-        let work = || {
-            let loss = NamedLoss::new(&asked.loss_fn, &asked.constants()?);
-            Ok(Work::Pass {
-                loss: loss.map_err(HttpError::refused)?,
-                data: asked.data,
-                forward_only: asked.forward_only,
-            })
-        };
-        self.send(&call, work())
+        let work = asked.loss().map(|loss| Work::Pass {
+            loss,
+            data: asked.data,
+            forward_only: asked.forward_only,
+        });
+        self.send(&call, work)
     }
 
     pub(crate) fn optim_step(&self, body: &[u8]) -> Result<Value, HttpError> {
@@ -321,13 +307,13 @@ impl Service {
         self.send(&read(body)?, work)
     }
 
-    pub(crate) fn save(&self, body: &[u8], kind: Kind) -> Result<Value, HttpError> {
+    pub(crate) fn save(&self, body: &[u8], kind: SaveKind) -> Result<Value, HttpError> {
         let call: ModelCall = read(body)?;
         let work = read(body).and_then(|asked| self.saving(&call.model_id, asked, kind));
         self.send(&call, work)
     }
 
-    fn saving(&self, model: &str, asked: Save, kind: Kind) -> Result<Work, HttpError> {
+    fn saving(&self, model: &str, asked: Save, kind: SaveKind) -> Result<Work, HttpError> {
         if asked.age_encryption_recipients.is_some() {
             return Err(unsupported("encrypted files"));
         }
@@ -341,11 +327,11 @@ impl Service {
         };
         match (&asked.path, asked.sampling_session_seq_id) {
             (Some(name), _) => Ok(Work::Save {
-                place: Place::checked(model, kind.folder(), name)?,
+                place: TinkerPath::checked(model, kind.folder(), name)?,
                 about,
                 overwrite: asked.overwrite,
             }),
-            (None, Some(number)) if kind == Kind::Sampler => {
+            (None, Some(number)) if kind == SaveKind::Sampler => {
                 let (session, _) = model.split_once(":train:").ok_or_else(|| no_model(model))?;
                 Ok(Work::Snapshot {
                     sampler: format!("{session}:sample:{number}"),
@@ -373,17 +359,18 @@ impl Service {
         };
         session.snapshots.retain(|other| other != name);
         session.snapshots.push_back(name.to_owned());
-        let old = (session.snapshots.len() > SNAPSHOTS)
-            .then(|| session.snapshots.pop_front())
-            .flatten();
-        old.iter().for_each(|name| drop_snapshot(state, name));
+        if session.snapshots.len() > SNAPSHOTS
+            && let Some(oldest) = session.snapshots.pop_front()
+        {
+            drop_snapshot(state, &oldest);
+        }
     }
 
     pub(crate) fn create_sampler(&self, asked: CreateSampler) -> Result<Value, HttpError> {
         self.heartbeat(&asked.session_id)?;
         let folder = match (&asked.model_path, &asked.base_model) {
             (Some(path), _) => {
-                let place: Place = path.parse()?;
+                let place: TinkerPath = path.parse()?;
                 self.store.about(&place)?;
                 Some(self.store.folder(&place))
             }
@@ -422,10 +409,8 @@ impl Service {
 }
 
 fn no_model(id: &str) -> HttpError {
-    HttpError::new(
-        404,
-        format!("there is no model {id}: its session is over, or it failed; load_weights goes on"),
-    )
+    let why = "its session is over, or it failed; load_weights goes on";
+    HttpError::new(404, format!("there is no model {id}: {why}"))
 }
 
 fn drop_snapshot(state: &mut State, name: &str) {

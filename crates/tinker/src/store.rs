@@ -23,14 +23,14 @@ const ABOUT: &str = "checkpoint.json";
 const SNAPSHOTS: &str = ".snapshots";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum SaveKind {
     /// Training goes on from it, so it has Adam's moments too.
     Training,
     Sampler,
     External,
 }
 
-impl Kind {
+impl SaveKind {
     const ALL: [Self; 3] = [Self::Training, Self::Sampler, Self::External];
 
     /// The name of the folder for a run's checkpoints of this kind, which is also part of their
@@ -53,11 +53,12 @@ impl Kind {
     }
 }
 
+/// The name of a checkpoint: `tinker://RUN/KIND/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct TinkerPath {
     /// The model's id.
     pub(crate) run: String,
-    pub(crate) kind: Kind,
+    pub(crate) kind: SaveKind,
     pub(crate) name: String,
 }
 
@@ -78,10 +79,13 @@ fn is_name(name: &str) -> bool {
     (1..=128).contains(&name.len()) && !name.starts_with('.') && name.chars().all(fits)
 }
 
-impl Place {
-    /// `kind` is a name that [`Kind::folder`] returns.
+impl TinkerPath {
+    /// `kind` is a name that [`SaveKind::folder`] returns.
     pub(crate) fn checked(run: &str, kind: &str, name: &str) -> Result<Self, HttpError> {
-        let Some(kind) = Kind::ALL.into_iter().find(|known| known.folder() == kind) else {
+        let Some(kind) = SaveKind::ALL
+            .into_iter()
+            .find(|known| known.folder() == kind)
+        else {
             return Err(HttpError::refused(format!(
                 "{kind:?}: checkpoints are weights, sampler_weights or external_weights"
             )));
@@ -100,19 +104,14 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for TinkerPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "tinker://{}/{}/{}",
-            self.run,
-            self.kind.folder(),
-            self.name
-        )
+        let Self { run, kind, name } = self;
+        write!(f, "tinker://{run}/{}/{name}", kind.folder())
     }
 }
 
-impl FromStr for Place {
+impl FromStr for TinkerPath {
     type Err = HttpError;
 
     fn from_str(path: &str) -> Result<Self, HttpError> {
@@ -130,13 +129,13 @@ impl FromStr for Place {
 
 /// The folder of all checkpoints.
 #[derive(Clone, Debug)]
-pub(crate) struct Store {
+pub(crate) struct Checkpoints {
     folder: PathBuf,
     source: ModelSource,
     architecture: Architecture,
 }
 
-impl Store {
+impl Checkpoints {
     /// Opens the folder of checkpoints, whose adapters are for the model of `source`. Snapshots of
     /// an earlier process are removed.
     pub(crate) fn open(
@@ -149,7 +148,7 @@ impl Store {
         let folder = std::path::absolute(folder)?;
         remove_snapshots(&folder)?;
         for run in names(&folder) {
-            let kinds = Kind::ALL.map(|kind| folder.join(&run).join(kind.folder()));
+            let kinds = SaveKind::ALL.map(|kind| folder.join(&run).join(kind.folder()));
             let mut there = kinds.iter().filter(|kind| kind.is_dir());
             there.try_for_each(|kind| recover_folders(kind))?;
         }
@@ -170,10 +169,9 @@ impl Store {
         Ok(config.map_err(HttpError::internal)?.to_toml())
     }
 
-    pub(crate) fn folder(&self, place: &Place) -> PathBuf {
-        self.run(&place.run)
-            .join(place.kind.folder())
-            .join(&place.name)
+    pub(crate) fn folder(&self, place: &TinkerPath) -> PathBuf {
+        let TinkerPath { run, kind, name } = place;
+        self.run(run).join(kind.folder()).join(name)
     }
 
     pub(crate) fn snapshot(&self, digest: &str) -> PathBuf {
@@ -212,7 +210,7 @@ impl Store {
     /// Reads a checkpoint. With `optimiser` it must have Adam's moments, which are read too.
     pub(crate) fn read(
         &self,
-        place: &Place,
+        place: &TinkerPath,
         optimiser: bool,
     ) -> Result<(SavedTrainer, About), HttpError> {
         let folder = self.folder(place);
@@ -233,7 +231,7 @@ impl Store {
         Ok((weights, about))
     }
 
-    pub(crate) fn about(&self, place: &Place) -> Result<About, HttpError> {
+    pub(crate) fn about(&self, place: &TinkerPath) -> Result<About, HttpError> {
         let text = fs::read(self.folder(place).join(ABOUT));
         let text =
             text.map_err(|_| HttpError::refused(format!("there is no checkpoint {place}")))?;
@@ -242,7 +240,7 @@ impl Store {
     }
 
     /// Sets the time after which a checkpoint may be deleted.
-    pub(crate) fn expire(&self, place: &Place, expires: Option<u64>) -> Result<(), HttpError> {
+    pub(crate) fn expire(&self, place: &TinkerPath, expires: Option<u64>) -> Result<(), HttpError> {
         let about = About {
             expires,
             ..self.about(place)?
@@ -251,7 +249,7 @@ impl Store {
         fs::write(self.folder(place).join(ABOUT), text).map_err(HttpError::internal)
     }
 
-    pub(crate) fn remove(&self, place: &Place) -> Result<(), HttpError> {
+    pub(crate) fn remove(&self, place: &TinkerPath) -> Result<(), HttpError> {
         self.about(place)?;
         fs::remove_dir_all(self.folder(place)).map_err(HttpError::internal)
     }
@@ -262,10 +260,10 @@ impl Store {
 
     /// A model's checkpoints with their sizes in bytes, oldest first. Those that have expired are
     /// deleted.
-    pub(crate) fn checkpoints(&self, run: &str, now: u64) -> Vec<(Place, About, u64)> {
+    pub(crate) fn checkpoints(&self, run: &str, now: u64) -> Vec<(TinkerPath, About, u64)> {
         let mut found = Vec::new();
-        for kind in Kind::ALL {
-            let place = |name| Place {
+        for kind in SaveKind::ALL {
+            let place = |name| TinkerPath {
                 run: run.to_owned(),
                 kind,
                 name,
@@ -309,9 +307,9 @@ mod tests {
 
     #[test]
     fn a_checkpoint_s_path_is_its_folder_and_leads_nowhere_else() {
-        let place: Place = "tinker://s1:train:0/weights/000001".parse().unwrap();
+        let place: TinkerPath = "tinker://s1:train:0/weights/000001".parse().unwrap();
         assert_eq!(place.to_string(), "tinker://s1:train:0/weights/000001");
-        let store = Store::open(
+        let store = Checkpoints::open(
             Path::new("/state"),
             ModelSource::Folder("m".into()),
             Architecture::Llama,
@@ -330,7 +328,10 @@ mod tests {
             "tinker://s1/weights/",
         ] {
             assert!(
-                matches!(wrong.parse::<Place>(), Err(HttpError { status: 400, .. })),
+                matches!(
+                    wrong.parse::<TinkerPath>(),
+                    Err(HttpError { status: 400, .. })
+                ),
                 "{wrong}"
             );
         }

@@ -81,19 +81,18 @@ impl TrainingRun {
         seed: u64,
     ) -> Result<Self, HttpError> {
         check_memory(&decoder, lora)?;
-        let trainer = Adapter::init(lora, decoder.config(), seed)
-            .map_err(TrainError::from)
-            .and_then(|adapter| Trainer::new(decoder, adapter, TrainerOptions::default()));
-        Ok(Self {
-            trainer: trainer.map_err(explain)?,
-            stats: LossStats::default(),
-        })
+        let adapter = Adapter::init(lora, decoder.config(), seed).map_err(|e| explain(e.into()))?;
+        Self::of(Trainer::new(decoder, adapter, TrainerOptions::default()))
     }
 
     pub(crate) fn load(decoder: Arc<Decoder>, saved: &SavedTrainer) -> Result<Self, HttpError> {
         check_memory(&decoder, &saved.lora)?;
+        Self::of(Trainer::load(decoder, saved, TrainerOptions::default()))
+    }
+
+    fn of(trainer: Result<Trainer, TrainError>) -> Result<Self, HttpError> {
         Ok(Self {
-            trainer: Trainer::load(decoder, saved, TrainerOptions::default()).map_err(explain)?,
+            trainer: trainer.map_err(explain)?,
             stats: LossStats::default(),
         })
     }
@@ -109,9 +108,7 @@ impl TrainingRun {
             )));
         }
         let decoder = Arc::clone(self.trainer.decoder());
-        let trainer = Trainer::load(decoder, saved, TrainerOptions::default());
-        self.trainer = trainer.map_err(explain)?;
-        self.stats = LossStats::default();
+        *self = Self::of(Trainer::load(decoder, saved, TrainerOptions::default()))?;
         Ok(())
     }
 

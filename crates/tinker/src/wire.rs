@@ -6,6 +6,8 @@ use half::bf16;
 use prost::Message;
 use tina_http::HttpError;
 
+use crate::loss::NamedLoss;
+
 /// The body of `forward_backward`.
 #[derive(Clone, PartialEq, Message)]
 pub struct ForwardBackwardRequest {
@@ -175,8 +177,7 @@ pub struct TopkLogprobs {
 }
 
 impl ForwardBackwardRequest {
-    /// The constants of the loss, by name.
-    pub(crate) fn constants(&self) -> Result<HashMap<String, f64>, HttpError> {
+    pub(crate) fn loss(&self) -> Result<NamedLoss, HttpError> {
         let mut constants = self.loss_fn_config.clone();
         for (name, setting) in &self.loss_fn_config_v2 {
             let Some(value) = setting.number else {
@@ -186,7 +187,7 @@ impl ForwardBackwardRequest {
             };
             constants.insert(name.clone(), value);
         }
-        Ok(constants)
+        NamedLoss::new(&self.loss_fn, &constants).map_err(HttpError::refused)
     }
 }
 
@@ -218,15 +219,12 @@ fn indices(bytes: &[u8]) -> Result<Vec<f64>, String> {
 impl Tensor {
     /// Rows and columns. The shape `[N]` counts as `[N, 1]`.
     fn size(&self) -> Result<(usize, usize), String> {
-        let of =
-            |size: i64| usize::try_from(size).map_err(|_| format!("a shape of {:?}", self.shape));
-        match self.shape[..] {
+        let shape = &self.shape;
+        let of = |size: i64| usize::try_from(size).map_err(|_| format!("a shape of {shape:?}"));
+        match shape[..] {
             [rows] => Ok((of(rows)?, 1)),
             [rows, columns] => Ok((of(rows)?, of(columns)?)),
-            _ => Err(format!(
-                "a shape of {:?}; [N] and [N, K] are served",
-                self.shape
-            )),
+            _ => Err(format!("a shape of {shape:?}; [N] and [N, K] are served")),
         }
     }
 
@@ -243,10 +241,10 @@ impl Tensor {
     /// The values, row by row, and the number of columns. `most` limits the number of values, so
     /// that a few bytes can't take much memory.
     pub(crate) fn read(&self, most: usize) -> Result<(Vec<f64>, usize), String> {
+        let shape = &self.shape;
         let (rows, columns) = self.size()?;
         let size = rows.checked_mul(columns).filter(|size| *size <= most);
-        let size =
-            size.ok_or_else(|| format!("a shape of {:?}: {most} values at most", self.shape))?;
+        let size = size.ok_or_else(|| format!("a shape of {shape:?}: {most} values at most"))?;
         let values = match (&self.dense, &self.sparse_csr) {
             (None, None) => Vec::new(),
             (Some(bytes), _) => self.values(bytes)?,
@@ -265,11 +263,7 @@ impl Tensor {
             }
         };
         if values.len() != size {
-            return Err(format!(
-                "{} values for a shape of {:?}",
-                values.len(),
-                self.shape
-            ));
+            return Err(format!("{} values for a shape of {shape:?}", values.len()));
         }
         Ok((values, columns))
     }
