@@ -27,12 +27,10 @@ pub(super) struct Cache {
 
 impl Cache {
     pub(super) fn new(environment: &Environment, kind: &str, repo: &str) -> Result<Self> {
-        let root = environment.cache.clone().ok_or_else(|| Error {
-            place: "cache".to_owned(),
-            message: "none of HF_HUB_CACHE, HF_HOME and HOME is set; set HF_HOME".to_owned(),
-        })?;
+        let unset = "none of HF_HUB_CACHE, HF_HOME and HOME is set; set HF_HOME";
+        let root = environment.cache.clone();
         Ok(Self {
-            root,
+            root: root.ok_or_else(|| Error::new("cache", unset))?,
             name: format!("{kind}--{}", repo.replace('/', "--")),
         })
     }
@@ -85,12 +83,9 @@ impl Cache {
         let lock = self.root.join(".locks").join(&self.name);
         let lock = lock.join(format!("{}.lock", found.etag));
         let held = with_folder(&lock).and_then(|()| File::create(&lock).map_err(Error::io(&lock)));
-        let held = held.map_err(|error| Error {
-            message: format!(
-                "{}; set HF_HOME to a folder that can be written to",
-                error.message
-            ),
-            ..error
+        let held = held.map_err(|mut error| {
+            error.message += "; set HF_HOME to a folder that can be written to";
+            error
         })?;
         if let Err(TryLockError::WouldBlock) = held.try_lock() {
             info!(path = %lock.display(), "another process is fetching it, waiting");
@@ -206,13 +201,10 @@ fn check(file: &mut File, path: &Path, etag: &str) -> Result<()> {
         return Ok(());
     }
     fs::remove_file(path).map_err(Error::io(path))?;
-    Err(Error {
-        place: path.display().to_string(),
-        message: format!(
-            "what came from the Hub has SHA-256 {found}, expected that of its name; it is removed, \
-             try again"
-        ),
-    })
+    let message = format!(
+        "what came from the Hub has SHA-256 {found}, expected that of its name; it is removed, try again"
+    );
+    Err(Error::new(path.display(), message))
 }
 
 /// Git's name for a small file in a repository whose hashes are SHA-256. A large file isn't in Git
@@ -240,11 +232,8 @@ pub(super) fn sha256(file: &mut File) -> io::Result<String> {
 fn finish(mut hash: Context, file: &mut File) -> io::Result<String> {
     file.rewind()?;
     let mut buffer = vec![0; 1 << 20];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => break,
-            count => hash.update(&buffer[..count]),
-        }
+    while let count @ 1.. = file.read(&mut buffer)? {
+        hash.update(&buffer[..count]);
     }
     let digest = hash.finish();
     let digits = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));

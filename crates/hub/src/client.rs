@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tracing::{info, warn};
 use ureq::http::{HeaderMap, Method, Response, Uri};
 use ureq::tls::{RootCerts, TlsConfig};
-use ureq::{Agent, Body, Error};
+use ureq::{Agent, Body, Error, RequestBuilder};
 
 use crate::{
     environment::Environment,
@@ -73,6 +73,21 @@ impl HubError {
         move |source| Self::Disk {
             url: url.to_owned(),
             source,
+        }
+    }
+
+    pub(super) fn status(&self) -> Option<u16> {
+        match self {
+            Self::Status { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
+    /// How long the server wants to be left alone, if it says so.
+    pub(super) fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Status { retry_after, .. } => *retry_after,
+            _ => None,
         }
     }
 
@@ -187,13 +202,8 @@ impl Client {
             other => return other,
         };
         // Some mirrors only have files. Their answer for any file names the commit.
-        match self.find(revision, file) {
-            Ok(Found {
-                commit: Some(commit),
-                ..
-            }) => Ok(commit),
-            _ => Err(error),
-        }
+        let found = self.find(revision, file).ok();
+        found.and_then(|found| found.commit).ok_or(error)
     }
 
     /// Like [`Client::commit`], but asks only the Hub's API.
@@ -244,22 +254,18 @@ impl Client {
         let etag = linked.or_else(|| text(headers, "etag"));
         let etag = etag.map(|tag| tag.trim_start_matches("W/").trim_matches('"'));
         let size = text(headers, "x-linked-size").or_else(|| text(headers, "content-length"));
-        match etag.filter(|tag| is_plain(tag, "-_.")) {
-            Some(etag) => Ok(Found {
-                etag: etag.to_owned(),
-                is_hubs_name: linked.is_some(),
-                commit: text(headers, "x-repo-commit").map(str::to_owned),
-                // Some servers say 0 if they don't know the length.
-                size: size
-                    .and_then(|size| size.parse().ok())
-                    .filter(|size| *size > 0),
-                url,
-            }),
-            None => {
-                let message = "the answer has no ETag that could name a file";
-                Err(HubError::answer(&url, message))
-            }
-        }
+        let Some(etag) = etag.filter(|tag| is_plain(tag, "-_.")) else {
+            let message = "the answer has no ETag that could name a file";
+            return Err(HubError::answer(&url, message));
+        };
+        Ok(Found {
+            etag: etag.to_owned(),
+            is_hubs_name: linked.is_some(),
+            commit: text(headers, "x-repo-commit").map(str::to_owned),
+            // Some servers say 0 if they don't know the length.
+            size: size.and_then(|size| size.parse().ok().filter(|size| *size > 0)),
+            url,
+        })
     }
 
     /// Sends a request with the token and follows redirects that stay on the Hub, to where `url` then
@@ -306,10 +312,7 @@ impl Client {
         is_hub.then(|| to.to_owned())
     }
 
-    pub(super) fn with_token<Any>(
-        &self,
-        request: ureq::RequestBuilder<Any>,
-    ) -> ureq::RequestBuilder<Any> {
+    pub(super) fn with_token<Any>(&self, request: RequestBuilder<Any>) -> RequestBuilder<Any> {
         let request = request.header("accept-encoding", "identity");
         match &self.token {
             Some(token) => request.header("authorization", format!("Bearer {token}")),
@@ -397,6 +400,12 @@ impl Client {
 
 pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
+}
+
+/// Reads the whole body of an answer.
+pub(super) fn body_text(url: &str, answer: Response<Body>) -> Result<String, HubError> {
+    let text = io::read_to_string(answer.into_body().into_reader());
+    text.map_err(|error| HubError::new(url, Error::Io(error)))
 }
 
 pub(super) fn check(url: &str, answer: &Response<Body>) -> Result<(), HubError> {

@@ -42,12 +42,14 @@ pub struct Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
+    fn new(place: impl ToString, message: impl ToString) -> Self {
+        let (place, message) = (place.to_string(), message.to_string());
+        Self { place, message }
+    }
+
     /// Adds the file's name to an I/O error.
     fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Self + '_ {
-        move |error| Self {
-            place: path.display().to_string(),
-            message: error.to_string(),
-        }
+        move |error| Self::new(path.display(), error)
     }
 }
 
@@ -91,11 +93,8 @@ impl Repository {
         Ok(repository)
     }
 
-    fn failed(&self, message: String) -> Error {
-        Error {
-            place: self.place.clone(),
-            message,
-        }
+    fn failed(&self, message: impl ToString) -> Error {
+        Error::new(&self.place, message)
     }
 
     /// The commit that a revision stands for, from the Hub, or from the cache where the Hub doesn't
@@ -137,14 +136,11 @@ impl Repository {
                 }
                 return Ok(commit);
             }
-            Ok(_) => return Err(self.failed("the Hub names no commit for it".to_owned())),
+            Ok(_) => return Err(self.failed("the Hub names no commit for it")),
             Err(error) => error,
         };
         // The user has to correct a revision that the Hub doesn't have, or a wrong address.
-        let is_mistake = matches!(
-            error,
-            HubError::Status { status: 404, .. } | HubError::Request { .. }
-        );
+        let is_mistake = error.status() == Some(404) || matches!(error, HubError::Request { .. });
         match cached.filter(|_| !is_mistake) {
             Some(commit) => {
                 warn!(source = self.place, %error, "no answer from the Hub, using the cache");

@@ -2,7 +2,6 @@
 
 use std::{
     env, fmt,
-    io::Read as _,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
@@ -14,7 +13,7 @@ use tracing::warn;
 use ureq::{Agent, http::Uri};
 
 use crate::{
-    client::{HubError, SILENCE, agent_with},
+    client::{HubError, SILENCE, agent_with, body_text},
     retry::retry_after,
 };
 
@@ -44,10 +43,7 @@ pub struct ServerError(#[from] HubError);
 impl ServerError {
     /// The status by which the server refused the request.
     pub fn status(&self) -> Option<u16> {
-        match self.0 {
-            HubError::Status { status, .. } => Some(status),
-            _ => None,
-        }
+        self.0.status()
     }
 
     pub fn is_timeout(&self) -> bool {
@@ -171,13 +167,7 @@ impl OpenAiServer {
                 Err(error) if error.is_passing() => error,
                 outcome => return Ok(outcome?),
             };
-            let wait = match error {
-                HubError::Status {
-                    retry_after: Some(told),
-                    ..
-                } => told.max(pause),
-                _ => pause,
-            };
+            let wait = error.retry_after().unwrap_or_default().max(pause);
             if began.elapsed() + wait >= self.patience {
                 return Err(error.into());
             }
@@ -196,10 +186,7 @@ impl OpenAiServer {
         let answer = request.send(body);
         let answer = answer.map_err(|error| HubError::new(url, error))?;
         let (status, retry_after) = (answer.status(), retry_after(answer.headers()));
-        let mut text = String::new();
-        let read = answer.into_body().into_reader().read_to_string(&mut text);
-        read.map_err(|error| HubError::new(url, ureq::Error::Io(error)))?;
-        let value: Result<Value, _> = serde_json::from_str(&text);
+        let value: Result<Value, _> = serde_json::from_str(&body_text(url, answer)?);
         if status.is_success() {
             return value.map_err(|error| HubError::answer(url, error));
         }

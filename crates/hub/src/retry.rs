@@ -35,19 +35,15 @@ pub(super) fn retried<T>(
 /// How long to wait after so many failures in a row. `None` means that another try isn't worth it,
 /// or that the Hub wants a longer wait than `longest_wait`.
 pub(super) fn pause(error: &HubError, failures: u32, longest_wait: Duration) -> Option<Duration> {
-    let HubError::Status {
-        retry_after: Some(told),
-        ..
-    } = error
-    else {
+    let Some(told) = error.retry_after() else {
         let pause = Duration::from_millis(300) * failures;
         return (failures <= RETRIES && pause <= longest_wait).then_some(pause);
     };
-    if failures > RETRIES_AS_TOLD || *told > longest_wait {
+    if failures > RETRIES_AS_TOLD || told > longest_wait {
         return None;
     }
     warn!(%error, seconds = told.as_secs(), "the Hub asks for a pause");
-    Some(*told)
+    Some(told)
 }
 
 /// How long the Hub wants to be left alone: `Retry-After: 55`, or `RateLimit: "api";r=0;t=55`.

@@ -9,7 +9,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     fs::File,
-    io::{Read as _, Seek as _, SeekFrom},
+    io::{self, Read as _, Seek as _, SeekFrom},
     path::{Path, PathBuf},
 };
 
@@ -22,7 +22,7 @@ use ureq::SendBody;
 use crate::{
     Error, Result,
     cache::sha256,
-    client::{Client, HubError, text},
+    client::{Client, HubError, body_text, check, text},
     environment::Environment,
     retry::{LONGEST_WAIT, retried},
 };
@@ -53,36 +53,28 @@ fn upload_by(
     private: bool,
     summary: &str,
 ) -> Result<String> {
-    let failed = |message: String| Error {
-        place: format!("hf:{}", client.repo),
-        message,
-    };
+    let failed = |message: &str| Error::new(format!("hf:{}", client.repo), message);
     if client.token.is_none() {
         return Err(failed(
-            "an upload needs a token that may write: set HF_TOKEN, or log in with `hf auth login`"
-                .into(),
+            "an upload needs a token that may write: set HF_TOKEN, or log in with `hf auth login`",
         ));
     }
     let explain = |error: HubError| {
-        let advice = match &error {
-            HubError::Status {
-                status: 401 | 403, ..
-            } => "the token may not write there: set HF_TOKEN to one that may",
+        let advice = match error.status() {
+            Some(401 | 403) => "the token may not write there: set HF_TOKEN to one that may",
             _ if error.is_passing() => "the Hub is out of reach: try again later",
             _ => "the Hub's answer is not what was expected",
         };
-        failed(format!("{advice}: {error}"))
+        failed(&format!("{advice}: {error}"))
     };
     client.create(private).map_err(explain)?;
     let mut local = Vec::with_capacity(files.len());
     for (name, path) in files {
-        local.push(Local::open(name, path)?);
+        local.push(LocalFile::open(name, path).map_err(Error::io(path))?);
     }
     client.choose_large(&mut local).map_err(explain)?;
-    for file in &mut local {
-        if file.large {
-            file.sha256 = sha256(&mut file.contents).map_err(Error::io(&file.path))?;
-        }
+    for file in local.iter_mut().filter(|file| file.large) {
+        file.sha256 = sha256(&mut file.contents).map_err(Error::io(&file.path))?;
     }
     client.store(&mut local).map_err(explain)?;
     let commit = commit(&mut local, summary)?;
@@ -90,7 +82,7 @@ fn upload_by(
     Ok(format!("{}/{}", client.endpoint, client.repo))
 }
 
-struct Local {
+struct LocalFile {
     name: String,
     path: PathBuf,
     contents: File,
@@ -102,29 +94,24 @@ struct Local {
     sha256: String,
 }
 
-impl Local {
-    fn open(name: &str, path: &Path) -> Result<Self> {
-        let read = || {
-            let mut contents = File::open(path)?;
-            let mut sample = Vec::new();
-            (&mut contents).take(SAMPLE).read_to_end(&mut sample)?;
-            let size = contents.metadata()?.len();
-            Ok((contents, size, BASE64_STANDARD.encode(sample)))
-        };
-        let (contents, size, sample) = read().map_err(Error::io(path))?;
+impl LocalFile {
+    fn open(name: &str, path: &Path) -> io::Result<Self> {
+        let contents = File::open(path)?;
+        let mut sample = Vec::new();
+        (&contents).take(SAMPLE).read_to_end(&mut sample)?;
         Ok(Self {
             name: name.to_owned(),
             path: path.to_owned(),
+            size: contents.metadata()?.len(),
             contents,
-            size,
-            sample,
+            sample: BASE64_STANDARD.encode(sample),
             large: false,
             sha256: String::new(),
         })
     }
 }
 
-fn commit(files: &mut [Local], summary: &str) -> Result<Vec<u8>> {
+fn commit(files: &mut [LocalFile], summary: &str) -> Result<Vec<u8>> {
     let header = json!({"key": "header", "value": {"summary": summary, "description": ""}});
     let mut lines = format!("{header}\n");
     for file in files {
@@ -173,24 +160,20 @@ impl Client {
             repo["visibility"] = "private".into();
         }
         let url = format!("{}/api/repos/create", self.endpoint);
-        match self.post::<Value>(&url, JSON, repo.to_string().as_bytes()) {
+        let Err(error) = self.post::<Value>(&url, JSON, repo.to_string().as_bytes()) else {
+            return Ok(());
+        };
+        match error.status() {
             // The repository exists, or somebody is creating it right now.
-            Err(HubError::Status { status: 409, .. }) => Ok(()),
+            Some(409) => Ok(()),
             // A token for this repository alone may not create one, and neither may an organisation
             // without a plan.
-            Err(
-                error @ HubError::Status {
-                    status: 401..=403, ..
-                },
-            ) => {
-                let there = self.commit_of_api("main");
-                there.map(|_| ()).map_err(|_| error)
-            }
-            other => other.map(|_| ()),
+            Some(401..=403) if self.commit_of_api("main").is_ok() => Ok(()),
+            _ => Err(error),
         }
     }
 
-    fn choose_large(&self, files: &mut [Local]) -> Result<(), HubError> {
+    fn choose_large(&self, files: &mut [LocalFile]) -> Result<(), HubError> {
         #[derive(Deserialize)]
         struct Answer {
             files: Vec<Mode>,
@@ -216,7 +199,7 @@ impl Client {
     }
 
     /// Brings large files to where the Hub stores them.
-    fn store(&self, files: &mut [Local]) -> Result<(), HubError> {
+    fn store(&self, files: &mut [LocalFile]) -> Result<(), HubError> {
         #[derive(Deserialize)]
         struct Batch {
             objects: Vec<Object>,
@@ -257,7 +240,7 @@ impl Client {
     }
 
     /// Sends a file whole, or in the parts that the store asks for.
-    fn send_large(&self, file: &mut Local, upload: &Action) -> Result<(), HubError> {
+    fn send_large(&self, file: &mut LocalFile, upload: &Action) -> Result<(), HubError> {
         let chunk = match upload.header.get("chunk_size") {
             None => return self.put(&upload.href, file, 0, file.size).map(|_| ()),
             Some(Value::String(size)) => size.parse().ok(),
@@ -286,7 +269,13 @@ impl Client {
 
     /// Sends `size` bytes of a file, starting at `from`, and returns the ETag that the store gives
     /// them.
-    fn put(&self, url: &str, file: &mut Local, from: u64, size: u64) -> Result<String, HubError> {
+    fn put(
+        &self,
+        url: &str,
+        file: &mut LocalFile,
+        from: u64,
+        size: u64,
+    ) -> Result<String, HubError> {
         let disk = HubError::disk(url);
         // The address itself gives access, so the store must not see the token.
         let answer = retried(LONGEST_WAIT, || {
@@ -296,12 +285,11 @@ impl Client {
             let request = self.agent.put(url).header("content-length", size);
             let answer = request.send(SendBody::from_reader(&mut part));
             let answer = answer.map_err(|error| HubError::new(url, error))?;
-            crate::client::check(url, &answer)?;
+            check(url, &answer)?;
             Ok(answer)
         })?;
-        Ok(text(answer.headers(), "etag")
-            .unwrap_or_default()
-            .to_owned())
+        let etag = text(answer.headers(), "etag");
+        Ok(etag.unwrap_or_default().to_owned())
     }
 
     fn commit_files(&self, lines: &[u8]) -> Result<(), HubError> {
@@ -322,10 +310,8 @@ impl Client {
             }
             let answer = request.send(body);
             let answer = answer.map_err(|error| HubError::new(url, error))?;
-            crate::client::check(url, &answer)?;
-            let mut text = String::new();
-            let read = answer.into_body().into_reader().read_to_string(&mut text);
-            read.map_err(|error| HubError::new(url, ureq::Error::Io(error)))?;
+            check(url, &answer)?;
+            let text = body_text(url, answer)?;
             let is_empty = text.trim().is_empty();
             let text = if is_empty { "null" } else { &text };
             serde_json::from_str(text).map_err(|error| HubError::answer(url, error))

@@ -53,10 +53,8 @@ fn send(agent: &Agent, parts: Parts, body: &[u8]) -> Result<HttpResponse, HttpEr
     };
     let (parts, body) = answer.map_err(failed)?.into_parts();
     let body = body.into_with_config().limit(MAX_ANSWER).read_to_vec();
-    Ok(HttpResponse::from_parts(
-        parts,
-        body.map_err(failed)?.into(),
-    ))
+    let body = body.map_err(failed)?;
+    Ok(HttpResponse::from_parts(parts, body.into()))
 }
 
 /// Makes the store's error. Its kind decides whether the request is sent again.

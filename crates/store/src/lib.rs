@@ -62,11 +62,7 @@ pub enum StoreError {
     #[error(
         "run.store, {place}: {message} (credentials and endpoints come from the environment, docs/clusters.md)"
     )]
-    Store {
-        /// The run's place in the store.
-        place: String,
-        message: String,
-    },
+    Store { place: String, message: String },
     /// What is in the store is not what was written.
     #[error("run.store, {place}: {message}")]
     Damaged { place: String, message: String },
@@ -151,11 +147,8 @@ impl Store {
             place: place.clone(),
             message: error.to_string(),
         })?;
-        Ok(Self::over(
-            objects,
-            Name::from(format!("{prefix}/{run}")),
-            place,
-        ))
+        let folder = Name::from(format!("{prefix}/{run}"));
+        Ok(Self::over(objects, folder, place))
     }
 
     fn over(objects: Arc<dyn ObjectStore>, folder: Name, place: String) -> Self {
