@@ -172,9 +172,9 @@ fn advice(advice: &Advice, args: &Args) -> String {
                 .iter()
                 .any(|part| key.starts_with(part));
             let command = if changes_answers { "try" } else { "up" };
-            let value = value.replace('\'', "'\\''");
+            let quoted = value.replace('\'', "'\\''");
             format!(
-                "Advice: {key} = {value}\n{reason}.\nSee what it does: tina {command} {config} --set '{key}={value}'"
+                "Advice: {key} = {value}\n{reason}.\nSee what it does: tina {command} {config} --set '{key}={quoted}'"
             )
         }
         (Some(key), None) => format!("Advice: change {key}\n{reason}."),

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The most completions of one call.
-const MOST_SAMPLES: u32 = 1024;
+pub(crate) const MOST_SAMPLES: u32 = 1024;
 
 /// The first client of a sampler numbers its calls from 0. Its n-th clone begins at n times this
 /// number.

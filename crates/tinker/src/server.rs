@@ -22,7 +22,7 @@ use crate::{
     calls::Answer,
     requests::{field, read, unsupported},
     service::{Host, Service},
-    store::{SaveKind, TinkerPath},
+    store::{SaveKind, TinkerPath, expiry},
 };
 
 /// The largest request. Clients send 5 MB at a time.
@@ -187,7 +187,7 @@ async fn remove(State(api): Api, named: Named) -> Answered {
 
 async fn expire(State(api): Api, named: Named, body: Bytes) -> Answered {
     let asked: Value = read(&body)?;
-    let expires = asked["ttl_seconds"].as_u64().map(|seconds| now() + seconds);
+    let expires = asked["ttl_seconds"].as_u64().map(|ttl| expiry(now(), ttl));
     api.store.expire(&place(&named)?, expires)?;
     Ok(Answer::Json(json!({})))
 }

@@ -25,8 +25,8 @@ use crate::{
     download::Signer,
     models::{self, Call, Work},
     requests::{CreateModel, CreateSampler, LoadWeights, ModelCall, Save, Step, read, unsupported},
-    samplers::Ask,
-    store::{About, Checkpoints, SaveKind, TinkerPath},
+    samplers::{Ask, MOST_SAMPLES},
+    store::{About, Checkpoints, SaveKind, TinkerPath, expiry},
     training::TrainingRun,
     wire,
 };
@@ -322,7 +322,7 @@ impl Service {
             base_model: self.names.first().cloned().unwrap_or_default(),
             updates: 0,
             created,
-            expires: asked.ttl_seconds.map(|seconds| created + seconds),
+            expires: asked.ttl_seconds.map(|ttl| expiry(created, ttl)),
             user_metadata: asked.user_metadata,
         };
         match (&asked.path, asked.sampling_session_seq_id) {
@@ -393,7 +393,8 @@ impl Service {
 
     pub(crate) fn sample(self: &Arc<Self>, ask: Ask) -> Result<Value, HttpError> {
         let call = format!("{}#{}", ask.sampling_session_id, ask.seq_id);
-        let samples = (0..ask.num_samples).map(|at| format!("{call}-{at}"));
+        // More samples are refused in the call's result, so they must not take memory here.
+        let samples = (0..ask.num_samples.min(MOST_SAMPLES)).map(|at| format!("{call}-{at}"));
         let answer =
             json!({"request_id": call, "sample_sequence_ids": samples.collect::<Vec<_>>()});
         self.adapter_of(&ask.sampling_session_id)?;

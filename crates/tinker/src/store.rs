@@ -53,6 +53,12 @@ impl SaveKind {
     }
 }
 
+/// When a checkpoint with this time to live may be deleted. Clients can't read dates beyond the year 9999.
+pub(crate) fn expiry(now: u64, ttl_seconds: u64) -> u64 {
+    const END_OF_9999: u64 = 253_402_300_799;
+    now.saturating_add(ttl_seconds).min(END_OF_9999)
+}
+
 /// The name of a checkpoint: `tinker://RUN/KIND/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TinkerPath {
@@ -304,6 +310,13 @@ fn names(folder: &Path) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_longest_time_to_live_ends_in_the_future() {
+        assert_eq!(expiry(100, 60), 160);
+        let last = crate::listing::date(expiry(100, u64::MAX));
+        assert_eq!(last, "9999-12-31T23:59:59+00:00");
+    }
 
     #[test]
     fn a_checkpoint_s_path_is_its_folder_and_leads_nowhere_else() {

@@ -254,8 +254,8 @@ impl Tensor {
                 let (values, mut all) = (self.values(&sparse.values)?, vec![0.0; size]);
                 for (row, bounds) in starts.windows(2).enumerate() {
                     for at in bounds[0] as usize..(bounds[1] as usize).min(values.len()) {
-                        let place = places.get(at).map(|place| row * columns + *place as usize);
-                        let cell = place.and_then(|place| all.get_mut(place));
+                        let column = places.get(at).filter(|at| (0.0..columns as f64).contains(at));
+                        let cell = column.and_then(|at| all.get_mut(row * columns + *at as usize));
                         *cell.ok_or("a sparse tensor's index lies outside")? = values[at];
                     }
                 }
@@ -307,7 +307,9 @@ mod tests {
             tensor.read(9)
         };
         assert_eq!(sparse(&[1, 0]).unwrap().0, [0.0, 7.0, 0.0, 0.0, 8.0, 0.0]);
-        assert!(sparse(&[1, 9]).is_err());
+        for outside in [[1, 9], [2, 0], [-1, 0]] {
+            assert!(sparse(&outside).is_err(), "{outside:?}");
+        }
         for (wrong, says) in [
             (dense(1, &[3], vec![0; 8]), "2 values"),
             (dense(1, &[3], vec![0; 11]), "11 bytes"),
