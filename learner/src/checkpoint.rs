@@ -187,11 +187,12 @@ impl CheckpointStore {
         for entry in entries {
             let entry = entry.map_err(io_error(&self.folder))?;
             let name = entry.file_name();
-            let step = name.to_str().and_then(|name| {
-                let (step, suffix) = name.split_once('-')?;
-                (suffix == self.suffix).then(|| step.parse::<u64>().ok())?
-            });
-            found.extend(step.map(|step| (step, entry.path())));
+            if let Some((step, suffix)) = name.to_str().and_then(|name| name.split_once('-'))
+                && suffix == self.suffix
+                && let Ok(step) = step.parse()
+            {
+                found.push((step, entry.path()));
+            }
         }
         found.sort();
         Ok(found)

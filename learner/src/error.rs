@@ -48,10 +48,8 @@ pub enum LearnerError {
     TeacherServer(#[from] ServerError),
     #[error("{0}")]
     Checkpoint(#[from] CheckpointError),
-    /// The port for other ranks can't be opened.
     #[error("listening for other ranks (--ranks-listen): {0}")]
     Listen(#[from] ListenError),
-    /// The coordinator doesn't take the new adapter.
     #[error("the coordinator does not take the adapter: {0}")]
     Publish(#[from] TransportError),
     #[error("the learner's computing thread ended unexpectedly: {0}")]

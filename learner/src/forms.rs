@@ -35,19 +35,13 @@ fn leave_out_forced(sequence: &mut TrainingSequence, trainer: &Trainer) -> Resul
     }
     let forms = trainer.options.forms.as_ref().ok_or(TrainError::NoForms)?;
     let allowed = sequence.allowed(forms)?;
-    let count = sequence.tokens.len();
-    let sampled = sequence
-        .is_target
-        .take()
-        .unwrap_or_else(|| vec![true; count].into());
-    let is_learnt = |at: usize| sampled[at] && !allowed[at].is_one();
-    let mut logprobs = sequence.logprobs.iter();
-    let own = (0..count)
-        .filter(|at| sampled[*at])
-        .map(|at| (at, logprobs.next()));
-    let learnt = own.filter(|(at, _)| is_learnt(*at));
-    sequence.logprobs = learnt.filter_map(|(_, logprob)| logprob.copied()).collect();
-    sequence.is_target = Some((0..count).map(is_learnt).collect());
+    let places = 0..sequence.tokens.len();
+    let sampled = places.clone().filter(|at| sequence.is_learnt(*at));
+    let logprobs = sampled.zip(sequence.logprobs.iter());
+    let chosen = logprobs.filter(|(at, _)| !allowed[*at].is_one());
+    sequence.logprobs = chosen.map(|(_, logprob)| *logprob).collect();
+    let is_target = places.map(|at| sequence.is_learnt(at) && !allowed[at].is_one());
+    sequence.is_target = Some(is_target.collect());
     Ok(())
 }
 

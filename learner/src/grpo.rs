@@ -105,8 +105,7 @@ impl LearnerRun {
             weighted_sequences(batch, train, &rewards.each)
         };
         let mut metrics = StepMetrics {
-            // The divergence from the base model, if it is part of the reward.
-            kl: rewards.mean_kl.unwrap_or(0.0),
+            kl: rewards.mean_kl,
             ..StepMetrics::default()
         };
         add_cost(&mut metrics, &rewards.cost);

@@ -23,8 +23,8 @@ const MOST_APART: usize = 1 << 20;
 pub(crate) struct Rewards {
     /// The rewards by group and sample. `None` means that it could not be judged.
     pub(crate) each: Vec<Vec<Option<f64>>>,
-    /// The estimated divergence for each token. `None` means that it isn't part of the rewards.
-    pub(crate) mean_kl: Option<f64>,
+    /// The estimated divergence for each token. It is 0 if it isn't part of the rewards.
+    pub(crate) mean_kl: f64,
     /// The cost of the base model's passes.
     pub(crate) cost: Output,
 }
@@ -35,7 +35,7 @@ impl Rewards {
         let given = |group: &Group| group.samples.iter().map(|sample| sample.reward).collect();
         let mut rewards = Self {
             each: batch.groups.iter().map(given).collect(),
-            mean_kl: None,
+            mean_kl: 0.0,
             cost: Output::default(),
         };
         if kl.beta == 0.0 || !kl.in_reward {
@@ -56,7 +56,7 @@ impl Rewards {
             *reward = reward.map(|reward| reward - penalty);
             sum += penalty;
         }
-        rewards.mean_kl = Some(sum / kl.beta / tokens.max(1) as f64);
+        rewards.mean_kl = sum / kl.beta / tokens.max(1) as f64;
         Ok(rewards)
     }
 }
@@ -122,10 +122,7 @@ fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence>
     let cut = |one: TrainingSequence| {
         let rest = &one.prompt[common..];
         let mut is_target = vec![false; rest.len()];
-        match &one.is_target {
-            Some(learnt) => is_target.extend_from_slice(learnt),
-            None => is_target.resize(rest.len() + one.tokens.len(), true),
-        }
+        is_target.extend((0..one.tokens.len()).map(|at| one.is_learnt(at)));
         TrainingSequence {
             prompt: prompt.clone(),
             tokens: [rest, &one.tokens].concat().into(),

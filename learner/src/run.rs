@@ -17,7 +17,6 @@ use crate::{
     host,
     model::Model,
     seed,
-    settings::Settings,
 };
 
 /// A run's policy in training. It survives reconnects.
@@ -62,18 +61,18 @@ impl LearnerRun {
             let run = Self::restore(model, checkpoints, checkpoint)?;
             return Ok(Self { damage, ..run });
         }
-        let missing = if damages.is_empty() {
-            LearnerError::Other(format!(
+        let missing = LearnerError::Other(if damages.is_empty() {
+            format!(
                 "the run stands at version {}, and {} holds no checkpoint that leads there; put the \
                  run's checkpoints back (--state-dir says where they are), or start a new run",
                 resume.short(),
                 checkpoints.folder().display()
-            ))
+            )
         } else {
-            LearnerError::Other(format!(
+            format!(
                 "the run can't go on from any checkpoint: {damage}. Put back a copy of one, or start a new run from the last adapter (lora.init_from)"
-            ))
-        };
+            )
+        });
         // If no checkpoint was due yet, the steps can be repeated from the seed.
         let train = &model.settings.train;
         if resume.step >= train.checkpoint_every(resume.step) || train.init_from.is_some() {
@@ -168,14 +167,11 @@ impl LearnerRun {
 
     /// The memory of the largest pass, and the limit for a step.
     fn step_memory(&self) -> (StepMemory, Option<usize>) {
-        let Settings {
-            max_sequence_tokens: longest,
-            train,
-            ..
-        } = &self.model.settings;
+        let settings = &self.model.settings;
+        let (train, longest) = (&settings.train, settings.max_sequence_tokens);
         // A sequence that is longer than a pass gets a pass of its own.
-        let rows = self.model.pass_tokens().max(*longest);
-        let shape = PassShape::at_most(rows, *longest);
+        let rows = self.model.pass_tokens().max(longest);
+        let shape = PassShape::at_most(rows, longest);
         let decoder = &self.model.decoder;
         let memory = StepMemory::new(decoder, self.trainer.adapter(), &train.loss, &shape);
         (memory, step_limit(decoder, train.memory))

@@ -58,29 +58,18 @@ impl TeacherSettings {
 /// A model whose log-probs the policy learns to match.
 #[derive(Debug)]
 pub struct Teacher {
-    place: Place,
+    backend: Backend,
     settings: TeacherSettings,
 }
 
 /// Where the teacher computes.
 #[derive(Debug)]
-enum Place {
+enum Backend {
     Learner {
         decoder: Arc<Decoder>,
         adapter: Option<Adapter>,
     },
-    Server {
-        server: OpenAiServer,
-        /// The run's own model.
-        policy: Arc<Decoder>,
-    },
-}
-
-/// The log-probs of each sequence's tokens under both models, and the cost of the passes for them.
-struct LogProbs {
-    policy: Vec<Arc<[f32]>>,
-    teacher: Vec<Arc<[f32]>>,
-    cost: Output,
+    Server(OpenAiServer),
 }
 
 impl Teacher {
@@ -92,18 +81,17 @@ impl Teacher {
         device: &str,
     ) -> Result<Self, LearnerError> {
         let section = &settings.section;
-        let place = match &section.url {
+        let backend = match &section.url {
             None => Self::load_here(settings, model, device)?,
             Some(url) => {
                 let (name, key) = (section.model.as_deref(), section.key_env.as_deref());
                 let server = OpenAiServer::new(url, name, key)
                     .map_err(|error| LearnerError::Other(format!("teacher.key_env: {error}")))?;
-                let policy = model.decoder.clone();
-                Place::Server { server, policy }
+                Backend::Server(server)
             }
         };
         Ok(Self {
-            place,
+            backend,
             settings: settings.clone(),
         })
     }
@@ -112,7 +100,7 @@ impl Teacher {
         settings: &TeacherSettings,
         model: &Model,
         device: &str,
-    ) -> Result<Place, LearnerError> {
+    ) -> Result<Backend, LearnerError> {
         let section = &settings.section;
         let decoder = match &section.source {
             None => model.decoder.clone(),
@@ -144,7 +132,7 @@ impl Teacher {
             )));
         }
         let adapter = adapter.transpose()?;
-        Ok(Place::Learner { decoder, adapter })
+        Ok(Backend::Learner { decoder, adapter })
     }
 
     /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. It comes after
@@ -158,21 +146,27 @@ impl Teacher {
         sequences: &mut [TrainingSequence],
     ) -> Result<(f64, Output), LearnerError> {
         let read = self.settings.sequences(sequences);
-        let found = match &self.place {
-            Place::Learner { decoder, adapter } => {
+        let mut policy: Vec<_> = sequences.iter().map(|one| one.logprobs.clone()).collect();
+        let mut cost = Output::default();
+        let teacher = match &self.backend {
+            Backend::Learner { decoder, adapter } => {
                 begin(trainer, sequences);
-                let cost = trainer.forward_as(decoder, adapter.as_ref(), &read)?;
-                let sampled = sequences.iter().map(|one| one.logprobs.clone());
-                LogProbs {
-                    policy: sampled.collect(),
-                    teacher: cost.logprobs.clone(),
-                    cost,
-                }
+                cost = trainer.forward_as(decoder, adapter.as_ref(), &read)?;
+                cost.logprobs.clone()
             }
-            Place::Server { server, policy } => ask(server, policy, trainer, sequences, &read)?,
+            Backend::Server(server) => {
+                // Servers only have log-probs at temperature 1 and over the whole vocabulary. If the tokens were sampled
+                // otherwise, those of the policy are computed anew in the same way.
+                let is_full = |one: &TrainingSequence| one.distribution == Distribution::FULL;
+                if !sequences.iter().all(is_full) {
+                    cost = forward_full(trainer, sequences)?;
+                    policy = cost.logprobs.clone();
+                }
+                ask(server, trainer, &read)?
+            }
         };
         let (mut sum, mut tokens) = (0.0, 0);
-        let logprobs = found.teacher.iter().zip(&found.policy);
+        let logprobs = teacher.iter().zip(&policy);
         for (sequence, (teacher, policy)) in sequences.iter_mut().zip(logprobs) {
             if sequence.is_left_out() {
                 continue;
@@ -187,7 +181,7 @@ impl Teacher {
             });
             sequence.advantage = advantages.collect::<Vec<_>>().into();
         }
-        Ok((sum / f64::from(tokens.max(1)), found.cost))
+        Ok((sum / f64::from(tokens.max(1)), cost))
     }
 }
 
@@ -197,31 +191,23 @@ fn begin(trainer: &Trainer, sequences: &[TrainingSequence]) {
     trainer.options.progress.begin(computed.count());
 }
 
-/// Asks a server for its log-probs of the sequences in `read`. Servers only have them at temperature 1 and over the
-/// whole vocabulary. If the tokens were sampled otherwise, those of the policy are computed anew in the same way.
+/// Computes the policy's log-probs at temperature 1 and over the whole vocabulary.
+fn forward_full(trainer: &Trainer, sequences: &[TrainingSequence]) -> Result<Output, TrainError> {
+    begin(trainer, sequences);
+    let mut full = sequences.to_vec();
+    for sequence in &mut full {
+        sequence.distribution = Distribution::FULL;
+    }
+    trainer.forward_as(trainer.decoder(), Some(trainer.adapter()), &full)
+}
+
+/// Asks a server for its log-probs of the learnt tokens of each sequence.
 fn ask(
     server: &OpenAiServer,
-    policy: &Decoder,
     trainer: &Trainer,
-    sequences: &[TrainingSequence],
     read: &[TrainingSequence],
-) -> Result<LogProbs, LearnerError> {
-    let is_full = |one: &TrainingSequence| one.distribution == Distribution::FULL;
-    let cost = if sequences.iter().all(is_full) {
-        let sampled = sequences.iter().map(|one| one.logprobs.clone());
-        Output {
-            logprobs: sampled.collect(),
-            ..Output::default()
-        }
-    } else {
-        begin(trainer, sequences);
-        let full = sequences.iter().map(|one| TrainingSequence {
-            distribution: Distribution::FULL,
-            ..one.clone()
-        });
-        trainer.forward_as(policy, Some(trainer.adapter()), &full.collect::<Vec<_>>())?
-    };
-    begin(trainer, sequences);
+) -> Result<Vec<Arc<[f32]>>, LearnerError> {
+    begin(trainer, read);
     let mut teacher = vec![Arc::default(); read.len()];
     let computed: Vec<usize> = (0..read.len())
         .filter(|at| !read[*at].is_left_out())
@@ -237,20 +223,14 @@ fn ask(
         for (at, scored) in places.iter().zip(server.score(&texts)?) {
             let one = &read[*at];
             let all = scored.logprobs.into_iter().skip(one.prompt.len());
-            let is_target =
-                |token: usize| one.is_target.as_ref().is_none_or(|learnt| learnt[token]);
             let learnt = all.take(one.tokens.len()).enumerate();
             teacher[*at] = learnt
-                .filter_map(|(token, logprob)| logprob.filter(|_| is_target(token)))
+                .filter_map(|(token, logprob)| logprob.filter(|_| one.is_learnt(token)))
                 .collect();
         }
         trainer.options.progress.add(places.len());
     }
-    Ok(LogProbs {
-        policy: cost.logprobs.clone(),
-        teacher,
-        cost,
-    })
+    Ok(teacher)
 }
 
 #[cfg(test)]
@@ -276,7 +256,7 @@ mod tests {
         train.teacher = Some(teacher.clone());
         let mut run = trainer(train);
         run.model.teacher = Some(Arc::new(Teacher {
-            place: Place::Learner {
+            backend: Backend::Learner {
                 decoder: run.model.decoder.clone(),
                 adapter,
             },

@@ -10,7 +10,6 @@ const CLIP_EPSILON: f64 = 1e-6;
 /// The constants of an update by AdamW.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct AdamW {
-    /// The learning rate.
     pub lr: f64,
     /// Decay of the first moment.
     pub beta1: f64,
@@ -42,19 +41,15 @@ impl Default for AdamW {
 #[derive(Clone, Debug)]
 pub(crate) struct Moments {
     pub(crate) updates: u64,
-    /// In the order of the adapter's parameters.
+    /// Both moments are in the order of the adapter's parameters.
     pub(crate) first: Vec<Tensor>,
-    /// Likewise.
     pub(crate) second: Vec<Tensor>,
 }
 
 impl Moments {
     /// Before the first update.
     pub(crate) fn new(parameters: &[Tensor]) -> Result<Self> {
-        let zeros = parameters
-            .iter()
-            .map(Tensor::zeros_like)
-            .collect::<Result<Vec<_>>>()?;
+        let zeros = zeros_like(parameters)?;
         Ok(Self {
             updates: 0,
             first: zeros.clone(),
@@ -71,14 +66,7 @@ impl Moments {
         gradients: &[Tensor],
         gradient_scale: f64,
     ) -> Result<Vec<Tensor>> {
-        let AdamW {
-            lr,
-            beta1,
-            beta2,
-            eps,
-            weight_decay,
-            ..
-        } = *adamw;
+        let (lr, beta1, beta2) = (adamw.lr, adamw.beta1, adamw.beta2);
         self.updates += 1;
         let correction1 = 1.0 - beta1.powf(self.updates as f64);
         let correction2 = (1.0 - beta2.powf(self.updates as f64)).sqrt();
@@ -87,9 +75,9 @@ impl Moments {
             first: [beta1 as f32, (1.0 - beta1) as f32],
             second: [beta2 as f32, (1.0 - beta2) as f32],
             root_scale: (1.0 / correction2) as f32,
-            eps: eps as f32,
+            eps: adamw.eps as f32,
             rate: (lr / correction1) as f32,
-            kept: (1.0 - lr * weight_decay) as f32,
+            kept: (1.0 - lr * adamw.weight_decay) as f32,
         };
         let values = |tensor: &Tensor| tensor.flatten_all()?.to_vec1::<f32>();
         let mut updated = Vec::with_capacity(parameters.len());
@@ -105,6 +93,10 @@ impl Moments {
         }
         Ok(updated)
     }
+}
+
+pub(crate) fn zeros_like(tensors: &[Tensor]) -> Result<Vec<Tensor>> {
+    tensors.iter().map(Tensor::zeros_like).collect()
 }
 
 /// The 2-norm over all `gradients` (f32). Reduced in one fixed order, so the same gradients give

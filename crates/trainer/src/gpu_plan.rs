@@ -92,12 +92,10 @@ impl GpuPlan {
     ///
     /// # Errors
     /// When the GPU's kernels are not made for it.
-    pub fn with_model(self, model: &ModelConfig, dtype: Dtype) -> Result<Self, ModelError> {
+    pub fn with_model(mut self, model: &ModelConfig, dtype: Dtype) -> Result<Self, ModelError> {
         let pass = PassMemory::on_gpu(model, dtype, None, &PassShape::default())?;
-        Ok(Self {
-            fixed: self.fixed + pass.weights,
-            ..self
-        })
+        self.fixed += pass.weights;
+        Ok(self)
     }
 
     /// The size of the smallest GPU that has room for the roles. One sequence is then sampled at a time, and all activations

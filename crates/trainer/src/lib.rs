@@ -38,9 +38,6 @@
 //! - [`ranks`]: passes shared among processes. `tree`: the order in which their gradients are added up.
 //! - [`memory`]: what a pass takes, and how many activations it may keep. [`gpu_plan`]: the memory of a whole run on a GPU
 
-// Other programs use this crate as a library, as `examples/grpo.rs` does.
-#![warn(missing_docs)]
-
 mod adamw;
 pub mod advantage;
 pub mod gpu_plan;

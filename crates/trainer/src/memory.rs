@@ -159,13 +159,10 @@ pub fn load_kernels(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelErr
         decoder.log_probs(&mut tape, &targets, &Distribution::FULL)?;
         decoder.backward(tape, &[1.0], adapter, &mut decoder.gradients())
     };
-    learn().or_else(|error| {
-        if error.is_out_of_memory() {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match learn() {
+        Err(error) if error.is_out_of_memory() => Ok(()),
+        learnt => learnt,
+    }
 }
 
 fn weights(decoder: &Decoder) -> usize {

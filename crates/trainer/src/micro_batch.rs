@@ -17,7 +17,6 @@ const SHARED_TOKENS: usize = 8;
 /// The sequences of a group that take part in a pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Part {
-    /// Number of the group.
     pub(crate) group: usize,
     /// Rows of the common beginning.
     pub(crate) shared: usize,
@@ -46,7 +45,7 @@ impl MicroBatch {
 }
 
 /// Row counts of a group, for dividing it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupShape {
     /// Rows of the common beginning.
     pub(crate) shared: usize,
@@ -57,24 +56,19 @@ pub(crate) struct GroupShape {
     pub(crate) repeated: usize,
     /// Index of every sequence that must be computed, and its rows after the common beginning.
     pub(crate) sequences: Vec<(usize, usize)>,
-    /// Groups of different kinds (sampled from different distributions) share no pass.
-    pub(crate) kind: usize,
+    /// Groups that were sampled from different distributions share no pass.
+    pub(crate) distribution: Distribution,
 }
 
 /// The groups of these sequences. With `branches` they may share beginnings with each other.
 pub(crate) fn groups(sequences: &[TrainingSequence], branches: bool) -> Vec<GroupShape> {
     let mut groups: Vec<GroupShape> = Vec::new();
     let mut before: Vec<u32> = Vec::new();
-    let mut distributions: Vec<&Distribution> = Vec::new();
     let mut first = 0;
     while first < sequences.len() {
         let (count, shared) = alike(&sequences[first..]);
         let own = sequences.iter().enumerate().skip(first).take(count);
         let computed = own.filter(|(_, sequence)| !sequence.is_left_out());
-        let distribution = &sequences[first].distribution;
-        let known = distributions
-            .iter()
-            .position(|other| *other == distribution);
         let beginning: Vec<u32> = sequences[first].text().take(shared).collect();
         let pairs = before.iter().zip(&beginning);
         let alike = pairs.take_while(|(a, b)| a == b).count();
@@ -92,9 +86,8 @@ pub(crate) fn groups(sequences: &[TrainingSequence], branches: bool) -> Vec<Grou
                 (true, _) => shared,
             },
             sequences: rows,
-            kind: known.unwrap_or(distributions.len()),
+            distribution: sequences[first].distribution,
         });
-        distributions.extend(known.is_none().then_some(distribution));
         first += count;
     }
     groups
@@ -138,13 +131,14 @@ fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
 pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
     let mut passes = Vec::new();
     let mut open = MicroBatch::default();
-    let mut open_kind = 0;
+    let mut sampled_from = Distribution::FULL;
     let computed = groups.iter().enumerate();
     for (group, shape) in computed.filter(|(_, shape)| !shape.sequences.is_empty()) {
         let rows: usize = shape.sequences.iter().map(|(_, rows)| rows).sum();
         let whole = shape.shared - shape.known + rows;
         let budget = budget.max(COMMON_BEGINNINGS * shape.repeated);
-        if !open.parts.is_empty() && (open.rows + whole > budget || open_kind != shape.kind) {
+        let fits = open.rows + whole <= budget && sampled_from == shape.distribution;
+        if !open.parts.is_empty() && !fits {
             passes.push(std::mem::take(&mut open));
         }
         let known = if open.parts.is_empty() {
@@ -152,7 +146,7 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
         } else {
             shape.known
         };
-        open_kind = shape.kind;
+        sampled_from = shape.distribution;
         let part = || Part {
             group,
             shared: shape.shared,
@@ -190,7 +184,7 @@ mod tests {
             known: 0,
             repeated: 0,
             sequences: rows.enumerate().collect(),
-            kind: 0,
+            distribution: Distribution::FULL,
         }
     }
 
@@ -333,7 +327,10 @@ mod tests {
         let groups = [
             shape(1, &[2]),
             GroupShape {
-                kind: 1,
+                distribution: Distribution {
+                    temperature: 0.5,
+                    ..Distribution::FULL
+                },
                 ..shape(1, &[2])
             },
         ];

@@ -37,7 +37,7 @@ pub struct PassGroup {
 
 /// What a pass gives beside its gradient.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct Outcome {
+pub struct PassOutcome {
     /// Sums over its tokens.
     pub stats: LossStats,
     /// Sum of the entropies over its tokens.
@@ -50,7 +50,6 @@ pub struct Outcome {
     pub base_logprobs: Option<Vec<f32>>,
     /// Time of the forward pass and the loss.
     pub seconds_forward: f64,
-    /// Time of the backward pass.
     pub seconds_backward: f64,
 }
 
@@ -67,7 +66,6 @@ impl Pass {
         }
     }
 
-    /// Its sequences, in order.
     pub fn sequences(&self) -> impl Iterator<Item = &TrainingSequence> {
         self.groups.iter().flat_map(|group| &group.sequences)
     }
@@ -115,7 +113,7 @@ impl Pass {
     }
 }
 
-impl Outcome {
+impl PassOutcome {
     /// Adds that of the pass behind it.
     fn extend(&mut self, other: Self) {
         self.stats.add(&other.stats);
@@ -132,13 +130,9 @@ impl Outcome {
 /// Computes the passes of one gradient.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PassComputer<'a> {
-    /// The model.
     pub(crate) decoder: &'a Decoder,
-    /// What is trained.
     pub(crate) adapter: &'a Adapter,
-    /// What the passes cost.
     pub(crate) loss: &'a Loss,
-    /// LoRA dropout.
     pub(crate) dropout: Option<Dropout>,
     /// See [`TrainerOptions::memory`](crate::TrainerOptions::memory).
     pub(crate) memory: Option<usize>,
@@ -153,7 +147,7 @@ pub(crate) struct PassComputer<'a> {
 impl PassComputer<'_> {
     /// Loss and gradient of one pass. One that a GPU has no memory for is divided in two. A single sequence keeps no
     /// activations then.
-    pub(crate) fn run(&self, pass: &Pass) -> Result<(Gradients, Outcome), TrainError> {
+    pub(crate) fn run(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
         let done = self.run_whole(pass);
         if !is_out_of_memory(&done) {
             return done;
@@ -183,7 +177,7 @@ impl PassComputer<'_> {
     /// Says how much memory a pass needs at least, and how much there is.
     fn no_room(&self, pass: &Pass) -> Result<TrainError, TrainError> {
         self.decoder.free_learning_memory();
-        let packed = PackedPass::new(pass, self.forms, self.decoder.supports_branches())?;
+        let packed = PackedPass::new(pass, self.forms, self.decoder)?;
         let shape = PassShape::of(&packed.rows, packed.targets.len());
         let memory = StepMemory::new(self.decoder, self.adapter, self.loss, &shape);
         Ok(TrainError::NoRoom {
@@ -193,9 +187,9 @@ impl PassComputer<'_> {
         })
     }
 
-    fn run_whole(&self, pass: &Pass) -> Result<(Gradients, Outcome), TrainError> {
-        let packed = PackedPass::new(pass, self.forms, self.decoder.supports_branches())?;
-        let keep = packed.keep(self);
+    fn run_whole(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
+        let packed = PackedPass::new(pass, self.forms, self.decoder)?;
+        let keep = self.keep(&packed);
         let (tape, slopes, mut outcome) = self.forward(pass, &packed, keep)?;
         let started = Instant::now();
         let mut gradients = self.decoder.gradients();
@@ -205,9 +199,31 @@ impl PassComputer<'_> {
         Ok((gradients, outcome))
     }
 
+    /// How many activations the forward pass keeps.
+    fn keep(&self, packed: &PackedPass) -> Keep {
+        let (decoder, adapter) = (self.decoder, self.adapter);
+        if self.memory.is_none() {
+            let free = decoder.available_bytes();
+            let bytes = free.map_or(usize::MAX, |free| free / 2);
+            return Keep::Activations { bytes };
+        }
+        let shape = PassShape::of(&packed.rows, packed.targets.len());
+        let largest = PassShape {
+            rows: self.most_rows,
+            targets: self.most_rows,
+            ..shape
+        };
+        let own = StepMemory::new(decoder, adapter, self.loss, &shape);
+        let mut own = own.with_passes(decoder, adapter, self.passes);
+        let largest = decoder.pass_memory(&largest, Some(adapter.config()));
+        own.pass = own.pass.beside(&largest);
+        let bytes = own.for_activations(self.memory);
+        Keep::Activations { bytes }
+    }
+
     /// Loss and log-probs of one pass, without a gradient.
-    pub(crate) fn evaluate(&self, pass: &Pass) -> Result<Outcome, TrainError> {
-        let packed = PackedPass::new(pass, self.forms, self.decoder.supports_branches())?;
+    pub(crate) fn evaluate(&self, pass: &Pass) -> Result<PassOutcome, TrainError> {
+        let packed = PackedPass::new(pass, self.forms, self.decoder)?;
         Ok(self.forward(pass, &packed, Keep::Nothing)?.2)
     }
 
@@ -217,9 +233,9 @@ impl PassComputer<'_> {
         pass: &Pass,
         packed: &PackedPass,
         keep: Keep,
-    ) -> Result<(Tape, Vec<f32>, Outcome), TrainError> {
+    ) -> Result<(Tape, Vec<f32>, PassOutcome), TrainError> {
         let started = Instant::now();
-        let mut outcome = Outcome::default();
+        let mut outcome = PassOutcome::default();
         let rows = packed.rows.len() as u64;
         let given = pass.sequences().all(|one| one.base_logprobs.is_some());
         if self.loss.kl.in_loss() && !given {
@@ -261,18 +277,23 @@ fn is_out_of_memory<T>(done: &Result<T, TrainError>) -> bool {
     matches!(done, Err(TrainError::Model(error)) if error.is_out_of_memory())
 }
 
-/// Log-probs of a pass's targets, and the rows computed. Without an adapter they are the base model's.
+/// Computes the log-probs of a pass's targets, without a loss. Without an adapter they are the base model's.
 pub(crate) fn log_probs(
     decoder: &Decoder,
     adapter: Option<&Adapter>,
     pass: &Pass,
     forms: Option<&FormCompiler>,
-) -> Result<(Vec<f32>, u64), TrainError> {
-    let packed = PackedPass::new(pass, forms, decoder.supports_branches())?;
-    let scored = packed
-        .forward(decoder, adapter, &ForwardOptions::default())?
-        .1;
-    Ok((packed.log_probs(&scored), packed.rows.len() as u64))
+) -> Result<PassOutcome, TrainError> {
+    let started = Instant::now();
+    let packed = PackedPass::new(pass, forms, decoder)?;
+    let (tape, scored) = packed.forward(decoder, adapter, &ForwardOptions::default())?;
+    drop(tape);
+    Ok(PassOutcome {
+        logprobs: packed.log_probs(&scored),
+        rows: packed.rows.len() as u64,
+        seconds_forward: started.elapsed().as_secs_f64(),
+        ..PassOutcome::default()
+    })
 }
 
 /// The rows of one pass, and where in them its targets are predicted.
@@ -287,15 +308,19 @@ struct PackedPass {
 }
 
 impl PackedPass {
-    /// Lays out the rows of a pass. With `branches` texts of different groups share rows, too.
-    fn new(pass: &Pass, forms: Option<&FormCompiler>, branches: bool) -> Result<Self, TrainError> {
+    /// Lays out the rows of a pass. If the decoder supports branches, texts of different groups share rows, too.
+    fn new(
+        pass: &Pass,
+        forms: Option<&FormCompiler>,
+        decoder: &Decoder,
+    ) -> Result<Self, TrainError> {
         let mut rows = PackedRows::new();
         let texts = |group: &PassGroup| -> Vec<Vec<u32>> {
             let sequences = group.sequences.iter();
             sequences.map(TrainingSequence::computed_text).collect()
         };
         let groups = pass.groups.iter();
-        let rows_of_texts: Vec<Vec<u32>> = if branches {
+        let rows_of_texts: Vec<Vec<u32>> = if decoder.supports_branches() {
             rows.push_texts(&groups.flat_map(texts).collect::<Vec<_>>())
         } else {
             groups
@@ -310,15 +335,12 @@ impl PackedPass {
             distribution: pass.distribution(),
         };
         let has_forms = pass.sequences().any(|sequence| !sequence.forms.is_empty());
-        let forms = forms.filter(|_| has_forms);
-        if has_forms && forms.is_none() {
-            return Err(TrainError::NoForms);
-        }
         let mut known = HashMap::new();
         for (number, (sequence, rows)) in pass.sequences().zip(&rows_of_texts).enumerate() {
-            let allowed = match forms {
-                Some(forms) => sequence.allowed_for_targets(forms)?,
-                None => Vec::new(),
+            let allowed = if has_forms {
+                sequence.allowed_for_targets(forms.ok_or(TrainError::NoForms)?)?
+            } else {
+                Vec::new()
             };
             // Answers may have had different forms, and so the same token other probabilities.
             let form = (!sequence.forms.is_empty()).then_some(number);
@@ -338,39 +360,6 @@ impl PackedPass {
 
     fn log_probs(&self, scored: &[TokenLogProb]) -> Vec<f32> {
         self.places.iter().map(|at| scored[*at].logprob).collect()
-    }
-
-    /// What the forward pass keeps.
-    fn keep(&self, computer: &PassComputer<'_>) -> Keep {
-        let PassComputer {
-            decoder,
-            adapter,
-            loss,
-            memory,
-            most_rows,
-            passes,
-            ..
-        } = *computer;
-        let Some(limit) = memory else {
-            let free = decoder.available_bytes();
-            let bytes = free.map_or(usize::MAX, |free| free / 2);
-            return Keep::Activations { bytes };
-        };
-        let shape = PassShape::of(&self.rows, self.targets.len());
-        let largest = PassShape {
-            rows: most_rows,
-            targets: most_rows,
-            ..shape
-        };
-        let own = StepMemory::new(decoder, adapter, loss, &shape);
-        let own = own.with_passes(decoder, adapter, passes);
-        let largest = decoder.pass_memory(&largest, Some(adapter.config()));
-        let bytes = StepMemory {
-            pass: own.pass.beside(&largest),
-            ..own
-        }
-        .for_activations(Some(limit));
-        Keep::Activations { bytes }
     }
 
     fn forward(

@@ -14,7 +14,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -27,7 +27,7 @@ use crate::{
     tree::{fold, fold_from, share},
 };
 pub use crate::{
-    pass::{Outcome, Pass, PassGroup},
+    pass::{Pass, PassGroup, PassOutcome},
     tree::Node,
 };
 
@@ -45,9 +45,8 @@ pub struct RankId(pub u64);
 /// What happens to a rank during a step.
 #[derive(Debug)]
 pub enum RankEvent {
-    /// It has sent an answer to its job.
     Answered(RankId, RankAnswer),
-    /// It is gone, and what it was at with it.
+    /// The rank is gone for this reason, and its unfinished work is lost.
     Lost(RankId, String),
 }
 
@@ -72,14 +71,17 @@ pub trait RankPool: fmt::Debug + Send {
 /// The ranks of a trainer.
 pub type SharedRanks = Arc<Mutex<dyn RankPool>>;
 
+type LockedRanks<'a> = MutexGuard<'a, dyn RankPool + 'static>;
+
 /// A gradient in the making: which rank has which nodes, and the sums that are there.
 struct Gathering<'a> {
+    computer: &'a PassComputer<'a>,
     passes: &'a [Pass],
-    /// With the file of the adapter, which they need.
-    ranks: Option<(&'a mut dyn RankPool, &'a Arc<[u8]>)>,
+    /// The other ranks, with the file of the adapter, which they need.
+    ranks: Option<(LockedRanks<'a>, Arc<[u8]>)>,
     progress: &'a Progress,
     gradients: BTreeMap<Node, Gradients>,
-    outcomes: Vec<Option<Outcome>>,
+    outcomes: Vec<Option<PassOutcome>>,
     /// Nodes that a rank has yet to answer, and sequences of these that count as done.
     assigned: BTreeMap<RankId, (BTreeSet<Node>, usize)>,
     /// A rank was too late: this rank computes the rest alone.
@@ -93,36 +95,26 @@ pub(crate) fn gradient(
     passes: &[Pass],
     ranks: Option<(&SharedRanks, Arc<[u8]>)>,
     progress: &Progress,
-) -> Result<(Option<Gradients>, Vec<Outcome>), TrainError> {
+) -> Result<(Option<Gradients>, Vec<PassOutcome>), TrainError> {
     let Some(root) = Node::root(passes.len()) else {
         return Ok((None, Vec::new()));
     };
     let ranks = ranks.filter(|_| passes.iter().all(Pass::is_of_completions));
-    let mut locked = ranks.as_ref().map(|(ranks, file)| {
-        let ranks = ranks.lock().unwrap_or_else(PoisonError::into_inner);
-        (ranks, file)
-    });
     let mut gathering = Gathering {
+        computer,
         passes,
-        ranks: locked.as_mut().map(|(ranks, file)| {
-            let ranks: &mut dyn RankPool = &mut **ranks;
-            (ranks, *file)
-        }),
+        ranks: ranks
+            .map(|(ranks, file)| (ranks.lock().unwrap_or_else(PoisonError::into_inner), file)),
         progress,
         gradients: BTreeMap::new(),
         outcomes: vec![None; passes.len()],
         assigned: BTreeMap::new(),
         alone: false,
     };
-    let gathered = gathering.gather(computer, root);
+    let gathered = gathering.gather(root);
     // Where the step ends early, no rank computes on for it.
     gathering.dismiss_all("the step was called off");
     gathered?;
-    let Gathering {
-        mut gradients,
-        outcomes,
-        ..
-    } = gathering;
     let missing = |pass: usize| {
         TrainError::Other(format!(
             "no gradient came back from the ranks: nobody computed pass {pass}"
@@ -130,11 +122,11 @@ pub(crate) fn gradient(
     };
     let sum = fold_from(
         root,
-        &mut |node| gradients.remove(&node),
+        &mut |node| gathering.gradients.remove(&node),
         &mut |pass| Err(missing(pass)),
         &mut join,
     )?;
-    let outcomes = outcomes.into_iter().enumerate();
+    let outcomes = gathering.outcomes.into_iter().enumerate();
     let outcomes = outcomes.map(|(pass, outcome)| outcome.ok_or_else(|| missing(pass)));
     Ok((Some(sum), outcomes.collect::<Result<_, _>>()?))
 }
@@ -159,7 +151,7 @@ fn join(mut a: Gradients, b: Gradients) -> Result<Gradients, TrainError> {
 
 impl Gathering<'_> {
     /// Rounds of sharing out and waiting, until the sum at the root can be made.
-    fn gather(&mut self, computer: &PassComputer<'_>, root: Node) -> Result<(), TrainError> {
+    fn gather(&mut self, root: Node) -> Result<(), TrainError> {
         let costs: Vec<usize> = self.passes.iter().map(Pass::rows).collect();
         let mut missing = vec![root];
         while !missing.is_empty() {
@@ -172,7 +164,7 @@ impl Gathering<'_> {
             let mut assigned: Vec<Node> = own.clone();
             for (rank, nodes) in idle.into_iter().zip(shares) {
                 assigned.extend(&nodes);
-                self.assign(rank, nodes, computer);
+                self.assign(rank, nodes);
             }
             let started = Instant::now();
             for node in own {
@@ -180,7 +172,7 @@ impl Gathering<'_> {
                     if self.progress.is_cancelled() {
                         return Err(TrainError::Cancelled);
                     }
-                    let (gradients, outcome) = computer.run(&self.passes[pass])?;
+                    let (gradients, outcome) = self.computer.run(&self.passes[pass])?;
                     self.progress.add(self.passes[pass].sequences().count());
                     self.outcomes[pass] = Some(outcome);
                     Ok(gradients)
@@ -188,7 +180,7 @@ impl Gathering<'_> {
                 let sum = fold(node, leaf, &mut join)?;
                 self.gradients.insert(node, sum);
             }
-            self.wait(computer, started.elapsed())?;
+            self.wait(started.elapsed())?;
             assigned.retain(|node| !self.gradients.contains_key(node));
             missing = assigned;
             if !missing.is_empty() {
@@ -199,13 +191,13 @@ impl Gathering<'_> {
         Ok(())
     }
 
-    fn assign(&mut self, rank: RankId, nodes: Vec<Node>, computer: &PassComputer<'_>) {
-        let (Some((ranks, adapter)), false) = (&mut self.ranks, nodes.is_empty()) else {
+    fn assign(&mut self, rank: RankId, nodes: Vec<Node>) {
+        let Some((ranks, adapter)) = self.ranks.as_mut().filter(|_| !nodes.is_empty()) else {
             return;
         };
         let numbers = nodes.iter().flat_map(|node| node.passes());
         let job = RankJob {
-            dropout_seed: computer.dropout.map(|dropout| dropout.seed),
+            dropout_seed: self.computer.dropout.map(|dropout| dropout.seed),
             passes: numbers.map(|n| (n, self.passes[n].clone())).collect(),
             nodes,
             all_passes: self.passes.len(),
@@ -216,7 +208,7 @@ impl Gathering<'_> {
     }
 
     /// Waits until every assigned node is answered or lost. `own`: how long this rank's share took.
-    fn wait(&mut self, computer: &PassComputer<'_>, own: Duration) -> Result<(), TrainError> {
+    fn wait(&mut self, own: Duration) -> Result<(), TrainError> {
         let began = Instant::now();
         while !self.assigned.is_empty() {
             if self.progress.is_cancelled() {
@@ -236,7 +228,7 @@ impl Gathering<'_> {
             }
             match ranks.next_event(left.min(CANCEL_CHECK)) {
                 None => {}
-                Some(RankEvent::Answered(rank, answer)) => self.take(computer, rank, answer)?,
+                Some(RankEvent::Answered(rank, answer)) => self.take(rank, answer)?,
                 Some(RankEvent::Lost(rank, why)) => {
                     let had_work = self.forget(rank);
                     if had_work {
@@ -257,12 +249,7 @@ impl Gathering<'_> {
     }
 
     /// Takes an answer of a rank. A rank that answers something else than its job is dismissed.
-    fn take(
-        &mut self,
-        computer: &PassComputer<'_>,
-        rank: RankId,
-        answer: RankAnswer,
-    ) -> Result<(), TrainError> {
+    fn take(&mut self, rank: RankId, answer: RankAnswer) -> Result<(), TrainError> {
         let Some((nodes, counted)) = self.assigned.get_mut(&rank) else {
             return Ok(());
         };
@@ -278,8 +265,8 @@ impl Gathering<'_> {
         };
         let passes = sum.node.passes();
         let found = if nodes.remove(&sum.node) {
-            let parameters = computer.adapter.gradient_count() as usize;
-            let needs_base = computer.loss.kl.in_loss();
+            let parameters = self.computer.adapter.gradient_count() as usize;
+            let needs_base = self.computer.loss.kl.in_loss();
             sum.values(&self.passes[passes.clone()], parameters, needs_base)
         } else {
             Err("a gradient that nobody asked for".to_owned())
@@ -295,7 +282,10 @@ impl Gathering<'_> {
         if nodes.is_empty() {
             self.assigned.remove(&rank);
         }
-        let gradients = computer.decoder.gradients_of(computer.adapter, &values)?;
+        let gradients = self
+            .computer
+            .decoder
+            .gradients_of(self.computer.adapter, &values)?;
         self.gradients.insert(sum.node, gradients);
         let places = &mut self.outcomes[passes];
         for (place, outcome) in places.iter_mut().zip(sum.outcomes) {

@@ -51,16 +51,13 @@ pub struct TrainingSequence {
 pub struct FormedAnswer {
     /// Its place among the tokens of the sequence.
     pub tokens: Range<usize>,
-    /// The form.
     pub form: Form,
 }
 
 /// A number for each token of a sequence: the same for all, or one each.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub enum PerToken {
-    /// The same for all.
     Same(f64),
-    /// One each.
     Each(Arc<[f32]>),
 }
 
@@ -125,16 +122,11 @@ impl TrainingSequence {
         if !fits || targets == 0 {
             return Err(format!("{targets} targets for {tokens} tokens"));
         }
-        let ends = self.forms.iter().map(|answer| answer.tokens.end);
         if !self.forms.is_empty() && self.targets.is_some() {
             return Err("targets of its own and an answer of a form".into());
         }
-        if ends.max() > Some(tokens)
-            || self
-                .forms
-                .iter()
-                .any(|one| one.tokens.start > one.tokens.end)
-        {
+        let is_outside = |range: &Range<usize>| range.start > range.end || range.end > tokens;
+        if self.forms.iter().any(|answer| is_outside(&answer.tokens)) {
             return Err(format!("an answer of a form outside of {tokens} tokens"));
         }
         let each = |values: &PerToken| match values {
@@ -146,18 +138,9 @@ impl TrainingSequence {
             ("advantages", each(&self.advantage)),
             ("weights", each(&self.weight)),
             ("log-probs", logprobs),
-            (
-                "ratio_mask values",
-                self.ratio_mask.as_ref().map(|all| all.len()),
-            ),
-            (
-                "start_logprobs",
-                self.start_logprobs.as_ref().map(|all| all.len()),
-            ),
-            (
-                "base_logprobs",
-                self.base_logprobs.as_ref().map(|all| all.len()),
-            ),
+            ("ratio_mask values", length(&self.ratio_mask)),
+            ("start_logprobs", length(&self.start_logprobs)),
+            ("base_logprobs", length(&self.base_logprobs)),
         ] {
             if let Some(found) = found.filter(|found| *found != targets) {
                 return Err(format!("{found} {what} for {targets} tokens to predict"));
@@ -172,6 +155,11 @@ impl TrainingSequence {
             Some(is_target) => is_target.iter().filter(|learnt| **learnt).count(),
             None => self.targets.as_ref().unwrap_or(&self.tokens).len(),
         }
+    }
+
+    /// Whether the token at this place is learnt, and not only read.
+    pub fn is_learnt(&self, at: usize) -> bool {
+        self.is_target.as_ref().is_none_or(|learnt| learnt[at])
     }
 
     /// For each of the tokens those among which it was chosen.
@@ -218,24 +206,17 @@ impl TrainingSequence {
 
     /// Each target with the position in the text that predicts it.
     pub(crate) fn placed_targets(&self) -> impl Iterator<Item = Target> {
-        let columns = self
-            .targets
-            .as_ref()
-            .map_or(1, |all| all.len() / self.tokens.len().max(1));
+        let targets = self.targets.as_ref().unwrap_or(&self.tokens);
+        let columns = (targets.len() / self.tokens.len().max(1)).max(1);
         // The row of a token predicts its targets; without any, the row before predicts the token.
         let first = match self.targets {
             Some(_) => self.prompt.len(),
             None => self.prompt.len().saturating_sub(1),
         };
-        let targets = self.targets.as_ref().unwrap_or(&self.tokens);
-        let is_learnt = |at: usize| self.is_target.as_ref().is_none_or(|all| all[at]);
-        let learnt = targets
-            .iter()
-            .enumerate()
-            .filter(move |(at, _)| is_learnt(*at));
-        learnt.map(move |(at, token)| Target {
-            row: (first + at / columns.max(1)) as u32,
-            token: *token,
+        let learnt = (0..targets.len()).filter(|at| self.is_learnt(*at));
+        learnt.map(move |at| Target {
+            row: (first + at / columns) as u32,
+            token: targets[at],
         })
     }
 
@@ -243,6 +224,10 @@ impl TrainingSequence {
     pub fn is_left_out(&self) -> bool {
         self.weight.same() == Some(0.0)
     }
+}
+
+fn length<T>(values: &Option<Arc<[T]>>) -> Option<usize> {
+    values.as_ref().map(|values| values.len())
 }
 
 /// What sequences from elsewhere are checked against, once, where they arrive.

@@ -2,37 +2,28 @@
 
 use std::sync::{Arc, OnceLock};
 
-use candle_core::Tensor;
 use tina_form::{FormCompiler, FormError};
 use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, ModelError};
 
 use crate::{
     AdamW, Loss, Progress, TrainingSequence,
-    adamw::{Moments, clip_scale, global_norm},
+    adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
     memory::{LearningBuffers, step_limit},
     micro_batch::{MicroBatch, cut, groups},
-    pass::{Outcome, Pass, PassComputer, log_probs},
+    pass::{Pass, PassComputer, PassOutcome, log_probs},
     ranks::{self, SharedRanks},
 };
 
-/// Why something can't be trained.
 #[derive(Debug, thiserror::Error)]
 pub enum TrainError {
-    /// The model can't compute it.
     #[error(transparent)]
     Model(#[from] ModelError),
-    /// A tensor operation failed.
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
     /// A sequence whose parts don't fit together.
     #[error("sequences[{index}]: {problem}")]
-    Sequence {
-        /// Its place among those that were given.
-        index: usize,
-        /// What doesn't fit.
-        problem: String,
-    },
+    Sequence { index: usize, problem: String },
     /// The loss has no finite derivative. Nothing was added to the gradient; here is what was found.
     #[error(
         "the loss of {} tokens has no finite derivative; look at their logprobs, advantages and weights",
@@ -41,20 +32,14 @@ pub enum TrainError {
     InfiniteLoss(Box<Output>),
     /// The gradient is infinite, or not a number. It is dropped, and the adapter stays as it is.
     #[error("the gradient's norm is {norm}: it is dropped, and the weights stay as they are")]
-    InfiniteGradient {
-        /// Its norm.
-        norm: f64,
-    },
-    /// A GPU has too little memory for a single sequence.
+    InfiniteGradient { norm: f64 },
+    /// A GPU has too little memory for a single sequence. `needed` is the least that it takes; both sizes are in GB.
     #[error(
         "the GPU has {free:.2} GB free, and learning from a sequence of {tokens} tokens takes {needed:.2} GB"
     )]
     NoRoom {
-        /// The sequence's length.
         tokens: usize,
-        /// The least memory that it takes, in GB.
         needed: f64,
-        /// The GPU's free memory, in GB.
         free: f64,
     },
     /// What was saved doesn't fit the model.
@@ -69,7 +54,6 @@ pub enum TrainError {
     /// Called off through [`Progress::cancel`].
     #[error("the step was called off")]
     Cancelled,
-    /// Any other fault, as a text.
     #[error("{0}")]
     Other(String),
 }
@@ -128,12 +112,21 @@ pub struct Snapshot {
     file: OnceLock<Arc<[u8]>>,
 }
 
+impl Snapshot {
+    fn new(adapter: Adapter, moments: Moments) -> Self {
+        Self {
+            adapter,
+            moments,
+            file: OnceLock::new(),
+        }
+    }
+}
+
 /// A trainer's adapter and moments as they are written to files.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SavedTrainer {
     /// The adapter, in PEFT's format: `adapter_model.safetensors`.
     pub adapter: Arc<[u8]>,
-    /// The adapter's shape.
     pub lora: LoraConfig,
     /// Updates of the optimiser, and its moments as safetensors. `None`: it begins anew.
     pub optimiser: Option<(u64, Vec<u8>)>,
@@ -196,16 +189,10 @@ impl Trainer {
         moments: Moments,
         options: TrainerOptions,
     ) -> Self {
-        let file = OnceLock::new();
-        let weights = Snapshot {
-            adapter,
-            moments,
-            file,
-        };
         Self {
             options,
             decoder,
-            weights,
+            weights: Snapshot::new(adapter, moments),
             gradients: None,
         }
     }
@@ -277,17 +264,8 @@ impl Trainer {
     ) -> Result<Output, TrainError> {
         let _buffers = LearningBuffers(decoder);
         let (cuts, passes) = self.divide(sequences)?;
-        let outcomes = self.each_pass(&passes, |pass| {
-            let started = std::time::Instant::now();
-            let forms = self.options.forms.as_deref();
-            let (logprobs, rows) = log_probs(decoder, adapter, pass, forms)?;
-            Ok(Outcome {
-                logprobs,
-                rows,
-                seconds_forward: started.elapsed().as_secs_f64(),
-                ..Outcome::default()
-            })
-        })?;
+        let forms = self.options.forms.as_deref();
+        let outcomes = self.each_pass(&passes, |pass| log_probs(decoder, adapter, pass, forms))?;
         Ok(Output::new(sequences, &cuts, outcomes))
     }
 
@@ -297,30 +275,21 @@ impl Trainer {
         let Some(gradients) = self.gradients.take() else {
             return Ok(0.0);
         };
-        let Snapshot {
-            adapter, moments, ..
-        } = &self.weights;
+        let adapter = &self.weights.adapter;
         let parameters = adapter.parameters();
         let gradients = match gradients.into_tensors(adapter)? {
             Some(gradients) => gradients,
             // All sequences were left out.
-            None => parameters
-                .iter()
-                .map(Tensor::zeros_like)
-                .collect::<Result<_, _>>()?,
+            None => zeros_like(&parameters)?,
         };
         let norm = global_norm(&gradients)?;
         if !norm.is_finite() {
             return Err(TrainError::InfiniteGradient { norm });
         }
         let scale = clip_scale(norm, adamw.max_grad_norm);
-        let mut moments = moments.clone();
+        let mut moments = self.weights.moments.clone();
         let updated = moments.update(adamw, &parameters, &gradients, scale)?;
-        self.weights = Snapshot {
-            adapter: adapter.with_parameters(updated)?,
-            moments,
-            file: OnceLock::new(),
-        };
+        self.weights = Snapshot::new(adapter.with_parameters(updated)?, moments);
         Ok(norm)
     }
 
@@ -360,7 +329,6 @@ impl Trainer {
         self.weights.moments.updates
     }
 
-    /// The model.
     pub fn decoder(&self) -> &Arc<Decoder> {
         &self.decoder
     }
@@ -373,10 +341,8 @@ impl Trainer {
             let check = sequence.check();
             check.map_err(|problem| TrainError::Sequence { index, problem })?;
         }
-        let cuts = cut(
-            &groups(sequences, self.decoder.supports_branches()),
-            self.options.pass_tokens,
-        );
+        let groups = groups(sequences, self.decoder.supports_branches());
+        let cuts = cut(&groups, self.options.pass_tokens);
         let passes = cuts.iter().map(|cut| Pass::new(sequences, cut)).collect();
         Ok((cuts, passes))
     }
@@ -398,8 +364,8 @@ impl Trainer {
     fn each_pass(
         &self,
         passes: &[Pass],
-        compute: impl Fn(&Pass) -> Result<Outcome, TrainError>,
-    ) -> Result<Vec<Outcome>, TrainError> {
+        compute: impl Fn(&Pass) -> Result<PassOutcome, TrainError>,
+    ) -> Result<Vec<PassOutcome>, TrainError> {
         let progress = &self.options.progress;
         let compute = |pass: &Pass| {
             if progress.is_cancelled() {
@@ -415,7 +381,11 @@ impl Trainer {
 
 impl Output {
     /// Of passes that were cut from `sequences`, in their order.
-    fn new(sequences: &[TrainingSequence], cuts: &[MicroBatch], outcomes: Vec<Outcome>) -> Self {
+    fn new(
+        sequences: &[TrainingSequence],
+        cuts: &[MicroBatch],
+        outcomes: Vec<PassOutcome>,
+    ) -> Self {
         let nothing: Arc<[f32]> = Arc::default();
         let mut output = Self {
             logprobs: vec![nothing.clone(); sequences.len()],

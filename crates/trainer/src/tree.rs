@@ -9,9 +9,7 @@
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub struct Node {
-    /// The first pass.
     pub start: usize,
-    /// The one behind the last.
     pub end: usize,
 }
 
@@ -33,16 +31,8 @@ impl Node {
     pub fn halves(self) -> Option<(Self, Self)> {
         let count = self.end - self.start;
         let middle = self.start + count.div_ceil(2);
-        (count > 1).then_some((
-            Self {
-                end: middle,
-                ..self
-            },
-            Self {
-                start: middle,
-                ..self
-            },
-        ))
+        let node = |start, end| Self { start, end };
+        (count > 1).then_some((node(self.start, middle), node(middle, self.end)))
     }
 
     /// Whether it is this node or one below it.
@@ -128,15 +118,13 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
     }
     let total = before[passes.len()];
     let ranks = ranks.min(passes.len()).max(1);
-    // Of a cut before the pass at this place.
+    // The depth in the tree of a cut before the pass at this place, which is never the first or behind the last.
     let depth = |place: usize| {
-        let around = nodes.iter().find(|node| {
-            place > 0 && place < passes.len() && {
-                let (last, next) = (passes[place - 1], passes[place]);
-                node.passes().contains(&last) && node.passes().contains(&next)
-            }
-        });
-        around.map_or(0, |node| 1 + node.depth_of_cut(passes[place]))
+        let (last, next) = (passes[place - 1], passes[place]);
+        let is_around =
+            |node: &&Node| node.passes().contains(&last) && node.passes().contains(&next);
+        let around = nodes.iter().find(is_around);
+        around.map_or(0, |node| 1 + node.depth_of_cut(next))
     };
     let mut cuts = vec![0];
     for rank in 1..ranks {

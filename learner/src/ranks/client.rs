@@ -43,7 +43,6 @@ use crate::{
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rank0 {
-    /// At this address.
     At(String),
     /// At the address in this file, which is read whenever the rank dials.
     In(PathBuf),
@@ -250,21 +249,14 @@ fn work(
     let adapter = held.as_ref();
     let adapter = adapter.ok_or_else(|| End::lost("the adapter of a job was never sent"))?;
     let forms = model.forms.as_deref();
-    let computed = job.compute(
-        decoder,
-        adapter,
-        &train.loss,
-        train.memory,
-        forms,
-        |answer| {
-            for frame in frames(&encode(&answer)) {
-                let sent = outgoing.blocking_send(Message::Frame(frame));
-                sent.map_err(|_| TrainError::Cancelled)?;
-            }
-            Ok(())
-        },
-    );
-    match computed {
+    let answer = |answer| {
+        for frame in frames(&encode(&answer)) {
+            let sent = outgoing.blocking_send(Message::Frame(frame));
+            sent.map_err(|_| TrainError::Cancelled)?;
+        }
+        Ok(())
+    };
+    match job.compute(decoder, adapter, &train.loss, train.memory, forms, answer) {
         Ok(()) => {}
         Err(TrainError::Cancelled) => return Err(End::lost("rank 0 takes no answer")),
         Err(error) => return Err(LearnerError::from(error).into()),

@@ -25,9 +25,9 @@ const CLOSE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The port that ranks dial; it closes when this is dropped.
 pub(crate) struct RankListener {
-    ranks: RankServer,
-    /// As ranks on this machine dial it.
-    address: String,
+    pub(super) ranks: RankServer,
+    /// The address that ranks on this machine dial.
+    pub(super) address: String,
     /// Where the address is written down.
     file: Option<PathBuf>,
     task: JoinHandle<Result<(), tonic::transport::Error>>,
@@ -98,18 +98,6 @@ impl RankListener {
                 warn!(%error, file = %file.display(), "the address can't be written down")
             }
         }
-    }
-
-    /// Where it listens.
-    #[cfg(test)]
-    pub(crate) fn address(&self) -> &str {
-        &self.address
-    }
-
-    /// Ranks that are there.
-    #[cfg(test)]
-    pub(crate) fn count(&self) -> usize {
-        self.ranks.count()
     }
 
     /// Ends all ranks, and waits a moment for them.

@@ -34,15 +34,6 @@ pub(crate) struct Identity {
     pub(crate) numerics: String,
 }
 
-impl From<RankReady> for Identity {
-    fn from(ready: RankReady) -> Self {
-        Self {
-            model_digest: ready.model_digest,
-            numerics: ready.device.unwrap_or_default().numerics,
-        }
-    }
-}
-
 impl Identity {
     /// Why rank 0, which is `self`, can't work with a rank that computes with `theirs`.
     fn refusal_of(&self, theirs: &Self) -> Option<String> {
@@ -193,7 +184,7 @@ impl RankServer {
                 Err(status) => break tina_net::client::reason(&status),
             };
             let taken = match message {
-                Some(Message::Ready(ready)) => self.ready(rank, ready.into()),
+                Some(Message::Ready(ready)) => self.ready(rank, ready),
                 Some(Message::Failed(failed)) => Err(failed.error),
                 Some(Message::Frame(frame)) => frames.push(&frame).and_then(|whole| match whole {
                     Some(answer) => self.take(rank, decode(&answer)?),
@@ -208,7 +199,11 @@ impl RankServer {
         self.lose(rank, &why);
     }
 
-    fn ready(&self, rank: RankId, identity: Identity) -> Result<(), String> {
+    fn ready(&self, rank: RankId, ready: RankReady) -> Result<(), String> {
+        let identity = Identity {
+            model_digest: ready.model_digest,
+            numerics: ready.device.unwrap_or_default().numerics,
+        };
         let mut members = self.members();
         let member = members.by_id.get_mut(&rank).ok_or("it was sent away")?;
         let (name, numerics) = (&member.name, &identity.numerics);

@@ -363,7 +363,7 @@ async fn a_rank_that_dies_in_the_middle_of_a_step_changes_no_byte_and_is_welcome
     });
     assert_eq!(train_with(&stage, ranks, &watch).await, alone);
     let back = async {
-        while stage.listener.as_ref().unwrap().count() < 2 {
+        while stage.listener.as_ref().unwrap().ranks.count() < 2 {
             sleep(Duration::from_millis(5)).await;
         }
     };
@@ -442,7 +442,10 @@ async fn a_step_that_is_called_off_while_it_waits_ends_and_changes_nothing() {
         outcome,
         Err(LearnerError::Train(TrainError::Cancelled))
     ));
-    assert_eq!((version, stage.listener.as_ref().unwrap().count()), (0, 0));
+    assert_eq!(
+        (version, stage.listener.as_ref().unwrap().ranks.count()),
+        (0, 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -465,7 +468,7 @@ async fn a_rank_of_another_model_arithmetic_or_without_the_token_is_refused() {
         let refused = async {
             loop {
                 assert!(ranks.idle().is_empty());
-                if stage.listener.as_ref().unwrap().count() == 0 {
+                if stage.listener.as_ref().unwrap().ranks.count() == 0 {
                     return rank.receive().await.unwrap_err();
                 }
                 sleep(Duration::from_millis(5)).await;
@@ -497,14 +500,14 @@ async fn a_rank_finds_the_next_rank_0_and_one_too_many_waits_for_room() {
     let rank = stage.start("first");
     ready(&mut ranks, 1).await;
     // Another learner of the run, at another port.
-    let before = stage.listener.as_ref().unwrap().address().to_owned();
+    let before = stage.listener.as_ref().unwrap().address.clone();
     let mut ranks = stage.open(rank_timeout()).await;
-    assert_ne!(stage.listener.as_ref().unwrap().address(), before);
+    assert_ne!(stage.listener.as_ref().unwrap().address, before);
     ready(&mut ranks, 1).await;
 
     let second = stage.start("second");
     sleep(Duration::from_millis(300)).await;
-    assert_eq!(stage.listener.as_ref().unwrap().count(), 1);
+    assert_eq!(stage.listener.as_ref().unwrap().ranks.count(), 1);
     assert!(!second.is_finished(), "it asks again");
     let first = ranks.idle();
     rank.abort();

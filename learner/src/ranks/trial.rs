@@ -4,7 +4,7 @@ use serde_bytes::Bytes;
 use tina_trainer::{
     SequenceLimits, TrainingSequence,
     loss::LossStats,
-    ranks::{Node, NodeSum, Outcome, Pass, PassGroup, RankAnswer, RankJob},
+    ranks::{Node, NodeSum, Pass, PassGroup, PassOutcome, RankAnswer, RankJob},
 };
 
 use super::messages::{SentJob, decode, encode};
@@ -43,13 +43,13 @@ pub fn try_job(bytes: &[u8], limits: &SequenceLimits) -> bool {
 
 /// An answer to [`job`] as it is sent to rank 0. The gradient has 4 values.
 pub fn answer() -> Vec<u8> {
-    let outcome = Outcome {
+    let outcome = PassOutcome {
         stats: LossStats {
             tokens: 2,
             ..LossStats::default()
         },
         logprobs: vec![-0.5, -1.0],
-        ..Outcome::default()
+        ..PassOutcome::default()
     };
     let sum = NodeSum {
         node: Node { start: 1, end: 2 },

@@ -1,7 +1,5 @@
 //! How token losses become the batch's loss.
 
-use std::fmt;
-
 /// What the token losses are divided by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aggregation {
@@ -17,18 +15,6 @@ pub enum Aggregation {
     /// completions times the token limit. The divisor is a constant, so the gradient neither favours
     /// short correct completions nor spares long wrong ones.
     Constant,
-}
-
-impl fmt::Display for Aggregation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::SequenceMean => "mean over tokens, then over completions",
-            Self::SequenceSum => "sum over tokens, mean over completions",
-            Self::GroupTokenMean => "mean over a group's tokens, then over groups",
-            Self::TokenMean => "mean over all tokens",
-            Self::Constant => "sum over tokens, divided by completions x the token limit",
-        })
-    }
 }
 
 /// What the loss is divided by: counted over the whole batch before any forward pass, so that
@@ -107,7 +93,7 @@ mod tests {
         ] {
             let found = [(0, 1), (0, 3), (1, 4)]
                 .map(|(group, tokens)| normaliser.token_weight(aggregation, group, tokens));
-            assert_eq!(found, expected, "{aggregation}");
+            assert_eq!(found, expected, "{aggregation:?}");
         }
         // Groups count alike however long their completions are.
         normaliser.count(1, 12);

@@ -27,13 +27,8 @@ pub(super) fn token(advantage: f64, diff: f64, new: f64, clip: Clip) -> (Term, b
     let ratio = diff.exp();
     let weight = clip.apply(ratio);
     let slope = -weight * advantage;
-    (
-        Term {
-            value: slope * new,
-            slope,
-        },
-        weight != ratio,
-    )
+    let value = slope * new;
+    (Term { value, slope }, weight != ratio)
 }
 
 #[cfg(test)]

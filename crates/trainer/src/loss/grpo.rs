@@ -29,13 +29,8 @@ pub(super) fn token(advantage: f64, diff: f64, clip: Clip) -> (Term, bool) {
         (Term { value, slope: 0.0 }, true)
     } else {
         let value = -ratio * advantage;
-        (
-            Term {
-                value,
-                slope: value,
-            },
-            false,
-        )
+        let slope = value;
+        (Term { value, slope }, false)
     }
 }
 

@@ -16,7 +16,6 @@
 
 use tina_config::{AlgorithmSection, ImportanceMode};
 
-/// A correction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Importance {
     /// The weight is the product of a completion's ratios, for all of its tokens: unbiased, and of high

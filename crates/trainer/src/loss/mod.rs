@@ -84,17 +84,12 @@ impl Clip {
 /// What a config's `algorithm.loss` stands for, unless its other keys say otherwise.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Recipe {
-    /// What a token costs.
     pub objective: Objective,
-    /// How tokens are weighted.
     pub aggregation: Aggregation,
-    /// How rewards become advantages.
     pub advantage: Advantage,
-    /// Where ratios are clipped.
     pub clip: Clip,
 }
 
-/// The recipe of this name.
 pub fn recipe(name: LossName) -> Recipe {
     match name {
         LossName::Grpo => grpo::RECIPE,
@@ -113,7 +108,6 @@ pub fn recipe(name: LossName) -> Recipe {
 pub struct Kl {
     /// Its weight; 0: the base model is never computed.
     pub beta: f64,
-    /// How it is estimated.
     pub estimator: KlEstimator,
     /// It is taken off the reward, before advantages, instead of being a term of the loss.
     pub in_reward: bool,
@@ -129,11 +123,8 @@ impl Kl {
 /// A loss with its constants.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Loss {
-    /// What a token costs.
     pub objective: Objective,
-    /// Where ratios are clipped.
     pub clip: Clip,
-    /// The divergence from the base model.
     pub kl: Kl,
     /// What corrects for tokens that another policy sampled. `None`: ratios are against the sampling policy,
     /// and only the clip corrects.
@@ -153,7 +144,6 @@ pub struct LossStats {
     pub ratio: f64,
     /// Sum of their squares.
     pub ratio_squared: f64,
-    /// The largest ratio.
     pub ratio_max: f64,
     /// Tokens whose gradient or weight the clip cut.
     pub clipped: u64,

@@ -11,7 +11,7 @@ use super::join;
 use crate::{
     Loss, SequenceLimits, TrainError,
     memory::{LearningBuffers, step_limit},
-    pass::{Outcome, Pass, PassComputer},
+    pass::{Pass, PassComputer, PassOutcome},
     sequence::are_log_probs,
     tree::{Node, fold},
 };
@@ -29,7 +29,6 @@ pub struct RankJob {
     pub all_passes: usize,
 }
 
-/// An answer to a job.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum RankAnswer {
     /// The rank is through with the pass of this number.
@@ -41,10 +40,9 @@ pub enum RankAnswer {
 /// The sum of a node's gradients.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeSum {
-    /// The node.
     pub node: Node,
     /// The outcome of each pass of the node.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<PassOutcome>,
     /// The gradient's values in f32, little-endian.
     #[serde(with = "serde_bytes")]
     pub gradient: Vec<u8>,
@@ -94,7 +92,7 @@ impl RankJob {
             let mut outcomes = Vec::new();
             let leaf = &mut |pass: usize| {
                 let (gradients, outcome) = computer.run(&self.passes[&pass])?;
-                outcomes.push(Outcome {
+                outcomes.push(PassOutcome {
                     // The trainer reports how long it took itself.
                     seconds_forward: 0.0,
                     seconds_backward: 0.0,
@@ -164,7 +162,7 @@ impl NodeSum {
     }
 }
 
-impl Outcome {
+impl PassOutcome {
     /// Whether another rank can have found this in `pass`. `needs_base`: whether the loss needs the base model.
     fn is_of(&self, pass: &Pass, needs_base: bool) -> bool {
         let targets = pass.target_count();

@@ -83,15 +83,15 @@ fn a_pass_that_can_t_be_is_refused() {
     assert!(strange.check(&LIMITS).unwrap_err().contains("temperature"));
 }
 
-fn outcome() -> Outcome {
-    Outcome {
+fn outcome() -> PassOutcome {
+    PassOutcome {
         stats: LossStats {
             tokens: 3,
             ..LossStats::default()
         },
         logprobs: vec![-0.5, f32::NEG_INFINITY, -1.0],
         base_logprobs: Some(vec![-4.0; 3]),
-        ..Outcome::default()
+        ..PassOutcome::default()
     }
 }
 
