@@ -2,10 +2,10 @@
 //! this checks only what the trainer relies on, and that the learner made the versions that sampled.
 
 use tina_form::Form;
-use tina_model::Distribution;
 use tina_proto::v1::{
     BeginStep, Completion, Conversation, EndStep, FinishReason, PolicyVersion, TrainingGroup, Turn,
 };
+use tina_sampler::distribution_of;
 use tina_trainer::{FormedAnswer, SequenceLimits, TrainingSequence};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -163,12 +163,7 @@ impl Assembly {
     fn check(&self, group: TrainingGroup, place: &mut String) -> Result<Group, String> {
         let id = group.group_id;
         let params = group.params.ok_or("its sampling parameters are missing")?;
-        let distribution = Distribution {
-            temperature: params.temperature,
-            top_p: params.top_p,
-            top_k: params.top_k,
-            min_p: params.min_p,
-        };
+        let distribution = distribution_of(&params);
         distribution.check().map_err(|error| error.to_string())?;
         let mut prompt = TrainingSequence {
             distribution,
@@ -213,11 +208,10 @@ impl Assembly {
             }],
         };
         let mut sampled = (&completion.tokens[..], &completion.logprobs[..]);
-        let sequences: Result<_, String> = conversations
-            .into_iter()
-            .map(|conversation| self.sequence(conversation, prompt, &mut sampled))
-            .collect();
-        let sequences = sequences?;
+        let mut sequences = Vec::with_capacity(conversations.len());
+        for conversation in conversations {
+            sequences.push(self.sequence(conversation, prompt, &mut sampled)?);
+        }
         if !sampled.0.is_empty() {
             let count = sampled.0.len();
             return Err(format!("{count} tokens are of no conversation"));

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use tina_config::{AdapterSwap, MAX_STOP_BYTES, MAX_STOPS, Reload, RunConfig};
-use tina_model::{Distribution, LoraConfig, ModelConfig};
+use tina_model::{LoraConfig, ModelConfig};
 use tina_proto::v1::{RunSpec, Sample, SampleFailed, SamplingParams};
-use tina_sampler::{Request, SwapMode};
+use tina_sampler::{Request, distribution_of};
 
 /// The most samples that one message may ask for.
 const MAX_INDICES: usize = 4096;
@@ -43,7 +43,7 @@ pub struct RunPlan {
     /// The limit for prompt and completion together.
     pub max_sequence_tokens: usize,
     /// How a new adapter replaces the one before.
-    pub swap: SwapMode,
+    pub swap: AdapterSwap,
 }
 
 /// Checks the coordinator's specification against the model. The error names the part that is
@@ -71,11 +71,7 @@ pub fn run_plan(run: &Run, model: &ModelConfig) -> Result<RunPlan, String> {
         probe: probe.clone(),
         vocab_size: model.vocab_size,
         max_sequence_tokens: longest,
-        swap: match config.adapter_swap() {
-            AdapterSwap::Drain => SwapMode::Drain,
-            AdapterSwap::Keep => SwapMode::Keep,
-            AdapterSwap::Recompute => SwapMode::Recompute,
-        },
+        swap: config.adapter_swap(),
     })
 }
 
@@ -129,33 +125,21 @@ fn request(sample: Sample, plan: &RunPlan) -> Result<Request, String> {
 }
 
 fn check_params(params: &SamplingParams, plan: &RunPlan) -> Result<(), String> {
-    let SamplingParams {
-        max_tokens,
-        stop_token_ids,
-        stop,
-        ..
-    } = params;
-    let distribution = Distribution {
-        temperature: params.temperature,
-        top_p: params.top_p,
-        top_k: params.top_k,
-        min_p: params.min_p,
-    };
+    let distribution = distribution_of(params);
     distribution.check().map_err(|error| error.to_string())?;
-    if *max_tokens == 0 || *max_tokens as usize > plan.max_sequence_tokens {
+    let (max_tokens, longest) = (params.max_tokens as usize, plan.max_sequence_tokens);
+    if !(1..=longest).contains(&max_tokens) {
         return Err(format!(
-            "max_tokens {max_tokens}: 1 to {} is possible in this run",
-            plan.max_sequence_tokens
+            "max_tokens {max_tokens}: 1 to {longest} is possible in this run"
         ));
     }
-    if stop_token_ids.len() > MAX_STOPS || stop.len() > MAX_STOPS {
+    let (stop_tokens, stops) = (&params.stop_token_ids, &params.stop);
+    if stop_tokens.len() > MAX_STOPS || stops.len() > MAX_STOPS {
         return Err(format!("more than {MAX_STOPS} stop tokens or stop strings"));
     }
-    in_vocabulary(stop_token_ids, plan.vocab_size).map_err(|error| format!("stop: {error}"))?;
-    if stop
-        .iter()
-        .any(|stop| stop.is_empty() || stop.len() > MAX_STOP_BYTES)
-    {
+    in_vocabulary(stop_tokens, plan.vocab_size).map_err(|error| format!("stop: {error}"))?;
+    let fits = |stop: &String| (1..=MAX_STOP_BYTES).contains(&stop.len());
+    if !stops.iter().all(fits) {
         return Err(format!("a stop string has 1 to {MAX_STOP_BYTES} bytes"));
     }
     Ok(())
@@ -190,7 +174,7 @@ pub(crate) mod tests {
             probe: vec![1, 2, 3],
             vocab_size: 100,
             max_sequence_tokens: 50,
-            swap: SwapMode::Drain,
+            swap: AdapterSwap::Drain,
         }
     }
 

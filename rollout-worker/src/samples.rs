@@ -82,11 +82,10 @@ impl Samples {
         let (mut count, mut tokens) = lengths.fold((0, 0), |(n, sum), own| (n + 1, sum + own));
         let before = count;
         self.0.retain(|_, asked| {
-            let own = asked.completion.as_ref().map(|done| done.tokens.len());
             let is_surplus = count > MAX_COMPLETIONS || (tokens > MAX_TOKENS && count > 1);
-            if let (Some(own), true) = (own, is_surplus) {
+            if is_surplus && let Some(completion) = &asked.completion {
                 count -= 1;
-                tokens -= own;
+                tokens -= completion.tokens.len();
                 return false;
             }
             true

@@ -25,8 +25,8 @@ use tina_net::{
     session::{self, Commands, End, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
-    DeviceInfo, PolicyVersion, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerWelcome,
-    worker_command::Command, worker_message::Message,
+    DeviceInfo, PolicyVersion, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerReady,
+    WorkerWelcome, worker_command::Command, worker_message::Message,
 };
 use tina_sampler::{Engine, EngineOptions, EngineThread};
 use tina_trainer::gpu_plan::GpuPlan;
@@ -42,7 +42,7 @@ use crate::{
     adapter::{AdapterLoader, ReadyAdapter},
     check::{self, Run},
     state::{Action, LoadedModel, State},
-    stored::Stored,
+    stored::StoredAdapters,
 };
 
 #[derive(Clone, Debug)]
@@ -138,7 +138,7 @@ struct Worker {
     fetches: JoinSet<(PolicyVersion, Result<ReadyAdapter, String>)>,
     links: GpuLinks,
     /// Access to `run.store`, for a worker on another machine than the coordinator's.
-    stored: Option<Arc<Stored>>,
+    stored: Option<Arc<StoredAdapters>>,
     /// When the last heartbeat was made, and how many tokens had been sampled by then.
     last_heartbeat: (Instant, u64),
 }
@@ -158,7 +158,8 @@ impl Worker {
                 self.engine = None;
                 self.fetches = JoinSet::new();
                 let options = self.options.clone();
-                self.stored = Stored::of(&run.config.run, &options.coordinator.url).map(Arc::new);
+                self.stored =
+                    StoredAdapters::of(&run.config.run, &options.coordinator.url).map(Arc::new);
                 let links = self.links.clone();
                 self.model_task = Some(platform::run_blocking(move || {
                     load(run, &offer, &options, &links)
@@ -173,15 +174,15 @@ impl Worker {
                 let adapters = session.adapters().with_limit(limit.min(MAX_ADAPTER_BYTES));
                 let loader = self.engine()?.1.clone();
                 let (links, stored) = (self.links.clone(), self.stored.clone());
-                self.fetches.spawn(async move {
+                let wanted = version.clone();
+                let fetching = async move {
                     // The learner may be in this process, and its adapter ready. If it sends the adapter over a link,
                     // it waits for a receiver.
                     if gpu_link.is_none()
                         && let Some(adapter) = loader.decoder.shared_adapter(&version.digest)
                     {
-                        let ready = make_ready(&version, move |name| loader.prepare(name, adapter));
-                        let ready = ready.await;
-                        return (version, ready);
+                        return make_ready(version, move |name| loader.prepare(name, adapter))
+                            .await;
                     }
                     let started = Instant::now();
                     let fetched = match (&gpu_link, stored) {
@@ -189,16 +190,12 @@ impl Worker {
                         (None, Some(stored)) => stored.fetch(&version, limit, &adapters).await,
                         (None, None) => adapters.fetch(&version).await,
                     };
-                    let ready = match fetched {
-                        Ok(bytes) => {
-                            let seconds = started.elapsed().as_secs_f64();
-                            info!(version = %version.short(), bytes = bytes.len(), seconds, "adapter fetched");
-                            make_ready(&version, move |name| loader.load(name, &bytes)).await
-                        }
-                        Err(error) => Err(error.to_string()),
-                    };
-                    (version, ready)
-                });
+                    let bytes = fetched.map_err(|error| error.to_string())?;
+                    let seconds = started.elapsed().as_secs_f64();
+                    info!(version = %version.short(), bytes = bytes.len(), seconds, "adapter fetched");
+                    make_ready(version, move |name| loader.load(name, &bytes)).await
+                };
+                self.fetches.spawn(async { (wanted, fetching.await) });
             }
             Action::Engine(command) => {
                 if !self.engine()?.0.send(command) {
@@ -297,7 +294,7 @@ impl Role for Worker {
                     self.model_task = None;
                     let loaded = loaded.map_err(|e| engine_gone(&format!("loading the model: {e}")));
                     let (model, engine, loader) = loaded??;
-                    info!(digest = model.digest, slots = model.slots, "model loaded");
+                    info!(digest = model.ready.model_digest, slots = model.ready.slots, "model loaded");
                     self.engine = Some((engine, loader));
                     self.last_heartbeat = (Instant::now(), 0);
                     self.state.model_loaded(model)
@@ -335,14 +332,12 @@ impl Role for Worker {
 
 /// Prepares an adapter while the engine goes on sampling with the old one.
 async fn make_ready(
-    version: &PolicyVersion,
+    version: PolicyVersion,
     prepare: impl FnOnce(PolicyVersion) -> Result<ReadyAdapter, String> + Send + 'static,
 ) -> Result<ReadyAdapter, String> {
     let name = version.clone();
-    match platform::run_blocking(move || prepare(name)).await {
-        Ok(ready) => ready,
-        Err(error) => Err(format!("adapter {}: {error}", version.short())),
-    }
+    let joined = platform::run_blocking(move || prepare(name)).await;
+    joined.map_err(|error| format!("adapter {}: {error}", version.short()))?
 }
 
 fn engine_gone(why: &str) -> WorkerError {
@@ -386,21 +381,23 @@ fn load(run: Arc<Run>, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
     };
     let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl
         && options.device.starts_with("cuda");
-    let loaded = LoadedModel {
-        run,
-        digest: model.digest,
+    let ready = WorkerReady {
+        model_digest: model.digest,
         slots,
-        device: device_info(&options.device, decoder.numerics()),
+        device: Some(device_info(&options.device, decoder.numerics())),
         gpu_link: if wants_link {
             Handle::current().block_on(links.name())
         } else {
             Vec::new()
         },
-        plan: plan.clone(),
     };
     let engine = Engine::new(Arc::clone(&decoder), engine_options)?;
     let engine = EngineThread::start(engine).map_err(|error| engine_gone(&error.to_string()))?;
-    Ok((loaded, engine, AdapterLoader { decoder, plan }))
+    let loader = AdapterLoader {
+        decoder,
+        plan: plan.clone(),
+    };
+    Ok((LoadedModel { run, ready, plan }, engine, loader))
 }
 
 /// The most memory for keys and values where the user set none: half of what is free on a CPU, all of it on a GPU. If the run
@@ -417,9 +414,7 @@ fn kv_bytes(
     };
     let mut config = config.clone();
     let workers = &mut config.rollout.workers;
-    let url = &options.coordinator.url;
-    let host = url.split_once("://").map_or(&**url, |(_, host)| host);
-    if !host::is_loopback(host) {
+    if !host::is_loopback_url(&options.coordinator.url) {
         // The config's devices are those of another machine.
         config.learner.device.clear();
         workers.clear();

@@ -3,12 +3,12 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
+use tina_config::AdapterSwap;
 use tina_proto::v1::{
-    AdapterLoaded, DeviceInfo, LoadAdapter, PolicyVersion, Sample, SampleFailed, WorkerHeartbeat,
-    WorkerHello, WorkerReady, WorkerStop, WorkerWelcome, worker_command::Command,
-    worker_message::Message,
+    AdapterLoaded, LoadAdapter, PolicyVersion, Sample, SampleFailed, WorkerHeartbeat, WorkerHello,
+    WorkerReady, WorkerStop, WorkerWelcome, worker_command::Command, worker_message::Message,
 };
-use tina_sampler::{EngineCommand, Event, SwapMode};
+use tina_sampler::{EngineCommand, Event};
 use tracing::{info, warn};
 
 use crate::{
@@ -49,27 +49,24 @@ pub(crate) enum Action {
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedModel {
     pub(crate) run: Arc<Run>,
-    /// SHA-256 in hex over configuration and weights.
-    pub(crate) digest: String,
-    /// How many sequences are sampled at a time.
-    pub(crate) slots: u32,
-    /// The device and its numerics.
-    pub(crate) device: DeviceInfo,
-    /// The name of the link by which adapters may come. It is empty if there is none.
-    pub(crate) gpu_link: Vec<u8>,
-    /// The checked specification.
+    /// The message that announces the model to each coordinator.
+    pub(crate) ready: WorkerReady,
     pub(crate) plan: RunPlan,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum ModelState {
+    #[default]
     None,
-    Loading { run: Arc<Run>, offer: WorkerWelcome },
+    Loading {
+        run: Arc<Run>,
+        offer: WorkerWelcome,
+    },
     Ready(Box<LoadedModel>),
 }
 
 /// The state of a worker. It survives reconnects.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct State {
     hello: WorkerHello,
     /// The number of connections so far.
@@ -92,15 +89,7 @@ impl State {
     pub(crate) fn new(hello: WorkerHello) -> Self {
         Self {
             hello,
-            epoch: 0,
-            welcomed: false,
-            model: ModelState::None,
-            held: None,
-            loading: None,
-            acknowledgement: None,
-            pending: VecDeque::new(),
-            outgoing: VecDeque::new(),
-            samples: Samples::default(),
+            ..Self::default()
         }
     }
 
@@ -135,9 +124,8 @@ impl State {
             Command::Welcome(welcome) => self.welcome(welcome, &mut actions),
             Command::Stop(stop) => actions.push(Action::Stop(stop)),
             _ if !self.welcomed => {
-                actions.push(Action::Fail(
-                    "it sent a command before its Welcome".to_owned(),
-                ));
+                let problem = "it sent a command before its Welcome";
+                actions.push(Action::Fail(problem.to_owned()));
             }
             Command::Cancel(cancel) => {
                 let (id, indices) = (cancel.group_id, cancel.sample_indices);
@@ -166,10 +154,8 @@ impl State {
 
     fn welcome(&mut self, mut offer: WorkerWelcome, actions: &mut Vec<Action>) {
         let Some(spec) = offer.spec.take() else {
-            actions.push(Action::Fail(
-                "its Welcome has no run specification".to_owned(),
-            ));
-            return;
+            let problem = "its Welcome has no run specification";
+            return actions.push(Action::Fail(problem.to_owned()));
         };
         let run = match Run::parse(spec) {
             Ok(run) => Arc::new(run),
@@ -210,7 +196,7 @@ impl State {
                 offer: offer.clone(),
             }];
         }
-        self.hello.device = Some(model.device.clone());
+        self.hello.device = model.ready.device.clone();
         self.model = ModelState::Ready(Box::new(model));
         let mut actions = Vec::new();
         if self.welcomed {
@@ -225,12 +211,7 @@ impl State {
         let ModelState::Ready(model) = &self.model else {
             return;
         };
-        self.outgoing.push_back(Message::Ready(WorkerReady {
-            model_digest: model.digest.clone(),
-            slots: model.slots,
-            device: Some(model.device.clone()),
-            gpu_link: model.gpu_link.clone(),
-        }));
+        self.outgoing.push_back(Message::Ready(model.ready.clone()));
         let unacknowledged = self.samples.completions().cloned().map(Message::Completion);
         self.outgoing.extend(unacknowledged);
     }
@@ -257,16 +238,14 @@ impl State {
     /// Whether a sample has to wait for an adapter that is on its way. If the engine finishes its
     /// samples before it takes an adapter, every sample waits, and otherwise only those that ask
     /// for this adapter.
-    fn waits(&self, sample: &Sample, swap: SwapMode) -> bool {
-        let mut coming = self
-            .loading
-            .iter()
-            .chain(self.pending.iter().filter_map(|command| match command {
-                Command::LoadAdapter(load) => load.version.as_ref(),
-                _ => None,
-            }));
+    fn waits(&self, sample: &Sample, swap: AdapterSwap) -> bool {
+        let announced = self.pending.iter().filter_map(|command| match command {
+            Command::LoadAdapter(load) => load.version.as_ref(),
+            _ => None,
+        });
+        let mut coming = self.loading.iter().chain(announced);
         let digest = sample.version.as_ref().map(|version| &version.digest);
-        coming.any(|version| swap == SwapMode::Drain || Some(&version.digest) == digest)
+        coming.any(|version| swap == AdapterSwap::Drain || Some(&version.digest) == digest)
     }
 
     fn load_adapter(&mut self, load: LoadAdapter, actions: &mut Vec<Action>) {
@@ -274,26 +253,23 @@ impl State {
         if let Err(error) = version.checked_digest() {
             return self.adapter_failed(version, error.to_string());
         }
-        let same = |held: &&mut AdapterLoaded| {
-            held.version
-                .as_ref()
-                .is_some_and(|held| held.digest == version.digest)
-        };
         // Adapters are compared by content, because a step that changed nothing gives the old
         // adapter a new name. But if a learner sends the adapter, it waits until the worker takes
         // it.
         if !load.by_gpu_link
-            && let Some(held) = self.held.as_mut().filter(same)
+            && let Some(held) = &mut self.held
+            && let Some(name) = &mut held.version
+            && name.digest == version.digest
         {
-            let name = held.version.replace(version.clone());
-            let again = held.clone();
-            if name.as_ref() != Some(&version) {
+            if *name != version {
+                *name = version.clone();
                 actions.push(Action::Engine(EngineCommand::RenameAdapter(version)));
             }
+            let again = held.clone();
             return self.send(Message::AdapterLoaded(again));
         }
         let gpu_link = match &self.model {
-            ModelState::Ready(model) if load.by_gpu_link => Some(model.gpu_link.clone()),
+            ModelState::Ready(model) if load.by_gpu_link => Some(model.ready.gpu_link.clone()),
             _ => None,
         };
         self.loading = Some(version.clone());
@@ -427,26 +403,20 @@ impl State {
     }
 
     /// Queues a heartbeat, unless one still waits to be sent. `heartbeat` has the engine's load.
-    pub(crate) fn heartbeat(&mut self, heartbeat: WorkerHeartbeat) {
-        if !self
-            .outgoing
-            .iter()
-            .any(|message| matches!(message, Message::Heartbeat(_)))
-        {
-            let version = self.held.as_ref().and_then(|held| held.version.clone());
-            let waiting: usize = self.pending.iter().map(samples_in).sum();
-            let queued = heartbeat.queued.saturating_add(waiting as u32);
-            if let ModelState::Ready(model) = &mut self.model {
-                // Remembers the largest number of slots, for a coordinator that restarts: it can't
-                // have assigned more samples than that.
-                model.slots = model.slots.max(heartbeat.slots);
-            }
-            self.send(Message::Heartbeat(WorkerHeartbeat {
-                version,
-                queued,
-                ..heartbeat
-            }));
+    pub(crate) fn heartbeat(&mut self, mut heartbeat: WorkerHeartbeat) {
+        let is_heartbeat = |message: &Message| matches!(message, Message::Heartbeat(_));
+        if self.outgoing.iter().any(is_heartbeat) {
+            return;
         }
+        let waiting: usize = self.pending.iter().map(samples_in).sum();
+        heartbeat.queued = heartbeat.queued.saturating_add(waiting as u32);
+        heartbeat.version = self.held.as_ref().and_then(|held| held.version.clone());
+        if let ModelState::Ready(model) = &mut self.model {
+            // Remembers the largest number of slots, for a coordinator that restarts: it can't
+            // have assigned more samples than that.
+            model.ready.slots = model.ready.slots.max(heartbeat.slots);
+        }
+        self.send(Message::Heartbeat(heartbeat));
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 use tina_config::RunSection;
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
-    host::is_loopback,
+    host::is_loopback_url,
 };
 use tina_proto::v1::PolicyVersion;
 use tina_store::Store;
@@ -22,18 +22,17 @@ const FAILURES: u32 = 3;
 
 /// The store of a run whose coordinator is on another machine.
 #[derive(Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredAdapters {
     store: Store,
     /// The number of failures in a row.
     failures: AtomicU32,
 }
 
-impl Stored {
+impl StoredAdapters {
     /// The store that the run's config names. Returns `None` if it names none, or if the
     /// coordinator at `url` is on this machine.
     pub(crate) fn of(run: &RunSection, url: &str) -> Option<Self> {
-        let host = url.split_once("://").map_or(url, |(_, host)| host);
-        let root = run.store.as_ref().filter(|_| !is_loopback(host))?;
+        let root = run.store.as_ref().filter(|_| !is_loopback_url(url))?;
         let store = Store::open(root, &run.name);
         let store = store.inspect_err(|error| info!("adapters come from the coordinator: {error}"));
         Some(Self {

@@ -3,11 +3,11 @@
 use std::{collections::HashMap, fs, path::Path, sync::Arc};
 
 use candle_core::Tensor;
+use tina_config::AdapterSwap;
 use tina_model::{
     Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig, parse_device,
 };
 use tina_proto::v1::PolicyVersion;
-use tina_sampler::SwapMode;
 
 use crate::check::RunPlan;
 
@@ -69,7 +69,7 @@ pub(crate) fn plan() -> RunPlan {
         probe: vec![1, 2, 3, 4],
         vocab_size: VOCAB,
         max_sequence_tokens: LONGEST,
-        swap: SwapMode::Drain,
+        swap: AdapterSwap::Drain,
     }
 }
 

@@ -23,6 +23,11 @@ pub fn is_loopback(named: &str) -> bool {
     host == "localhost" || ip.is_ok_and(crate::listener::is_loopback)
 }
 
+/// Whether `URL` or `HOST:PORT` names this machine.
+pub fn is_loopback_url(url: &str) -> bool {
+    is_loopback(url.split_once("://").map_or(url, |(_, host)| host))
+}
+
 pub fn address() -> String {
     format!("{}:{}", name(), crate::platform::process_id())
 }

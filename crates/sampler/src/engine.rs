@@ -17,6 +17,7 @@ use std::{
     time::Instant,
 };
 
+use tina_config::AdapterSwap;
 use tina_form::{Form, FormCompiler};
 use tina_model::{Decoder, KvCache, ModelError, PromptKv};
 use tina_proto::v1::PolicyVersion;
@@ -33,19 +34,6 @@ use crate::{
 /// Conversations that wait for their next turn may take the memory limit divided by this number.
 const CONVERSATION_SHARE: usize = 4;
 
-/// How a new adapter replaces the old one while completions are being sampled.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SwapMode {
-    /// The new adapter waits until all completions have ended.
-    #[default]
-    Drain,
-    /// Completions continue with the new adapter, and keep their keys and values.
-    Keep,
-    /// Completions continue with the new adapter, and their keys and values are computed again.
-    Recompute,
-}
-
-/// How an engine samples.
 #[derive(Clone)]
 pub struct EngineOptions {
     /// Finds stop strings in the text of sampled tokens.
@@ -66,8 +54,8 @@ pub struct EngineOptions {
     pub shares_gpu: bool,
     /// Whether prompts are turns of conversations, between which the engine may be idle.
     pub has_environment: bool,
-    /// How a new adapter replaces the old one.
-    pub swap: SwapMode,
+    /// How a new adapter replaces the old one while completions are being sampled.
+    pub swap: AdapterSwap,
     /// Whether people wait for answers. Passes are then short, and compute short prompts beside long ones. Otherwise
     /// passes have the size that gives the most tokens per second.
     pub low_latency: bool,
@@ -86,7 +74,7 @@ impl EngineOptions {
             kv_bytes: None,
             shares_gpu: false,
             has_environment: false,
-            swap: SwapMode::default(),
+            swap: AdapterSwap::Drain,
             low_latency: false,
         }
     }
@@ -130,7 +118,6 @@ pub struct Engine {
     /// The events that the next step returns.
     events: Vec<Event>,
     token_events: bool,
-    /// The number of steps so far.
     steps: u64,
     gauges: Arc<Gauges>,
 }
@@ -172,11 +159,9 @@ impl Engine {
 
     /// Also emits an event for every new token (streaming).
     #[must_use]
-    pub fn with_token_events(self) -> Self {
-        Self {
-            token_events: true,
-            ..self
-        }
+    pub fn with_token_events(mut self) -> Self {
+        self.token_events = true;
+        self
     }
 
     /// The engine's load. [`Engine::step`] updates it.
@@ -184,18 +169,13 @@ impl Engine {
         Arc::clone(&self.gauges)
     }
 
-    /// Whether there is nothing to do.
     pub fn is_idle(&self) -> bool {
         self.scheduler.is_idle() && self.next_adapter.is_none() && self.events.is_empty()
     }
 
     /// Queues completions of a request. Those that can't be sampled fail with the next step.
     pub fn submit(&mut self, request: &Arc<Request>, indices: &[u32]) {
-        let queued = self.check_version(request).and_then(|()| {
-            let added = self.scheduler.add(request, indices);
-            added.map_err(|error| error.to_string())
-        });
-        if let Err(error) = queued {
+        if let Err(error) = self.queue(request, indices) {
             self.events.push(Event::Failed {
                 request: Arc::clone(request),
                 indices: indices.to_vec(),
@@ -205,23 +185,24 @@ impl Engine {
         self.report_load(0);
     }
 
-    fn check_version(&self, request: &Request) -> Result<(), String> {
+    /// Queues completions if the engine holds a version that the request accepts.
+    fn queue(&mut self, request: &Arc<Request>, indices: &[u32]) -> Result<(), String> {
         let held = self.adapter.version();
-        let fits = match (&request.version, self.options.swap) {
-            (Some(wanted), SwapMode::Drain) => wanted.digest == held.digest,
-            _ => request.accepts(held),
-        };
-        match &request.version {
-            Some(wanted) if !fits => Err(format!(
-                "policy version {} was requested; the engine holds {}",
-                wanted.short(),
-                match self.adapter.weights() {
-                    Some(_) => held.short().to_string(),
-                    None => "no adapter yet".to_owned(),
-                }
-            )),
-            _ => Ok(()),
+        if let Some(wanted) = &request.version
+            && wanted.digest != held.digest
+            && (self.options.swap == AdapterSwap::Drain || !request.accepts(held))
+        {
+            let held = match self.adapter.weights() {
+                Some(_) => held.short().to_string(),
+                None => "no adapter yet".to_owned(),
+            };
+            return Err(format!(
+                "policy version {} was requested; the engine holds {held}",
+                wanted.short()
+            ));
         }
+        let added = self.scheduler.add(request, indices);
+        added.map_err(|error| error.to_string())
     }
 
     /// Drops completions of a request without an event, or all of them if `indices` is empty.
@@ -235,7 +216,7 @@ impl Engine {
         self.report_load(0);
     }
 
-    /// Samples with this adapter as soon as the [`SwapMode`] allows it.
+    /// Samples with this adapter as soon as the [`AdapterSwap`] allows it.
     pub fn load_adapter(&mut self, adapter: PolicyAdapter) {
         self.next_adapter = Some(adapter);
         self.swap_adapter();
@@ -295,8 +276,8 @@ impl Engine {
     fn swap_adapter(&mut self) {
         let (scheduler, swap) = (&self.scheduler, self.options.swap);
         let next = self.next_adapter.take_if(|next| match swap {
-            SwapMode::Drain => scheduler.is_idle(),
-            SwapMode::Keep | SwapMode::Recompute => scheduler
+            AdapterSwap::Drain => scheduler.is_idle(),
+            AdapterSwap::Keep | AdapterSwap::Recompute => scheduler
                 .samples()
                 .all(|sample| sample.request.accepts(next.version())),
         });
@@ -306,7 +287,7 @@ impl Engine {
             // Completions that start from now on need a prompt computed with the new adapter.
             self.prompts = Prompts::default();
             self.cache.change_adapter();
-            if swap == SwapMode::Recompute {
+            if swap == AdapterSwap::Recompute {
                 (0..self.sequences.len()).for_each(|slot| self.cache.release(slot));
             }
         }
@@ -391,15 +372,15 @@ impl Engine {
             && let Some(tokens) = sequence.take_unreported()
         {
             self.events.push(Event::Tokens {
-                id: sequence.request().id,
-                index: sequence.index(),
+                id: sequence.request.id,
+                index: sequence.index,
                 tokens,
             });
         }
         let Some(sequence) = self.sequences[slot].take_if(|sequence| sequence.has_ended()) else {
             return;
         };
-        let (request, index) = (Arc::clone(sequence.request()), sequence.index());
+        let (request, index) = (Arc::clone(&sequence.request), sequence.index);
         let completion = sequence.into_completion();
         if let Ok(completion) = &completion {
             self.cache.finish(slot, &completion.tokens);

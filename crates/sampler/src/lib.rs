@@ -13,9 +13,6 @@
 //! - `engine`: carries out the scheduler's decisions on a `Decoder` and its KV cache.
 //! - `thread`: runs an engine on its own thread.
 
-// Other programs use this crate as a library, as `examples/grpo.rs` does.
-#![warn(missing_docs)]
-
 mod engine;
 mod request;
 mod scheduler;
@@ -26,6 +23,6 @@ pub mod stop;
 mod testing;
 mod thread;
 
-pub use engine::{Engine, EngineOptions, Gauges, SwapMode};
-pub use request::{Event, PolicyAdapter, Request};
+pub use engine::{Engine, EngineOptions, Gauges};
+pub use request::{Event, PolicyAdapter, Request, distribution_of};
 pub use thread::{EngineCommand, EngineThread};

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tina_model::{Adapter, ModelError};
+use tina_model::{Adapter, Distribution, ModelError};
 use tina_proto::{
     v1::{Completion, PolicyVersion, SamplingParams},
     version::{BadDigest, Digest, sha256},
@@ -36,6 +36,16 @@ impl Request {
     }
 }
 
+/// The distribution from which tokens are sampled with these parameters.
+pub fn distribution_of(params: &SamplingParams) -> Distribution {
+    Distribution {
+        temperature: params.temperature,
+        top_p: params.top_p,
+        top_k: params.top_k,
+        min_p: params.min_p,
+    }
+}
+
 /// What an engine reports.
 #[derive(Debug)]
 pub enum Event {
@@ -48,25 +58,18 @@ pub enum Event {
         /// The tokens since the last event.
         tokens: Vec<u32>,
     },
-    /// A completion has ended.
     Completed {
-        /// The request that asked for the completion.
         request: Arc<Request>,
-        /// The whole completion.
         completion: Completion,
     },
     /// Some completions can't be sampled.
     Failed {
-        /// The request that asked for the completions.
         request: Arc<Request>,
-        /// The indices of the completions.
         indices: Vec<u32>,
-        /// The reason of the failure.
         error: String,
     },
     /// From now on tokens are sampled with another adapter.
     AdapterLoaded {
-        /// The policy version of the new adapter.
         version: PolicyVersion,
         /// How long the engine could not sample during the change.
         pause: Duration,
@@ -116,7 +119,6 @@ impl PolicyAdapter {
         }
     }
 
-    /// The policy version of the adapter.
     pub fn version(&self) -> &PolicyVersion {
         &self.version
     }

@@ -62,7 +62,7 @@ impl KvUsage {
 
 /// The rows of a pass.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Batch {
+pub(crate) struct PassPlan {
     /// The prompts to compute, by their index in the order of opening, with the number of rows of each.
     pub(crate) prompts: Vec<(usize, usize)>,
     /// The slots to compute, with the number of tokens of each.
@@ -183,7 +183,7 @@ impl BatchScheduler {
     ///
     /// A larger chunk delays the sequences that decode, but starts the waiting ones sooner. So it grows with the share
     /// of running samples that wait. For a low latency it grows with the number of prompts instead.
-    pub(crate) fn schedule(&self, sequences: &[CachedSequence], prompts: &[usize]) -> Batch {
+    pub(crate) fn schedule(&self, sequences: &[CachedSequence], prompts: &[usize]) -> PassPlan {
         let (decoding, behind): (Vec<&CachedSequence>, Vec<_>) =
             sequences.iter().partition(|s| s.uncached == 1);
         let mut chunk = if self.low_latency {
@@ -198,7 +198,7 @@ impl BatchScheduler {
             chunk -= taken;
             taken
         };
-        let mut batch = Batch::default();
+        let mut batch = PassPlan::default();
         let behind = behind.into_iter().map(|s| (s.slot, take(s.uncached)));
         batch.sequences.extend(behind.filter(|(_, rows)| *rows > 0));
         // Sequences that decode come last, because a GPU computes attention of the last single tokens in another way.

@@ -3,19 +3,20 @@
 use std::{sync::Arc, time::Instant};
 
 use tina_form::{FormError, FormState};
-use tina_model::{AllowedTokens, Distribution, Draw, Next, Scratch};
+use tina_model::{AllowedTokens, Draw, Next, Scratch};
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
 
 use crate::{
-    request::Request,
+    request::{Request, distribution_of},
     seed::Uniforms,
     stop::{StopScan, TokenText},
 };
 
 /// A completion from its first token to its last.
 pub(crate) struct Sequence {
-    request: Arc<Request>,
-    index: u32,
+    pub(crate) request: Arc<Request>,
+    /// The index of the completion in its request.
+    pub(crate) index: u32,
     tokens: Vec<u32>,
     /// The number of tokens that were already reported.
     reported: usize,
@@ -51,12 +52,7 @@ impl Sequence {
             logprobs: Vec::new(),
             versions: Vec::new(),
             draw: Draw {
-                distribution: Distribution {
-                    temperature: params.temperature,
-                    top_p: params.top_p,
-                    top_k: params.top_k,
-                    min_p: params.min_p,
-                },
+                distribution: distribution_of(params),
                 allowed: AllowedTokens::ALL,
                 uniform: uniforms.next_uniform(),
             },
@@ -159,29 +155,27 @@ impl Sequence {
         }
         self.tokens.push(sampled.token);
         self.logprobs.push(sampled.logprob);
-        if self.request.params.stop_token_ids.contains(&sampled.token) {
-            self.end = Some(Ok(FinishReason::Stop));
-            return;
+        self.end = self.end_after(sampled.token, decode).transpose();
+    }
+
+    /// Why the completion ends with its newest token, or `None` if it goes on. Form and stop strings advance by the token.
+    fn end_after(
+        &mut self,
+        token: u32,
+        decode: &dyn TokenText,
+    ) -> Result<Option<FinishReason>, String> {
+        if self.request.params.stop_token_ids.contains(&token) {
+            return Ok(Some(FinishReason::Stop));
         }
-        self.end = match self.extend_form(sampled.token) {
-            Err(error) => Some(Err(format!("the answer's form: {error}"))),
-            Ok(true) => Some(Ok(FinishReason::Stop)),
-            Ok(false) => match self.stop_scan.reached(&self.tokens, decode) {
-                Ok(true) => Some(Ok(FinishReason::Stop)),
-                Err(error) => Some(Err(format!("looking for stop strings: {error}"))),
-                Ok(false) if self.tokens.len() >= self.max_tokens => Some(Ok(FinishReason::Length)),
-                Ok(false) => None,
-            },
-        };
-    }
-
-    pub(crate) fn request(&self) -> &Arc<Request> {
-        &self.request
-    }
-
-    /// The index of the completion in its request.
-    pub(crate) fn index(&self) -> u32 {
-        self.index
+        let is_complete = self.extend_form(token);
+        if is_complete.map_err(|error| format!("the answer's form: {error}"))? {
+            return Ok(Some(FinishReason::Stop));
+        }
+        let reached = self.stop_scan.reached(&self.tokens, decode);
+        if reached.map_err(|error| format!("looking for stop strings: {error}"))? {
+            return Ok(Some(FinishReason::Stop));
+        }
+        Ok((self.tokens.len() >= self.max_tokens).then_some(FinishReason::Length))
     }
 
     /// Returns the completion, or an error if it failed or has not ended.

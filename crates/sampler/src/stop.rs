@@ -21,7 +21,7 @@ impl TokenText for tina_model::Tokenizer {
 const UNFINISHED_TOKENS: usize = 4;
 
 /// Searches the text of one completion for stop strings.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct StopScan {
     stops: Vec<String>,
     /// The end of the text before `read`, in which a stop string may begin.
@@ -35,16 +35,10 @@ pub struct StopScan {
 impl StopScan {
     /// Searches for these strings. Empty ones are ignored.
     pub fn new(stops: &[String]) -> Self {
-        let stops = stops
-            .iter()
-            .filter(|stop| !stop.is_empty())
-            .cloned()
-            .collect();
+        let stops = stops.iter().filter(|stop| !stop.is_empty());
         Self {
-            stops,
-            tail: String::new(),
-            context: 0,
-            read: 0,
+            stops: stops.cloned().collect(),
+            ..Self::default()
         }
     }
 

@@ -18,7 +18,6 @@ use crate::{
 pub enum EngineCommand {
     /// Calls [`Engine::submit`].
     Submit {
-        /// The request to sample.
         request: Arc<Request>,
         /// The indices of the completions to sample.
         indices: Vec<u32>,
@@ -109,7 +108,6 @@ impl EngineThread {
         self.events.recv().await
     }
 
-    /// The engine's load.
     pub fn gauges(&self) -> &Gauges {
         &self.gauges
     }

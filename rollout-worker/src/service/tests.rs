@@ -10,13 +10,13 @@ use tempfile::TempDir;
 use tina_gpu_emulator::with_gpu_where;
 use tina_net::{
     adapters::chunks,
-    auth::TokenCheck,
+    auth::{Admission, Gate, TokenCheck},
     gpu_link::{INTERFACE_VARIABLE, NAME_BYTES},
 };
 use tina_proto::{
     v1::{
         AdapterChunk, AdapterRequest, Completion, CompletionAck, LoadAdapter, PublishReply,
-        RunSpec, Sample, SamplingParams, WorkerCommand, WorkerReady, WorkerStop, WorkerWelcome,
+        RunSpec, Sample, SamplingParams, WorkerCommand, WorkerStop, WorkerWelcome,
         adapters_server::{Adapters, AdaptersServer},
         rollouts_server::{Rollouts, RolloutsServer},
     },
@@ -202,15 +202,15 @@ impl Stage {
             fetches: AtomicU32::new(0),
         });
         let service = Service(Arc::clone(&coordinator));
-        let check = TokenCheck::new(Some("right"));
+        let admission = Admission::new(TokenCheck::new(Some("right")), false);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let server = Server::builder()
-            .add_service(RolloutsServer::with_interceptor(
-                service.clone(),
-                check.clone(),
+            .add_service(Gate::new(
+                RolloutsServer::new(service.clone()),
+                admission.clone(),
             ))
-            .add_service(AdaptersServer::with_interceptor(service, check));
+            .add_service(Gate::new(AdaptersServer::new(service), admission));
         platform::serve(
             server,
             platform::Socket::System(listener),

@@ -1,6 +1,8 @@
 use std::{sync::Arc, time::Duration};
 
-use tina_proto::v1::{Cancel, Completion, CompletionAck, RunSpec, VersionSpan, WorkerStop};
+use tina_proto::v1::{
+    Cancel, Completion, CompletionAck, DeviceInfo, RunSpec, VersionSpan, WorkerStop,
+};
 use tina_sampler::Request;
 
 use super::*;
@@ -31,13 +33,15 @@ fn welcome(run_id: &str) -> Command {
 fn model(run_id: &str) -> LoadedModel {
     LoadedModel {
         run: Arc::new(Run::parse(spec(run_id)).unwrap()),
-        digest: "model".to_owned(),
-        slots: 4,
-        device: DeviceInfo {
-            numerics: "cpu-f32".to_owned(),
-            ..DeviceInfo::default()
+        ready: WorkerReady {
+            model_digest: "model".to_owned(),
+            slots: 4,
+            device: Some(DeviceInfo {
+                numerics: "cpu-f32".to_owned(),
+                ..DeviceInfo::default()
+            }),
+            gpu_link: vec![1; 128],
         },
-        gpu_link: vec![1; 128],
         plan: plan(),
     }
 }
@@ -219,7 +223,7 @@ fn where_adapters_are_swapped_under_way_only_samples_of_the_new_one_wait() {
     let ModelState::Ready(model) = &mut state.model else {
         panic!("no model")
     };
-    model.plan.swap = SwapMode::Keep;
+    model.plan.swap = AdapterSwap::Keep;
     let newer = |group_id, content: &str| {
         Command::Sample(Sample {
             group_id,

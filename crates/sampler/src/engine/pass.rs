@@ -6,7 +6,7 @@ use tina_model::{Draw, KvCache, ModelError, Next, PromptKv, each_row};
 use tina_proto::v1::PolicyVersion;
 
 use super::{Engine, prompts::same_prompt};
-use crate::{scheduler::Batch, sequence::Sequence, stop::TokenText};
+use crate::{scheduler::PassPlan, sequence::Sequence, stop::TokenText};
 
 /// Gives sequences their next token, on all threads, if the cache has all tokens before it. Returns the number of
 /// tokens.
@@ -38,18 +38,18 @@ struct Rows<'a> {
     /// Slots, each with its next tokens.
     slots: Vec<(usize, &'a [u32])>,
     /// For each sequence of the batch its entry in `slots`.
-    of_sequences: Vec<usize>,
+    row_of: Vec<usize>,
 }
 
 /// Finds the rows of a batch. With `share`, decoding sequences that have the same text get one row together: the
 /// completions of a group often begin alike, and then the same probabilities hold for their next tokens.
 fn rows_of<'a>(
-    batch: &Batch,
+    batch: &PassPlan,
     sequences: &'a [Option<Sequence>],
     cache: &KvCache,
     share: bool,
 ) -> Rows<'a> {
-    let (mut slots, mut of_sequences) = (Vec::new(), Vec::new());
+    let (mut slots, mut row_of) = (Vec::new(), Vec::new());
     let mut first = HashMap::new();
     for &(slot, rows) in &batch.sequences {
         let sequence = sequences[slot].as_ref();
@@ -62,12 +62,9 @@ fn rows_of<'a>(
         if row == slots.len() {
             slots.push((slot, &uncached[..rows.min(uncached.len())]));
         }
-        of_sequences.push(row);
+        row_of.push(row);
     }
-    Rows {
-        slots,
-        of_sequences,
-    }
+    Rows { slots, row_of }
 }
 
 impl Engine {
@@ -75,7 +72,7 @@ impl Engine {
     pub(super) fn pass(&mut self) -> u64 {
         let prompts = self.prompts.rows_to_compute(&mut self.cache);
         let batch = (self.scheduler).schedule(&self.kv_usage().sequences, &prompts);
-        if batch == Batch::default() {
+        if batch == PassPlan::default() {
             return 0;
         }
         let tokens = match self.run(&batch) {
@@ -97,12 +94,9 @@ impl Engine {
 
     /// Computes a batch, and returns the number of sampled tokens. Completions of prompts that end in the batch can
     /// then start, and sequences whose tokens are all in the cache get the next one. An error changes nothing.
-    fn run(&mut self, batch: &Batch) -> Result<u64, ModelError> {
+    fn run(&mut self, batch: &PassPlan) -> Result<u64, ModelError> {
         let share = self.decoder.supports_branches();
-        let Rows {
-            slots,
-            of_sequences,
-        } = rows_of(batch, &self.sequences, &self.cache, share);
+        let Rows { slots, row_of } = rows_of(batch, &self.sequences, &self.cache, share);
         let mut wanted = batch.prompts.iter().peekable();
         let mut prompts = Vec::with_capacity(batch.prompts.len());
         for (which, prompt) in self.prompts.open.iter_mut().enumerate() {
@@ -131,12 +125,12 @@ impl Engine {
             }
         }
         let all = || batch.sequences.iter().map(|(slot, _)| *slot);
-        for (slot, row) in all().zip(&of_sequences) {
+        for (slot, row) in all().zip(&row_of) {
             if slots[*row].0 != slot {
                 self.cache.copy_last(slots[*row].0, slot)?;
             }
         }
-        let next = all().zip(of_sequences.iter().map(|row| next[*row]));
+        let next = all().zip(row_of.iter().map(|row| next[*row]));
         let (version, tokenizer) = (self.adapter.version(), &*self.options.tokenizer);
         let sequences = &mut self.sequences;
         Ok(extend(sequences, &self.cache, next, version, tokenizer))
@@ -177,9 +171,9 @@ impl Engine {
 
     /// Computes each prompt alone after a pass with several has failed, so that only the samples of the faulty one
     /// fail. Running sequences continue in the next step.
-    fn run_prompts_alone(&mut self, batch: &Batch) {
+    fn run_prompts_alone(&mut self, batch: &PassPlan) {
         for &(which, rows) in batch.prompts.iter().rev() {
-            let alone = Batch {
+            let alone = PassPlan {
                 prompts: vec![(which, rows)],
                 sequences: Vec::new(),
             };

@@ -43,16 +43,16 @@ impl Prompts {
         decoder: &Decoder,
         cache: &mut KvCache,
     ) -> Result<Option<&PromptKv>, ModelError> {
-        let mut computed = self.computed.iter();
-        let computed = computed.find(|prompt| same_prompt(&prompt.request, request));
-        if computed.is_none() && !self.open.iter().any(|p| same_prompt(&p.request, request)) {
+        if !self.has(request) {
             let rows = decoder.open_prompt(cache, &request.prompt)?;
             // Evaluations are greedy.
             let rows = rows.for_learning(request.params.temperature > 0.0);
             let request = Arc::clone(request);
             self.open.push(Open { request, rows });
         }
-        Ok(computed.map(|prompt| &prompt.kv))
+        let mut computed = self.computed.iter();
+        let found = computed.find(|prompt| same_prompt(&prompt.request, request));
+        Ok(found.map(|prompt| &prompt.kv))
     }
 
     /// Whether the prompt of `request` is computed or open.
@@ -67,15 +67,13 @@ impl Prompts {
     /// The number of rows of each open prompt that the next pass may compute. It is 0 while another prompt computes a
     /// beginning that both have.
     pub(super) fn rows_to_compute(&mut self, cache: &mut KvCache) -> Vec<usize> {
-        let all = 0..self.open.len();
-        all.map(|which| {
+        let mut rows = vec![0; self.open.len()];
+        for which in 0..rows.len() {
             if self.reuse_beginning(which, cache) {
-                self.open[which].rows.rest()
-            } else {
-                0
+                rows[which] = self.open[which].rows.rest();
             }
-        })
-        .collect()
+        }
+        rows
     }
 
     /// Copies the common beginning with another prompt, if that saves a page or more. Returns false if the other prompt

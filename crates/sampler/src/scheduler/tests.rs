@@ -83,7 +83,7 @@ fn where_nothing_decodes_chunks_are_as_large_as_they_get() {
     let batch = running(5).schedule(&[], &[100, 700, 40]);
     assert_eq!(batch.prompts, [(0, 100), (1, PREFILL_ROWS - 100)]);
     assert!(batch.sequences.is_empty());
-    assert_eq!(running(0).schedule(&[], &[]), Batch::default());
+    assert_eq!(running(0).schedule(&[], &[]), PassPlan::default());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use tina_proto::v1::VersionSpan;
 
 use super::*;
 
-pub(super) fn swapping(slots: usize, swap: SwapMode) -> EngineOptions {
+pub(super) fn swapping(slots: usize, swap: AdapterSwap) -> EngineOptions {
     EngineOptions {
         swap,
         ..long(slots)
@@ -113,7 +113,7 @@ fn recorded(completion: &Completion, range: std::ops::Range<usize>) -> (Vec<u32>
 #[test]
 pub(super) fn an_adapter_is_taken_between_two_steps_and_each_token_says_which_sampled_it() {
     let decoder = decoder();
-    for swap in [SwapMode::Keep, SwapMode::Recompute] {
+    for swap in [AdapterSwap::Keep, AdapterSwap::Recompute] {
         let mut bench = Bench::with(&decoder, swapping(4, swap));
         let old = bench.version.clone();
         // Two of a group, one of another: all of them three steps apart.
@@ -144,7 +144,7 @@ pub(super) fn an_adapter_is_taken_between_two_steps_and_each_token_says_which_sa
             assert_eq!(recorded(completion, 0..at), before);
             let after = forced(&decoder, prompt, completion, at, -0.2);
             let equal = recorded(completion, at..end) == after;
-            assert_eq!(equal, swap == SwapMode::Recompute, "{swap:?} {name:?}");
+            assert_eq!(equal, swap == AdapterSwap::Recompute, "{swap:?} {name:?}");
         }
     }
 }
@@ -152,7 +152,7 @@ pub(super) fn an_adapter_is_taken_between_two_steps_and_each_token_says_which_sa
 #[test]
 pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(8, SwapMode::Recompute));
+    let mut bench = Bench::with(&decoder, swapping(8, AdapterSwap::Recompute));
     for (group, tokens) in [(1, 700), (2, 300), (3, 5)] {
         bench.sample_of(group, tokens, &[0, 1]);
     }
@@ -192,7 +192,7 @@ pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() 
 #[test]
 pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter() {
     let decoder = decoder();
-    for swap in [SwapMode::Keep, SwapMode::Recompute] {
+    for swap in [AdapterSwap::Keep, AdapterSwap::Recompute] {
         let mut fresh = Bench::with(&decoder, swapping(4, swap));
         let new = fresh.offer(2, -0.2);
         fresh.step();
@@ -220,7 +220,7 @@ pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter()
 #[test]
 pub(super) fn exact_samples_end_under_their_version_and_a_new_adapter_waits_for_them() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(3, SwapMode::Keep));
+    let mut bench = Bench::with(&decoder, swapping(3, AdapterSwap::Keep));
     let old = bench.version.clone();
     bench.ask(1, &old, true, 12);
     bench.ask(2, &old, false, 30);
@@ -248,7 +248,7 @@ pub(super) fn exact_samples_end_under_their_version_and_a_new_adapter_waits_for_
 #[test]
 pub(super) fn a_cancelled_exact_sample_holds_no_adapter_up() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(2, SwapMode::Recompute));
+    let mut bench = Bench::with(&decoder, swapping(2, AdapterSwap::Recompute));
     let old = bench.version.clone();
     bench.ask(1, &old, true, 50);
     bench.ask(2, &old, false, 20);
@@ -267,7 +267,7 @@ pub(super) fn a_cancelled_exact_sample_holds_no_adapter_up() {
 #[test]
 pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_is_refused() {
     let decoder = decoder();
-    for swap in [SwapMode::Drain, SwapMode::Keep] {
+    for swap in [AdapterSwap::Drain, AdapterSwap::Keep] {
         let mut bench = Bench::with(&decoder, swapping(4, swap));
         let old = bench.version.clone();
         let new = bench.offer(5, -0.2);
@@ -279,7 +279,7 @@ pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_i
         bench.finish();
         let outcomes = bench.outcomes();
         let taken = outcomes[&(1, 0)].as_ref();
-        assert_eq!(taken.is_ok(), swap == SwapMode::Keep);
+        assert_eq!(taken.is_ok(), swap == AdapterSwap::Keep);
         if let Ok(completion) = taken {
             assert_eq!(spans(completion), [(0, new.clone())]);
         }
@@ -294,7 +294,7 @@ pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_i
 #[test]
 pub(super) fn an_adapter_under_another_name_changes_nothing_but_the_name() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(4, SwapMode::Keep));
+    let mut bench = Bench::with(&decoder, swapping(4, AdapterSwap::Keep));
     let old = bench.version.clone();
     let renamed = PolicyVersion {
         step: 3,

@@ -99,7 +99,11 @@ fn finished_sequences_take_no_memory_from_others() {
 #[test]
 fn a_new_adapter_reuses_nothing_of_the_one_before() {
     let decoder = decoder();
-    for swap in [SwapMode::Drain, SwapMode::Keep, SwapMode::Recompute] {
+    for swap in [
+        AdapterSwap::Drain,
+        AdapterSwap::Keep,
+        AdapterSwap::Recompute,
+    ] {
         let mut bench = Bench::with(&decoder, swapping(4, swap));
         let mut conversations = Conversations::new(2);
         conversations.turn(&mut bench);
@@ -128,7 +132,7 @@ fn a_new_adapter_reuses_nothing_of_the_one_before() {
         let expected = Conversations(conversations.0.clone()).turn(&mut fresh);
         let found = conversations.turn(&mut bench);
         assert_eq!(found.0, expected.0, "{swap:?}");
-        if swap != SwapMode::Recompute {
+        if swap != AdapterSwap::Recompute {
             assert_eq!(found.1, expected.1, "{swap:?}");
         }
     }
