@@ -57,13 +57,12 @@ impl Sha256 {
 
 /// Writes bytes in lower-case hex.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            // Writing into a String can't fail.
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
+        // Writing into a String can't fail.
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
 }
 
 /// Writes bytes in JSON as [`hex`].
@@ -109,10 +108,10 @@ pub struct ShortVersion<'a>(&'a PolicyVersion);
 
 impl fmt::Display for ShortVersion<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digest = &self.0.digest;
-        match digest.get(..digest.len().min(4)) {
-            Some(start) if !start.is_empty() => write!(f, "{}:{}", self.0.step, hex(start)),
-            _ => write!(f, "{}:-", self.0.step),
+        let PolicyVersion { step, digest } = self.0;
+        match &digest[..digest.len().min(4)] {
+            [] => write!(f, "{step}:-"),
+            start => write!(f, "{step}:{}", hex(start)),
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 };
 use tina_proto::{
     v1::{AdapterChunk, AdapterRequest, PolicyVersion, adapters_client::AdaptersClient},
-    version::{BadDigest, hex},
+    version::BadDigest,
 };
 
 pub use store::AdapterStore;
@@ -92,31 +92,34 @@ enum Broken {
     Final(TransportError),
 }
 
-impl Broken {
-    fn from_status(version: &PolicyVersion, status: Status) -> Self {
-        match status.code() {
-            Code::NotFound
-            | Code::Unauthenticated
-            | Code::PermissionDenied
-            | Code::InvalidArgument
-            | Code::OutOfRange
-            | Code::FailedPrecondition
-            | Code::DataLoss
-            | Code::Unimplemented => Self::Final(TransportError::Refused {
-                version: version.short().to_string(),
-                status: Box::new(status),
-            }),
-            _ => Self::Passing(status.to_string()),
-        }
-    }
-
-    fn silent(what: &str, deadline: Duration) -> Self {
-        Self::Passing(format!("no {what} within {} s", deadline.as_secs_f64()))
-    }
+/// Waits for a call about `version`. `what` names its result in the error for a missed deadline.
+async fn within<T>(
+    deadline: Duration,
+    what: &str,
+    version: &PolicyVersion,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Broken> {
+    let silent = |_| Broken::Passing(format!("no {what} within {} s", deadline.as_secs_f64()));
+    let answer = timeout(deadline, call).await.map_err(silent)?;
+    answer.map_err(|status| match status.code() {
+        Code::NotFound
+        | Code::Unauthenticated
+        | Code::PermissionDenied
+        | Code::InvalidArgument
+        | Code::OutOfRange
+        | Code::FailedPrecondition
+        | Code::DataLoss
+        | Code::Unimplemented => Broken::Final(TransportError::Refused {
+            version: version.short().to_string(),
+            status: Box::new(status),
+        }),
+        _ => Broken::Passing(status.to_string()),
+    })
 }
 
 /// Counts attempts that brought no byte, and waits between them.
 struct Attempts {
+    version: String,
     backoff: Backoff,
     fruitless: u32,
     best: u64,
@@ -125,34 +128,34 @@ struct Attempts {
 impl Attempts {
     fn new(longest_wait: Duration, version: &PolicyVersion) -> Self {
         Self {
+            version: version.short().to_string(),
             backoff: Backoff::new(longest_wait, Backoff::seed_for(&version.digest_hex())),
             fruitless: 0,
             best: 0,
         }
     }
 
-    async fn after(
-        &mut self,
-        version: &PolicyVersion,
-        held: u64,
-        last: String,
-    ) -> Result<(), TransportError> {
+    /// Waits until the next attempt is due, or fails if there is none. `held` bytes have arrived so far.
+    async fn after(&mut self, broken: Broken, held: u64) -> Result<(), TransportError> {
+        let last = match broken {
+            Broken::Passing(why) => why,
+            Broken::Final(error) => return Err(error),
+        };
         if held > self.best {
             self.best = held;
             self.fruitless = 0;
             self.backoff.reset();
         }
         self.fruitless += 1;
-        let version = version.short().to_string();
         if self.fruitless >= FRUITLESS_ATTEMPTS {
             return Err(TransportError::GaveUp {
-                version,
+                version: self.version.clone(),
                 attempts: self.fruitless,
                 held,
                 last,
             });
         }
-        debug!(%version, held, %last, "adapter transfer broke; trying again");
+        debug!(version = %self.version, held, %last, "adapter transfer broke; trying again");
         tokio::time::sleep(self.backoff.next_wait()).await;
         Ok(())
     }
@@ -171,11 +174,9 @@ impl GrpcTransport {
 
     /// Refuses adapters above this many bytes, before anything is allocated for them.
     #[must_use]
-    pub fn with_limit(self, bytes: u64) -> Self {
-        Self {
-            limit: bytes,
-            ..self
-        }
+    pub fn with_limit(mut self, bytes: u64) -> Self {
+        self.limit = bytes;
+        self
     }
 
     async fn fetch_once(&self, assembly: &mut Assembly) -> Result<(), Broken> {
@@ -185,16 +186,12 @@ impl GrpcTransport {
             offset: assembly.held(),
         };
         let mut client = self.client.clone();
-        let mut chunks = timeout(STREAM_OPEN_DEADLINE, client.fetch(request))
-            .await
-            .map_err(|_| Broken::silent("answer", STREAM_OPEN_DEADLINE))?
-            .map_err(|status| Broken::from_status(&version, status))?
-            .into_inner();
+        let opening = client.fetch(request);
+        let opened = within(STREAM_OPEN_DEADLINE, "answer", &version, opening).await?;
+        let mut chunks = opened.into_inner();
         while !assembly.is_complete() {
-            let chunk = timeout(self.chunk_deadline, chunks.message())
-                .await
-                .map_err(|_| Broken::silent("chunk", self.chunk_deadline))?
-                .map_err(|status| Broken::from_status(&version, status))?
+            let chunk = within(self.chunk_deadline, "chunk", &version, chunks.message())
+                .await?
                 .ok_or_else(|| Broken::Passing("the stream ended early".to_owned()))?;
             assembly.push(chunk).map_err(Broken::Final)?;
         }
@@ -230,18 +227,13 @@ impl GrpcTransport {
     pub async fn fetch(&self, version: &PolicyVersion) -> Result<Vec<u8>, TransportError> {
         let mut assembly = Assembly::new(version.clone(), self.limit)?;
         let mut attempts = Attempts::new(self.longest_wait, version);
-        loop {
-            match self.fetch_once(&mut assembly).await {
-                Ok(()) => return assembly.finish(),
-                Err(Broken::Final(error)) => return Err(error),
-                Err(Broken::Passing(why)) => {
-                    attempts.after(version, assembly.held(), why).await?;
-                }
-            }
+        while let Err(broken) = self.fetch_once(&mut assembly).await {
+            attempts.after(broken, assembly.held()).await?;
         }
+        assembly.finish()
     }
 
-    /// The same of an adapter of so many bytes that is sent by a link now; by gRPC where that fails.
+    /// Receives an adapter of this size that is being sent over a link. If that fails, it is fetched.
     pub async fn receive(
         &self,
         version: &PolicyVersion,
@@ -268,16 +260,15 @@ impl GrpcTransport {
         let mut attempts = Attempts::new(self.longest_wait, version);
         let mut held = 0;
         loop {
-            match self.publish_once(version, bytes).await {
+            let broken = match self.publish_once(version, bytes).await {
                 Ok(now) if now >= bytes.len() as u64 => return Ok(()),
                 Ok(now) => {
                     held = now;
-                    let why = format!("the server holds {now} of {} bytes", bytes.len());
-                    attempts.after(version, held, why).await?;
+                    Broken::Passing(format!("the server holds {now} of {} bytes", bytes.len()))
                 }
-                Err(Broken::Final(error)) => return Err(error),
-                Err(Broken::Passing(why)) => attempts.after(version, held, why).await?,
-            }
+                Err(broken) => broken,
+            };
+            attempts.after(broken, held).await?;
         }
     }
 
@@ -288,10 +279,13 @@ impl GrpcTransport {
         deadline: Duration,
     ) -> Result<u64, Broken> {
         let mut client = self.client.clone();
-        let reply = timeout(deadline, client.publish(Request::new(chunks)))
-            .await
-            .map_err(|_| Broken::silent("reply", deadline))?
-            .map_err(|status| Broken::from_status(version, status))?;
+        let reply = within(
+            deadline,
+            "reply",
+            version,
+            client.publish(Request::new(chunks)),
+        )
+        .await?;
         Ok(reply.into_inner().held)
     }
 }
@@ -332,13 +326,6 @@ fn chunk_iter(
             total: total as u64,
             data: bytes[from..total.min(from + CHUNK_BYTES)].to_vec(),
         })
-}
-
-fn wrong_content(version: &PolicyVersion, found: &[u8]) -> TransportError {
-    TransportError::WrongContent {
-        version: version.short().to_string(),
-        found: hex(found),
-    }
 }
 
 #[cfg(test)]

@@ -75,7 +75,6 @@ impl fmt::Debug for ClientOptions {
 pub enum ClientError {
     #[error("coordinator address {url:?}: {problem}; write it as http://HOST:PORT")]
     BadUrl { url: String, problem: String },
-    /// There is a client's certificate, but no TLS.
     #[error(
         "coordinator address {url:?}: a client's certificate needs the authority's beside it (a PEM \
          file)"
@@ -89,7 +88,6 @@ pub enum ClientError {
         url: String,
         source: tonic::transport::Error,
     },
-    /// No coordinator answers at this address.
     #[error("no coordinator answers at {url}: {}", innermost(source))]
     Connect {
         url: String,
@@ -134,8 +132,18 @@ impl ClientOptions {
         }
     }
 
+    /// Without a token, the interceptor leaves calls as they are.
     pub fn interceptor(&self) -> Result<AuthInterceptor, ClientError> {
-        AuthInterceptor::new(self.token.as_deref())
+        let Some(token) = &self.token else {
+            return Ok(AuthInterceptor { header: None });
+        };
+        let problem = "the token holds characters that a header can't carry; use visible ASCII";
+        let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
+            .parse()
+            .map_err(|_| ClientError::Other(problem.to_owned()))?;
+        value.set_sensitive(true);
+        let header = Some(value);
+        Ok(AuthInterceptor { header })
     }
 }
 
@@ -200,24 +208,6 @@ impl fmt::Debug for AuthInterceptor {
         f.debug_struct("AuthInterceptor")
             .field("has_token", &self.header.is_some())
             .finish()
-    }
-}
-
-impl AuthInterceptor {
-    /// Without a token, calls stay as they are.
-    pub fn new(token: Option<&str>) -> Result<Self, ClientError> {
-        let header = token
-            .map(|token| {
-                let problem =
-                    "the token holds characters that a header can't carry; use visible ASCII";
-                let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
-                    .parse()
-                    .map_err(|_| ClientError::Other(problem.to_owned()))?;
-                value.set_sensitive(true);
-                Ok(value)
-            })
-            .transpose()?;
-        Ok(Self { header })
     }
 }
 

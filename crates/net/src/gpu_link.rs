@@ -32,8 +32,6 @@ use tina_proto::version::{hex, sha256};
 
 /// Bytes of a link's name.
 pub const NAME_BYTES: usize = 128;
-/// Bytes of one file at most.
-pub const MAX_BYTES: u64 = MAX_ADAPTER_BYTES;
 /// Names the interface that NCCL's own sockets listen on. Tina asks for it to be set (`lo`), as
 /// NCCL by itself takes one that other machines can reach, and knows no token.
 pub const INTERFACE_VARIABLE: &str = "NCCL_SOCKET_IFNAME";
@@ -70,6 +68,7 @@ pub struct GpuLinks {
 }
 
 enum Thread {
+    /// The function is called on the thread that will use the mover.
     Unused(Open),
     Running(mpsc::Sender<Job>),
     Off,
@@ -79,26 +78,15 @@ impl GpuLinks {
     /// For a process that computes on `device`. Where that is no GPU or there is no NCCL, the first use says so,
     /// and gRPC does the work.
     pub fn on_device(device: &str) -> Self {
-        if !device.starts_with("cuda") {
-            return Self::none();
-        }
         let device = device.to_owned();
-        Self::over(move || open(&device))
-    }
-
-    /// For a process that uses no links.
-    pub fn none() -> Self {
+        let thread = if device.starts_with("cuda") {
+            Thread::Unused(Box::new(move || open(&device)))
+        } else {
+            Thread::Off
+        };
         Self {
-            thread: Arc::new(Mutex::new(Thread::Off)),
+            thread: Arc::new(Mutex::new(thread)),
             deadline: DEADLINE,
-        }
-    }
-
-    /// Over any mover; `open` is called on the thread that will use it.
-    pub fn over(open: impl FnOnce() -> Opened + Send + 'static) -> Self {
-        Self {
-            thread: Arc::new(Mutex::new(Thread::Unused(Box::new(open)))),
-            ..Self::none()
         }
     }
 
@@ -171,12 +159,6 @@ impl GpuLinks {
     }
 }
 
-impl std::fmt::Debug for GpuLinks {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("GpuLinks").finish_non_exhaustive()
-    }
-}
-
 /// Starts the thread; where `open` fails, it ends with all its jobs.
 fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
     let (jobs, inbox) = mpsc::channel::<Job>();
@@ -194,8 +176,8 @@ fn check(link: &[u8], bytes: u64) -> Result<(), String> {
     if link.len() != NAME_BYTES {
         return Err(format!("a link's name of {} bytes", link.len()));
     }
-    if bytes == 0 || bytes > MAX_BYTES {
-        return Err(format!("{bytes} bytes: 1 to {MAX_BYTES} are taken"));
+    if bytes == 0 || bytes > MAX_ADAPTER_BYTES {
+        return Err(format!("{bytes} bytes: 1 to {MAX_ADAPTER_BYTES} are taken"));
     }
     Ok(())
 }

@@ -84,13 +84,11 @@ impl Default for ListenOptions {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// The port is beyond loopback, and there is no token.
     #[error(
         "{0} can be reached from other machines: set a token (TINA_TOKEN or a token file) or mutual \
          TLS (a client CA), or listen on 127.0.0.1"
     )]
     NoToken(SocketAddr),
-    /// The port is beyond loopback, and there is no TLS.
     #[error(
         "{0} can be reached from other machines: set a certificate and its key (or 'insecure' on a \
          network that you trust), or listen on 127.0.0.1"

@@ -4,7 +4,7 @@
 //! does all work itself, in the time that the world says. The same services run in both. In a simulated
 //! world everything depends on its seed alone.
 
-use std::{cell::RefCell, fmt, io, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{cell::RefCell, io, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _, TryStreamExt as _,
@@ -19,6 +19,7 @@ use tonic::transport::{
 
 mod connection;
 
+use self::connection::Dial;
 pub use self::connection::{Connection, Duplex};
 
 /// The pause after a connection could not be accepted.
@@ -80,12 +81,6 @@ pub enum Socket {
     Simulated(Simulated),
 }
 
-impl fmt::Debug for Socket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Socket({:?})", self.address().ok())
-    }
-}
-
 impl Socket {
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         match world() {
@@ -123,14 +118,10 @@ pub fn serve(
 }
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Channel, Error> {
-    match world() {
-        None => endpoint.connect().await,
-        Some(world) => {
-            endpoint
-                .connect_with_connector(connection::Dial(world))
-                .await
-        }
-    }
+    let Some(world) = world() else {
+        return endpoint.connect().await;
+    };
+    endpoint.connect_with_connector(Dial(world)).await
 }
 
 /// Runs blocking work on a thread of its own, beside the async tasks.

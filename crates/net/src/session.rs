@@ -136,14 +136,12 @@ pub enum SessionError {
     /// The role can't dial at all.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The server refuses the role.
     #[error("{server} refuses this {role}: {}", status.message())]
     Refused {
         server: String,
         role: &'static str,
         status: Box<Status>,
     },
-    /// The role has been without contact for too long.
     #[error(
         "no contact with {server} for {seconds} s: {last}; start this {role} again once that one runs"
     )]
@@ -279,7 +277,6 @@ impl<R: Role> Session<R> {
         }
     }
 
-    /// Sends a message.
     pub async fn send(&mut self, message: R::Message) -> Result<(), End<R::Error>> {
         let server = &self.server;
         match timeout(SEND_DEADLINE, self.messages.send(message)).await {

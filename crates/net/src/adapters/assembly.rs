@@ -1,9 +1,9 @@
 //! Puts the chunks of one adapter together, and checks them.
 
-use super::{TransportError, wrong_content};
+use super::TransportError;
 use tina_proto::{
     v1::{AdapterChunk, PolicyVersion},
-    version::{BadDigest, Sha256},
+    version::{BadDigest, Sha256, hex},
 };
 
 /// The bytes of one adapter as they arrive, in order. Memory grows with what has arrived, and never
@@ -44,47 +44,40 @@ impl Assembly {
     }
 
     pub(super) fn push(&mut self, chunk: AdapterChunk) -> Result<(), TransportError> {
-        self.total = Some(self.fits(&chunk)?);
+        let total = self
+            .fits(&chunk)
+            .map_err(|problem| TransportError::BadChunk {
+                version: self.version.short().to_string(),
+                problem,
+            })?;
+        self.total = Some(total);
         self.hash.update(&chunk.data);
         self.bytes.extend_from_slice(&chunk.data);
         Ok(())
     }
 
     /// The adapter's size, if the chunk belongs to this adapter and comes next.
-    fn fits(&self, chunk: &AdapterChunk) -> Result<u64, TransportError> {
-        let bad = |problem: String| TransportError::BadChunk {
-            version: self.version.short().to_string(),
-            problem,
-        };
-        if chunk
-            .version
-            .as_ref()
-            .is_some_and(|version| version.digest != self.version.digest)
-        {
-            return Err(bad("a chunk of another version came".to_owned()));
+    fn fits(&self, chunk: &AdapterChunk) -> Result<u64, String> {
+        let (held, limit) = (self.held(), self.limit);
+        let named = chunk.version.as_ref();
+        if named.is_some_and(|named| named.digest != self.version.digest) {
+            return Err("a chunk of another version came".to_owned());
         }
         let total = self.total.unwrap_or(chunk.total);
         if chunk.total != total {
-            return Err(bad(format!(
-                "its size was {total} and is now {}",
-                chunk.total
-            )));
+            return Err(format!("its size was {total} and is now {}", chunk.total));
         }
-        if total == 0 || total > self.limit {
-            return Err(bad(format!(
-                "its size is {total} bytes; 1 to {} are taken",
-                self.limit
-            )));
+        if total == 0 || total > limit {
+            return Err(format!("its size is {total} bytes; 1 to {limit} are taken"));
         }
-        let held = self.held();
         if chunk.offset != held {
-            return Err(bad(format!(
+            return Err(format!(
                 "a chunk came at offset {}, where {held} was next",
                 chunk.offset
-            )));
+            ));
         }
         if chunk.data.len() as u64 > total - held {
-            return Err(bad(format!("more than its {total} bytes came")));
+            return Err(format!("more than its {total} bytes came"));
         }
         Ok(total)
     }
@@ -92,10 +85,12 @@ impl Assembly {
     /// The bytes, if their digest is the version's.
     pub(super) fn finish(self) -> Result<Vec<u8>, TransportError> {
         let found = self.hash.finish();
-        if found[..] == self.version.digest[..] {
-            Ok(self.bytes)
-        } else {
-            Err(wrong_content(&self.version, &found))
+        if found[..] != self.version.digest[..] {
+            return Err(TransportError::WrongContent {
+                version: self.version.short().to_string(),
+                found: hex(&found),
+            });
         }
+        Ok(self.bytes)
     }
 }

@@ -29,12 +29,8 @@ pub(super) struct Inbox {
 /// The result of a Publish stream.
 #[derive(Debug, PartialEq)]
 pub(super) enum Publication {
-    /// The sender asked how much is held, or stopped early. It gets this as the answer.
-    Held {
-        version: PolicyVersion,
-        /// How many bytes of the adapter are held.
-        held: u64,
-    },
+    /// The sender asked how many bytes are held, or stopped early. It gets this as the answer.
+    Held { version: PolicyVersion, held: u64 },
     /// The whole adapter arrived and was verified. The caller stores it, then answers with its
     /// size.
     Complete {
@@ -95,14 +91,11 @@ impl Inbox {
     }
 
     /// Reads one Publish stream. `stored` returns the size of an adapter that is stored already.
-    pub(super) async fn receive<S>(
+    pub(super) async fn receive(
         &self,
-        mut stream: S,
+        mut stream: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
         stored: impl FnOnce(&PolicyVersion) -> Option<u64>,
-    ) -> Result<Publication, Status>
-    where
-        S: Stream<Item = Result<AdapterChunk, Status>> + Unpin,
-    {
+    ) -> Result<Publication, Status> {
         let _place = self
             .streams
             .try_acquire()
@@ -117,8 +110,7 @@ impl Inbox {
         if let Some(held) = stored(&version) {
             return Ok(Publication::Held { version, held });
         }
-        let fresh = Assembly::new(version.clone(), self.limit)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let fresh = Assembly::new(version.clone(), self.limit).map_err(TransportError::from)?;
         let question = first.data.is_empty();
         // If the first chunk has data for offset 0, the sender starts over, and the held bytes are
         // dropped.
@@ -136,10 +128,8 @@ impl Inbox {
         };
         while let Some(assembly) = &mut receiving.assembly {
             let Some(chunk) = upcoming.take() else {
-                return Ok(Publication::Held {
-                    version,
-                    held: assembly.held(),
-                });
+                let held = assembly.held();
+                return Ok(Publication::Held { version, held });
             };
             if let Err(error) = assembly.push(chunk) {
                 receiving.assembly = None;
@@ -159,10 +149,9 @@ impl Inbox {
     }
 }
 
-async fn next<S>(stream: &mut S) -> Result<Option<AdapterChunk>, Status>
-where
-    S: Stream<Item = Result<AdapterChunk, Status>> + Unpin,
-{
+async fn next(
+    stream: &mut (impl Stream<Item = Result<AdapterChunk, Status>> + Unpin),
+) -> Result<Option<AdapterChunk>, Status> {
     timeout(CHUNK_DEADLINE, stream.next())
         .await
         .map_err(|_| Status::deadline_exceeded("no chunk came in time"))?

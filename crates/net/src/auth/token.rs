@@ -8,7 +8,7 @@ use std::{env, fs, path::Path, sync::Arc};
 
 use ring::{hmac, rand::SecureRandom as _};
 use subtle::{ConditionallySelectable as _, ConstantTimeEq as _};
-use tonic::{Request, Status, service::Interceptor};
+use tonic::Status;
 
 use super::{Role, Roles};
 use tina_proto::version::{Digest, hex, sha256};
@@ -51,17 +51,12 @@ pub fn new_secret() -> Result<String, TokenError> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| {
-            TokenError::Other("the system gives no randomness to make a secret of".to_owned())
-        })?;
+        .map_err(|_| TokenError("the system gives no randomness to make a secret of".to_owned()))?;
     Ok(hex(&bytes))
 }
 
 /// Checks the token of every call. If it was made without a token, it accepts all calls; that is
 /// for loopback only.
-///
-/// As an interceptor (`RolloutsServer::with_interceptor(service, check)`) it lets every role pass;
-/// [`Gate`](super::Gate) also asks which role a call is for.
 #[derive(Clone)]
 pub struct TokenCheck {
     // Digests are compared instead of tokens, so that the time of a comparison reveals neither a
@@ -124,82 +119,46 @@ impl TokenCheck {
     }
 }
 
-impl Interceptor for TokenCheck {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let header = request
-            .metadata()
-            .get("authorization")
-            .map(|value| value.as_bytes());
-        self.roles(header).map(|_| request)
-    }
-}
-
+/// A token can't be read or made.
 #[derive(Debug, thiserror::Error)]
-pub enum TokenError {
-    /// The token is empty, or can't stand in a header.
-    #[error("the token from {origin} {problem}; write one line of letters, digits or signs")]
-    Bad {
-        /// The name of the file or the variable.
-        origin: String,
-        problem: &'static str,
-    },
-    #[error("{0}")]
-    Other(String),
-}
+#[error("{0}")]
+pub struct TokenError(String);
 
 /// Reads the secret or token from `file`, or else from the environment variable `TINA_TOKEN`. White
 /// space around it is dropped.
 pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
-    let (text, origin) = match file {
-        Some(path) => {
-            let path_text = path.display().to_string();
-            let text = fs::read_to_string(path)
-                .map_err(|source| TokenError::Other(format!("token file {path_text}: {source}")))?;
-            (text, path_text)
-        }
+    let origin = file.map_or(TOKEN_VARIABLE.to_owned(), |path| path.display().to_string());
+    let bad = |problem: &str| {
+        Err(TokenError(format!(
+            "the token from {origin} {problem}; write one line of letters, digits or signs"
+        )))
+    };
+    let text = match file {
+        Some(path) => fs::read_to_string(path)
+            .map_err(|source| TokenError(format!("token file {origin}: {source}")))?,
         None => match env::var(TOKEN_VARIABLE) {
-            Ok(text) => (text, TOKEN_VARIABLE.to_owned()),
+            Ok(text) => text,
             Err(env::VarError::NotPresent) => return Ok(None),
-            Err(env::VarError::NotUnicode(_)) => {
-                let origin = TOKEN_VARIABLE.to_owned();
-                return Err(TokenError::Bad {
-                    origin,
-                    problem: "is not text",
-                });
-            }
+            Err(env::VarError::NotUnicode(_)) => return bad("is not text"),
         },
     };
-    check_token(text.trim(), &origin).map(|()| Some(text.trim().to_owned()))
-}
-
-fn check_token(token: &str, origin: &str) -> Result<(), TokenError> {
-    let bad = |problem| {
-        Err(TokenError::Bad {
-            origin: origin.to_owned(),
-            problem,
-        })
-    };
+    let token = text.trim();
     if token.is_empty() {
-        bad("is empty")
-    } else if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        bad("holds a blank or a character outside ASCII")
-    } else {
-        Ok(())
+        return bad("is empty");
     }
+    // A header can't carry other characters.
+    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return bad("holds a blank or a character outside ASCII");
+    }
+    Ok(Some(token.to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn call(check: &TokenCheck, header: Option<&str>) -> Result<Request<()>, Status> {
-        let mut request = Request::new(());
-        if let Some(header) = header {
-            request
-                .metadata_mut()
-                .insert("authorization", header.parse().unwrap());
-        }
-        check.clone().call(request)
+    fn call(check: &TokenCheck, header: Option<&str>) -> Result<Roles, Status> {
+        check.roles(header.map(str::as_bytes))
     }
 
     #[test]

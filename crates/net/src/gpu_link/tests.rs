@@ -47,9 +47,10 @@ impl Mover for End {
 
 fn end(wire: &Arc<Wire>, noisy: bool) -> GpuLinks {
     let wire = wire.clone();
+    let open: Open = Box::new(move || Ok(Box::new(End { wire, noisy })));
     GpuLinks {
         deadline: Duration::from_millis(300),
-        ..GpuLinks::over(move || Ok(Box::new(End { wire, noisy })))
+        thread: Arc::new(Thread::Unused(open).into()),
     }
 }
 
@@ -129,7 +130,7 @@ async fn what_is_no_link_or_no_file_is_refused_and_costs_nothing() {
     let links = end(&Arc::default(), false);
     assert!(receive(&links, &[1; 5]).await.is_err());
     let link = vec![1; NAME_BYTES];
-    for bytes in [0, MAX_BYTES + 1] {
+    for bytes in [0, MAX_ADAPTER_BYTES + 1] {
         assert!(links.receive(&link, bytes, &[0; 32]).await.is_err());
     }
     assert!(links.send(&link, Vec::new()).await.is_err());

@@ -1,7 +1,7 @@
 //! A connection with the traits that tonic's client and server need.
 
 use std::{
-    fmt, io,
+    io,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -63,12 +63,6 @@ impl Connection {
     }
 }
 
-impl fmt::Debug for Connection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Connection")
-    }
-}
-
 impl Connected for Connection {
     type ConnectInfo = TcpConnectInfo;
 
@@ -127,16 +121,13 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// A connection in the form that hyper reads and writes.
-pub(super) type Hyper = TokioIo<Connection>;
-
 /// Dials in a simulated world.
 pub(super) struct Dial(pub(super) Arc<dyn World>);
 
 impl Service<Uri> for Dial {
-    type Response = Hyper;
+    type Response = TokioIo<Connection>;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Hyper>>;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
