@@ -171,6 +171,7 @@ impl Assembly {
         };
         let mut samples = Vec::with_capacity(group.completions.len());
         for judged in group.completions {
+            *place = format!("group {id}");
             let completion = judged.completion.ok_or("a completion is missing")?;
             *place = format!("group {id}, sample {}", completion.sample_index);
             let reward = judged.judged.then_some(judged.reward);
