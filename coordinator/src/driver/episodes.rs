@@ -8,11 +8,9 @@ use tina_data::Prompt;
 use tina_model::Tokenizer;
 use tina_net::platform::run_blocking;
 use tina_proto::v1;
-use tina_record::{
-    Completion, GroupId, Purpose, RewardValue, SampleId, Version, folder::RunFolder,
-};
+use tina_record::{Completion, GroupId, Purpose, RewardValue, SampleId, folder::RunFolder};
 use tina_reward::Verdict;
-use tina_scheduler::Event;
+use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
 use tokio::{
     sync::mpsc::{self, UnboundedSender},
@@ -27,7 +25,7 @@ use crate::environment::{Environment, EpisodeSpec, ModelCall, Played};
 /// The episodes that are played now, and their environment.
 pub(super) struct Episodes {
     environment: Arc<Environment>,
-    /// What the episodes ask the model now. The ids have the numbers of the calls.
+    /// What the episodes ask the model now, by the ids of the calls.
     calls: BTreeMap<SampleId, ModelCall>,
     playing: BTreeMap<SampleId, AbortHandle>,
     /// How many times all episodes were given up. Results of earlier generations are thrown away.
@@ -97,7 +95,7 @@ impl Episodes {
             task: row.and_then(Result::ok).unwrap_or_default(),
             seed: seed_of(&key),
             evaluation: id.group.round().purpose() == Purpose::Eval,
-            key: key.try_into().unwrap_or_default(),
+            key,
             params,
             generation: self.generation,
         };
@@ -123,12 +121,11 @@ impl Episodes {
         if call.generation != self.generation {
             return None;
         }
-        let id = SampleId {
+        let episode = SampleId {
             group: GroupId::from_wire(call.group_id),
             index: call.sample_index,
         };
-        let mut ids = (1..=GroupId::MAX_CALLS).map(|number| id.with_call(number));
-        let id = ids.find(|id| !self.calls.contains_key(id))?;
+        let id = call_ids(episode).find(|id| !self.calls.contains_key(id))?;
         let event = Event::Called(id, call.key);
         self.calls.insert(id, call);
         Some(event)
@@ -145,7 +142,7 @@ impl Episodes {
         }
         let id = completion.id();
         self.playing.remove(&id);
-        self.calls.retain(|call, _| call.with_call(0) != id);
+        self.calls.retain(|call, _| episode_of(*call) != id);
         let mut rewards = completion.rewards.iter();
         let reason = rewards.find_map(|reward| reward.reason.as_ref());
         if let Some(reason) = reason.filter(|_| !completion.judged && !self.told) {
@@ -158,13 +155,8 @@ impl Episodes {
 
     /// The messages that ask a worker to answer the calls of several episodes in a group. Each call
     /// has a prompt of its own.
-    pub(super) fn samples(
-        &self,
-        group: GroupId,
-        indices: &[u32],
-        version: Version,
-        exact: bool,
-    ) -> Vec<v1::Sample> {
+    pub(super) fn samples(&self, assignment: &Assignment) -> Vec<v1::Sample> {
+        let group = assignment.group;
         let sample = |&index: &u32| {
             let call = self.calls.get(&SampleId { group, index })?;
             Some(v1::Sample {
@@ -173,11 +165,11 @@ impl Episodes {
                 sample_indices: vec![index],
                 prompt_key: call.key.to_vec(),
                 params: Some(call.params.clone()),
-                version: Some(version.to_wire()),
-                exact,
+                version: Some(assignment.version.to_wire()),
+                exact: assignment.exact,
             })
         };
-        indices.iter().filter_map(sample).collect()
+        assignment.indices.iter().filter_map(sample).collect()
     }
 }
 
@@ -190,24 +182,17 @@ fn seed_of(key: &[u8]) -> u64 {
 /// Turns an episode into the completion of its sample, with its text. The program's verdict and
 /// metrics become rewards.
 fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, String> {
-    let Played {
-        answer,
-        completion,
-        worker,
-    } = played;
     let mut texts = Vec::new();
-    let mut rest = &completion.tokens[..];
-    let conversations = completion.episode.iter().flat_map(|one| &one.conversations);
+    let mut rest = &played.completion.tokens[..];
+    let episode = played.completion.episode.iter();
+    let conversations = episode.flat_map(|episode| &episode.conversations);
     for turn in conversations.flat_map(|conversation| &conversation.turns) {
         let (own, behind) = rest.split_at(turn.sampled_tokens as usize);
-        texts.push(
-            tokenizer
-                .decode(own, true)
-                .map_err(|error| error.to_string())?,
-        );
+        let text = tokenizer.decode(own, true);
+        texts.push(text.map_err(|error| error.to_string())?);
         rest = behind;
     }
-    let mut completion = Completion::new(completion)
+    let mut completion = Completion::new(played.completion)
         .map_err(|what| format!("an episode came to a completion {what}"))?;
     let value = |name: &str, value, reason| RewardValue {
         name: name.into(),
@@ -215,14 +200,14 @@ fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, St
         reason,
         ..RewardValue::default()
     };
-    let (reward, reason) = match answer.verdict {
+    let (reward, reason) = match played.answer.verdict {
         Verdict::Scored(reward) => (Some(reward), None),
         Verdict::NotJudged(reason) => (None, Some(reason)),
     };
-    let metrics = answer.metrics.iter();
+    let metrics = played.answer.metrics.iter();
     let metrics = metrics.map(|(name, found)| value(name, Some(*found), None));
     completion.text = texts.join("\n");
-    completion.worker = worker;
+    completion.worker = played.worker;
     completion.judged = reward.is_some();
     completion.reward = reward.unwrap_or_default();
     completion.correct = reward.is_some_and(|reward| reward >= 1.0);

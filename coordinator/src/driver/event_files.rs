@@ -104,38 +104,27 @@ impl EventFile {
     }
 
     pub(super) fn step(&self, record: &v1::StepRecord) {
-        self.scalars(record.step, step_scalars(record));
+        self.send_scalars(record.step, step_scalars(record));
     }
 
     pub(super) fn eval(&self, record: &v1::EvalRecord) {
         let scalars = [
-            ("eval/accuracy", record.accuracy),
-            ("eval/accuracy_low", record.accuracy_low),
-            ("eval/accuracy_high", record.accuracy_high),
-            (
-                "eval/completions/mean_length",
-                record.completion_tokens_mean,
-            ),
-            ("eval/completions/clipped_ratio", record.truncated_share),
+            ("accuracy", record.accuracy),
+            ("accuracy_low", record.accuracy_low),
+            ("accuracy_high", record.accuracy_high),
+            ("completions/mean_length", record.completion_tokens_mean),
+            ("completions/clipped_ratio", record.truncated_share),
         ];
-        let reward = record.reward.map(|reward| ("eval/reward", reward.mean));
+        let reward = record.reward.map(|reward| ("reward", reward.mean));
         let scalars = scalars.into_iter().chain(reward);
-        self.scalars(
-            record.step,
-            scalars.map(|(tag, value)| (tag.to_owned(), value)),
-        );
+        let scalars = scalars.map(|(name, value)| scalar("eval", name, value));
+        self.send_scalars(record.step, scalars.collect());
     }
 
-    fn scalars(&self, step: u64, scalars: impl IntoIterator<Item = (String, f64)>) {
-        let value = |(tag, value): (String, f64)| Value {
-            tag,
-            simple_value: Some(value as f32),
-        };
+    fn send_scalars(&self, step: u64, value: Vec<Value>) {
         self.send(Event {
             step: step as i64,
-            summary: Some(Summary {
-                value: scalars.into_iter().map(value).collect(),
-            }),
+            summary: Some(Summary { value }),
             ..Event::default()
         });
     }
@@ -151,10 +140,17 @@ impl EventFile {
     }
 }
 
+fn scalar(section: &str, name: &str, value: f64) -> Value {
+    Value {
+        tag: format!("{section}/{name}"),
+        simple_value: Some(value as f32),
+    }
+}
+
 /// The numbers of a step. Where TRL has the same number, it gets TRL's name.
-fn step_scalars(record: &v1::StepRecord) -> Vec<(String, f64)> {
+fn step_scalars(record: &v1::StepRecord) -> Vec<Value> {
     let learner = record.learner.unwrap_or_default();
-    let mut scalars = vec![
+    let scalars = [
         ("reward", record.reward_mean),
         ("reward_std", record.reward_std),
         ("frac_reward_zero_std", record.groups_without_signal),
@@ -175,11 +171,9 @@ fn step_scalars(record: &v1::StepRecord) -> Vec<(String, f64)> {
         ("cost_usd", record.cost_usd),
     ];
     let rewards = record.rewards.iter();
-    let rewards = rewards.map(|reward| (format!("train/rewards/{}", reward.name), reward.mean));
-    let scalars = scalars
-        .drain(..)
-        .map(|(name, value)| (format!("train/{name}"), value));
-    scalars.chain(rewards).collect()
+    let rewards = rewards.map(|reward| scalar("train/rewards", &reward.name, reward.mean));
+    let scalars = scalars.map(|(name, value)| scalar("train", name, value));
+    scalars.into_iter().chain(rewards).collect()
 }
 
 fn record(event: &Event) -> Vec<u8> {

@@ -22,7 +22,7 @@ use tina_record::{
     journal::{Resumed, Write},
     summary::best_step,
 };
-use tina_scheduler::{Event, Scheduler, StreamId};
+use tina_scheduler::{Event, Group, Scheduler, StreamId};
 use tokio::{
     sync::{
         mpsc::{Receiver, UnboundedReceiver, UnboundedSender},
@@ -66,12 +66,12 @@ pub(super) enum TaskResult {
     /// The journal's batch for the learner that holds this version.
     Replay(StreamId, Version, Vec<Arc<Completion>>),
     /// Groups for the learner that holds this version. Judges have compared their completions.
-    Ranked(StreamId, Version, Vec<Vec<Arc<Completion>>>),
+    Ranked(StreamId, Version, Vec<Group>),
     Failed(String),
 }
 
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum RunEnd {
     Finished { stopped_early: bool },
     Failed(String),
     Interrupted,
@@ -81,6 +81,8 @@ pub(super) enum Outcome {
 pub(super) struct EventLoop {
     config: Arc<RunConfig>,
     scheduler: Scheduler,
+    /// Events that followed from commands, and that the scheduler hasn't got yet.
+    pending: VecDeque<Event>,
     roles: Roles,
     reporter: Reporter,
     policies: Policies,
@@ -92,13 +94,13 @@ pub(super) struct EventLoop {
     unscored: Vec<Completion>,
     /// The step that the learner works on and its groups, with the rewards that waited for the whole
     /// group.
-    in_training: (u64, Vec<Vec<Arc<Completion>>>),
-    /// `run.store`
-    keeper: Option<Keeper>,
+    in_training: (u64, Vec<Group>),
+    /// Saves the run to `run.store`. It has to outlive the learner, which writes a checkpoint when it ends.
+    pub(super) keeper: Option<Keeper>,
     shared: Arc<Shared>,
     /// Background tasks send their results here.
     results: UnboundedSender<TaskResult>,
-    outcome: Option<Outcome>,
+    outcome: Option<RunEnd>,
 }
 
 impl EventLoop {
@@ -138,6 +140,7 @@ impl EventLoop {
         let scorer = Scorer::start(&config, Some(&folder.logs()));
         Ok(Self {
             scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
+            pending: VecDeque::new(),
             roles: Roles::new(prepared.keep_workers),
             policies: Policies::new(shared.adapters.clone(), adapters, prepared.fixed_policies),
             prompts: Prompts::new(&config, prepared.data, &prepared.text.stop_token_ids, write),
@@ -171,7 +174,7 @@ impl EventLoop {
         results: &mut UnboundedReceiver<TaskResult>,
         mut exits: UnboundedReceiver<ProcessExit>,
         mut shutdown: watch::Receiver<u32>,
-    ) -> Outcome {
+    ) -> RunEnd {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
@@ -188,7 +191,7 @@ impl EventLoop {
                     watched = changed.is_ok();
                     let count = *shutdown.borrow_and_update();
                     if count >= 2 {
-                        self.outcome = Some(Outcome::Interrupted);
+                        self.outcome = Some(RunEnd::Interrupted);
                     } else if count > asked {
                         asked = count;
                         self.handle(Event::Stop);
@@ -218,7 +221,7 @@ impl EventLoop {
                 this.reporter.report(&this.scheduler);
             });
         }
-        self.outcome.take().unwrap_or(Outcome::Interrupted)
+        self.outcome.take().unwrap_or(RunEnd::Interrupted)
     }
 
     /// Does some of the coordinator's own work, and counts its time.
@@ -232,20 +235,18 @@ impl EventLoop {
         match inbound {
             Inbound::Worker(stream, address, hello, outbox) => {
                 let welcome = self.welcome(&hello.worker_id);
-                self.roles.add_worker(stream, outbox);
+                self.roles.workers.insert(stream, outbox);
                 self.handle(Event::WorkerHello {
                     stream,
                     address,
                     hello,
                     max_slots: welcome.max_slots,
                 });
-                let welcome = worker_command::Command::Welcome(welcome);
-                if let Some(lost) = self.roles.send_to_worker(stream, [welcome]) {
-                    self.handle(lost);
-                }
+                self.tell_worker(stream, worker_command::Command::Welcome(welcome));
+                self.handle_pending();
             }
             Inbound::Learner(stream, address, hello, outbox) => {
-                self.roles.add_learner(stream, outbox);
+                self.roles.learners.insert(stream, outbox);
                 self.handle(Event::LearnerHello(stream, address, hello));
             }
             Inbound::Event(event) => {
@@ -270,56 +271,58 @@ impl EventLoop {
     }
 
     fn handle_result(&mut self, result: TaskResult) {
-        let event = match result {
+        match result {
             TaskResult::Scored(all, took) => {
                 self.reporter.add_work(took);
-                let scored = all.into_iter().map(Arc::new).map(Event::Scored);
-                scored.for_each(|event| self.handle(event));
-                None
+                for scored in all {
+                    self.handle(Event::Scored(Arc::new(scored)));
+                }
             }
             TaskResult::Recorded(samples, took) => {
                 self.reporter.add_work(took);
-                (!samples.is_empty()).then_some(Event::Recorded(samples))
+                if !samples.is_empty() {
+                    self.handle(Event::Recorded(samples));
+                }
             }
             TaskResult::Called(call) => {
-                let episodes = self.episodes.as_mut();
-                episodes.and_then(|episodes| episodes.called(call))
+                if let Some(episodes) = &mut self.episodes {
+                    self.pending.extend(episodes.called(call));
+                }
             }
             TaskResult::Played(generation, completion) => {
-                let episodes = self.episodes.as_mut();
-                episodes.and_then(|own| own.played(generation, completion, &self.reporter))
+                if let Some(episodes) = &mut self.episodes {
+                    let scored = episodes.played(generation, completion, &self.reporter);
+                    self.pending.extend(scored);
+                }
             }
             TaskResult::Replay(stream, version, batch) => {
-                self.train(stream, version, self.trained_on(batch))
+                self.train(stream, version, self.trained_on(batch));
             }
             TaskResult::Ranked(stream, version, groups) => {
                 self.write(Write::Rewards(groups.iter().flatten().cloned().collect()));
-                self.train(stream, version, groups)
+                self.train(stream, version, groups);
             }
-            TaskResult::Failed(reason) => {
-                self.fail(reason);
-                None
-            }
-        };
-        if let Some(event) = event {
-            self.handle(event);
+            TaskResult::Failed(reason) => self.fail(reason),
         }
+        self.handle_pending();
     }
 
     fn fail(&mut self, reason: String) {
-        let mut commands = Vec::new();
-        self.scheduler.give_up(reason, &mut commands);
-        for command in commands {
+        for command in self.scheduler.give_up(reason) {
             self.execute(command);
         }
     }
 
-    /// Passes an event to the scheduler, executes its commands, and passes on the events that
-    /// follow from them.
     fn handle(&mut self, event: Event) {
-        let mut events = VecDeque::from([event]);
+        self.pending.push_back(event);
+        self.handle_pending();
+    }
+
+    /// Passes events to the scheduler and executes its commands, until no more events follow from
+    /// them.
+    fn handle_pending(&mut self) {
         let mut commands = Vec::new();
-        while let Some(event) = events.pop_front() {
+        while let Some(event) = self.pending.pop_front() {
             let now = self.reporter.now();
             self.scheduler.handle(now, event, &mut commands);
             let policy = self.scheduler.policy();
@@ -330,7 +333,7 @@ impl EventLoop {
                 false
             });
             for command in commands.drain(..) {
-                events.extend(self.execute(command));
+                self.execute(command);
             }
             // A rollback among the commands comes first, because it removes later adapters.
             if let Some(version) = policy.filter(|_| is_new) {
@@ -339,20 +342,15 @@ impl EventLoop {
         }
     }
 
-    /// Takes what saves the run to `run.store`. It has to outlive the learner, which writes a checkpoint when it ends.
-    pub(super) fn take_keeper(&mut self) -> Option<Keeper> {
-        self.keeper.take()
-    }
-
     /// Writes everything to disk, ends workers and learner, and makes the summary.
     pub(super) async fn end(
         mut self,
-        mut outcome: Outcome,
+        mut outcome: RunEnd,
         folder: &RunFolder,
         results: &mut UnboundedReceiver<TaskResult>,
     ) -> Result<RunSummary, CoordinatorError> {
         self.reporter.report_now(&self.scheduler);
-        let is_interrupted = matches!(outcome, Outcome::Interrupted);
+        let is_interrupted = matches!(outcome, RunEnd::Interrupted);
         if is_interrupted {
             // Don't wait for workers and learner. A resumed run starts them anew.
             self.stop_roles(&outcome);
@@ -363,37 +361,37 @@ impl EventLoop {
         self.policies.close().await;
         self.reporter.close().await;
         let failure = first_failure(results);
-        if let (Some(why), Outcome::Finished { .. }) = (failure, &outcome) {
-            outcome = Outcome::Failed(why);
+        if let (Some(why), RunEnd::Finished { .. }) = (failure, &outcome) {
+            outcome = RunEnd::Failed(why);
         }
         // Only stop them once everything is on disk. They don't come back after they have ended,
         // but a coordinator that dies before its last records are written needs them again.
         self.stop_roles(&outcome);
         let steps = self.scheduler.steps_done();
         match outcome {
-            Outcome::Finished { stopped_early } => {
+            RunEnd::Finished { stopped_early } => {
                 flushed?;
                 Ok(RunSummary {
                     stopped_early,
                     ..self.reporter.summary(steps, &counters, folder)
                 })
             }
-            Outcome::Failed(reason) => Err(CoordinatorError::Failed {
+            RunEnd::Failed(reason) => Err(CoordinatorError::Failed {
                 reason,
                 steps,
                 run_dir: folder.path().to_owned(),
             }),
-            Outcome::Interrupted => Err(CoordinatorError::Interrupted(steps)),
+            RunEnd::Interrupted => Err(CoordinatorError::Interrupted(steps)),
         }
     }
 
     /// Tells workers and the learner to end, with the reason, and whether the run needs others.
-    fn stop_roles(&mut self, outcome: &Outcome) {
+    fn stop_roles(&mut self, outcome: &RunEnd) {
         match outcome {
-            Outcome::Finished {
+            RunEnd::Finished {
                 stopped_early: false,
             } => self.roles.stop_all("the run is done", true),
-            Outcome::Failed(reason) => {
+            RunEnd::Failed(reason) => {
                 let reason = format!("the run failed: {reason}");
                 self.roles.stop_all(&reason, true);
             }

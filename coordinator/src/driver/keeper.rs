@@ -17,7 +17,7 @@ use tina_record::{
     },
     journal::{self, Journal, Reader},
 };
-use tina_store::{Before, Manifest, Saver, Store, StoreError};
+use tina_store::{Before, Saver, Store, StoreError};
 use tokio::{
     sync::{Notify, mpsc::UnboundedSender},
     task::JoinHandle,
@@ -47,12 +47,11 @@ pub async fn restore(config: &RunConfig, tell: impl Fn(&str)) -> Result<(), Coor
     };
     let folder = config.run_dir();
     let state = match store.latest().await {
+        Ok(Some(state)) => state,
+        Ok(None) => return Ok(()),
         // The store doesn't answer, but the run is in this folder, so it can go on.
         Err(StoreError::Store { .. }) if folder.join(JOURNAL_FILE).exists() => return Ok(()),
-        state => state?,
-    };
-    let Some(state) = state else {
-        return Ok(());
+        Err(error) => return Err(error.into()),
     };
     let _lock = folder.is_dir().then(|| lock(&folder)).transpose()?;
     if let Some(here) = Reader::open(&folder.join(JOURNAL_FILE))? {
@@ -109,14 +108,10 @@ pub(crate) async fn claim(
     let before = match store.latest().await {
         // The store doesn't answer. The keeper will report that, and try again.
         Err(StoreError::Store { .. }) if resume => Before::Unknown,
-        state => match state? {
-            Some(Manifest {
-                step: steps @ 1.., ..
-            }) if !resume && !overwrite => {
-                return Err(FolderError::has_run(store.place().as_ref(), steps).into());
-            }
-            state => Before::from(&state),
-        },
+        Ok(Some(state)) if state.step > 0 && !resume && !overwrite => {
+            return Err(FolderError::has_run(store.place().as_ref(), state.step).into());
+        }
+        state => Before::from(&state?),
     };
     // Process and time make this name unique.
     let writer = format!("{} ({})", host::address(), folder.new_run_id());
@@ -221,7 +216,7 @@ impl Saving {
         self.journal.flush().await?;
         let (folder, stage) = (self.folder.clone(), self.folder.join(STAGING));
         let place = stage.clone();
-        let staged = platform::run_blocking(move || stand_still(&folder, &place)).await;
+        let staged = platform::run_blocking(move || freeze(&folder, &place)).await;
         let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
         let saved = self.saver.save(&stage, &self.run_id, steps).await;
         let _ = fs::remove_dir_all(&stage); // the next one does, or fails
@@ -231,19 +226,13 @@ impl Saving {
 
 /// Makes a copy of the run's folder that nobody changes any more. It consists of links and a copy
 /// of the journal. Returns how many steps it has.
-fn stand_still(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
+fn freeze(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
     let links = || {
         remove_folder(stage)?;
         fs::create_dir(stage)?;
-        let parts = [
-            // These come before the journal, because a learner can only continue from a checkpoint
-            // that is at most one step ahead of the journal.
-            "checkpoints",
-            "adapters",
-            TENSORBOARD,
-            PASS_RATES,
-        ];
-        for part in parts {
+        // These come before the journal, because a learner can only continue from a checkpoint
+        // that is at most one step ahead of the journal.
+        for part in ["checkpoints", "adapters", TENSORBOARD, PASS_RATES] {
             link_all(&folder.join(part), &stage.join(part))?;
         }
         for file in [CONFIG_FILE, TOKENIZER_FILE, PROBLEMS_FILE] {
@@ -252,10 +241,8 @@ fn stand_still(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
         Ok(())
     };
     links().map_err(|source| FolderError::file(stage, &source))?;
-    Ok(journal::copy(
-        &folder.join(JOURNAL_FILE),
-        &stage.join(JOURNAL_FILE),
-    )?)
+    let steps = journal::copy(&folder.join(JOURNAL_FILE), &stage.join(JOURNAL_FILE))?;
+    Ok(steps)
 }
 
 /// Links the content of a folder. What is deleted meanwhile is left out completely.

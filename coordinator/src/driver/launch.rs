@@ -90,15 +90,12 @@ impl Launch<'_> {
         if let Some(worker) = &worker {
             args.extend(["--rollout-worker", worker]);
         }
-        let process = self.process(Role::Learner, "learner", &learner.device, &args)?;
-        Ok(match worker {
+        let mut process = self.process(Role::Learner, "learner", &learner.device, &args)?;
+        if worker.is_some() {
             // From the secret the process makes the tokens of both roles.
-            Some(_) => ProcessSpec {
-                token: self.secret.map(str::to_owned),
-                ..process
-            },
-            None => process,
-        })
+            process.token = self.secret.map(str::to_owned);
+        }
+        Ok(process)
     }
 
     /// `args` has the subcommand and its options, without device, certificates and token.

@@ -189,8 +189,8 @@ pub(crate) fn drive(
             journal: journal.clone(),
             store: prepared.saver.as_ref().map(|saver| saver.store.clone()),
         });
-        let (address, url) = (services.address(), services.local_url());
-        let processes = launch::processes(&prepared, &folder, &url, services.secret())?;
+        let (address, url) = (services.listener.address(), services.listener.local_url());
+        let processes = launch::processes(&prepared, &folder, &url, services.secret.as_deref())?;
         folder.write_address(&url, config.cluster.advertise.as_deref())?;
         let stop = CancellationToken::new();
         let server = services.serve(shared.clone(), stop.clone()).await?;
@@ -205,7 +205,7 @@ pub(crate) fn drive(
         let running = event_loop.run(&mut arrivals, &mut received, exits, shutdown);
         let outcome = running.await;
         supervisor.expect_end();
-        let keeper = event_loop.take_keeper();
+        let keeper = event_loop.keeper.take();
         let end = event_loop.end(outcome, &folder, &mut received);
         let summary = while_unread(&mut arrivals, end).await;
         // Not earlier, because a role that is still sending would get an error instead of the

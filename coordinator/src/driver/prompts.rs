@@ -4,8 +4,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_data::{DataSet, Prompt};
-use tina_proto::{v1, version::Sha256};
-use tina_record::{Completion, GroupId, Purpose, RoundId, Version, journal::PromptRow};
+use tina_proto::{
+    v1,
+    version::{Digest, Sha256},
+};
+use tina_record::{GroupId, Purpose, RoundId, journal::PromptRow};
+use tina_scheduler::{Assignment, Group};
 
 /// The prompts of this many rounds stay in memory, besides those of rounds that are sampled ahead.
 const KEPT: usize = 4;
@@ -68,10 +72,8 @@ impl Prompts {
                 Purpose::Eval => self.data.held_out(self.eval_problems),
             };
             let rows = first.iter().zip(0..);
-            (self.write)(
-                rows.map(|(prompt, number)| row(id.group(number), prompt))
-                    .collect(),
-            );
+            let rows = rows.map(|(prompt, number)| row(id.group(number), prompt));
+            (self.write)(rows.collect());
             (0..).zip(first).collect()
         });
         if id.purpose() == Purpose::Train
@@ -92,7 +94,7 @@ impl Prompts {
         prompt
     }
 
-    pub(super) fn of_groups(&mut self, groups: &[Vec<Arc<Completion>>]) -> Vec<Arc<Prompt>> {
+    pub(super) fn of_groups(&mut self, groups: &[Group]) -> Vec<Arc<Prompt>> {
         let prompts = groups
             .iter()
             .map(|group| self.get(group.first()?.id().group));
@@ -100,13 +102,8 @@ impl Prompts {
     }
 
     /// The message that asks a worker for samples, or `None` if the group has no prompt.
-    pub(super) fn sample(
-        &mut self,
-        group: GroupId,
-        sample_indices: Vec<u32>,
-        version: Version,
-        exact: bool,
-    ) -> Option<v1::Sample> {
+    pub(super) fn sample(&mut self, assignment: &Assignment) -> Option<v1::Sample> {
+        let group = assignment.group;
         let prompt = self.get(group)?;
         // If this is a part of an evaluation, the place in the whole evaluation counts, so that both
         // give the same completions.
@@ -117,11 +114,11 @@ impl Prompts {
         Some(v1::Sample {
             group_id: group.to_wire(),
             prompt_tokens: prompt.tokens.clone(),
-            sample_indices,
-            prompt_key: key(place, &prompt),
+            sample_indices: assignment.indices.clone(),
+            prompt_key: key(place, &prompt).to_vec(),
             params: Some(self.params(group.round(), Some(&prompt))),
-            version: Some(version.to_wire()),
-            exact,
+            version: Some(assignment.version.to_wire()),
+            exact: assignment.exact,
         })
     }
 }
@@ -138,7 +135,7 @@ fn row(group: GroupId, prompt: &Prompt) -> PromptRow {
 
 /// 32 bytes that identify a prompt and its place in the run. The seeds of samples follow from them.
 /// Because of the place, a problem that comes again gets new samples.
-pub(super) fn key(group: GroupId, prompt: &Prompt) -> Vec<u8> {
+pub(super) fn key(group: GroupId, prompt: &Prompt) -> Digest {
     let (purpose, step) = match group.round().purpose() {
         Purpose::Train => (&b"train"[..], group.round().step()),
         // The step isn't needed here, because seeds also depend on the policy version.
@@ -152,7 +149,7 @@ pub(super) fn key(group: GroupId, prompt: &Prompt) -> Vec<u8> {
     for token in &prompt.tokens {
         hash.update(token.to_le_bytes());
     }
-    hash.finish().to_vec()
+    hash.finish()
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ pub(super) struct Reporter {
     scorer: Scorer,
     status: watch::Sender<Arc<v1::RunStatus>>,
     events: UnboundedSender<RunEvent>,
-    /// `run.trackers`
+    /// `None` unless `run.trackers` asks for curves.
     curves: Option<EventFile>,
     /// The newest steps, oldest first.
     tail: Vec<v1::StepRecord>,
@@ -210,11 +210,8 @@ impl Reporter {
         let steps = &self.tail[self.tail.len() - in_a_row..];
         let found = nothing_to_learn(steps, &self.evals, &self.config);
         self.without_signal = found.as_ref().map_or(0, |_| self.without_signal + 1);
-        let (count, most) = (
-            self.without_signal,
-            self.config.run.max_steps_without_signal,
-        );
-        let (reason, text) = found.filter(|_| count == most)?;
+        let count = self.without_signal;
+        let (reason, text) = found.filter(|_| count == self.config.run.max_steps_without_signal)?;
         let text =
             format!("{text} This happened {count} steps in a row (run.max_steps_without_signal).");
         Some((reason, text))
@@ -284,13 +281,8 @@ impl Reporter {
             ..scheduler.snapshot()
         };
         let (tail, evals) = (self.tail.clone(), self.evals.clone());
-        let report = Arc::new(complete_report(
-            report,
-            &self.config,
-            &counters,
-            tail,
-            evals,
-        ));
+        let report = complete_report(report, &self.config, &counters, tail, evals);
+        let report = Arc::new(report);
         let _ = self.status.send_replace(report.clone());
         self.send(RunEvent::Status(report));
     }

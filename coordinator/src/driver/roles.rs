@@ -17,10 +17,10 @@ type Streams<C> = BTreeMap<StreamId, Outbox<C>>;
 
 #[derive(Default)]
 pub(super) struct Roles {
-    workers: Streams<WorkerCommand>,
+    pub(super) workers: Streams<WorkerCommand>,
     /// The learner's stream. For a short time there may be a second one, of a learner that replaces
     /// it or is refused.
-    learners: Streams<LearnerCommand>,
+    pub(super) learners: Streams<LearnerCommand>,
     /// Whether another run follows on the same address. Roles then connect again instead of ending.
     keep_workers: bool,
 }
@@ -35,14 +35,10 @@ fn to_learner(command: ToLearner) -> LearnerCommand {
     LearnerCommand { command }
 }
 
-/// Sends commands on a stream. One whose other end doesn't read them counts as lost.
-fn send<C>(
-    streams: &mut Streams<C>,
-    stream: StreamId,
-    commands: impl IntoIterator<Item = C>,
-) -> Option<Event> {
-    let outbox = streams.get(&stream)?;
-    if commands.into_iter().all(|command| outbox.send(command)) {
+/// Sends a command on a stream. If its other end doesn't read the commands, the stream is closed,
+/// and the event of its loss is returned.
+fn send<C>(streams: &mut Streams<C>, stream: StreamId, command: C) -> Option<Event> {
+    if streams.get(&stream)?.send(command) {
         return None;
     }
     streams.remove(&stream)?.close(UNREAD);
@@ -57,32 +53,16 @@ impl Roles {
         }
     }
 
-    pub(super) fn add_worker(&mut self, stream: StreamId, outbox: Outbox<WorkerCommand>) {
-        self.workers.insert(stream, outbox);
+    pub(super) fn send_to_worker(&mut self, stream: StreamId, command: ToWorker) -> Option<Event> {
+        send(&mut self.workers, stream, to_worker(command))
     }
 
-    pub(super) fn add_learner(&mut self, stream: StreamId, outbox: Outbox<LearnerCommand>) {
-        self.learners.insert(stream, outbox);
-    }
-
-    /// Sends commands to a worker. Returns the event that follows from them, if there is one.
-    pub(super) fn send_to_worker(
-        &mut self,
-        stream: StreamId,
-        commands: impl IntoIterator<Item = ToWorker>,
-    ) -> Option<Event> {
-        let commands = commands.into_iter().map(to_worker);
-        send(&mut self.workers, stream, commands)
-    }
-
-    /// Sends commands to the learner. Returns the event that follows from them, if there is one.
     pub(super) fn send_to_learner(
         &mut self,
         stream: StreamId,
-        commands: impl IntoIterator<Item = ToLearner>,
+        command: ToLearner,
     ) -> Option<Event> {
-        let commands = commands.into_iter().map(to_learner);
-        send(&mut self.learners, stream, commands)
+        send(&mut self.learners, stream, to_learner(command))
     }
 
     pub(super) fn forget(&mut self, stream: StreamId) {

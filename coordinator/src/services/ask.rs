@@ -1,8 +1,7 @@
 //! The services `Status` and `Control`, for people and dashboards: reports, and requests to stop.
 
-use std::{pin::Pin, time::Duration};
+use std::time::Duration;
 
-use futures::Stream;
 use tina_proto::v1::{
     self, ControlReply, ControlRequest, RunStatus, StatusRequest, WatchStatusRequest,
     control_server, status_server,
@@ -25,7 +24,7 @@ impl Service {
 
 #[tonic::async_trait]
 impl status_server::Status for Service {
-    type WatchStatusStream = Pin<Box<dyn Stream<Item = Result<RunStatus, Status>> + Send>>;
+    type WatchStatusStream = ReceiverStream<Result<RunStatus, Status>>;
 
     async fn get_status(&self, _: Request<StatusRequest>) -> Result<Response<RunStatus>, Status> {
         let status = RunStatus::clone(&self.0.status.borrow());
@@ -60,18 +59,15 @@ impl status_server::Status for Service {
                 }
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
 
 #[tonic::async_trait]
 impl control_server::Control for Service {
     async fn pause(&self, _: Request<ControlRequest>) -> Result<Response<ControlReply>, Status> {
-        self.order(
-            Event::Pause,
-            "the run pauses after this step, until it is resumed",
-        )
-        .await
+        let message = "the run pauses after this step, until it is resumed";
+        self.order(Event::Pause, message).await
     }
 
     async fn resume(&self, _: Request<ControlRequest>) -> Result<Response<ControlReply>, Status> {

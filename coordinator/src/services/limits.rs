@@ -107,19 +107,16 @@ impl Limits {
         // A result from an earlier process may belong to another probe, so its log-probs aren't
         // checked here.
         let missed = ready.last_result.as_ref();
-        missed.map_or(Ok(()), |result| {
-            self.check_apart(result)?;
-            check_metrics(result.metrics.as_ref())
-        })
+        missed.map_or(Ok(()), |result| self.check_step(result))
     }
 
     pub(super) fn check_result(&self, result: &v1::StepResult) -> Result<(), String> {
         self.check_probe(&result.probe_logprobs)?;
-        self.check_apart(result)?;
-        check_metrics(result.metrics.as_ref())
+        self.check_step(result)
     }
 
-    fn check_apart(&self, result: &v1::StepResult) -> Result<(), String> {
+    /// Checks all of a step's result but the probe.
+    fn check_step(&self, result: &v1::StepResult) -> Result<(), String> {
         let step = result.version.as_ref().map_or(0, |version| version.step);
         let fine = |one: &v1::LogprobsApart| {
             GroupId::from_wire(one.group_id).round() == RoundId::train(step)
@@ -127,7 +124,8 @@ impl Limits {
         };
         demand(result.apart.iter().all(fine), || {
             "log-probs of completions that the step doesn't have".to_owned()
-        })
+        })?;
+        result.metrics.as_ref().map_or(Ok(()), check_metrics)
     }
 
     fn check_probe(&self, logprobs: &[f32]) -> Result<(), String> {
@@ -191,8 +189,7 @@ fn check_amounts(amounts: &[(&str, f64)]) -> Result<(), String> {
     })
 }
 
-fn check_metrics(metrics: Option<&v1::StepMetrics>) -> Result<(), String> {
-    let Some(m) = metrics else { return Ok(()) };
+fn check_metrics(m: &v1::StepMetrics) -> Result<(), String> {
     let signed = [("loss", m.loss), ("KL", m.kl), ("entropy", m.entropy)];
     if let Some((what, value)) = signed.iter().find(|(_, value)| !value.is_finite()) {
         return Err(format!("the step's {what} is {value}"));

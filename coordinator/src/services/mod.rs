@@ -11,7 +11,6 @@ mod messages;
 mod streams;
 
 use std::{
-    net::SocketAddr,
     path::Path,
     sync::{Arc, atomic::AtomicU64},
 };
@@ -77,8 +76,9 @@ pub struct Shared {
 struct Service(Arc<Shared>);
 
 pub struct Services {
-    listener: Listener,
-    secret: Option<String>,
+    pub(crate) listener: Listener,
+    /// The shared secret, for the roles that the run starts.
+    pub(crate) secret: Option<String>,
 }
 
 impl Services {
@@ -103,21 +103,6 @@ impl Services {
             _ => Listener::bind(&options, token).await?,
         };
         Ok(Self { listener, secret })
-    }
-
-    /// The address, with the port that was chosen.
-    pub fn address(&self) -> SocketAddr {
-        self.listener.address()
-    }
-
-    /// The shared secret, for the roles that the run starts.
-    pub fn secret(&self) -> Option<&str> {
-        self.secret.as_deref()
-    }
-
-    /// The URL for roles on this machine.
-    pub fn local_url(&self) -> String {
-        self.listener.local_url()
     }
 
     /// Serves until `stop` is done. The task ends when all calls have ended.
@@ -197,9 +182,9 @@ mod tests {
         let config = crate::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
         let first = Services::bind(&config.cluster).await.unwrap();
         let second = Services::bind(&config.cluster).await.unwrap();
-        assert_ne!(first.address(), second.address());
+        assert_ne!(first.listener.address(), second.listener.address());
         // If the config names a port, no other port is taken.
-        let listen = second.address().to_string();
+        let listen = second.listener.address().to_string();
         let asked = ClusterSection {
             listen,
             ..config.cluster

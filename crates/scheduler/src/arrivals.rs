@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use tina_record::{Completion, Purpose, RoundId, SampleId};
+use tina_record::{Completion, Purpose, RoundId};
 
 use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
 
@@ -21,10 +21,10 @@ impl Scheduler {
     /// matter which worker sends it: the same sample and version give the same tokens, and the
     /// worker may have been asked on another stream, or by a coordinator that died.
     pub(super) fn completion(&mut self, stream: StreamId, mut completion: Completion) {
-        if self.plan.episodes && !self.is_awaited(stream, &completion) {
-            return;
-        }
         let (id, now) = (completion.id(), self.now);
+        if self.plan.episodes && !self.answers_open_call(&completion) {
+            return self.discard_answer(stream, id);
+        }
         let Some(worker) = self.workers.alive(stream, now) else {
             return;
         };
@@ -34,8 +34,8 @@ impl Scheduler {
         }
         completion.worker = worker.id.clone();
         self.workers.free.insert(stream);
-        let cancel = Command::Cancel(stream, id.group, vec![id.index]);
-        let Some(round) = self.rounds.open.get_mut(&id.group.round()) else {
+        let cancel = Command::cancel(stream, id);
+        let Some(round) = self.rounds.of(id.group) else {
             return self.completion_of_no_round(stream, completion);
         };
         if let Some(asked) = asked_at {
@@ -55,9 +55,7 @@ impl Scheduler {
                     self.note_failure(stream, id, &error);
                 }
             }
-            Some(SampleState::Pending | SampleState::InFlight(_)) => {
-                self.take(stream, completion);
-            }
+            Some(SampleState::Pending | SampleState::InFlight(_)) => self.take(stream, completion),
         }
     }
 
@@ -70,8 +68,7 @@ impl Scheduler {
         } else if self.policy.is_none() && self.rounds.early.len() < self.early_limit() {
             self.rounds.early.push((stream, completion));
         } else {
-            self.out
-                .push(Command::Cancel(stream, id.group, vec![id.index]));
+            self.out.push(Command::cancel(stream, id));
         }
     }
 
@@ -104,15 +101,15 @@ impl Scheduler {
         let Some(round) = self.rounds.of(id.group) else {
             return;
         };
-        let others = if self.plan.episodes {
-            round.answer(id, stream)
+        let samplers = if self.plan.episodes {
+            round.answer_call(id, stream)
         } else {
-            round.arrive(id, stream, self.now)
+            round.wait_for(id, stream);
+            round.end_sampling(id, self.now)
         };
-        for other in others {
+        for other in samplers.into_iter().filter(|&other| other != stream) {
             self.workers.forget(other, id);
-            self.out
-                .push(Command::Cancel(other, id.group, vec![id.index]));
+            self.out.push(Command::cancel(other, id));
         }
         if let Some(worker) = self.workers.open.get_mut(&stream) {
             worker.health.record_success();
@@ -129,8 +126,7 @@ impl Scheduler {
         if self.plan.episodes {
             self.end_episode(scored.id());
         }
-        let round = scored.id().group.round();
-        if let Some(round) = self.rounds.open.get_mut(&round)
+        if let Some(round) = self.rounds.of(scored.id().group)
             && round.admits.admits(&scored, &self.done.versions)
             && round.scored(&scored)
         {
@@ -140,14 +136,13 @@ impl Scheduler {
 
     pub(super) fn recorded(&mut self, all: &[Arc<Completion>]) {
         for scored in all {
-            let sample: SampleId = scored.id();
-            let Some(round) = self.rounds.of(sample.group) else {
+            let id = scored.id();
+            let Some(round) = self.rounds.of(id.group) else {
                 continue;
             };
             let waiting = round.recorded(scored, self.now).into_iter();
             let open = waiting.filter(|stream| self.workers.open.contains_key(stream));
-            self.out
-                .extend(open.map(|stream| Command::Ack(stream, sample)));
+            self.out.extend(open.map(|stream| Command::Ack(stream, id)));
         }
     }
 }

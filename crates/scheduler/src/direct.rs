@@ -12,34 +12,31 @@ use super::{Scheduler, learner::Learner, types::Command, workers::Worker};
 impl Scheduler {
     /// Tells workers to load the policy version, if they lack it.
     pub(super) fn request_loads(&mut self, version: Version) {
-        let first = self.out.len();
-        let deadline = self.plan.sync_deadline;
-        let out = &mut self.out;
-        self.workers.request_loads(version, deadline, self.now, out);
         // A learner sends no adapter while it trains.
-        let learner = self.learner.as_ref().filter(|learner| learner.is_idle());
-        let Some(learner) = learner.filter(|learner| learner.held == Some(version)) else {
-            return;
-        };
-        let mut gpu_links = Vec::new();
-        for command in &mut self.out[first..] {
-            if let Command::LoadAdapter {
-                stream,
-                by_gpu_link,
-                ..
-            } = command
-                && let Some(worker) = self.workers.open.get(stream)
-                && !worker.gpu_link.is_empty()
-                && are_beside(worker, learner)
-            {
-                *by_gpu_link = true;
+        let learner = self.learner.as_ref();
+        let sender = learner.filter(|learner| learner.is_idle() && learner.held == Some(version));
+        let (mut loads, mut gpu_links) = (Vec::new(), Vec::new());
+        for worker in self.workers.open.values_mut() {
+            if !worker.is_due_to_load(version, self.plan.sync_deadline, self.now) {
+                continue;
+            }
+            worker.asked = Some(self.now);
+            let by_gpu_link = !worker.gpu_link.is_empty()
+                && sender.is_some_and(|learner| are_beside(worker, learner));
+            if by_gpu_link {
                 gpu_links.push(worker.gpu_link.clone());
             }
+            loads.push(Command::LoadAdapter {
+                stream: worker.stream,
+                version,
+                by_gpu_link,
+            });
         }
-        if !gpu_links.is_empty() {
-            let command = Command::SendAdapter(learner.stream, version, gpu_links);
-            self.out.insert(first, command);
+        if let Some(learner) = sender.filter(|_| !gpu_links.is_empty()) {
+            let send = Command::SendAdapter(learner.stream, version, gpu_links);
+            self.out.push(send);
         }
+        self.out.append(&mut loads);
     }
 }
 

@@ -4,12 +4,9 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use tina_record::{GroupId, SampleId, Version};
 
-use super::{
-    Scheduler,
-    address::StreamId,
+use crate::{
+    Assignment, Command, Scheduler, StreamId, episode_of,
     round::{Admits, Round},
-    sample::SampleState,
-    types::Command,
     workers::Worker,
 };
 
@@ -45,21 +42,14 @@ impl Scheduler {
         }
     }
 
-    /// Whether a worker can get samples at all. If it has to finish its samples before it takes the
-    /// new adapter, it gets no more.
-    fn may_sample(&self, worker: &Worker) -> bool {
-        let current = || worker.loaded == self.policy();
-        let ready = worker.is_usable() && !worker.health.in_backoff(self.now);
-        ready && worker.loaded.is_some() && (!self.plan.drain || current())
-    }
-
-    /// The version with which a worker may sample for a round, if there is one.
+    /// The version with which a worker may sample for a round, if there is one. If it has to finish
+    /// its samples before it takes the new adapter, it gets no more.
     fn fits(&self, worker: &Worker, round: &Round) -> Option<Version> {
-        let version = worker.loaded.filter(|_| self.may_sample(worker))?;
-        let admits = round.admits;
-        admits
-            .allows(version, &self.done.versions)
-            .then_some(version)
+        let version = worker.loaded?;
+        let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
+        let is_draining = self.plan.drain && worker.loaded != self.policy();
+        let fits = is_ready && !is_draining && round.admits.allows(version, &self.done.versions);
+        fits.then_some(version)
     }
 
     /// Assigns the groups in order. A group goes to the worker that has computed its prompt
@@ -130,9 +120,9 @@ impl Scheduler {
             let worker = self.workers.open.get(&stream)?;
             Some((Reverse(worker.free()), stream)).filter(|at| free.contains(at))
         };
-        let last_worker = |index: &u32| {
-            let (group, index) = (group.with_call(0), *index);
-            round.sample(SampleId { group, index })?.last_worker
+        let last_worker = |&index: &u32| {
+            let episode = episode_of(SampleId { group, index });
+            round.sample(episode)?.last_worker
         };
         let last = indices.first().and_then(last_worker).and_then(is_free);
         if let Some((_, last)) = last {
@@ -173,12 +163,10 @@ impl Scheduler {
             stalled.extend(samples.map(|(id, _)| id));
         }
         for id in stalled {
-            let Some(round) = self.rounds.open.get(&id.group.round()) else {
+            let round = self.rounds.open.get(&id.group.round());
+            let Some(round) = round.filter(|round| round.workers_at(id).len() == 1) else {
                 continue;
             };
-            if !matches!(round.state(id), Some(SampleState::InFlight(at)) if at.len() == 1) {
-                continue;
-            }
             let fit = |worker: &Worker| {
                 let busy = worker.in_flight.contains_key(&id) || overdue(worker);
                 let version = self.fits(worker, round).filter(|_| !busy)?;
@@ -211,11 +199,11 @@ fn assign(
         round.send(id, worker.stream);
         worker.in_flight.insert(id, now);
     }
-    Command::Sample {
-        stream: worker.stream,
+    let assignment = Assignment {
         group,
         indices,
         version,
         exact: matches!(round.admits, Admits::Exactly(_)),
-    }
+    };
+    Command::Sample(worker.stream, assignment)
 }

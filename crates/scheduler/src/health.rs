@@ -6,13 +6,11 @@ use std::time::Duration;
 use tina_proto::v1;
 use tina_record::{GroupId, SampleId};
 
-use super::{
-    Scheduler,
-    address::StreamId,
-    sample::SampleState,
-    types::{Command, MAX_SAMPLE_FAILURES},
-};
+use crate::{Command, Scheduler, StreamId, sample::SampleState};
 
+/// If this many workers fail at one sample, the run ends. If there are fewer workers, this many
+/// failures end it, once each of them has failed more than once.
+const MAX_SAMPLE_FAILURES: usize = 3;
 /// After this many failures in a row, a worker gets no samples for a while.
 const FAILURES: u32 = 8;
 /// The length of the first pause. It doubles with each further failure, until the worker sends a

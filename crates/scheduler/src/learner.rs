@@ -12,12 +12,10 @@ use std::time::Duration;
 use tina_proto::v1;
 use tina_record::{RoundId, Version};
 
-use super::{
-    Scheduler,
-    address::{Address, StreamId},
+use crate::{
+    Address, Command, Scheduler, StepDone, StreamId,
     policy::{Policy, Probe},
     round::Round,
-    types::{Command, StepDone},
 };
 
 #[derive(Debug, Default)]
@@ -38,22 +36,6 @@ pub(super) struct Learner {
 }
 
 impl Learner {
-    fn new(stream: StreamId, address: Address, hello: v1::LearnerHello, now: Duration) -> Self {
-        Self {
-            stream,
-            id: hello.learner_id,
-            address,
-            device: hello.device,
-            last_seen: now,
-            progress: now,
-            heartbeat: v1::LearnerHeartbeat {
-                phase: "loading".into(),
-                ..Default::default()
-            },
-            ..Self::default()
-        }
-    }
-
     pub(super) fn is_idle(&self) -> bool {
         self.held.is_some() && !self.busy
     }
@@ -93,8 +75,7 @@ impl Scheduler {
     ) {
         if self.has_fixed_policies() {
             let reason = "this is an evaluation: nothing is trained, no learner is needed";
-            self.out.push(Command::Stop(stream, reason.to_owned()));
-            return;
+            return self.out.push(Command::Stop(stream, reason.to_owned()));
         }
         if let Some(other) = &self.learner {
             if other.id != hello.learner_id || !other.address.is_same_process(&address) {
@@ -104,13 +85,23 @@ impl Scheduler {
                     "this run has a learner already ({}, {}); stop that one first",
                     other.id, other.address
                 );
-                self.out.push(Command::Close(stream, reason));
-                return;
+                return self.out.push(Command::Close(stream, reason));
             }
-            let old = other.stream;
-            self.close(old, "the same learner connected again".to_owned());
+            self.close(other.stream, "the same learner connected again".to_owned());
         }
-        self.learner = Some(Learner::new(stream, address, hello, self.now));
+        self.learner = Some(Learner {
+            stream,
+            id: hello.learner_id,
+            address,
+            device: hello.device,
+            last_seen: self.now,
+            progress: self.now,
+            heartbeat: v1::LearnerHeartbeat {
+                phase: "loading".into(),
+                ..Default::default()
+            },
+            ..Learner::default()
+        });
         let resume = self.done.versions.last().copied();
         self.out.push(Command::WelcomeLearner(stream, resume));
     }
@@ -196,14 +187,10 @@ impl Scheduler {
             (Some(recorded), _) if version.step <= recorded.step => {
                 self.take_known(stream, version, ready.probe_logprobs);
             }
-            (Some(recorded), Some(result)) if version.step == recorded.step + 1 => {
+            (Some(recorded), Some(mut result)) if version.step == recorded.step + 1 => {
                 // The log-probs that were saved with the result may belong to the probe of another
                 // run.
-                let probe_logprobs = ready.probe_logprobs;
-                let result = v1::StepResult {
-                    probe_logprobs,
-                    ..result
-                };
+                result.probe_logprobs = ready.probe_logprobs;
                 self.take_missed_result(version, recorded, result);
             }
             (Some(recorded), _) => self.refuse_future(version, recorded),
@@ -294,20 +281,17 @@ impl Scheduler {
 
     /// Sends the learner the waiting batch, if it holds the version that the batch needs.
     pub(super) fn send_batch(&mut self) {
-        let (Some(batch), Some(learner)) = (&mut self.batch, &mut self.learner) else {
-            return;
-        };
-        let Some(version) = self.done.base_version(batch.round.id) else {
-            return;
-        };
-        if batch.sent || !learner.is_idle() || learner.held != Some(version) {
-            return;
+        if let (Some(batch), Some(learner)) = (&mut self.batch, &mut self.learner)
+            && let Some(version) = self.done.base_version(batch.round.id)
+            && !batch.sent
+            && learner.is_idle()
+            && learner.held == Some(version)
+        {
+            batch.sent = true;
+            learner.busy = true;
+            let send = Command::SendBatch(learner.stream, version, batch.round.batch());
+            self.out.push(send);
         }
-        batch.sent = true;
-        learner.busy = true;
-        let groups = batch.round.batch();
-        self.out
-            .push(Command::SendBatch(learner.stream, version, groups));
     }
 
     pub(super) fn step_result(
@@ -344,14 +328,10 @@ impl Scheduler {
             version: Some(version.to_wire()),
             seconds_learn,
             // What the step added to the run's time. Ahead of the learner, steps overlap.
-            seconds_total: match self.plan.max_staleness {
-                0 => {
-                    before.seconds_sync
-                        + before.seconds_sample
-                        + before.seconds_score
-                        + seconds_learn
-                }
-                _ => (self.now - self.step_since).as_secs_f64(),
+            seconds_total: if self.plan.max_staleness == 0 {
+                before.seconds_sync + before.seconds_sample + before.seconds_score + seconds_learn
+            } else {
+                (self.now - self.step_since).as_secs_f64()
             },
             learner: Some(result.metrics.unwrap_or_default()),
             policy_change: begun.and_then(|policy| policy.change(&result.probe_logprobs)),

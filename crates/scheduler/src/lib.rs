@@ -53,7 +53,8 @@ use tina_record::{Version, journal::Restored};
 
 pub use self::{
     address::{Address, StreamId},
-    types::{Command, EvalDone, Event, Plan, PromptKey, StepDone},
+    episodes::{call_ids, episode_of},
+    types::{Assignment, Command, EvalDone, Event, Group, Plan, PromptKey, StepDone},
 };
 use self::{
     learner::{Batch, Learner},
@@ -69,7 +70,6 @@ enum Over {
     Failed(String),
 }
 
-/// The state of a run. See the crate's page.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     plan: Plan,
@@ -134,18 +134,13 @@ impl Scheduler {
                 address,
                 hello,
                 max_slots,
-            } => {
-                let worker = Worker::new(stream, address, hello, max_slots, self.now);
-                self.worker_hello(worker);
-            }
+            } => self.worker_hello(stream, address, hello, max_slots),
             Event::WorkerReady(stream, ready) => self.worker_ready(stream, ready),
             Event::AdapterLoaded(stream, loaded) => self.adapter_loaded(stream, &loaded),
             Event::WorkerHeartbeat(stream, beat) => self.workers.heartbeat(stream, beat, self.now),
-            Event::Completion(stream, completion) => {
-                self.completion(stream, completion);
-            }
+            Event::Completion(stream, completion) => self.completion(stream, completion),
             Event::SampleFailed(stream, failed) => self.samples_failed(stream, &failed),
-            Event::Called(id, key) => self.called(id, key),
+            Event::Called(call, prompt) => self.called(call, prompt),
             Event::Scored(scored) => self.scored(scored),
             Event::Recorded(samples) => self.recorded(&samples),
             Event::Evaluated { is_last } => {
@@ -194,9 +189,9 @@ impl Scheduler {
     }
 
     /// Ends the run with a reason that came from outside the scheduler.
-    pub fn give_up(&mut self, reason: String, out: &mut Vec<Command>) {
+    pub fn give_up(&mut self, reason: String) -> Vec<Command> {
         self.fail(reason);
-        out.append(&mut self.out);
+        std::mem::take(&mut self.out)
     }
 
     fn fail(&mut self, reason: String) {
@@ -282,8 +277,7 @@ impl Scheduler {
             if self.rounds.open.values().any(Round::is_complete) && self.close_rounds() {
                 continue;
             }
-            let nothing_left = self.rounds.open.is_empty() && self.batch.is_none();
-            if nothing_left && self.next_round().is_none() {
+            if self.is_between_rounds() && self.next_round().is_none() {
                 return self.finish();
             }
             return self.dispatch();
@@ -312,6 +306,11 @@ impl Scheduler {
         let is_synced = (overdue || !self.workers.usable().any(is_awaited))
             && self.workers.usable().any(holds_it);
         policy.synced_at = is_synced.then_some(self.now);
+    }
+
+    /// Whether nothing is being sampled or trained on.
+    fn is_between_rounds(&self) -> bool {
+        self.rounds.open.is_empty() && self.batch.is_none()
     }
 
     fn is_synced(&self) -> bool {

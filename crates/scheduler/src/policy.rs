@@ -55,18 +55,17 @@ impl Policy {
             return Ok(0.0);
         };
         let exact = numerics == probe.numerics && numerics.starts_with("cpu");
-        let difference = difference(&probe.logprobs, logprobs);
-        match difference {
-            Some(difference) if difference <= if exact { 0.0 } else { tolerance } => Ok(difference),
-            _ => {
-                let by =
-                    difference.map_or("not comparable".to_owned(), |by| format!("off by {by:e}"));
-                Err(format!(
-                    "{under} of the probe are {by} against those of {} (arithmetic {numerics} and {})",
-                    probe.whose, probe.numerics
-                ))
-            }
-        }
+        let allowed = if exact { 0.0 } else { tolerance };
+        let largest = differences(&probe.logprobs, logprobs).map(|all| all.fold(0.0, f32::max));
+        let by = match largest {
+            Some(difference) if difference <= allowed => return Ok(difference),
+            Some(difference) => format!("off by {difference:e}"),
+            None => "not comparable".to_owned(),
+        };
+        Err(format!(
+            "{under} of the probe are {by} against those of {} (arithmetic {numerics} and {})",
+            probe.whose, probe.numerics
+        ))
     }
 
     /// How far a step moves the policy: the mean change of the probe's log-probs. `next` has those
@@ -92,11 +91,7 @@ impl Policy {
     }
 }
 
-/// The largest difference between two lists of log-probs, or `None` if they can't be compared.
-fn difference(reference: &[f32], worker: &[f32]) -> Option<f32> {
-    Some(differences(reference, worker)?.fold(0.0, f32::max))
-}
-
+/// The differences between two lists of log-probs, or `None` if they can't be compared.
 fn differences<'a>(one: &'a [f32], other: &'a [f32]) -> Option<impl Iterator<Item = f32> + 'a> {
     if one.len() != other.len() || one.iter().chain(other).any(|x| !x.is_finite()) {
         return None;

@@ -10,10 +10,10 @@ use std::{
 
 use tina_record::{Comparison, Completion, GroupId, RoundId, SampleId, Version};
 
-use super::{
-    address::StreamId,
+use crate::{
+    Group, PromptKey, StreamId,
+    episodes::{episode_of, is_call},
     sample::{SampleRecord, SampleState},
-    types::PromptKey,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ pub(super) struct Round {
     /// How often the group at each place was replaced. A missing place means 0.
     resamples: BTreeMap<u32, u32>,
     samples: Vec<SampleRecord>,
-    /// What the episodes ask the model now.
+    /// What the episodes ask the model now, by the ids of the calls.
     calls: BTreeMap<SampleId, SampleRecord>,
     pending: BTreeSet<SampleId>,
     pub(super) in_flight: usize,
@@ -137,10 +137,10 @@ impl Round {
         (group.round() == self.id).then_some((place, resamples))
     }
 
-    fn place(&self, id: SampleId) -> Option<(u32, u32)> {
+    /// The place of a sample's group, or `None` if the round has no such sample now.
+    fn place(&self, id: SampleId) -> Option<u32> {
         let (place, resamples) = self.place_of(id.group)?;
-        (id.index < self.shape.per_group && resamples == self.resamples(place))
-            .then_some((place, id.index))
+        (id.index < self.shape.per_group && resamples == self.resamples(place)).then_some(place)
     }
 
     /// Whether a sample belongs to a group that was replaced. Such samples are in the journal.
@@ -149,23 +149,24 @@ impl Round {
             .is_some_and(|(place, resamples)| resamples < self.resamples(place))
     }
 
-    fn at(&self, (place, index): (u32, u32)) -> usize {
+    /// Where a sample is in `samples`.
+    fn at(&self, place: u32, index: u32) -> usize {
         place as usize * self.shape.per_group as usize + index as usize
     }
 
     /// A sample, or a call of an episode. `None` if the round has no such one now.
     pub(super) fn sample(&self, id: SampleId) -> Option<&SampleRecord> {
-        if id.group.call() > 0 {
+        if is_call(id) {
             return self.calls.get(&id);
         }
-        self.samples.get(self.at(self.place(id)?))
+        self.samples.get(self.at(self.place(id)?, id.index))
     }
 
     fn sample_mut(&mut self, id: SampleId) -> Option<&mut SampleRecord> {
-        if id.group.call() > 0 {
+        if is_call(id) {
             return self.calls.get_mut(&id);
         }
-        let at = self.at(self.place(id)?);
+        let at = self.at(self.place(id)?, id.index);
         self.samples.get_mut(at)
     }
 
@@ -181,59 +182,55 @@ impl Round {
         let old = std::mem::replace(&mut sample.state, state);
         let is_under_way =
             |state: &SampleState| matches!(state, SampleState::InFlight(_) | SampleState::Playing);
-        let is_done = |state: &SampleState| matches!(state, SampleState::Done(_));
         let new = &sample.state;
-        let (under_way, done) = (is_under_way(new), is_done(new));
+        let (under_way, done) = (is_under_way(new), new.done().is_some());
         if matches!(new, SampleState::Pending) {
             self.pending.insert(id);
         } else {
             self.pending.remove(&id);
         }
-        if id.group.call() > 0 {
+        if is_call(id) {
             return;
         }
         self.in_flight = self.in_flight + usize::from(under_way) - usize::from(is_under_way(&old));
-        self.done = self.done + usize::from(done) - usize::from(is_done(&old));
+        self.done = self.done + usize::from(done) - usize::from(old.done().is_some());
     }
 
     /// The episodes that have to begin. From now on they count as being played.
     pub(super) fn begin_episodes(&mut self) -> Vec<SampleId> {
-        let new = self.pending.iter().filter(|id| id.group.call() == 0);
-        let new: Vec<SampleId> = new.copied().collect();
-        new.iter()
-            .for_each(|id| self.set(*id, SampleState::Playing));
-        new
+        let pending = self.pending.iter().copied();
+        let episodes: Vec<SampleId> = pending.filter(|&id| !is_call(id)).collect();
+        for &episode in &episodes {
+            self.set(episode, SampleState::Playing);
+        }
+        episodes
     }
 
-    /// An episode that is being played calls the model.
-    pub(super) fn call(&mut self, id: SampleId, prompt: PromptKey) {
-        if matches!(self.state(id.with_call(0)), Some(SampleState::Playing)) {
-            let call = SampleRecord {
+    /// Adds a call of the model, if its episode is being played.
+    pub(super) fn begin_call(&mut self, call: SampleId, prompt: PromptKey) {
+        if matches!(self.state(episode_of(call)), Some(SampleState::Playing)) {
+            let record = SampleRecord {
                 prompt,
                 ..SampleRecord::default()
             };
-            self.calls.insert(id, call);
-            self.pending.insert(id);
+            self.calls.insert(call, record);
+            self.pending.insert(call);
         }
     }
 
-    /// A call has its answer from this worker. Returns the other workers that were sampling it.
-    pub(super) fn answer(&mut self, id: SampleId, stream: StreamId) -> Vec<StreamId> {
-        let mut others = self.end_call(id);
-        others.retain(|other| *other != stream);
-        if let Some(episode) = self.sample_mut(id.with_call(0)) {
+    /// Ends a call that this worker answered. Returns the workers that were sampling it.
+    pub(super) fn answer_call(&mut self, call: SampleId, stream: StreamId) -> Vec<StreamId> {
+        if let Some(episode) = self.sample_mut(episode_of(call)) {
             episode.last_worker = Some(stream);
         }
-        others
+        self.end_call(call)
     }
 
     /// Returns the workers that were sampling the call.
-    pub(super) fn end_call(&mut self, id: SampleId) -> Vec<StreamId> {
-        self.pending.remove(&id);
-        match self.calls.remove(&id).map(|call| call.state) {
-            Some(SampleState::InFlight(at)) => at,
-            _ => Vec::new(),
-        }
+    pub(super) fn end_call(&mut self, call: SampleId) -> Vec<StreamId> {
+        self.pending.remove(&call);
+        let ended = self.calls.remove(&call);
+        ended.map_or_else(Vec::new, |ended| ended.state.workers().to_vec())
     }
 
     /// A sample has arrived, or an episode is over. It waits for its place in the journal. Returns
@@ -268,19 +265,6 @@ impl Round {
                 self.set(id, SampleState::Pending);
             }
         }
-    }
-
-    /// The sample came from this worker. Returns the other workers that were sampling it.
-    pub(super) fn arrive(
-        &mut self,
-        id: SampleId,
-        stream: StreamId,
-        now: Duration,
-    ) -> Vec<StreamId> {
-        let mut others = self.end_sampling(id, now);
-        others.retain(|other| *other != stream);
-        self.wait_for(id, stream);
-        others
     }
 
     /// Notes that `stream` gets an acknowledgement when the sample is in the journal.
@@ -332,7 +316,7 @@ impl Round {
         now: Duration,
     ) -> bool {
         let id = scored.id();
-        let Some((place, _)) = self.place(id) else {
+        let Some(place) = self.place(id) else {
             return false;
         };
         if self.admits.admits(scored, history) {
@@ -347,14 +331,14 @@ impl Round {
     fn finish(&mut self, id: SampleId, scored: Arc<Completion>, now: Duration) {
         self.tokens += scored.tokens().len() as u64;
         self.set(id, SampleState::Done(scored));
-        if let Some((place, _)) = self.place(id)
+        if let Some(place) = self.place(id)
             && self.resamples(place) < self.shape.max_resamples
             && self.lacks_spread(place)
         {
             *self.resamples.entry(place).or_default() += 1;
             self.resampled += 1;
             for id in self.shape.samples(self.group(place)) {
-                let at = self.at((place, id.index));
+                let at = self.at(place, id.index);
                 self.samples[at] = SampleRecord::default();
                 self.pending.insert(id);
                 self.done -= 1;
@@ -363,20 +347,17 @@ impl Round {
         self.completed = self.is_complete().then_some(now);
     }
 
-    /// The samples of the group at this place, in order.
-    fn group_samples(&self, place: u32) -> &[SampleRecord] {
-        let first = self.at((place, 0));
-        &self.samples[first..first + self.shape.per_group as usize]
+    /// For each sample of the group at this place, its completion if that is in the journal.
+    fn completions(&self, place: u32) -> impl Iterator<Item = Option<&Arc<Completion>>> {
+        let first = self.at(place, 0);
+        let samples = &self.samples[first..first + self.shape.per_group as usize];
+        samples.iter().map(|sample| sample.state.done())
     }
 
     /// Whether the group at this place is complete and teaches nothing. Only rewards of single
     /// completions count here.
     fn lacks_spread(&self, place: u32) -> bool {
-        let done = |sample: &SampleRecord| match &sample.state {
-            SampleState::Done(scored) => Some(scored.clone()),
-            _ => None,
-        };
-        let group: Option<Vec<_>> = self.group_samples(place).iter().map(done).collect();
+        let group: Option<Group> = self.completions(place).map(|one| one.cloned()).collect();
         group.is_some_and(|group| !self.shape.comparison.differ(&group))
     }
 
@@ -388,14 +369,15 @@ impl Round {
         }
     }
 
+    /// The workers that are sampling this sample or call.
+    pub(super) fn workers_at(&self, id: SampleId) -> &[StreamId] {
+        self.state(id).map_or(&[], SampleState::workers)
+    }
+
     /// The workers that sample for this group, or the same call of its episodes.
     pub(super) fn workers_of(&self, group: GroupId) -> impl Iterator<Item = StreamId> {
         let ids = self.shape.samples(group);
-        let workers = ids.filter_map(|id| match self.state(id) {
-            Some(SampleState::InFlight(at)) => Some(at.as_slice()),
-            _ => None,
-        });
-        workers.flatten().copied()
+        ids.flat_map(|id| self.workers_at(id)).copied()
     }
 
     /// The first group after `last` with samples to assign, and those samples.
@@ -432,24 +414,14 @@ impl Round {
         let waiting = self.pending.iter().map(|id| id.group.with_call(0));
         let mut waiting: Vec<GroupId> = waiting.collect();
         waiting.dedup();
-        let is_done = |sample: &SampleRecord| matches!(sample.state, SampleState::Done(_));
-        let is_complete = |place: &u32| self.group_samples(*place).iter().all(is_done);
+        let is_complete = |place: &u32| self.completions(*place).all(|one| one.is_some());
         let complete = (0..self.shape.groups).filter(is_complete).count();
         (waiting.len() as u32, complete as u32)
     }
 
     /// The batch of a complete round, with groups and completions in order.
-    pub(super) fn batch(&self) -> Vec<Vec<Arc<Completion>>> {
-        let scored = |sample: &SampleRecord| match &sample.state {
-            SampleState::Done(scored) => Some(scored.clone()),
-            _ => None,
-        };
-        let group = |place| {
-            self.group_samples(place)
-                .iter()
-                .filter_map(scored)
-                .collect()
-        };
+    pub(super) fn batch(&self) -> Vec<Group> {
+        let group = |place| self.completions(place).flatten().cloned().collect();
         (0..self.shape.groups).map(group).collect()
     }
 }

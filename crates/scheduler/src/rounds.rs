@@ -16,12 +16,10 @@ use std::{
 use tina_proto::v1;
 use tina_record::{Comparison, Completion, GroupId, Purpose, RoundId, Version};
 
-use super::{
-    Scheduler,
-    address::StreamId,
+use crate::{
+    Command, EvalDone, Plan, Scheduler, StreamId,
     learner::Batch,
     round::{Admits, Round, Shape},
-    types::{Command, EvalDone, Plan},
 };
 
 #[derive(Debug, Default)]

@@ -20,6 +20,23 @@ pub(super) enum SampleState {
     Done(Arc<Completion>),
 }
 
+impl SampleState {
+    /// The workers that are sampling it.
+    pub(super) fn workers(&self) -> &[StreamId] {
+        match self {
+            Self::InFlight(workers) => workers,
+            _ => &[],
+        }
+    }
+
+    pub(super) fn done(&self) -> Option<&Arc<Completion>> {
+        match self {
+            Self::Done(scored) => Some(scored),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SampleRecord {
     pub(super) state: SampleState,

@@ -3,11 +3,7 @@
 use tina_proto::v1;
 use tina_record::{Purpose, Version};
 
-use super::{
-    Over, Scheduler,
-    round::Round,
-    workers::{Worker, Workers},
-};
+use crate::{Over, Scheduler, round::Round, workers::Worker};
 
 impl Scheduler {
     pub fn phase(&self) -> v1::Phase {
@@ -98,13 +94,10 @@ impl Scheduler {
             failures: worker.health.failures,
             unasked: 0,
         };
-        let Workers { open, lost, .. } = &self.workers;
-        let open = open
-            .values()
-            .map(|worker| status(worker, self.worker_state(worker)));
-        let lost = lost
-            .values()
-            .map(|(worker, why)| status(worker, format!("lost: {why}")));
+        let open = self.workers.open.values();
+        let open = open.map(|worker| status(worker, self.worker_state(worker)));
+        let lost = self.workers.lost.values();
+        let lost = lost.map(|(worker, why)| status(worker, format!("lost: {why}")));
         let mut all: Vec<v1::WorkerStatus> = open.chain(lost).collect();
         all.sort_by(|a, b| a.worker_id.cmp(&b.worker_id));
         all
@@ -112,41 +105,36 @@ impl Scheduler {
 
     fn worker_state(&self, worker: &Worker) -> String {
         if let Some(reason) = &worker.refused {
-            return format!("refused: {reason}");
-        }
-        if worker.model_digest.is_none() {
-            return "loading".into();
-        }
-        if let Some(error) = &worker.load_error {
-            return format!("syncing: {error}");
-        }
-        if let Some(trouble) = worker.health.trouble() {
-            return trouble;
-        }
-        match &self.policy {
-            Some(policy) if worker.loaded == Some(policy.version) => "ready".into(),
-            _ => "syncing".into(),
+            format!("refused: {reason}")
+        } else if worker.model_digest.is_none() {
+            "loading".into()
+        } else if let Some(error) = &worker.load_error {
+            format!("syncing: {error}")
+        } else if let Some(trouble) = worker.health.trouble() {
+            trouble
+        } else if worker.loaded.is_some() && worker.loaded == self.policy() {
+            "ready".into()
+        } else {
+            "syncing".into()
         }
     }
 
     /// The most important message for the user. It is empty if all is well.
     fn message(&self) -> String {
         if self.over.is_some() {
-            return String::new();
-        }
-        if let Some(missing) = self.missing() {
-            return missing;
-        }
-        match (self.stop_after.is_some(), self.paused) {
-            (true, _) => "finishing this step, then stopping".into(),
-            (false, true) if !self.rounds.open.is_empty() || self.batch.is_some() => {
-                "pausing after this step".into()
-            }
-            (false, true) => "paused".into(),
-            _ if self.is_catching_up() => {
-                "the learner is repeating the steps after its checkpoint".into()
-            }
-            _ => String::new(),
+            String::new()
+        } else if let Some(missing) = self.missing() {
+            missing
+        } else if self.stop_after.is_some() {
+            "finishing this step, then stopping".into()
+        } else if self.paused && self.is_between_rounds() {
+            "paused".into()
+        } else if self.paused {
+            "pausing after this step".into()
+        } else if self.is_catching_up() {
+            "the learner is repeating the steps after its checkpoint".into()
+        } else {
+            String::new()
         }
     }
 
@@ -164,9 +152,8 @@ impl Scheduler {
             }
             _ => {}
         }
-        let idle = self.rounds.open.is_empty() && self.batch.is_none();
         let needs_worker = self.rounds.open.values().any(|round| !round.is_complete())
-            || (idle && !self.is_synced());
+            || (self.is_between_rounds() && !self.is_synced());
         let at_work =
             |worker: &Worker| !worker.in_flight.is_empty() || self.worker_state(worker) == "ready";
         if !needs_worker || self.workers.open.values().any(at_work) {
@@ -178,16 +165,14 @@ impl Scheduler {
             Some(format!("no worker can sample; {}: {reason}", worker.id))
         });
         let mut workers = self.workers.open.values();
-        Some(match troubled {
-            Some(trouble) => trouble,
-            None if self.workers.open.is_empty() => {
-                "waiting for a rollout worker to connect".into()
-            }
-            None if workers.all(|worker| worker.model_digest.is_none()) => {
-                "the rollout workers are loading the model".into()
-            }
-            None => "the rollout workers are loading the adapter".into(),
-        })
+        let awaited = if self.workers.open.is_empty() {
+            "waiting for a rollout worker to connect"
+        } else if workers.all(|worker| worker.model_digest.is_none()) {
+            "the rollout workers are loading the model"
+        } else {
+            "the rollout workers are loading the adapter"
+        };
+        Some(troubled.unwrap_or_else(|| awaited.into()))
     }
 
     /// How many completions the scheduler holds in memory. Tests check its limits.

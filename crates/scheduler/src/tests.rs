@@ -235,12 +235,9 @@ impl Bench {
         self.commands
             .iter()
             .filter_map(|command| match command {
-                Command::Sample {
-                    stream,
-                    group,
-                    indices,
-                    ..
-                } => Some((*stream, group.number(), indices.len())),
+                Command::Sample(stream, Assignment { group, indices, .. }) => {
+                    Some((*stream, group.number(), indices.len()))
+                }
                 _ => None,
             })
             .collect()
@@ -285,9 +282,7 @@ pub(super) fn address(process: &str, peer: &str) -> Address {
 /// How many samples these commands assign to a worker.
 pub(super) fn samples_for(commands: &[Command], who: StreamId) -> usize {
     let of = |command: &Command| match command {
-        Command::Sample {
-            stream, indices, ..
-        } if *stream == who => indices.len(),
+        Command::Sample(stream, Assignment { indices, .. }) if *stream == who => indices.len(),
         _ => 0,
     };
     commands.iter().map(of).sum()
@@ -514,7 +509,7 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
         let commands = bench.send(Event::Recorded(vec![scored]));
         let is_recorded = |c: &Command| matches!(c, Command::RecordEval(_));
         assert!(commands.iter().any(is_recorded), "{commands:?}");
-        let begins = |c: &Command| matches!(c, Command::Sample { .. });
+        let begins = |c: &Command| matches!(c, Command::Sample(..));
         assert!(!commands.iter().any(begins), "{commands:?}");
         assert!(!bench.wait(1).iter().any(begins));
         let commands = bench.send(Event::Evaluated { is_last });

@@ -58,7 +58,7 @@ impl Bench {
     /// The steps whose samples were assigned by the last commands.
     fn steps_handed(&self) -> Vec<u64> {
         let step = |command: &Command| match command {
-            Command::Sample { group, .. } => Some(group.round().step()),
+            Command::Sample(_, Assignment { group, .. }) => Some(group.round().step()),
             _ => None,
         };
         self.commands.iter().filter_map(step).collect()
@@ -177,8 +177,7 @@ fn an_evaluation_comes_first_and_holds_the_learner_but_not_the_sampling_ahead() 
     assert_eq!(bench.batch_sent(), None, "an evaluation is due");
     bench.loads(0, version(1), &[-1.0, -2.0]);
     let eval = RoundId::eval(1).group(0);
-    let exact =
-        |c: &Command| matches!(c, Command::Sample { group, exact: true, .. } if *group == eval);
+    let exact = |c: &Command| matches!(c, Command::Sample(_, Assignment { group, exact: true, .. }) if *group == eval);
     assert!(bench.commands.iter().any(exact), "{:?}", bench.commands);
     assert!(bench.steps_handed().contains(&3), "{:?}", bench.commands);
     for index in 0..2 {

@@ -75,9 +75,8 @@ impl Plan {
 /// Identifies a prompt and its purpose (`prompt_key` in the gRPC API).
 pub type PromptKey = [u8; 32];
 
-/// If this many workers fail at one sample, the run ends. If there are fewer workers, this many
-/// failures end it, once each of them has failed more than once.
-pub(super) const MAX_SAMPLE_FAILURES: usize = 3;
+/// The completions of one prompt, in the order of their samples.
+pub type Group = Vec<Arc<Completion>>;
 
 /// An event in a run. Messages come with the number of their stream, and have been checked by the
 /// coordinator's services.
@@ -106,6 +105,7 @@ pub enum Event {
     LearnerFailed(StreamId, String),
     /// The stream of a worker or the learner ended, for this reason.
     Lost(StreamId, String),
+    /// An episode calls the model with this prompt. The id is the call's (see [`crate::call_ids`]).
     Called(SampleId, PromptKey),
     /// A completion has its rewards, or an episode has ended with its reward.
     Scored(Arc<Completion>),
@@ -149,7 +149,7 @@ pub struct StepDone {
     /// Where the learner's log-probs differ from the sampled ones.
     pub logprob_mismatch: Vec<v1::LogprobsApart>,
     /// The batch, with groups and completions in order.
-    pub groups: Vec<Vec<Arc<Completion>>>,
+    pub groups: Vec<Group>,
 }
 
 #[derive(Clone, Debug)]
@@ -158,8 +158,18 @@ pub struct EvalDone {
     /// The wall time from the first prompt to the last verdict.
     pub seconds: Duration,
     /// The completions, with problems and completions in order.
-    pub groups: Vec<Vec<Arc<Completion>>>,
+    pub groups: Vec<Group>,
     pub tokens: u64,
+}
+
+/// Samples of one group that a worker is asked to make.
+#[derive(Clone, Debug)]
+pub struct Assignment {
+    pub group: GroupId,
+    pub indices: Vec<u32>,
+    pub version: Version,
+    /// Whether only this version may sample, and not a newer one that the worker takes meanwhile.
+    pub exact: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -172,20 +182,14 @@ pub enum Command {
     },
     /// Let the learner send its adapter, which is this version, by these links of workers.
     SendAdapter(StreamId, Version, Vec<Vec<u8>>),
-    Sample {
-        stream: StreamId,
-        group: GroupId,
-        indices: Vec<u32>,
-        version: Version,
-        /// Whether only this version may sample, and not a newer one that the worker takes
-        /// meanwhile.
-        exact: bool,
-    },
+    Sample(StreamId, Assignment),
     Cancel(StreamId, GroupId, Vec<u32>),
     /// Acknowledge a completion, because it is in the journal, or because an episode has its
     /// answer.
     Ack(StreamId, SampleId),
+    /// Start the episode of this sample.
     Play(SampleId),
+    /// Give an episode the answer to one of its calls. The completion has the call's id.
     Answer(Completion),
     /// Close the stream of a worker or a learner, for this reason.
     Close(StreamId, String),
@@ -194,7 +198,7 @@ pub enum Command {
     /// Welcome a learner, which resumes from the newest recorded version. `None` means a new run.
     WelcomeLearner(StreamId, Option<Version>),
     /// Send a batch to the learner, which holds this version. Groups and completions are in order.
-    SendBatch(StreamId, Version, Vec<Vec<Arc<Completion>>>),
+    SendBatch(StreamId, Version, Vec<Group>),
     /// Send the next step's batch from the journal to the learner, which holds this version. Its
     /// checkpoint is older than the journal.
     ReplayBatch(StreamId, Version),
@@ -215,4 +219,10 @@ pub enum Command {
         stopped_early: bool,
     },
     Fail(String),
+}
+
+impl Command {
+    pub(super) fn cancel(stream: StreamId, id: SampleId) -> Self {
+        Self::Cancel(stream, id.group, vec![id.index])
+    }
 }

@@ -12,12 +12,7 @@ use std::{
 use tina_proto::v1;
 use tina_record::{SampleId, Version};
 
-use super::{
-    Scheduler,
-    address::{Address, StreamId},
-    health::Health,
-    types::Command,
-};
+use crate::{Address, Command, Scheduler, StreamId, health::Health};
 
 /// After this many failures to load an adapter, a worker isn't used until the next adapter.
 const MAX_LOAD_FAILURES: u32 = 3;
@@ -57,7 +52,7 @@ pub(super) struct Worker {
     /// The version that it acknowledged last.
     pub(super) loaded: Option<Version>,
     /// When it was told to load the policy version.
-    asked: Option<Duration>,
+    pub(super) asked: Option<Duration>,
     load_failures: u32,
     pub(super) load_error: Option<String>,
     /// The samples assigned to it, with the time of assignment.
@@ -71,31 +66,26 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(
-        stream: StreamId,
-        address: Address,
-        hello: v1::WorkerHello,
-        max_slots: u32,
-        now: Duration,
-    ) -> Self {
-        Self {
-            stream,
-            id: hello.worker_id.into(),
-            address,
-            device: hello.device,
-            max_slots,
-            last_seen: now,
-            progress: now,
-            ..Self::default()
-        }
-    }
-
     pub(super) fn is_usable(&self) -> bool {
         self.model_digest.is_some() && self.refused.is_none()
     }
 
     pub(super) fn gave_up_loading(&self) -> bool {
         self.load_failures >= MAX_LOAD_FAILURES
+    }
+
+    /// Whether it lacks the policy version, and has to be told to load it, for the first time or
+    /// again. `deadline` is how long loading may take.
+    pub(super) fn is_due_to_load(
+        &self,
+        policy: Version,
+        deadline: Duration,
+        now: Duration,
+    ) -> bool {
+        let retries = self.load_error.is_some() && !self.gave_up_loading();
+        let patience = if retries { LOAD_RETRY } else { deadline };
+        let lacks_it = self.is_usable() && self.loaded != Some(policy);
+        lacks_it && self.asked.is_none_or(|asked| now >= asked + patience)
     }
 
     /// Whether it has samples to make, or is loading this version.
@@ -195,34 +185,6 @@ impl Workers {
         }
     }
 
-    /// Tells every worker that lacks the policy version to load it.
-    pub(super) fn request_loads(
-        &mut self,
-        policy: Version,
-        deadline: Duration,
-        now: Duration,
-        out: &mut Vec<Command>,
-    ) {
-        for worker in self.open.values_mut() {
-            if !worker.is_usable() || worker.loaded == Some(policy) {
-                continue;
-            }
-            let patience = if worker.load_error.is_some() && !worker.gave_up_loading() {
-                LOAD_RETRY
-            } else {
-                deadline
-            };
-            if worker.asked.is_none_or(|asked| now >= asked + patience) {
-                worker.asked = Some(now);
-                out.push(Command::LoadAdapter {
-                    stream: worker.stream,
-                    version: policy,
-                    by_gpu_link: false,
-                });
-            }
-        }
-    }
-
     /// Remembers a lost worker. If there are too many, the one that was lost first is forgotten.
     fn remember(&mut self, mut worker: Worker, reason: &str) {
         worker.slots = 0;
@@ -243,32 +205,41 @@ impl Workers {
 }
 
 impl Scheduler {
-    pub(super) fn worker_hello(&mut self, mut new: Worker) {
-        let mut workers = self.workers.open.values();
-        let same = workers.find(|worker| worker.id == new.id);
-        let refusal = match same {
-            None if self.workers.open.len() >= MAX_WORKERS => {
-                Some(format!("this run has {MAX_WORKERS} workers already"))
+    pub(super) fn worker_hello(
+        &mut self,
+        stream: StreamId,
+        address: Address,
+        hello: v1::WorkerHello,
+        max_slots: u32,
+    ) {
+        let id: Arc<str> = hello.worker_id.into();
+        if let Some(same) = self.workers.open.values().find(|worker| worker.id == id) {
+            if !same.address.is_same_process(&address) {
+                // If two workers replaced each other in turn, neither would get anything done. If
+                // the present one is gone, its timeout ends it.
+                let process = &same.address.process;
+                let reason =
+                    format!("this run has a worker {id} already, {process}: give each its own id");
+                return self.out.push(Command::Close(stream, reason));
             }
-            // If two workers replaced each other in turn, neither would get anything done. If the
-            // present one is gone, its timeout ends it.
-            Some(worker) if !worker.address.is_same_process(&new.address) => Some(format!(
-                "this run has a worker {} already, {}: give each its own id",
-                worker.id, worker.address.process
-            )),
-            _ => None,
+            self.close(same.stream, "the same worker connected again".to_owned());
+        } else if self.workers.open.len() >= MAX_WORKERS {
+            let reason = format!("this run has {MAX_WORKERS} workers already");
+            return self.out.push(Command::Close(stream, reason));
+        }
+        let before = self.workers.lost.remove(&id);
+        let worker = Worker {
+            stream,
+            id,
+            address,
+            device: hello.device,
+            max_slots,
+            last_seen: self.now,
+            progress: self.now,
+            health: before.map(|(lost, _)| lost.health).unwrap_or_default(),
+            ..Worker::default()
         };
-        if let Some(reason) = refusal {
-            self.out.push(Command::Close(new.stream, reason));
-            return;
-        }
-        if let Some(old) = same.map(|worker| worker.stream) {
-            self.close(old, "the same worker connected again".to_owned());
-        }
-        if let Some((before, _)) = self.workers.lost.remove(&new.id) {
-            new.health = before.health;
-        }
-        self.workers.open.insert(new.stream, new);
+        self.workers.open.insert(stream, worker);
     }
 
     pub(super) fn worker_ready(&mut self, stream: StreamId, ready: v1::WorkerReady) {

@@ -15,65 +15,43 @@ use tina_record::{
     Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::Change, journal::Write,
     summary::NO_GAIN,
 };
-use tina_scheduler::{Command, EvalDone, Event, StepDone, StreamId};
+use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
-use super::{EventLoop, Outcome, RunEvent, TaskResult};
-
-fn cancel(group: GroupId, sample_indices: Vec<u32>) -> ToWorker {
-    let group_id = group.to_wire();
-    ToWorker::Cancel(v1::Cancel {
-        group_id,
-        sample_indices,
-    })
-}
-
-fn ack(SampleId { group, index }: SampleId) -> ToWorker {
-    ToWorker::CompletionAck(v1::CompletionAck {
-        group_id: group.to_wire(),
-        sample_index: index,
-    })
-}
+use super::{EventLoop, RunEnd, RunEvent, TaskResult};
 
 impl EventLoop {
-    /// Executes a command of the scheduler. Returns the event that follows from it, if there is
-    /// one.
-    pub(super) fn execute(&mut self, command: Command) -> Option<Event> {
+    /// Executes a command of the scheduler. Events that follow from it are added to `pending`.
+    pub(super) fn execute(&mut self, command: Command) {
         match command {
             Command::LoadAdapter {
                 stream,
                 version,
                 by_gpu_link,
-            } => return self.load_adapter(stream, version, by_gpu_link),
+            } => self.load_adapter(stream, version, by_gpu_link),
             Command::SendAdapter(stream, version, gpu_links) => {
                 let version = Some(version.to_wire());
                 let send = v1::SendAdapter { version, gpu_links };
-                return self
-                    .roles
-                    .send_to_learner(stream, [ToLearner::SendAdapter(send)]);
+                self.tell_learner(stream, ToLearner::SendAdapter(send));
             }
-            Command::Sample {
-                stream,
-                group,
-                indices,
-                version,
-                exact,
-            } => {
-                let samples = self.samples(group, indices, version, exact);
-                let samples = samples.into_iter().map(ToWorker::Sample);
-                return self.roles.send_to_worker(stream, samples);
+            Command::Sample(stream, assignment) => self.sample(stream, &assignment),
+            Command::Cancel(stream, group, sample_indices) => {
+                let cancel = v1::Cancel {
+                    group_id: group.to_wire(),
+                    sample_indices,
+                };
+                self.tell_worker(stream, ToWorker::Cancel(cancel));
             }
-            Command::Cancel(stream, group, indices) => {
-                return self.roles.send_to_worker(stream, [cancel(group, indices)]);
-            }
-            Command::Ack(stream, sample) => {
-                return self.roles.send_to_worker(stream, [ack(sample)]);
+            Command::Ack(stream, id) => {
+                let ack = v1::CompletionAck {
+                    group_id: id.group.to_wire(),
+                    sample_index: id.index,
+                };
+                self.tell_worker(stream, ToWorker::CompletionAck(ack));
             }
             Command::Close(stream, reason) => self.roles.close(stream, &reason),
             Command::Stop(stream, reason) => self.roles.stop(stream, reason),
-            Command::WelcomeLearner(stream, resume) => return self.welcome_learner(stream, resume),
-            Command::SendBatch(stream, version, groups) => {
-                return self.train(stream, version, groups);
-            }
+            Command::WelcomeLearner(stream, resume) => self.welcome_learner(stream, resume),
+            Command::SendBatch(stream, version, groups) => self.train(stream, version, groups),
             Command::ReplayBatch(stream, version) => self.replay_batch(stream, version),
             Command::Score(completion) => self.unscored.push(completion),
             Command::Play(id) => self.play(id),
@@ -87,68 +65,60 @@ impl EventLoop {
             }
             Command::Record(scored) => self.write(Write::Completion(scored)),
             Command::RecordStep(done) => self.record_step(*done),
-            Command::RecordEval(done) => {
-                self.record_eval(*done);
-                return Some(Event::Evaluated {
-                    is_last: self.has_stopped_improving(),
-                });
-            }
+            Command::RecordEval(done) => self.record_eval(*done),
             Command::Rollback(version) => self.roll_back(version),
             Command::Warn(text) => self.reporter.warn(text),
             Command::Finish { stopped_early } => {
-                self.outcome = Some(Outcome::Finished { stopped_early });
+                self.outcome = Some(RunEnd::Finished { stopped_early });
             }
-            Command::Fail(reason) => self.outcome = Some(Outcome::Failed(reason)),
+            Command::Fail(reason) => self.outcome = Some(RunEnd::Failed(reason)),
         }
-        None
+    }
+
+    pub(super) fn tell_worker(&mut self, stream: StreamId, command: ToWorker) {
+        let lost = self.roles.send_to_worker(stream, command);
+        self.pending.extend(lost);
+    }
+
+    fn tell_learner(&mut self, stream: StreamId, command: ToLearner) {
+        let lost = self.roles.send_to_learner(stream, command);
+        self.pending.extend(lost);
     }
 
     pub(super) fn write(&self, write: Write) {
         self.shared.journal.write(write);
     }
 
-    fn load_adapter(
-        &mut self,
-        stream: StreamId,
-        version: Version,
-        by_gpu_link: bool,
-    ) -> Option<Event> {
+    fn load_adapter(&mut self, stream: StreamId, version: Version, by_gpu_link: bool) {
         let held = self.shared.adapters.get(&version.digest);
         let load = v1::LoadAdapter {
             version: Some(version.to_wire()),
             bytes: held.map_or(0, |bytes| bytes.len() as u64),
             by_gpu_link,
         };
-        self.roles
-            .send_to_worker(stream, [ToWorker::LoadAdapter(load)])
+        self.tell_worker(stream, ToWorker::LoadAdapter(load));
     }
 
-    fn welcome_learner(&mut self, stream: StreamId, resume: Option<Version>) -> Option<Event> {
+    fn welcome_learner(&mut self, stream: StreamId, resume: Option<Version>) {
         let welcome = v1::LearnerWelcome {
             spec: Some(self.shared.spec.clone()),
             resume: resume.map(Version::to_wire),
             heartbeat_ms: self.shared.heartbeat_ms,
         };
-        self.roles
-            .send_to_learner(stream, [ToLearner::Welcome(welcome)])
+        self.tell_learner(stream, ToLearner::Welcome(welcome));
     }
 
-    /// The messages that ask a worker for samples. Each call of an episode has one of its own.
-    fn samples(
-        &mut self,
-        group: GroupId,
-        indices: Vec<u32>,
-        version: Version,
-        exact: bool,
-    ) -> Vec<v1::Sample> {
+    /// Asks a worker for samples. Each call of an episode has a message of its own.
+    fn sample(&mut self, stream: StreamId, assignment: &Assignment) {
         if let Some(episodes) = &self.episodes {
-            return episodes.samples(group, &indices, version, exact);
+            for sample in episodes.samples(assignment) {
+                self.tell_worker(stream, ToWorker::Sample(sample));
+            }
+        } else if let Some(sample) = self.prompts.sample(assignment) {
+            self.tell_worker(stream, ToWorker::Sample(sample));
+        } else {
+            self.fail(format!("{:?} has no prompt", assignment.group));
         }
-        let sample = self.prompts.sample(group, indices, version, exact);
-        if sample.is_none() {
-            self.fail(format!("{group:?} has no prompt"));
-        }
-        sample.into_iter().collect()
     }
 
     fn play(&mut self, id: SampleId) {
@@ -206,6 +176,8 @@ impl EventLoop {
             self.policies.change(Change::SetBest(step));
         }
         self.save_run();
+        let is_last = self.has_stopped_improving();
+        self.pending.push_back(Event::Evaluated { is_last });
     }
 
     /// Whether the run ends because its evaluations got no better, and tells so. They are in the journal, so a resumed run
@@ -239,17 +211,12 @@ impl EventLoop {
 
     /// Sends the learner the groups of the step after this version. Judges that compare completions
     /// are asked before, in the background.
-    pub(super) fn train(
-        &mut self,
-        stream: StreamId,
-        version: Version,
-        groups: Vec<Vec<Arc<Completion>>>,
-    ) -> Option<Event> {
+    pub(super) fn train(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
         if !self.scorer.must_rank(&groups) {
             let groups = self.finish(groups);
-            let event = self.send_batch(stream, version, &groups);
+            self.send_batch(stream, version, &groups);
             self.in_training = (version.step + 1, groups);
-            return event;
+            return;
         }
         let (scorer, results) = (self.scorer.clone(), self.results.clone());
         let tokenizer = self.tokenizer.clone();
@@ -266,13 +233,12 @@ impl EventLoop {
                 Err(error) => TaskResult::Failed(error.to_string()),
             });
         });
-        None
     }
 
     /// Computes the rewards that depend on the whole group, and writes them to the journal. The
     /// rewards of single completions are in the journal already, so a resumed run gets the same
     /// result.
-    pub(super) fn finish(&self, groups: Vec<Vec<Arc<Completion>>>) -> Vec<Vec<Arc<Completion>>> {
+    fn finish(&self, groups: Vec<Group>) -> Vec<Group> {
         let (groups, finished) = self.scorer.finish_round(groups);
         if !finished.is_empty() {
             self.write(Write::Rewards(finished));
@@ -282,9 +248,9 @@ impl EventLoop {
 
     /// The groups that a step was trained on, out of all that were sampled for it. If groups
     /// replaced each other, the last one counts.
-    pub(super) fn trained_on(&self, sampled: Vec<Arc<Completion>>) -> Vec<Vec<Arc<Completion>>> {
+    pub(super) fn trained_on(&self, sampled: Vec<Arc<Completion>>) -> Vec<Group> {
         let places = self.config.algorithm.prompts_per_step.max(1);
-        let mut groups: BTreeMap<u32, Vec<Arc<Completion>>> = BTreeMap::new();
+        let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
         for scored in sampled {
             let group = scored.id().group;
             let completions = groups.entry(group.number() % places).or_default();
@@ -301,7 +267,7 @@ impl EventLoop {
     fn to_train(
         &self,
         version: Version,
-        groups: &[Vec<Arc<Completion>>],
+        groups: &[Group],
     ) -> Vec<(GroupId, Vec<v1::TrainingCompletion>)> {
         let round = RoundId::train(version.step + 1);
         if let Some(examples) = self.examples.get(version.step as usize) {
@@ -318,7 +284,7 @@ impl EventLoop {
                 judged: value.is_some() && (scored.correct || !is_warmup),
             };
         let comparison = Comparison::new(&self.config);
-        let group = |group: &Vec<Arc<Completion>>| {
+        let group = |group: &Group| {
             let id = group.first()?.id().group;
             let values = comparison.values(group);
             Some((id, group.iter().zip(values).map(completion).collect()))
@@ -327,12 +293,7 @@ impl EventLoop {
     }
 
     /// Sends the batch of the step after this version.
-    pub(super) fn send_batch(
-        &mut self,
-        stream: StreamId,
-        version: Version,
-        groups: &[Vec<Arc<Completion>>],
-    ) -> Option<Event> {
+    fn send_batch(&mut self, stream: StreamId, version: Version, groups: &[Group]) {
         let all = groups.iter().flatten();
         let known: BTreeSet<&Version> = all.flat_map(|scored| scored.versions()).collect();
         let batch = self.to_train(version, groups);
@@ -341,7 +302,7 @@ impl EventLoop {
             groups: batch.len() as u32,
             known: known.into_iter().map(|version| version.to_wire()).collect(),
         };
-        let mut commands = vec![ToLearner::BeginStep(begin)];
+        self.tell_learner(stream, ToLearner::BeginStep(begin));
         for (group, completions) in batch {
             // Episodes have prompts of their own.
             let mut sampled = completions.iter().flat_map(|one| &one.completion);
@@ -350,16 +311,16 @@ impl EventLoop {
             } else {
                 self.prompts.get(group)
             };
-            commands.push(ToLearner::Group(v1::TrainingGroup {
+            let group = v1::TrainingGroup {
                 group_id: group.to_wire(),
                 params: Some(self.prompts.params(group.round(), prompt.as_deref())),
                 prompt_tokens: prompt.map_or_else(Vec::new, |prompt| prompt.tokens.clone()),
                 completions,
-            }));
+            };
+            self.tell_learner(stream, ToLearner::Group(group));
         }
         let step = version.step + 1;
-        commands.push(ToLearner::EndStep(v1::EndStep { step }));
-        self.roles.send_to_learner(stream, commands)
+        self.tell_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
     }
 
     pub(super) fn score(&mut self) {

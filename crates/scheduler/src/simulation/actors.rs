@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     address::{Address, StreamId},
-    types::{Command, Event, PromptKey},
+    types::{Assignment, Command, Event, PromptKey},
 };
 
 #[derive(Clone, Copy, PartialEq)]
@@ -191,13 +191,15 @@ impl Simulation {
                 let delay = self.rng.random_range(5..200);
                 self.later(delay, Happening::AdapterLoaded(index, process, version));
             }
-            Command::Sample {
-                group,
-                indices,
-                version,
-                exact,
-                ..
-            } => {
+            Command::Sample(
+                _,
+                Assignment {
+                    group,
+                    indices,
+                    version,
+                    exact,
+                },
+            ) => {
                 if self.workers[index].kind == Kind::Hostile {
                     return self.answer_with_malice(stream, group, &indices, version);
                 }

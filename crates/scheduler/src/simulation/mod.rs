@@ -37,7 +37,7 @@ use self::{
 use super::{
     Scheduler,
     address::StreamId,
-    types::{Command, Event, PromptKey},
+    types::{Assignment, Command, Event, PromptKey},
 };
 
 enum Happening {
@@ -240,12 +240,12 @@ impl Simulation {
 
     fn execute(&mut self, command: Command) {
         match command {
-            Command::Sample {
+            Command::Sample(
                 stream,
-                group,
-                ref indices,
-                ..
-            } => {
+                Assignment {
+                    group, ref indices, ..
+                },
+            ) => {
                 let key = |&index: &u32| {
                     let id = SampleId { group, index };
                     let episode = self.episodes.get(&id.with_call(0));
