@@ -72,7 +72,7 @@ impl Calls {
         parts.concat()
     }
 
-    /// Adds the answer to a prompt, and returns the number of the call. `text` is the answer's text
+    /// Adds the answer to a prompt, and returns the index of the call. `text` is the answer's text
     /// with special tokens, and `form` the form that it had to have.
     pub(super) fn add(
         &mut self,
@@ -92,8 +92,9 @@ impl Calls {
         self.0.len() - 1
     }
 
-    pub(super) fn deliver(&mut self, number: usize) {
-        if let Some(call) = self.0.get_mut(number) {
+    /// Notes that the program got the answer of this call.
+    pub(super) fn deliver(&mut self, index: usize) {
+        if let Some(call) = self.0.get_mut(index) {
             call.delivered = true;
         }
     }
@@ -148,20 +149,15 @@ impl Calls {
             let (mut turns, mut said) = (Vec::new(), before.clone());
             let mut next = Some(first);
             while let Some(index) = next {
-                let Call {
-                    context,
-                    answer,
-                    form,
-                    ..
-                } = &self.0[index];
+                let call = &self.0[index];
                 let read = if turns.is_empty() { &before[..] } else { &[] };
                 turns.push(Turn {
-                    context_tokens: [read, context].concat(),
-                    sampled_tokens: answer.tokens.len() as u32,
-                    form: form.clone(),
+                    context_tokens: [read, &call.context].concat(),
+                    sampled_tokens: call.answer.tokens.len() as u32,
+                    form: call.form.clone(),
                 });
-                said.extend(context.iter().chain(&answer.tokens));
-                append(&mut all, answer);
+                said.extend(call.context.iter().chain(&call.answer.tokens));
+                append(&mut all, &call.answer);
                 let mut others = self.take_children(&mut children, index).into_iter();
                 next = others.next();
                 open.extend(others.map(|other| (other, said.clone())));

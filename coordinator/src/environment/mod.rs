@@ -21,13 +21,12 @@ use tina_config::EnvironmentSection;
 use tina_model::Tokenizer;
 use tina_net::auth::new_secret;
 use tina_proto::v1;
-use tina_reward::Verdict;
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
 
-pub use self::episode::{EpisodeLimits, EpisodeSpec, ModelCall};
+pub use self::episode::{EpisodeSpec, ModelCall};
 use self::{
-    episode::Episode,
+    episode::{Episode, Model},
     server::{Server, Session},
 };
 use crate::programs::{ProgramAnswer, ProgramFailed, ProgramSpec, Programs};
@@ -39,9 +38,7 @@ const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
 pub struct Environment {
     programs: Programs,
     server: Arc<Server>,
-    limits: EpisodeLimits,
-    format: Arc<ChatFormat>,
-    calls: mpsc::UnboundedSender<ModelCall>,
+    model: Arc<Model>,
 }
 
 #[derive(Clone, Debug)]
@@ -117,28 +114,27 @@ impl Environment {
         Ok(Self {
             programs,
             server: Arc::new(server),
-            limits: EpisodeLimits {
+            model: Arc::new(Model {
+                format,
+                calls,
                 max_calls: config.max_calls,
                 max_tokens,
-            },
-            format: Arc::new(format),
-            calls,
+            }),
         })
     }
 
     pub(crate) fn tokenizer(&self) -> &Tokenizer {
-        &self.format.text.tokenizer
+        &self.model.format.text.tokenizer
     }
 
     /// Lets a program play an episode. Dropping the future cancels the episode.
     pub async fn play(&self, spec: EpisodeSpec) -> Result<Played, ProgramFailed> {
         let session: Arc<Mutex<Option<Session>>> = Arc::default();
         let (own, server) = (Arc::clone(&session), Arc::clone(&self.server));
-        let (limits, format, calls) = (self.limits, Arc::clone(&self.format), self.calls.clone());
+        let model = Arc::clone(&self.model);
         // This is called again if another process has to begin the episode anew.
         let request = move |process: usize| {
-            let model = (Arc::clone(&format), calls.clone());
-            let episode = Arc::new(Episode::new(spec.clone(), limits, model.0, model.1));
+            let episode = Arc::new(Episode::new(spec.clone(), Arc::clone(&model)));
             let begun = server.open(episode, &format!("process-{process}"));
             let request = json!({
                 "task": spec.task, "seed": spec.seed, "sample": spec.sample_index,
@@ -148,27 +144,10 @@ impl Environment {
             *own.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
             request
         };
-        let mut answer = self.programs.ask(Box::new(request)).await?;
+        let answer = self.programs.ask(Box::new(request)).await?;
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
-        let ended = session.take().map(|session| session.episode.end());
-        let (mut completion, worker) = ended.unwrap_or_default();
-        if completion.tokens.is_empty() && matches!(answer.verdict, Verdict::Scored(_)) {
-            let reason =
-                "its program never asked the model: it finds it at base_url, or OPENAI_BASE_URL";
-            answer.verdict = Verdict::NotJudged(reason.to_owned());
-        }
-        let reason = match &answer.verdict {
-            Verdict::NotJudged(reason) => Some(reason),
-            Verdict::Scored(_) => answer.reason.as_ref(),
-        };
-        if let (Some(episode), Some(reason)) = (&mut completion.episode, reason) {
-            episode.reason.clone_from(reason);
-        }
-        Ok(Played {
-            answer,
-            completion,
-            worker,
-        })
+        let played = session.take().map(|session| session.episode.end(answer));
+        played.ok_or_else(|| ProgramFailed("an episode ended that no program began".to_owned()))
     }
 }
 

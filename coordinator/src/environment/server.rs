@@ -13,7 +13,7 @@ use axum::{
     Router,
     body::Bytes,
     extract::{Path, State},
-    http::{HeaderMap, HeaderValue, Method, Uri},
+    http::{HeaderMap, Method, Uri},
     middleware,
     response::{IntoResponse, Response},
     routing::{MethodRouter, get, post},
@@ -119,10 +119,8 @@ impl Drop for Session {
         let mut episodes = lock(&self.episodes);
         for name in &self.names {
             // The process may already be playing another episode.
-            if episodes
-                .get(name)
-                .is_some_and(|known| Arc::ptr_eq(known, &self.episode))
-            {
+            let known = episodes.get(name);
+            if known.is_some_and(|known| Arc::ptr_eq(known, &self.episode)) {
                 episodes.remove(name);
             }
         }
@@ -149,14 +147,12 @@ fn router(episodes: Episodes) -> Router {
     posted.merge(read)
 }
 
-async fn missing(method: Method, uri: Uri) -> Response {
+async fn missing(method: Method, uri: Uri) -> Refusal {
     let path = uri.path();
-    refuse(ApiError::new(
-        404,
-        format!(
-            "there is no {method} {path}: environments have /chat/completions, /responses, /v1/messages and /models"
-        ),
-    ))
+    let message = format!(
+        "there is no {method} {path}: environments have /chat/completions, /responses, /v1/messages and /models"
+    );
+    Refusal(ApiError::new(404, message))
 }
 
 async fn models() -> Response {
@@ -181,16 +177,10 @@ fn chat(api: ChatApi) -> MethodRouter<Episodes> {
                     Path(name): Path<String>,
                     headers: HeaderMap,
                     body: Bytes| {
-            let again = headers.get(RETRIES).is_some_and(|count| count != "0");
-            let answer = async {
-                find(&episodes, &name)?
-                    .chat(api, body.to_vec(), again)
-                    .await
-            };
-            match answer.await {
-                Ok(response) => typed(200, response.content_type, response.body),
-                Err(error) => refuse(error),
-            }
+            let is_retry = headers.get(RETRIES).is_some_and(|count| count != "0");
+            let episode = find(&episodes, &name)?;
+            let response = episode.chat(api, body.to_vec(), is_retry).await?;
+            Ok::<_, Refusal>(typed(200, response.content_type, response.body))
         },
     )
 }
@@ -199,26 +189,22 @@ async fn count_tokens(
     State(episodes): State<Episodes>,
     Path(name): Path<String>,
     body: Bytes,
-) -> Response {
-    let count = async {
-        find(&episodes, &name)?
-            .count(ChatApi::Messages, body.to_vec())
-            .await
-    };
-    match count.await {
-        Ok(count) => json_response(&json!({"input_tokens": count})),
-        Err(error) => refuse(error),
-    }
+) -> Result<Response, Refusal> {
+    let count = find(&episodes, &name)?.count(body.to_vec()).await?;
+    Ok(json_response(&json!({"input_tokens": count})))
 }
 
 fn find(episodes: &Episodes, name: &str) -> Result<Arc<Episode>, ApiError> {
     lock(episodes).get(name).cloned().ok_or_else(over)
 }
 
-/// The client is told not to repeat the request, since it would be refused again.
-fn refuse(error: ApiError) -> Response {
-    let mut response = error.into_response();
-    let headers = response.headers_mut();
-    headers.insert(SHOULD_RETRY, HeaderValue::from_static("false"));
-    response
+/// An error that tells the client not to repeat the request, since it would be refused again.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct Refusal(#[from] ApiError);
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        ([(SHOULD_RETRY, "false")], self.0).into_response()
+    }
 }
