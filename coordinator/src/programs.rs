@@ -26,13 +26,13 @@ use tina_data::{object, rows::number};
 use tina_net::auth::TOKEN_VARIABLE;
 use tina_reward::Verdict;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout, Command},
     sync::{Mutex, mpsc, oneshot, watch},
     time::{Instant, sleep, timeout},
 };
 
-use crate::supervise::last_lines;
+use crate::supervise::{last_lines, open_log};
 
 /// If this many processes in a row end without having answered, no more are started.
 const MAX_FAILED_STARTS: u32 = 3;
@@ -230,7 +230,11 @@ impl Pool {
             let _ = jobs.send(job);
         } else {
             let reason = format!("its program {}", failure.unwrap_or_default());
-            let _ = job.reply.send(ProgramAnswer::not_judged(reason));
+            let _ = job.reply.send(ProgramAnswer {
+                verdict: Verdict::NotJudged(reason),
+                reason: None,
+                metrics: Vec::new(),
+            });
         }
     }
 
@@ -304,10 +308,7 @@ impl Process {
             .split_first()
             .ok_or_else(|| std::io::Error::other("no program is named"))?;
         let stderr = match &spec.log {
-            Some(path) => {
-                let mut file = std::fs::OpenOptions::new();
-                file.create(true).append(true).open(path)?.into()
-            }
+            Some(path) => open_log(path)?.into(),
             None => Stdio::inherit(),
         };
         let mut child = Command::new(program)
@@ -372,22 +373,15 @@ impl Process {
 
     async fn read_line(&mut self) -> Result<Vec<u8>, String> {
         let mut line = Vec::new();
-        loop {
-            let read = self.stdout.fill_buf().await;
-            let bytes = read.map_err(|error| format!("can't be read: {error}"))?;
-            if bytes.is_empty() {
-                return Err("died before it answered".to_owned());
-            }
-            let end = bytes.iter().position(|byte| *byte == b'\n');
-            let taken = end.unwrap_or(bytes.len());
-            line.extend_from_slice(&bytes[..taken]);
-            self.stdout.consume(taken + usize::from(end.is_some()));
-            if line.len() > MAX_ANSWER {
-                return Err(format!("answered with more than {MAX_ANSWER} bytes"));
-            }
-            if end.is_some() {
-                return Ok(line);
-            }
+        let mut limited = (&mut self.stdout).take(MAX_ANSWER as u64 + 1);
+        let read = limited.read_until(b'\n', &mut line).await;
+        read.map_err(|error| format!("can't be read: {error}"))?;
+        if line.pop_if(|last| *last == b'\n').is_some() {
+            Ok(line)
+        } else if line.len() > MAX_ANSWER {
+            Err(format!("answered with more than {MAX_ANSWER} bytes"))
+        } else {
+            Err("died before it answered".to_owned())
         }
     }
 
@@ -403,16 +397,6 @@ impl Drop for Process {
         // Processes that the program started may still run.
         if let Some(group) = self.group {
             let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
-}
-
-impl ProgramAnswer {
-    fn not_judged(reason: String) -> Self {
-        Self {
-            verdict: Verdict::NotJudged(reason),
-            reason: None,
-            metrics: Vec::new(),
         }
     }
 }
@@ -437,31 +421,30 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     }
     let reason = answer.get("reason").and_then(Value::as_str);
     let reason: Option<String> = reason.map(|reason| reason.chars().take(1000).collect());
-    let verdict = match answer.get("reward") {
+    let reward = answer.get("reward");
+    let verdict = if let Some(reward) = reward.and_then(finite_number) {
+        Verdict::Scored(reward)
+    } else if reward == Some(&Value::Null) {
         // NaN becomes null, too.
-        Some(Value::Null) => {
-            let none = || "its program gives no reason".to_owned();
-            Verdict::NotJudged(reason.clone().unwrap_or_else(none))
-        }
-        Some(Value::Bool(right)) => Verdict::Scored(f64::from(*right)),
-        Some(value) if number(value).is_some_and(f64::is_finite) => {
-            Verdict::Scored(number(value).unwrap_or_default())
-        }
-        _ => return wrong("answered without a number, true, false or null as its reward"),
+        let reason = reason.as_deref().unwrap_or("its program gives no reason");
+        Verdict::NotJudged(reason.to_owned())
+    } else {
+        return wrong("answered without a number, true, false or null as its reward");
     };
     let metrics = answer.get("metrics").and_then(Value::as_object);
     let metrics = metrics.into_iter().flatten().take(MAX_METRICS);
-    let value = |value: &Value| match value {
-        Value::Bool(value) => Some(f64::from(*value)),
-        value => number(value).filter(|value| value.is_finite()),
-    };
+    let metrics = metrics.filter_map(|(name, value)| Some((name.clone(), finite_number(value)?)));
     Ok(Some(ProgramAnswer {
         verdict,
         reason,
-        metrics: metrics
-            .filter_map(|(name, found)| Some((name.clone(), value(found)?)))
-            .collect(),
+        metrics: metrics.collect(),
     }))
+}
+
+/// True counts as 1, and false as 0.
+fn finite_number(value: &Value) -> Option<f64> {
+    let found = value.as_bool().map(f64::from).or_else(|| number(value));
+    found.filter(|found| found.is_finite())
 }
 
 #[cfg(test)]

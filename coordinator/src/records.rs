@@ -11,7 +11,7 @@ use tina_record::{
     journal::Counters,
     statistics::{self, Estimate, Tally},
 };
-use tina_scheduler::{EvalDone, StepDone};
+use tina_scheduler::{EvalDone, Group, StepDone};
 
 /// The mean of these values, or 0 if there are none.
 pub(crate) fn mean(values: impl Iterator<Item = f64>) -> f64 {
@@ -41,16 +41,13 @@ pub(crate) fn step_record(
     let decoded = decoded.map(|scored| scored.wire().decode_seconds);
     let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
     let comparison = Comparison::new(config);
+    let is_alike = |group: &Group| !comparison.differ(group);
     v1::StepRecord {
         seconds_sample,
         reward_mean,
         reward_std: variance.sqrt(),
         rewards: reward_records(all()),
-        groups_without_signal: mean(
-            done.groups
-                .iter()
-                .map(|group| f64::from(!comparison.differ(group))),
-        ),
+        groups_without_signal: mean(done.groups.iter().map(is_alike).map(f64::from)),
         completion_tokens_mean: mean(all().map(|scored| scored.tokens().len() as f64)),
         truncated_share: truncated_share(all()),
         tokens_per_second: if seconds_sample > 0.0 {
@@ -87,22 +84,15 @@ fn worker_shares<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::
 
 /// The reason why no group had anything to learn from, if that is so. With `mask_truncated`,
 /// completions that were cut off are not learnt from.
-fn no_signal(
-    groups: &[Vec<Arc<Completion>>],
-    comparison: &Comparison,
-    mask_truncated: bool,
-) -> NoSignal {
+fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) -> NoSignal {
     let all = || groups.iter().flatten();
     let judged = |group: &[Arc<Completion>]| group.iter().filter(|scored| scored.judged).count();
-    let spread: Vec<_> = groups
-        .iter()
-        .filter(|group| comparison.differ(group))
-        .collect();
+    let with_spread = || groups.iter().filter(|group| comparison.differ(group));
     let teaches =
         |scored: &Arc<Completion>| scored.judged && !(mask_truncated && scored.is_truncated());
-    if groups.is_empty() || spread.iter().copied().flatten().any(teaches) {
+    if groups.is_empty() || with_spread().flatten().any(teaches) {
         NoSignal::Unspecified // without groups it learnt from given answers
-    } else if !spread.is_empty() {
+    } else if with_spread().next().is_some() {
         NoSignal::CutOff
     } else if all().all(|scored| scored.correct) {
         NoSignal::Solved
@@ -147,13 +137,11 @@ pub(crate) fn eval_record(
     reward: &str,
 ) -> v1::EvalRecord {
     let verdict = |scored: &Arc<Completion>| {
-        let mut rewards = scored.rewards.iter();
-        rewards
-            .find(|value| &*value.name == reward)
-            .map(|found| found.value)
+        let found = scored.rewards.iter().find(|value| &*value.name == reward);
+        found.map(|found| found.value)
     };
     let all = || done.groups.iter().flatten();
-    let tally = |group: &Vec<Arc<Completion>>| Tally::of(group.iter().map(|one| one.correct));
+    let tally = |group: &Group| Tally::of(group.iter().map(|one| one.correct));
     let tallies: Vec<Tally> = done.groups.iter().map(tally).collect();
     let samples = tallies.iter().map(|tally| tally.samples).min().unwrap_or(0);
     let accuracy = statistics::pass_at_1(&tallies);

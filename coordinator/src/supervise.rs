@@ -4,7 +4,7 @@
 //! is gone (`--exit-with-parent`), so a coordinator that is killed leaves nothing behind.
 
 use std::{
-    fs::OpenOptions,
+    fs::File,
     io::Write as _,
     os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
@@ -111,18 +111,12 @@ impl Supervisor {
         status: &watch::Receiver<Arc<RunStatus>>,
     ) -> Self {
         let (ending, now) = (CancellationToken::new(), CancellationToken::new());
-        let tasks = roles
-            .into_iter()
-            .map(|role| {
-                tokio::spawn(keep_running(
-                    role,
-                    exits.clone(),
-                    status.clone(),
-                    ending.clone(),
-                    now.clone(),
-                ))
-            })
-            .collect();
+        let start = |role| {
+            let (exits, status) = (exits.clone(), status.clone());
+            let task = keep_running(role, exits, status, ending.clone(), now.clone());
+            tokio::spawn(task)
+        };
+        let tasks = roles.into_iter().map(start).collect();
         Self { tasks, ending, now }
     }
 
@@ -170,42 +164,27 @@ async fn keep_running(
         if ending.is_cancelled() {
             return;
         }
-        let lived = started.elapsed();
-        let note = format!(
-            "{} ended after {:.1} s: {end}",
-            role.name,
-            lived.as_secs_f64()
-        );
+        let (name, lived) = (&role.name, started.elapsed());
+        let note = format!("{name} ended after {:.1} s: {end}", lived.as_secs_f64());
         tracing::warn!("{note}");
-        append(&role.log, &note);
+        // An error is ignored, because the run doesn't depend on its log.
+        let _ = open_log(&role.log).and_then(|mut log| writeln!(log, "[supervisor] {note}"));
         let done = done(&status.borrow());
-        match policy.died(lived, done) {
-            Some(pause) => {
-                let _ = exits.send(ProcessExit::Restarted(format!(
-                    "{note}; it was started again"
-                )));
-                tokio::select! {
-                    () = sleep(pause) => {}
-                    () = ending.cancelled() => return,
-                }
-            }
-            None => {
-                let how_often = if policy.vain_deaths >= VAIN_DEATHS {
-                    format!("{VAIN_DEATHS} times without completing a step in between")
-                } else {
-                    let seconds = QUICK.as_secs();
-                    format!("{QUICK_DEATHS} times in a row within {seconds} s of its start")
-                };
-                let text = format!(
-                    "{} died {how_often} ({end}); the end of {}:\n{}",
-                    role.name,
-                    role.log.display(),
-                    last_lines(&role.log)
-                );
-                let _ = exits.send(ProcessExit::GivenUp(text));
-                return;
-            }
-        }
+        let Some(pause) = policy.died(lived, done) else {
+            let how_often = if policy.vain_deaths >= VAIN_DEATHS {
+                format!("{VAIN_DEATHS} times without completing a step in between")
+            } else {
+                let seconds = QUICK.as_secs();
+                format!("{QUICK_DEATHS} times in a row within {seconds} s of its start")
+            };
+            let (log, lines) = (role.log.display(), last_lines(&role.log));
+            let text = format!("{name} died {how_often} ({end}); the end of {log}:\n{lines}");
+            let _ = exits.send(ProcessExit::GivenUp(text));
+            return;
+        };
+        let text = format!("{note}; it was started again");
+        let _ = exits.send(ProcessExit::Restarted(text));
+        ending.run_until_cancelled(sleep(pause)).await;
     }
 }
 
@@ -229,10 +208,7 @@ fn spawn(role: &ProcessSpec) -> std::io::Result<Child> {
     if let Some(folder) = role.log.parent() {
         std::fs::create_dir_all(folder)?;
     }
-    let log = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&role.log)?;
+    let log = open_log(&role.log)?;
     let mut command = Command::new(&role.exe);
     command
         .args(&role.args)
@@ -280,11 +256,8 @@ async fn end(child: &mut Child, now: &CancellationToken) {
     }
 }
 
-fn append(log: &Path, line: &str) {
-    // Errors are ignored, because the run doesn't depend on its log.
-    if let Ok(mut file) = OpenOptions::new().create(true).append(true).open(log) {
-        let _ = writeln!(file, "[supervisor] {line}");
-    }
+pub(crate) fn open_log(path: &Path) -> std::io::Result<File> {
+    File::options().create(true).append(true).open(path)
 }
 
 pub(crate) fn last_lines(log: &Path) -> String {

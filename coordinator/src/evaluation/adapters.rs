@@ -33,26 +33,13 @@ pub(super) fn find(
     let mut found: Vec<(String, FixedPolicy)> = Vec::new();
     for name in wanted {
         let bad = |message: String| CoordinatorError::Other(format!("adapter {name}: {message}"));
-        let (weights, bytes) = if name == BASE {
-            let bytes = base(lora, model).map_err(|error| bad(error.to_string()))?;
-            (Weights::Bytes(bytes.clone()), bytes)
+        let weights = if name == BASE {
+            base(lora, model).map(Weights::Bytes)
         } else {
-            let folder = folder(name, run).map_err(bad)?;
-            // Workers load adapters of one shape: the config's.
-            let read = || {
-                let own = AdapterFolder::open(&folder)?;
-                own.config.check_is(lora)?;
-                if own.is_plain() {
-                    return Ok(Weights::File(folder.join(ADAPTER_WEIGHTS)));
-                }
-                let adapter = own.load(model, &Device::Cpu)?;
-                Ok(Weights::Bytes(adapter.to_safetensors()?.into()))
-            };
-            let weights = read().map_err(|error: ModelError| bad(error.to_string()))?;
-            let bytes = weights.read().map_err(bad)?;
-            (weights, bytes)
+            open(&folder(name, run).map_err(bad)?, lora, model)
         };
-        let digest = sha256(&bytes);
+        let weights = weights.map_err(|error| bad(error.to_string()))?;
+        let digest = sha256(&weights.read().map_err(bad)?);
         let mut known = found.iter_mut();
         match known.find(|(_, other)| other.version.digest == digest) {
             Some((other, _)) if other == name => {}
@@ -67,11 +54,19 @@ pub(super) fn find(
     Ok(found)
 }
 
+/// Opens an adapter's folder. It must have the shape of `lora`, because workers load no other.
+fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights, ModelError> {
+    let own = AdapterFolder::open(folder)?;
+    own.config.check_is(lora)?;
+    if own.is_plain() {
+        return Ok(Weights::File(folder.join(ADAPTER_WEIGHTS)));
+    }
+    let adapter = own.load(model, &Device::Cpu)?;
+    Ok(Weights::Bytes(adapter.to_safetensors()?.into()))
+}
+
 /// An adapter of the run's shape without effect.
-pub(super) fn base(
-    lora: &LoraConfig,
-    model: &ModelConfig,
-) -> Result<Arc<[u8]>, tina_model::ModelError> {
+pub(super) fn base(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<[u8]>, ModelError> {
     let adapter = Adapter::init(lora, model, BASE_SEED)?;
     Ok(adapter.to_safetensors()?.into())
 }

@@ -50,7 +50,6 @@ pub(super) struct Measurement {
     /// A copy in the folder of the run that asks. It goes to `run.store` and comes back with the
     /// run.
     copy: PathBuf,
-    has_store: bool,
 }
 
 impl Measurement {
@@ -64,7 +63,6 @@ impl Measurement {
         let copies = run.run_dir().join(PASS_RATES);
         Self {
             copy: copies.join(format!("{}.db", config.run.name)),
-            has_store: run.run.store.is_some(),
             config,
             fingerprint,
             data,
@@ -148,11 +146,10 @@ impl Measurement {
 
     /// Copies the journal to the run's folder, from where it goes to `run.store`.
     pub(super) fn keep_with_run(&self) -> Result<(), CoordinatorError> {
-        if self.has_store {
-            copy_if_missing(&self.journal(), &self.copy)
-        } else {
-            Ok(())
+        if self.config.run.store.is_some() {
+            copy_if_missing(&self.journal(), &self.copy)?;
         }
+        Ok(())
     }
 }
 

@@ -59,7 +59,6 @@ const WITHOUT_FORM: &str = " without form";
 /// Characters of suites' names in an evaluation's own.
 const NAME_LENGTH: usize = 48;
 
-/// What is to be evaluated, and how.
 #[derive(Clone, Debug)]
 pub struct EvaluationOptions {
     /// The run's config. Its model, workers and seed are used.
@@ -111,7 +110,6 @@ fn of_option(option: &str, message: &str) -> CoordinatorError {
     CoordinatorError::Other(format!("--{option}: {message}"))
 }
 
-/// How an evaluation ended.
 #[derive(Clone, Debug)]
 pub struct Evaluated {
     /// The results of the adapters that are done.
@@ -196,34 +194,27 @@ fn adapters_done(folder: &Path, prepared: &PreparedRun) -> Result<usize, Coordin
 
 fn check(options: &EvaluationOptions) -> Result<(), CoordinatorError> {
     let (samples, temperature) = (options.samples, options.temperature);
-    let is_top_p = options.top_p > 0.0 && options.top_p <= 1.0;
-    let several = "more than 1 needs a temperature above 0: greedy completions of one prompt are all the same";
-    let rules = [
-        (samples > 0, "samples", "must be 1 or more"),
-        (
-            temperature >= 0.0 && temperature.is_finite(),
-            "temperature",
-            "must be 0 or more",
-        ),
-        (samples == 1 || temperature > 0.0, "samples", several),
-        (is_top_p, "top-p", "must be above 0, and 1 at most"),
-        (options.max_tokens > 0, "max-tokens", "must be 1 or more"),
-        (options.limit != Some(0), "limit", "must be 1 or more"),
-        (
-            !options.suites.is_empty(),
-            "suite",
-            "names nothing to evaluate on",
-        ),
-        (
-            !options.adapters.is_empty(),
-            "adapter",
-            "names nothing to evaluate",
-        ),
-    ];
-    let broken = rules.into_iter().find(|(holds, ..)| !holds);
-    broken.map_or(Ok(()), |(_, option, message)| {
-        Err(of_option(option, message))
-    })
+    let (option, message) = if samples == 0 {
+        ("samples", "must be 1 or more")
+    } else if temperature < 0.0 || !temperature.is_finite() {
+        ("temperature", "must be 0 or more")
+    } else if samples > 1 && temperature == 0.0 {
+        let message = "more than 1 needs a temperature above 0: greedy completions of one prompt are all the same";
+        ("samples", message)
+    } else if !(options.top_p > 0.0 && options.top_p <= 1.0) {
+        ("top-p", "must be above 0, and 1 at most")
+    } else if options.max_tokens == 0 {
+        ("max-tokens", "must be 1 or more")
+    } else if options.limit == Some(0) {
+        ("limit", "must be 1 or more")
+    } else if options.suites.is_empty() {
+        ("suite", "names nothing to evaluate on")
+    } else if options.adapters.is_empty() {
+        ("adapter", "names nothing to evaluate")
+    } else {
+        return Ok(());
+    };
+    Err(of_option(option, message))
 }
 
 fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, CoordinatorError> {
@@ -278,14 +269,12 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let mut config = config(options, max_tokens, &sizes, &fingerprint, &data);
     config.run.steps = names.len().saturating_sub(1) as u64;
     let config = Arc::new(config);
+    let digests = fixed_policies.iter().map(|policy| policy.version.digest);
     let asked = report::Asked {
         config: config.clone(),
         prompt: options.prompt,
         names,
-        digests: fixed_policies
-            .iter()
-            .map(|policy| policy.version.digest)
-            .collect(),
+        digests: digests.collect(),
         suites: sizes,
     };
     let prepared = PreparedRun {
@@ -324,12 +313,10 @@ fn read_suite(
             .iter()
             .map(|one| renderer.render_as(one, system.as_deref()));
         let prompts = prompts.collect::<Result<_, _>>()?;
+        let problems = problems.into_iter().map(|one| (one, system.clone()));
         let kept = options.keeps_problems.then(|| SuiteProblems {
             name,
-            problems: problems
-                .into_iter()
-                .map(|one| (one, system.clone()))
-                .collect(),
+            problems: problems.collect(),
             answers: Vec::new(),
         });
         return Ok((prompts, kept));

@@ -33,10 +33,9 @@ pub(super) struct SignalForecast {
 impl SignalForecast {
     pub(super) fn of(problems: &[JudgedAnswers]) -> Self {
         let right = |answers: &JudgedAnswers| answers.iter().filter(|one| one.0).count() as f64;
-        let counts: Vec<[f64; 2]> = problems
-            .iter()
-            .map(|answers| [right(answers), answers.len() as f64 - right(answers)])
-            .collect();
+        let count =
+            |answers: &JudgedAnswers| [right(answers), answers.len() as f64 - right(answers)];
+        let counts: Vec<[f64; 2]> = problems.iter().map(count).collect();
         let [alpha, beta] = beta_binomial(&counts);
         let alike = |is_right: bool| {
             let rewards = problems.iter().map(|answers| {
@@ -52,11 +51,9 @@ impl SignalForecast {
                 all => same.iter().filter(|same| **same).count() as f64 / all as f64,
             }
         };
+        let posterior = |[right, wrong]: [f64; 2]| [alpha + right, beta + wrong];
         Self {
-            solved: counts
-                .iter()
-                .map(|[right, wrong]| [alpha + right, beta + wrong])
-                .collect(),
+            solved: counts.into_iter().map(posterior).collect(),
             right_alike: alike(true),
             wrong_alike: alike(false),
         }

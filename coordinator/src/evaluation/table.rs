@@ -55,10 +55,8 @@ impl EvaluationReport {
                     verdict.to_owned(),
                 ]
             });
-            text += &table(
-                &["adapter", "than", "suite", "difference", "verdict"],
-                rows.collect(),
-            );
+            let header = ["adapter", "than", "suite", "difference", "verdict"];
+            text += &table(&header, rows.collect());
         }
         text
     }
@@ -91,10 +89,7 @@ fn results(report: &EvaluationReport) -> String {
             ];
             row.extend(powers.iter().map(|k| {
                 let found = suite.pass_at_k.iter().find(|pass| pass.k == *k);
-                found.map_or_else(
-                    || "-".to_owned(),
-                    |pass| percent(pass.value, pass.low, pass.high),
-                )
+                found.map_or("-".into(), |pass| percent(pass.value, pass.low, pass.high))
             }));
             row.extend([
                 format!("{:.1}", suite.length_mean),
@@ -161,11 +156,7 @@ fn cost(usd: f64) -> String {
 }
 
 fn clock(seconds: f64) -> String {
-    let seconds = seconds.max(0.0).round() as u64;
-    format!(
-        "{}:{:02}:{:02}",
-        seconds / 3600,
-        seconds / 60 % 60,
-        seconds % 60
-    )
+    let all = seconds.max(0.0).round() as u64;
+    let (hours, minutes, seconds) = (all / 3600, all / 60 % 60, all % 60);
+    format!("{hours}:{minutes:02}:{seconds:02}")
 }

@@ -127,19 +127,20 @@ pub async fn try_out(
         .await?;
     let prompts = measurement.data.held_out(PROBLEMS);
     let completions = journal.batch(RoundId::eval(ROUND))?;
-    let all: Vec<Arc<Prompt>> = data.train().collect();
-    Ok(Trial::of(&config, &text, (&all, &prompts), &completions))
+    Ok(Trial::of(&config, &text, &data, &prompts, &completions))
 }
 
 impl Trial {
-    /// `prompts` are those that were tried. `all` are those of the whole training.
+    /// `prompts` are those of `data` that were tried.
     fn of(
         config: &RunConfig,
         text: &TextModel,
-        (all, prompts): (&[Arc<Prompt>], &[Arc<Prompt>]),
+        data: &DataSet,
+        prompts: &[Arc<Prompt>],
         completions: &[Arc<Completion>],
     ) -> Self {
-        let given = GivenAnswers::of(all);
+        let all: Vec<Arc<Prompt>> = data.train().collect();
+        let given = GivenAnswers::of(&all);
         let labels: Vec<Gold> = match &given.kind {
             AnswerKind::Labels(labels) => labels.iter().map(|label| Gold::read(label)).collect(),
             _ => Vec::new(),
@@ -163,10 +164,8 @@ impl Trial {
             let all = problems.iter().flat_map(|problem| &problem.answers);
             all.clone().filter(|answer| is(answer)).count() as f64 / all.count().max(1) as f64
         };
-        let tallies: Vec<Tally> = problems
-            .iter()
-            .map(|problem| tally(&problem.answers))
-            .collect();
+        let tallies = problems.iter().map(|problem| tally(&problem.answers));
+        let right = pass_at_1(&tallies.collect::<Vec<_>>());
         let size = config.algorithm.completions_per_prompt;
         let forecast = forecast(config, &problems);
         let signal = |size| {
@@ -174,19 +173,19 @@ impl Trial {
             chances.map_or(0.0, |chances| mean_share(&chances).mean)
         };
         let findings = Findings {
-            right: pass_at_1(&tallies).mean,
+            right: right.mean,
             cut_off: share(&|one| one.completion.is_truncated() && !one.completion.correct),
             unreadable: share(&|one| !one.readable),
             signal: signal(size),
             signal_if_doubled: signal(2 * size),
-            longest_gold: longest_gold(text, all),
+            longest_gold: longest_gold(text, &all),
             given,
             judge,
             is_small: text.config.is_small(),
         };
         Self {
             samples: ANSWERS,
-            right: pass_at_1(&tallies),
+            right,
             max_tokens: config.max_tokens(),
             truncated_share: share(&|one| one.completion.is_truncated()),
             unreadable_share: findings.unreadable,

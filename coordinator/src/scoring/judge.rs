@@ -38,30 +38,20 @@ pub(super) struct Judged {
 type Reply = Result<String, String>;
 
 /// Why a question brought no reply.
-struct Failure {
-    reason: String,
-    /// Whether other questions will fail as well, because address, model or key are wrong.
-    is_config: bool,
-    /// The same, because the credit is used up.
-    lacks_credit: bool,
-}
-
-impl Failure {
-    fn passing(reason: impl ToString) -> Self {
-        Self {
-            reason: reason.to_string(),
-            is_config: false,
-            lacks_credit: false,
-        }
-    }
+enum Failure {
+    /// Another question may succeed.
+    Passing(String),
+    /// Other questions will fail as well, because address, model or key are wrong.
+    Config(String),
+    NoCredit(String),
 }
 
 impl From<ServerError> for Failure {
     fn from(error: ServerError) -> Self {
-        Self {
-            is_config: matches!(error.status(), Some(401 | 403 | 404)),
-            lacks_credit: error.lacks_credit(),
-            ..Self::passing(error)
+        match error.status() {
+            _ if error.lacks_credit() => Self::NoCredit(error.to_string()),
+            Some(401 | 403 | 404) => Self::Config(error.to_string()),
+            _ => Self::Passing(error.to_string()),
         }
     }
 }
@@ -186,15 +176,16 @@ impl JudgeClient {
 
     /// Why a completion is not judged, unless the judge has never answered anything.
     fn failed(&self, failure: Failure) -> Result<String, ProgramFailed> {
-        let Failure {
-            reason, is_config, ..
-        } = failure;
-        if failure.lacks_credit {
-            return Err(ProgramFailed(format!(
-                "reward {:?}: {reason}. The judge has no credit left; once it has, the run goes on with --resume",
-                self.name
-            )));
-        }
+        let is_config = matches!(failure, Failure::Config(_));
+        let reason = match failure {
+            Failure::Passing(reason) | Failure::Config(reason) => reason,
+            Failure::NoCredit(reason) => {
+                return Err(ProgramFailed(format!(
+                    "reward {:?}: {reason}. The judge has no credit left; once it has, the run goes on with --resume",
+                    self.name
+                )));
+            }
+        };
         if self.has_answered.load(Relaxed) {
             return Ok(reason);
         }
@@ -212,22 +203,19 @@ impl JudgeClient {
     /// Sends a question. Returns the reply and its price.
     async fn post(&self, question: &str) -> Result<(String, f64), Failure> {
         let _slot = self.slots.acquire().await;
-        let server = self.server.clone().map_err(|reason| Failure {
-            reason,
-            is_config: true,
-            lacks_credit: false,
-        })?;
+        let server = self.server.clone().map_err(Failure::Config)?;
         let messages = json!([
             {"role": "system", "content": INSTRUCTIONS},
             {"role": "user", "content": question},
         ]);
         let body =
             json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
-        let answer = platform::run_blocking(move || server.chat(body));
-        let answer = answer.await.map_err(Failure::passing)??;
+        let answer = platform::run_blocking(move || server.chat(body)).await;
+        let answer = answer.map_err(|error| Failure::Passing(error.to_string()))??;
         self.has_answered.store(true, Relaxed);
         let content = answer["choices"][0]["message"]["content"].as_str();
-        let content = content.ok_or_else(|| Failure::passing("the judge's answer has no text"))?;
+        let content =
+            content.ok_or_else(|| Failure::Passing("the judge's answer has no text".into()))?;
         let usd = self.price(&answer["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);
         Ok((content.to_owned(), usd))

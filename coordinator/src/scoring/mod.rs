@@ -26,6 +26,7 @@ use tina_reward::{
     CompletionView, External, Finding, Gold, Judge, Needs, NotJudged, OutcomeCache, Reward,
     RewardKind, Share, Tokens, Verdict, llm_judge::Task,
 };
+use tina_scheduler::Group;
 
 use self::judge::{JudgeClient, Judged};
 use crate::programs::{ProgramFailed, ProgramSpec, Programs};
@@ -143,10 +144,10 @@ impl Scorer {
                     let log = logs.map(|folder| folder.join(format!("reward-{at}.log")));
                     Some(Asked::Program(start(&reward.name, program, log)))
                 }
-                RewardKind::LlmJudge(judge) => Some(Asked::Judge(Box::new(JudgeClient::new(
-                    &reward.name,
-                    judge,
-                )))),
+                RewardKind::LlmJudge(judge) => {
+                    let client = JudgeClient::new(&reward.name, judge);
+                    Some(Asked::Judge(Box::new(client)))
+                }
                 _ => None,
             },
         };
@@ -298,7 +299,7 @@ impl Scorer {
     }
 
     /// Whether a judge has to compare completions of these groups before they can be learned from.
-    pub fn must_rank(&self, groups: &[Vec<Arc<Completion>>]) -> bool {
+    pub fn must_rank(&self, groups: &[Group]) -> bool {
         let judges = || self.rules.iter().map(|rule| rule.judge().is_some());
         let waits = |one: &Arc<Completion>| {
             let mut rewards = judges().zip(&one.rewards);
@@ -312,8 +313,8 @@ impl Scorer {
         &self,
         tokenizer: &Tokenizer,
         prompt: Option<Arc<Prompt>>,
-        group: Vec<Arc<Completion>>,
-    ) -> Result<Vec<Arc<Completion>>, ProgramFailed> {
+        group: Group,
+    ) -> Result<Group, ProgramFailed> {
         let texts: Vec<&str> = group.iter().map(|one| &*one.text).collect();
         let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();
         let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
@@ -328,13 +329,10 @@ impl Scorer {
 
     /// Calls [`Scorer::finish`] for each group of a round. Returns all groups, and the completions
     /// that changed.
-    pub fn finish_round(
-        &self,
-        groups: Vec<Vec<Arc<Completion>>>,
-    ) -> (Vec<Vec<Arc<Completion>>>, Vec<Arc<Completion>>) {
+    pub fn finish_round(&self, groups: Vec<Group>) -> (Vec<Group>, Vec<Arc<Completion>>) {
         let waits = |one: &Arc<Completion>| one.rewards.iter().any(|r| r.share.is_some());
         let mut changed = Vec::new();
-        let finish = |group: Vec<Arc<Completion>>| {
+        let finish = |group: Group| {
             if !group.iter().any(waits) {
                 return group;
             }
@@ -342,7 +340,7 @@ impl Scorer {
             let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
             self.finish(&mut rewards);
             own.iter_mut().for_each(|one| self.sum_up(one));
-            let group: Vec<Arc<Completion>> = own.into_iter().map(Arc::new).collect();
+            let group: Group = own.into_iter().map(Arc::new).collect();
             changed.extend(group.iter().cloned());
             group
         };
@@ -370,72 +368,68 @@ impl Scorer {
         let scorer = self.clone();
         let judging = platform::run_blocking(move || {
             let began = Instant::now();
-            let judge = |(completion, prompt): (_, Option<Arc<Prompt>>)| {
-                scorer.score_text(&tokenizer, completion, prompt.as_deref())
-            };
-            let judged: Vec<_> = arrived.into_iter().map(judge).collect();
-            (judged, began.elapsed())
+            let (mut ready, mut to_ask) = (Vec::new(), Vec::new());
+            for (mut completion, prompt) in arrived {
+                match scorer.score_text(&tokenizer, &mut completion, prompt.as_deref()) {
+                    Some(question) => to_ask.push((completion, question)),
+                    None => ready.push(completion),
+                }
+            }
+            (ready, to_ask, began.elapsed())
         });
-        let (judged, took) = judging
-            .await
-            .map_err(|error| ProgramFailed(format!("scoring: {error}")))?;
-        let has_question = |(_, question): &(_, Option<Question>)| question.is_some();
-        let (to_ask, ready): (Vec<_>, Vec<_>) = judged.into_iter().partition(has_question);
-        let (ready, _): (Vec<Completion>, Vec<_>) = ready.into_iter().unzip();
+        let failed = |error| ProgramFailed(format!("scoring: {error}"));
+        let (ready, to_ask, took) = judging.await.map_err(failed)?;
         done(ready, took);
         let asked = to_ask.into_iter().map(async |(mut completion, question)| {
-            if let Some(question) = question {
-                self.ask_others(&mut completion.rewards, &question).await?;
-            }
+            self.ask_others(&mut completion.rewards, &question).await?;
             done(vec![completion], Duration::ZERO);
             Ok(())
         });
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Adds a completion's text and the verdicts of built-in rewards. Also returns the question for
+    /// Adds a completion's text and the verdicts of built-in rewards. Returns the question for
     /// programs and judges, if there are any and the tokens are text.
     fn score_text(
         &self,
         tokenizer: &Tokenizer,
-        mut completion: Completion,
+        completion: &mut Completion,
         prompt: Option<&Prompt>,
-    ) -> (Completion, Option<Question>) {
-        let mut to_ask = None;
+    ) -> Option<Question> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         // In some models the marks around calls are special tokens.
-        let text = match rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
-            true => tina_chat::text_with_marks(completion.tokens(), tokenizer),
-            false => tokenizer.decode(completion.tokens(), true),
+        let text = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
+            tina_chat::text_with_marks(completion.tokens(), tokenizer)
+        } else {
+            tokenizer.decode(completion.tokens(), true)
         };
-        match text {
-            Ok(text) => {
-                let no_gold = Gold::default();
-                let view = CompletionView {
-                    text: &text,
-                    tokens: Tokens::Ids(completion.tokens()),
-                    gold: prompt.map_or(&no_gold, |prompt| &prompt.gold),
-                    prompt: prompt.map_or("", |prompt| &prompt.text),
-                    truncated: completion.is_truncated(),
-                    outcomes: OutcomeCache::default(),
-                };
-                if self.asks_others() {
-                    let row = prompt.and_then(|prompt| prompt.row.as_deref());
-                    to_ask = Some(Question::new(&view, row, plain(tokenizer, prompt)));
-                }
-                let judge = self.rules.get(self.eval);
-                let judge = judge.and_then(|rule| rule.reward.kind.rule().judge());
-                let (rewards, answer) = (self.judge(&view), judge.and_then(|by| view.answer(by)));
-                (completion.rewards, completion.answer) = (rewards, answer);
-                completion.text = text;
-            }
+        let text = match text {
+            Ok(text) => text,
             Err(error) => {
-                let not_judged = || Verdict::NotJudged(error.to_string()).into();
-                let rules = self.rules.iter();
-                completion.rewards = rules.map(|rule| rule.value(not_judged())).collect();
+                let not_judged =
+                    |rule: &Rule| rule.value(Verdict::NotJudged(error.to_string()).into());
+                completion.rewards = self.rules.iter().map(not_judged).collect();
+                return None;
             }
-        }
-        (completion, to_ask)
+        };
+        let no_gold = Gold::default();
+        let view = CompletionView {
+            text: &text,
+            tokens: Tokens::Ids(completion.tokens()),
+            gold: prompt.map_or(&no_gold, |prompt| &prompt.gold),
+            prompt: prompt.map_or("", |prompt| &prompt.text),
+            truncated: completion.is_truncated(),
+            outcomes: OutcomeCache::default(),
+        };
+        let row = prompt.and_then(|prompt| prompt.row.as_deref());
+        let question = || Question::new(&view, row, plain(tokenizer, prompt));
+        let question = self.asks_others().then(question);
+        let judge = self.rules.get(self.eval);
+        let judge = judge.and_then(|rule| rule.reward.kind.rule().judge());
+        let (rewards, answer) = (self.judge(&view), judge.and_then(|by| view.answer(by)));
+        (completion.rewards, completion.answer) = (rewards, answer);
+        completion.text = text;
+        question
     }
 
     /// Sets the fields that follow from a completion's rewards.
