@@ -246,6 +246,21 @@ fn a_refusal_says_what_to_do_instead() {
             "{done}"
         );
     }
+    // The names of four billion samples wouldn't fit into memory.
+    let session = session["session_id"].as_str().unwrap();
+    let sampler =
+        json!({"session_id": session, "sampling_session_seq_id": 0, "base_model": "stand/in"});
+    assert_eq!(post("create_sampling_session", sampler).0, 200);
+    let ask = json!({
+        "sampling_session_id": format!("{session}:sample:0"), "seq_id": 0, "num_samples": u32::MAX,
+        "prompt": {"chunks": [{"tokens": [1]}]},
+    });
+    let asked: Value = serde_json::from_str(&post("asample", ask).1).unwrap();
+    let (_, said) = post(
+        "retrieve_future",
+        json!({"request_id": asked["request_id"]}),
+    );
+    assert!(said.contains("1 to 1024"), "{said}");
     assert!(
         post("publish", json!({}))
             .1

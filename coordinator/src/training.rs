@@ -53,10 +53,10 @@ pub fn run(
     // Boxed, so that it is compiled here and not by every program that awaits it.
     Box::pin(async move {
         let started = Instant::now();
-        let mut config = options.config;
-        let folder = RunFolder::claim(&config, options.resume, options.overwrite)?;
+        let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
         folder.check_links()?;
-        let saver = claim_store(&config, &folder, (options.resume, options.overwrite)).await?;
+        let saver = claim_store(&options, &folder).await?;
+        let mut config = options.config;
         // Report a port that can't be opened before the long load. The port is closed again,
         // because callers would only wait until it is served.
         drop(Services::bind(&config.cluster).await?);

@@ -26,6 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{CoordinatorError, RunEvent, event_loop::TaskResult};
+use crate::CoordinatorOptions;
 
 /// The pause before a store that failed is tried again, and the longest time between two states.
 const RETRY: Duration = Duration::from_secs(30);
@@ -98,17 +99,16 @@ pub async fn restore(config: &RunConfig, tell: impl Fn(&str)) -> Result<(), Coor
 /// # Errors
 /// A new run would replace one that is there, or the store doesn't answer to it.
 pub(crate) async fn claim(
-    config: &RunConfig,
+    options: &CoordinatorOptions,
     folder: &RunFolder,
-    (resume, overwrite): (bool, bool),
 ) -> Result<Option<Saver>, CoordinatorError> {
-    let Some(store) = open(config)? else {
+    let Some(store) = open(&options.config)? else {
         return Ok(None);
     };
     let before = match store.latest().await {
         // The store doesn't answer. The keeper will report that, and try again.
-        Err(StoreError::Store { .. }) if resume => Before::Unknown,
-        Ok(Some(state)) if state.step > 0 && !resume && !overwrite => {
+        Err(StoreError::Store { .. }) if options.resume => Before::Unknown,
+        Ok(Some(state)) if state.step > 0 && !options.resume && !options.overwrite => {
             return Err(FolderError::has_run(store.place().as_ref(), state.step).into());
         }
         state => Before::from(&state?),

@@ -254,7 +254,9 @@ impl Tensor {
                 let (values, mut all) = (self.values(&sparse.values)?, vec![0.0; size]);
                 for (row, bounds) in starts.windows(2).enumerate() {
                     for at in bounds[0] as usize..(bounds[1] as usize).min(values.len()) {
-                        let column = places.get(at).filter(|at| (0.0..columns as f64).contains(at));
+                        let column = places
+                            .get(at)
+                            .filter(|at| (0.0..columns as f64).contains(at));
                         let cell = column.and_then(|at| all.get_mut(row * columns + *at as usize));
                         *cell.ok_or("a sparse tensor's index lies outside")? = values[at];
                     }
