@@ -16,9 +16,7 @@ use tina_model::{
     kernels::{
         self,
         bf16::to_bf16,
-        matmul::{
-            Add, Format, Frozen, Packed, Rows, Store, Then, Thin, matmul, product, thin_gradient,
-        },
+        matmul::{Add, Format, Frozen, Packed, Rows, Then, Thin, matmul, product, thin_gradient},
         rows, team,
     },
 };
@@ -139,7 +137,7 @@ fn thin_products(c: &mut Criterion) {
         let mut low = vec![0f32; m * rank];
         group.throughput(Throughput::Elements((2 * m * k * rank) as u64));
         group.bench_function(format!("x·Aᵀ {m}x{k}x{rank}"), |b| {
-            b.iter(|| matmul(black_box(&x), &a, &mut low, Store::Scaled(2.0)));
+            b.iter(|| matmul(black_box(&x), &a, &mut low, 2.0));
         });
     }
     for (m, n) in [(512, HIDDEN), (512, WIDE), (4096, HIDDEN)] {

@@ -136,7 +136,7 @@ impl Adapter {
         model: &ModelConfig,
         device: &Device,
     ) -> Result<Self> {
-        Self::read(bytes, lora, model, device, &Stored::default())
+        Self::read(bytes, lora, model, device, &Quirks::default())
     }
 
     /// Like [`Adapter::from_safetensors`], for files of other programs.
@@ -145,7 +145,7 @@ impl Adapter {
         lora: &LoraConfig,
         model: &ModelConfig,
         device: &Device,
-        format: &Stored,
+        quirks: &Quirks,
     ) -> Result<Self> {
         let file = SafeTensors::deserialize(bytes)
             .map_err(|error| ModelError::Adapter(format!("not a safetensors file: {error}")))?;
@@ -162,14 +162,11 @@ impl Adapter {
             let outer: usize = matrix.modules.iter().map(rows).sum();
             // A layer without an adapter gets zeros, which have no effect and which training doesn't change.
             let has = |side| stored.contains_key(&names.in_peft(layer, &matrix.path, side));
-            let is_there = !format.is_partial || has("A") || has("B");
+            let is_there = !quirks.is_partial || has("A") || has("B");
             let load = |side: &str, shape: [usize; 2]| {
                 let name = names.in_peft(layer, &matrix.path, side);
                 if !is_there {
-                    return Ok(cpu_tensor(
-                        vec![0.0; shape[0] * shape[1]],
-                        (shape[0], shape[1]),
-                    )?);
+                    return Ok(cpu_tensor(vec![0.0; shape[0] * shape[1]], &shape[..])?);
                 }
                 let found = stored.get(&name).copied().unwrap_or(&name);
                 let view = file.tensor(found).map_err(|_| ModelError::MissingTensor {
@@ -188,7 +185,7 @@ impl Adapter {
         })?;
         let known: HashSet<String> = adapter.parameter_names().into_iter().collect();
         let is_extra = |name: &&String| {
-            !(known.contains(*name) || format.has_embeddings && embeddings::is_one(name))
+            !(known.contains(*name) || quirks.has_embeddings && embeddings::is_one(name))
         };
         if let Some(extra) = stored.keys().find(is_extra) {
             return Err(ModelError::Adapter(format!(
@@ -238,21 +235,16 @@ impl Adapter {
             )));
         }
         let modules = LoraModule::ALL;
-        let mut pairs: Vec<Option<Result<LoraPair>>> = Vec::new();
-        pairs.resize_with(model.layers * modules.len(), || None);
-        let fill = |i: usize, place: &mut [Option<Result<LoraPair>>]| {
+        let mut found: Vec<Result<Option<LoraPair>>> = Vec::new();
+        found.resize_with(model.layers * modules.len(), || Ok(None));
+        team::for_each_chunk(&mut found, 1, |i, place| {
             let (layer, module) = (i / modules.len(), modules[i % modules.len()]);
             let matrix = matrices[layer].iter().find(|m| m.modules.contains(&module));
-            place[0] = matrix.map(|matrix| pair(layer, module, matrix));
-        };
-        team::for_each_chunk(&mut pairs, 1, fill);
-        let mut layers = Vec::with_capacity(model.layers);
-        for found in pairs.chunks_exact_mut(modules.len()) {
-            let mut pairs = LayerPairs::default();
-            for (slot, found) in pairs.iter_mut().zip(found) {
-                *slot = found.take().transpose()?;
-            }
-            layers.push(pairs);
+            place[0] = matrix.map(|matrix| pair(layer, module, matrix)).transpose();
+        });
+        let mut layers = vec![LayerPairs::default(); model.layers];
+        for (slot, pair) in layers.iter_mut().flatten().zip(found) {
+            *slot = pair?;
         }
         Ok(Self {
             config: Arc::new(lora.clone()),
@@ -263,7 +255,6 @@ impl Adapter {
         })
     }
 
-    /// The shape of the adapter.
     pub fn config(&self) -> &LoraConfig {
         &self.config
     }
@@ -300,13 +291,13 @@ impl Adapter {
     /// PEFT's names for [`Adapter::parameters`].
     pub fn parameter_names(&self) -> Vec<String> {
         let names = self.architecture.family().names;
-        let layers = self.matrices.iter().enumerate();
-        let of_layer = |(layer, matrices): (usize, &Vec<StoredMatrix>)| -> Vec<String> {
-            let sides =
-                |m: &StoredMatrix| ["A", "B"].map(|side| names.in_peft(layer, &m.path, side));
-            matrices.iter().flat_map(sides).collect()
-        };
-        layers.flat_map(of_layer).collect()
+        let mut all = Vec::new();
+        for (layer, matrices) in self.matrices.iter().enumerate() {
+            for matrix in matrices {
+                all.extend(["A", "B"].map(|side| names.in_peft(layer, &matrix.path, side)));
+            }
+        }
+        all
     }
 
     /// The number of trainable parameters.
@@ -376,7 +367,7 @@ impl Adapter {
 
 /// The differences between a file and one that Tina writes.
 #[derive(Default)]
-struct Stored {
+struct Quirks {
     /// Some layers have no adapter.
     is_partial: bool,
     /// The file also has the embeddings of the base model, unchanged.
@@ -394,18 +385,20 @@ fn plain_name(name: &str) -> String {
     name.to_owned()
 }
 
+fn float_type(name: &str, view: &TensorView<'_>) -> Result<DType> {
+    match view.dtype() {
+        Dtype::F32 => Ok(DType::F32),
+        Dtype::F16 => Ok(DType::F16),
+        Dtype::BF16 => Ok(DType::BF16),
+        other => Err(ModelError::Adapter(format!(
+            "tensor `{name}` is {other:?}, not a float"
+        ))),
+    }
+}
+
 fn read_view(name: &str, view: &TensorView<'_>, shape: &[usize; 2]) -> Result<Tensor> {
     tina_model_files::weights::check_shape(name, view.shape(), shape)?;
-    let dtype = match view.dtype() {
-        Dtype::F32 => DType::F32,
-        Dtype::F16 => DType::F16,
-        Dtype::BF16 => DType::BF16,
-        other => {
-            return Err(ModelError::Adapter(format!(
-                "tensor `{name}` is {other:?}, not a float"
-            )));
-        }
-    };
+    let dtype = float_type(name, view)?;
     let tensor = Tensor::from_raw_buffer(view.data(), dtype, shape, &candle_core::Device::Cpu)?
         .to_dtype(DType::F32)?;
     // This has no branch for each value, so that the compiler can vectorise it.

@@ -36,7 +36,6 @@ const VERSION_2: Files = Files {
 struct Groups(Vec<(PathBuf, &'static Files)>);
 
 impl Groups {
-    /// The groups of this process.
     fn own() -> Self {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self::of(&own, Path::new("/sys/fs/cgroup"))
@@ -70,11 +69,8 @@ impl Groups {
     fn available(&self) -> Option<usize> {
         let room = |(group, files): &(PathBuf, &Files)| {
             let number = |file: &str| {
-                fs::read_to_string(group.join(file))
-                    .ok()?
-                    .trim()
-                    .parse()
-                    .ok()
+                let text = fs::read_to_string(group.join(file)).ok()?;
+                text.trim().parse().ok()
             };
             // Without a limit the file says `max`, or a number near 2^63 in version 1.
             let limit: usize = number(files.limit).filter(|limit| *limit < 1 << 60)?;

@@ -8,19 +8,15 @@ use std::sync::Mutex;
 
 use crate::{
     adapter::Adapter,
-    cpu::{Angles, CpuModel, Turns},
+    cpu::CpuModel,
     cuda::{Ask, CudaModel, Found, PassRows},
     kernels::distribution::{Distribution, Draw, Next, Sampled},
     kernels::matmul,
-    kv::{KvCache, OpenPrompt, PromptKv, Row, SlotPlan},
+    kv::{Floats, KvCache, OpenPrompt, PromptKv, SlotPlan},
     load::{Device, LoadOptions, Loader},
     memory::check_room,
 };
-use tina_model_files::{
-    ModelError, Result,
-    config::{ModelConfig, Rotation},
-    weights::Weights,
-};
+use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
 
 /// The number of prompt rows that are computed at a time. On a CPU it has no effect on results.
 pub const PREFILL_ROWS: usize = 512;
@@ -31,7 +27,6 @@ const SCORED_ROWS: usize = 64;
 pub struct Decoder {
     config: ModelConfig,
     device: Device,
-    rotations: Vec<Rotation>,
     pub(crate) body: Body,
     /// See [`Decoder::share_adapter`].
     pub(crate) newest_adapter: Mutex<Option<(Vec<u8>, Adapter)>>,
@@ -65,7 +60,7 @@ pub(crate) struct Pass<'a> {
 #[derive(Default)]
 pub(crate) struct Passed {
     /// The logits of the last row of each prompt that ended in the pass.
-    pub(crate) prompts: Vec<Row>,
+    pub(crate) prompts: Vec<Floats>,
     /// The next token of each slot, if a GPU draws it.
     pub(crate) slots: Vec<Sampled>,
 }
@@ -129,13 +124,11 @@ impl Decoder {
         Ok(Self {
             config: config.clone(),
             device: options.device.clone(),
-            rotations: config.rotations(),
             body,
             newest_adapter: Mutex::default(),
         })
     }
 
-    /// The shape of the model.
     pub fn config(&self) -> &ModelConfig {
         &self.config
     }
@@ -177,11 +170,8 @@ impl Decoder {
 
     /// Checks that the vocabulary has these token ids, and the context these positions.
     pub(crate) fn check_tokens(&self, tokens: &[u32], positions: &[u32]) -> Result<()> {
-        if let Some(id) = tokens
-            .iter()
-            .find(|id| **id as usize >= self.config.vocab_size)
-        {
-            let size = self.config.vocab_size;
+        let size = self.config.vocab_size;
+        if let Some(id) = tokens.iter().find(|id| **id as usize >= size) {
             return Err(ModelError::OutOfRange(format!(
                 "token id {id} in a vocabulary of {size}"
             )));
@@ -194,17 +184,6 @@ impl Decoder {
             )));
         }
         Ok(())
-    }
-
-    /// The angles by which rows at `positions` are rotated, for each of [`ModelConfig::rotations`].
-    pub(crate) fn turns(&self, positions: &[u32]) -> Vec<Turns> {
-        let turns = self.rotations.iter().map(|rotation| {
-            let keys = Angles::new(rotation, positions, |_| 1.0);
-            let scaling = self.config.query_scaling.as_ref();
-            let queries = scaling.map(|s| Angles::new(rotation, positions, |p| s.at(p)));
-            Turns { keys, queries }
-        });
-        turns.collect()
     }
 
     /// Allocates memory for a prompt, whose rows [`Decoder::advance`] computes.
@@ -239,9 +218,6 @@ impl Decoder {
 
     /// Like [`Decoder::advance`], but returns the next token of each slot, drawn as `draws` says. A GPU returns only
     /// the tokens. On a CPU [`Next::token`] draws them from `logits`.
-    ///
-    /// # Errors
-    /// See [`Decoder::advance`].
     pub fn next_tokens<'a>(
         &self,
         cache: &mut KvCache,
@@ -270,18 +246,17 @@ impl Decoder {
         let mut found = Vec::with_capacity(prompts.len());
         for (prompt, draw) in prompts {
             match prompt.last_row().ok_or_else(another)? {
-                Row::Cpu(logits) => found.push(Next::Logits(logits)),
-                Row::Gpu(logits) => on_gpu.push((logits, draw.clone())),
+                Floats::Cpu(logits) => found.push(Next::Logits(logits)),
+                Floats::Gpu(logits) => on_gpu.push((logits, draw.clone())),
             }
         }
         if let Body::Cuda(model) = &self.body {
             found.extend(model.draw(&on_gpu)?.into_iter().map(Next::Drawn));
         }
-        if found.len() == prompts.len() {
-            Ok(found)
-        } else {
-            Err(another())
+        if found.len() != prompts.len() {
+            return Err(another());
         }
+        Ok(found)
     }
 
     /// Computes one pass. With `draws` a GPU returns the tokens of slots and no logits. A prompt that ends stores the
@@ -303,10 +278,9 @@ impl Decoder {
         let next: Vec<(&OpenPrompt, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
         let pass = Pass::new(&next, &plan, slots, draws, adapter);
         let ended: Vec<usize> = pass.ended().collect();
-        let turns = |positions: &[u32]| self.turns(positions);
         let done = match &self.body {
-            Body::Cpu(model) => model.pass(cache, &pass, &mut states, turns, logits),
-            Body::Cuda(model) => model.advance(cache, &pass, &states, turns, logits),
+            Body::Cpu(model) => model.pass(cache, &pass, &mut states, logits),
+            Body::Cuda(model) => model.advance(cache, &pass, &states, logits),
         };
         let passed = done.inspect_err(|_| cache.undo(&plan))?;
         cache.keep_states(states, prompts, &counts);
@@ -385,8 +359,7 @@ impl Decoder {
                 states: &states.addresses(),
             };
             let (pages, spans) = cache.gpu_pages(&[(&prompt, n)], &SlotPlan::default())?;
-            let turns = |positions: &[u32]| self.turns(positions);
-            model.run(pages, &spans, &rows, turns, adapter, |f| take(f, n))?;
+            model.run(pages, &spans, &rows, adapter, |f| take(f, n))?;
             cache.keep_states(states, &mut [(&mut prompt, n)], &[]);
             prompt.advance(n);
         }

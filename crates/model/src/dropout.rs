@@ -4,8 +4,6 @@
 //! the same values, and so does a layer that is computed again in the backward pass. `cuda/drop.cu` computes the same
 //! mask.
 
-use std::sync::Arc;
-
 use crate::kernels::{scatter::mix, team};
 
 /// The number of neighbouring values whose random numbers come from one 64-bit number, with 16 bits each.
@@ -23,9 +21,9 @@ pub struct Dropout {
 
 /// The dropout in front of one LoRA pair.
 #[derive(Clone, Debug)]
-pub(crate) struct DropMask {
+pub(crate) struct DropMask<'a> {
     /// A key for each row of the pass.
-    keys: Arc<Vec<u64>>,
+    keys: &'a [u64],
     /// A seed made of the step's seed, the layer and the module.
     pub(crate) seed: u64,
     /// p · 2^16. Values whose random 16 bits are below it are dropped.
@@ -33,11 +31,11 @@ pub(crate) struct DropMask {
     pub(crate) keep_scale: f32,
 }
 
-impl DropMask {
-    pub(crate) fn new(dropout: Dropout, keys: &Arc<Vec<u64>>, layer: usize, module: usize) -> Self {
+impl<'a> DropMask<'a> {
+    pub(crate) fn new(dropout: Dropout, keys: &'a [u64], layer: usize, module: usize) -> Self {
         let place = mix(dropout.seed ^ mix((layer as u64) << 8 | module as u64));
         Self {
-            keys: keys.clone(),
+            keys,
             seed: place,
             threshold: (dropout.p * 65536.0) as u32,
             keep_scale: 1.0 / (1.0 - dropout.p),
@@ -72,7 +70,7 @@ mod tests {
 
     #[test]
     fn drops_the_share_it_says_and_keeps_the_mean() {
-        let keys = Arc::new((0..200).map(mix).collect::<Vec<_>>());
+        let keys: Vec<u64> = (0..200).map(mix).collect();
         let mask = DropMask::new(Dropout { p: 0.25, seed: 7 }, &keys, 3, 1);
         let out = mask.apply(&vec![1.0; 200 * 100], 100);
         let zeros = out.iter().filter(|x| **x == 0.0).count() as f64 / 20_000.0;
@@ -84,7 +82,7 @@ mod tests {
     fn a_row_is_dropped_alike_in_any_batch_and_apart_from_other_places() {
         let row = |keys: Vec<u64>, at: usize, layer: usize| {
             let rows = keys.len();
-            let mask = DropMask::new(Dropout { p: 0.5, seed: 1 }, &Arc::new(keys), layer, 0);
+            let mask = DropMask::new(Dropout { p: 0.5, seed: 1 }, &keys, layer, 0);
             mask.apply(&vec![1.0; rows * 64], 64)[at * 64..(at + 1) * 64].to_vec()
         };
         assert_eq!(row(vec![5, 6, 7], 1, 0), row(vec![6], 0, 0));

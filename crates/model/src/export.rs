@@ -98,14 +98,10 @@ impl Export {
     pub fn write_gguf(&self, file: &Path, name: &str) -> Result<()> {
         let (text, merged) = (&self.model.text, self.merged());
         match &self.place {
-            Place::Gguf(source) => gguf::rewrite(
-                file,
-                source,
-                text,
-                &merged,
-                |name| merged.changes(name),
-                self.stored,
-            ),
+            Place::Gguf(source) => {
+                let changes = |name: &str| merged.changes(name);
+                gguf::rewrite(file, source, text, &merged, changes, self.stored)
+            }
             Place::Folder(_) => gguf::write(file, name, text, &merged, self.stored),
         }
     }

@@ -4,12 +4,9 @@
 //! - [`Decoder`]: the layers. [`Decoder::advance`] samples over a [`KvCache`], and [`Decoder::forward`] stores a
 //!   [`Tape`] for gradients.
 //! - `cpu`: the layers on a CPU, with the functions of [`kernels`]. `cuda`: the layers on a GPU.
-//! - `mixers`: attention and recurrent layers, a folder for each kind.
+//! - `mixers`: attention and recurrent layers, a folder for each kind. `rotary`: the angles of the rotary embedding.
 //! - [`Export`]: a model with its adapter merged in, for other programs.
 //! - [`Adapter`]: the weights of LoRA. [`Distribution`]: how tokens are drawn from logits.
-
-// Other programs use this crate as a library, as `examples/grpo.rs` does.
-#![warn(missing_docs)]
 
 mod adapter;
 mod control_groups;
@@ -25,18 +22,19 @@ mod merged;
 mod mixers;
 mod packed_rows;
 mod ranked;
+mod rotary;
 mod shared;
 mod tape;
 
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
-pub use cuda::{Gpu, GpuMemory, GpuSpeed};
+pub use cuda::{Gpu, GpuMemory, GpuSpeed, gpu_sampling_bytes};
 pub use decoder::{Decoder, PREFILL_ROWS};
 pub use dropout::Dropout;
 pub use export::Export;
 pub use kv::{KvCache, OpenPrompt, PromptKv, shared_beginning};
 pub use load::{Device, LoadOptions, gpu_memory, parse_device};
-pub use memory::{PassMemory, PassShape, gpu_sampling_bytes};
+pub use memory::{PassMemory, PassShape};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::Ranked;
 pub use tape::{ForwardOptions, Gradients, Keep, Tape};

@@ -6,11 +6,12 @@ use candle_core::Tensor;
 use half::bf16;
 
 use crate::{
-    cpu::{CpuLayer, CpuLinear, CpuModel, CpuNorm, Matrix},
+    cpu::{CpuLayer, CpuLinear, CpuModel, CpuNorm, LayerNorms, Matrix},
     cuda::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight},
     decoder::Body,
     kernels::matmul::{Format, fastest_format},
     mixers::CpuMixer,
+    rotary::Rotary,
 };
 use tina_model_files::{
     Dtype, ModelError, Result,
@@ -27,16 +28,12 @@ use tina_model_files::{
 /// The device that computes a model.
 #[derive(Clone, Debug)]
 pub enum Device {
-    /// This machine's processor.
     Cpu,
-    /// An NVIDIA GPU.
     Cuda(Arc<Gpu>),
 }
 
-/// How a model is loaded.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
-    /// The device that will compute the model.
     pub device: Device,
     /// The type of the frozen weights.
     pub dtype: Dtype,
@@ -109,7 +106,7 @@ pub(crate) struct Loader<'a> {
 const MOST_PACKED_TWICE: u64 = 500_000_000;
 
 /// The name and size of a linear layer.
-struct Spec {
+struct LinearSpec {
     path: String,
     outer: usize,
     inner: usize,
@@ -119,9 +116,13 @@ struct Spec {
     is_vocabulary: bool,
 }
 
-impl Spec {
+impl LinearSpec {
     fn weight(&self) -> String {
         format!("{}.weight", self.path)
+    }
+
+    fn bias_name(&self) -> Option<String> {
+        self.bias.then(|| format!("{}.bias", self.path))
     }
 
     fn shape(&self) -> [usize; 2] {
@@ -164,43 +165,33 @@ impl<'a> Loader<'a> {
 
     fn cpu_model(&self, format: Format) -> Result<CpuModel> {
         let config = self.config;
-        let linear = |spec: Spec| self.packed(&spec, format);
-        let norm = |name: &str, width: usize, eps: f32| {
-            let weight = self.tensor(name, &[width])?.to_vec1()?;
-            Ok(CpuNorm { weight, eps })
-        };
+        let linear = |spec: LinearSpec| self.packed(&spec, format);
         let embedding = linear(self.embedding())?;
         let head = self.head().map(linear).transpose()?;
-        let layers = self.layers(linear, norm, |layer, norms, mut head_norms, linears| {
-            let mixer = self.mixer(layer, format)?;
+        let mut layers = Vec::with_capacity(config.layers);
+        for index in 0..config.layers {
+            let (mut norms, linears) = self.layer(index, linear)?;
+            let mixer = self.mixer(index, format)?;
             if let CpuMixer::DeltaNet(net) = &mixer {
                 let width = net.heads.key_width;
                 // Attention divides its products by this root, and a delta net divides its queries.
-                let factors = [1.0 / (width as f32).sqrt(), 1.0];
-                head_norms = factors.map(|factor| Some(CpuNorm::to_length(width, factor)));
+                norms.q = Some(CpuNorm::to_length(width, 1.0 / (width as f32).sqrt()));
+                norms.k = Some(CpuNorm::to_length(width, 1.0));
             }
-            let ([input_norm, post_norm], [q_norm, k_norm]) = (norms, head_norms);
-            Ok(CpuLayer {
-                input_norm,
-                post_norm,
-                result_norms: self.result_norms(layer, norm)?,
-                q_norm,
-                k_norm,
+            layers.push(CpuLayer {
+                norms,
                 linears,
                 mixer,
-            })
-        })?;
-        let mut norm = norm("model.norm.weight", config.hidden_size, config.stream_eps())?;
-        // Dividing the last norm has the same effect as dividing the logits.
-        let logits = config.multipliers.logits;
-        norm.weight.iter_mut().for_each(|weight| *weight /= logits);
+            });
+        }
         Ok(CpuModel {
             heads: config.shape_of_heads(),
             format,
             embedding,
             head,
             layers,
-            norm,
+            norm: self.last_norm()?,
+            rotary: Rotary::new(config),
             embedding_scale: config.embedding_scale(),
             activation: config.activation,
             pool: Arc::default(),
@@ -210,23 +201,22 @@ impl<'a> Loader<'a> {
     }
 
     fn cuda_model(&self, gpu: &Arc<Gpu>) -> Result<CudaModel> {
-        let (config, options) = (self.config, self.options);
-        if options.dtype == Dtype::F32 {
-            return Err(ModelError::Unsupported(
-                "a GPU computes in bf16, not in f32: leave `model.dtype` at \"auto\"".into(),
-            ));
-        }
-        let dtype = match options.dtype {
-            Dtype::Blocks(_) => options.dtype,
-            _ => Dtype::Bf16,
+        let config = self.config;
+        let dtype = match self.options.dtype {
+            Dtype::F32 => {
+                let problem = "a GPU computes in bf16, not in f32: leave `model.dtype` at \"auto\"";
+                return Err(ModelError::Unsupported(problem.into()));
+            }
+            Dtype::Auto | Dtype::Bf16 => Dtype::Bf16,
+            blocks @ Dtype::Blocks(_) => blocks,
         };
         CudaModel::check(config)?;
         let values = |name: &str, shape: &[usize]| -> Result<Vec<bf16>> {
             let stored = self.weights.load(name, shape)?;
             Ok(in_bf16(&stored)?.flatten_all()?.to_vec1()?)
         };
-        let linear = |spec: Spec| {
-            let bias = (spec.bias).then(|| values(&format!("{}.bias", spec.path), &[spec.outer]));
+        let linear = |spec: LinearSpec| {
+            let bias = spec.bias_name().map(|name| values(&name, &[spec.outer]));
             let weight = match self.rounded_to_blocks(&spec)? {
                 Some(blocks) => HostWeight::Blocks(blocks),
                 None => HostWeight::Bf16(values(&spec.weight(), &spec.shape())?),
@@ -237,40 +227,22 @@ impl<'a> Loader<'a> {
                 bias: bias.transpose()?,
             })
         };
-        let norm = |name: &str, width, _| -> Result<Vec<f32>> {
-            Ok(self.tensor(name, &[width])?.to_vec1()?)
-        };
-        let layers = self.layers(linear, norm, |layer, norms, head_norms, linears| {
-            let result_norms = self.result_norms(layer, norm)?;
-            let recurrent = self.recurrent(layer)?;
-            CudaLayer::new(
-                gpu,
-                (config, layer),
-                norms,
-                head_norms,
-                result_norms,
-                &linears,
-                recurrent.as_ref(),
-            )
-        })?;
+        let mut layers = Vec::with_capacity(config.layers);
+        for index in 0..config.layers {
+            let (norms, linears) = self.layer(index, linear)?;
+            let recurrent = self.recurrent(index)?;
+            let layer = CudaLayer::new(gpu, config, index, &norms, &linears, recurrent.as_ref());
+            layers.push(layer?);
+        }
         let head = self.head().map(linear).transpose()?;
-        let mut norm = norm("model.norm.weight", config.hidden_size, config.rms_eps)?;
-        let logits = config.multipliers.logits;
-        norm.iter_mut().for_each(|weight| *weight /= logits);
+        let norm = self.last_norm()?.weight;
         let embedding = linear(self.embedding())?;
-        CudaModel::new(
-            gpu,
-            (config, dtype),
-            &embedding,
-            head.as_ref(),
-            layers,
-            &norm,
-        )
+        CudaModel::new(gpu, config, dtype, &embedding, head.as_ref(), layers, &norm)
     }
 
     /// The embedding. If it is tied, it is also the output projection, and gradients go through it.
-    fn embedding(&self) -> Spec {
-        Spec {
+    fn embedding(&self) -> LinearSpec {
+        LinearSpec {
             path: "model.embed_tokens".into(),
             outer: self.config.vocab_size,
             inner: self.config.hidden_size,
@@ -280,87 +252,73 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn head(&self) -> Option<Spec> {
-        (!self.config.tied_embeddings).then(|| Spec {
+    fn head(&self) -> Option<LinearSpec> {
+        (!self.config.tied_embeddings).then(|| LinearSpec {
             path: "lm_head".into(),
             pack_twice: self.pack_twice,
             ..self.embedding()
         })
     }
 
-    /// The norms on the results of attention and MLP, if the model has them.
-    fn result_norms<N>(
-        &self,
-        layer: usize,
-        norm: impl Fn(&str, usize, f32) -> Result<N>,
-    ) -> Result<[Option<N>; 2]> {
-        let config = self.config;
-        let one = |name: &str| {
-            let name = format!("model.layers.{layer}.{name}.weight");
-            let norm =
-                (config.result_norms).then(|| norm(&name, config.hidden_size, config.rms_eps));
-            norm.transpose()
-        };
-        Ok([one("attention_result_norm")?, one("mlp_result_norm")?])
+    fn norm(&self, name: &str, width: usize, eps: f32) -> Result<CpuNorm> {
+        let weight = self.values(name, &[width])?;
+        Ok(CpuNorm { weight, eps })
     }
 
-    /// Builds all layers. `layer` gets the index of a layer, its two norms, the norms of its heads, and its linear
-    /// layers. `norm` gets a name, a width, and the number that is added to the mean square.
-    fn layers<L, N, T>(
-        &self,
-        linear: impl Fn(Spec) -> Result<L>,
-        norm: impl Fn(&str, usize, f32) -> Result<N>,
-        layer: impl Fn(usize, [N; 2], [Option<N>; 2], [L; 7]) -> Result<T>,
-    ) -> Result<Vec<T>> {
+    /// The norm before the output projection.
+    fn last_norm(&self) -> Result<CpuNorm> {
         let config = self.config;
-        let one = |i: usize| {
-            let path = |name: &str| format!("model.layers.{i}.{name}.weight");
-            let stream_norm =
-                |name: &str| norm(&path(name), config.hidden_size, config.stream_eps());
-            let head_norm = |name: &str| {
-                let has_norm = config.qk_norm && config.recurrent_of(i).is_none();
-                let norm = has_norm.then(|| norm(&path(name), config.head_dim, config.rms_eps));
-                norm.transpose()
-            };
-            let linear = |module: LoraModule| {
-                let (inner, outer) = config.widths(i, module);
-                linear(Spec {
-                    path: format!("model.layers.{i}.{}", module.path()),
-                    outer,
-                    inner,
-                    bias: config.qkv_bias && module <= LoraModule::V,
-                    pack_twice: self.pack_twice,
-                    is_vocabulary: false,
-                })
-            };
-            let [q, k, v, o, gate, up, down] = LoraModule::ALL;
-            layer(
-                i,
-                [
-                    stream_norm("input_layernorm")?,
-                    stream_norm("post_attention_layernorm")?,
-                ],
-                [
-                    head_norm("self_attn.q_norm")?,
-                    head_norm("self_attn.k_norm")?,
-                ],
-                [
-                    linear(q)?,
-                    linear(k)?,
-                    linear(v)?,
-                    linear(o)?,
-                    linear(gate)?,
-                    linear(up)?,
-                    linear(down)?,
-                ],
-            )
+        let mut norm = self.norm("model.norm.weight", config.hidden_size, config.stream_eps())?;
+        // Dividing the last norm has the same effect as dividing the logits.
+        let logits = config.multipliers.logits;
+        norm.weight.iter_mut().for_each(|weight| *weight /= logits);
+        Ok(norm)
+    }
+
+    /// Loads the norms and linear layers of layer `index`. `linear` loads a linear layer in the form of the device.
+    fn layer<L>(
+        &self,
+        index: usize,
+        linear: impl Fn(LinearSpec) -> Result<L>,
+    ) -> Result<(LayerNorms, [L; 7])> {
+        let (config, hidden) = (self.config, self.config.hidden_size);
+        let path = |name: &str| format!("model.layers.{index}.{name}.weight");
+        let stream_norm = |name| self.norm(&path(name), hidden, config.stream_eps());
+        let norm = |name, width| self.norm(&path(name), width, config.rms_eps);
+        let linear = |module: LoraModule| {
+            let (inner, outer) = config.widths(index, module);
+            linear(LinearSpec {
+                path: format!("model.layers.{index}.{}", module.path()),
+                outer,
+                inner,
+                bias: config.qkv_bias && module <= LoraModule::V,
+                pack_twice: self.pack_twice,
+                is_vocabulary: false,
+            })
         };
-        (0..config.layers).map(one).collect()
+        let mut norms = LayerNorms {
+            input: stream_norm("input_layernorm")?,
+            post: stream_norm("post_attention_layernorm")?,
+            q: None,
+            k: None,
+            results: [None, None],
+        };
+        if config.qk_norm && config.recurrent_of(index).is_none() {
+            norms.q = Some(norm("self_attn.q_norm", config.head_dim)?);
+            norms.k = Some(norm("self_attn.k_norm", config.head_dim)?);
+        }
+        let [q, k, v, o, gate, up, down] = LoraModule::ALL.map(linear);
+        let linears = [q?, k?, v?, o?, gate?, up?, down?];
+        if config.result_norms {
+            norms.results[0] = Some(norm("attention_result_norm", hidden)?);
+            norms.results[1] = Some(norm("mlp_result_norm", hidden)?);
+        }
+        Ok((norms, linears))
     }
 
     /// The matrix in blocks, if the config names a type that has them. Stored blocks with the same number of bits are taken as
     /// they are.
-    fn rounded_to_blocks(&self, spec: &Spec) -> Result<Option<Blocks>> {
+    fn rounded_to_blocks(&self, spec: &LinearSpec) -> Result<Option<Blocks>> {
         let Dtype::Blocks(format) = self.options.dtype else {
             return Ok(None);
         };
@@ -379,15 +337,19 @@ impl<'a> Loader<'a> {
         Ok(Some(to_blocks(&weight, format)?))
     }
 
-    pub(crate) fn tensor(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
+    /// Loads a tensor as a flat list of f32.
+    pub(crate) fn values(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>> {
+        Ok(self.tensor(name, shape)?.flatten_all()?.to_vec1()?)
+    }
+
+    fn tensor(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
         Ok(in_f32(&self.weights.load(name, shape)?)?)
     }
 
-    fn packed(&self, spec: &Spec, format: Format) -> Result<CpuLinear> {
-        let bias = spec.bias.then(|| {
-            let name = format!("{}.bias", spec.path);
-            Ok::<_, ModelError>(self.tensor(&name, &[spec.outer])?.to_vec1()?)
-        });
+    fn packed(&self, spec: &LinearSpec, format: Format) -> Result<CpuLinear> {
+        let bias = spec
+            .bias_name()
+            .map(|name| self.values(&name, &[spec.outer]));
         let (name, shape) = (spec.weight(), spec.shape());
         let bias = bias.transpose()?;
         let blocks = match (self.rounded_to_blocks(spec)?, format) {

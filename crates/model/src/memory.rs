@@ -24,7 +24,6 @@ use tina_model_files::{
 const F32: usize = size_of::<f32>();
 const BF16: usize = size_of::<half::bf16>();
 
-/// The size of a pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassShape {
     /// The number of tokens that go through the model.
@@ -45,7 +44,6 @@ impl PassShape {
         }
     }
 
-    /// The size of a pass over packed rows.
     pub fn of(rows: &PackedRows, targets: usize) -> Self {
         let seen = |s: &crate::kernels::attention::Segment| s.len * (s.first() + s.len);
         Self {
@@ -61,7 +59,6 @@ impl PassShape {
 pub struct PassMemory {
     /// The frozen weights, in the form for this device.
     pub weights: usize,
-    /// The number of the model's layers.
     pub layers: usize,
     /// The activations of one layer, including its input.
     pub layer: usize,
@@ -180,17 +177,6 @@ pub(crate) fn check_room(config: &ModelConfig, options: &LoadOptions) -> Result<
         ))),
         _ => Ok(()),
     }
-}
-
-/// The buffers of sampling passes on a GPU in bytes, without keys and values. `slots` is the number of sequences, and
-/// `longest` their number of tokens.
-pub fn gpu_sampling_bytes(
-    config: &ModelConfig,
-    lora: &LoraConfig,
-    slots: usize,
-    longest: usize,
-) -> usize {
-    CudaModel::sampling_bytes(config, lora, slots, longest)
 }
 
 /// The number of floats in a row of x Aᵀ for all modules of a layer.
@@ -323,11 +309,7 @@ impl Widths {
 fn cpu_available() -> Option<usize> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
     let system = meminfo.as_deref().and_then(mem_available);
-    let group = control_groups::available();
-    match (system, group) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
+    system.into_iter().chain(control_groups::available()).min()
 }
 
 fn mem_available(meminfo: &str) -> Option<usize> {

@@ -27,10 +27,8 @@ impl<'a> Merged<'a> {
     pub(crate) fn new(weights: &'a dyn Weights, adapter: Option<&'a Adapter>) -> Self {
         let pairs = adapter.into_iter().flat_map(Adapter::pairs);
         let named = pairs.map(|(layer, module, pair)| {
-            (
-                format!("model.layers.{layer}.{}.weight", module.path()),
-                pair,
-            )
+            let name = format!("model.layers.{layer}.{}.weight", module.path());
+            (name, pair)
         });
         Self {
             weights,

@@ -1,13 +1,12 @@
 //! The rows of one learning pass, packed without padding.
 
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 
 use crate::kernels::{attention::Segment, scatter::mix};
 
 /// A token whose log-prob is wanted, and the row whose logits predict it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The row of the pass.
     pub row: u32,
     /// The token that follows the row.
     pub token: u32,
@@ -24,17 +23,14 @@ pub struct PackedRows {
 }
 
 impl PackedRows {
-    /// Creates an empty pass.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The number of rows.
     pub fn len(&self) -> usize {
         self.tokens.len()
     }
 
-    /// Whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.tokens.is_empty()
     }
@@ -113,10 +109,6 @@ impl PackedRows {
             self.segments.push(Segment { start, len, prefix });
         }
         start..start + len
-    }
-
-    pub(crate) fn shared_keys(&self) -> Arc<Vec<u64>> {
-        Arc::new(self.keys.clone())
     }
 }
 

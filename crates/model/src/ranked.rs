@@ -59,32 +59,22 @@ impl Decoder {
         }
         let vocab = self.config().vocab_size;
         let mut ranked = Vec::with_capacity(tokens.len());
-        let mut take = |logits: &[f32], from: usize| {
-            let rows = logits.chunks_exact(vocab).enumerate();
-            let row = |(at, logits)| {
-                (
-                    logits,
-                    tokens.get(from + at + 1).copied(),
-                    Ranked::default(),
-                )
-            };
-            let mut rows: Vec<(&[f32], _, _)> = rows.map(row).collect();
-            each_row(&mut rows, |(logits, next, found), scratch| {
-                *found = Ranked::of(logits, *next, count, scratch);
+        // This gets the logits of the next places.
+        let mut take = |logits: &[f32]| {
+            let places = (first + ranked.len()..).zip(logits.chunks_exact(vocab));
+            let mut rows: Vec<_> = places.map(|place| (place, Ranked::default())).collect();
+            each_row(&mut rows, |((at, logits), found), scratch| {
+                *found = Ranked::of(logits, tokens.get(*at + 1).copied(), count, scratch);
             });
-            ranked.extend(rows.into_iter().map(|row| row.2));
+            ranked.extend(rows.into_iter().map(|(_, found)| found));
         };
         match &self.body {
             Body::Cpu(model) => {
                 let mut rows = PackedRows::new();
                 rows.push_sequence(tokens);
                 let tape = self.forward(&rows, adapter, &ForwardOptions::default())?;
-                let mut from = first;
                 if let TapeBody::Cpu(tape) = &tape.body {
-                    model.each_logits(tape, first, |logits| {
-                        take(logits, from);
-                        from += logits.len() / vocab;
-                    });
+                    model.each_logits(tape, first, take);
                 }
             }
             Body::Cuda(model) => {
@@ -92,7 +82,7 @@ impl Decoder {
                 self.sampling_rows(model, tokens, adapter, &[], |pass, n| {
                     pass.logits(n, &mut logits)?;
                     let skipped = first.saturating_sub(from).min(n);
-                    take(&logits[skipped * vocab..], from + skipped);
+                    take(&logits[skipped * vocab..]);
                     from += n;
                     Ok(())
                 })?;

@@ -51,10 +51,8 @@ pub(crate) struct KeptLast {
     pub(crate) bytes: usize,
 }
 
-/// The options of a learning pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForwardOptions {
-    /// What the pass stores for gradients.
     pub keep: Keep,
     /// The LoRA dropout, or `None` if log-probs must equal those of sampling.
     pub dropout: Option<Dropout>,
@@ -95,14 +93,12 @@ impl Gradients {
     /// When `other` belongs to another adapter or kind of device.
     pub fn add(&mut self, other: Self) -> Result<()> {
         match (&mut self.0, other.0) {
-            (None, other) => {
-                self.0 = other;
-                Ok(())
-            }
-            (Some(Sums::Cpu(own)), Some(Sums::Cpu(other))) => LayerGradients::add(own, &other),
-            (Some(Sums::Cuda(own)), Some(Sums::Cuda(other))) => own.add(&other),
-            _ => Err(another_adapter()),
+            (None, other) => self.0 = other,
+            (Some(Sums::Cpu(own)), Some(Sums::Cpu(other))) => LayerGradients::add(own, &other)?,
+            (Some(Sums::Cuda(own)), Some(Sums::Cuda(other))) => own.add(&other)?,
+            _ => return Err(another_adapter()),
         }
+        Ok(())
     }
 
     /// Whether no pass was added yet.
@@ -169,7 +165,7 @@ fn transposed(values: &[f32], width: usize) -> Vec<f32> {
     out
 }
 
-fn another_adapter() -> ModelError {
+pub(crate) fn another_adapter() -> ModelError {
     ModelError::Adapter("gradients of another adapter".into())
 }
 
@@ -220,12 +216,9 @@ impl Decoder {
             }
         };
         let dropout = options.dropout;
-        let turns = |positions: &[u32]| self.turns(positions);
         let body = match &self.body {
-            Body::Cpu(model) => TapeBody::Cpu(model.forward(rows, turns, adapter, dropout, keep)?),
-            Body::Cuda(model) => {
-                TapeBody::Cuda(model.forward(rows, turns, adapter, dropout, keep)?)
-            }
+            Body::Cpu(model) => TapeBody::Cpu(model.forward(rows, adapter, dropout, keep)?),
+            Body::Cuda(model) => TapeBody::Cuda(model.forward(rows, adapter, dropout, keep)?),
         };
         Ok(Tape {
             rows: rows.len(),
@@ -248,9 +241,6 @@ impl Decoder {
     }
 
     /// Like [`Decoder::log_probs`], where each target was chosen among these tokens. An empty list allows all.
-    ///
-    /// # Errors
-    /// See [`Decoder::log_probs`].
     pub fn log_probs_among(
         &self,
         tape: &mut Tape,
@@ -273,7 +263,7 @@ impl Decoder {
             (Body::Cuda(model), TapeBody::Cuda(tape)) => {
                 model.log_probs(tape, targets, allowed, dist)
             }
-            _ => Err(another()),
+            _ => Err(another_decoder()),
         }
     }
 
@@ -317,16 +307,15 @@ impl Decoder {
                 let zeros = || Sums::Cpu(LayerGradients::zeros(adapter));
                 match gradients.0.get_or_insert_with(zeros) {
                     Sums::Cpu(sums) => model.backward(tape, &d, adapter, sums),
-                    Sums::Cuda(_) => Err(another()),
+                    Sums::Cuda(_) => Err(another_decoder()),
                 }
             }
             (Body::Cuda(model), TapeBody::Cuda(mut tape)) => {
                 let scored = check_scored(tape.kept, tape.scored.take(), |s| &s.targets, slopes)?;
-                let turns = |positions: &[u32]| self.turns(positions);
-                let found = model.backward(tape, (scored, slopes), turns, adapter)?;
+                let found = model.backward(tape, &scored, slopes, adapter)?;
                 gradients.add(Gradients(Some(Sums::Cuda(found))))
             }
-            _ => Err(another()),
+            _ => Err(another_decoder()),
         }
     }
 
@@ -349,14 +338,8 @@ impl Decoder {
         let mut rows = PackedRows::new();
         rows.push_sequence(&tokens[..tokens.len() - 1]);
         let mut tape = self.forward(&rows, adapter, &ForwardOptions::default())?;
-        let targets: Vec<Target> = tokens[1..]
-            .iter()
-            .enumerate()
-            .map(|(row, token)| Target {
-                row: row as u32,
-                token: *token,
-            })
-            .collect();
+        let target = |(row, &token)| Target { row, token };
+        let targets: Vec<Target> = (0..).zip(&tokens[1..]).map(target).collect();
         let found = self.log_probs(&mut tape, &targets, dist)?;
         Ok(found.into_iter().map(|t| t.logprob).collect())
     }
@@ -388,7 +371,7 @@ fn check_scored<S>(
     Ok(scored)
 }
 
-fn another() -> ModelError {
+fn another_decoder() -> ModelError {
     ModelError::OutOfRange("a tape or gradients of another decoder".into())
 }
 

@@ -36,7 +36,7 @@ pub use self::{
 };
 use super::{
     Level,
-    bf16::{convert, round_all, widen_all},
+    bf16::{to_bf16, to_f32},
     level,
 };
 
@@ -91,15 +91,6 @@ pub struct Then<'a> {
     pub add: Add<'a>,
 }
 
-/// Where [`matmul`] writes its product.
-#[derive(Clone, Copy, Debug)]
-pub enum Store {
-    /// out = x · W
-    Set,
-    /// out = s (x · W)
-    Scaled(f32),
-}
-
 /// Identifies the arithmetic of products in a format. If two processes have the same name, they get the same bits.
 pub fn numerics(format: Format) -> &'static str {
     match format {
@@ -132,19 +123,15 @@ fn product_at(level: Level, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then
     multiply(level, x, w, out, finish);
 }
 
-/// `out = x · W` or `out = s (x · W)`: x `[rows, K]`, out `[rows, N]`, both row-major.
+/// `out = scale · (x · W)`: x `[rows, K]`, out `[rows, N]`, both row-major.
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
-pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], store: Store) {
-    matmul_at(level(), x, w, out, store);
+pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
+    matmul_at(level(), x, w, out, scale);
 }
 
-fn matmul_at(level: Level, x: &[f32], w: &Packed, out: &mut [f32], store: Store) {
-    let scale = match store {
-        Store::Set => 1.0,
-        Store::Scaled(s) => s,
-    };
+fn matmul_at(level: Level, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     let then = Then::default();
     multiply(level, Rows::F32(x), w, out, Finish { scale, then });
 }
@@ -184,7 +171,7 @@ fn multiply(level: Level, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: Fini
         (Kind::Dot, Rows::Bf16(x)) => go(x.as_ptr().cast()),
         (Kind::Dot, Rows::F32(x)) => ROUNDED.with_borrow_mut(|scratch| {
             let rounded = first(scratch, x.len());
-            convert(x, rounded, round_all);
+            to_bf16(x, rounded);
             go(rounded.as_ptr().cast());
         }),
         (Kind::Blocks(bits), Rows::F32(x)) => LEVELS.with_borrow_mut(|scratch| {
@@ -194,7 +181,7 @@ fn multiply(level: Level, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: Fini
         }),
         (_, Rows::Bf16(x)) => WIDENED.with_borrow_mut(|scratch| {
             let wide = first(scratch, x.len());
-            convert(x, wide, widen_all);
+            to_f32(x, wide);
             multiply(level, Rows::F32(wide), w, out, finish);
         }),
     }

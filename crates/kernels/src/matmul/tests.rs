@@ -483,14 +483,14 @@ fn stores_scale() {
     let (m, k, n) = (5, 24, 20);
     let (x, w) = (values(m * k, 14), Packed::direct(&values(k * n, 15), k, n));
     for level in levels() {
-        let at = |store, from: f32| {
+        let at = |scale, from: f32| {
             let mut out = vec![from; m * n];
-            matmul_at(level, &x, &w, &mut out, store);
+            matmul_at(level, &x, &w, &mut out, scale);
             out
         };
-        let product = at(Store::Set, f32::NAN);
+        let product = at(1.0, f32::NAN);
         let scaled: Vec<f32> = product.iter().map(|p| 2.5 * p).collect();
-        assert_eq!(at(Store::Scaled(2.5), f32::NAN), scaled);
+        assert_eq!(at(2.5, f32::NAN), scaled);
     }
 }
 

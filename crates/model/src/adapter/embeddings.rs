@@ -3,7 +3,7 @@
 use candle_core::DType;
 use safetensors::{SafeTensors, tensor::TensorView};
 
-use super::read_view;
+use super::{float_type, read_view};
 use tina_model_files::{
     ModelError, Result,
     config::ModelConfig,
@@ -49,32 +49,18 @@ pub(super) fn check(
         let stored = if is_head { &head } else { &embedding };
         let shape = [model.vocab_size, model.hidden_size];
         let differs = || -> Result<bool> {
-            let (own, base) = (
-                read_view(name, view, &shape)?,
-                weights.load(stored, &shape)?,
-            );
-            let own_type = match view.dtype() {
-                safetensors::Dtype::BF16 => DType::BF16,
-                safetensors::Dtype::F16 => DType::F16,
-                _ => DType::F32,
-            };
+            let own = read_view(name, view, &shape)?;
+            let (base, own_type) = (weights.load(stored, &shape)?, float_type(name, view)?);
             let base = base.to_dtype(own_type)?.to_dtype(DType::F32)?;
-            Ok(own
-                .ne(&base)?
-                .to_dtype(DType::U32)?
-                .sum_all()?
-                .to_scalar::<u32>()?
-                > 0)
+            let different = own.ne(&base)?.to_dtype(DType::U32)?.sum_all()?;
+            Ok(different.to_scalar::<u32>()? > 0)
         };
-        match differs() {
-            Ok(false) => {}
-            Ok(true) => {
-                let problem =
-                    format!("`{name}` was trained too: it differs from the base model's. {HELP}");
-                return Err(ModelError::Adapter(problem));
-            }
-            Err(error) => return Err(ModelError::Adapter(format!("{error}. {HELP}"))),
-        }
+        let problem = match differs() {
+            Ok(false) => continue,
+            Ok(true) => format!("`{name}` was trained too: it differs from the base model's"),
+            Err(error) => error.to_string(),
+        };
+        return Err(ModelError::Adapter(format!("{problem}. {HELP}")));
     }
     Ok(())
 }

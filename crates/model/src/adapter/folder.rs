@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use safetensors::SafeTensors;
 use serde_json::Value;
 
-use super::{Adapter, Stored, embeddings};
+use super::{Adapter, Quirks, embeddings};
 use crate::load::Device;
 use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ModelError, Result, config::ModelConfig, lora::LoraConfig,
@@ -19,10 +19,8 @@ const PICKLED: &str = "adapter_model.bin";
 #[derive(Clone, Debug)]
 pub struct AdapterFolder {
     path: PathBuf,
-    /// The shape of the adapter.
     pub config: LoraConfig,
     json: Value,
-    /// The contents of the file with the weights.
     pub weights: Vec<u8>,
 }
 
@@ -37,7 +35,7 @@ impl AdapterFolder {
             let failed = |error| ModelError::bad_file(&file, unreadable(path, &error));
             std::fs::read(&file).map_err(failed)
         };
-        let text = String::from_utf8_lossy(&read(ADAPTER_CONFIG)?).into_owned();
+        let mut text = String::from_utf8_lossy(&read(ADAPTER_CONFIG)?).into_owned();
         let mut json: Value = serde_json::from_str(&text).unwrap_or_default();
         if json["peft_type"].is_null() && json["lora_parameters"].is_object() {
             let message = "an adapter of mlx_lm, which PEFT doesn't read either: `mlx_lm.fuse --model BASE \
@@ -45,25 +43,20 @@ impl AdapterFolder {
             return Err(ModelError::bad_file(path, message));
         }
         let weights = read(ADAPTER_WEIGHTS)?;
-        // Unsloth writes a regular expression here. The names of the weights say which modules it has chosen.
-        let is_pattern = json["target_modules"].is_string();
         let file = SafeTensors::deserialize(&weights).map_err(|error| {
             let message = format!("not a safetensors file ({error}); was it cut off?");
             ModelError::bad_file(&path.join(ADAPTER_WEIGHTS), message)
         })?;
-        if is_pattern {
+        // Unsloth writes a regular expression here. The names of the weights say which modules it has chosen.
+        if json["target_modules"].is_string() {
             let names = file.names().into_iter();
             let names = names.filter_map(|name| Some(name.split_once(".lora_")?.0.to_owned()));
             json["target_modules"] = names.collect();
+            text = json.to_string();
         }
-        let config = if is_pattern {
-            LoraConfig::from_peft_json(&json.to_string())
-        } else {
-            LoraConfig::from_peft_json(&text)
-        };
         Ok(Self {
             path: path.to_owned(),
-            config: config?,
+            config: LoraConfig::from_peft_json(&text)?,
             json,
             weights,
         })
@@ -97,11 +90,11 @@ impl AdapterFolder {
             let base = || self.base_model()?.parse();
             embeddings::check(&own, base, model)?;
         }
-        let stored = Stored {
+        let quirks = Quirks {
             is_partial: self.is_partial(),
             has_embeddings: !own.is_empty(),
         };
-        Adapter::read(&self.weights, lora, model, device, &stored)
+        Adapter::read(&self.weights, lora, model, device, &quirks)
     }
 
     /// Whether [`Adapter::from_safetensors`] can read the file.

@@ -11,11 +11,12 @@ use crate::{
     kernels::{
         attention::Segment,
         elementwise,
-        matmul::{Add, Store, Then, Thin, matmul, product, thin_gradient},
+        matmul::{Add, Then, Thin, matmul, product, thin_gradient},
         rows,
     },
+    tape::another_adapter,
 };
-use tina_model_files::{ModelError, Result, lora::LoraModule};
+use tina_model_files::{Result, lora::LoraModule};
 
 /// The gradients of one layer's pairs, summed over passes.
 #[derive(Debug, Default)]
@@ -60,7 +61,7 @@ impl LayerGradients {
     pub(crate) fn add(own: &mut [Self], other: &[Self]) -> Result<()> {
         let shapes = |layers: &[Self]| Self::matrices(layers).map(<[f32]>::len).collect::<Vec<_>>();
         if shapes(own) != shapes(other) {
-            return Err(ModelError::Adapter("gradients of another adapter".into()));
+            return Err(another_adapter());
         }
         for (own, other) in Self::matrices_mut(own).zip(Self::matrices(other)) {
             elementwise::add(own, other);
@@ -92,7 +93,9 @@ pub(crate) struct LayerBackward<'a> {
     pub(crate) model: &'a CpuModel,
     pub(crate) layer: &'a CpuLayer,
     pub(crate) activations: &'a Activations,
-    pub(super) lora: &'a LayerLora<'a>,
+    pub(super) lora: LayerLora<'a>,
+    /// The gradients of the layer's LoRA pairs are added to these.
+    pub(super) sums: &'a mut LayerGradients,
     /// The angles for each rotation of the model.
     pub(crate) turns: &'a [Turns],
     pub(crate) segments: &'a [Segment],
@@ -107,128 +110,95 @@ impl CpuNorm {
 }
 
 impl LayerBackward<'_> {
-    /// Replaces `d`, the gradient of the layer's result `[rows, hidden]`, by that of its input. Adds the gradients of
-    /// LoRA pairs to `sums`.
-    pub(super) fn run(
-        &self,
-        d: &mut Vec<f32>,
-        sums: &mut LayerGradients,
-        w: &mut Workspace,
-    ) -> Result<()> {
-        self.feed_forward(d, sums, w)?;
-        self.output(sums, w)?;
-        match &self.layer.mixer {
-            CpuMixer::Attention(attention) => self.attention(attention, sums, w)?,
-            CpuMixer::DeltaNet(net) => self.delta_net(net, sums, w)?,
-            CpuMixer::Convolution(convolution) => self.gated_convolution(convolution, sums, w)?,
+    /// Replaces `d`, the gradient of the layer's result `[rows, hidden]`, by that of its input.
+    pub(super) fn run(&mut self, d: &mut Vec<f32>, w: &mut Workspace) -> Result<()> {
+        self.feed_forward(d, w)?;
+        self.output(w)?;
+        let (layer, a) = (self.layer, self.activations);
+        match &layer.mixer {
+            CpuMixer::Attention(attention) => self.attention(attention, w)?,
+            CpuMixer::DeltaNet(net) => self.delta_net(net, w)?,
+            CpuMixer::Convolution(convolution) => self.gated_convolution(convolution, w)?,
         }
-        let (layer, a, back) = (self.layer, self.activations, &w.back);
-        layer.input_norm.run_backward(&a.input, &back.normed, d);
-        elementwise::add(d, &back.middle);
+        layer.norms.input.run_backward(&a.input, &w.back.normed, d);
+        elementwise::add(d, &w.back.middle);
         Ok(())
     }
 
     /// Computes the gradient of the MLP's input before its norm, `back.middle`, from that of the layer's result.
-    fn feed_forward(&self, d: &[f32], sums: &mut LayerGradients, w: &mut Workspace) -> Result<()> {
+    fn feed_forward(&mut self, d: &[f32], w: &mut Workspace) -> Result<()> {
         use LoraModule::{Down, Gate, Up};
-        let (layer, a, back) = (self.layer, self.activations, &mut w.back);
+        let (norms, a) = (&self.layer.norms, self.activations);
+        let (back, scratch) = (&mut w.back, &mut w.scratch);
         sized(&mut w.inner, a.gate.len());
         let activation = self.model.activation;
         rows::gate_mul(activation, &a.gate, &a.up, &mut w.inner, None);
-        let down = self.linear(Down, &w.inner, Add::Nothing);
-        match &layer.result_norms[1] {
-            None => down.run(d, sums, &mut w.scratch, &mut back.inner)?,
-            Some(norm) => {
-                norm.run_backward(&a.results[1], d, &mut back.turned);
-                down.run(&back.turned, sums, &mut w.scratch, &mut back.inner)?;
-            }
+        let mut d_result = d;
+        if let Some(norm) = &norms.results[1] {
+            norm.run_backward(&a.results[1], d, &mut back.turned);
+            d_result = &back.turned;
         }
+        let d_inner = &mut back.inner;
+        self.linear(Down, &w.inner, d_result, Add::Nothing, d_inner, scratch)?;
         sized(&mut back.gate, a.gate.len());
         sized(&mut back.up, a.up.len());
-        let (d_gate, d_up) = (&mut back.gate, &mut back.up);
-        rows::gate_mul_backward(activation, &a.gate, &a.up, &back.inner, d_gate, d_up);
-        layer.post_norm.run(&a.middle, &mut w.normed);
-        let gate = self.linear(Gate, &w.normed, Add::Nothing);
-        gate.run(&back.gate, sums, &mut w.scratch, &mut back.normed)?;
-        let up = self.linear(Up, &w.normed, Add::Out);
-        up.run(&back.up, sums, &mut w.scratch, &mut back.normed)?;
+        let (d_gate, d_up, d_normed) = (&mut back.gate, &mut back.up, &mut back.normed);
+        rows::gate_mul_backward(activation, &a.gate, &a.up, d_inner, d_gate, d_up);
+        norms.post.run(&a.middle, &mut w.normed);
+        self.linear(Gate, &w.normed, d_gate, Add::Nothing, d_normed, scratch)?;
+        self.linear(Up, &w.normed, d_up, Add::Out, d_normed, scratch)?;
         let d_middle = &mut back.middle;
-        layer
-            .post_norm
-            .run_backward(&a.middle, &back.normed, d_middle);
+        norms.post.run_backward(&a.middle, d_normed, d_middle);
         elementwise::add(d_middle, d);
         Ok(())
     }
 
     /// Computes the gradient of the result of attention or of a recurrent part, `back.mixed`, from `back.middle`.
-    fn output(&self, sums: &mut LayerGradients, w: &mut Workspace) -> Result<()> {
+    fn output(&mut self, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
-        let out = self.linear(LoraModule::O, &a.mixed, Add::Nothing);
         let mut d = &back.middle;
-        if let Some(norm) = &self.layer.result_norms[0] {
+        if let Some(norm) = &self.layer.norms.results[0] {
             norm.run_backward(&a.results[0], d, &mut back.turned);
             d = &back.turned;
         }
-        out.run(d, sums, &mut w.scratch, &mut back.mixed)
+        let (d_x, scratch) = (&mut back.mixed, &mut w.scratch);
+        self.linear(LoraModule::O, &a.mixed, d, Add::Nothing, d_x, scratch)
     }
 
-    /// Prepares the gradients of a linear layer with the input `x`. The gradient of x is added to `add`.
-    pub(crate) fn linear<'b>(
-        &'b self,
-        module: LoraModule,
-        x: &'b [f32],
-        add: Add<'b>,
-    ) -> LinearBackward<'b> {
-        LinearBackward {
-            layer: self,
-            module,
-            x,
-            add,
-        }
-    }
-}
-
-pub(crate) struct LinearBackward<'a> {
-    layer: &'a LayerBackward<'a>,
-    module: LoraModule,
-    /// The layer's input, `[rows, inner]`.
-    x: &'a [f32],
-    add: Add<'a>,
-}
-
-impl LinearBackward<'_> {
-    /// Computes the gradient of x in `d_x`, `[rows, inner]`, from `d`, that of the result. Adds the gradients of A and
-    /// B to `sums`.
+    /// Computes the gradient of a linear layer's input x, `[rows, inner]`, from `d`, that of its result. `d_x` gets the
+    /// sum of that gradient and `add`.
     ///
     /// With u = s dY B and t = s dropout(x) Aᵀ: dB = dYᵀ t, dA = uᵀ dropout(x), dx = dY W + dropout(u A).
-    pub(crate) fn run(
-        &self,
+    pub(crate) fn linear(
+        &mut self,
+        module: LoraModule,
+        x: &[f32],
         d: &[f32],
-        sums: &mut LayerGradients,
-        scratch: &mut Scratch,
+        add: Add<'_>,
         d_x: &mut Vec<f32>,
+        scratch: &mut Scratch,
     ) -> Result<()> {
-        let (x, lora, index) = (self.x, self.layer.lora, self.module as usize);
+        let (lora, index) = (&self.lora, module as usize);
         let Scratch { half, low, weight } = scratch;
-        let linear = &self.layer.layer.linears[index];
+        let linear = &self.layer.linears[index];
         sized(d_x, x.len());
         let w = linear.for_gradients(weight);
-        let operand = self.layer.model.operand(d, half);
+        let operand = self.model.operand(d, half);
         let then = Then {
-            add: self.add,
+            add,
             ..Then::default()
         };
-        let pair = lora.pair(self.module).zip(sums.pairs[index].as_mut());
+        let pair = lora.pair(module).zip(self.sums.pairs[index].as_mut());
         let Some((pair, sums)) = pair else {
             product(operand.rows, w, d_x, then);
             return Ok(());
         };
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
         sized(low, x.len() / linear.forward.inner() * rank);
-        matmul(d, &packed.b, low, Store::Scaled(lora.scale));
-        let forward_low = &self.layer.activations.low[index];
+        matmul(d, &packed.b, low, lora.scale);
+        let forward_low = &self.activations.low[index];
         thin_gradient(forward_low, rank, d, 1.0, &mut sums.b);
-        match lora.mask(self.module) {
+        match lora.mask(module) {
             None => {
                 thin_gradient(low, rank, x, 1.0, &mut sums.a);
                 let thin = Thin {
@@ -244,7 +214,7 @@ impl LinearBackward<'_> {
                 thin_gradient(low, rank, &mask.apply(x, inner), 1.0, &mut sums.a);
                 product(operand.rows, w, d_x, then);
                 let mut through = vec![0f32; d_x.len()];
-                matmul(low, &packed.a, &mut through, Store::Set);
+                matmul(low, &packed.a, &mut through, 1.0);
                 elementwise::add(d_x, &mask.apply(&through, inner));
             }
         }

@@ -93,7 +93,6 @@ pub(crate) struct Workspace {
     pub(crate) logits: Vec<f32>,
     /// The probabilities of a pass's targets, `[targets, vocab]`.
     pub(crate) probabilities: Vec<bf16>,
-    /// The buffers of the backward pass.
     pub(crate) back: Back,
 }
 
@@ -140,10 +139,10 @@ pub(crate) enum Kept {
 ///
 /// The pool never holds more than the largest pass so far has needed, whatever the order of small and large passes.
 #[derive(Debug, Default)]
-pub(crate) struct Pool(Mutex<Store>);
+pub(crate) struct Pool(Mutex<FreeLayers>);
 
 #[derive(Debug, Default)]
-struct Store {
+struct FreeLayers {
     free: Vec<Activations>,
     /// The size of the largest pass so far in bytes.
     most: usize,

@@ -30,18 +30,14 @@ use crate::{
     kernels::{
         attention::Heads,
         bf16::to_bf16,
-        matmul::{Format, Frozen, Rows, Store, Then, matmul, product},
+        matmul::{Format, Frozen, Rows, Then, matmul, product},
         memory::sized,
         rows,
     },
-    mixers::{CpuMixer, attention::CpuAttention, recurrent::CpuConvolution},
+    mixers::{CpuMixer, attention::Attention, recurrent::CpuConvolution},
+    rotary::{Angles, Rotary, Turns},
 };
-use tina_model_files::{
-    Result,
-    config::{Activation, Rotation},
-    lora::LoraModule,
-    weights::blocks::Blocks,
-};
+use tina_model_files::{Result, config::Activation, lora::LoraModule, weights::blocks::Blocks};
 
 pub(crate) use backward::LayerGradients;
 pub(crate) use buffers::{Activations, Pool, Scratch, Workspace, lock};
@@ -58,6 +54,7 @@ pub(crate) struct CpuModel {
     pub(crate) head: Option<CpuLinear>,
     pub(crate) layers: Vec<CpuLayer>,
     pub(crate) norm: CpuNorm,
+    pub(crate) rotary: Rotary,
     /// The factor on the embedding of a token.
     pub(crate) embedding_scale: f32,
     pub(crate) activation: Activation,
@@ -69,15 +66,20 @@ pub(crate) struct CpuModel {
 /// The frozen weights of one layer.
 #[derive(Debug)]
 pub(crate) struct CpuLayer {
-    pub(crate) input_norm: CpuNorm,
-    pub(crate) post_norm: CpuNorm,
-    /// The norms on the results of attention and MLP, if the model has them.
-    pub(crate) result_norms: [Option<CpuNorm>; 2],
-    pub(crate) q_norm: Option<CpuNorm>,
-    pub(crate) k_norm: Option<CpuNorm>,
+    pub(crate) norms: LayerNorms,
     /// In the order of [`LoraModule::ALL`].
     pub(crate) linears: [CpuLinear; 7],
     pub(crate) mixer: CpuMixer,
+}
+
+#[derive(Debug)]
+pub(crate) struct LayerNorms {
+    pub(crate) input: CpuNorm,
+    pub(crate) post: CpuNorm,
+    pub(crate) q: Option<CpuNorm>,
+    pub(crate) k: Option<CpuNorm>,
+    /// The norms on the results of attention and MLP, if the model has them.
+    pub(crate) results: [Option<CpuNorm>; 2],
 }
 
 /// The weight of an RMSNorm.
@@ -132,11 +134,14 @@ impl CpuLinear {
 
     /// Computes x Wᵀ without an adapter.
     pub(crate) fn project(&self, x: Operand<'_>, out: &mut Vec<f32>) {
-        sized(
-            out,
-            x.wide.len() / self.forward.inner() * self.forward.columns(),
-        );
-        product(x.rows, &self.forward, out, Then::default());
+        self.apply(x, Then::default(), out);
+    }
+
+    /// Computes x Wᵀ and the steps after it, `[rows, outer]`.
+    fn apply(&self, x: Operand<'_>, then: Then<'_>, out: &mut Vec<f32>) {
+        let rows = x.wide.len() / self.forward.inner();
+        sized(out, rows * self.forward.columns());
+        product(x.rows, &self.forward, out, then);
     }
 
     /// Looks up the rows `ids` of an embedding, `[ids, inner]`.
@@ -149,54 +154,11 @@ impl CpuLinear {
     }
 }
 
-/// The cosines and sines of a pass's rows, `[rows, rotary_dim / 2]`.
-#[derive(Debug, Default)]
-pub(crate) struct Angles {
-    rows: usize,
-    pub(crate) cos: Vec<f32>,
-    pub(crate) sin: Vec<f32>,
-}
-
-impl Angles {
-    /// The angles of rows at `positions`. `scale` is an additional factor for each position.
-    pub(crate) fn new(rotation: &Rotation, positions: &[u32], scale: impl Fn(u32) -> f32) -> Self {
-        let (mut cos, mut sin) = (Vec::new(), Vec::new());
-        for position in positions {
-            let factor = rotation.factor * scale(*position);
-            for frequency in &rotation.frequencies {
-                // The angle is rounded to f32 as in `transformers`. Its cosine and sine are exact.
-                let angle = f64::from(*position as f32 * frequency);
-                cos.push(angle.cos() as f32 * factor);
-                sin.push(angle.sin() as f32 * factor);
-            }
-        }
-        Self {
-            rows: positions.len(),
-            cos,
-            sin,
-        }
-    }
-}
-
-/// The angles by which a pass rotates queries and keys, in layers with the same rotation.
-#[derive(Debug, Default)]
-pub(crate) struct Turns {
-    pub(crate) keys: Angles,
-    /// The angles of queries, if they differ from those of keys.
-    pub(crate) queries: Option<Angles>,
-}
-
-impl Turns {
-    pub(crate) fn queries(&self) -> &Angles {
-        self.queries.as_ref().unwrap_or(&self.keys)
-    }
-}
-
 /// The LoRA pairs of one layer in a pass.
 pub(crate) struct LayerLora<'a> {
     pairs: &'a LayerPairs,
     scale: f32,
-    dropout: Option<(Dropout, &'a Arc<Vec<u64>>)>,
+    dropout: Option<(Dropout, &'a [u64])>,
     layer: usize,
 }
 
@@ -205,7 +167,7 @@ impl<'a> LayerLora<'a> {
     pub(crate) fn new(
         adapter: &'a Adapter,
         layer: usize,
-        dropout: Option<(Dropout, &'a Arc<Vec<u64>>)>,
+        dropout: Option<(Dropout, &'a [u64])>,
     ) -> Self {
         Self {
             pairs: &adapter.layers[layer],
@@ -219,7 +181,7 @@ impl<'a> LayerLora<'a> {
         self.pairs[module as usize].as_ref()
     }
 
-    fn mask(&self, module: LoraModule) -> Option<DropMask> {
+    fn mask(&self, module: LoraModule) -> Option<DropMask<'a>> {
         self.dropout
             .map(|(dropout, keys)| DropMask::new(dropout, keys, self.layer, module as usize))
     }
@@ -235,8 +197,8 @@ impl<'a> LayerLora<'a> {
         let a = &pair.packed()?.a;
         sized(low, x.len() / a.inner() * a.columns());
         match self.mask(module) {
-            None => matmul(x, a, low, Store::Scaled(self.scale)),
-            Some(mask) => matmul(&mask.apply(x, a.inner()), a, low, Store::Scaled(self.scale)),
+            None => matmul(x, a, low, self.scale),
+            Some(mask) => matmul(&mask.apply(x, a.inner()), a, low, self.scale),
         }
         Ok(())
     }
@@ -260,19 +222,16 @@ impl CpuModel {
             layer.linears.iter().chain(gates.into_iter().flatten())
         });
         // If there is an output projection, the embedding is only used for look-ups.
-        let look_up = self
-            .head
-            .as_ref()
-            .map_or(0, |_| self.embedding.forward.bytes());
-        layers
-            .chain([self.output()])
-            .fold((look_up, 0), |(all, room), linear| {
-                let all = all + linear.forward.bytes();
-                match &linear.backward {
-                    Some(packed) => (all + packed.bytes(), room),
-                    None => (all, room.max(linear.forward.bytes_of_transpose())),
-                }
-            })
+        let look_up = self.head.as_ref().map(|_| self.embedding.forward.bytes());
+        let (mut all, mut packed_again) = (look_up.unwrap_or(0), 0);
+        for linear in layers.chain([self.output()]) {
+            all += linear.forward.bytes();
+            match &linear.backward {
+                Some(packed) => all += packed.bytes(),
+                None => packed_again = packed_again.max(linear.forward.bytes_of_transpose()),
+            }
+        }
+        (all, packed_again)
     }
 
     /// The output projection, `[vocab, hidden]`.
@@ -334,10 +293,7 @@ impl CpuModel {
 
     /// Computes the logits `[rows, vocab]` of normed rows, `[rows, hidden]`.
     pub(crate) fn logits(&self, hidden: &[f32], half: &mut Vec<bf16>, logits: &mut Vec<f32>) {
-        let output = &self.output().forward;
-        sized(logits, hidden.len() / output.inner() * output.columns());
-        let x = self.operand(hidden, half);
-        product(x.rows, output, logits, Then::default());
+        self.output().project(self.operand(hidden, half), logits);
     }
 
     /// Calls `f` with a workspace that no other thread uses at the same time.

@@ -5,9 +5,8 @@
 use std::{collections::HashMap, mem, ops::Range, sync::Arc};
 
 use super::{
-    Activations, Attend, CpuAttention, CpuConvolution, CpuMixer, CpuModel, CpuTape, Turns,
+    Activations, Attend, Attention, CpuConvolution, CpuMixer, CpuModel, CpuTape,
     buffers::{Kept, Workspace},
-    layer::LayerContext,
     lock, sized,
     tape::OwnRows,
 };
@@ -114,7 +113,7 @@ struct AllRows<'a> {
 }
 
 impl Attend for AllRows<'_> {
-    fn attend(&mut self, layer: &CpuAttention, a: &mut Activations) -> Result<()> {
+    fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
         let missing = &self.found.missing;
         if missing.is_empty() {
             return Ok(());
@@ -174,31 +173,23 @@ impl CpuModel {
         tape: &mut CpuTape,
         found: &Arc<FoundRows>,
         rows: &PackedRows,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
         adapter: &Adapter,
         w: &mut Workspace,
     ) -> Result<()> {
-        let of_missing = |all: &[u32]| -> Vec<u32> {
-            let missing = found.missing.iter();
-            missing.map(|row| all[*row]).collect()
-        };
-        let turns = &turns(&of_missing(&rows.positions));
+        let of_missing = |all: &[u32]| Vec::from_iter(found.missing.iter().map(|row| all[*row]));
+        let turns = &self.rotary.turns(&of_missing(&rows.positions));
         let mut new = Activations::default();
         self.embed(&of_missing(&rows.tokens), &mut new.input);
         for layer in 0..self.layers.len() {
             let (mut all, mut next) = (mem::take(&mut w.layer), Vec::new());
-            let lora = tape.lora(adapter, layer);
-            let context = LayerContext {
-                turns,
-                lora: Some(&lora),
-            };
+            let forward = self.layer(layer, turns, Some(tape.lora(adapter, layer)));
             let mut attend = AllRows {
                 found,
                 layer,
                 all: &mut all,
                 own: self.own_rows(&tape.segments, false),
             };
-            let done = self.layer(layer, &mut new, &mut next, &context, &mut attend, w);
+            let done = forward.run(&mut new, &mut next, &mut attend, w);
             w.layer = all;
             done?;
             new.mixed = Vec::new();

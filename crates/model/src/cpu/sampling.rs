@@ -2,34 +2,30 @@
 
 use std::{mem, ops::Range};
 
-use super::{
-    Activations, Attend, CpuAttention, CpuConvolution, CpuModel, LayerLora, Turns,
-    layer::LayerContext, lock, sized,
-};
+use super::{Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, lock, sized};
 use crate::{
     decoder::{Pass, Passed},
     kernels::{
         delta_net::{self, DeltaRows, DeltaRun},
         team,
     },
-    kv::{KvCache, OpenPrompt, PassStates, Row, SlotPlan},
+    kv::{Floats, KvCache, PassStates},
 };
 use tina_model_files::Result;
 
 /// Finds earlier tokens in the cache, for the rows of prompts and then those of slots.
 struct Sampling<'a> {
     cache: &'a mut KvCache,
-    prompts: &'a [(&'a OpenPrompt, usize)],
-    slots: &'a SlotPlan,
+    pass: &'a Pass<'a>,
     states: &'a mut PassStates,
 }
 
 impl Attend for Sampling<'_> {
-    fn attend(&mut self, layer: &CpuAttention, a: &mut Activations) -> Result<()> {
+    fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
         let rows = [&a.q[..], &a.k[..], &a.v[..]];
-        let cache = &mut self.cache;
+        let (cache, pass) = (&mut self.cache, self.pass);
         let (index, window) = (layer.index, layer.window);
-        cache.attend_rows(self.prompts, self.slots, index, window, rows, &mut a.mixed)
+        cache.attend_rows(pass.prompts, pass.slots, index, window, rows, &mut a.mixed)
     }
 
     fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
@@ -77,43 +73,38 @@ impl CpuModel {
         cache: &mut KvCache,
         pass: &Pass<'_>,
         states: &mut PassStates,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
         logits: &mut Vec<f32>,
     ) -> Result<Passed> {
         let _hot = team::stay_hot();
-        let wanted = (pass.ends.len() < pass.tokens.len()).then_some(&pass.ends[..]);
         let mut attend = Sampling {
             cache,
-            prompts: pass.prompts,
-            slots: pass.slots,
+            pass,
             states,
         };
         let stores = lock(&self.sampled).wants(pass.adapter, &pass.keys);
         let mut stored = stores.then(Vec::new);
-        let turns = turns(&pass.positions);
-        self.run(pass, &turns, &mut attend, wanted, stored.as_mut(), logits)?;
+        self.run(pass, &mut attend, stored.as_mut(), logits)?;
         if let Some(layers) = stored {
             lock(&self.sampled).store(&pass.keys, layers);
         }
         let vocab = self.output().forward.columns();
-        let row = |which| Row::Cpu(logits[which * vocab..][..vocab].to_vec());
+        let row = |which| Floats::Cpu(logits[which * vocab..][..vocab].to_vec());
         Ok(Passed {
             prompts: pass.ended().map(row).collect(),
             slots: Vec::new(),
         })
     }
 
-    /// Passes rows through all layers. `logits` gets those of the rows `wanted`, or of all rows if that is `None`.
+    /// Passes rows through all layers. `logits` gets those of the last row of each prompt and slot.
     /// `stored` gets the activations of all layers, and then the last one's result as an input.
     fn run(
         &self,
         pass: &Pass<'_>,
-        turns: &[Turns],
         attend: &mut dyn Attend,
-        wanted: Option<&[usize]>,
         mut stored: Option<&mut Vec<Activations>>,
         logits: &mut Vec<f32>,
     ) -> Result<()> {
+        let turns = self.rotary.turns(&pass.positions);
         self.with_workspace(|w| {
             // What is stored must have no buffers of other passes.
             let mut layer = match stored {
@@ -124,11 +115,8 @@ impl CpuModel {
             self.embed(&pass.tokens, &mut layer.input);
             for index in 0..self.layers.len() {
                 let lora = pass.adapter.map(|a| LayerLora::new(a, index, None));
-                let context = LayerContext {
-                    turns,
-                    lora: lora.as_ref(),
-                };
-                self.layer(index, &mut layer, &mut next, &context, attend, w)?;
+                let forward = self.layer(index, &turns, lora);
+                forward.run(&mut layer, &mut next, attend, w)?;
                 if let Some(stored) = &mut stored {
                     // Learning computes attention again, because it also needs the statistics.
                     let mixed = mem::take(&mut layer.mixed);
@@ -143,18 +131,13 @@ impl CpuModel {
                     ..Activations::default()
                 });
             }
-            if let Some(wanted) = wanted {
-                let width = self.norm.weight.len();
-                next.clear();
-                for row in wanted {
-                    next.extend_from_slice(&layer.input[row * width..(row + 1) * width]);
-                }
+            if pass.ends.len() < pass.tokens.len() {
+                self.gather(&layer.input, pass.ends.iter().copied(), &mut next);
                 mem::swap(&mut layer.input, &mut next);
             }
-            let mut normed = mem::take(&mut w.normed);
-            self.norm.run(&layer.input, &mut normed);
-            self.logits(&normed, &mut w.scratch.half, &mut w.logits);
-            (w.normed, w.next) = (normed, next);
+            self.norm.run(&layer.input, &mut w.normed);
+            self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
+            w.next = next;
             if stored.is_none() {
                 w.layer = layer;
             }

@@ -1,14 +1,13 @@
 //! Learning passes on a CPU: a forward pass over packed rows, which stores the inputs of the backward pass.
 
-use std::{ops::Range, sync::Arc};
+use std::{mem, ops::Range, sync::Arc};
 
 use half::bf16;
 
 use super::{
-    Activations, Attend, CpuAttention, CpuConvolution, CpuModel, LayerLora, Turns, Workspace,
+    Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, Turns, Workspace,
     backward::{LayerBackward, LayerGradients},
     buffers::{Kept, KeptLayers},
-    layer::LayerContext,
     sized,
 };
 use crate::{
@@ -30,7 +29,7 @@ use tina_model_files::{ModelError, Result};
 pub(crate) struct CpuTape {
     turns: Vec<Turns>,
     pub(super) segments: Vec<Segment>,
-    keys: Arc<Vec<u64>>,
+    keys: Vec<u64>,
     dropout: Option<Dropout>,
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) kept: bool,
@@ -81,7 +80,7 @@ impl Attend for OwnRows<'_> {
         delta_net::forward(rows, self.segments, out);
     }
 
-    fn attend(&mut self, layer: &CpuAttention, a: &mut Activations) -> Result<()> {
+    fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
         let stats = self.stats.then(|| {
             let rows = a.q.len() / self.heads.query_row();
             sized(&mut a.stats, rows * self.heads.stats_row());
@@ -105,16 +104,15 @@ impl CpuModel {
     pub(crate) fn forward(
         &self,
         rows: &PackedRows,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
         adapter: Option<&Adapter>,
         dropout: Option<Dropout>,
         keep: Option<KeptLast>,
     ) -> Result<CpuTape> {
         let _hot = team::stay_hot();
         let mut tape = CpuTape {
-            turns: turns(&rows.positions),
+            turns: self.rotary.turns(&rows.positions),
             segments: rows.segments.clone(),
-            keys: rows.shared_keys(),
+            keys: rows.keys.clone(),
             dropout: dropout.filter(|d| d.p > 0.0),
             kept: keep.is_some() && adapter.is_some(),
             layers: KeptLayers::new(&self.pool),
@@ -126,7 +124,7 @@ impl CpuModel {
         let found = found.filter(|_| tape.kept && tape.dropout.is_none());
         if let (Some(found), Some(adapter)) = (found, adapter) {
             let found = Arc::new(found);
-            self.with_workspace(|w| self.complete(&mut tape, &found, rows, turns, adapter, w))?;
+            self.with_workspace(|w| self.complete(&mut tape, &found, rows, adapter, w))?;
             self.norm.run(&tape.last, &mut tape.hidden);
             return Ok(tape);
         }
@@ -137,28 +135,25 @@ impl CpuModel {
             self.pool.prepare(layers, bytes);
         }
         self.with_workspace(|w| {
-            let mut x = std::mem::take(&mut w.next);
+            let mut x = mem::take(&mut w.next);
             self.embed(&rows.tokens, &mut x);
             for index in 0..self.layers.len() {
                 let whole = index >= whole_from;
                 let mut a = if whole {
                     self.pool.take()
                 } else {
-                    std::mem::take(&mut w.layer)
+                    mem::take(&mut w.layer)
                 };
-                std::mem::swap(&mut a.input, &mut x);
+                mem::swap(&mut a.input, &mut x);
                 let mut own = self.own_rows(&tape.segments, whole);
                 let lora = adapter.map(|a| tape.lora(a, index));
-                let context = LayerContext {
-                    turns: &tape.turns,
-                    lora: lora.as_ref(),
-                };
-                let done = self.layer(index, &mut a, &mut x, &context, &mut own, w);
+                let layer = self.layer(index, &tape.turns, lora);
+                let done = layer.run(&mut a, &mut x, &mut own, w);
                 if whole {
                     tape.layers.layers.push(Kept::Whole(Box::new(a)));
                 } else {
                     if tape.kept {
-                        let input = std::mem::take(&mut a.input);
+                        let input = mem::take(&mut a.input);
                         tape.layers.layers.push(Kept::Input(input));
                     }
                     w.layer = a;
@@ -192,81 +187,61 @@ impl CpuModel {
         let mut d = Vec::new();
         self.norm.run_backward(&tape.last, d_hidden, &mut d);
         // Dropping these layers returns their memory to the pool, even after an error.
-        let mut kept = std::mem::take(&mut tape.layers);
+        let mut kept = mem::take(&mut tape.layers);
         self.with_workspace(|w| {
             for (index, layer) in kept.layers.iter_mut().enumerate().rev() {
-                let lora = tape.lora(adapter, index);
-                let sums = &mut gradients[index];
-                if let Kept::Whole(a) = layer {
-                    let layer = self.layer_backward(index, a, &lora, &tape);
-                    layer.run(&mut d, sums, w)?;
-                    continue;
-                }
-                // The other layers use the same buffers in turn.
-                let mut a = std::mem::take(&mut w.layer);
-                let done = self.restore(index, layer, &mut a, &lora, &tape, w);
-                let done = done.and_then(|()| {
-                    let layer = self.layer_backward(index, &a, &lora, &tape);
-                    layer.run(&mut d, sums, w)
+                // Layers that have not stored all of their activations use these buffers in turn.
+                let mut shared = mem::take(&mut w.layer);
+                let restored = self.restore(index, layer, &mut shared, adapter, &tape, w);
+                let done = restored.and_then(|activations| {
+                    let mut layer = LayerBackward {
+                        model: self,
+                        layer: &self.layers[index],
+                        activations,
+                        lora: tape.lora(adapter, index),
+                        sums: &mut gradients[index],
+                        turns: &tape.turns,
+                        segments: &tape.segments,
+                    };
+                    layer.run(&mut d, w)
                 });
-                w.layer = a;
+                w.layer = shared;
                 done?;
             }
             Ok(())
         })
     }
-}
 
-impl CpuModel {
-    /// Fills the activations of a layer that has not stored all of them.
-    fn restore(
+    /// Returns all activations of a layer. If it has not stored them, they are computed again in `shared`.
+    fn restore<'a>(
         &self,
         index: usize,
-        kept: &mut Kept,
-        a: &mut Activations,
-        lora: &LayerLora<'_>,
+        kept: &'a mut Kept,
+        shared: &'a mut Activations,
+        adapter: &Adapter,
         tape: &CpuTape,
         w: &mut Workspace,
-    ) -> Result<()> {
+    ) -> Result<&'a Activations> {
         let mut own = self.own_rows(&tape.segments, true);
         match kept {
-            Kept::Whole(_) => Ok(()),
-            Kept::Sampled(found, missing) => self.join_rows(index, found, missing, own, a),
+            Kept::Whole(activations) => return Ok(activations),
+            Kept::Sampled(found, missing) => self.join_rows(index, found, missing, own, shared)?,
             Kept::Input(input) => {
                 // The input is not needed later.
-                a.input = std::mem::take(input);
-                let mut out = std::mem::take(&mut w.next);
-                let context = LayerContext {
-                    turns: &tape.turns,
-                    lora: Some(lora),
-                };
-                let done = self.layer(index, a, &mut out, &context, &mut own, w);
+                shared.input = mem::take(input);
+                let mut out = mem::take(&mut w.next);
+                let layer = self.layer(index, &tape.turns, Some(tape.lora(adapter, index)));
+                let done = layer.run(shared, &mut out, &mut own, w);
                 w.next = out;
-                done
+                done?;
             }
         }
-    }
-
-    fn layer_backward<'a>(
-        &'a self,
-        index: usize,
-        activations: &'a Activations,
-        lora: &'a LayerLora<'a>,
-        tape: &'a CpuTape,
-    ) -> LayerBackward<'a> {
-        LayerBackward {
-            model: self,
-            layer: &self.layers[index],
-            activations,
-            lora,
-            turns: &tape.turns,
-            segments: &tape.segments,
-        }
+        Ok(shared)
     }
 }
 
 impl CpuTape {
     pub(super) fn lora<'a>(&'a self, adapter: &'a Adapter, layer: usize) -> LayerLora<'a> {
-        LayerLora::new(adapter, layer, self.dropout.map(|d| (d, &self.keys)))
+        LayerLora::new(adapter, layer, self.dropout.map(|d| (d, &self.keys[..])))
     }
 }

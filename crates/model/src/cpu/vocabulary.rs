@@ -71,27 +71,20 @@ impl CpuModel {
             if let Some(kept) = &mut kept {
                 sized(kept, targets.len() * vocab);
             }
-            let mut rest = kept.as_deref_mut();
+            let mut kept_rows = kept.iter_mut().flat_map(|all| all.chunks_exact_mut(vocab));
             let mut next_allowed = allowed.iter();
             for slice in targets.chunks(Self::SLICE) {
-                gather(&tape.hidden, slice, &mut w.normed, self.hidden());
+                self.gather(&tape.hidden, rows_of(slice), &mut w.normed);
                 self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
-                let mut rows: Vec<Row<'_>> = w
-                    .logits
-                    .chunks_exact_mut(vocab)
-                    .zip(slice)
-                    .map(|(logits, target)| Row {
-                        target: *target,
-                        allowed: next_allowed.next(),
-                        logits,
-                        probabilities: rest.take().map(|all| {
-                            let (own, others) = all.split_at_mut(vocab);
-                            rest = Some(others);
-                            own
-                        }),
-                        found: TokenLogProb::default(),
-                    })
-                    .collect();
+                let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
+                let rows = rows.map(|(logits, target)| Row {
+                    target: *target,
+                    allowed: next_allowed.next(),
+                    logits,
+                    probabilities: kept_rows.next(),
+                    found: TokenLogProb::default(),
+                });
+                let mut rows: Vec<Row<'_>> = rows.collect();
                 each_row(&mut rows, |row, scratch| {
                     let token = row.target.token;
                     if let Some(allowed) = row.allowed {
@@ -156,10 +149,8 @@ impl CpuModel {
                     product(Rows::Bf16(others), w_out, &mut w.next, Then::default());
                     let own: Vec<u32> = slice.iter().map(|t| t.token).collect();
                     self.output().gather(&own, &mut w.normed);
-                    let rows = w
-                        .next
-                        .chunks_exact_mut(width)
-                        .zip(w.normed.chunks_exact(width));
+                    let means = w.next.chunks_exact_mut(width);
+                    let rows = means.zip(w.normed.chunks_exact(width));
                     for (((mean, own), slope), complement) in rows.zip(slopes).zip(complements) {
                         let slope = slope * inverse_temperature;
                         for (mean, own) in mean.iter_mut().zip(own) {
@@ -167,18 +158,14 @@ impl CpuModel {
                         }
                     }
                 } else {
-                    gather(hidden, slice, &mut w.normed, width);
+                    self.gather(hidden, rows_of(slice), &mut w.normed);
                     self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
                     let rows = w.logits.chunks_exact_mut(vocab);
                     for (logits, allowed) in rows.zip(allowed.iter().skip(i * Self::SLICE)) {
                         allowed.cut(logits);
                     }
-                    let mut rows: Vec<_> = w
-                        .logits
-                        .chunks_exact_mut(vocab)
-                        .zip(slice)
-                        .zip(slopes)
-                        .collect();
+                    let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
+                    let mut rows: Vec<_> = rows.zip(slopes).collect();
                     each_row(&mut rows, |((logits, target), slope), scratch| {
                         dist.log_prob_gradient(logits, target.token, **slope, scratch);
                     });
@@ -201,12 +188,20 @@ impl CpuModel {
     fn hidden(&self) -> usize {
         self.norm.weight.len()
     }
+
+    /// Copies some of the hidden rows to `out`.
+    pub(super) fn gather(
+        &self,
+        hidden: &[f32],
+        rows: impl Iterator<Item = usize>,
+        out: &mut Vec<f32>,
+    ) {
+        let width = self.hidden();
+        out.clear();
+        rows.for_each(|row| out.extend_from_slice(&hidden[row * width..][..width]));
+    }
 }
 
-fn gather(hidden: &[f32], targets: &[Target], out: &mut Vec<f32>, width: usize) {
-    out.clear();
-    for target in targets {
-        let at = target.row as usize * width;
-        out.extend_from_slice(&hidden[at..at + width]);
-    }
+fn rows_of(targets: &[Target]) -> impl Iterator<Item = usize> {
+    targets.iter().map(|target| target.row as usize)
 }

@@ -10,20 +10,16 @@ use super::{
     dropout::Rows,
     gpu::{Argument, Buffer},
     products::{Factors, Out, Shape},
-    sampling::Pass,
+    sampling::CudaPass,
     tape::{Activations, Back, CudaTape},
     vocabulary::Scored,
-    weights::PairPlace,
+    weights::{DOWN, GATE_UP, OUT, PairPlace, QKV},
 };
-use crate::{
-    adapter::Adapter,
-    cpu::{Turns, lock},
-    mixers::CudaMixer,
-};
+use crate::{adapter::Adapter, cpu::lock, mixers::CudaMixer};
 use tina_model_files::{Result, config::Activation};
 
 pub(crate) struct Backward<'a, 'p> {
-    pub(crate) pass: Pass<'p>,
+    pub(crate) pass: CudaPass<'p>,
     pub(crate) tape: &'a CudaTape,
     pub(crate) at: Back,
     /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and then Bᵀ.
@@ -37,8 +33,8 @@ impl CudaModel {
     pub(crate) fn backward(
         &self,
         mut tape: CudaTape,
-        (scored, slopes): (Scored, &[f32]),
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
+        scored: &Scored,
+        slopes: &[f32],
         adapter: &Adapter,
     ) -> Result<CudaGradients> {
         let gpu = &*self.gpu;
@@ -48,8 +44,7 @@ impl CudaModel {
         let state = &mut *lock(&self.state);
         state.enter(gpu, &on_gpu)?;
         // Another pass may have replaced the tables of angles.
-        let longest = tape.plan.longest;
-        tape.plan.step.at.turns = state.work.turns(gpu, longest, turns)?;
+        tape.plan.step.at.turns = state.work.turns(self, tape.plan.longest)?;
         let weights = &state.weights;
         let mut back = Backward {
             pass: self.pass(&tape, Some(&on_gpu), &mut state.products),
@@ -59,14 +54,14 @@ impl CudaModel {
             scale: adapter.config().scale(),
         };
         let d = (back.at.dx, tape.plan.step.rows);
-        self.log_probs_backward(&scored, slopes, d)?;
+        self.log_probs_backward(scored, slopes, d)?;
         back.norm(tape.last(), &weights.norm, 0, true)?;
         for (index, layer) in weights.layers.iter().enumerate().rev() {
             back.pass.step = tape.step(index);
             if index < tape.whole_from {
-                back.pass.layer(index, layer)?;
+                back.pass.layer(layer)?;
             }
-            back.layer(index, layer, &tape.layers[index])?;
+            back.layer(layer, &tape.layers[index])?;
         }
         // Without this, the time of a backward pass would count for the next forward pass.
         gpu.wait()?;
@@ -76,30 +71,30 @@ impl CudaModel {
 
 impl Backward<'_, '_> {
     /// Computes the gradient of a layer's input from that of its result. Both are in `d` and `half`.
-    fn layer(&mut self, index: usize, layer: &CudaLayer, own: &Activations) -> Result<()> {
-        let (at, inner) = (self.pass.step.at, layer.products[3].inner);
+    fn layer(&mut self, layer: &CudaLayer, own: &Activations) -> Result<()> {
+        let (at, inner) = (self.pass.step.at, layer.products[DOWN].inner);
         let (Back { half, dx, qkv, .. }, rows) = (self.at, self.pass.step.rows);
 
         let gate_up = own.gate_up;
-        let out = self.pass.rows_for(layer, index, 3);
+        let out = self.pass.rows_for(layer, DOWN);
         self.pass.activate(out, gate_up)?;
-        self.result_norm(layer, 3)?;
-        let low = self.linear(layer, (index, 3), at.x, half)?;
+        self.result_norm(layer, DOWN)?;
+        let low = self.linear(layer, DOWN, at.x, half)?;
         let arguments: [&dyn Argument; 4] = [&gate_up, &dx, &(inner as i32), &(low as i32)];
         let grid = [rows, inner.div_ceil(1024), 1];
-        let kernel = match self.pass.activation {
+        let kernel = match self.pass.config.activation {
             Activation::Silu => "silu_back",
             Activation::Gelu => "gelu_back",
         };
         self.pass.gpu.launch(kernel, grid, 128, &arguments)?;
 
-        let out = self.pass.rows_for(layer, index, 2);
+        let out = self.pass.rows_for(layer, GATE_UP);
         self.pass.norm((own.middle, 0), &layer.post_norm, out)?;
-        let low = self.linear(layer, (index, 2), at.x, gate_up)?;
+        let low = self.linear(layer, GATE_UP, at.x, gate_up)?;
         self.norm(own.middle, &layer.post_norm, low, false)?;
 
-        self.result_norm(layer, 1)?;
-        let low = self.linear(layer, (index, 1), own.mixed_rows, half)?;
+        self.result_norm(layer, OUT)?;
+        let low = self.linear(layer, OUT, own.mixed_rows, half)?;
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, own, low)?,
             CudaMixer::Recurrent(recurrent) => {
@@ -108,9 +103,9 @@ impl Backward<'_, '_> {
             }
         }
 
-        let out = self.pass.rows_for(layer, index, 0);
+        let out = self.pass.rows_for(layer, QKV);
         self.pass.norm((at.h, 0), &layer.input_norm, out)?;
-        let low = self.linear(layer, (index, 0), at.x, qkv)?;
+        let low = self.linear(layer, QKV, at.x, qkv)?;
         self.norm(at.h, &layer.input_norm, low, false)
     }
 
@@ -123,7 +118,7 @@ impl Backward<'_, '_> {
         let arguments: [&dyn Argument; 7] = [
             &result,
             &norm.at(0),
-            &self.pass.eps[1],
+            &self.pass.config.rms_eps,
             &self.at.d,
             &self.at.half,
             &(rows as i32),
@@ -142,7 +137,7 @@ impl Backward<'_, '_> {
         let arguments: [&dyn Argument; 10] = [
             &h,
             &weight.at(0),
-            &self.pass.eps[0],
+            &self.pass.config.stream_eps(),
             &dx,
             &(low as i32),
             &d,
@@ -157,23 +152,17 @@ impl Backward<'_, '_> {
 
     /// Computes the gradient of a product's input x in `dx` from `d`, that of its result, and the gradients of its
     /// pairs. Returns the number of columns after those of x.
-    fn linear(
-        &mut self,
-        layer: &CudaLayer,
-        (index, which): (usize, usize),
-        x: u64,
-        d: u64,
-    ) -> Result<usize> {
+    fn linear(&mut self, layer: &CudaLayer, which: usize, x: u64, d: u64) -> Result<usize> {
         let linear = &layer.products[which];
         let (inner, outer, dx) = (linear.inner, linear.outer, self.at.dx);
-        let (a, low) = self.pass.adapter.map_or((0, 0), |a| a.low(index, which));
+        let (a, low) = self.pass.low(layer, which);
         let both = inner + low;
         let (w, pitch) = (self.pass.products).rows_of(self.pass.gpu, linear, (0, outer), low)?;
         let sizes = [self.pass.step.rows, outer, both];
         self.multiply(sizes, [pitch, outer, both], [w, d, dx], Out::Bf16)?;
-        let pairs = self.pass.adapter.map_or(&[][..], |a| a.pairs(index, which));
-        for pair in pairs {
-            self.pair(layer, (index, which), pair, [x, d, a])?;
+        let adapter = self.pass.adapter;
+        for pair in adapter.map_or(&[][..], |a| a.pairs(layer.index, which)) {
+            self.pair(layer, which, pair, [x, d, a])?;
         }
         if low > 0 && self.pass.dropout.is_none() {
             let sizes = [self.pass.step.rows, low, inner];
@@ -188,22 +177,18 @@ impl Backward<'_, '_> {
     fn pair(
         &mut self,
         layer: &CudaLayer,
-        (index, which): (usize, usize),
+        which: usize,
         pair: &PairPlace,
         [x, d, a]: [u64; 3],
     ) -> Result<()> {
         let (linear, rows) = (&layer.products[which], self.pass.step.rows);
         let (inner, rank, dx) = (linear.inner, pair.rank, self.at.dx);
-        let both = inner + self.pass.adapter.map_or(0, |a| a.low(index, which).1);
-        let (t, u) = (
-            bf16_at(x, inner + pair.column),
-            bf16_at(dx, inner + pair.column),
-        );
+        let both = inner + self.pass.low(layer, which).1;
+        let [t, u] = [x, dx].map(|rows| bf16_at(rows, inner + pair.column));
         let dropout = self.pass.dropout;
         let (mut from, mut pitch) = (x, both);
         if let Some(drops) = dropout {
-            self.pass
-                .drop_low_of(drops, layer, (index, which), pair, x)?;
+            self.pass.drop_low_of(drops, layer, which, pair, x)?;
             (from, pitch) = (drops.rows, inner);
         }
         let of_a = self.gradients.at(pair.parameter);
@@ -216,9 +201,8 @@ impl Backward<'_, '_> {
             let a = bf16_at(a, pair.column * inner);
             let sizes = [rows, rank, inner];
             self.multiply(sizes, [inner, both, inner], [a, u, drops.rows], Out::Bf16)?;
-            let [from, to] =
-                [(drops.rows, inner), (dx, both)].map(|(at, pitch)| Rows { at, pitch });
-            drops.run(self.pass.gpu, (index, pair), [from, to], inner, true)?;
+            let rows = [Rows::new(drops.rows, inner), Rows::new(dx, both)];
+            drops.run(self.pass.gpu, layer.index, pair, rows, inner, true)?;
         }
         Ok(())
     }
@@ -239,13 +223,7 @@ impl Backward<'_, '_> {
             turned: [true, false],
             out,
         };
-        let factors = Factors {
-            w,
-            x,
-            scale: 1.0,
-            before: y,
-            y,
-        };
+        let factors = Factors::new(w, x, y);
         self.pass.products.run(self.pass.gpu, shape, factors)
     }
 
@@ -266,11 +244,8 @@ impl Backward<'_, '_> {
             out: Out::F32,
         };
         let factors = Factors {
-            w,
-            x: t,
             scale,
-            before: 0,
-            y,
+            ..Factors::new(w, t, y)
         };
         self.pass.products.run(self.pass.gpu, shape, factors)
     }

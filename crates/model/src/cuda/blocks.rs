@@ -7,7 +7,7 @@ use half::{bf16, f16};
 
 use super::{
     CudaLayer, CudaLinear,
-    gpu::{Argument, Buffer, Gpu, sized},
+    gpu::{Argument, Buffer, Gpu, address, sized},
     products::{Out, Products},
     weights::CudaWeights,
 };
@@ -211,7 +211,7 @@ impl Products {
                 Ok((values.at(first * pitch), pitch))
             }
             CudaWeights::Blocks(blocks) => {
-                let at = self.widened.as_ref().map_or(0, |buffer| buffer.at(0));
+                let at = address(&self.widened);
                 blocks.widen(gpu, (first, count), low, at)?;
                 Ok((at, linear.inner + low))
             }

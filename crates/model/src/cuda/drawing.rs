@@ -5,10 +5,9 @@ use super::{
     gpu::{Buffer, Gpu},
 };
 use crate::{
-    cpu::Turns,
     decoder::{Pass, Passed},
     kernels::distribution::{AllowedTokens, Distribution, Draw, Sampled},
-    kv::{KvCache, PassStates, Row},
+    kv::{Floats, KvCache, PassStates},
 };
 use tina_model_files::Result;
 
@@ -25,6 +24,13 @@ pub(crate) enum Ask {
 }
 
 impl Ask {
+    fn allowed(&self) -> &AllowedTokens {
+        match self {
+            Self::Draw(draw) => &draw.allowed,
+            Self::Score(..) => &AllowedTokens::ALL,
+        }
+    }
+
     /// The `Distribution` of `draw.cu` for logits at this address.
     fn words(&self, logits: u64) -> [i32; WORDS] {
         let (distribution, uniform, token) = match self {
@@ -92,28 +98,22 @@ impl CudaModel {
         cache: &KvCache,
         pass: &Pass<'_>,
         states: &PassStates,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
         logits: &mut Vec<f32>,
     ) -> Result<Passed> {
         let (pages, spans) = cache.gpu_pages(pass.prompts, pass.slots)?;
-        let asked: Vec<Ask> = pass
-            .draws
-            .into_iter()
-            .flatten()
-            .cloned()
-            .map(Ask::Draw)
-            .collect();
+        let draws = pass.draws.unwrap_or_default();
+        let asked: Vec<Ask> = draws.iter().cloned().map(Ask::Draw).collect();
         let rows = PassRows {
             tokens: &pass.tokens,
             wanted: &pass.ends,
             asked: &asked,
             states: &states.addresses(),
         };
-        self.run(pages, &spans, &rows, turns, pass.adapter, |found| {
+        self.run(pages, &spans, &rows, pass.adapter, |found| {
             if pass.draws.is_none() {
                 found.logits(pass.ends.len(), logits)?;
             }
-            let prompts = pass.ended().map(|which| found.row(which).map(Row::Gpu));
+            let prompts = pass.ended().map(|which| found.row(which).map(Floats::Gpu));
             Ok(Passed {
                 prompts: prompts.collect::<Result<_>>()?,
                 slots: found.drawn(pass.prompts.len(), asked.len())?,
@@ -142,15 +142,6 @@ impl CudaModel {
     }
 }
 
-impl Ask {
-    fn allowed(&self) -> &AllowedTokens {
-        match self {
-            Self::Draw(draw) => &draw.allowed,
-            Self::Score(..) => &AllowedTokens::ALL,
-        }
-    }
-}
-
 /// Draws the tokens of a pass again if some of them are chosen among a few. The launches of a pass are always the same, so
 /// they don't know of that. `asked` and `logits` are the addresses of the pass.
 pub(super) fn draw_among(
@@ -160,19 +151,12 @@ pub(super) fn draw_among(
     vocab: usize,
 ) -> Result<()> {
     let allowed: Vec<&AllowedTokens> = rows.asked.iter().map(Ask::allowed).collect();
-    if allowed
-        .iter()
-        .all(|allowed| **allowed == AllowedTokens::ALL)
-    {
+    if allowed.iter().all(|one| **one == AllowedTokens::ALL) {
         return Ok(());
     }
     let silent = rows.wanted.len() - rows.asked.len();
-    forbid(
-        gpu,
-        logits + (silent * vocab * size_of::<f32>()) as u64,
-        &allowed,
-        vocab,
-    )?;
+    let first = logits + (silent * vocab * size_of::<f32>()) as u64;
+    forbid(gpu, first, &allowed, vocab)?;
     launch(gpu, rows.wanted.len(), [asked, drawn], vocab)
 }
 
@@ -196,12 +180,8 @@ pub(super) fn forbid(
 
 /// Launches `draw`. `asked` `[rows, 8]` and `drawn` `[rows, 2]` are addresses.
 pub(super) fn launch(gpu: &Gpu, rows: usize, [asked, drawn]: [u64; 2], vocab: usize) -> Result<()> {
-    gpu.launch(
-        "draw",
-        [rows, 1, 1],
-        1024,
-        &[&asked, &drawn, &(vocab as i32)],
-    )
+    let vocab = vocab as i32;
+    gpu.launch("draw", [rows, 1, 1], 1024, &[&asked, &drawn, &vocab])
 }
 
 fn read(drawn: &Buffer<i32>, first: usize, rows: usize) -> Result<Vec<Sampled>> {

@@ -1,13 +1,11 @@
 //! LoRA's dropout on a GPU. Each module drops its own values, so x Aᵀ needs a product for each module.
 
-use std::sync::Arc;
-
 use super::{
     CudaLayer,
     backward::bf16_at,
     gpu::{Argument, Buffer, Gpu},
     products::{Factors, Out, Shape},
-    sampling::Pass,
+    sampling::CudaPass,
     weights::PairPlace,
 };
 use crate::dropout::{DropMask, Dropout};
@@ -39,8 +37,14 @@ unsafe impl Argument for Mask {}
 /// The address of some rows, and the distance from one to the next.
 #[derive(Clone, Copy)]
 pub(super) struct Rows {
-    pub(super) at: u64,
-    pub(super) pitch: usize,
+    at: u64,
+    pitch: usize,
+}
+
+impl Rows {
+    pub(super) fn new(at: u64, pitch: usize) -> Self {
+        Self { at, pitch }
+    }
 }
 
 impl Drops {
@@ -58,12 +62,13 @@ impl Drops {
     pub(super) fn run(
         &self,
         gpu: &Gpu,
-        (layer, pair): (usize, &PairPlace),
+        layer: usize,
+        pair: &PairPlace,
         [from, to]: [Rows; 2],
         inner: usize,
         adds: bool,
     ) -> Result<()> {
-        let drops = DropMask::new(self.dropout, &Arc::default(), layer, pair.module as usize);
+        let drops = DropMask::new(self.dropout, &[], layer, pair.module as usize);
         let mask = Mask {
             keys: self.keys.at(0),
             seed: drops.seed,
@@ -85,19 +90,14 @@ impl Drops {
     }
 }
 
-impl Pass<'_> {
+impl CudaPass<'_> {
     /// If the pass has dropout, replaces the `x Aᵀ` after x by that of the dropped rows.
-    pub(super) fn drop_low(
-        &mut self,
-        layer: &CudaLayer,
-        (index, which): (usize, usize),
-        x: u64,
-    ) -> Result<()> {
+    pub(super) fn drop_low(&mut self, layer: &CudaLayer, which: usize, x: u64) -> Result<()> {
         let Some((drops, adapter)) = self.dropout.zip(self.adapter) else {
             return Ok(());
         };
-        for pair in adapter.pairs(index, which) {
-            self.drop_low_of(drops, layer, (index, which), pair, x)?;
+        for pair in adapter.pairs(layer.index, which) {
+            self.drop_low_of(drops, layer, which, pair, x)?;
         }
         Ok(())
     }
@@ -107,23 +107,14 @@ impl Pass<'_> {
         &mut self,
         drops: &Drops,
         layer: &CudaLayer,
-        (index, which): (usize, usize),
+        which: usize,
         pair: &PairPlace,
         x: u64,
     ) -> Result<()> {
         let inner = layer.products[which].inner;
-        let (a, low) = self.adapter.map_or((0, 0), |a| a.low(index, which));
-        let (from, to) = (
-            Rows {
-                at: x,
-                pitch: inner + low,
-            },
-            Rows {
-                at: drops.rows,
-                pitch: inner,
-            },
-        );
-        drops.run(self.gpu, (index, pair), [from, to], inner, false)?;
+        let (a, low) = self.low(layer, which);
+        let rows = [Rows::new(x, inner + low), Rows::new(drops.rows, inner)];
+        drops.run(self.gpu, layer.index, pair, rows, inner, false)?;
         let shape = Shape {
             rows: self.step.rows,
             inner,
@@ -132,13 +123,8 @@ impl Pass<'_> {
             turned: [false; 2],
             out: Out::Bf16,
         };
-        let factors = Factors {
-            w: bf16_at(a, pair.column * inner),
-            x: drops.rows,
-            scale: 1.0,
-            before: 0,
-            y: bf16_at(x, inner + pair.column),
-        };
+        let a = bf16_at(a, pair.column * inner);
+        let factors = Factors::new(a, drops.rows, bf16_at(x, inner + pair.column));
         self.products.run(self.gpu, shape, factors)
     }
 }

@@ -28,7 +28,6 @@ const FOR_WINDOWS: usize = 2 << 30;
 /// The memory of a GPU, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuMemory {
-    /// The size of all of it.
     pub total: usize,
     /// What is left beside other programs and the driver's part for one more process.
     pub free: usize,
@@ -125,10 +124,6 @@ impl Gpu {
         ))
     }
 
-    /// The size of its memory.
-    ///
-    /// # Errors
-    /// When the driver doesn't answer.
     pub fn total_bytes(&self) -> Result<usize> {
         Ok(self.stream.context().total_mem()?)
     }
@@ -308,7 +303,6 @@ impl<T: DeviceRepr> Buffer<T> {
         Ok(Self(gpu.stream.alloc_zeros(len.max(1))?))
     }
 
-    /// Creates a buffer with these values.
     pub(crate) fn of(gpu: &Gpu, values: &[T]) -> Result<Self> {
         let mut buffer = Self::new(gpu, values.len())?;
         buffer.write(values)?;
@@ -367,5 +361,10 @@ pub(super) fn sized<T: DeviceRepr>(
         *buffer = None;
         *buffer = Some(Buffer::new(gpu, n)?);
     }
-    Ok(buffer.as_ref().map_or(0, |held| held.at(0)))
+    Ok(address(buffer))
+}
+
+/// The address of a buffer, or 0 if there is none. Kernels take that for a null pointer.
+pub(crate) fn address<T: DeviceRepr>(buffer: &Option<Buffer<T>>) -> u64 {
+    buffer.as_ref().map_or(0, |held| held.at(0))
 }

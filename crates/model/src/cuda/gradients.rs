@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::gpu::{Argument, Buffer, Gpu};
-use tina_model_files::{ModelError, Result};
+use crate::tape::another_adapter;
+use tina_model_files::Result;
 
 /// The number of values in a block of the kernel `add`.
 const BLOCK: usize = 1024;
@@ -35,7 +36,7 @@ impl CudaGradients {
     pub(crate) fn add(&mut self, other: &Self) -> Result<()> {
         let count = self.values.len();
         if count != other.values.len() {
-            return Err(ModelError::Adapter("gradients of another adapter".into()));
+            return Err(another_adapter());
         }
         // The widths of matrices are multiples of 64, so all blocks are full.
         let arguments: [&dyn Argument; 3] =

@@ -16,9 +16,8 @@
 //! `crate::mixers` has attention and recurrent layers. `half` rows are bf16, `low` columns are x Aᵀ of a LoRA pair, and `turns`
 //! are the angles of the rotary embedding.
 
-#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 pub(crate) mod backward;
-#[allow(unsafe_code, reason = "as above")]
+#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod blocks;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
@@ -57,13 +56,14 @@ use graphs::Graphs;
 pub(crate) use pages::CudaPages;
 use products::Products;
 pub(crate) use sampling::PassRows;
+pub use sampling_memory::gpu_sampling_bytes;
 pub use speed::GpuSpeed;
 pub(crate) use tape::CudaTape;
 use tape::Spare;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 use workspace::Workspace;
 
-use crate::mixers::recurrent::gpu::CudaRecurrent;
+use crate::{mixers::recurrent::gpu::CudaRecurrent, rotary::Rotary};
 use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 
 /// A model's frozen weights on a GPU.
@@ -71,6 +71,7 @@ use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 pub(crate) struct CudaModel {
     pub(crate) gpu: Arc<Gpu>,
     config: ModelConfig,
+    rotary: Rotary,
     /// The type in which the weights are stored.
     pub(crate) dtype: Dtype,
     /// Only one pass runs at a time.
@@ -84,6 +85,13 @@ struct Weights {
     head: Option<CudaLinear>,
     layers: Vec<CudaLayer>,
     norm: Buffer<f32>,
+}
+
+impl Weights {
+    /// The output projection, `[vocab, hidden]`.
+    fn output(&self) -> &CudaLinear {
+        self.head.as_ref().unwrap_or(&self.embedding)
+    }
 }
 
 #[derive(Debug)]
@@ -105,7 +113,8 @@ struct State {
 impl CudaModel {
     pub(crate) fn new(
         gpu: &Arc<Gpu>,
-        (config, dtype): (&ModelConfig, Dtype),
+        config: &ModelConfig,
+        dtype: Dtype,
         embedding: &HostLinear,
         head: Option<&HostLinear>,
         layers: Vec<CudaLayer>,
@@ -116,6 +125,7 @@ impl CudaModel {
         Ok(Self {
             gpu: Arc::clone(gpu),
             config: config.clone(),
+            rotary: Rotary::new(config),
             dtype,
             state: Mutex::new(State {
                 weights: Weights {

@@ -43,10 +43,8 @@ impl PromptStates {
             return Ok(Self::default());
         };
         let own = |segment: &&Segment| segment.prefix.is_empty();
-        let (prompts, state) = (
-            segments.iter().filter(own).count(),
-            net.state_floats(config.hidden_size),
-        );
+        let prompts = segments.iter().filter(own).count();
+        let state = net.state_floats(config.hidden_size);
         let memory = Buffer::new(gpu, prompts * state)?;
         Ok(Self {
             runs: runs(segments, |prompt| memory.at(prompt * state)),
@@ -140,10 +138,7 @@ impl Layout {
 
 /// The tiles of attention's forward computation.
 fn tiles(segments: &[Segment], heads: Heads) -> Vec<i32> {
-    let runs = segments.iter().map(|segment| {
-        let before = segment.first();
-        [segment.start, segment.len, before]
-    });
+    let runs = segments.iter().map(|s| [s.start, s.len, s.first()]);
     prefill_tiles(runs, heads)
 }
 
@@ -210,17 +205,10 @@ impl Plan {
         Ok(Self {
             step: Step {
                 rows: rows.len(),
-                decoding: 0,
                 tiles: tile_count,
-                splits: 0,
                 table,
-                wanted: 0,
                 forks,
-                runs: if config.recurrent.is_some() {
-                    segments.len()
-                } else {
-                    0
-                },
+                runs: config.recurrent.as_ref().map_or(0, |_| segments.len()),
                 prompt_states: states.place(),
                 at: Addresses {
                     runs,
@@ -231,6 +219,7 @@ impl Plan {
                     forks: fork_list,
                     ..Addresses::default()
                 },
+                ..Step::default()
             },
             pages: layout.pages,
             longest,

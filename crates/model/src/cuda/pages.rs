@@ -40,19 +40,18 @@ impl CudaPages {
         }
     }
 
-    /// The size in bytes of a page in one layer, and in all layers.
-    fn sizes(&self) -> (usize, usize) {
-        let layer = 2 * PAGE * self.heads.key_row() * size_of::<bf16>();
-        (layer, self.layers * layer)
+    /// The size in bytes of a page in one layer.
+    fn layer_bytes(&self) -> usize {
+        2 * PAGE * self.heads.key_row() * size_of::<bf16>()
     }
 
     pub(crate) fn page_bytes(&self) -> usize {
-        self.sizes().1
+        self.layers * self.layer_bytes()
     }
 
     /// Allocates more pages, and returns their ids.
     pub(crate) fn grow(&mut self) -> Result<Range<u32>> {
-        let (size, total) = (self.sizes().1, self.gpu.total_bytes()?);
+        let (size, total) = (self.page_bytes(), self.gpu.total_bytes()?);
         let most = self.most.saturating_mul(size);
         let bytes = (total / GROWTH).min(most).max(size);
         let left_free = if most > total / GROWTH {
@@ -92,7 +91,7 @@ impl CudaPages {
 
     /// Copies a page in all layers. If the GPU refuses, the next pass reports it.
     pub(crate) fn copy(&self, from: u32, to: u32) {
-        let size = self.sizes().1;
+        let size = self.page_bytes();
         if let Some(memory) = &self.memory {
             let [from, to] = [from, to].map(|page| page as usize * size);
             self.gpu.keep_error(memory.copy(from, to, size));
@@ -101,7 +100,7 @@ impl CudaPages {
 
     /// Gives memory behind the first `used` pages back to the GPU. If the GPU refuses, the next pass reports it.
     pub(crate) fn shrink(&mut self, used: usize) {
-        let size = self.sizes().1;
+        let size = self.page_bytes();
         if let Some(memory) = &mut self.memory {
             self.gpu.keep_error(memory.shrink(used * size));
             self.count = memory.bytes() / size;
@@ -113,12 +112,12 @@ impl CudaPages {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.count * self.sizes().1
+        self.count * self.page_bytes()
     }
 
     /// The address of a layer's first page.
     pub(super) fn layer(&self, layer: usize) -> u64 {
         let memory = self.memory.as_ref();
-        memory.map_or(0, |memory| memory.start() + (layer * self.sizes().0) as u64)
+        memory.map_or(0, |all| all.start() + (layer * self.layer_bytes()) as u64)
     }
 }

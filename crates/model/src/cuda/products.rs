@@ -65,6 +65,19 @@ pub(super) struct Factors {
     pub(super) y: u64,
 }
 
+impl Factors {
+    /// The matrices of a product without a factor. A sum is added to y itself.
+    pub(super) fn new(w: u64, x: u64, y: u64) -> Self {
+        Self {
+            w,
+            x,
+            scale: 1.0,
+            before: y,
+            y,
+        }
+    }
+}
+
 /// The most plans that are stored. Learning passes may have any number of rows.
 const PLANS: usize = 4096;
 
@@ -172,9 +185,7 @@ impl Products {
         }?;
         Ok(())
     }
-}
 
-impl Products {
     /// Makes a plan for a shape. The bits of a row must not depend on the number of rows. So all products with a weight
     /// matrix use the same algorithm, if algorithms may differ in the order of sums. Other products share it with those
     /// of almost as many rows, also where the rows are what is summed.
@@ -219,17 +230,13 @@ impl Plan {
             cudaDataType_t::{CUDA_R_16BF, CUDA_R_32F},
         };
         let Shape {
-            rows,
-            inner,
-            outer,
-            pitches,
-            turned,
-            out,
+            rows, inner, outer, ..
         } = shape;
+        let (pitches, turned) = (shape.pitches, shape.turned);
         let layout = |kind, rows: usize, columns: usize, pitch: usize| {
             result::create_matrix_layout(kind, rows as u64, columns as u64, pitch as i64)
         };
-        let of_y = match out {
+        let of_y = match shape.out {
             Out::Bf16 | Out::HalfSum => CUDA_R_16BF,
             Out::F32 | Out::Sum => CUDA_R_32F,
         };
@@ -248,11 +255,10 @@ impl Plan {
             ],
             algorithm: Algorithm::from(&no_answer()),
         };
-        let transposed = [u32::from(!turned[0]), u32::from(turned[1])];
-        for (attribute, value) in [CUBLASLT_MATMUL_DESC_TRANSA, CUBLASLT_MATMUL_DESC_TRANSB]
-            .into_iter()
-            .zip(&transposed)
-        {
+        for (attribute, value) in [
+            (CUBLASLT_MATMUL_DESC_TRANSA, &u32::from(!turned[0])),
+            (CUBLASLT_MATMUL_DESC_TRANSB, &u32::from(turned[1])),
+        ] {
             let value = std::ptr::from_ref(value).cast::<c_void>();
             // SAFETY: both attributes are numbers of four bytes.
             unsafe { result::set_matmul_desc_attribute(product, attribute, value, 4) }?;
@@ -297,13 +303,10 @@ impl Plan {
             CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_B_BYTES, CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_C_BYTES,
             CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES, CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK,
         };
+        let workspace = workspace as u64;
         // Parts of a matrix begin at columns that are multiples of 8.
         let wishes = [
-            (
-                CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES,
-                workspace as u64,
-                8,
-            ),
+            (CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, workspace, 8),
             (CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, 0, 4),
             (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES, 16, 4),
             (CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_B_BYTES, 16, 4),

@@ -15,16 +15,14 @@ use super::{
     dropout::Drops,
     gpu::{Argument, Buffer, Gpu},
     products::{Factors, Out, Products, Shape},
-    weights::CudaWeights,
+    weights::{CudaWeights, DOWN, GATE_UP, OUT, QKV},
     workspace::Step,
 };
-use crate::{
-    adapter::Adapter,
-    cpu::{Turns, lock},
-    kernels::attention::{Heads, Span},
-    mixers::CudaMixer,
+use crate::{adapter::Adapter, cpu::lock, kernels::attention::Span, mixers::CudaMixer};
+use tina_model_files::{
+    Result,
+    config::{Activation, ModelConfig},
 };
-use tina_model_files::{Result, config::Activation};
 
 /// The number of rows and of columns in a block of a kernel.
 pub(super) const TILE: usize = 16;
@@ -70,14 +68,9 @@ pub(crate) struct PassRows<'a> {
 }
 
 /// The inputs for the launches of a pass.
-pub(crate) struct Pass<'a> {
+pub(crate) struct CudaPass<'a> {
     pub(crate) gpu: &'a Gpu,
-    pub(crate) heads: Heads,
-    /// The numbers that norms add to the mean square: first for the residual stream, then for heads.
-    pub(crate) eps: [f32; 2],
-    /// The factor on the embedding of a token.
-    pub(super) embedding_scale: f32,
-    pub(super) activation: Activation,
+    pub(crate) config: &'a ModelConfig,
     /// The address of the first layer's pages, and the distance to those of the next layer.
     pub(crate) pages: [u64; 2],
     pub(super) adapter: Option<&'a CudaAdapter>,
@@ -95,7 +88,6 @@ impl CudaModel {
         pages: &CudaPages,
         spans: &[Span<'_>],
         rows: &PassRows<'_>,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
         adapter: Option<&Adapter>,
         take: impl FnOnce(&Found<'_>) -> Result<T>,
     ) -> Result<T> {
@@ -109,13 +101,10 @@ impl CudaModel {
         }
         let low = adapter.as_ref().map_or(0, |adapter| adapter.widest());
         state.products.forget_when_full();
-        let step = state.work.step(self, pages, spans, rows, low, turns)?;
-        let mut pass = Pass {
+        let step = state.work.step(self, pages, spans, rows, low)?;
+        let mut pass = CudaPass {
             gpu,
-            heads: self.config.shape_of_heads(),
-            eps: [self.config.stream_eps(), self.config.rms_eps],
-            embedding_scale: self.config.embedding_scale(),
-            activation: self.config.activation,
+            config: &self.config,
             pages: [pages.layer(0), pages.layer(1) - pages.layer(0)],
             adapter: adapter.as_deref(),
             step,
@@ -155,33 +144,23 @@ impl State {
     }
 }
 
-impl Pass<'_> {
+impl CudaPass<'_> {
     /// Computes the whole pass, from tokens to drawn tokens.
     fn run(&mut self, weights: &Weights) -> Result<()> {
-        let Weights {
-            embedding,
-            head,
-            layers,
-            norm,
-        } = weights;
-        let Step { wanted, at, .. } = self.step;
-        self.embed(embedding)?;
-        for (index, layer) in layers.iter().enumerate() {
-            self.layer(index, layer)?;
+        let (Step { wanted, at, .. }, output) = (self.step, weights.output());
+        self.embed(&weights.embedding)?;
+        for layer in &weights.layers {
+            self.layer(layer)?;
         }
-        self.norm(
-            (at.h, at.wanted),
-            norm,
-            self.operand(wanted, embedding.inner, (0, 0)),
-        )?;
-        let output = head.as_ref().unwrap_or(embedding);
+        let rows = self.operand(wanted, weights.embedding.inner, (0, 0));
+        self.norm((at.h, at.wanted), &weights.norm, rows)?;
         self.product(output, wanted, 0, [at.x, 0, at.logits], Out::F32)?;
         drawing::launch(self.gpu, wanted, [at.asked, at.drawn], output.outer)
     }
 
     /// Computes h from the tokens.
     pub(super) fn embed(&self, embedding: &CudaLinear) -> Result<()> {
-        let (at, rows, scale) = (&self.step.at, self.step.rows, self.embedding_scale);
+        let (at, rows, scale) = (&self.step.at, self.step.rows, self.config.embedding_scale());
         let table = match &embedding.weights {
             CudaWeights::Bf16 { values, .. } => values.at(0),
             CudaWeights::Blocks(blocks) => {
@@ -193,38 +172,35 @@ impl Pass<'_> {
         self.gpu.launch("embed", [rows, 1, 1], 128, &arguments)
     }
 
-    /// Computes layer `index` from h to `next`, with `middle` after attention. In sampling all three have the same
+    /// Computes a layer from h to `next`, with `middle` after attention. In sampling all three have the same
     /// address.
-    pub(super) fn layer(&mut self, index: usize, layer: &CudaLayer) -> Result<()> {
+    pub(super) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
-        self.norm((at.h, 0), &layer.input_norm, self.rows_for(layer, index, 0))?;
-        self.linear(layer, (index, 0), [at.x, 0, at.qkv], Out::F32)?;
+        self.norm((at.h, 0), &layer.input_norm, self.rows_for(layer, QKV))?;
+        self.linear(layer, QKV, [at.x, 0, at.qkv], Out::F32)?;
 
         let mixed = Operand {
             x: at.mixed_rows,
-            ..self.rows_for(layer, index, 1)
+            ..self.rows_for(layer, OUT)
         };
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, mixed)?,
             CudaMixer::Recurrent(recurrent) => {
-                self.recurrent(recurrent, layer.products[0].outer, mixed)?;
+                self.recurrent(recurrent, layer.products[QKV].outer, mixed)?;
             }
         }
-        self.add(layer, (index, 1), [at.mixed_rows, at.h, at.middle])?;
+        self.add(layer, OUT, [at.mixed_rows, at.h, at.middle])?;
 
-        self.norm(
-            (at.middle, 0),
-            &layer.post_norm,
-            self.rows_for(layer, index, 2),
-        )?;
-        self.linear(layer, (index, 2), [at.x, 0, at.gate_up], Out::Bf16)?;
-        self.activate(self.rows_for(layer, index, 3), at.gate_up)?;
-        self.add(layer, (index, 3), [at.x, at.middle, at.next])
+        let normed = self.rows_for(layer, GATE_UP);
+        self.norm((at.middle, 0), &layer.post_norm, normed)?;
+        self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], Out::Bf16)?;
+        self.activate(self.rows_for(layer, DOWN), at.gate_up)?;
+        self.add(layer, DOWN, [at.x, at.middle, at.next])
     }
 
     /// Computes the input of the MLP's last product from gate and up.
     pub(super) fn activate(&self, out: Operand, gate_up: u64) -> Result<()> {
-        let kernel = match self.activation {
+        let kernel = match self.config.activation {
             Activation::Silu => "silu",
             Activation::Gelu => "gelu",
         };
@@ -233,21 +209,16 @@ impl Pass<'_> {
 
     /// Adds a product to the residual stream, through a norm if the layer has one. The addresses are those of x, and of
     /// the stream before and after.
-    fn add(
-        &mut self,
-        layer: &CudaLayer,
-        (index, which): (usize, usize),
-        [x, before, next]: [u64; 3],
-    ) -> Result<()> {
+    fn add(&mut self, layer: &CudaLayer, which: usize, [x, before, next]: [u64; 3]) -> Result<()> {
         let Some((norm, result)) = self.result_norm(layer, which) else {
-            return self.linear(layer, (index, which), [x, before, next], Out::Sum);
+            return self.linear(layer, which, [x, before, next], Out::Sum);
         };
-        self.linear(layer, (index, which), [x, 0, result], Out::F32)?;
+        self.linear(layer, which, [x, 0, result], Out::F32)?;
         let (rows, hidden) = (self.step.rows, norm.len());
         let arguments: [&dyn Argument; 7] = [
             &result,
             &norm.at(0),
-            &self.eps[1],
+            &self.config.rms_eps,
             &before,
             &next,
             &(rows as i32),
@@ -268,23 +239,22 @@ impl Pass<'_> {
         Some((norm, self.step.at.results[half]))
     }
 
+    /// The address of the A of a layer's product, and its number of rows. Without an adapter both are 0.
+    pub(super) fn low(&self, layer: &CudaLayer, which: usize) -> (u64, usize) {
+        self.adapter.map_or((0, 0), |a| a.low(layer.index, which))
+    }
+
     /// The place for the rows of a layer's product.
-    pub(super) fn rows_for(&self, layer: &CudaLayer, index: usize, which: usize) -> Operand {
-        let low = self.adapter.map_or((0, 0), |a| a.low(index, which));
+    pub(super) fn rows_for(&self, layer: &CudaLayer, which: usize) -> Operand {
+        let low = self.low(layer, which);
         self.operand(self.step.rows, layer.products[which].inner, low)
     }
 
     /// Computes a product of a layer, whose rows are already written. `at` has the addresses of x, of the values that
     /// are added, and of y.
-    fn linear(
-        &mut self,
-        layer: &CudaLayer,
-        (index, which): (usize, usize),
-        at: [u64; 3],
-        out: Out,
-    ) -> Result<()> {
-        self.drop_low(layer, (index, which), at[0])?;
-        let low = self.adapter.map_or(0, |a| a.low(index, which).1);
+    fn linear(&mut self, layer: &CudaLayer, which: usize, at: [u64; 3], out: Out) -> Result<()> {
+        self.drop_low(layer, which, at[0])?;
+        let low = self.low(layer, which).1;
         self.product(&layer.products[which], self.step.rows, low, at, out)
     }
 
@@ -322,7 +292,8 @@ impl Pass<'_> {
         weight: &Buffer<f32>,
         out: Operand,
     ) -> Result<()> {
-        self.write("rms_norm", out, &[&h, &which, &weight.at(0), &self.eps[0]])
+        let eps = self.config.stream_eps();
+        self.write("rms_norm", out, &[&h, &which, &weight.at(0), &eps])
     }
 
     /// Computes y = x Wᵀ. The addresses are those of x, of the values that are added, and of y.
@@ -354,11 +325,8 @@ impl Pass<'_> {
             };
             let [before, y] = [before, y].map(|start| start + (first * out.size()) as u64);
             let factors = Factors {
-                w,
-                x,
-                scale: 1.0,
                 before,
-                y,
+                ..Factors::new(w, x, y)
             };
             self.products.run(self.gpu, shape, factors)?;
         }

@@ -47,13 +47,7 @@ impl Gpu {
             turned: [false; 2],
             out: Out::Bf16,
         };
-        let factors = Factors {
-            w: memory.at(0),
-            x: memory.at(values),
-            scale: 1.0,
-            before: 0,
-            y: memory.at(2 * values),
-        };
+        let factors = Factors::new(memory.at(0), memory.at(values), memory.at(2 * values));
         let mut products = Products::new(self)?;
         let multiplying = seconds(self, || products.run(self, shape, factors))?;
         Ok(GpuSpeed {

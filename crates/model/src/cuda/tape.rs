@@ -10,17 +10,17 @@ use half::bf16;
 use super::{
     CudaAdapter, CudaModel, State,
     dropout::Drops,
-    gpu::{Buffer, Gpu},
+    gpu::{Buffer, Gpu, address},
     packed::Plan,
     products::Products,
-    sampling::{Pass, SLICE, TILE},
+    sampling::{CudaPass, SLICE, TILE},
     vocabulary::Scored,
-    weights::{PRODUCTS, low_columns, mixer_columns, product_columns},
+    weights::{OUT, PRODUCTS, low_columns, mixer_columns, product_columns},
     workspace::{Addresses, Step},
 };
 use crate::{
     adapter::Adapter,
-    cpu::{Turns, lock},
+    cpu::lock,
     dropout::Dropout,
     kernels::attention::{Heads, PAGE},
     memory::{PassMemory, PassShape, gpu_weight_bytes},
@@ -48,37 +48,34 @@ pub(crate) struct CudaTape {
     _memory: Lease,
 }
 
-/// Divides memory into places, one after the other.
-#[derive(Debug, Default)]
-pub(crate) struct Places(u64);
+/// A bump allocator of GPU addresses. It holds the next free one.
+#[derive(Debug)]
+pub(crate) struct Arena(pub(super) u64);
 
-impl Places {
-    /// Begins at an address.
-    pub(super) fn from(start: u64) -> Self {
-        Self(start)
-    }
-
+impl Arena {
     pub(crate) fn take<T>(&mut self, n: usize) -> u64 {
         let at = self.0;
         self.0 = (at + (n * size_of::<T>()) as u64).next_multiple_of(256);
         at
     }
 
-    /// The size of all places so far, if they began at 0.
-    pub(super) fn bytes(&self) -> usize {
-        self.0 as usize
+    /// The number of bytes that `lay_out` takes.
+    pub(super) fn measure<T>(lay_out: impl FnOnce(&mut Self) -> T) -> usize {
+        let mut places = Self(0);
+        lay_out(&mut places);
+        places.0 as usize
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Widths {
-    hidden: usize,
-    inner: usize,
-    heads: Heads,
+    pub(super) hidden: usize,
+    pub(super) inner: usize,
+    pub(super) heads: Heads,
     /// The width of the product before attention, and of its result.
-    product: usize,
+    pub(super) product: usize,
     mixed: usize,
-    recurrent: RecurrentWidths,
+    pub(super) recurrent: RecurrentWidths,
     /// Whether a backward pass needs that product.
     keeps_product: bool,
     /// Whether attention's result has gates, and a backward pass also needs it without them.
@@ -106,13 +103,13 @@ impl Widths {
     }
 
     /// The largest number of columns of x Aᵀ.
-    fn most_low(&self) -> usize {
+    pub(super) fn most_low(&self) -> usize {
         self.low.into_iter().max().unwrap_or(0)
     }
 
-    /// The width of the widest rows that a product reads.
-    fn widest(&self) -> usize {
-        self.hidden.max(self.inner).max(self.mixed) + self.most_low()
+    /// The width of the widest rows that a product reads, without the columns of x Aᵀ.
+    pub(super) fn widest(&self) -> usize {
+        self.hidden.max(self.inner).max(self.mixed)
     }
 }
 
@@ -136,10 +133,10 @@ pub(crate) struct Activations {
 
 impl Activations {
     /// All layers have places of the same size, so that one can be computed again in the memory of another.
-    fn new(places: &mut Places, widths: &Widths, rows: usize) -> Self {
+    fn new(places: &mut Arena, widths: &Widths, rows: usize) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
-        let mixed = rows * (widths.mixed + widths.low[1]);
+        let mixed = rows * (widths.mixed + widths.low[OUT]);
         let mixed_rows = places.take::<bf16>(mixed);
         Self {
             middle: places.take::<f32>(rows * widths.hidden),
@@ -196,18 +193,13 @@ pub(crate) struct Back {
 
 impl Work {
     /// Lays out the buffers for `rows` rows in `runs` sequences with `pages` pages.
-    fn new(places: &mut Places, widths: &Widths, [rows, runs, pages]: [usize; 3]) -> Self {
+    fn new(places: &mut Arena, widths: &Widths, [rows, runs, pages]: [usize; 3]) -> Self {
         let Heads { queries, .. } = widths.heads;
-        let (q, k, widest) = (
-            widths.heads.query_row(),
-            widths.heads.key_row(),
-            widths.widest(),
-        );
+        let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
+        let widest = widths.widest() + widths.most_low();
         let start = places.0;
-        let (pages, arrived) = (
-            places.take::<bf16>(pages * 2 * PAGE * k),
-            places.take::<u32>(rows.div_ceil(TILE)),
-        );
+        let pages = places.take::<bf16>(pages * 2 * PAGE * k);
+        let arrived = places.take::<u32>(rows.div_ceil(TILE));
         Self {
             zeroed: (start, (places.0 - start) as usize),
             pages,
@@ -275,22 +267,13 @@ impl CudaModel {
     ) -> PassMemory {
         let rows = shape.rows;
         let widths = Widths::new(config, lora);
-        let bytes = |take: &dyn Fn(&mut Places)| {
-            let mut places = Places::default();
-            take(&mut places);
-            places.bytes()
-        };
-        let input = bytes(&|places| {
-            places.take::<f32>(rows * widths.hidden);
-        });
-        let layer = bytes(&|places| {
-            Activations::new(places, &widths, rows);
-        });
+        let input = Arena::measure(|places| places.take::<f32>(rows * widths.hidden));
+        let layer = Arena::measure(|places| Activations::new(places, &widths, rows));
         // Each completion has up to one additional page, and most have 16 tokens or more.
         let (pages, runs) = (rows / 8 + 1, rows / 16 + 1);
         let state = config.recurrent.as_ref();
         let state = state.map_or(0, |net| net.state_floats(config.hidden_size));
-        let working = bytes(&|places| {
+        let working = Arena::measure(|places| {
             Work::new(places, &widths, [rows, runs, pages]);
             // This assumes that each prompt has eight completions.
             places.take::<f32>(runs.div_ceil(8) * state);
@@ -323,7 +306,6 @@ impl CudaModel {
     pub(crate) fn forward(
         &self,
         rows: &PackedRows,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
         adapter: Option<&Adapter>,
         dropout: Option<Dropout>,
         keep: Option<KeptLast>,
@@ -341,13 +323,13 @@ impl CudaModel {
         if let Some(adapter) = &on_gpu {
             state.enter(gpu, adapter)?;
         }
-        tape.plan.step.at.turns = state.work.turns(gpu, tape.plan.longest, turns)?;
+        tape.plan.step.at.turns = state.work.turns(self, tape.plan.longest)?;
         let weights = &state.weights;
         let mut pass = self.pass(&tape, on_gpu.as_deref(), &mut state.products);
         pass.embed(&weights.embedding)?;
         for (index, layer) in weights.layers.iter().enumerate() {
             pass.step = tape.step(index);
-            pass.layer(index, layer)?;
+            pass.layer(layer)?;
         }
         Ok(tape)
     }
@@ -358,14 +340,11 @@ impl CudaModel {
         tape: &'a CudaTape,
         adapter: Option<&'a CudaAdapter>,
         products: &'a mut Products,
-    ) -> Pass<'a> {
+    ) -> CudaPass<'a> {
         products.forget_when_full();
-        Pass {
+        CudaPass {
             gpu: &self.gpu,
-            heads: self.config.shape_of_heads(),
-            eps: [self.config.stream_eps(), self.config.rms_eps],
-            embedding_scale: self.config.embedding_scale(),
-            activation: self.config.activation,
+            config: &self.config,
             pages: [tape.work.pages, 0],
             adapter,
             step: tape.step(0),
@@ -386,7 +365,7 @@ impl CudaModel {
         let (widths, layers) = (Widths::new(&self.config, lora), self.config.layers);
         let rows = plan.step.rows;
         let whole_from = layers - keep.map_or(0, |keep| keep.layers.min(layers));
-        let lay_out = |places: &mut Places| {
+        let lay_out = |places: &mut Arena| {
             let work = Work::new(places, &widths, [rows, plan.step.runs, plan.pages]);
             let mut stream = |_| places.take::<f32>(rows * widths.hidden);
             let stream: Vec<u64> = if keep.is_some() {
@@ -402,11 +381,9 @@ impl CudaModel {
             }
             (work, stream, all)
         };
-        let mut measured = Places::default();
-        lay_out(&mut measured);
-        let memory = Lease::new(&self.gpu, &state.spare, measured.bytes())?;
-        let start = memory.memory.as_ref().map_or(0, |memory| memory.at(0));
-        let (work, stream, all) = lay_out(&mut Places::from(start));
+        let memory = Lease::new(&self.gpu, &state.spare, Arena::measure(lay_out))?;
+        let start = address(&memory.memory);
+        let (work, stream, all) = lay_out(&mut Arena(start));
         self.gpu.zero(work.zeroed.0, work.zeroed.1)?;
         Ok(CudaTape {
             kept: keep.is_some(),

@@ -12,8 +12,8 @@ use super::{
     drawing::forbid,
     gpu::{Argument, Buffer, sized},
     products::{Factors, Out, Shape},
-    sampling::Pass,
-    tape::{CudaTape, Places},
+    sampling::CudaPass,
+    tape::{Arena, CudaTape},
 };
 use crate::{
     cpu::lock,
@@ -46,7 +46,7 @@ struct Slices {
 }
 
 impl Slices {
-    fn new(places: &mut Places, targets: usize, hidden: usize, vocab: usize) -> Self {
+    fn new(places: &mut Arena, targets: usize, hidden: usize, vocab: usize) -> Self {
         let n = targets.min(SLICE);
         Self {
             x: places.take::<bf16>(n * hidden),
@@ -78,9 +78,9 @@ fn in_order(found: &Buffer<f32>, order: &[usize]) -> Result<Vec<TokenLogProb>> {
 impl CudaModel {
     /// The memory for log-probs in bytes.
     pub(super) fn vocabulary_bytes(config: &ModelConfig, targets: usize) -> usize {
-        let (hidden, mut places) = (config.hidden_size, Places::default());
-        Slices::new(&mut places, targets, hidden, config.vocab_size);
-        places.bytes() + targets * hidden * size_of::<f32>()
+        let (hidden, vocab) = (config.hidden_size, config.vocab_size);
+        let slices = Arena::measure(|places| Slices::new(places, targets, hidden, vocab));
+        slices + targets * hidden * size_of::<f32>()
     }
 
     /// Computes the log-prob of each target and the entropy at its row. The tape stores the inputs of the backward
@@ -103,12 +103,11 @@ impl CudaModel {
         let directions = Buffer::<f32>::new(gpu, directions)?;
 
         let state = &mut *lock(&self.state);
-        let mut measured = Places::default();
-        Slices::new(&mut measured, all, hidden, vocab);
-        let start = sized(gpu, &mut state.vocabulary, measured.bytes())?;
-        let at = Slices::new(&mut Places::from(start), all, hidden, vocab);
+        let bytes = Arena::measure(|places| Slices::new(places, all, hidden, vocab));
+        let start = sized(gpu, &mut state.vocabulary, bytes)?;
+        let at = Slices::new(&mut Arena(start), all, hidden, vocab);
         let weights = &state.weights;
-        let output = weights.head.as_ref().unwrap_or(&weights.embedding);
+        let output = weights.output();
         let mut pass = self.pass(tape, None, &mut state.products);
         pass.step.at.x = at.x;
         for first in (0..all).step_by(SLICE) {
@@ -188,7 +187,7 @@ impl CudaModel {
 
 /// Multiplies the gradients of logits by the output projection, which gives those of hidden rows.
 fn multiply_gradients(
-    pass: &mut Pass<'_>,
+    pass: &mut CudaPass<'_>,
     output: &CudaLinear,
     rows: usize,
     gradients: u64,
@@ -207,13 +206,7 @@ fn multiply_gradients(
             turned: [true, false],
             out: if first == 0 { Out::F32 } else { Out::Sum },
         };
-        let factors = Factors {
-            w,
-            x: bf16_at(gradients, first),
-            scale: 1.0,
-            before: directions,
-            y: directions,
-        };
+        let factors = Factors::new(w, bf16_at(gradients, first), directions);
         pass.products.run(pass.gpu, shape, factors)?;
     }
     Ok(())

@@ -12,12 +12,13 @@ use super::{
 };
 use crate::{
     adapter::{Adapter, LayerPairs},
+    cpu::{CpuNorm, LayerNorms},
     kernels::{
         bf16::{round, to_bf16},
         blocks::Blocks,
     },
     mixers::recurrent::gpu::{CudaRecurrent, HostRecurrent},
-    mixers::{CudaMixer, attention::CudaAttention},
+    mixers::{CudaMixer, attention::Attention},
 };
 use tina_model_files::{
     Result,
@@ -29,8 +30,12 @@ use tina_model_files::{
     tensors::with_slices,
 };
 
-/// The products of a layer, each with the modules that it computes.
+/// The products of a layer, each with the modules that it computes. The four constants below are their indices.
 pub(super) const PRODUCTS: [&[LoraModule]; 4] = [&[Q, K, V], &[O], &[Gate, Up], &[Down]];
+pub(crate) const QKV: usize = 0;
+pub(super) const OUT: usize = 1;
+pub(super) const GATE_UP: usize = 2;
+pub(super) const DOWN: usize = 3;
 /// The number of columns in `x Aᵀ` is a multiple of this, which is a whole sector of memory.
 const LOW: usize = 16;
 /// The first column of each module is a multiple of this, which is 16 bytes.
@@ -39,6 +44,7 @@ const PAIR: usize = 8;
 /// The frozen weights of one layer.
 #[derive(Debug)]
 pub(crate) struct CudaLayer {
+    pub(super) index: usize,
     /// The weights of norms are f32. Some families store them minus 1, and the sum would lose half of its digits in
     /// bf16.
     pub(super) input_norm: Buffer<f32>,
@@ -69,14 +75,12 @@ pub(crate) enum HostWeight {
 }
 
 impl CudaLayer {
-    /// Creates layer `index` from its norms, those of its heads and results, its linear layers, and its recurrent part
-    /// if it has one.
+    /// Copies layer `index` to the GPU.
     pub(crate) fn new(
         gpu: &Gpu,
-        (config, index): (&ModelConfig, usize),
-        [input_norm, post_norm]: [Vec<f32>; 2],
-        [q_norm, k_norm]: [Option<Vec<f32>>; 2],
-        result_norms: [Option<Vec<f32>>; 2],
+        config: &ModelConfig,
+        index: usize,
+        norms: &LayerNorms,
         linears: &[HostLinear; 7],
         recurrent: Option<&HostRecurrent>,
     ) -> Result<Self> {
@@ -84,7 +88,8 @@ impl CudaLayer {
             .flat_map(|linear| linear.bias.iter().flatten().copied())
             .collect();
         let has_bias = !bias.is_empty();
-        let norm = |weight: Option<Vec<f32>>| weight.map(|w| Buffer::of(gpu, &w)).transpose();
+        let norm = |norm: &CpuNorm| Buffer::of(gpu, &norm.weight);
+        let optional = |own: &Option<CpuNorm>| own.as_ref().map(norm).transpose();
         let [qkv, o, gate_up, down] = PRODUCTS.map(|modules| {
             let mut parts: Vec<&HostLinear> =
                 modules.iter().map(|m| &linears[*m as usize]).collect();
@@ -94,23 +99,18 @@ impl CudaLayer {
             }
             CudaLinear::new(gpu, &parts)
         });
-        let [of_attention, of_mlp] = result_norms;
         Ok(Self {
-            input_norm: Buffer::of(gpu, &input_norm)?,
-            post_norm: Buffer::of(gpu, &post_norm)?,
-            q_norm: norm(q_norm)?,
-            k_norm: norm(k_norm)?,
+            index,
+            input_norm: norm(&norms.input)?,
+            post_norm: norm(&norms.post)?,
+            q_norm: optional(&norms.q)?,
+            k_norm: optional(&norms.k)?,
             bias: has_bias.then(|| Buffer::of(gpu, &bias)).transpose()?,
             products: [qkv?, o?, gate_up?, down?],
-            result_norms: [norm(of_attention)?, norm(of_mlp)?],
+            result_norms: [optional(&norms.results[0])?, optional(&norms.results[1])?],
             mixer: match recurrent {
                 Some(layer) => CudaMixer::Recurrent(CudaRecurrent::new(gpu, layer)?),
-                None => CudaMixer::Attention(CudaAttention {
-                    index: config.index_in_kind(index),
-                    rotation: config.rotation_of(index),
-                    window: i32::try_from(config.window_of(index)).ok(),
-                    gated: config.attention_gate,
-                }),
+                None => CudaMixer::Attention(Attention::new(config, index)),
             },
         })
     }
@@ -193,13 +193,13 @@ impl CudaLinear {
 pub(crate) struct CudaAdapter {
     weights: Buffer<bf16>,
     /// The places in `weights`, by layer and product.
-    places: Vec<[Place; 4]>,
+    places: Vec<[ProductPlace; 4]>,
 }
 
 /// The places of a product's A `[low, inner]` and s B `[outer, low]`. The A of its modules are one below the other, so
 /// their B are side by side, each in the rows of its module.
 #[derive(Debug, Default)]
-struct Place {
+struct ProductPlace {
     a: usize,
     b: usize,
     low: usize,
@@ -231,11 +231,8 @@ pub(super) fn product_columns(model: &ModelConfig, layer: usize, modules: &[Lora
 
 /// The number of columns in the largest first product of a layer, and in the widest input of a second one.
 pub(super) fn mixer_columns(model: &ModelConfig) -> [usize; 2] {
-    let layers = 0..model.layers;
-    let first = layers
-        .clone()
-        .map(|l| product_columns(model, l, PRODUCTS[0]));
-    let second = layers.map(|l| model.widths(l, O).0);
+    let first = (0..model.layers).map(|l| product_columns(model, l, PRODUCTS[QKV]));
+    let second = (0..model.layers).map(|l| model.widths(l, O).0);
     [first.max().unwrap_or(0), second.max().unwrap_or(0)]
 }
 
@@ -269,7 +266,7 @@ impl CudaAdapter {
         let mut places = Vec::with_capacity(adapter.layers.len());
         let (lows, mut parameter) = (low_columns(Some(&adapter.config)), 0);
         for (index, pairs) in adapter.layers.iter().enumerate() {
-            let mut layer: [Place; 4] = Default::default();
+            let mut layer: [ProductPlace; 4] = Default::default();
             for ((place, modules), low) in layer.iter_mut().zip(PRODUCTS).zip(lows) {
                 place.low = low;
                 place.stack(pairs, modules, scale, (model, index), &mut values)?;
@@ -315,7 +312,7 @@ impl CudaAdapter {
     }
 }
 
-impl Place {
+impl ProductPlace {
     /// Appends the pairs of `modules` to `values`.
     fn stack(
         &mut self,
@@ -326,9 +323,7 @@ impl Place {
         values: &mut Vec<bf16>,
     ) -> Result<()> {
         let low = self.low;
-        let inner = modules
-            .first()
-            .map_or(0, |module| model.widths(layer, *module).0);
+        let inner = model.widths(layer, modules[0]).0;
         let all = product_columns(model, layer, modules);
         self.a = values.len();
         self.b = self.a + low * inner;

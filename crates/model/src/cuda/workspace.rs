@@ -5,14 +5,14 @@ use half::bf16;
 use super::{
     CudaModel, CudaPages, PassRows,
     drawing::{self, Found},
-    gpu::{Buffer, Gpu, sized},
+    gpu::{Buffer, address, sized},
     sampling::{SLICE, SPLIT, TILE},
-    weights::mixer_columns,
+    tape::Widths,
 };
 use crate::{
-    cpu::{Angles, Turns},
     kernels::attention::{Heads, PAGE, Span},
-    mixers::recurrent::gpu::{RecurrentRows, RecurrentWidths, run_words},
+    mixers::recurrent::gpu::{RecurrentRows, run_words},
+    rotary::Angles,
 };
 use tina_model_files::{ModelError, Result};
 
@@ -54,7 +54,7 @@ pub(super) struct Workspace {
 }
 
 /// Everything that launches of a pass depend on, except for weights and pages. Equal steps have the same launches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Step {
     pub(crate) rows: usize,
     /// The number of rows at the end whose sequences have one token each, and rows without a token behind them.
@@ -223,7 +223,6 @@ impl Workspace {
         spans: &[Span<'_>],
         rows_asked: &PassRows<'_>,
         low: usize,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
     ) -> Result<Step> {
         let (gpu, config) = (&*model.gpu, &model.config);
         let PassRows { tokens, wanted, .. } = rows_asked;
@@ -250,7 +249,7 @@ impl Workspace {
         ids.resize(rows, -1);
         let mut which: Vec<i32> = wanted.iter().map(|row| *row as i32).collect();
         which.resize(count, 0);
-        let at = self.addresses(gpu, model, rows, count, decoding * splits, low)?;
+        let at = self.addresses(model, rows, count, decoding * splits, low)?;
         let draws = drawing::words(rows_asked, count, at.logits, config.vocab_size);
         // Draws contain addresses, so the number of words before them must be even.
         let runs = sequences(spans, rows_asked.states);
@@ -280,7 +279,7 @@ impl Workspace {
                 tokens,
                 tables,
                 wanted: which,
-                turns: self.turns(gpu, longest(spans), turns)?,
+                turns: self.turns(model, longest(spans))?,
                 ..at
             },
         })
@@ -299,37 +298,23 @@ impl Workspace {
     /// Allocates buffers, and returns their addresses. `parts` is the number of splits of all rows that decode.
     fn addresses(
         &mut self,
-        gpu: &Gpu,
         model: &CudaModel,
         rows: usize,
         wanted: usize,
         parts: usize,
         low: usize,
     ) -> Result<Addresses> {
-        let config = &model.config;
-        let heads = config.shape_of_heads();
-        let (hidden, inner, q) = (
-            config.hidden_size,
-            config.intermediate_size,
-            heads.query_row(),
-        );
-        let ([product, mixed], recurrent) = (mixer_columns(config), RecurrentWidths::of(config));
-        let widest = hidden.max(inner).max(mixed);
+        let (gpu, config) = (&*model.gpu, &model.config);
+        let widths = Widths::new(config, None);
+        let (hidden, recurrent, widest) = (widths.hidden, widths.recurrent, widths.widest());
+        let q = widths.heads.query_row();
         let (tiles, slices) = (rows.max(wanted).div_ceil(TILE), widest.div_ceil(SLICE));
-        if self
-            .arrived
-            .as_ref()
-            .is_none_or(|arrived| arrived.len() < tiles)
-        {
+        if self.arrived.as_ref().is_none_or(|held| held.len() < tiles) {
             self.arrived = Some(Buffer::zeros(gpu, tiles)?);
         }
         let h = sized(gpu, &mut self.h, rows * hidden)?;
         let x = sized(gpu, &mut self.x, rows.max(wanted) * (widest + low))?;
-        let results = if config.result_norms {
-            rows * hidden
-        } else {
-            0
-        };
+        let results = if config.result_norms { hidden } else { 0 };
         Ok(Addresses {
             h,
             middle: h,
@@ -337,18 +322,18 @@ impl Workspace {
             x,
             mixed_rows: x,
             ungated: x,
-            qkv: sized(gpu, &mut self.qkv, rows * product)?,
+            qkv: sized(gpu, &mut self.qkv, rows * widths.product)?,
             recurrent: RecurrentRows {
                 convolved: sized(gpu, &mut self.convolved, rows * recurrent.convolved)?,
                 results: sized(gpu, &mut self.head_results, rows * recurrent.results)?,
             },
             q: sized(gpu, &mut self.q, rows * q)?,
             mixed: sized(gpu, &mut self.mixed, parts * q)?,
-            weights: sized(gpu, &mut self.weights, parts * heads.queries * 2)?,
-            gate_up: sized(gpu, &mut self.gate_up, rows * 2 * inner)?,
-            results: [sized(gpu, &mut self.result, results)?; 2],
+            weights: sized(gpu, &mut self.weights, parts * config.heads * 2)?,
+            gate_up: sized(gpu, &mut self.gate_up, rows * 2 * widths.inner)?,
+            results: [sized(gpu, &mut self.result, rows * results)?; 2],
             sums: sized(gpu, &mut self.sums, slices * rows * low)?,
-            arrived: self.arrived.as_ref().map_or(0, |arrived| arrived.at(0)),
+            arrived: address(&self.arrived),
             logits: sized(gpu, &mut self.logits, wanted * config.vocab_size)?,
             drawn: sized(gpu, &mut self.drawn, 2 * wanted)?,
             ..Addresses::default()
@@ -356,17 +341,12 @@ impl Workspace {
     }
 
     /// Computes cosines and sines of all positions up to `longest`, if they don't exist yet.
-    pub(super) fn turns(
-        &mut self,
-        gpu: &Gpu,
-        longest: usize,
-        turns: impl Fn(&[u32]) -> Vec<Turns>,
-    ) -> Result<TurnTables> {
+    pub(super) fn turns(&mut self, model: &CudaModel, longest: usize) -> Result<TurnTables> {
         if self.turns_at.positions >= longest {
             return Ok(self.turns_at);
         }
         let positions: Vec<u32> = (0..longest.next_power_of_two() as u32).collect();
-        let turns = turns(&positions);
+        let turns = model.rotary.turns(&positions);
         let queries = turns.iter().filter_map(|turns| turns.queries.as_ref());
         let tables: Vec<&Angles> = turns.iter().map(|t| &t.keys).chain(queries).collect();
         let values = tables.iter().flat_map(|table| {
@@ -375,12 +355,9 @@ impl Workspace {
         });
         let values: Vec<f32> = values.collect();
         let pitch = values.len() / tables.len();
-        let buffer = Buffer::of(gpu, &values)?;
-        let behind = if tables.len() > turns.len() {
-            turns.len()
-        } else {
-            0
-        };
+        let buffer = Buffer::of(&model.gpu, &values)?;
+        // Queries have a table for each rotation behind those of keys, or else use those of keys.
+        let behind = tables.len() - turns.len();
         self.turns_at = TurnTables {
             first: [buffer.at(0), buffer.at(behind * pitch)],
             pitch: (pitch * size_of::<f32>()) as u64,

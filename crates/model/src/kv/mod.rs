@@ -40,15 +40,17 @@ pub struct PromptKv {
     tokens: Arc<[u32]>,
     /// The prompt's pages in the cache that computed it.
     pages: Arc<Lease>,
+    /// The state after the computed rows, if the model has recurrent layers.
     state: Option<Arc<SequenceState>>,
-    last: Option<Arc<Row>>,
+    /// The logits of the last token, `[vocab]`, after it was computed.
+    last: Option<Arc<Floats>>,
     /// See [`OpenPrompt::for_learning`].
     for_learning: bool,
 }
 
-/// The logits of a row, `[vocab]`, on the device that computed them.
+/// Floats in the memory of the device that computed them.
 #[derive(Debug)]
-pub(crate) enum Row {
+pub(crate) enum Floats {
     Cpu(Vec<f32>),
     Gpu(Buffer<f32>),
 }
@@ -60,7 +62,7 @@ impl PromptKv {
     }
 
     /// The logits from which the first tokens of completions are drawn.
-    pub(crate) fn last_row(&self) -> Option<&Row> {
+    pub(crate) fn last_row(&self) -> Option<&Floats> {
         self.last.as_deref()
     }
 
@@ -219,7 +221,6 @@ impl KvCache {
         self.slots.get(slot).map_or(0, Slot::len)
     }
 
-    /// Whether a slot is empty.
     pub fn is_empty(&self, slot: usize) -> bool {
         self.len(slot) == 0
     }
@@ -425,9 +426,7 @@ impl KvCache {
         attention::attend(pages, layer, &spans, q, out, None);
         Ok(())
     }
-}
 
-impl KvCache {
     /// The pages, and the rows of prompts and slots, for a pass on a GPU.
     pub(crate) fn gpu_pages<'a>(
         &'a self,

@@ -4,11 +4,12 @@ use std::{
     collections::VecDeque,
     mem,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use super::prefix::PrefixCache;
 use crate::{
+    cpu::lock,
     cuda::{CudaPages, Gpu},
     kernels::attention::{self, Heads, PAGE},
 };
@@ -262,8 +263,4 @@ impl Drop for Lease {
             }
         }
     }
-}
-
-fn lock(holders: &Mutex<Holders>) -> MutexGuard<'_, Holders> {
-    holders.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,42 +2,33 @@
 
 use std::sync::Arc;
 
-use super::{KvCache, Lease, PromptKv, Row, SequenceState};
+use super::{Floats, KvCache, PromptKv};
 use crate::{kernels::attention::PAGE, packed_rows::text_keys};
 use tina_model_files::{ModelError, Result};
 
 /// A prompt that is being computed, some rows at a time. Dropping it frees its memory.
 #[derive(Debug)]
 pub struct OpenPrompt {
-    tokens: Arc<[u32]>,
+    /// The whole prompt. Only its computed rows have keys and values.
+    pub(super) kv: PromptKv,
     /// The number of computed rows.
     done: usize,
-    pages: Arc<Lease>,
-    /// The state after the computed rows, if the model has recurrent layers.
-    pub(super) state: Option<Arc<SequenceState>>,
-    /// The logits of the last token, after it was computed.
-    last: Option<Arc<Row>>,
-    /// See [`OpenPrompt::for_learning`].
-    for_learning: bool,
 }
 
 impl OpenPrompt {
     /// Says whether learning will need the rows of this prompt and of its completions
     /// ([`Decoder::share_adapter`](crate::Decoder::share_adapter)).
     #[must_use]
-    pub fn for_learning(self, for_learning: bool) -> Self {
-        Self {
-            for_learning,
-            ..self
-        }
+    pub fn for_learning(mut self, for_learning: bool) -> Self {
+        self.kv.for_learning = for_learning;
+        self
     }
 
     /// The number of rows that are not yet computed.
     pub fn rest(&self) -> usize {
-        self.tokens.len() - self.done
+        self.kv.len() - self.done
     }
 
-    /// The number of computed rows.
     pub fn computed(&self) -> usize {
         self.done
     }
@@ -45,11 +36,9 @@ impl OpenPrompt {
     /// The computed rows, for another prompt with the same beginning.
     pub fn so_far(&self) -> PromptKv {
         PromptKv {
-            tokens: self.tokens[..self.done].into(),
-            pages: Arc::clone(&self.pages),
-            state: self.state.clone(),
+            tokens: self.kv.tokens[..self.done].into(),
             last: None,
-            for_learning: self.for_learning,
+            ..self.kv.clone()
         }
     }
 
@@ -61,30 +50,24 @@ impl OpenPrompt {
         if self.rest() > 0 {
             return Err(ModelError::OutOfRange(format!(
                 "a prompt of {} tokens, of which {} are computed",
-                self.tokens.len(),
+                self.kv.len(),
                 self.done
             )));
         }
-        Ok(PromptKv {
-            tokens: self.tokens,
-            pages: self.pages,
-            state: self.state,
-            last: self.last,
-            for_learning: self.for_learning,
-        })
+        Ok(self.kv)
     }
 
     /// The next tokens, and the position of the first of them.
     pub(crate) fn next(&self, rows: usize) -> (&[u32], usize) {
-        (&self.tokens[self.done..self.done + rows], self.done)
+        (&self.kv.tokens[self.done..self.done + rows], self.done)
     }
 
     /// The keys of the texts that end in the next rows, if learning needs them.
     pub(crate) fn next_keys(&self, rows: usize) -> Vec<Option<u64>> {
-        if !self.for_learning {
+        if !self.kv.for_learning {
             return vec![None; rows];
         }
-        let keys = text_keys(0, &self.tokens[..self.done + rows]);
+        let keys = text_keys(0, &self.kv.tokens[..self.done + rows]);
         keys.skip(self.done).map(Some).collect()
     }
 
@@ -94,13 +77,13 @@ impl OpenPrompt {
     }
 
     /// Stores the logits of the last token.
-    pub(crate) fn keep(&mut self, row: Row) {
-        self.last = Some(Arc::new(row));
+    pub(crate) fn keep(&mut self, row: Floats) {
+        self.kv.last = Some(Arc::new(row));
     }
 
     /// The pages by position, and the next position.
     pub(super) fn place(&self) -> (&[u32], usize) {
-        (self.pages.pages(), self.done)
+        (self.kv.pages.pages(), self.done)
     }
 }
 
@@ -115,8 +98,8 @@ impl KvCache {
     /// Copies the common beginning of `prompt` and `from`, if `prompt` has computed less. Full pages are shared, and
     /// the page in which the beginning ends is copied.
     pub fn reuse(&mut self, prompt: &mut OpenPrompt, from: &PromptKv) {
-        let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.pages);
-        let rows = shared_beginning(&prompt.tokens, &from.tokens);
+        let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
+        let rows = shared_beginning(&prompt.kv.tokens, &from.tokens);
         if rows <= prompt.done || !pool.knows(source) || self.states.bytes_each() > 0 {
             return;
         }
@@ -127,7 +110,7 @@ impl KvCache {
         if !rows.is_multiple_of(PAGE) {
             pool.pages.copy(source.pages()[whole], own.pages()[whole]);
         }
-        prompt.pages = Arc::new(lease);
+        prompt.kv.pages = Arc::new(lease);
         prompt.done = rows;
     }
 
@@ -141,13 +124,14 @@ impl KvCache {
         for _ in reused..tokens.len().div_ceil(PAGE) {
             self.pool.take(&mut lease)?;
         }
-        Ok(OpenPrompt {
+        let kv = PromptKv {
             tokens: tokens.into(),
-            done: reused * PAGE,
             pages: Arc::new(lease),
             state: None,
             last: None,
             for_learning: false,
-        })
+        };
+        let done = reused * PAGE;
+        Ok(OpenPrompt { kv, done })
     }
 }

@@ -6,29 +6,23 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{KvCache, OpenPrompt};
+use super::{Floats, KvCache, OpenPrompt};
 use crate::cuda::{Buffer, Gpu};
 use tina_model_files::{ModelError, Result};
 
 /// The states of one sequence in all layers, one after the other.
 #[derive(Debug)]
 pub(crate) struct SequenceState {
-    values: Values,
+    values: Floats,
     /// Each state has a clone of this, which counts them.
     count: Arc<()>,
-}
-
-#[derive(Debug)]
-enum Values {
-    Cpu(Vec<f32>),
-    Gpu(Buffer<f32>),
 }
 
 impl SequenceState {
     fn copy(&self) -> Result<Self> {
         let values = match &self.values {
-            Values::Cpu(values) => Values::Cpu(values.clone()),
-            Values::Gpu(values) => Values::Gpu(values.part(0..values.len())?),
+            Floats::Cpu(values) => Floats::Cpu(values.clone()),
+            Floats::Gpu(values) => Floats::Gpu(values.part(0..values.len())?),
         };
         Ok(Self {
             values,
@@ -57,8 +51,8 @@ impl States {
 
     fn new_state(&self) -> Result<SequenceState> {
         let values = match &self.gpu {
-            Some(gpu) => Values::Gpu(Buffer::zeros(gpu, self.floats)?),
-            None => Values::Cpu(vec![0.0; self.floats]),
+            Some(gpu) => Floats::Gpu(Buffer::zeros(gpu, self.floats)?),
+            None => Floats::Cpu(vec![0.0; self.floats]),
         };
         Ok(SequenceState {
             values,
@@ -89,8 +83,8 @@ impl PassStates {
     pub(crate) fn parts(&mut self, part: &Range<usize>) -> impl Iterator<Item = &mut [f32]> {
         let states = self.0.iter_mut().map(|(_, state)| &mut state.values);
         states.filter_map(|values| match values {
-            Values::Cpu(values) => Some(&mut values[part.clone()]),
-            Values::Gpu(_) => None,
+            Floats::Cpu(values) => Some(&mut values[part.clone()]),
+            Floats::Gpu(_) => None,
         })
     }
 
@@ -98,8 +92,8 @@ impl PassStates {
     pub(crate) fn addresses(&self) -> Vec<u64> {
         let states = self.0.iter().map(|(_, state)| &state.values);
         let addresses = states.filter_map(|values| match values {
-            Values::Cpu(_) => None,
-            Values::Gpu(values) => Some(values.at(0)),
+            Floats::Cpu(_) => None,
+            Floats::Gpu(values) => Some(values.at(0)),
         });
         addresses.collect()
     }
@@ -144,9 +138,9 @@ impl KvCache {
         // All copies are made first, because a GPU may have no memory for them.
         for (prompt, _) in prompts.iter_mut() {
             if prompt.computed() == 0 {
-                prompt.state = Some(Arc::new(self.states.new_state()?));
+                prompt.kv.state = Some(Arc::new(self.states.new_state()?));
             }
-            make_unique(&mut prompt.state)?;
+            make_unique(&mut prompt.kv.state)?;
         }
         for (slot, _) in slots {
             make_unique(&mut self.slots[*slot].state)?;
@@ -163,7 +157,7 @@ impl KvCache {
             Ok::<_, ModelError>(())
         };
         for (prompt, rows) in prompts {
-            take(prompt.state.take(), *rows)?;
+            take(prompt.kv.state.take(), *rows)?;
         }
         for (slot, rows) in slots {
             take(self.slots[*slot].state.take(), *rows)?;
@@ -180,7 +174,7 @@ impl KvCache {
     ) {
         let mut states = states.0.into_iter().map(|(_, state)| Arc::new(state));
         for (prompt, _) in prompts {
-            prompt.state = states.next();
+            prompt.kv.state = states.next();
         }
         for (slot, _) in slots {
             self.slots[*slot].state = states.next();

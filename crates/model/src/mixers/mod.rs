@@ -5,22 +5,20 @@ pub(crate) mod attention;
 pub(crate) mod recurrent;
 
 use crate::{kernels::matmul::Format, load::Loader};
-use attention::{CpuAttention, CudaAttention};
+use attention::Attention;
 use recurrent::{CpuConvolution, CpuDeltaNet, gpu::CudaRecurrent};
 use tina_model_files::Result;
 
-/// The mixer of a layer on a CPU.
 #[derive(Debug)]
 pub(crate) enum CpuMixer {
-    Attention(CpuAttention),
+    Attention(Attention),
     DeltaNet(Box<CpuDeltaNet>),
     Convolution(CpuConvolution),
 }
 
-/// The mixer of a layer on a GPU.
 #[derive(Debug)]
 pub(crate) enum CudaMixer {
-    Attention(CudaAttention),
+    Attention(Attention),
     Recurrent(CudaRecurrent),
 }
 
@@ -30,12 +28,7 @@ impl Loader<'_> {
         let config = self.config;
         match config.recurrent_of(layer) {
             Some(net) => self.recurrent_for_cpu(layer, net, format),
-            None => Ok(CpuMixer::Attention(CpuAttention {
-                index: config.index_in_kind(layer),
-                rotation: config.rotation_of(layer),
-                gated: config.attention_gate,
-                window: config.window_of(layer),
-            })),
+            None => Ok(CpuMixer::Attention(Attention::new(config, layer))),
         }
     }
 }

@@ -1,23 +1,13 @@
 //! Attention on a GPU, over the pages of keys and values.
 
+use super::Attention;
 use crate::cuda::{
     CudaLayer,
-    gpu::{Argument, Buffer},
-    sampling::{Operand, Pass},
+    gpu::{Argument, address},
+    sampling::{CudaPass, Operand},
+    weights::QKV,
 };
 use tina_model_files::Result;
-
-/// The attention of a layer, without its products.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CudaAttention {
-    /// The layer's index among those with attention.
-    pub(crate) index: usize,
-    pub(crate) rotation: usize,
-    /// How many positions a token sees, including its own, or `None` if it sees all.
-    pub(crate) window: Option<i32>,
-    /// Whether the q projection also computes gates for the result.
-    pub(crate) gated: bool,
-}
 
 /// `Cache` of `kernels.cuh`.
 #[repr(C)]
@@ -97,15 +87,16 @@ unsafe impl Argument for Prefill {}
 // SAFETY: as above.
 unsafe impl Argument for HeadsOfRows {}
 
-impl Pass<'_> {
+impl CudaPass<'_> {
     /// Computes the next product's rows from queries, keys and values.
     pub(crate) fn attention(
         &self,
-        attention: &CudaAttention,
+        attention: &Attention,
         layer: &CudaLayer,
         out: Operand,
     ) -> Result<()> {
-        let (queries, keys, width) = (self.heads.queries, self.heads.keys, self.heads.width);
+        let config = self.config;
+        let (queries, keys, width) = (config.heads, config.kv_heads, config.head_dim);
         let (gpu, at, rows) = (self.gpu, &self.step.at, self.step.rows);
         let cache = Cache {
             pages: self.pages[0] + attention.index as u64 * self.pages[1],
@@ -114,7 +105,7 @@ impl Pass<'_> {
             table: self.step.table as i32,
             heads: queries as i32,
             kv_heads: keys as i32,
-            window: attention.window.unwrap_or(i32::MAX),
+            window: i32::try_from(attention.window).unwrap_or(i32::MAX),
         };
         let (gate, prompts) = (self.gate(layer, attention), rows - self.step.decoding);
         let mut heads = self.heads_of(layer, attention);
@@ -137,7 +128,7 @@ impl Pass<'_> {
 
     /// Attention of the first rows. The tokens of a sequence share each key that is read.
     fn attend_prompts(&self, cache: &Cache, gate: &Gate, out: Operand) -> Result<()> {
-        let (at, width) = (&self.step.at, self.heads.width);
+        let (at, width) = (&self.step.at, self.config.head_dim);
         let pass = Prefill {
             q: at.q,
             tiles: at.tiles,
@@ -145,12 +136,9 @@ impl Pass<'_> {
             totals: at.totals,
             pitch: out.inner + out.low,
         };
-        self.gpu.launch(
-            &format!("prefill_{width}"),
-            [self.heads.keys, self.step.tiles, 1],
-            256,
-            &[&pass, cache],
-        )?;
+        let grid = [self.config.kv_heads, self.step.tiles, 1];
+        let kernel = format!("prefill_{width}");
+        self.gpu.launch(&kernel, grid, 256, &[&pass, cache])?;
         self.write("low_rank", out, &[&at.places, &at.ungated, gate])
     }
 
@@ -162,7 +150,7 @@ impl Pass<'_> {
         gate: &Gate,
         out: Operand,
     ) -> Result<()> {
-        let (at, rows, width) = (&self.step.at, self.step.decoding, self.heads.width);
+        let (at, rows, width) = (&self.step.at, self.step.decoding, self.config.head_dim);
         let before = self.step.rows - rows;
         cache.rows += (before * size_of::<[i32; 2]>()) as u64;
         let qkv = at.qkv + (before * gate.pitch as usize * size_of::<f32>()) as u64;
@@ -172,35 +160,31 @@ impl Pass<'_> {
             splits: self.step.splits as i32,
             window: cache.window,
         };
-        self.gpu.launch(
-            &format!("attend_{width}"),
-            [rows, self.heads.keys, self.step.splits],
-            128,
-            &[&qkv, heads, &cache, &parts],
-        )?;
+        let grid = [rows, self.config.kv_heads, self.step.splits];
+        let (gpu, kernel) = (self.gpu, format!("attend_{width}"));
+        gpu.launch(&kernel, grid, 128, &[&qkv, heads, &cache, &parts])?;
         self.write("join", out, &[&parts, &cache.rows, gate])
     }
 
     /// The gates on the result of attention.
-    pub(crate) fn gate(&self, layer: &CudaLayer, attention: &CudaAttention) -> Gate {
+    pub(crate) fn gate(&self, layer: &CudaLayer, attention: &Attention) -> Gate {
         Gate {
             x: if attention.gated { self.step.at.qkv } else { 0 },
-            pitch: layer.products[0].outer as i32,
-            width: self.heads.width as i32,
+            pitch: layer.products[QKV].outer as i32,
+            width: self.config.head_dim as i32,
         }
     }
 
     /// The inputs for rotating the heads of a layer's rows.
-    pub(crate) fn heads_of(&self, layer: &CudaLayer, attention: &CudaAttention) -> HeadsOfRows {
-        let norm = |weight: &Option<Buffer<f32>>| weight.as_ref().map_or(0, |b| b.at(0));
+    pub(crate) fn heads_of(&self, layer: &CudaLayer, attention: &Attention) -> HeadsOfRows {
         HeadsOfRows {
-            bias: layer.bias.as_ref().map_or(0, |bias| bias.at(0)),
-            q_norm: norm(&layer.q_norm),
-            k_norm: norm(&layer.k_norm),
+            bias: address(&layer.bias),
+            q_norm: address(&layer.q_norm),
+            k_norm: address(&layer.k_norm),
             q_turns: self.step.at.turns.queries(attention.rotation),
             k_turns: self.step.at.turns.keys(attention.rotation),
             kv: self.step.at.kv,
-            eps: self.eps[1],
+            eps: self.config.rms_eps,
             rows: self.step.rows as i32,
             half: self.step.at.turns.half as i32,
             gated: i32::from(attention.gated),

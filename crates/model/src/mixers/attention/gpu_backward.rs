@@ -1,14 +1,11 @@
 //! The gradient of attention on a GPU.
 
-use super::gpu::{CudaAttention, Gate};
-use crate::{
-    cuda::{
-        CudaLayer,
-        backward::Backward,
-        gpu::Argument,
-        tape::{Activations, Back},
-    },
-    kernels::attention::Heads,
+use super::{Attention, gpu::Gate};
+use crate::cuda::{
+    CudaLayer,
+    backward::Backward,
+    gpu::Argument,
+    tape::{Activations, Back},
 };
 use tina_model_files::Result;
 
@@ -48,27 +45,20 @@ impl Backward<'_, '_> {
     /// Computes the gradient of the product of q, k and v from that of attention's result in `dx`.
     pub(crate) fn attention(
         &self,
-        attention: &CudaAttention,
+        attention: &Attention,
         layer: &CudaLayer,
         own: &Activations,
         low: usize,
     ) -> Result<()> {
-        let Heads {
-            queries,
-            keys,
-            width,
-        } = self.pass.heads;
+        let config = self.pass.config;
+        let (queries, keys, width) = (config.heads, config.kv_heads, config.head_dim);
         let (Back { dx, sums, qkv, .. }, heads) = (self.at, self.at.heads);
         let (gpu, rows) = (self.pass.gpu, self.pass.step.rows);
         let [queries_i, keys_i, width_i] = [queries, keys, width].map(|n| n as i32);
         let pitch = (queries * width + low) as i32;
         if attention.gated {
-            self.gates(
-                &self.pass.gate(layer, attention),
-                own,
-                queries * width,
-                pitch,
-            )?;
+            let gate = self.pass.gate(layer, attention);
+            self.gates(&gate, own, queries * width, pitch)?;
         }
         let arguments: [&dyn Argument; 8] = [
             &own.totals,
@@ -92,7 +82,7 @@ impl Backward<'_, '_> {
             pitch,
             heads: queries_i,
             kv_heads: keys_i,
-            window: attention.window.unwrap_or(0),
+            window: i32::try_from(attention.window).unwrap_or(0),
         };
         let parts = width.div_ceil(128);
         let [(key_tiles, key_count), (query_tiles, query_count)] = self.tape.plan.back;

@@ -4,9 +4,7 @@
 use std::ops::Range;
 
 use crate::cpu::{
-    Activations, Attend, CpuLayer, CpuModel, Operand, Workspace,
-    backward::{LayerBackward, LayerGradients},
-    layer::LayerContext,
+    Activations, Attend, Operand, Workspace, backward::LayerBackward, layer::LayerForward,
 };
 use crate::kernels::{
     delta_net::{Convolution, previous_rows},
@@ -27,23 +25,19 @@ pub(crate) struct CpuConvolution {
     pub(crate) inputs: Range<usize>,
 }
 
-impl CpuModel {
+impl LayerForward<'_> {
     /// Computes C ∗ convolution(B ∗ x) of the normed rows into `a.mixed`. B, C and x have the places of queries, keys
     /// and values.
     pub(crate) fn gated_convolution(
         &self,
-        layer: &CpuLayer,
         convolution: &CpuConvolution,
         x: Operand<'_>,
         a: &mut Activations,
-        context: &LayerContext<'_>,
         attend: &mut dyn Attend,
     ) -> Result<()> {
-        let [low_q, low_k, low_v, ..] = &mut a.low;
-        let linear = |module| layer.linear(module, context.lora);
-        linear(Q).forward(x, low_q, Add::Nothing, &mut a.raw_q)?;
-        linear(K).forward(x, low_k, Add::Nothing, &mut a.raw_k)?;
-        linear(V).forward(x, low_v, Add::Nothing, &mut a.raw_v)?;
+        self.linear(Q, x, &mut a.low, Add::Nothing, &mut a.raw_q)?;
+        self.linear(K, x, &mut a.low, Add::Nothing, &mut a.raw_k)?;
+        self.linear(V, x, &mut a.low, Add::Nothing, &mut a.raw_v)?;
         sized(&mut a.v, a.raw_v.len());
         multiply(&a.raw_q, &a.raw_v, &mut a.v);
         attend.convolve(convolution, &a.v, &mut a.ungated);
@@ -56,9 +50,8 @@ impl CpuModel {
 impl LayerBackward<'_> {
     /// Computes the gradient of the layer's normed input, `back.normed`, from that of the result, `back.mixed`.
     pub(crate) fn gated_convolution(
-        &self,
+        &mut self,
         convolution: &CpuConvolution,
-        sums: &mut LayerGradients,
         w: &mut Workspace,
     ) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
@@ -72,15 +65,10 @@ impl LayerBackward<'_> {
         multiply(&back.turned, &a.raw_v, &mut back.q);
         multiply(&back.turned, &a.raw_q, &mut back.v);
 
-        self.layer.input_norm.run(&a.input, &mut w.normed);
-        for (module, d, add) in [
-            (Q, &back.q, Add::Nothing),
-            (K, &back.k, Add::Out),
-            (V, &back.v, Add::Out),
-        ] {
-            let linear = self.linear(module, &w.normed, add);
-            linear.run(d, sums, &mut w.scratch, &mut back.normed)?;
-        }
-        Ok(())
+        self.layer.norms.input.run(&a.input, &mut w.normed);
+        let (x, d_x, scratch) = (&w.normed, &mut back.normed, &mut w.scratch);
+        self.linear(Q, x, &back.q, Add::Nothing, d_x, scratch)?;
+        self.linear(K, x, &back.k, Add::Out, d_x, scratch)?;
+        self.linear(V, x, &back.v, Add::Out, d_x, scratch)
     }
 }

@@ -7,15 +7,14 @@ use std::ops::Range;
 
 use super::CpuConvolution;
 use crate::cpu::{
-    Activations, Attend, CpuLayer, CpuLinear, CpuModel, CpuNorm, Operand, Workspace,
-    backward::{LayerBackward, LayerGradients},
-    layer::LayerContext,
+    Activations, Attend, CpuLinear, CpuNorm, Operand, Workspace, backward::LayerBackward,
+    layer::LayerForward,
 };
 use crate::kernels::{
     delta_net::{self, Decay, DeltaHeads, DeltaRows, gates, gates_backward, previous_rows},
     matmul::{Add, Then, product},
     memory::sized,
-    rows::{self, Activation},
+    rows::{self, Activation::Silu},
 };
 use tina_model_files::{
     Result,
@@ -51,27 +50,23 @@ impl CpuNorm {
     }
 }
 
-impl CpuModel {
+impl LayerForward<'_> {
     /// Computes the net for the normed rows `x`. The result is `a.mixed`.
     pub(crate) fn delta_net(
         &self,
-        layer: &CpuLayer,
         net: &CpuDeltaNet,
         x: Operand<'_>,
         a: &mut Activations,
-        context: &LayerContext<'_>,
         attend: &mut dyn Attend,
         heads: &mut Vec<f32>,
     ) -> Result<()> {
-        let [low_q, low_k, low_v, ..] = &mut a.low;
         let parts = [
-            (Q, &layer.q_norm, low_q, &mut a.raw_q, &mut a.q),
-            (K, &layer.k_norm, low_k, &mut a.raw_k, &mut a.k),
-            (V, &None, low_v, &mut a.raw_v, &mut a.v),
+            (Q, &self.layer.norms.q, &mut a.raw_q, &mut a.q),
+            (K, &self.layer.norms.k, &mut a.raw_k, &mut a.k),
+            (V, &None, &mut a.raw_v, &mut a.v),
         ];
-        for (convolution, (module, norm, low, raw, out)) in net.convolutions.iter().zip(parts) {
-            let linear = layer.linear(module, context.lora);
-            linear.forward(x, low, Add::Nothing, raw)?;
+        for (convolution, (module, norm, raw, out)) in net.convolutions.iter().zip(parts) {
+            self.linear(module, x, &mut a.low, Add::Nothing, raw)?;
             match norm {
                 None => attend.convolve(convolution, raw, out),
                 Some(norm) => {
@@ -91,7 +86,7 @@ impl CpuModel {
         a.ungated = result;
         net.norm.run(&a.ungated, heads);
         sized(&mut a.mixed, a.v.len());
-        rows::gate_mul(Activation::Silu, &a.output_gate, heads, &mut a.mixed, None);
+        rows::gate_mul(Silu, &a.output_gate, heads, &mut a.mixed, None);
         Ok(())
     }
 }
@@ -110,26 +105,14 @@ impl CpuDeltaNet {
 
 impl LayerBackward<'_> {
     /// Computes the gradient of the layer's normed input, `back.normed`, from that of the net's result, `back.mixed`.
-    pub(crate) fn delta_net(
-        &self,
-        net: &CpuDeltaNet,
-        sums: &mut LayerGradients,
-        w: &mut Workspace,
-    ) -> Result<()> {
+    pub(crate) fn delta_net(&mut self, net: &CpuDeltaNet, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         net.norm.run(&a.ungated, &mut w.inner);
         sized(&mut back.gate, a.mixed.len());
         sized(&mut back.up, a.mixed.len());
         let (d_gate, d_normed) = (&mut back.gate, &mut back.up);
-        rows::gate_mul_backward(
-            Activation::Silu,
-            &a.output_gate,
-            &w.inner,
-            &back.mixed,
-            d_gate,
-            d_normed,
-        );
-        let d_result = &mut back.mixed;
+        let (gate, d_result) = (&a.output_gate, &mut back.mixed);
+        rows::gate_mul_backward(Silu, gate, &w.inner, d_result, d_gate, d_normed);
         net.norm.run_backward(&a.ungated, d_normed, d_result);
 
         sized(&mut back.q, a.q.len());
@@ -157,27 +140,21 @@ impl LayerBackward<'_> {
             product(d.rows, weight, &mut back.normed, then);
         }
 
-        self.convolutions_backward(net, sums, w)
+        self.convolutions_backward(net, w)
     }
 
     /// Adds the gradients of queries, keys and values to that of the normed input.
-    fn convolutions_backward(
-        &self,
-        net: &CpuDeltaNet,
-        sums: &mut LayerGradients,
-        w: &mut Workspace,
-    ) -> Result<()> {
+    fn convolutions_backward(&mut self, net: &CpuDeltaNet, w: &mut Workspace) -> Result<()> {
         let (layer, a, back) = (self.layer, self.activations, &mut w.back);
-        layer.input_norm.run(&a.input, &mut w.normed);
+        layer.norms.input.run(&a.input, &mut w.normed);
         let previous = previous_rows(self.segments);
         let parts = [
-            (Q, &layer.q_norm, &a.raw_q, &mut back.q),
-            (K, &layer.k_norm, &a.raw_k, &mut back.k),
+            (Q, &layer.norms.q, &a.raw_q, &mut back.q),
+            (K, &layer.norms.k, &a.raw_k, &mut back.k),
             (V, &None, &a.raw_v, &mut back.v),
         ];
-        for (CpuConvolution { kernel, .. }, (module, norm, raw, d)) in
-            net.convolutions.iter().zip(parts)
-        {
+        for (convolution, (module, norm, raw, d)) in net.convolutions.iter().zip(parts) {
+            let kernel = &convolution.kernel;
             if let Some(norm) = norm {
                 sized(&mut w.inner, raw.len());
                 kernel.forward(raw, &previous, &mut w.inner);
@@ -186,8 +163,8 @@ impl LayerBackward<'_> {
             }
             sized(&mut back.turned, raw.len());
             kernel.backward(raw, &previous, d, &mut back.turned);
-            let linear = self.linear(module, &w.normed, Add::Out);
-            linear.run(&back.turned, sums, &mut w.scratch, &mut back.normed)?;
+            let (x, d_x) = (&w.normed, &mut back.normed);
+            self.linear(module, x, &back.turned, Add::Out, d_x, &mut w.scratch)?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use half::bf16;
 
 use crate::cuda::{
     gpu::{Argument, Buffer, Gpu},
-    sampling::{Operand, Pass},
+    sampling::{CudaPass, Operand},
     weights::HostLinear,
 };
 use crate::kernels::delta_net::{Decay, DeltaHeads};
@@ -165,7 +165,7 @@ pub(crate) struct RecurrentRows {
     pub(crate) results: u64,
 }
 
-impl Pass<'_> {
+impl CudaPass<'_> {
     /// Computes the input of the next product from the first one, whose rows have `pitch` floats.
     pub(crate) fn recurrent(
         &self,
@@ -186,7 +186,7 @@ impl Pass<'_> {
                 let arguments: [&dyn Argument; 6] = [
                     &at.recurrent.results,
                     &net.norm.at(0),
-                    &self.eps[1],
+                    &self.config.rms_eps,
                     &gates,
                     &(pitch as i32),
                     &at.places,

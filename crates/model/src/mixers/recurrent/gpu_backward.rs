@@ -4,7 +4,7 @@ use super::gpu::{CHANNELS, CudaDeltaNet, CudaRecurrent, HEAD, PARTS, RecurrentWi
 use crate::cuda::{
     backward::{Backward, bf16_at},
     gpu::Argument,
-    tape::Places,
+    tape::Arena,
 };
 use tina_model_files::Result;
 
@@ -37,7 +37,7 @@ pub(crate) struct RecurrentBack {
 impl RecurrentBack {
     /// Lays out the buffers for `rows` rows in `runs` sequences.
     pub(crate) fn new(
-        places: &mut Places,
+        places: &mut Arena,
         widths: &RecurrentWidths,
         rows: usize,
         runs: usize,
@@ -136,7 +136,7 @@ impl Backward<'_, '_> {
         let arguments: [&dyn Argument; 11] = [
             &pass.step.at.recurrent.results,
             &net.norm.at(0),
-            &pass.eps[1],
+            &pass.config.rms_eps,
             &(product + (channels * size_of::<f32>()) as u64),
             &pitch,
             &self.at.dx,

@@ -57,8 +57,7 @@ impl Loader<'_> {
     /// The weights of LFM2's convolutions, `[channels, taps]`.
     fn short_convolution(&self, layer: usize, net: &Recurrent) -> Result<Vec<f32>> {
         let name = format!("model.layers.{layer}.conv.conv.weight");
-        let weight = self.tensor(&name, &[self.config.hidden_size, 1, net.taps])?;
-        Ok(weight.flatten_all()?.to_vec1()?)
+        self.values(&name, &[self.config.hidden_size, 1, net.taps])
     }
 
     /// Loads the recurrent part of a layer for a GPU.
@@ -109,9 +108,8 @@ impl Loader<'_> {
         net: &Recurrent,
         heads: DeltaHeads,
     ) -> Result<DeltaNetWeights> {
-        let values = |name: &str, shape: &[usize]| -> Result<Vec<f32>> {
-            let name = format!("model.layers.{layer}.linear_attn.{name}");
-            Ok(self.tensor(&name, shape)?.flatten_all()?.to_vec1()?)
+        let values = |name: &str, shape: &[usize]| {
+            self.values(&format!("model.layers.{layer}.linear_attn.{name}"), shape)
         };
         let hidden = self.config.hidden_size;
         let mut gates = values("in_proj_a.weight", &[heads.values, hidden])?;

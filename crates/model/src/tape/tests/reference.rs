@@ -212,8 +212,8 @@ impl Layer<'_> {
         };
         let mut x = x.clone();
         if let Some(dropout) = self.policy.dropout {
-            let keys = self.rows.shared_keys();
-            let mask = DropMask::new(dropout, &keys, self.index, module as usize);
+            let keys = &self.rows.keys;
+            let mask = DropMask::new(dropout, keys, self.index, module as usize);
             let ones = vec![1.0; x.elem_count()];
             let factors = mask.apply(&ones, x.dim(1)?);
             x = (Tensor::from_vec(factors, x.dims(), &Device::Cpu)?.to_dtype(DType::F64)? * x)?;
