@@ -24,28 +24,22 @@ pub fn widen(x: bf16) -> f32 {
     f32::from_bits(u32::from(x.to_bits()) << 16)
 }
 
-#[inline(always)]
-fn round_body(x: &[f32], out: &mut [bf16]) {
-    for (out, x) in out.iter_mut().zip(x) {
-        *out = round(*x);
-    }
-}
-
 dispatch! {
     /// Rounds values on this thread.
-    pub(super) fn round_all(x: &[f32], out: &mut [bf16]) = round_body
-}
-
-#[inline(always)]
-fn widen_body(x: &[bf16], out: &mut [f32]) {
-    for (out, x) in out.iter_mut().zip(x) {
-        *out = widen(*x);
+    fn round_all(x: &[f32], out: &mut [bf16]) {
+        for (out, x) in out.iter_mut().zip(x) {
+            *out = round(*x);
+        }
     }
 }
 
 dispatch! {
     /// Converts values to f32 on this thread.
-    pub(super) fn widen_all(x: &[bf16], out: &mut [f32]) = widen_body
+    fn widen_all(x: &[bf16], out: &mut [f32]) {
+        for (out, x) in out.iter_mut().zip(x) {
+            *out = widen(*x);
+        }
+    }
 }
 
 /// Rounds every value to the nearest bf16, ties to even; x and out have equal lengths.
@@ -58,7 +52,7 @@ pub fn to_f32(x: &[bf16], out: &mut [f32]) {
     convert(x, out, widen_all);
 }
 
-pub(super) fn convert<A: Sync, B: Send>(x: &[A], out: &mut [B], convert: fn(&[A], &mut [B])) {
+fn convert<A: Sync, B: Send>(x: &[A], out: &mut [B], convert: fn(&[A], &mut [B])) {
     assert_eq!(x.len(), out.len(), "a conversion keeps the length");
     team::for_each_chunk(out, TASK, |i, out| {
         convert(&x[i * TASK..i * TASK + out.len()], out);

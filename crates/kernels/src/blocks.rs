@@ -56,15 +56,12 @@ impl Blocks {
     /// Decodes a matrix with this number of rows. Returns `None` if the bytes aren't whole rows of
     /// blocks, or if a scale isn't finite.
     pub fn decode(bytes: &[u8], format: BlockFormat, rows: usize) -> Option<Self> {
-        let (bits, header) = match format {
-            BlockFormat::Q4_0 | BlockFormat::Q8_0 => (format.bits(), 2),
-            BlockFormat::Q4_1 => (format.bits(), 4),
+        let (header, size) = match format {
+            BlockFormat::Q4_0 => (2, 2 + BLOCK / 2),
+            BlockFormat::Q4_1 => (4, 4 + BLOCK / 2),
+            BlockFormat::Q8_0 => (2, 2 + BLOCK),
         };
-        let size = header
-            + match bits {
-                Bits::Four => BLOCK / 2,
-                Bits::Eight => BLOCK,
-            };
+        let bits = format.bits();
         let count = bytes.len() / size;
         if rows == 0 || !bytes.len().is_multiple_of(size) || !count.is_multiple_of(rows) {
             return None;
@@ -119,18 +116,15 @@ impl Blocks {
     }
 }
 
-#[inline(always)]
-fn dequantise_body(scales: &[[f16; 2]], levels: &[i8], out: &mut [f32]) {
-    let blocks = levels.chunks_exact(BLOCK).zip(out.chunks_exact_mut(BLOCK));
-    for ((levels, out), scale) in blocks.zip(scales) {
-        let [d, m] = scale.map(f16::to_f32);
-        for (out, level) in out.iter_mut().zip(levels) {
-            *out = d.mul_add(f32::from(*level), m);
-        }
-    }
-}
-
 dispatch! {
     /// Computes the weights of whole blocks.
-    fn dequantise(scales: &[[f16; 2]], levels: &[i8], out: &mut [f32]) = dequantise_body
+    fn dequantise(scales: &[[f16; 2]], levels: &[i8], out: &mut [f32]) {
+        let blocks = levels.chunks_exact(BLOCK).zip(out.chunks_exact_mut(BLOCK));
+        for ((levels, out), scale) in blocks.zip(scales) {
+            let [d, m] = scale.map(f16::to_f32);
+            for (out, level) in out.iter_mut().zip(levels) {
+                *out = d.mul_add(f32::from(*level), m);
+            }
+        }
+    }
 }

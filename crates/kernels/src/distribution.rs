@@ -181,13 +181,11 @@ impl Distribution {
                 sum += f64::from(scratch.exps[**id as usize]);
                 sum > goal
             });
-            found
-                .or(scratch.kept.last())
-                .copied()
-                .unwrap_or_else(|| argmax(logits))
+            found.or(scratch.kept.last()).copied()
         } else {
-            walk(&scratch.exps, &scratch.sums, goal).unwrap_or_else(|| argmax(logits))
+            walk(&scratch.exps, &scratch.sums, goal)
         };
+        let token = token.unwrap_or_else(|| argmax(logits));
         Sampled {
             token,
             logprob: row.logprob(logits[token as usize]),
@@ -256,13 +254,8 @@ impl Distribution {
 
     /// The probabilities in bf16 of the row for which `scratch` was used last. Tokens that are cut off have 0.
     pub fn probabilities(&self, scratch: &Scratch, out: &mut [bf16]) {
-        let sum = |ids: &[u32]| -> f64 {
-            ids.iter()
-                .map(|id| f64::from(scratch.exps[*id as usize]))
-                .sum()
-        };
         if self.scored().truncates() {
-            let share = (1.0 / sum(&scratch.kept)) as f32;
+            let share = (1.0 / sum_of(&scratch.exps, &scratch.kept)) as f32;
             out.fill(bf16::ZERO);
             for id in &scratch.kept {
                 out[*id as usize] = bf16::from_f32(scratch.exps[*id as usize] * share);
@@ -335,7 +328,7 @@ impl Distribution {
         if self.top_p < 1.0 {
             kept.sort_unstable_by(order);
             let total = if self.min_p > 0.0 || self.top_k > 0 {
-                kept.iter().map(|id| f64::from(exps[*id as usize])).sum()
+                sum_of(exps, kept)
             } else {
                 all.sum
             };
@@ -351,7 +344,7 @@ impl Distribution {
             kept.push(token);
         }
         kept.sort_unstable();
-        kept.iter().map(|id| f64::from(exps[*id as usize])).sum()
+        sum_of(exps, kept)
     }
 }
 
@@ -363,6 +356,11 @@ pub fn each_row<T: Send>(items: &mut [T], f: impl Fn(&mut T, &mut Scratch) + Syn
     team::for_each_chunk(items, 1, |_, items| {
         SCRATCH.with_borrow_mut(|scratch| items.iter_mut().for_each(|item| f(item, scratch)));
     });
+}
+
+/// The sum of the exponentials of some tokens, in the order of `ids`.
+fn sum_of(exps: &[f32], ids: &[u32]) -> f64 {
+    ids.iter().map(|id| f64::from(exps[*id as usize])).sum()
 }
 
 /// The id of the largest logit, and among equals the lowest id.

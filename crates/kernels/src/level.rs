@@ -73,11 +73,8 @@ fn best_simd_level() -> Level {
     #[cfg(target_arch = "x86_64")]
     if highest() == Level::Avx512Bf16 {
         let maker = std::arch::x86_64::__cpuid(0);
-        if [maker.ebx, maker.edx, maker.ecx]
-            .map(u32::to_le_bytes)
-            .concat()
-            == *b"GenuineIntel"
-        {
+        let name = [maker.ebx, maker.edx, maker.ecx].map(u32::to_le_bytes);
+        if name.concat() == *b"GenuineIntel" {
             return Level::Avx512;
         }
     }

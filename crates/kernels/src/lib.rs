@@ -49,20 +49,23 @@ pub(crate) fn levels() -> impl Iterator<Item = Level> {
     Level::ALL.into_iter().filter(|l| *l <= level::highest())
 }
 
-/// Defines `$name` as `$body` compiled for each [`Level`] and chosen at run time. `$body` must be `#[inline(always)]`.
+/// Defines a function that is compiled for each [`Level`] and chosen at run time. What it calls gets the level's
+/// instructions only if it is `#[inline(always)]`.
 macro_rules! dispatch {
-    ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)? = $body:expr) => {
+    ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)? $body:block) => {
         $(#[$meta])*
         $vis fn $name($($arg: $ty),*) $(-> $ret)? {
+            #[inline(always)]
+            fn body($($arg: $ty),*) $(-> $ret)? $body
             #[cfg(target_arch = "x86_64")]
             {
                 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
                 fn avx512($($arg: $ty),*) $(-> $ret)? {
-                    $body($($arg),*)
+                    body($($arg),*)
                 }
                 #[target_feature(enable = "avx2,fma,f16c")]
                 fn avx2($($arg: $ty),*) $(-> $ret)? {
-                    $body($($arg),*)
+                    body($($arg),*)
                 }
                 match $crate::level() {
                     $crate::Level::Avx512 | $crate::Level::Avx512Bf16 => {
@@ -74,7 +77,7 @@ macro_rules! dispatch {
                     $crate::Level::Portable => {}
                 }
             }
-            $body($($arg),*)
+            body($($arg),*)
         }
     };
 }

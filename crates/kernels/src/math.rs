@@ -91,72 +91,65 @@ pub struct ExpSum {
 /// How many elements of a row of logits are summed in f32. The sums of these chunks are added in f64.
 pub const CHUNK: usize = 512;
 
-#[inline(always)]
-fn exp_sum_body(
-    logits: &[f32],
-    inverse_temperature: f32,
-    exps: &mut [f32],
-    sums: &mut [f64],
-) -> ExpSum {
-    let max = max(logits) * inverse_temperature;
-    let (mut sum, mut weighted) = (0f64, 0f64);
-    for ((xs, es), total) in logits.chunks(CHUNK).zip(exps.chunks_mut(CHUNK)).zip(sums) {
-        let mut s = [0f32; LANES];
-        let mut w = [0f32; LANES];
-        let (x_chunks, x_rest) = xs.as_chunks::<LANES>();
-        let (e_chunks, e_rest) = es.as_chunks_mut::<LANES>();
-        for (x, e) in x_chunks.iter().zip(e_chunks) {
-            for i in 0..LANES {
-                let d = x[i].mul_add(inverse_temperature, -max);
-                e[i] = exp(d);
-                s[i] += e[i];
-                w[i] = e[i].mul_add(d, w[i]);
-            }
-        }
-        for (i, (x, e)) in x_rest.iter().zip(e_rest).enumerate() {
-            let d = x.mul_add(inverse_temperature, -max);
-            *e = exp(d);
-            s[i] += *e;
-            w[i] = e.mul_add(d, w[i]);
-        }
-        *total = f64::from(reduce(s));
-        sum += *total;
-        weighted += f64::from(reduce(w));
-    }
-    ExpSum { max, sum, weighted }
-}
-
 dispatch! {
     /// Writes exp(logit * inverse_temperature - max) of every element to `exps`, and the sum of
     /// each [`CHUNK`] of them to `sums`, which has `logits.len().div_ceil(CHUNK)` entries.
-    pub fn exp_sum(logits: &[f32], inverse_temperature: f32, exps: &mut [f32], sums: &mut [f64]) -> ExpSum = exp_sum_body
-}
-
-#[inline(always)]
-fn add_body(x: &[f32], y: &mut [f32]) {
-    for (y, x) in y.iter_mut().zip(x) {
-        *y += x;
+    pub fn exp_sum(
+        logits: &[f32],
+        inverse_temperature: f32,
+        exps: &mut [f32],
+        sums: &mut [f64],
+    ) -> ExpSum {
+        let max = max(logits) * inverse_temperature;
+        let (mut sum, mut weighted) = (0f64, 0f64);
+        for ((xs, es), total) in logits.chunks(CHUNK).zip(exps.chunks_mut(CHUNK)).zip(sums) {
+            let mut s = [0f32; LANES];
+            let mut w = [0f32; LANES];
+            let (x_chunks, x_rest) = xs.as_chunks::<LANES>();
+            let (e_chunks, e_rest) = es.as_chunks_mut::<LANES>();
+            for (x, e) in x_chunks.iter().zip(e_chunks) {
+                for i in 0..LANES {
+                    let d = x[i].mul_add(inverse_temperature, -max);
+                    e[i] = exp(d);
+                    s[i] += e[i];
+                    w[i] = e[i].mul_add(d, w[i]);
+                }
+            }
+            for (i, (x, e)) in x_rest.iter().zip(e_rest).enumerate() {
+                let d = x.mul_add(inverse_temperature, -max);
+                *e = exp(d);
+                s[i] += *e;
+                w[i] = e.mul_add(d, w[i]);
+            }
+            *total = f64::from(reduce(s));
+            sum += *total;
+            weighted += f64::from(reduce(w));
+        }
+        ExpSum { max, sum, weighted }
     }
 }
 
 dispatch! {
-    pub fn add(x: &[f32], y: &mut [f32]) = add_body
-}
-
-#[inline(always)]
-fn scale_body(factor: f32, x: &[f32], out: &mut [f32]) {
-    for (out, x) in out.iter_mut().zip(x) {
-        *out = factor * x;
+    pub fn add(x: &[f32], y: &mut [f32]) {
+        for (y, x) in y.iter_mut().zip(x) {
+            *y += x;
+        }
     }
 }
 
 dispatch! {
-    pub fn scale(factor: f32, x: &[f32], out: &mut [f32]) = scale_body
+    pub fn scale(factor: f32, x: &[f32], out: &mut [f32]) {
+        for (out, x) in out.iter_mut().zip(x) {
+            *out = factor * x;
+        }
+    }
 }
 
 dispatch! {
     /// The same as [`max`], compiled for this processor.
-    pub fn largest(values: &[f32]) -> f32 = max
+    pub fn largest(values: &[f32]) -> f32 {
+        max(values)
+    }
 }
 
 /// The elements above a bound.
@@ -167,35 +160,32 @@ pub struct Within {
     pub sum: f64,
 }
 
-#[inline(always)]
-fn within_body(logits: &[f32], inverse_temperature: f32, bound: f32, exps: &[f32]) -> Within {
-    let mut all = Within { count: 0, sum: 0.0 };
-    for (xs, es) in logits.chunks(CHUNK).zip(exps.chunks(CHUNK)) {
-        let (mut counts, mut sums) = ([0f32; LANES], [0f32; LANES]);
-        let (x_chunks, x_rest) = xs.as_chunks::<LANES>();
-        let (e_chunks, e_rest) = es.as_chunks::<LANES>();
-        for (x, e) in x_chunks.iter().zip(e_chunks) {
-            for i in 0..LANES {
-                let inside = x[i] * inverse_temperature >= bound;
-                counts[i] += if inside { 1.0 } else { 0.0 };
-                sums[i] += if inside { e[i] } else { 0.0 };
-            }
-        }
-        for (i, (x, e)) in x_rest.iter().zip(e_rest).enumerate() {
-            if x * inverse_temperature >= bound {
-                counts[i] += 1.0;
-                sums[i] += e;
-            }
-        }
-        all.count += reduce(counts) as usize;
-        all.sum += f64::from(reduce(sums));
-    }
-    all
-}
-
 dispatch! {
     /// Counts the elements with logit * inverse_temperature >= bound, and adds up their `exps`.
-    pub fn within(logits: &[f32], inverse_temperature: f32, bound: f32, exps: &[f32]) -> Within = within_body
+    pub fn within(logits: &[f32], inverse_temperature: f32, bound: f32, exps: &[f32]) -> Within {
+        let mut all = Within { count: 0, sum: 0.0 };
+        for (xs, es) in logits.chunks(CHUNK).zip(exps.chunks(CHUNK)) {
+            let (mut counts, mut sums) = ([0f32; LANES], [0f32; LANES]);
+            let (x_chunks, x_rest) = xs.as_chunks::<LANES>();
+            let (e_chunks, e_rest) = es.as_chunks::<LANES>();
+            for (x, e) in x_chunks.iter().zip(e_chunks) {
+                for i in 0..LANES {
+                    let inside = x[i] * inverse_temperature >= bound;
+                    counts[i] += if inside { 1.0 } else { 0.0 };
+                    sums[i] += if inside { e[i] } else { 0.0 };
+                }
+            }
+            for (i, (x, e)) in x_rest.iter().zip(e_rest).enumerate() {
+                if x * inverse_temperature >= bound {
+                    counts[i] += 1.0;
+                    sums[i] += e;
+                }
+            }
+            all.count += reduce(counts) as usize;
+            all.sum += f64::from(reduce(sums));
+        }
+        all
+    }
 }
 
 #[cfg(test)]

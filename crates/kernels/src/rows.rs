@@ -31,29 +31,26 @@ fn rows_of(len: usize, width: usize) -> usize {
 }
 
 #[inline(always)]
-fn rms_norm_body(x: &[f32], weight: &[f32], eps: f32, out: &mut [f32], rounded: &mut [bf16]) {
-    let width = weight.len();
-    let mut rounded = rounded.chunks_exact_mut(width);
-    for (x, out) in x.chunks_exact(width).zip(out.chunks_exact_mut(width)) {
-        let inverse = inverse_rms(x, eps);
-        for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
-            *out = x * inverse * weight;
-        }
-        if let Some(rounded) = rounded.next() {
-            for (rounded, out) in rounded.iter_mut().zip(out) {
-                *rounded = round(*out);
-            }
-        }
-    }
-}
-
-#[inline(always)]
 fn inverse_rms(x: &[f32], eps: f32) -> f32 {
     1.0 / (dot(x, x) / x.len() as f32 + eps).sqrt()
 }
 
 dispatch! {
-    fn rms_norm_rows(x: &[f32], weight: &[f32], eps: f32, out: &mut [f32], rounded: &mut [bf16]) = rms_norm_body
+    fn rms_norm_rows(x: &[f32], weight: &[f32], eps: f32, out: &mut [f32], rounded: &mut [bf16]) {
+        let width = weight.len();
+        let mut rounded = rounded.chunks_exact_mut(width);
+        for (x, out) in x.chunks_exact(width).zip(out.chunks_exact_mut(width)) {
+            let inverse = inverse_rms(x, eps);
+            for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
+                *out = x * inverse * weight;
+            }
+            if let Some(rounded) = rounded.next() {
+                for (rounded, out) in rounded.iter_mut().zip(out) {
+                    *rounded = round(*out);
+                }
+            }
+        }
+    }
 }
 
 /// out = x / sqrt(mean(x²) + eps) * weight, row by row. x and out are `[rows, width]`. If `rounded`
@@ -94,25 +91,22 @@ impl<'a> Rounded<'a> {
     }
 }
 
-#[inline(always)]
-fn rms_norm_backward_body(x: &[f32], weight: &[f32], eps: f32, d_out: &[f32], d_x: &mut [f32]) {
-    let width = weight.len();
-    let rows = x.chunks_exact(width).zip(d_out.chunks_exact(width));
-    for ((x, d_out), d_x) in rows.zip(d_x.chunks_exact_mut(width)) {
-        let inverse = inverse_rms(x, eps);
-        for ((d_x, d_out), weight) in d_x.iter_mut().zip(d_out).zip(weight) {
-            *d_x = d_out * weight;
-        }
-        // d/dx of x·r(x): r (g − x̂ mean(g x̂)), with g = d_out * weight and x̂ = x r.
-        let mean = dot(d_x, x) * inverse * inverse / width as f32;
-        for (d_x, x) in d_x.iter_mut().zip(x) {
-            *d_x = inverse * (*d_x - x * mean);
+dispatch! {
+    fn rms_norm_backward_rows(x: &[f32], weight: &[f32], eps: f32, d_out: &[f32], d_x: &mut [f32]) {
+        let width = weight.len();
+        let rows = x.chunks_exact(width).zip(d_out.chunks_exact(width));
+        for ((x, d_out), d_x) in rows.zip(d_x.chunks_exact_mut(width)) {
+            let inverse = inverse_rms(x, eps);
+            for ((d_x, d_out), weight) in d_x.iter_mut().zip(d_out).zip(weight) {
+                *d_x = d_out * weight;
+            }
+            // d/dx of x·r(x): r (g − x̂ mean(g x̂)), with g = d_out * weight and x̂ = x r.
+            let mean = dot(d_x, x) * inverse * inverse / width as f32;
+            for (d_x, x) in d_x.iter_mut().zip(x) {
+                *d_x = inverse * (*d_x - x * mean);
+            }
         }
     }
-}
-
-dispatch! {
-    fn rms_norm_backward_rows(x: &[f32], weight: &[f32], eps: f32, d_out: &[f32], d_x: &mut [f32]) = rms_norm_backward_body
 }
 
 /// The gradient of [`rms_norm`] with respect to x. The weight is frozen.
@@ -183,11 +177,15 @@ fn gate_mul_body<G: Gate>(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &m
 }
 
 dispatch! {
-    fn silu_mul_chunk(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &mut [bf16]) = gate_mul_body::<Silu>
+    fn silu_mul_chunk(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &mut [bf16]) {
+        gate_mul_body::<Silu>(gate, up, out, rounded)
+    }
 }
 
 dispatch! {
-    fn gelu_mul_chunk(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &mut [bf16]) = gate_mul_body::<Gelu>
+    fn gelu_mul_chunk(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &mut [bf16]) {
+        gate_mul_body::<Gelu>(gate, up, out, rounded)
+    }
 }
 
 /// How many elements are computed before they are rounded, so that they are still in the first-level cache.
@@ -237,11 +235,27 @@ fn gate_mul_backward_body<G: Gate>(
 }
 
 dispatch! {
-    fn gelu_mul_backward_chunk(gate: &[f32], up: &[f32], d_out: &[f32], d_gate: &mut [f32], d_up: &mut [f32]) = gate_mul_backward_body::<Gelu>
+    fn gelu_mul_backward_chunk(
+        gate: &[f32],
+        up: &[f32],
+        d_out: &[f32],
+        d_gate: &mut [f32],
+        d_up: &mut [f32],
+    ) {
+        gate_mul_backward_body::<Gelu>(gate, up, d_out, d_gate, d_up)
+    }
 }
 
 dispatch! {
-    fn silu_mul_backward_chunk(gate: &[f32], up: &[f32], d_out: &[f32], d_gate: &mut [f32], d_up: &mut [f32]) = gate_mul_backward_body::<Silu>
+    fn silu_mul_backward_chunk(
+        gate: &[f32],
+        up: &[f32],
+        d_out: &[f32],
+        d_gate: &mut [f32],
+        d_up: &mut [f32],
+    ) {
+        gate_mul_backward_body::<Silu>(gate, up, d_out, d_gate, d_up)
+    }
 }
 
 /// The gradients of [`gate_mul`] with respect to gate and up.
@@ -278,15 +292,12 @@ fn each_gradient(
     });
 }
 
-#[inline(always)]
-fn sigmoid_mul_body(gate: &[f32], x: &[f32], out: &mut [f32]) {
-    for ((out, gate), x) in out.iter_mut().zip(gate).zip(x) {
-        *out = sigmoid(*gate) * x;
-    }
-}
-
 dispatch! {
-    fn sigmoid_mul_chunk(gate: &[f32], x: &[f32], out: &mut [f32]) = sigmoid_mul_body
+    fn sigmoid_mul_chunk(gate: &[f32], x: &[f32], out: &mut [f32]) {
+        for ((out, gate), x) in out.iter_mut().zip(gate).zip(x) {
+            *out = sigmoid(*gate) * x;
+        }
+    }
 }
 
 /// out = sigmoid(gate) * x, element by element.
@@ -297,24 +308,21 @@ pub fn sigmoid_mul(gate: &[f32], x: &[f32], out: &mut [f32]) {
     });
 }
 
-#[inline(always)]
-fn sigmoid_mul_backward_body(
-    gate: &[f32],
-    x: &[f32],
-    d_out: &[f32],
-    d_gate: &mut [f32],
-    d_x: &mut [f32],
-) {
-    let given = gate.iter().zip(x).zip(d_out);
-    for (((gate, x), d_out), (d_gate, d_x)) in given.zip(d_gate.iter_mut().zip(d_x)) {
-        let s = sigmoid(*gate);
-        *d_x = d_out * s;
-        *d_gate = d_out * x * s * (1.0 - s);
-    }
-}
-
 dispatch! {
-    fn sigmoid_mul_backward_chunk(gate: &[f32], x: &[f32], d_out: &[f32], d_gate: &mut [f32], d_x: &mut [f32]) = sigmoid_mul_backward_body
+    fn sigmoid_mul_backward_chunk(
+        gate: &[f32],
+        x: &[f32],
+        d_out: &[f32],
+        d_gate: &mut [f32],
+        d_x: &mut [f32],
+    ) {
+        let given = gate.iter().zip(x).zip(d_out);
+        for (((gate, x), d_out), (d_gate, d_x)) in given.zip(d_gate.iter_mut().zip(d_x)) {
+            let s = sigmoid(*gate);
+            *d_x = d_out * s;
+            *d_gate = d_out * x * s * (1.0 - s);
+        }
+    }
 }
 
 /// The gradients of [`sigmoid_mul`] with respect to gate and x.
@@ -348,20 +356,17 @@ pub fn join_pairs(first: &[f32], second: &[f32], width: usize, pairs: &mut [f32]
     }
 }
 
-#[inline(always)]
-fn rotate_body(row: &mut [f32], width: usize, cos: &[f32], sin: &[f32], sign: f32) {
-    let half = cos.len();
-    for head in row.chunks_exact_mut(width) {
-        let (a, b) = head[..2 * half].split_at_mut(half);
-        for ((a, b), (cos, sin)) in a.iter_mut().zip(b).zip(cos.iter().zip(sin)) {
-            let s = sign * sin;
-            (*a, *b) = (*a * cos - *b * s, *b * cos + *a * s);
+dispatch! {
+    fn rotate_row(row: &mut [f32], width: usize, cos: &[f32], sin: &[f32], sign: f32) {
+        let half = cos.len();
+        for head in row.chunks_exact_mut(width) {
+            let (a, b) = head[..2 * half].split_at_mut(half);
+            for ((a, b), (cos, sin)) in a.iter_mut().zip(b).zip(cos.iter().zip(sin)) {
+                let s = sign * sin;
+                (*a, *b) = (*a * cos - *b * s, *b * cos + *a * s);
+            }
         }
     }
-}
-
-dispatch! {
-    fn rotate_row(row: &mut [f32], width: usize, cos: &[f32], sin: &[f32], sign: f32) = rotate_body
 }
 
 /// Applies the rotary embedding in its half-split form (Hugging Face's `rotate_half`) in place. The

@@ -273,14 +273,8 @@ fn write_row(call: &Call<'_>, task: &Task, r: usize, max: f32, sum: f32, values:
         part[2..].copy_from_slice(values);
     } else {
         let row = call.spans[task.span].start + task.rows.start + r / share;
-        finish(
-            call,
-            row,
-            task.key_head * share + r % share,
-            max,
-            sum,
-            values,
-        );
+        let head = task.key_head * share + r % share;
+        finish(call, row, head, max, sum, values);
     }
 }
 

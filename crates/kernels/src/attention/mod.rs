@@ -29,7 +29,7 @@ mod pass;
 mod tests;
 mod tile;
 
-use std::cell::RefCell;
+use std::{cell::RefCell, ops::Range};
 
 use self::pages::Aligned;
 pub use self::{
@@ -93,6 +93,11 @@ pub struct Segment {
 }
 
 impl Segment {
+    /// The segment's own rows.
+    pub fn rows(&self) -> Range<usize> {
+        self.start..self.start + self.len
+    }
+
     /// The position of the segment's first own row in the sequence.
     pub fn first(&self) -> usize {
         self.prefix.iter().map(|(_, len)| len).sum()
@@ -104,6 +109,12 @@ impl Segment {
         debug_assert!(self.prefix.len() <= 1, "a prefix of several runs");
         self.prefix.first().copied()
     }
+}
+
+/// Splits a pass into trees. A tree is a segment without a prefix, and the segments after it that continue it.
+pub(crate) fn trees(segments: &[Segment]) -> Vec<&[Segment]> {
+    let trees = segments.chunk_by(|_, next| !next.prefix.is_empty());
+    trees.collect()
 }
 
 /// The inputs for all rows of a pass.

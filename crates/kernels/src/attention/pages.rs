@@ -6,11 +6,6 @@
 //! Values are `[16][width]`, with rows filled up to whole registers. Places without a token may hold anything, and are
 //! never used.
 
-use std::{
-    alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error},
-    ptr::NonNull,
-};
-
 use super::{
     Heads,
     lanes::{LANES, Lanes, by_level},
@@ -22,64 +17,33 @@ use crate::{
 
 pub const PAGE: usize = LANES;
 
-/// Floats that begin at the start of a cache line. They are zero at first.
-#[derive(Debug)]
-pub(super) struct Aligned {
-    at: NonNull<f32>,
-    len: usize,
-}
+#[derive(Clone, Copy, Debug)]
+#[repr(C, align(64))]
+struct CacheLine([f32; LANES]);
 
-// SAFETY: the type owns its memory as a `Box<[f32]>` does.
-unsafe impl Send for Aligned {}
-// SAFETY: as above, and `&Aligned` only reads.
-unsafe impl Sync for Aligned {}
+/// Floats that fill whole cache lines. They are zero at first.
+#[derive(Debug)]
+pub(super) struct Aligned(Vec<CacheLine>);
 
 impl Aligned {
+    /// Allocates at least `len` floats.
     pub(super) fn zeroed(len: usize) -> Self {
-        let mut new = Self {
-            at: NonNull::dangling(),
-            len,
-        };
-        if let Some(layout) = new.layout() {
-            // SAFETY: `layout` is not empty.
-            let at = unsafe { alloc_zeroed(layout) };
-            match NonNull::new(at.cast()) {
-                Some(at) => new.at = at,
-                None => handle_alloc_error(layout),
-            }
-        }
-        new
-    }
-
-    /// `None` if there is nothing to allocate.
-    fn layout(&self) -> Option<Layout> {
-        let layout = Layout::array::<f32>(self.len)
-            .and_then(|l| l.align_to(64))
-            .ok()?;
-        (layout.size() > 0).then_some(layout)
+        Self(vec![CacheLine([0.0; LANES]); len.div_ceil(LANES)])
     }
 
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.0.len() * LANES
     }
 
     pub(super) fn as_slice(&self) -> &[f32] {
-        // SAFETY: `at` points to `len` floats, which `alloc_zeroed` has initialised.
-        unsafe { std::slice::from_raw_parts(self.at.as_ptr(), self.len) }
+        // SAFETY: a line consists of `LANES` floats, without padding.
+        unsafe { std::slice::from_raw_parts(self.0.as_ptr().cast(), self.len()) }
     }
 
     pub(super) fn as_mut_slice(&mut self) -> &mut [f32] {
+        let len = self.len();
         // SAFETY: as above, and `self` is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.at.as_ptr(), self.len) }
-    }
-}
-
-impl Drop for Aligned {
-    fn drop(&mut self) {
-        if let Some(layout) = self.layout() {
-            // SAFETY: `zeroed` allocated it with this layout.
-            unsafe { dealloc(self.at.as_ptr().cast(), layout) };
-        }
+        unsafe { std::slice::from_raw_parts_mut(self.0.as_mut_ptr().cast(), len) }
     }
 }
 

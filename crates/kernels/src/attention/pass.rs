@@ -3,7 +3,7 @@
 use std::{cell::RefCell, ops::Range};
 
 use super::{
-    AttentionRows, CHUNK, Heads, PAGE, Pages, Segment, Span, forward::attend_at, pages::Run,
+    AttentionRows, CHUNK, Heads, PAGE, Pages, Segment, Span, forward::attend_at, pages::Run, trees,
 };
 use crate::{Level, level};
 
@@ -137,17 +137,10 @@ impl SeenBy {
     }
 }
 
-/// The strips of each tree. A tree is a segment without a prefix, and the segments after it that continue it.
+/// The strips of each of the [`trees`].
 pub(super) fn strips(segments: &[Segment], window: usize) -> Vec<Vec<Strip>> {
-    let mut trees: Vec<Vec<Strip>> = Vec::new();
-    let mut first = 0;
-    for i in 1..=segments.len() {
-        if i == segments.len() || segments[i].prefix.is_empty() {
-            trees.push(tree_strips(&segments[first..i], window));
-            first = i;
-        }
-    }
-    trees
+    let trees = trees(segments).into_iter();
+    trees.map(|tree| tree_strips(tree, window)).collect()
 }
 
 fn tree_strips(tree: &[Segment], window: usize) -> Vec<Strip> {
@@ -168,7 +161,7 @@ fn tree_strips(tree: &[Segment], window: usize) -> Vec<Strip> {
                 let most = run.map_or(0, |(_, len)| len.saturating_sub(from).min(n));
                 if most > 0 {
                     seen_by.push(SeenBy {
-                        rows: other.start..other.start + other.len,
+                        rows: other.rows(),
                         first: most,
                         most,
                         position: other.first() - at,

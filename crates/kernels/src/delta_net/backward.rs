@@ -5,9 +5,9 @@
 
 use std::ops::Range;
 
-use super::{DeltaHeads, DeltaRows, HeadRows, trees};
+use super::{DeltaHeads, DeltaRows, HeadRows};
 use crate::{
-    attention::{Segment, with_scratch},
+    attention::{Segment, trees, with_scratch},
     dispatch,
     math::{self, dot},
     team::{self, Shared},
@@ -77,7 +77,7 @@ pub fn backward(
     };
     let share = heads.values / heads.keys;
     team::for_each(trees.len() * heads.keys, |task| {
-        let tree = &segments[trees[task / heads.keys].clone()];
+        let tree = trees[task / heads.keys];
         let first = task % heads.keys * share;
         for head in first..first + share {
             let head = input.head(head);
@@ -103,33 +103,19 @@ impl HeadRows<'_> {
             end.fill(0.0);
             d_end.fill(0.0);
             if let Some(prompt) = prompt {
-                self.keep_states(rows_of(prompt), end, kept_prompt);
+                self.keep_states(prompt.rows(), end, kept_prompt);
             }
             for completion in completions {
                 let (kept, scratch) = scratch.split_at_mut(kept(completion));
                 let (state, scratch) = scratch.split_at_mut(size);
                 state.copy_from_slice(end);
-                self.keep_states(rows_of(completion), state, kept);
+                self.keep_states(completion.rows(), state, kept);
                 d_state.fill(0.0);
-                self.rows_backward(
-                    rows_of(completion),
-                    kept,
-                    d_state,
-                    d_out,
-                    gradients,
-                    scratch,
-                );
+                self.rows_backward(completion.rows(), kept, d_state, d_out, gradients, scratch);
                 math::add(d_state, d_end);
             }
             if let Some(prompt) = prompt {
-                self.rows_backward(
-                    rows_of(prompt),
-                    kept_prompt,
-                    d_end,
-                    d_out,
-                    gradients,
-                    scratch,
-                );
+                self.rows_backward(prompt.rows(), kept_prompt, d_end, d_out, gradients, scratch);
             }
         });
     }
@@ -177,12 +163,8 @@ impl HeadRows<'_> {
                     after: &states[(i + 1) * size..][..size],
                     d_out: &d_out[self.value_range(row)],
                 };
-                token_backward(
-                    &token,
-                    d_state,
-                    &mut self.gradients(row, gradients),
-                    scratch,
-                );
+                let mut to = self.gradients(row, gradients);
+                token_backward(&token, d_state, &mut to, scratch);
             }
         }
     }
@@ -204,10 +186,6 @@ impl HeadRows<'_> {
     }
 }
 
-fn rows_of(segment: &Segment) -> Range<usize> {
-    segment.start..segment.start + segment.len
-}
-
 #[inline(always)]
 fn add_scaled(to: &mut [f32], x: &[f32], factor: f32) {
     for (to, x) in to.iter_mut().zip(x) {
@@ -215,55 +193,52 @@ fn add_scaled(to: &mut [f32], x: &[f32], factor: f32) {
     }
 }
 
-#[inline(always)]
-fn token_backward_body(
-    token: &Token<'_>,
-    d_state: &mut [f32],
-    to: &mut RowGradients<'_>,
-    scratch: &mut [f32],
-) {
-    let Token { decay, rate, .. } = *token;
-    let width = token.v.len();
-    let (read, rest) = scratch.split_at_mut(width);
-    let d_update = &mut rest[..width];
-    read.fill(0.0);
-    d_update.fill(0.0);
-    // The forward is out = Sᵀ q and S = α S' + k uᵀ, where S' is the state before the token and u the update.
-    let states = token
-        .before
-        .chunks_exact(width)
-        .zip(token.after.chunks_exact(width));
-    let rows = d_state.chunks_exact_mut(width).zip(states);
-    for (i, (d_row, (before, after))) in rows.enumerate() {
-        to.q[i] += dot(after, token.d_out);
-        add_scaled(d_row, token.d_out, token.q[i]);
-        add_scaled(read, before, token.k[i]);
-        add_scaled(d_update, d_row, token.k[i]);
-    }
-    // The update is u = β (v − α r), with r = S'ᵀ k.
-    let (mut d_decay, mut d_rate) = (0.0, 0.0);
-    for (j, (read, d_update)) in read.iter_mut().zip(d_update).enumerate() {
-        let error = token.v[j] - decay * *read;
-        to.v[j] = rate * *d_update;
-        d_rate += *d_update * error;
-        d_decay -= to.v[j] * *read;
-        *read = rate * error;
-    }
-    let update = read;
-    let rows = d_state
-        .chunks_exact_mut(width)
-        .zip(token.before.chunks_exact(width));
-    for (i, (d_row, before)) in rows.enumerate() {
-        to.k[i] += dot(d_row, update) - decay * dot(before, to.v);
-        d_decay += dot(d_row, before);
-        add_scaled(d_row, to.v, -token.k[i]);
-        d_row.iter_mut().for_each(|d| *d *= decay);
-    }
-    (*to.decay, *to.rate) = (d_decay, d_rate);
-}
-
 dispatch! {
     /// Computes the gradients of a token's inputs, and of the state before it, from those of its
     /// result and of the state after it.
-    fn token_backward(token: &Token<'_>, d_state: &mut [f32], to: &mut RowGradients<'_>, scratch: &mut [f32]) = token_backward_body
+    fn token_backward(
+        token: &Token<'_>,
+        d_state: &mut [f32],
+        to: &mut RowGradients<'_>,
+        scratch: &mut [f32],
+    ) {
+        let Token { decay, rate, .. } = *token;
+        let width = token.v.len();
+        let (read, rest) = scratch.split_at_mut(width);
+        let d_update = &mut rest[..width];
+        read.fill(0.0);
+        d_update.fill(0.0);
+        // The forward is out = Sᵀ q and S = α S' + k uᵀ, where S' is the state before the token and u the update.
+        let states = token
+            .before
+            .chunks_exact(width)
+            .zip(token.after.chunks_exact(width));
+        let rows = d_state.chunks_exact_mut(width).zip(states);
+        for (i, (d_row, (before, after))) in rows.enumerate() {
+            to.q[i] += dot(after, token.d_out);
+            add_scaled(d_row, token.d_out, token.q[i]);
+            add_scaled(read, before, token.k[i]);
+            add_scaled(d_update, d_row, token.k[i]);
+        }
+        // The update is u = β (v − α r), with r = S'ᵀ k.
+        let (mut d_decay, mut d_rate) = (0.0, 0.0);
+        for (j, (read, d_update)) in read.iter_mut().zip(d_update).enumerate() {
+            let error = token.v[j] - decay * *read;
+            to.v[j] = rate * *d_update;
+            d_rate += *d_update * error;
+            d_decay -= to.v[j] * *read;
+            *read = rate * error;
+        }
+        let update = read;
+        let rows = d_state
+            .chunks_exact_mut(width)
+            .zip(token.before.chunks_exact(width));
+        for (i, (d_row, before)) in rows.enumerate() {
+            to.k[i] += dot(d_row, update) - decay * dot(before, to.v);
+            d_decay += dot(d_row, before);
+            add_scaled(d_row, to.v, -token.k[i]);
+            d_row.iter_mut().for_each(|d| *d *= decay);
+        }
+        (*to.decay, *to.rate) = (d_decay, d_rate);
+    }
 }

@@ -18,40 +18,31 @@ pub struct Convolution {
     taps: usize,
 }
 
-#[inline(always)]
-fn add_product_body(x: &[f32], weight: &[f32], out: &mut [f32]) {
-    for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
-        *out = x.mul_add(*weight, *out);
-    }
-}
-
 dispatch! {
     /// out += x * weight, element by element.
-    fn add_product(x: &[f32], weight: &[f32], out: &mut [f32]) = add_product_body
-}
-
-#[inline(always)]
-fn silu_body(x: &mut [f32]) {
-    for x in x {
-        *x /= 1.0 + math::exp(-*x);
+    fn add_product(x: &[f32], weight: &[f32], out: &mut [f32]) {
+        for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
+            *out = x.mul_add(*weight, *out);
+        }
     }
 }
 
 dispatch! {
-    fn silu(x: &mut [f32]) = silu_body
-}
-
-#[inline(always)]
-fn silu_slope_body(x: &mut [f32], d: &[f32]) {
-    for (x, d) in x.iter_mut().zip(d) {
-        let sigmoid = 1.0 / (1.0 + math::exp(-*x));
-        *x = d * sigmoid * (1.0 + *x * (1.0 - sigmoid));
+    fn silu(x: &mut [f32]) {
+        for x in x {
+            *x /= 1.0 + math::exp(-*x);
+        }
     }
 }
 
 dispatch! {
     /// Replaces x by its gradient, given the gradient of its SiLU.
-    fn silu_slope(x: &mut [f32], d: &[f32]) = silu_slope_body
+    fn silu_slope(x: &mut [f32], d: &[f32]) {
+        for (x, d) in x.iter_mut().zip(d) {
+            let sigmoid = 1.0 / (1.0 + math::exp(-*x));
+            *x = d * sigmoid * (1.0 + *x * (1.0 - sigmoid));
+        }
+    }
 }
 
 /// For each row of a learning pass, the row before it in its sequence.

@@ -35,7 +35,7 @@ use crate::{
     attention::{
         Segment,
         lanes::{LANES, Lanes, by_level},
-        with_scratch,
+        trees, with_scratch,
     },
     level,
     team::{self, Shared},
@@ -253,19 +253,6 @@ pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaRun<'_>], out: &mut [f32])
     });
 }
 
-/// The segments of each sequence. A range begins with a segment without a prefix, and the others continue it.
-fn trees(segments: &[Segment]) -> Vec<Range<usize>> {
-    let starts: Vec<usize> = (0..segments.len())
-        .filter(|i| *i == 0 || segments[*i].prefix.is_empty())
-        .collect();
-    let ends = starts.iter().skip(1).copied().chain([segments.len()]);
-    starts
-        .iter()
-        .zip(ends)
-        .map(|(start, end)| *start..end)
-        .collect()
-}
-
 /// Computes all rows of a learning pass. `out` is `[rows, values * value_width]`. A segment with a
 /// prefix begins with the state that the prefix ends with.
 ///
@@ -275,18 +262,17 @@ pub fn forward(input: DeltaRows<'_>, segments: &[Segment], out: &mut [f32]) {
     let (heads, trees) = (input.heads, trees(segments));
     let out = Shared::new(out);
     team::for_each(trees.len() * heads.values, |task| {
-        let tree = &segments[trees[task / heads.values].clone()];
+        let tree = trees[task / heads.values];
         let head = input.head(task % heads.values);
         with_scratch(2 * heads.head_state(), |scratch| {
             let (first, state) = scratch.split_at_mut(heads.head_state());
             first.fill(0.0);
             for segment in tree {
-                let rows = segment.start..segment.start + segment.len;
                 match segment.prompt() {
-                    None => head.run(rows, first, Some(&out)),
+                    None => head.run(segment.rows(), first, Some(&out)),
                     Some(_) => {
                         state.copy_from_slice(first);
-                        head.run(rows, state, Some(&out));
+                        head.run(segment.rows(), state, Some(&out));
                     }
                 }
             }

@@ -3,20 +3,20 @@
 //! twice as fast with VNNI. Weights that are stored as levels need no conversion.
 
 use super::{
-    super::{
-        Level,
-        attention::lanes::{Lanes, Portable},
-        dispatch,
-        math::LANES,
-        team,
-    },
     kernel::{Kernel, end},
     quantised::{LARGEST, Width, block_lines, whole},
     tile::Tile,
 };
 #[cfg(target_arch = "x86_64")]
 use crate::attention::lanes::{Avx2, Avx512};
-use crate::blocks::BLOCK;
+use crate::{
+    Level,
+    attention::lanes::{Lanes, Portable},
+    blocks::BLOCK,
+    dispatch,
+    math::LANES,
+    team,
+};
 
 /// A block has this many pairs of k. A pair is i and i + 16.
 pub(super) const PAIRS: usize = BLOCK / 2;
@@ -39,38 +39,35 @@ fn largest(bits: Width) -> f32 {
     }
 }
 
-/// Rounds one row. Its blocks are `stride` apart.
-#[inline(always)]
-fn round_body(x: &[f32], largest: f32, out: &mut [RowBlock], stride: usize) {
-    let blocks = x.as_chunks::<BLOCK>().0;
-    for (x, out) in blocks.iter().zip(out.iter_mut().step_by(stride)) {
-        // Compares the bits, in which NaN is larger than all numbers, so that a NaN in x gives NaN in the product.
-        let mut most = 0u32;
-        for x in x {
-            most = most.max(x.to_bits() << 1);
-        }
-        let most = f32::from_bits(most >> 1);
-        // For smaller numbers the quotient would overflow.
-        let inverse = if most < 1e-30 { 0.0 } else { largest / most };
-        let mut levels = [0u32; BLOCK];
-        for (level, x) in levels.iter_mut().zip(x) {
-            *level = whole(x * inverse);
-        }
-        let mut sum = 0u32;
-        for level in levels {
-            sum = sum.wrapping_add(level);
-        }
-        let (low, high) = levels.split_at(PAIRS);
-        for ((pair, low), high) in out.pairs.iter_mut().zip(low).zip(high) {
-            *pair = low & 0xffff | high << 16;
-        }
-        out.scale = most / largest;
-        out.sum = out.scale * (sum as i32) as f32;
-    }
-}
-
 dispatch! {
-    fn round_row(x: &[f32], largest: f32, out: &mut [RowBlock], stride: usize) = round_body
+    /// Rounds one row. Its blocks are `stride` apart.
+    fn round_row(x: &[f32], largest: f32, out: &mut [RowBlock], stride: usize) {
+        let blocks = x.as_chunks::<BLOCK>().0;
+        for (x, out) in blocks.iter().zip(out.iter_mut().step_by(stride)) {
+            // Compares the bits, in which NaN is larger than all numbers, so that a NaN in x gives NaN in the product.
+            let mut most = 0u32;
+            for x in x {
+                most = most.max(x.to_bits() << 1);
+            }
+            let most = f32::from_bits(most >> 1);
+            // For smaller numbers the quotient would overflow.
+            let inverse = if most < 1e-30 { 0.0 } else { largest / most };
+            let mut levels = [0u32; BLOCK];
+            for (level, x) in levels.iter_mut().zip(x) {
+                *level = whole(x * inverse);
+            }
+            let mut sum = 0u32;
+            for level in levels {
+                sum = sum.wrapping_add(level);
+            }
+            let (low, high) = levels.split_at(PAIRS);
+            for ((pair, low), high) in out.pairs.iter_mut().zip(low).zip(high) {
+                *pair = low & 0xffff | high << 16;
+            }
+            out.scale = most / largest;
+            out.sum = out.scale * (sum as i32) as f32;
+        }
+    }
 }
 
 pub(super) fn blocks(inner: usize) -> usize {
@@ -344,10 +341,7 @@ mod x86 {
 
     use std::arch::{asm, x86_64::*};
 
-    use super::{
-        super::super::attention::lanes::{Avx2, Avx512},
-        Integers,
-    };
+    use super::{Avx2, Avx512, Integers};
 
     impl Integers for Avx512 {
         type Words = __m512i;

@@ -6,16 +6,16 @@ use std::arch::x86_64::*;
 use std::hint::black_box;
 
 use super::{
-    super::{
-        Level,
-        attention::lanes::{Lanes, Portable},
-        math::LANES,
-    },
     Add, integer,
     tile::{Finish, Kind, MOST_LINES, Tile},
 };
 #[cfg(target_arch = "x86_64")]
 use crate::attention::lanes::{Avx2, Avx512};
+use crate::{
+    Level,
+    attention::lanes::{Lanes, Portable},
+    math::LANES,
+};
 
 pub(super) type Kernel = unsafe fn(&Tile<'_>);
 

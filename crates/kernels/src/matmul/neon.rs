@@ -12,10 +12,8 @@ use std::{
     mem::transmute,
 };
 
-use super::{
-    super::{attention::lanes::Portable, math::LANES},
-    integer::Integers,
-};
+use super::integer::Integers;
+use crate::{attention::lanes::Portable, math::LANES};
 
 /// Two registers hold the levels of all columns for the lower k, and two those for the upper k. So a register of sums
 /// has four columns, and the sums of six rows fit into registers.

@@ -7,17 +7,17 @@
 use std::ops::Deref;
 
 use super::{
-    super::{
-        bf16::round,
-        dispatch,
-        math::LANES,
-        memory::{ZeroBytes, sized},
-        team,
-    },
     quantised::{self, Width},
     tile::Kind,
 };
-use crate::blocks::{BLOCK, Blocks};
+use crate::{
+    bf16::round,
+    blocks::{BLOCK, Blocks},
+    dispatch,
+    math::LANES,
+    memory::{ZeroBytes, sized},
+    team,
+};
 
 /// One cache line of a packed matrix.
 #[derive(Clone, Copy, Debug, Default)]
@@ -110,13 +110,8 @@ impl Frozen {
     pub fn transpose<'a>(&self, room: &'a mut Option<Self>) -> &'a Self {
         let lines = room.take().map(|before| before.lines).unwrap_or_default();
         let (inner, columns, kind) = (self.columns, self.inner, self.kind_of_transpose());
-        room.insert(Self::pack(
-            Source::Packed(self),
-            inner,
-            columns,
-            kind,
-            lines,
-        ))
+        let source = Source::Packed(self);
+        room.insert(Self::pack(source, inner, columns, kind, lines))
     }
 
     fn kind_of_transpose(&self) -> Kind {
@@ -266,52 +261,49 @@ fn write(kind: Kind, tile: &Tile, lines: &mut [Line]) {
     }
 }
 
-#[inline(always)]
-fn pack_panel_body(
-    source: Source<'_>,
-    inner: usize,
-    columns: usize,
-    kind: Kind,
-    panel: usize,
-    lines: &mut [Line],
-) {
-    let columns_here = panel * LANES..columns.min((panel + 1) * LANES);
-    for (block, lines) in lines.chunks_mut(kind.lines(BLOCK)).enumerate() {
-        let mut tile = [[0f32; LANES]; BLOCK];
-        let ks = block * BLOCK..inner.min((block + 1) * BLOCK);
-        match source {
-            Source::Direct(w) => {
-                for (row, k) in tile.iter_mut().zip(ks) {
-                    let w = &w[k * columns..][columns_here.clone()];
-                    row[..w.len()].copy_from_slice(w);
-                }
-            }
-            Source::Transposed(w) => {
-                for (lane, column) in columns_here.clone().enumerate() {
-                    for (row, w) in tile.iter_mut().zip(&w[column * inner..][ks.clone()]) {
-                        row[lane] = *w;
+dispatch! {
+    fn pack_panel(
+        source: Source<'_>,
+        inner: usize,
+        columns: usize,
+        kind: Kind,
+        panel: usize,
+        lines: &mut [Line],
+    ) {
+        let columns_here = panel * LANES..columns.min((panel + 1) * LANES);
+        for (block, lines) in lines.chunks_mut(kind.lines(BLOCK)).enumerate() {
+            let mut tile = [[0f32; LANES]; BLOCK];
+            let ks = block * BLOCK..inner.min((block + 1) * BLOCK);
+            match source {
+                Source::Direct(w) => {
+                    for (row, k) in tile.iter_mut().zip(ks) {
+                        let w = &w[k * columns..][columns_here.clone()];
+                        row[..w.len()].copy_from_slice(w);
                     }
                 }
-            }
-            Source::Packed(other) => {
-                // The columns of `other` are k here, so its panels are halves of the tile.
-                for (half, rows) in tile.as_chunks_mut::<LANES>().0.iter_mut().enumerate() {
-                    let mut read = [[0f32; LANES]; LANES];
-                    other.read(2 * block + half, panel, &mut read);
-                    for (k, row) in rows.iter_mut().enumerate() {
-                        for (weight, read) in row.iter_mut().zip(&read) {
-                            *weight = read[k];
+                Source::Transposed(w) => {
+                    for (lane, column) in columns_here.clone().enumerate() {
+                        for (row, w) in tile.iter_mut().zip(&w[column * inner..][ks.clone()]) {
+                            row[lane] = *w;
+                        }
+                    }
+                }
+                Source::Packed(other) => {
+                    // The columns of `other` are k here, so its panels are halves of the tile.
+                    for (half, rows) in tile.as_chunks_mut::<LANES>().0.iter_mut().enumerate() {
+                        let mut read = [[0f32; LANES]; LANES];
+                        other.read(2 * block + half, panel, &mut read);
+                        for (k, row) in rows.iter_mut().enumerate() {
+                            for (weight, read) in row.iter_mut().zip(&read) {
+                                *weight = read[k];
+                            }
                         }
                     }
                 }
             }
+            write(kind, &tile, lines);
         }
-        write(kind, &tile, lines);
     }
-}
-
-dispatch! {
-    fn pack_panel(source: Source<'_>, inner: usize, columns: usize, kind: Kind, panel: usize, lines: &mut [Line]) = pack_panel_body
 }
 
 /// A matrix in f32, such as a factor of LoRA.

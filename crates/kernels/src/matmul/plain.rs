@@ -2,10 +2,8 @@
 
 use half::f16;
 
-use super::{
-    super::{attention::lanes::Portable, math::LANES},
-    integer::Integers,
-};
+use super::integer::Integers;
+use crate::{attention::lanes::Portable, math::LANES};
 
 impl Integers for Portable {
     type Words = [u32; LANES];

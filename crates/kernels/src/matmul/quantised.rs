@@ -12,11 +12,15 @@
 use half::f16;
 
 use super::{
-    super::{math::LANES, memory::zeros, team},
     integer::PAIRS,
     packed::{HalfTile, Line, Tile},
 };
-use crate::blocks::{BLOCK, Bits, Blocks};
+use crate::{
+    blocks::{BLOCK, Bits, Blocks},
+    math::LANES,
+    memory::zeros,
+    team,
+};
 
 /// The number of bits in a level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
 
-use super::super::{Level, level, math::LANES, team};
+use crate::{Level, level, math::LANES, team};
 
 const TILE_RANKS: usize = 8;
 /// The number of groups of 16 columns in one register tile.
@@ -42,7 +42,7 @@ pub(super) fn gradient_at(
     if rows == 0 || n == 0 {
         return;
     }
-    let part = Part {
+    let whole = &Part {
         u: u.as_ptr(),
         x: x.as_ptr(),
         out: out.as_mut_ptr(),
@@ -52,20 +52,18 @@ pub(super) fn gradient_at(
         scale,
         columns: 0,
     };
-    let place = Place(part);
     team::for_each(n.div_ceil(TASK), |task| {
-        let place = &place;
         let first = task * TASK;
         let columns = TASK.min(n - first);
         for r in (0..rank).step_by(TILE_RANKS) {
             // SAFETY: the tile lies inside u, x and out, and tasks write disjoint columns.
             unsafe {
                 let part = Part {
-                    u: place.0.u.add(r),
-                    x: place.0.x.add(first),
-                    out: place.0.out.add(r * n + first),
+                    u: whole.u.add(r),
+                    x: whole.x.add(first),
+                    out: whole.out.add(r * n + first),
                     columns,
-                    ..place.0
+                    ..*whole
                 };
                 part.run(level, TILE_RANKS.min(rank - r));
             }
@@ -87,39 +85,30 @@ struct Part {
     columns: usize,
 }
 
-/// Lets tasks on several threads use the pointers.
-struct Place(Part);
-
 // SAFETY: tasks read u and x and write disjoint columns of out.
-unsafe impl Sync for Place {}
+unsafe impl Sync for Part {}
 
 impl Part {
     /// # Safety
     /// The tile with this number of ranks lies inside u, x and out, and the processor has the level.
     unsafe fn run(&self, level: Level, ranks: usize) {
         #[cfg(target_arch = "x86_64")]
-        {
-            let kernel: Option<unsafe fn(&Self)> = match level {
-                Level::Avx512 | Level::Avx512Bf16 => Some(match ranks {
-                    1 => avx512::<1>,
-                    2 => avx512::<2>,
-                    3 => avx512::<3>,
-                    4 => avx512::<4>,
-                    5 => avx512::<5>,
-                    6 => avx512::<6>,
-                    7 => avx512::<7>,
-                    _ => avx512::<8>,
-                }),
-                _ => None,
+        if level >= Level::Avx512 {
+            let kernel: unsafe fn(&Self) = match ranks {
+                1 => avx512::<1>,
+                2 => avx512::<2>,
+                3 => avx512::<3>,
+                4 => avx512::<4>,
+                5 => avx512::<5>,
+                6 => avx512::<6>,
+                7 => avx512::<7>,
+                _ => avx512::<8>,
             };
-            if let Some(kernel) = kernel {
-                // SAFETY: the processor has the level, and the caller promises the rest.
-                return unsafe { kernel(self) };
-            }
-            if level == Level::Avx2 {
-                // SAFETY: as above.
-                return unsafe { avx2(self, ranks) };
-            }
+            // SAFETY: the processor has the level, and the caller promises the rest.
+            return unsafe { kernel(self) };
+        } else if level == Level::Avx2 {
+            // SAFETY: as above.
+            return unsafe { avx2(self, ranks) };
         }
         // SAFETY: the caller's promise.
         unsafe { plain(self, ranks) }

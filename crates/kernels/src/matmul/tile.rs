@@ -6,13 +6,12 @@
 use std::{mem::MaybeUninit, ops::Range};
 
 use super::{
-    super::{Level, math::LANES, team},
     Then,
     integer::RowBlock,
     kernel,
     quantised::{Width, block_lines},
 };
-use crate::blocks::BLOCK;
+use crate::{Level, blocks::BLOCK, math::LANES, team};
 
 /// The most rows of x that a task multiplies with the panels. They fit into the second-level cache.
 const BLOCK_ROWS: usize = 96;
