@@ -24,23 +24,23 @@ pub fn widen(x: bf16) -> f32 {
     f32::from_bits(u32::from(x.to_bits()) << 16)
 }
 
-dispatch! {
+dispatch!(
     /// Rounds values on this thread.
     fn round_all(x: &[f32], out: &mut [bf16]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = round(*x);
         }
     }
-}
+);
 
-dispatch! {
+dispatch!(
     /// Converts values to f32 on this thread.
     fn widen_all(x: &[bf16], out: &mut [f32]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = widen(*x);
         }
     }
-}
+);
 
 /// Rounds every value to the nearest bf16, ties to even; x and out have equal lengths.
 pub fn to_bf16(x: &[f32], out: &mut [bf16]) {

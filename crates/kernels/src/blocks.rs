@@ -116,7 +116,7 @@ impl Blocks {
     }
 }
 
-dispatch! {
+dispatch!(
     /// Computes the weights of whole blocks.
     fn dequantise(scales: &[[f16; 2]], levels: &[i8], out: &mut [f32]) {
         let blocks = levels.chunks_exact(BLOCK).zip(out.chunks_exact_mut(BLOCK));
@@ -127,4 +127,4 @@ dispatch! {
             }
         }
     }
-}
+);

@@ -14,13 +14,13 @@ pub fn add(out: &mut [f32], x: &[f32]) {
     });
 }
 
-dispatch! {
+dispatch!(
     fn multiply_chunk(x: &[f32], y: &[f32], out: &mut [f32]) {
         for ((out, x), y) in out.iter_mut().zip(x).zip(y) {
             *out = x * y;
         }
     }
-}
+);
 
 /// out = x * y, element by element; equal lengths.
 pub fn multiply(x: &[f32], y: &[f32], out: &mut [f32]) {
@@ -42,14 +42,14 @@ pub fn add_squares(sum: f64, x: &[f32]) -> f64 {
     x.iter().fold(sum, |sum, x| sum + f64::from(*x).powi(2))
 }
 
-dispatch! {
+dispatch!(
     /// out = scale * x, rounded, on this thread; equal lengths.
     pub fn scaled_to_bf16(x: &[f32], scale: f32, out: &mut [bf16]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = round(x * scale);
         }
     }
-}
+);
 
 /// The factors of an update by AdamW, which all parameters share.
 #[derive(Clone, Copy, Debug)]

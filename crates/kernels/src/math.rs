@@ -91,7 +91,7 @@ pub struct ExpSum {
 /// How many elements of a row of logits are summed in f32. The sums of these chunks are added in f64.
 pub const CHUNK: usize = 512;
 
-dispatch! {
+dispatch!(
     /// Writes exp(logit * inverse_temperature - max) of every element to `exps`, and the sum of
     /// each [`CHUNK`] of them to `sums`, which has `logits.len().div_ceil(CHUNK)` entries.
     pub fn exp_sum(
@@ -127,30 +127,30 @@ dispatch! {
         }
         ExpSum { max, sum, weighted }
     }
-}
+);
 
-dispatch! {
+dispatch!(
     pub fn add(x: &[f32], y: &mut [f32]) {
         for (y, x) in y.iter_mut().zip(x) {
             *y += x;
         }
     }
-}
+);
 
-dispatch! {
+dispatch!(
     pub fn scale(factor: f32, x: &[f32], out: &mut [f32]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = factor * x;
         }
     }
-}
+);
 
-dispatch! {
+dispatch!(
     /// The same as [`max`], compiled for this processor.
     pub fn largest(values: &[f32]) -> f32 {
         max(values)
     }
-}
+);
 
 /// The elements above a bound.
 #[derive(Clone, Copy, Debug)]
@@ -160,7 +160,7 @@ pub struct Within {
     pub sum: f64,
 }
 
-dispatch! {
+dispatch!(
     /// Counts the elements with logit * inverse_temperature >= bound, and adds up their `exps`.
     pub fn within(logits: &[f32], inverse_temperature: f32, bound: f32, exps: &[f32]) -> Within {
         let mut all = Within { count: 0, sum: 0.0 };
@@ -186,7 +186,7 @@ dispatch! {
         }
         all
     }
-}
+);
 
 #[cfg(test)]
 mod tests {

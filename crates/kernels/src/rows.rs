@@ -35,7 +35,7 @@ fn inverse_rms(x: &[f32], eps: f32) -> f32 {
     1.0 / (dot(x, x) / x.len() as f32 + eps).sqrt()
 }
 
-dispatch! {
+dispatch!(
     fn rms_norm_rows(x: &[f32], weight: &[f32], eps: f32, out: &mut [f32], rounded: &mut [bf16]) {
         let width = weight.len();
         let mut rounded = rounded.chunks_exact_mut(width);
@@ -51,7 +51,7 @@ dispatch! {
             }
         }
     }
-}
+);
 
 /// out = x / sqrt(mean(x²) + eps) * weight, row by row. x and out are `[rows, width]`. If `rounded`
 /// is given, it gets the result in bf16.
@@ -91,7 +91,7 @@ impl<'a> Rounded<'a> {
     }
 }
 
-dispatch! {
+dispatch!(
     fn rms_norm_backward_rows(x: &[f32], weight: &[f32], eps: f32, d_out: &[f32], d_x: &mut [f32]) {
         let width = weight.len();
         let rows = x.chunks_exact(width).zip(d_out.chunks_exact(width));
@@ -107,7 +107,7 @@ dispatch! {
             }
         }
     }
-}
+);
 
 /// The gradient of [`rms_norm`] with respect to x. The weight is frozen.
 pub fn rms_norm_backward(x: &[f32], weight: &[f32], eps: f32, d_out: &[f32], d_x: &mut [f32]) {
@@ -176,17 +176,17 @@ fn gate_mul_body<G: Gate>(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &m
     }
 }
 
-dispatch! {
+dispatch!(
     fn silu_mul_chunk(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &mut [bf16]) {
         gate_mul_body::<Silu>(gate, up, out, rounded)
     }
-}
+);
 
-dispatch! {
+dispatch!(
     fn gelu_mul_chunk(gate: &[f32], up: &[f32], out: &mut [f32], rounded: &mut [bf16]) {
         gate_mul_body::<Gelu>(gate, up, out, rounded)
     }
-}
+);
 
 /// How many elements are computed before they are rounded, so that they are still in the first-level cache.
 const ROUNDED_AT_ONCE: usize = 2048;
@@ -234,7 +234,7 @@ fn gate_mul_backward_body<G: Gate>(
     }
 }
 
-dispatch! {
+dispatch!(
     fn gelu_mul_backward_chunk(
         gate: &[f32],
         up: &[f32],
@@ -244,9 +244,9 @@ dispatch! {
     ) {
         gate_mul_backward_body::<Gelu>(gate, up, d_out, d_gate, d_up)
     }
-}
+);
 
-dispatch! {
+dispatch!(
     fn silu_mul_backward_chunk(
         gate: &[f32],
         up: &[f32],
@@ -256,7 +256,7 @@ dispatch! {
     ) {
         gate_mul_backward_body::<Silu>(gate, up, d_out, d_gate, d_up)
     }
-}
+);
 
 /// The gradients of [`gate_mul`] with respect to gate and up.
 pub fn gate_mul_backward(
@@ -292,13 +292,13 @@ fn each_gradient(
     });
 }
 
-dispatch! {
+dispatch!(
     fn sigmoid_mul_chunk(gate: &[f32], x: &[f32], out: &mut [f32]) {
         for ((out, gate), x) in out.iter_mut().zip(gate).zip(x) {
             *out = sigmoid(*gate) * x;
         }
     }
-}
+);
 
 /// out = sigmoid(gate) * x, element by element.
 pub fn sigmoid_mul(gate: &[f32], x: &[f32], out: &mut [f32]) {
@@ -308,7 +308,7 @@ pub fn sigmoid_mul(gate: &[f32], x: &[f32], out: &mut [f32]) {
     });
 }
 
-dispatch! {
+dispatch!(
     fn sigmoid_mul_backward_chunk(
         gate: &[f32],
         x: &[f32],
@@ -323,7 +323,7 @@ dispatch! {
             *d_gate = d_out * x * s * (1.0 - s);
         }
     }
-}
+);
 
 /// The gradients of [`sigmoid_mul`] with respect to gate and x.
 pub fn sigmoid_mul_backward(
@@ -356,7 +356,7 @@ pub fn join_pairs(first: &[f32], second: &[f32], width: usize, pairs: &mut [f32]
     }
 }
 
-dispatch! {
+dispatch!(
     fn rotate_row(row: &mut [f32], width: usize, cos: &[f32], sin: &[f32], sign: f32) {
         let half = cos.len();
         for head in row.chunks_exact_mut(width) {
@@ -367,7 +367,7 @@ dispatch! {
             }
         }
     }
-}
+);
 
 /// Applies the rotary embedding in its half-split form (Hugging Face's `rotate_half`) in place. The
 /// rows of x have `stride` floats. Those of `columns` are rotated, which are heads of `width` each.

@@ -193,7 +193,7 @@ fn add_scaled(to: &mut [f32], x: &[f32], factor: f32) {
     }
 }
 
-dispatch! {
+dispatch!(
     /// Computes the gradients of a token's inputs, and of the state before it, from those of its
     /// result and of the state after it.
     fn token_backward(
@@ -241,4 +241,4 @@ dispatch! {
         }
         (*to.decay, *to.rate) = (d_decay, d_rate);
     }
-}
+);

@@ -18,24 +18,24 @@ pub struct Convolution {
     taps: usize,
 }
 
-dispatch! {
+dispatch!(
     /// out += x * weight, element by element.
     fn add_product(x: &[f32], weight: &[f32], out: &mut [f32]) {
         for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
             *out = x.mul_add(*weight, *out);
         }
     }
-}
+);
 
-dispatch! {
+dispatch!(
     fn silu(x: &mut [f32]) {
         for x in x {
             *x /= 1.0 + math::exp(-*x);
         }
     }
-}
+);
 
-dispatch! {
+dispatch!(
     /// Replaces x by its gradient, given the gradient of its SiLU.
     fn silu_slope(x: &mut [f32], d: &[f32]) {
         for (x, d) in x.iter_mut().zip(d) {
@@ -43,7 +43,7 @@ dispatch! {
             *x = d * sigmoid * (1.0 + *x * (1.0 - sigmoid));
         }
     }
-}
+);
 
 /// For each row of a learning pass, the row before it in its sequence.
 pub fn previous_rows(segments: &[Segment]) -> Vec<Option<usize>> {

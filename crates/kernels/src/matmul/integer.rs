@@ -39,7 +39,7 @@ fn largest(bits: Width) -> f32 {
     }
 }
 
-dispatch! {
+dispatch!(
     /// Rounds one row. Its blocks are `stride` apart.
     fn round_row(x: &[f32], largest: f32, out: &mut [RowBlock], stride: usize) {
         let blocks = x.as_chunks::<BLOCK>().0;
@@ -68,7 +68,7 @@ dispatch! {
             out.sum = out.scale * (sum as i32) as f32;
         }
     }
-}
+);
 
 pub(super) fn blocks(inner: usize) -> usize {
     inner.div_ceil(BLOCK)

@@ -261,7 +261,7 @@ fn write(kind: Kind, tile: &Tile, lines: &mut [Line]) {
     }
 }
 
-dispatch! {
+dispatch!(
     fn pack_panel(
         source: Source<'_>,
         inner: usize,
@@ -304,7 +304,7 @@ dispatch! {
             write(kind, &tile, lines);
         }
     }
-}
+);
 
 /// A matrix in f32, such as a factor of LoRA.
 #[derive(Debug)]
