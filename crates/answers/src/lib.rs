@@ -10,6 +10,7 @@ mod answer;
 pub mod literal;
 mod math;
 mod number;
+mod pattern;
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 

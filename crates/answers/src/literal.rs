@@ -40,12 +40,10 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Begins with this text.
     pub fn new(text: &'a str, style: &'static Style) -> Self {
         Self { rest: text, style }
     }
 
-    /// The value that comes next.
     pub fn value(&mut self) -> Option<Value> {
         self.nested(MAX_DEPTH)
     }

@@ -46,6 +46,11 @@ pub(crate) fn all(text: &str) -> Vec<BigRational> {
     numbers
 }
 
+/// Whether all numbers in a text are among the known ones.
+pub(crate) fn are_among(text: &str, known: &[BigRational]) -> bool {
+    all(text).iter().all(|number| known.contains(number))
+}
+
 /// The number that a text begins with, and its length: `3/4`, or one number alone.
 fn quotient(text: &str) -> Option<(BigRational, usize)> {
     let (above, end) = parse::number(text)?;

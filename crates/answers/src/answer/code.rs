@@ -7,6 +7,7 @@ use super::{
     read::Answer,
     text,
 };
+use crate::pattern::captured;
 
 /// Options of shell commands that have a value.
 const VALUED: &str = "head cn, tail cn, cut cdf, sort kt, grep ABCefm, tar Cf, git bm, curl HXdo, awk Fv, gcc o, \
@@ -31,24 +32,20 @@ impl Language {
 
     /// The first statement or command in a text.
     fn first(self, text: &str) -> Option<&str> {
-        Some(self.pattern().captures(text)?.get(1)?.as_str())
-    }
-
-    /// Where a statement or a command stands in a text.
-    fn pattern(self) -> &'static Regex {
-        match self {
+        let pattern = match self {
             Self::Sql => regex!(
                 r"(?is)\b((?:select\s.+?\sfrom\s|insert\s+into\s|update\s+\S+\s+set\s|delete\s+from\s|(?:create|drop|alter)\s+(?:table|view|index)\s|with\s+\w+\s+as\s*\().*?)(?:;|\n\s*\n|$)"
             ),
             Self::Shell => regex!(
                 r#"(?m)(?:^|: |\bis )((?:[$#] )?(?:sudo )?(?:ls|cat|cp|mv|rm|cd|grep|find|sed|awk|cut|echo|git|tar|curl|wget|chmod|chown|mkdir|rmdir|touch|sort|uniq|head|tail|wc|du|df|ps|kill|ln|xargs|ssh|scp|rsync|zip|unzip|gzip|docker|kubectl|systemctl|apt|pip|npm|cargo|python3?|gcc) (?:[^\n]*\s)?(?:-[\w-]|[|/>*'"~]|\.\.?(?:/|$)|\S+\.[a-z])[^\n]*)$"#
             ),
-        }
+        };
+        captured(pattern, text)
     }
 
     /// The words and signs of code that count: without quotation marks, a last semicolon and, in SQL, words for defaults
     /// and the case of what isn't quoted.
-    fn words(self, code: &str) -> Vec<String> {
+    pub(super) fn words(self, code: &str) -> Vec<String> {
         let mut words = vec![String::new()];
         let mut quote = None;
         let code = match self {
@@ -90,10 +87,6 @@ impl Language {
         }
         let commands = words.split_inclusive(|word| word.starts_with('\0'));
         commands.flat_map(in_order).collect()
-    }
-
-    pub(super) fn is_same(self, gold: &str, answer: &str) -> bool {
-        self.words(gold) == self.words(answer)
     }
 }
 

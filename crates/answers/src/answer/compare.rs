@@ -6,8 +6,8 @@ use regex::regex;
 use super::{layout::same_parts, moment::Clock, read::Answer, rules, text};
 use crate::{
     math::{
-        equal::{Comparison, Stop, equal, shape},
-        expr::{Delimiter, Expr, Function, Relation},
+        equal::{Comparison, Stop, equal, shape, try_any},
+        expr::{Expr, Function, Relation},
         fuel::Fuel,
         measure::Unit,
     },
@@ -27,7 +27,7 @@ pub(super) fn same(
     fuel: &mut Fuel,
 ) -> Result<bool, Stop> {
     if let Some(language) = gold.language {
-        return Ok(language.is_same(&gold.written, &answer.written));
+        return Ok(language.words(&gold.written) == language.words(&answer.written));
     }
     if !gold.key.is_empty() && gold.key == answer.key {
         return Ok(true);
@@ -44,12 +44,12 @@ pub(super) fn same(
         return Ok(same_parts(&gold.written, &answer.written));
     }
     if let (Some(ours), Some(theirs)) = (gold.letter, answer.letter) {
-        return Ok(ours == theirs && fits_initial(gold, ours, answer, question, fuel));
+        return Ok(ours == theirs && fits_initial(gold, ours, answer, question));
     }
     // One is a letter alone, the other what the question has behind it.
     let alone = |side: &Answer| side.letter.filter(|_| side.text.is_empty());
     if let Some(letter) = alone(gold).or(alone(answer)) {
-        return match option(letter, question, fuel) {
+        return match choice_text(letter, question).map(|text| Answer::read(text, false, fuel)) {
             Some(choice) if alone(gold).is_some() => same(&choice, answer, None, fuel),
             Some(choice) => same(gold, &choice, None, fuel),
             None => Ok(false),
@@ -73,12 +73,10 @@ pub(super) fn same(
     };
     let mut settled = settled(theirs, matches!(ours, Expr::Decimal(_)));
     // `4x + 2x = 6x` says 6x.
-    if let (Expr::Relation { sides, operators }, false) =
-        (settled, matches!(ours, Expr::Relation { .. }))
+    if let Expr::Relation { sides, operators } = settled
+        && !matches!(ours, Expr::Relation { .. })
         && let [first, .., last] = &**sides
-        && operators
-            .iter()
-            .all(|operator| *operator == Relation::Equal)
+        && operators.iter().all(|sign| *sign == Relation::Equal)
         && equal(first, last, COMPARISON, fuel)?
     {
         settled = last;
@@ -90,19 +88,15 @@ pub(super) fn same(
 }
 
 /// Whether the words behind a letter agree: `J. Cole` is neither `J. Smith`, nor `J` where the question has no such choice.
-fn fits_initial(
-    gold: &Answer,
-    letter: char,
-    answer: &Answer,
-    question: Option<&str>,
-    fuel: &mut Fuel,
-) -> bool {
-    let [said, wanted] = [answer, gold].map(|side| side.words(false).concat());
-    match question.map(|_| option(letter, question, fuel).is_some()) {
-        _ if !gold.has_initial() => true,
-        Some(is_choice) if is_choice || said.is_empty() => is_choice,
-        _ => said.is_empty() || said.contains(&wanted),
+fn fits_initial(gold: &Answer, letter: char, answer: &Answer, question: Option<&str>) -> bool {
+    if !gold.has_initial() || choice_text(letter, question).is_some() {
+        return true;
     }
+    let [said, wanted] = [answer, gold].map(|side| text::words(&side.text, false).concat());
+    if said.is_empty() {
+        return question.is_none();
+    }
+    said.contains(&wanted)
 }
 
 /// Whether two answers have the same value, by their trees and units.
@@ -149,36 +143,30 @@ fn same_value(
     // `119,120,121` is one number or three, and `2,5` two or a decimal, whichever the other side is.
     let golds = gold.others.iter().map(|ours| (ours, theirs));
     let answers = answer.others.iter().map(|theirs| (ours, theirs));
-    for (ours, theirs) in std::iter::once((ours, theirs)).chain(golds).chain(answers) {
-        if is(ours, theirs)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let readings = std::iter::once((ours, theirs)).chain(golds).chain(answers);
+    try_any(readings, |(ours, theirs)| is(ours, theirs))
 }
 
 /// What the question has behind a choice's letter: `(B) 12 (C) 14`.
-fn option(letter: char, question: Option<&str>, fuel: &mut Fuel) -> Option<Answer> {
+fn choice_text(letter: char, question: Option<&str>) -> Option<&str> {
     let question = question?;
     let choices = regex!(r"(?:^|[\s({~])\(?([A-J])[).:](?:\s|\}|\\|~)*").captures_iter(question);
     let mut choices = choices.skip_while(|found| !found[1].starts_with(letter));
     let (_, behind) = question.split_at(choices.next()?.get(0)?.end());
     let next = choices.next();
     let text = next.and_then(|next| behind.split(&next[0]).next());
-    Some(Answer::read(text.unwrap_or(behind).trim(), false, fuel))
+    Some(text.unwrap_or(behind).trim())
 }
 
 /// A row, a column or a list as a point, whose order counts.
 fn point(answer: &Expr) -> Expr {
-    let items = match answer {
-        Expr::Set(items) => items.clone(),
+    match answer {
+        Expr::Set(items) => Expr::point(items.clone()),
         Expr::Matrix(rows) if rows.len() == 1 || rows.iter().all(|row| row.len() == 1) => {
-            rows.concat()
+            Expr::point(rows.concat())
         }
-        other => return other.clone(),
-    };
-    let (open, close) = (Delimiter::Round, Delimiter::Round);
-    Expr::Delimited { open, close, items }
+        other => other.clone(),
+    }
 }
 
 /// 5 of `2 (mod 5)` and of `x = 2 (mod 5)`.
@@ -237,15 +225,14 @@ fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
 /// Whether two answers in words are the same: spaces say nothing, and unless they have an order what "and" joins
 /// may be turned round, as may the letters of several choices.
 fn same_words(gold: &Answer, answer: &Answer, ordered: bool) -> bool {
-    let parts = |answer: &Answer| {
-        let words = answer.words(gold.signs);
+    let parts = |answer: &Answer| -> Vec<String> {
+        let words = text::words(&answer.text, gold.signs);
         let parts = words.split(|word| word == "and").map(<[_]>::concat);
-        match gold.has_choices() {
-            true => parts
-                .flat_map(|part| part.chars().map(String::from).collect::<Vec<_>>())
-                .collect(),
-            false => parts.collect::<Vec<String>>(),
+        if !gold.has_choices() {
+            return parts.collect();
         }
+        let letters: String = parts.collect();
+        letters.chars().map(String::from).collect()
     };
     let (mut ours, mut theirs) = (parts(gold), parts(answer));
     if ours.concat() == theirs.concat() {

@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use regex::{Captures, regex};
 
 use super::{
-    compare::is_plain,
     find::{LONGEST, Search, is_denied, until_end},
     formula, numerals,
     question::answering,
@@ -16,12 +15,12 @@ use super::{
     },
     text,
 };
-use crate::{math::parse::is_function, number};
+use crate::{math::parse::is_function, number, pattern::captured};
 
 /// Without brackets that say why or what, where a number is asked for: `5 apples (7 - 2 = 5)`,
 /// `10 (red) + 5 (blue)`. They stand behind a word, or have one.
 pub(super) fn without_asides<'t>(text: &'t str, gold: &Answer) -> Cow<'t, str> {
-    if !gold.tree.as_ref().is_some_and(is_plain) {
+    if !gold.is_plain_number() {
         return Cow::Borrowed(text);
     }
     let is_word =
@@ -41,8 +40,7 @@ impl Search<'_> {
             text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
                 && text.contains(char::is_alphanumeric)
         };
-        let explained = EXPLAINED.captures(text).and_then(|found| found.get(1));
-        let text = explained.map_or(text, |answer| answer.as_str());
+        let text = captured(&EXPLAINED, text).unwrap_or(text);
         let line = text.lines().rev().map(without_number).find(written)?;
         let line = text::plain(text::tail(line, LONGEST));
         let asked = self.question.map(text::key).unwrap_or_default();
@@ -60,9 +58,8 @@ impl Search<'_> {
             return Some(Answer::read(result, true, self.fuel));
         }
         let count = |clause: &str| regex!(r"\d[\d.,:/]*").find_iter(clause).count();
-        let leads = LEADS.captures(line).and_then(|found| found.get(1));
-        let line = leads.map_or(line, |rest| rest.as_str());
-        let single = self.gold.clock.is_some() || self.gold.tree.as_ref().is_some_and(is_plain);
+        let line = captured(&LEADS, line).unwrap_or(line);
+        let single = self.gold.clock.is_some() || self.gold.is_plain_number();
         let question = self.question.filter(|_| single);
         let line = question.map_or(line, |question| answering(line, question, count));
         let start = last_formula(line, self.question)?;
@@ -79,8 +76,7 @@ impl Search<'_> {
 /// What a sentence works out: 20 % of `90 minutes / 450 minutes * 100 % = 20 % of her time`. None
 /// where a variable stands before the sign, or another number is concluded from it.
 pub(super) fn calculated<'a>(line: &'a str, gold: &Answer) -> Option<&'a str> {
-    gold.tree.as_ref().filter(|tree| is_plain(tree))?;
-    let (work, result) = line.rsplit_once('=')?;
+    let (work, result) = line.rsplit_once('=').filter(|_| gold.is_plain_number())?;
     let work = numerals::times(&work.rsplit('=').next()?.replace(" x ", " * "));
     let value = VALUE.captures(result)?.get(1)?;
     let after = result.get(value.end()..)?;
@@ -97,9 +93,7 @@ pub(super) fn calculated<'a>(line: &'a str, gold: &Answer) -> Option<&'a str> {
 
 /// A line without its number in a list: `2. Add them`, `Step 2: add them`.
 pub(super) fn without_number(line: &str) -> &str {
-    let found = ITEM.captures(line);
-    let rest = found.and_then(|found| found.get(1).or(found.get(2)));
-    rest.map_or(line, |rest| rest.as_str())
+    captured(&ITEM, line).unwrap_or(line)
 }
 
 /// Where the last formula of a line starts that has a digit in it, or stands between dollar signs. A
@@ -107,13 +101,8 @@ pub(super) fn without_number(line: &str) -> &str {
 fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
     let question = question.unwrap_or_default();
     let mut known = number::all(question);
-    known.extend(number::all(&numerals::spelled(text::tail(
-        question, LONGEST,
-    ))));
-    let is_known = |text: &str| {
-        let mut numbers = number::all(text).into_iter();
-        !text.contains('=') && numbers.all(|number| known.contains(&number))
-    };
+    let in_digits = numerals::spelled(text::tail(question, LONGEST));
+    known.extend(number::all(&in_digits));
     let mut last = None;
     // Where the last new number ends.
     let mut new = None;
@@ -133,7 +122,7 @@ fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
         let taken = rest.get(..length)?;
         let says = text::has_digit(taken) || regex!(r"\\(?:infty|emptyset)").is_match(taken);
         if (says || formula::environment(taken).is_some()) && !is_denied(line, at) {
-            let is_known = is_known(taken);
+            let is_known = !taken.contains('=') && number::are_among(taken, &known);
             let behind = new.and_then(|new| line.get(new..at));
             if !is_known || behind.is_none_or(|behind| CONCLUDES.is_match(behind)) {
                 last = Some(at);

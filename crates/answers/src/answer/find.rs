@@ -6,7 +6,6 @@ use regex::regex;
 use serde_json::Value;
 
 use super::{
-    compare::is_plain,
     figure::{calculated, without_asides},
     formula,
     moment::Date,
@@ -21,7 +20,9 @@ use super::{
 };
 use crate::{
     behind_thoughts,
-    math::{extract::boxed::boxes, fuel::Fuel},
+    math::extract::boxed::{ClosedBox, boxes},
+    math::fuel::Fuel,
+    pattern::captured,
 };
 
 /// Characters of a line or sentence in which an answer is looked for.
@@ -34,17 +35,17 @@ const ANNOUNCED: usize = 4;
 /// where it ends. None where there is none but empty ones.
 pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
     let (mut all, _) = boxes(text);
-    while all.len() > 1 && all.last().is_some_and(|last| is_denied(text, last.0)) {
+    while all.len() > 1 && all.last().is_some_and(|last| is_denied(text, last.start)) {
         all.pop();
     }
-    let end = all.last()?.2 + 1;
-    let joined = |pair: &&[(usize, usize, usize)]| {
-        let between = text.get(pair[0].2 + 1..pair[1].0);
+    let end = all.last()?.inside.end + 1;
+    let joined = |pair: &&[ClosedBox]| {
+        let between = text.get(pair[0].inside.end + 1..pair[1].start);
         between.is_some_and(|between| JOINS.is_match(between))
     };
     let others = all.windows(2).rev().take(8).take_while(joined).count();
     let parts = all.iter().skip(all.len() - 1 - others);
-    let mut parts: Vec<&str> = parts.filter_map(|part| text.get(part.1..part.2)).collect();
+    let mut parts: Vec<&str> = parts.map(|part| &text[part.inside.clone()]).collect();
     parts.dedup();
     Some((parts.join(" , "), end))
 }
@@ -102,7 +103,7 @@ fn marked(text: &str) -> Option<Cow<'_, str>> {
 }
 
 pub(super) struct Search<'a> {
-    /// It says which kind of answer is looked for.
+    /// The gold decides which kind of answer is looked for.
     pub(super) gold: &'a Answer,
     pub(super) question: Option<&'a str>,
     pub(super) fuel: &'a mut Fuel,
@@ -112,9 +113,9 @@ impl Search<'_> {
     /// The answer that a text gives: the gold, if the text or what marks set apart in it is that; else what its sentences
     /// say.
     pub(super) fn answer(&mut self, text: &str) -> Option<Answer> {
-        let question = self.question.unwrap_or_default();
-        let text = &in_its_words(final_part(text), self.gold, question);
-        let phrase = self.gold.phrase.as_ref();
+        let (gold, question) = (self.gold, self.question.unwrap_or_default());
+        let text = &in_its_words(final_part(text), gold, question);
+        let phrase = gold.phrase.as_ref();
         let pieces = phrase.map(|phrase| text::joined(text, phrase));
         let text = pieces.as_deref().unwrap_or(text);
         let mut rest = text;
@@ -129,7 +130,7 @@ impl Search<'_> {
             rest = text.get(..cut).unwrap_or_default();
         }
         let marked = marked(rest);
-        if let Some(language) = self.gold.language {
+        if let Some(language) = gold.language {
             return self.code(marked.as_deref().unwrap_or(rest), language);
         }
         let whole = rest;
@@ -138,24 +139,21 @@ impl Search<'_> {
         if clauses.is_empty() && marked.is_some() && !rest.trim().contains('\n') {
             clauses.push(rest);
         }
-        let is_label =
-            self.gold.is_text() && self.gold.truth.is_none() && self.gold.letter.is_none();
-        let labels = is_label.then(|| Labels::of(question, &self.gold.text));
-        if let Some(labels) = labels.flatten() {
+        let is_label = gold.is_text() && gold.truth.is_none() && gold.letter.is_none();
+        if is_label && let Some(labels) = Labels::of(question, &gold.text) {
             let said = clauses.iter().filter_map(|one| STOP.split(one).next());
             let chosen = said.chain([rest]).find_map(|said| labels.chosen(said));
             let chosen = chosen.unwrap_or(text::tail(rest, LONGEST));
             return Some(Answer::read(chosen, true, self.fuel));
         }
         if self.says_gold(whole) || self.says_gold(rest) {
-            return Some(self.gold.clone());
+            return Some(gold.clone());
         }
-        if self.gold.is_laid_out() {
+        if gold.is_laid_out() {
             return self.laid_out(text::tail(rest, 10 * LONGEST), clauses.first().copied());
         }
         let Some(newest) = clauses.first() else {
-            let result = self.question.and_then(|asked| worked_out(rest, asked));
-            return match result {
+            return match worked_out(rest, question) {
                 Some(result) => Some(Answer::read(result, true, self.fuel)),
                 None => self.last_answer(rest),
             };
@@ -174,7 +172,7 @@ impl Search<'_> {
         let text = text::parted(text::tail(text, gold.len() + 40)).to_lowercase();
         let text = text.trim_start().trim_end_matches(ends);
         let before = text.strip_suffix(&*gold);
-        let may_follow = gold.len() > 1 && !self.gold.tree.as_ref().is_some_and(is_plain);
+        let may_follow = gold.len() > 1 && !self.gold.is_plain_number();
         let stands = |before: &str| before.is_empty() || may_follow && IS.is_match(before);
         !gold.is_empty() && before.is_some_and(stands)
     }
@@ -232,5 +230,5 @@ fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
     let works = WORK.find_iter(text).filter(is_asked);
     let after = text.get(works.last()?.end()..)?;
     let counts = !text::has_digit(&others) && !CORRECTS.is_match(after);
-    Some(RESULT.captures(after).filter(|_| counts)?.get(1)?.as_str())
+    captured(&RESULT, after).filter(|_| counts)
 }

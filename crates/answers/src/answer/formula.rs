@@ -4,7 +4,7 @@ use regex::regex;
 
 use super::{
     rules::BASED,
-    text::{head, tail},
+    text::{command_name, head, tail},
 };
 use crate::math::{measure::Unit, parse::is_function};
 
@@ -34,11 +34,7 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
             }
             _ if let Some(length) = environment(rest) => length,
             _ if depth == 0 && begins_unit(before, rest) => break,
-            '\\' => {
-                let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
-                let sign = after.chars().next().map_or(0, char::len_utf8);
-                width + if letters > 0 { letters } else { sign }
-            }
+            '\\' => width + command_name(after).len(),
             _ if depth > 0 => width,
             'a'..='z' | 'A'..='Z' => {
                 let letters = rest.bytes().take_while(u8::is_ascii_alphabetic).count();
@@ -62,11 +58,8 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
     }
     let taken = text.get(..at).unwrap_or(text);
     let taken = taken.trim_end_matches(|c: char| c.is_whitespace() || ",;:.(".contains(c));
-    if taken.contains(|c: char| c.is_alphanumeric() || c == '\\' || c == '∞' || c == '∅') {
-        taken.len()
-    } else {
-        0
-    }
+    let has_value = taken.contains(|c: char| c.is_alphanumeric() || "\\∞∅".contains(c));
+    if has_value { taken.len() } else { 0 }
 }
 
 /// Whether what stands behind a number is a unit of measure: `5 m/s`, `3 s`, `20°C`; but `3m` is a product, and an
@@ -108,23 +101,15 @@ fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
     let starts = |c: char| c.is_ascii_digit() || "-$\\([√±".contains(c);
     match word.to_lowercase().as_str() {
         "and" | "or" => {
-            let mut rest = after.trim_start().chars();
-            let first = rest.next();
-            let named = first.is_some_and(|c| c.is_ascii_alphabetic())
-                && rest
-                    .find(|c| !c.is_whitespace())
-                    .is_none_or(|c| "=<>,".contains(c));
-            !before.trim().is_empty() && (first.is_some_and(starts) || named)
+            let names_variable = regex!(r"^[A-Za-z]\s*(?:[=<>,]|$)").is_match(behind);
+            !before.trim().is_empty() && (behind.starts_with(starts) || names_variable)
         }
         "percent" | "percentage" | "degrees" | "degree" => last.is_some(),
         "pi" | "sqrt" | "infinity" | "mod" | "theta" | "alpha" | "beta" => true,
         _ if is_function(word) => {
-            let mut rest = after.trim_start().chars();
-            next.is_some_and(|c| c.is_ascii_digit() || "({\\^_|".contains(c))
-                || rest
-                    .next()
-                    .is_some_and(|c| c.is_ascii_lowercase() && c != 'a')
-                    && !rest.next().is_some_and(char::is_alphabetic)
+            let variable = behind.strip_prefix(|c| matches!(c, 'b'..='z'));
+            let has_variable = variable.is_some_and(|rest| !rest.starts_with(char::is_alphabetic));
+            next.is_some_and(|c| c.is_ascii_digit() || "({\\^_|".contains(c)) || has_variable
         }
         _ if word.len() == 1 => {
             let attached = !spaced && last.is_some();

@@ -38,10 +38,8 @@ pub(super) fn data(text: &str) -> Option<Value> {
 pub(super) fn grid_in_lines(text: &str) -> Option<String> {
     let rows: Vec<Vec<serde_json::Number>> = serde_json::from_str(text).ok()?;
     let line = |row: &Vec<_>| {
-        row.iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(" ")
+        let numbers: Vec<String> = row.iter().map(ToString::to_string).collect();
+        numbers.join(" ")
     };
     (rows.len() > 1).then(|| rows.iter().map(line).collect::<Vec<_>>().join("\n"))
 }

@@ -28,17 +28,17 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use crate::number::{self, BigRational};
+use regex::regex;
 
 use crate::math::{
     Difference, Judgement, Outcome, Unjudged,
-    equal::{Stop, evaluate::rational},
+    equal::evaluate::rational,
     expr::{Delimiter, Expr, Relation},
     fuel::{self, Fuel},
 };
+use crate::number::{self, BigRational};
 pub use numerals::Comma;
 use read::Answer;
-use regex::regex;
 
 /// Words of the longest answer in words; more are a solution.
 const MOST_WORDS: usize = 12;
@@ -51,7 +51,7 @@ pub struct Gold(Arc<Parts>);
 struct Parts {
     text: String,
     comma: Comma,
-    /// Of several answers each; what is read is then the first.
+    /// The answers, if several are right. The first of them then gives the meaning.
     several: Vec<Gold>,
     read: OnceLock<Read>,
 }
@@ -137,7 +137,7 @@ impl Gold {
         }
     }
 
-    /// As the data set has it.
+    /// The answer as the data set has it.
     pub fn text(&self) -> &str {
         &self.0.text
     }
@@ -204,30 +204,22 @@ impl Gold {
         find: impl FnOnce(&Answer, &mut Fuel) -> Option<Answer>,
     ) -> Judgement {
         let (gold, mut fuel) = (&self.meaning().answer, Fuel::new(fuel::VERDICT));
-        let Some(answer) = find(gold, &mut fuel) else {
-            return self.verdict(None, Ok(false), Difference::NoAnswer);
-        };
-        let right = compare::same(gold, &answer, question, &mut fuel);
-        let problem = answer.problem.filter(|_| answer.tree.is_none());
-        let why = problem.map_or(Difference::Unequal, Difference::NotUnderstood);
-        self.verdict(Some(answer.written), right, why)
-    }
-
-    fn verdict(
-        &self,
-        answer: Option<String>,
-        right: Result<bool, Stop>,
-        why: Difference,
-    ) -> Judgement {
-        let outcome = match (right, self.kind()) {
-            (Ok(true), _) => Outcome::Equal,
-            (_, Kind::NotUnderstood(_)) if self.meaning().answer.key.is_empty() => {
-                Outcome::NotJudged(Unjudged::NoGold)
+        let found = find(gold, &mut fuel);
+        let outcome = match &found {
+            None => Outcome::Different(Difference::NoAnswer),
+            Some(answer) => {
+                let problem = answer.problem.clone().filter(|_| answer.tree.is_none());
+                let why = problem.map_or(Difference::Unequal, Difference::NotUnderstood);
+                Outcome::of(compare::same(gold, answer, question, &mut fuel), why)
             }
-            (_, Kind::NotUnderstood(why)) => Outcome::NotJudged(Unjudged::Gold(why.clone())),
-            (Ok(false), _) => Outcome::Different(why),
-            (Err(why), _) => Outcome::NotJudged(Unjudged::TooMuchWork(why.to_string())),
         };
+        let outcome = match self.kind() {
+            _ if outcome == Outcome::Equal => outcome,
+            Kind::NotUnderstood(_) if gold.key.is_empty() => Outcome::NotJudged(Unjudged::NoGold),
+            Kind::NotUnderstood(why) => Outcome::NotJudged(Unjudged::Gold(why.clone())),
+            _ => outcome,
+        };
+        let answer = found.map(|answer| answer.written);
         Judgement { outcome, answer }
     }
 }
@@ -242,10 +234,8 @@ impl Read {
             .or_else(|| find::last_box(&plain).map(|(content, _)| content))
             .unwrap_or_else(|| plain.to_string());
         let answer = Answer::read(&comma.in_english(&written), false, &mut fuel);
-        let number = answer.tree.as_ref().and_then(|tree| {
-            let plain = !matches!(tree, Expr::Text(_) | Expr::Symbol(_));
-            plain.then(|| rational(tree, &mut fuel).ok()?).flatten()
-        });
+        let tree = answer.tree.as_ref();
+        let number = tree.and_then(|tree| rational(tree, &mut fuel).ok()?);
         let answer = answer.into_gold();
         Self {
             kind: kind(&answer, number.is_some()),

@@ -1,21 +1,19 @@
 //! Dates and times of day.
 
-use std::borrow::Cow;
-
-use std::sync::LazyLock;
+use std::{borrow::Cow, sync::LazyLock};
 
 use regex::{Captures, Regex, regex};
 
-use crate::math::pattern;
-
 use super::numerals;
+use crate::pattern::{captured, pattern};
 
 /// A date: `March 5`, `2024-12-25`, `25.12.2024`, `2024-12-25T08:30:00Z`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Date {
     year: Option<u32>,
-    /// Month and day; of `3/5/2024` in either order.
+    /// Month and day.
     parts: [u32; 2],
+    /// Month and day may be swapped, as in `3/5/2024`.
     turns: bool,
     /// The time of day behind it, but for midnight, which tables write where there is none.
     time: Option<Clock>,
@@ -28,8 +26,6 @@ pub(super) struct Clock {
     certain: bool,
 }
 
-/// What says which half of the day a time is in.
-const HALVES: &str = "in the morning=a.m./in the afternoon=p.m./in the evening=p.m.";
 const MONTHS: &str = "jan feb mar apr may jun jul aug sep oct nov dec";
 
 impl Date {
@@ -49,14 +45,13 @@ impl Date {
         );
         let found = DATE.captures_iter(text).last();
         let found = found.filter(|_| !text.contains(" or "))?;
-        let behind = text.get(found.get(0)?.end()..)?.trim_end();
-        let time = time.captures(behind);
-        let whole =
-            found.get(0)?.start() == 0 && (time.is_some() || behind.trim_matches('.').is_empty());
+        let (start, end) = (found.get_match().start(), found.get_match().end());
+        let behind = text[end..].trim_end();
+        let time = captured(time, behind);
+        let whole = start == 0 && (time.is_some() || behind.trim_matches('.').is_empty());
         let before = regex!(r"(?i)\b(\d\d?(?::\d\d)*(?:\s?[ap]\.?m\.?)?),? on (?:\w+,? )?$");
-        let time = time.or_else(|| before.captures(text.get(..found.get(0)?.start())?));
-        let time = time.and_then(|time| Clock::read(&time[1]));
-        let time = time.filter(|time| time.seconds > 0);
+        let time = time.or_else(|| captured(before, &text[..start]));
+        let time = time.and_then(Clock::read).filter(|time| time.seconds > 0);
         let number = |at: usize| found.get(at)?.as_str().parse::<u32>().ok();
         let month = |at: usize| {
             let name = found.get(at)?.as_str().get(..3)?.to_lowercase();
@@ -71,10 +66,11 @@ impl Date {
             (year, _) => (year, number(2)?, number(3)?),
         };
         // `25.12.2024` begins with the day.
-        let mut parts = [month, day];
-        if month > 12 {
-            parts.reverse();
-        }
+        let parts = if month > 12 {
+            [day, month]
+        } else {
+            [month, day]
+        };
         let turns = number(6).is_some() && month <= 12 && day <= 12;
         let fits = (1..=12).contains(&parts[0]) && (1..=31).contains(&parts[1]);
         let date = Self {
@@ -104,16 +100,17 @@ impl Clock {
         let clock = regex!(
             r"^(\d{1,2})(?:\s*:\s*(\d\d))?(?::(\d\d)(?:\.\d+)?)?\s*(?:([ap])\.?\s?m\b\.?|(o'clock))?(?:$|[\s,.;])\D*$"
         );
-        let mut text = in_digits(text).to_lowercase();
-        for (name, half) in HALVES.split('/').filter_map(|half| half.split_once('=')) {
-            text = text.replace(name, half);
-        }
+        let text = in_digits(text)
+            .to_lowercase()
+            .replace("in the morning", "a.m.")
+            .replace("in the afternoon", "p.m.")
+            .replace("in the evening", "p.m.");
         let found = clock.captures(&text)?;
         let number = |at: usize| found.get(at)?.as_str().parse::<u32>().ok();
         let (hours, minutes) = (number(1)?, number(2));
         let half = found.get(4).map(|half| half.as_str());
-        let said = half.or(found.get(5).map(|said| said.as_str()));
-        if hours > 24 || minutes.map_or(said.is_none(), |minutes| minutes > 59) {
+        let is_bare_number = half.is_none() && found.get(5).is_none();
+        if hours > 24 || minutes.map_or(is_bare_number, |minutes| minutes > 59) {
             return None;
         }
         let hours = match half {
@@ -140,14 +137,10 @@ pub(super) fn in_digits(text: &str) -> Cow<'_, str> {
         r"(?i)\b(?:(?:12(?::00)? |twelve )?(?:(noon|midday)|midnight)|(from )?(?:a )?(half|quarter|five|ten|twenty(?:[- ]five)?|\d?[05])(?: minutes)?[- ](?:(past|after)|to|before) (\w+))\b"
     );
     clock.replace_all(text, |found: &Captures<'_>| {
-        let number = |at: usize| {
-            let word = found.get(at)?.as_str().to_lowercase();
-            let minutes = [("half", 30), ("quarter", 15)];
-            let known = minutes.iter().find(|(name, _)| *name == word);
-            known.map_or_else(
-                || numerals::in_digits(&word).parse().ok(),
-                |known| Some(known.1),
-            )
+        let number = |at: usize| match found.get(at)?.as_str().to_lowercase().as_str() {
+            "half" => Some(30),
+            "quarter" => Some(15),
+            word => numerals::in_digits(word).parse::<i32>().ok(),
         };
         match (number(3), number(5)) {
             _ if found.get(1).is_some() => "12:00 pm".to_owned(),

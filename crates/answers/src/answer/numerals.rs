@@ -1,16 +1,12 @@
 //! Numbers in words, and numbers as other countries write them.
 
-use std::borrow::Cow;
-
-use std::sync::LazyLock;
+use std::{borrow::Cow, sync::LazyLock};
 
 use regex::{Captures, Regex, regex};
-
-use crate::math::pattern;
 use serde::{Deserialize, Serialize};
 
 use super::text;
-use crate::math::measure::Unit;
+use crate::{math::measure::Unit, pattern::pattern};
 
 const ONES: &str = "zero one two three four five six seven eight nine ten eleven twelve thirteen \
     fourteen fifteen sixteen seventeen eighteen nineteen";
@@ -125,12 +121,9 @@ pub(super) fn times(text: &str) -> String {
 pub(super) fn spelled(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text;
-    while !rest.is_empty() {
+    while let Some(word) = rest.split_inclusive([' ', '-']).next() {
         let number = one(rest).or_else(|| counted(rest, &plain));
-        let (word, length) = number.unwrap_or_else(|| {
-            let length = rest.find([' ', '-']).map_or(rest.len(), |space| space + 1);
-            (rest.get(..length).unwrap_or_default().to_owned(), length)
-        });
+        let (word, length) = number.unwrap_or_else(|| (word.to_owned(), word.len()));
         plain += &word;
         rest = rest.get(length..).unwrap_or_default();
     }
@@ -179,21 +172,11 @@ pub(super) fn in_english(text: &str) -> Option<String> {
         r"^([^\d,.()\[\]]{0,3})(?:(\d{1,3}(?:[.' ]\d{3})+|\d+),(\d{1,2}|\d{4,})(?:$|[^\d,]|,\D)|(\d{1,3}(?:\.\d{3}){2,}|\d{1,3}(?:'\d{3})+|\d\d?(?:,\d\d)+,\d{3})(?:$|[^\d,]))"
     );
     let found = number.captures(text)?;
-    let (whole, last) = (
-        found.get(2).or(found.get(4))?,
-        found.get(3).or(found.get(4))?,
-    );
+    let (whole, fraction) = (found.get(2).or(found.get(4))?, found.get(3));
     let digits = whole.as_str().replace(|c: char| !c.is_ascii_digit(), "");
-    let fraction = found.get(3).map(|part| format!(".{}", part.as_str()));
-    Some(
-        [
-            &found[1],
-            &digits,
-            &fraction.unwrap_or_default(),
-            text.get(last.end()..)?,
-        ]
-        .concat(),
-    )
+    let behind = &text[fraction.unwrap_or(whole).end()..];
+    let fraction = fraction.map_or(String::new(), |part| format!(".{}", part.as_str()));
+    Some(format!("{}{digits}{fraction}{behind}", &found[1]))
 }
 
 /// A text that ends with an amount of money, without its currency unless that is a unit of measure: `30.00` for

@@ -197,15 +197,11 @@ pub(super) fn answering<'t>(
     let repeated = |clause: &str| {
         let words = text::words(clause, false);
         let is_said = |asked: &&String| words.iter().any(|word| text::is_same_verb(asked, word));
-        let said = asked
-            .iter()
-            .filter(|word| !rules::FILLS.is_match(word))
-            .filter(is_said);
-        if is_negative(&words) == is_negative(&asked) {
-            said.count()
-        } else {
-            0
+        if is_negative(&words) != is_negative(&asked) {
+            return 0;
         }
+        let topics = asked.iter().filter(|word| !rules::FILLS.is_match(word));
+        topics.filter(is_said).count()
     };
     let known = number::all(question);
     let best = clauses.iter().max_by_key(|clause| repeated(clause));
@@ -214,7 +210,7 @@ pub(super) fn answering<'t>(
     let counts = |best: &&&str| {
         let are_single = values(best) == 1 && values(last) == 1;
         // A conclusion may go back to a number of the question: `14 of the 20 are right, so 6 are wrong`.
-        let is_known = |clause: &str| number::all(clause).iter().all(|one| known.contains(one));
+        let is_known = |clause: &str| number::are_among(clause, &known);
         let concludes =
             *best != last && rules::TOTAL.is_match(last) && (is_known(best) || !is_known(last));
         are_single && has_topic && !concludes && repeated(best) > 0
@@ -240,8 +236,7 @@ pub(super) fn in_its_words<'t>(text: &'t str, gold: &Answer, question: &str) -> 
     };
     let share = |found: &Captures<'_>| numerals::in_digits(&found[1]) + &found[2];
     // Where all digits repeat the question, the answer may be a word: `Thirteen are left after 4 ran away`.
-    let known = number::all(question);
-    let is_known = |text: &str| number::all(text).iter().all(|one| known.contains(one));
+    let is_known = |text: &str| number::are_among(text, &number::all(question));
     let mut text = match text::has_digit(&text) {
         true if is_plain(tree) && is_known(text::tail(&text, LONGEST)) => numerals::spelled(&text),
         true => rules::SHARE.replace_all(&text, share).into_owned(),

@@ -6,6 +6,7 @@ use regex::{Regex, regex};
 use super::{
     MOST_WORDS,
     code::Language,
+    compare::is_plain,
     formula,
     layout::data,
     moment::{Clock, Date},
@@ -22,6 +23,7 @@ use crate::{
         parse::{ParseError, Repairs, Syntax, parse},
     },
     number::BigRational,
+    pattern::captured,
 };
 
 /// An answer, read in all the ways that a person could.
@@ -30,25 +32,25 @@ pub(super) struct Answer {
     pub(super) written: String,
     /// The same for answers that differ in layout alone.
     pub(super) key: String,
-    /// Of a multiple choice: `C`, `(C) 12`.
+    /// The letter of a multiple choice: `C`, `(C) 12`.
     pub(super) letter: Option<char>,
     /// What it says without the letter and a label; empty: a letter is all there is.
     pub(super) text: String,
     /// Whether signs count in it: `C++`, `{'a': 1}`.
     pub(super) signs: bool,
-    /// Of yes, no, true and false.
+    /// The value of yes, no, true or false.
     pub(super) truth: Option<bool>,
     pub(super) date: Option<Date>,
     pub(super) clock: Option<Clock>,
     /// The unit of measure behind its number.
     pub(super) unit: Option<Unit>,
-    /// As mathematics; none: it is not.
+    /// The answer as mathematics, if it is that.
     pub(super) tree: Option<Expr>,
     /// Other readings: `119,120,121` as a list, where `tree` is one number; `2,5` as a decimal.
     pub(super) others: Vec<Expr>,
-    /// Of a gold, what stays in one piece where it stands in a text.
+    /// Matches a gold's words, which stay in one piece where they stand in a text.
     pub(super) phrase: Option<Regex>,
-    /// Of a gold that is code, its language.
+    /// The language of a gold that is code.
     pub(super) language: Option<Language>,
     /// Why it is no mathematics.
     pub(super) problem: Option<ParseError>,
@@ -78,9 +80,8 @@ impl Answer {
         let plain = plain.trim();
         let mut rest = without_label(plain);
         if let Some(found) = CHOICE.captures(rest).filter(|_| !INITIALS.is_match(rest)) {
-            let letter = found.iter().skip(1).take(3).flatten().next();
-            answer.letter = letter.and_then(|letter| letter.as_str().chars().next());
-            answer.letter = answer.letter.map(|letter| letter.to_ascii_uppercase());
+            let letter = found.iter().skip(1).flatten().next();
+            answer.letter = letter.and_then(|letter| letter.as_str().to_uppercase().chars().next());
             // `e` may be a number as well.
             if rest.len() > 1 || found.get(3).is_none() {
                 rest = found.get(4).map_or("", |rest| rest.as_str());
@@ -98,7 +99,7 @@ impl Answer {
             return answer;
         }
         if let Some(number) = numerals::single(&answer.text.to_lowercase()) {
-            answer.tree = Some(Expr::Number(BigRational::from_integer(number.into())));
+            answer.tree = Some(Expr::integer(number));
             return answer;
         }
         if is_name(&answer.text) {
@@ -178,11 +179,6 @@ impl Answer {
         self.others = others.filter(differs).collect();
     }
 
-    /// Its words, and its signs where these count in the gold.
-    pub(super) fn words(&self, signs: bool) -> Vec<String> {
-        text::words(&self.text, signs)
-    }
-
     /// Takes a gold that looks like a number, and is none, for the text that it is.
     pub(super) fn into_gold(mut self) -> Self {
         if let Some(language) = Language::of(&self.written) {
@@ -231,6 +227,10 @@ impl Answer {
         letters.len() > 1 && letters.windows(2).all(rise) && (gap || letters.len() == 2)
     }
 
+    pub(super) fn is_plain_number(&self) -> bool {
+        self.tree.as_ref().is_some_and(is_plain)
+    }
+
     /// Whether it is words, and no mathematics.
     pub(super) fn is_text(&self) -> bool {
         self.tree.is_none() && !self.text.is_empty()
@@ -249,8 +249,7 @@ impl Answer {
 
 /// Without `Answer:`, `the total is`, `about`.
 fn without_label(text: &str) -> &str {
-    let label = LABEL.captures(text).and_then(|found| found.get(1));
-    let label = label.map_or("", |label| label.as_str());
+    let label = captured(&LABEL, text).unwrap_or_default();
     let counts = label.contains(|c: char| c.is_ascii_digit() || c == '\\')
         || text.contains(':') && !label.is_empty();
     let rest = if counts { label } else { text };

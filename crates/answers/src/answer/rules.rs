@@ -20,7 +20,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::math::pattern;
+use crate::pattern::pattern;
 
 /// Declares regular expressions that are compiled once.
 macro_rules! patterns {

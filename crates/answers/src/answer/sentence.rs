@@ -9,6 +9,7 @@ use super::{
     rules::{CHOICES, CORRECTS, LETTER, PARTS},
     text,
 };
+use crate::pattern::captured;
 
 /// The letter of a choice that a text ends with; empty where it names several. A reason at its end may talk about the
 /// other choices.
@@ -81,7 +82,7 @@ impl Search<'_> {
             let said = if says { "yes" } else { "no" };
             return Some(Answer::read(said, true, self.fuel));
         }
-        let mut wanted = gold.words(gold.signs);
+        let mut wanted = text::words(&gold.text, gold.signs);
         let several = wanted.len() > 1 || gold.has_choices();
         wanted.retain(|word| !several || word != "and");
         let phrase = wanted.concat();
@@ -130,10 +131,7 @@ fn yes_or_no(words: &[String]) -> Option<bool> {
         _ if has("yes") && has("no") => None,
         first if opens.is_match(&text) => truth(first),
         "no" => None,
-        _ => {
-            let found = says.captures(&text)?;
-            Some(truth(found.get(1).or(found.get(2))?.as_str())? != denied)
-        }
+        _ => Some(truth(captured(says, &text)?)? != denied),
     }
 }
 

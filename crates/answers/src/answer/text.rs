@@ -77,7 +77,7 @@ pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
             last = '/';
             continue;
         }
-        let c = digit(c, ZEROS).unwrap_or(match c {
+        let c = digit(c).unwrap_or(match c {
             '\u{3000}' | '\u{a0}' | '\u{202f}' | '\u{2009}' => ' ',
             '‘' | '’' => '\'',
             '“' | '”' | '「' | '」' | '『' | '』' => '"',
@@ -100,9 +100,7 @@ pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
             '！' => plain.push_str("! "),
             '？' => plain.push_str("? "),
             // The wide forms of ASCII.
-            '\u{ff01}'..='\u{ff5e}' => {
-                plain.extend(char::from_u32(u32::from(c) - 0xfee0));
-            }
+            '\u{ff01}'..='\u{ff5e}' => plain.extend(char::from_u32(u32::from(c) - 0xfee0)),
             c => plain.push(c),
         }
         last = c;
@@ -110,10 +108,10 @@ pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
     Cow::Owned(plain)
 }
 
-/// The digit that a character is in a script whose zero is one of these.
-fn digit(c: char, zeros: &str) -> Option<char> {
+/// The ASCII digit for a digit of another script.
+fn digit(c: char) -> Option<char> {
     let value = |zero: char| u32::from(c).checked_sub(zero.into());
-    let digit = zeros.chars().filter_map(value).find(|value| *value < 10)?;
+    let digit = ZEROS.chars().filter_map(value).find(|value| *value < 10)?;
     char::from_digit(digit, 10)
 }
 
@@ -140,7 +138,7 @@ pub(super) fn plain(text: &str) -> String {
         let mut length = c.len_utf8();
         match c {
             '\\' => {
-                let name = command(rest);
+                let name = command_name(&rest[1..]);
                 length += name.len();
                 let known = name.trim_end_matches('*');
                 if FONTS.split(' ').any(|font| font == known) {
@@ -150,8 +148,7 @@ pub(super) fn plain(text: &str) -> String {
                 } else if matches!(name, "$" | "%" | "#" | "&") {
                     plain.push_str(name);
                 } else if name != "!" {
-                    plain.push('\\');
-                    plain.push_str(name);
+                    plain.extend(["\\", name]);
                 }
             }
             '{' if rest.starts_with("{,}") => {
@@ -159,8 +156,8 @@ pub(super) fn plain(text: &str) -> String {
                 length = 3;
             }
             '{' => {
-                braces.push(std::mem::take(&mut font));
-                if braces.last() == Some(&false) {
+                braces.push(font);
+                if !font {
                     plain.push('{');
                 }
             }
@@ -188,11 +185,10 @@ pub(super) fn plain(text: &str) -> String {
     plain
 }
 
-/// The name of the command that `text` starts with: letters, or one other character.
-fn command(text: &str) -> &str {
-    let found = regex!(r"(?s)^\\(?:[A-Za-z]+|.)?").find(text);
-    let name = found.and_then(|found| found.as_str().get(1..));
-    name.unwrap_or_default()
+/// The name of the command that follows a backslash: letters, or one other character.
+pub(super) fn command_name(text: &str) -> &str {
+    let letters = text.bytes().take_while(u8::is_ascii_alphabetic).count();
+    head(text, letters.max(1))
 }
 
 /// A text whatever its case and accents: `Straße` and `STRASSE` are the same, as are `Zürich` and `Zurich`.
@@ -212,10 +208,8 @@ fn folded(text: &str) -> String {
 pub(super) fn key(text: &str) -> String {
     let mut key = String::with_capacity(text.len());
     let mut spaced = false;
-    for c in regex!(r"\\[dt]frac")
-        .replace_all(&plain(text), r"\frac")
-        .chars()
-    {
+    let plain = plain(text);
+    for c in regex!(r"\\[dt]frac").replace_all(&plain, r"\frac").chars() {
         if c.is_whitespace() || c == '$' {
             spaced = true;
             continue;

@@ -1,5 +1,7 @@
 //! The tree of an answer: the parser makes it, the comparison reads it.
 
+use num_bigint::BigInt;
+
 use crate::number::BigRational;
 
 /// An answer.
@@ -13,7 +15,6 @@ pub(crate) enum Expr {
     /// A number written with a decimal point or an exponent (`0.5`, `7.02e5`): its exact value. It
     /// compares at six decimals, as a float does in the reference.
     Decimal(BigRational),
-    /// π, e, i, ∞.
     Constant(Constant),
     /// A variable, lower-cased, subscript included (`x`, `x_1`, `theta`).
     Symbol(String),
@@ -27,7 +28,6 @@ pub(crate) enum Expr {
     Power(Box<Expr>, Box<Expr>),
     /// `-a`.
     Negated(Box<Expr>),
-    /// A function of its arguments.
     Call(Function, Vec<Expr>),
     /// `a%`: equal to `a` and to `a / 100`, as the reference has it.
     Percent(Box<Expr>),
@@ -47,7 +47,6 @@ pub(crate) enum Expr {
         close: Delimiter,
         items: Vec<Expr>,
     },
-    /// Union, intersection, difference of sets.
     SetOperation(SetOperation, Vec<Expr>),
     /// `a < b <= c`, `x = 3`, `x ∈ S`: one operator fewer than sides.
     Relation {
@@ -70,6 +69,16 @@ pub(crate) enum Expr {
 }
 
 impl Expr {
+    pub(crate) fn integer(value: impl Into<BigInt>) -> Self {
+        Self::Number(BigRational::from_integer(value.into()))
+    }
+
+    /// Items in round brackets, whose order counts.
+    pub(crate) fn point(items: Vec<Self>) -> Self {
+        let (open, close) = (Delimiter::Round, Delimiter::Round);
+        Self::Delimited { open, close, items }
+    }
+
     /// A [`Function::Named`] of these arguments.
     pub(super) fn named(name: &str, arguments: impl IntoIterator<Item = Self>) -> Self {
         let parts = std::iter::once(Self::Text(name.to_owned())).chain(arguments);
@@ -84,7 +93,6 @@ impl Default for Expr {
     }
 }
 
-/// A number with a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Constant {
     Pi,
@@ -142,7 +150,6 @@ pub(crate) enum Delimiter {
     Angle,
 }
 
-/// An operation on sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum SetOperation {
     Union,

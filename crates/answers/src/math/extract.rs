@@ -13,10 +13,8 @@ use std::{borrow::Cow, cmp::Reverse, ops::Range, sync::LazyLock};
 
 use regex::{Captures, Regex, regex};
 
-use super::{
-    parse::{Repairs, Syntax},
-    pattern,
-};
+use super::parse::{Repairs, Syntax};
+use crate::pattern::pattern;
 use environments::{Environment, environments};
 
 /// Priorities, and what stands before and behind an answer; it may start as soon as `.{…}?` allows.
@@ -86,7 +84,6 @@ impl Extraction {
     }
 }
 
-/// A text, and its environments.
 #[derive(Debug)]
 pub(crate) struct Source<'t> {
     text: &'t str,
@@ -152,16 +149,14 @@ impl<'t> Source<'t> {
         all: &'e [&'e Environment],
         spaced: bool,
     ) -> Vec<(Range<usize>, &'e [&'e Environment])> {
-        static JOINS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
-            [
-                r"^\s*(?:,?(?:and|or)|,)\s*$",
-                r"^\s*(?:,?\s*(?:and|or)|,)\s*$",
-            ]
-            .map(pattern)
-        });
+        let joins = if spaced {
+            regex!(r"^\s*(?:,?\s*(?:and|or)|,)\s*$")
+        } else {
+            regex!(r"^\s*(?:,?(?:and|or)|,)\s*$")
+        };
         let are_joined = |a: &&Environment, b: &&Environment| {
             let between = self.text.get(a.end..b.start).unwrap_or("-");
-            between.len() < WINDOW && JOINS[usize::from(spaced)].is_match(between)
+            between.len() < WINDOW && joins.is_match(between)
         };
         let groups = all.chunk_by(are_joined).flat_map(|run| run.chunks(JOINED));
         let range = |group: &[&Environment]| group[0].start..group[group.len() - 1].end;
@@ -223,8 +218,7 @@ impl<'t> Source<'t> {
         });
         for (_, pattern) in PATTERNS.iter().filter(|(asked, _)| *asked == priority) {
             let found = pattern.captures_iter(self.text).filter(|found| {
-                let end = found.get(0).map_or(0, |all| all.end());
-                let rest = self.text.get(end..).unwrap_or_default();
+                let rest = &self.text[found.get_match().end()..];
                 // The answer is what is behind the sign.
                 !matches!(priority, 100 | 200) || !rest.trim_start().starts_with('=')
             });
@@ -235,18 +229,16 @@ impl<'t> Source<'t> {
 
 fn typed<'t>(found: &Captures<'t>) -> Option<Find<'t>> {
     let part = |name| found.name(name).map(|part: regex::Match<'t>| part.as_str());
-    let text = match (part("sum"), part("grouped")) {
-        (Some(sum), _) => Cow::Borrowed(sum),
-        (_, grouped) => {
-            let number = match grouped {
-                Some(grouped) => grouped.replace([',', ' '], ""),
-                None => part("number")?.replace(',', "."),
-            };
-            // `-007` is -7, and `.5` is 0.5.
-            let number = regex!(r"^(-?)0+([0-9])").replace(&number, "$1$2");
-            let number = regex!(r"^(-?)\.").replace(&number, "${1}0.");
-            number.into_owned().into()
-        }
+    let number = || {
+        let grouped = part("grouped").map(|grouped| grouped.replace([',', ' '], ""));
+        let number = grouped.or_else(|| Some(part("number")?.replace(',', ".")))?;
+        // `-007` is -7, and `.5` is 0.5.
+        let number = regex!(r"^(-?)0+([0-9])").replace(&number, "$1$2");
+        Some(regex!(r"^(-?)\.").replace(&number, "${1}0.").into_owned())
+    };
+    let text = match part("sum") {
+        Some(sum) => Cow::Borrowed(sum),
+        None => Cow::Owned(number()?),
     };
     Some(Find {
         range: found.get(0)?.range(),

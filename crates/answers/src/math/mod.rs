@@ -20,11 +20,5 @@ pub(crate) mod verdict;
 pub use config::MathConfig;
 pub use verdict::{Difference, Judgement, Outcome, Unjudged};
 
-/// One of our own regular expressions.
-#[expect(clippy::expect_used, reason = "patterns are constants, and tested")]
-pub(crate) fn pattern(text: &str) -> regex::Regex {
-    regex::Regex::new(text).expect("a pattern compiles")
-}
-
 #[cfg(test)]
 mod agreement_tests;

@@ -52,10 +52,10 @@ fn tree(find: &Find<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
             return Err(ParseError::Malformed { at, message });
         }
         let tree = parse(text, find.syntax, find.repairs, fuel)?;
-        Ok(match percent {
-            true => Expr::Percent(Box::new(tree)),
-            false => tree,
-        })
+        if *percent {
+            return Ok(Expr::Percent(Box::new(tree)));
+        }
+        Ok(tree)
     });
     let first = trees.next().ok_or(ParseError::Empty)??;
     let rest = trees.collect::<Result<Vec<Expr>, ParseError>>();

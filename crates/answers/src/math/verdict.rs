@@ -2,7 +2,7 @@
 
 use super::{
     MathConfig,
-    equal::equal,
+    equal::{Stop, equal},
     fuel::{Fuel, VERDICT},
     parse::ParseError::{self, OutOfFuel},
     read::{Answer, read},
@@ -49,6 +49,15 @@ pub enum Unjudged {
 }
 
 impl Outcome {
+    /// The outcome of a comparison; `why` is the reason if the answers differ.
+    pub(crate) fn of(same: Result<bool, Stop>, why: Difference) -> Self {
+        match same {
+            Ok(true) => Self::Equal,
+            Ok(false) => Self::Different(why),
+            Err(stop) => Self::NotJudged(Unjudged::TooMuchWork(stop.to_string())),
+        }
+    }
+
     /// True, false, or not known.
     pub fn verdict(&self) -> Option<bool> {
         self.decided().ok()
@@ -118,10 +127,6 @@ impl MathConfig {
             }
             _ => return Outcome::Different(Difference::NoAnswer),
         };
-        match same {
-            Ok(true) => Outcome::Equal,
-            Ok(false) => Outcome::Different(Difference::Unequal),
-            Err(why) => Outcome::NotJudged(Unjudged::TooMuchWork(why.to_string())),
-        }
+        Outcome::of(same, Difference::Unequal)
     }
 }

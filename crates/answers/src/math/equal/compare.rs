@@ -1,6 +1,6 @@
 //! Compares two answers by their kinds: numbers, sets, relations, matrices.
 
-use super::{Expr, Judge, Relation, Result, line, shape, shape::equation};
+use super::{Expr, Judge, Relation, Result, line, matrix::has_matrix, shape, shape::equation};
 
 impl Judge<'_> {
     /// Whether two answers of any kind are the same.
@@ -29,16 +29,15 @@ impl Judge<'_> {
         values.map_or(Ok(false), |(gold, answer)| self.answers(gold, answer))
     }
 
-    /// Neither is an equation.
+    /// Compares two answers of which neither is an equation.
     fn values(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
         if shape::is_inequality(gold) || shape::is_inequality(answer) {
             return self.inequalities(gold, answer);
         }
-        if let Some(verdict) = self.matrices(gold, answer)? {
-            return Ok(verdict);
+        if has_matrix(gold) || has_matrix(answer) {
+            return self.matrices(gold, answer);
         }
-        let is_set = |side: &Expr| !shape::is_scalar(side) || line::is_reals(side);
-        if is_set(gold) || is_set(answer) {
+        if !line::is_number(gold) || !line::is_number(answer) {
             return self.lists(gold, answer);
         }
         self.scalars(gold, answer)

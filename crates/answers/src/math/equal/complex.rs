@@ -49,10 +49,10 @@ impl Complex {
             error: (error + size * ROUNDING) * scale,
             exponent,
         };
-        match up.is_finite() && exponent.abs() <= LARGEST {
-            true => Ok(value),
-            false => Err(Stop::TooLarge),
+        if !up.is_finite() || exponent.abs() > LARGEST {
+            return Err(Stop::TooLarge);
         }
+        Ok(value)
     }
 
     pub(super) fn integer(value: i32) -> Self {
@@ -103,10 +103,10 @@ impl Complex {
     /// Whether it is nothing beside another, as far as the error tells, which is small enough to tell.
     pub(super) fn vanishes_beside(&self, other: &Self) -> Option<bool> {
         let share = power_of_two(self.exponent - other.exponent.max(0));
-        match self.may_be_zero() {
-            false => Some(false),
-            true => (self.error * share < 1e-7).then_some(true),
+        if !self.may_be_zero() {
+            return Some(false);
         }
+        (self.error * share < 1e-7).then_some(true)
     }
 
     /// The sign of the real part, in the middle of the error's range.

@@ -1,9 +1,7 @@
 //! An expression's value: exactly while it is rational and not too long, else in `f64`, at a
 //! point where its variables have numbers.
 
-use super::{
-    BigRational, Constant, Expr, Fuel, Function, OutOfFuel, Result, Stop, complex::Complex, shape,
-};
+use super::{BigRational, Constant, Expr, Fuel, Function, Result, Stop, complex::Complex, shape};
 use crate::hash;
 use num_bigint::BigInt;
 use num_integer::Integer;
@@ -32,13 +30,12 @@ pub(super) enum Point {
 
 /// The value of an expression that is a rational number by arithmetic alone; None where it is not,
 /// is not known to be, is undefined, or is too long.
-pub(crate) fn rational(
-    expression: &Expr,
-    fuel: &mut Fuel,
-) -> std::result::Result<Option<BigRational>, OutOfFuel> {
-    match Evaluator::new(true, Point::Whole(1), false, fuel).value(expression) {
+pub(crate) fn rational(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigRational>> {
+    let mut evaluator = Evaluator::new(Point::Whole(1), fuel);
+    evaluator.rational = true;
+    match evaluator.value(expression) {
         Ok(Number::Exact(value)) => Ok(Some(value)),
-        Err(Stop::OutOfFuel(out)) => Err(out),
+        Err(stop @ Stop::OutOfFuel(_)) => Err(stop),
         _ => Ok(None),
     }
 }
@@ -93,7 +90,7 @@ pub(super) struct Evaluator<'a> {
     rational: bool,
     point: Point,
     /// Odd roots of negative numbers are real: ∛−8 = −2.
-    real_roots: bool,
+    pub(super) real_roots: bool,
     /// A number that isn't real was met: branches of roots and logarithms are a convention then.
     pub(super) left_reals: bool,
     /// An odd root of a negative number was met.
@@ -102,11 +99,11 @@ pub(super) struct Evaluator<'a> {
 }
 
 impl<'a> Evaluator<'a> {
-    pub(super) fn new(rational: bool, point: Point, real_roots: bool, fuel: &'a mut Fuel) -> Self {
+    pub(super) fn new(point: Point, fuel: &'a mut Fuel) -> Self {
         Self {
-            rational,
+            rational: false,
             point,
-            real_roots,
+            real_roots: false,
             left_reals: false,
             odd_root: false,
             fuel,
@@ -299,10 +296,10 @@ impl<'a> Evaluator<'a> {
     pub(super) fn kept(&mut self, value: BigRational) -> Value {
         let is_long = value.numer().bits().max(value.denom().bits()) > BITS;
         let value = Number::Exact(value);
-        match is_long {
-            true => self.near(&value).map(Number::Near),
-            false => Ok(value),
+        if is_long {
+            return self.near(&value).map(Number::Near);
         }
+        Ok(value)
     }
 
     pub(super) fn power(&mut self, base: Number, exponent: Number) -> Value {
@@ -315,10 +312,10 @@ impl<'a> Evaluator<'a> {
             if times.is_integer() && times.numer().bits() <= 6 {
                 let power =
                     self.multiplied(&base, times.numer().iter_u64_digits().next().unwrap_or(0))?;
-                return match times.is_negative() {
-                    true => self.over(exact(1), power),
-                    false => Ok(power),
-                };
+                if times.is_negative() {
+                    return self.over(exact(1), power);
+                }
+                return Ok(power);
             }
             let odd = times.denom().is_odd() && !times.is_integer();
             if odd && base.is_real() && base.sign().is_lt() {
@@ -382,9 +379,9 @@ impl<'a> Evaluator<'a> {
         }
         let half = self.multiplied(base, times / 2)?;
         let square = self.times(half.clone(), half)?;
-        match times.is_odd() {
-            true => self.times(square, base.clone()),
-            false => Ok(square),
+        if times.is_odd() {
+            return self.times(square, base.clone());
         }
+        Ok(square)
     }
 }

@@ -4,10 +4,11 @@
 
 use super::{
     BigRational, Delimiter, Expr, Function, Judge, Relation, Result, SetOperation, Stop, numeric,
-    rational, relation::difference, scalar::infinity, shape,
+    rational, relation::difference, scalar::infinity, scalar::last_decimal, shape, try_all,
+    try_any,
 };
 use num_bigint::BigInt;
-use num_traits::{One, Pow, Signed, Zero};
+use num_traits::{One, Signed, Zero};
 use std::cmp::Ordering;
 
 /// Places up to which sets are compared.
@@ -20,15 +21,17 @@ pub(super) fn is_reals(expression: &Expr) -> bool {
     matches!(expression, Expr::Symbol(name) if name.eq_ignore_ascii_case("mathbb{r}"))
 }
 
+/// Whether an expression stands for one number, and not for a set, list or relation.
+pub(super) fn is_number(expression: &Expr) -> bool {
+    shape::is_scalar(expression) && !is_reals(expression)
+}
+
 /// What a condition is on: its one variable, or its one named function (`0 < f(x) < 1`).
 pub(super) fn variable(condition: &Expr) -> Option<&Expr> {
     fn collect<'e>(expression: &'e Expr, found: &mut Vec<&'e Expr>) {
         match expression {
-            Expr::Symbol(_) | Expr::Call(Function::Named, _) => {
-                if !is_reals(expression) && !found.contains(&expression) {
-                    found.push(expression);
-                }
-            }
+            _ if is_reals(expression) || found.contains(&expression) => {}
+            Expr::Symbol(_) | Expr::Call(Function::Named, _) => found.push(expression),
             other => {
                 for child in shape::children(other) {
                     collect(child, found);
@@ -64,11 +67,9 @@ impl Judge<'_> {
         }
         // Ends that are written as decimals are the same as far as these go.
         let is_decimal = |set: &Expr| shape::any(set, &|node| matches!(node, Expr::Decimal(_)));
-        let digits = match is_decimal(gold) || is_decimal(answer) {
-            true => self.comparison.float_rounding,
-            false => 9,
-        };
-        let near = BigRational::new(BigInt::one(), Pow::pow(BigInt::from(10), digits));
+        let is_rounded = is_decimal(gold) || is_decimal(answer);
+        let rounding = self.comparison.float_rounding;
+        let near = last_decimal(if is_rounded { rounding } else { 9 });
         places.sort();
         places.dedup_by(|a, b| (&*a - &*b).abs() < near);
         if places.len() > MOST_PLACES {
@@ -81,12 +82,9 @@ impl Judge<'_> {
         all.push(lowest.unwrap_or_default());
         all.extend(places.last().map(|last| last + &one));
         all.extend(places);
-        for place in &all {
-            if self.holds(&ours, place, &near)? != self.holds(&theirs, place, &near)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        try_all(&all, |place| {
+            Ok(self.holds(&ours, place, &near)? == self.holds(&theirs, place, &near)?)
+        })
     }
 
     fn same_parts(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
@@ -150,10 +148,10 @@ impl Judge<'_> {
                     Expr::Relation { sides, .. } => sides.last().is_some_and(is_reals),
                     element => *element == x(),
                 };
-                return match over_reals {
-                    true => self.places(condition, found),
-                    false => Err(Stop::Undefined),
-                };
+                if !over_reals {
+                    return Err(Stop::Undefined);
+                }
+                return self.places(condition, found);
             }
             Expr::Relation { sides, operators } => {
                 for (pair, operator) in sides.windows(2).zip(operators) {
@@ -203,14 +201,7 @@ impl Judge<'_> {
             true => Ordering::Equal,
             false => difference.cmp(&BigRational::zero()),
         };
-        let mut some = |items: &[Expr], wanted: bool| {
-            for item in items {
-                if self.holds(item, place, near)? == wanted {
-                    return Ok(true);
-                }
-            }
-            Result::Ok(false)
-        };
+        let mut contains = |part: &Expr| self.holds(part, place, near);
         Ok(match set {
             Expr::Number(value) => order(place - value).is_eq(),
             Expr::Delimited { open, close, items } => {
@@ -225,33 +216,27 @@ impl Judge<'_> {
                     && within(items.last(), close, Ordering::Greater)
             }
             Expr::Set(items) | Expr::Or(items) | Expr::SetOperation(SetOperation::Union, items) => {
-                some(items, true)?
+                try_any(items, contains)?
             }
             Expr::And(items) | Expr::SetOperation(SetOperation::Intersection, items) => {
-                !some(items, false)?
+                try_all(items, contains)?
             }
             Expr::SetOperation(SetOperation::Difference, items) => {
-                let (first, rest) = items.split_at(1);
-                some(first, true)? && !some(rest, true)?
+                contains(&items[0])? && !try_any(&items[1..], contains)?
             }
-            Expr::SetBuilder { condition, .. } => self.holds(condition, place, near)?,
+            Expr::SetBuilder { condition, .. } => contains(condition)?,
             Expr::Relation { sides, operators } => {
-                for (pair, operator) in sides.windows(2).zip(operators) {
-                    let [left, right] = pair else { continue };
-                    let holds = if is_membership(*operator, right) {
+                try_all(sides.windows(2).zip(operators), |(pair, operator)| {
+                    let (left, right) = (&pair[0], &pair[1]);
+                    if is_membership(*operator, right) {
                         let negated = matches!(operator, Relation::NotIn | Relation::NotEqual);
-                        self.holds(right, place, near)? != negated
-                    } else {
-                        match self.difference(left, right, place) {
-                            Err(Stop::Undefined) => false,
-                            difference => holds(*operator, order(difference?)),
-                        }
-                    };
-                    if !holds {
-                        return Ok(false);
+                        return Ok(self.holds(right, place, near)? != negated);
                     }
-                }
-                true
+                    match self.difference(left, right, place) {
+                        Err(Stop::Undefined) => Ok(false),
+                        difference => Ok(holds(*operator, order(difference?))),
+                    }
+                })?
             }
             // ℝ.
             _ => true,

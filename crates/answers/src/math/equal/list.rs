@@ -2,6 +2,7 @@
 
 use super::{
     BigRational, Delimiter, Expr, Judge, Result, compare::assignment, line, rational, shape,
+    try_all,
 };
 use std::collections::BTreeSet;
 
@@ -48,8 +49,7 @@ impl Judge<'_> {
             _ => false,
         };
         // What a bare number is on the line says nothing new.
-        let is_number = |side: &Expr| shape::is_scalar(side) && !line::is_reals(side);
-        if same || is_number(gold) || is_number(answer) {
+        if same || line::is_number(gold) || line::is_number(answer) {
             return Ok(same);
         }
         self.same_on_the_line(gold, answer)
@@ -82,15 +82,7 @@ impl Judge<'_> {
         theirs: impl IntoIterator<Item = &'e Expr, IntoIter: ExactSizeIterator>,
     ) -> Result<bool> {
         let (ours, theirs) = (ours.into_iter(), theirs.into_iter());
-        if ours.len() != theirs.len() {
-            return Ok(false);
-        }
-        for (one, other) in ours.zip(theirs) {
-            if !self.answers(one, other)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        Ok(ours.len() == theirs.len() && try_all(ours.zip(theirs), |(a, b)| self.answers(a, b))?)
     }
 
     /// A gold set takes a point's items in any order, except that `x = 1, y = 2` says which is which:
@@ -110,8 +102,7 @@ impl Judge<'_> {
         if named.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return self.any_order(ours, theirs);
         }
-        let values: Vec<&Expr> = named.into_iter().map(|(_, value)| value).collect();
-        self.in_order(values, theirs)
+        self.in_order(named.into_iter().map(|(_, value)| value), theirs)
     }
 
     /// Whether each has a partner, after what is said twice is dropped.

@@ -1,6 +1,6 @@
 //! Matrices entry by entry, and sums and products of them.
 
-use super::{BigRational, Expr, Judge, Result, Stop, rational, shape};
+use super::{BigRational, Expr, Judge, Result, Stop, rational, shape, try_all};
 use num_traits::ToPrimitive;
 
 /// Entries up to which matrices are multiplied, and the largest power of one.
@@ -11,41 +11,30 @@ type Rows = Vec<Vec<Expr>>;
 /// [`Stop::Undefined`] where there is no matrix, or it is too large.
 type Matrix = Result<Rows>;
 
-fn has_matrix(expression: &Expr) -> bool {
+pub(super) fn has_matrix(expression: &Expr) -> bool {
     shape::any(expression, &|node| matches!(node, Expr::Matrix(_)))
 }
 
 impl Judge<'_> {
-    /// None where neither is a matrix. A matrix equals only a matrix, as in the reference: a column is
-    /// not a point.
-    pub(super) fn matrices(&mut self, gold: &Expr, answer: &Expr) -> Result<Option<bool>> {
-        if !has_matrix(gold) && !has_matrix(answer) {
-            return Ok(None);
-        }
-        let (ours, theirs) = match (self.rows(gold), self.rows(answer)) {
-            (Ok(ours), Ok(theirs)) if ours.len() == theirs.len() => (ours, theirs),
-            (Err(stop @ Stop::OutOfFuel(_)), _) | (_, Err(stop @ Stop::OutOfFuel(_))) => {
-                return Err(stop);
+    /// A matrix equals only a matrix, as in the reference: a column is not a point.
+    pub(super) fn matrices(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
+        match (self.rows(gold), self.rows(answer)) {
+            (Ok(ours), Ok(theirs)) if ours.len() == theirs.len() => {
+                try_all(ours.iter().zip(&theirs), |(a, b)| self.in_order(a, b))
             }
-            _ => return Ok(Some(false)),
-        };
-        for (ours, theirs) in ours.iter().zip(&theirs) {
-            if !self.in_order(ours, theirs)? {
-                return Ok(Some(false));
-            }
+            (Err(stop @ Stop::OutOfFuel(_)), _) | (_, Err(stop @ Stop::OutOfFuel(_))) => Err(stop),
+            _ => Ok(false),
         }
-        Ok(Some(true))
     }
 
     fn rows(&mut self, expression: &Expr) -> Matrix {
         self.fuel.spend(1)?;
-        let number = |value: i64| Expr::Number(BigRational::from_integer(value.into()));
         let times = |factor: Expr, matrix: &Expr| Expr::Product(vec![factor, matrix.clone()]);
         match expression {
             Expr::Matrix(rows) => Ok(rows.clone()),
-            Expr::Negated(inner) => self.rows(&times(number(-1), inner)),
+            Expr::Negated(inner) => self.rows(&times(Expr::integer(-1), inner)),
             Expr::Quotient(above, below) if !has_matrix(below) => {
-                let factor = Expr::Quotient(Box::new(number(1)), below.clone());
+                let factor = Expr::Quotient(Box::new(Expr::integer(1)), below.clone());
                 self.rows(&times(factor, above))
             }
             Expr::Power(base, exponent) => {
@@ -90,10 +79,10 @@ impl Judge<'_> {
         let widths = |rows: &Rows| rows.iter().map(Vec::len).collect::<Vec<usize>>();
         let entry = |(a, b): (&Expr, &Expr)| Expr::Sum(vec![a.clone(), b.clone()]);
         let row = |(a, b): (&Vec<Expr>, &Vec<Expr>)| a.iter().zip(b).map(entry).collect();
-        match widths(left) == widths(right) {
-            true => Ok(left.iter().zip(right).map(row).collect()),
-            false => Err(Stop::Undefined),
+        if widths(left) != widths(right) {
+            return Err(Stop::Undefined);
         }
+        Ok(left.iter().zip(right).map(row).collect())
     }
 
     fn product(&mut self, left: &Rows, right: &Rows) -> Matrix {

@@ -49,7 +49,7 @@ pub(crate) enum Stop {
     OutOfFuel(#[from] OutOfFuel),
 }
 
-type Result<T> = std::result::Result<T, Stop>;
+type Result<T, E = Stop> = std::result::Result<T, E>;
 
 /// Whether `answer` is what `gold` asks for. Not symmetric where the reference is not: a set gold
 /// takes any order, an inequality gold an interval.
@@ -66,4 +66,25 @@ pub(crate) fn equal(
 struct Judge<'a> {
     comparison: Comparison,
     fuel: &'a mut Fuel,
+}
+
+/// [`Iterator::any`] for a test that may fail.
+pub(crate) fn try_any<T, E>(
+    items: impl IntoIterator<Item = T>,
+    mut test: impl FnMut(T) -> Result<bool, E>,
+) -> Result<bool, E> {
+    for item in items {
+        if test(item)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// [`Iterator::all`] for a test that may fail.
+fn try_all<T>(
+    items: impl IntoIterator<Item = T>,
+    mut test: impl FnMut(T) -> Result<bool>,
+) -> Result<bool> {
+    try_any(items, |item| Ok(!test(item)?)).map(|any_fails| !any_fails)
 }

@@ -30,18 +30,20 @@ pub(super) fn same(one: &Expr, other: &Expr, fuel: &mut Fuel) -> Result<bool> {
 /// Whether the values are the same, and whether an odd root of a negative number was met.
 fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Result<(bool, bool)> {
     let constant = shape::is_constant(one) && shape::is_constant(other);
-    let enough = match (constant, has_pieces(one) || has_pieces(other)) {
-        (true, _) => 1,
-        (false, false) => ENOUGH,
-        (false, true) => 2 * ENOUGH,
-    };
+    let is_pieced = has_pieces(one) || has_pieces(other);
+    let enough = if is_pieced { 2 * ENOUGH } else { ENOUGH };
+    let mut points = points(one, other);
+    if constant {
+        points.truncate(1);
+    }
     // What each point says at which both have a value; and those that took a detour over complex
     // numbers. There identities of real analysis fail by a convention of branches: such points only
     // count where there are no others, and below zero they don't.
     let (mut direct, mut detours) = (Vec::new(), Vec::new());
     let (mut has_odd_root, mut too_large) = (false, false);
-    for point in points(one, other, constant) {
-        let mut evaluator = Evaluator::new(false, point, real_roots, fuel);
+    for point in points {
+        let mut evaluator = Evaluator::new(point, fuel);
+        evaluator.real_roots = real_roots;
         let values = (evaluator.value(one), evaluator.value(other));
         has_odd_root |= evaluator.odd_root;
         let same = match values {
@@ -60,23 +62,20 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
         }
     }
     let all = if direct.is_empty() { detours } else { direct };
-    match all.is_empty() && too_large {
-        true => Err(Stop::TooLarge),
-        false => Ok((!all.is_empty() && !all.contains(&false), has_odd_root)),
+    if all.is_empty() && too_large {
+        return Err(Stop::TooLarge);
     }
+    Ok((!all.is_empty() && !all.contains(&false), has_odd_root))
 }
 
 /// Where to evaluate: at whole numbers where there is a factorial of a variable.
-fn points(gold: &Expr, answer: &Expr, constant: bool) -> Vec<Point> {
+fn points(gold: &Expr, answer: &Expr) -> Vec<Point> {
     let counts = |node: &Expr| match node {
         Expr::Call(Function::Factorial | Function::DoubleFactorial | Function::Binomial, items) => {
             items.iter().any(|item| !shape::is_constant(item))
         }
         _ => false,
     };
-    if constant {
-        return vec![Point::Between(1, 4)];
-    }
     if shape::any(gold, &counts) || shape::any(answer, &counts) {
         // Small first: there a small difference shows beside a factorial.
         return (0..8).map(|at| Point::Whole(5 + 6 * at)).collect();
@@ -99,7 +98,8 @@ fn has_pieces(expression: &Expr) -> bool {
 /// A constant's value; None where it has none.
 pub(super) fn constant(constant: &Expr, fuel: &mut Fuel) -> Result<Option<Number>> {
     for real_roots in [false, true] {
-        let mut evaluator = Evaluator::new(false, Point::Between(1, 4), real_roots, fuel);
+        let mut evaluator = Evaluator::new(POINTS[0], fuel);
+        evaluator.real_roots = real_roots;
         match evaluator.value(constant) {
             Ok(value) if value.is_real() || !evaluator.odd_root => return Ok(Some(value)),
             Ok(_) => {}
@@ -124,8 +124,8 @@ pub(super) fn sign_of_ratio(one: Expr, other: Expr, fuel: &mut Fuel) -> Result<O
     let ratio = Expr::Quotient(Box::new(one), Box::new(other));
     let mut first: Option<Number> = None;
     let mut agreements = 0;
-    for point in points(&ratio, &ratio, false) {
-        let mut evaluator = Evaluator::new(false, point, false, fuel);
+    for point in points(&ratio, &ratio) {
+        let mut evaluator = Evaluator::new(point, fuel);
         let value = match evaluator.value(&ratio) {
             Err(stop @ Stop::OutOfFuel(_)) => return Err(stop),
             Ok(value) if !(evaluator.left_reals && is_signed(point)) => value,

@@ -35,11 +35,9 @@ impl Judge<'_> {
             return self.two_inequalities(gold, answer);
         }
         // An inequality gold takes a set of reals; the other way round only where it is asked for.
-        let one_number = |side: &Expr| shape::is_scalar(side) && !line::is_reals(side);
-        if (ours || self.comparison.set_relation) && !one_number(gold) && !one_number(answer) {
-            return self.same_on_the_line(gold, answer);
-        }
-        Ok(false)
+        let are_sets = !line::is_number(gold) && !line::is_number(answer);
+        let is_asked = ours || self.comparison.set_relation;
+        Ok(is_asked && are_sets && self.same_on_the_line(gold, answer)?)
     }
 
     fn two_inequalities(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
@@ -51,15 +49,12 @@ impl Judge<'_> {
             ([one], [other]) => self.same_single(one, other)?,
             (ours, theirs) => self.some_order(ours, theirs)?,
         };
-        if same {
-            return Ok(true);
-        }
-        let same_variable =
-            line::variable(gold).is_some() && line::variable(gold) == line::variable(answer);
-        Ok(same_variable && self.same_on_the_line(gold, answer)?)
+        let variable = line::variable(gold);
+        let same_variable = variable.is_some() && variable == line::variable(answer);
+        Ok(same || same_variable && self.same_on_the_line(gold, answer)?)
     }
 
-    /// Of two sides each.
+    /// Compares two relations of two sides each.
     fn same_single(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
         let (Some((a, operator, b)), Some((c, other, d))) = (single(gold), single(answer)) else {
             return Ok(false);
@@ -84,13 +79,12 @@ impl Judge<'_> {
 
 /// A relation of two sides.
 fn single(relation: &Expr) -> Option<(&Expr, Relation, &Expr)> {
-    match relation {
-        Expr::Relation { sides, operators } => match (sides.as_slice(), operators.as_slice()) {
-            ([left, right], [operator]) => Some((left, *operator, right)),
-            _ => None,
-        },
-        _ => None,
+    if let Expr::Relation { sides, operators } = relation
+        && let ([left, right], [operator]) = (sides.as_slice(), operators.as_slice())
+    {
+        return Some((left, *operator, right));
     }
+    None
 }
 
 /// One side less the other.

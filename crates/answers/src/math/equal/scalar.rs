@@ -2,10 +2,10 @@
 
 use super::{
     BigRational, Constant, Expr, Function, Judge, Result, Stop, evaluate::cost, numeric, rational,
-    shape,
+    shape, try_all,
 };
 use num_bigint::BigInt;
-use num_traits::{Pow, Signed};
+use num_traits::Signed;
 
 impl Judge<'_> {
     /// Numbers and expressions; words too.
@@ -48,9 +48,8 @@ impl Judge<'_> {
         if let (Some(a), Some(b)) = (rational(gold, self.fuel)?, rational(answer, self.fuel)?) {
             return Ok(a == b);
         }
-        match (infinity(gold), infinity(answer)) {
-            (None, None) => {}
-            (a, b) => return Ok(a == b),
+        if infinity(gold).is_some() || infinity(answer).is_some() {
+            return Ok(infinity(gold) == infinity(answer));
         }
         match numeric::same(gold, answer, self.fuel) {
             Err(Stop::TooLarge) => self.towers(gold, answer),
@@ -82,13 +81,9 @@ impl Judge<'_> {
         }
         match constant {
             Expr::Power(..) | Expr::Negated(_) | Expr::Call(Function::Factorial, _) => {
-                for part in shape::children(constant) {
-                    let is_known = numeric::constant(part, self.fuel).is_ok();
-                    if !is_known && !self.is_tower(part)? {
-                        return Ok(false);
-                    }
-                }
-                Ok(true)
+                try_all(shape::children(constant), |part| {
+                    Ok(numeric::constant(part, self.fuel).is_ok() || self.is_tower(part)?)
+                })
             }
             _ => Ok(false),
         }
@@ -103,12 +98,16 @@ impl Judge<'_> {
         };
         self.fuel.spend(2 * (cost(&a) + cost(&b)))?;
         let apart = (&a - &b).abs() * BigInt::from(2);
-        let unit: BigInt = Pow::pow(BigInt::from(10), self.comparison.float_rounding);
-        let unit = BigRational::new(1.into(), unit);
+        let unit = last_decimal(self.comparison.float_rounding);
         let size = a.abs().max(b.abs());
         let is_tiny = &size * &size < unit;
         Ok(apart <= unit && !(is_tiny && apart * BigInt::from(200) > size))
     }
+}
+
+/// The value of a 1 at the last of so many decimals.
+pub(super) fn last_decimal(decimals: u32) -> BigRational {
+    BigRational::new(1.into(), BigInt::from(10).pow(decimals))
 }
 
 /// `a` of `a%`, with its sign.

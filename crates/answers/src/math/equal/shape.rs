@@ -1,7 +1,7 @@
 //! Questions about an expression's tree, and rewritings that need no values: `±` becomes two answers, `≈`
 //! is cut off.
 
-use super::{Constant, Expr, Fuel, Function, OutOfFuel, Relation};
+use super::{Constant, Expr, Fuel, Function, OutOfFuel, Relation, try_any};
 
 /// The parts right below, by reference or to be changed.
 macro_rules! parts {
@@ -52,20 +52,13 @@ pub(crate) fn deeper_than(
     if levels == 0 {
         return Ok(true);
     }
-    for child in children(expression) {
-        if deeper_than(child, levels - 1, fuel)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let parts = children(expression);
+    try_any(parts, |part| deeper_than(part, levels - 1, fuel))
 }
 
 /// Whether any node is as asked.
 pub(crate) fn any(expression: &Expr, asked: &dyn Fn(&Expr) -> bool) -> bool {
-    asked(expression)
-        || children(expression)
-            .into_iter()
-            .any(|child| any(child, asked))
+    asked(expression) || children(expression).iter().any(|child| any(child, asked))
 }
 
 /// Nothing in it varies: no variable, no named function, no words.

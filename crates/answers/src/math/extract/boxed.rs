@@ -1,15 +1,21 @@
 //! Boxes, and what is inside of them as `extract_boxed_content` of latex2sympy2_extended 1.11 has it.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
 use regex::regex;
 
 use super::Boxes;
 
-/// All closed `\boxed{…}` and `\fbox{…}` that hold something, in their order: where each starts, where
-/// its inside does, and where that ends. And where one starts that is not closed. One pass over the
-/// text.
-pub(crate) fn boxes(text: &str) -> (Vec<(usize, usize, usize)>, Option<usize>) {
+/// The byte offsets of a closed `\boxed{…}` or `\fbox{…}`.
+pub(crate) struct ClosedBox {
+    pub(crate) start: usize,
+    /// What stands between its braces.
+    pub(crate) inside: Range<usize>,
+}
+
+/// All closed boxes that hold something, in their order, and the start of a box that is not closed. It takes one pass
+/// over the text.
+pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
     let bytes = text.as_bytes();
     // Open braces: where the command stands, if it is a box, and where the inside starts.
     let mut open: Vec<(Option<usize>, usize)> = Vec::new();
@@ -36,16 +42,17 @@ pub(crate) fn boxes(text: &str) -> (Vec<(usize, usize, usize)>, Option<usize>) {
             }
             b'{' => open.push((None, at + 1)),
             b'}' => {
-                if let Some((Some(command), inside)) = open.pop() {
-                    closed.push((command, inside, at));
+                if let Some((Some(start), from)) = open.pop() {
+                    let inside = from..at;
+                    closed.push(ClosedBox { start, inside });
                 }
             }
             _ => {}
         }
         at += 1;
     }
-    closed.sort_unstable();
-    closed.retain(|&(_, inside, end)| !text.get(inside..end).unwrap_or_default().trim().is_empty());
+    closed.sort_unstable_by_key(|one| one.start);
+    closed.retain(|one| !text[one.inside.clone()].trim().is_empty());
     (closed, open.into_iter().find_map(|(command, _)| command))
 }
 
@@ -58,7 +65,7 @@ pub(crate) fn boxes(text: &str) -> (Vec<(usize, usize, usize)>, Option<usize>) {
 pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
     let part = |from: usize, to: usize| text.get(from..to).unwrap_or_default();
     let (closed, open) = boxes(text);
-    if let Some(open) = open.filter(|open| closed.iter().all(|closed| closed.0 < *open)) {
+    if let Some(open) = open.filter(|open| closed.iter().all(|closed| closed.start < *open)) {
         let rest = part(open, text.len());
         return Cow::Borrowed(rest.get(rest.find('{').unwrap_or(0)..).unwrap_or(rest));
     }
@@ -66,13 +73,11 @@ pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
     let mut found: Vec<&str> = Vec::new();
     // Where the box after this one starts: what lies behind belongs to that one.
     let mut limit = text.len();
-    for (start, inside, end) in closed.into_iter().rev() {
-        let content = part(inside, end).trim();
-        let alone = which == Boxes::Last
-            && found
-                .last()
-                .is_some_and(|next| !belongs(content, next, part(end + 1, limit)));
-        if alone || end >= limit {
+    for ClosedBox { start, inside } in closed.into_iter().rev() {
+        let (between, end) = (part(inside.end + 1, limit), inside.end);
+        let content = text[inside].trim();
+        let is_apart = |next: &&str| !belongs(content, next, between);
+        if which == Boxes::Last && found.last().is_some_and(is_apart) || end >= limit {
             break;
         }
         if found.last() != Some(&content) {

@@ -27,9 +27,7 @@ pub(super) fn environments(text: &str) -> Vec<Environment> {
         let start = at + found;
         let Some((inside, end)) = environment(text, start, last) else {
             // The character behind a backslash is its own.
-            let escaped = ["\\\\", "\\$"]
-                .iter()
-                .any(|sign| text[start..].starts_with(sign));
+            let escaped = matches!(text.as_bytes()[start..], [b'\\', b'\\' | b'$', ..]);
             at = start + if escaped { 2 } else { 1 };
             continue;
         };

@@ -2,7 +2,7 @@
 
 use super::{
     BigRational, Delimiter, Expr, Function, Inside, Kind, List, ParseError, Parser, bare, numbers,
-    power, quotient,
+    power, quotient, words::is_letter,
 };
 use num_bigint::BigInt;
 
@@ -25,11 +25,7 @@ impl Parser<'_> {
             Kind::Symbol { name, capital } => self.symbol(name, capital),
             Kind::Constant(constant) => Ok(Expr::Constant(constant)),
             // One letter in text is that letter: `\text{(C)}` answers as `C` does.
-            Kind::Text(word)
-                if word.chars().count() == 1 && word.chars().all(char::is_alphabetic) =>
-            {
-                Ok(Expr::Symbol(word))
-            }
+            Kind::Text(word) if is_letter(&word) => Ok(Expr::Symbol(word)),
             Kind::Text(words) => Ok(Expr::Text(words)),
             Kind::Dots => Ok(Expr::Text("...".to_string())),
             Kind::Empty => Ok(Expr::default()),
@@ -88,10 +84,8 @@ impl Parser<'_> {
 
     /// `1,000` where no list is: every group after the first has three digits, nothing has spaces.
     fn with_commas(&mut self, digits: &str) -> Option<Expr> {
-        if !matches!(self.inside, Inside::Top | Inside::Argument | Inside::Bars)
-            || digits.len() > 3
-            || self.continues_list()
-        {
+        let may_group = matches!(self.inside, Inside::Top | Inside::Argument | Inside::Bars);
+        if !may_group || digits.len() > 3 || self.continues_list() {
             return None;
         }
         let mut written = digits.to_string();
@@ -164,7 +158,7 @@ impl Parser<'_> {
             self.tokens[self.pos] = Kind::Digits(rest);
             self.places[self.pos].spaced = false;
         }
-        Some(Expr::Number(value.into()))
+        Some(Expr::integer(value))
     }
 
     /// `{…}` as a command's argument.
@@ -183,10 +177,10 @@ impl Parser<'_> {
                 return Err(self.error("one of two parts is missing"));
             };
             self.close_brace()?;
-            return Ok(match chooses {
-                true => Expr::Call(Function::Binomial, vec![upper, lower]),
-                false => quotient(upper, lower),
-            });
+            if chooses {
+                return Ok(Expr::Call(Function::Binomial, vec![upper, lower]));
+            }
+            return Ok(quotient(upper, lower));
         }
         let built = match self.inside {
             Inside::Brace => self.set_builder(&mut list)?,
@@ -199,21 +193,18 @@ impl Parser<'_> {
 
     /// A brace that the text's end leaves open is taken as closed: a completion cut short.
     fn close_brace(&mut self) -> Result<(), ParseError> {
-        // `\{…}`'s counterpart.
-        let closed = self.take(&Kind::BraceClose)
-            || self.peek(0).is_none()
-            || self.inside == Inside::Brace && self.take(&Kind::SetClose);
-        let error = || self.error("a brace is not closed here");
-        closed.then_some(()).ok_or_else(error)
+        // Braces that may be a set can also end with `\}`.
+        if self.peek(0).is_none() || self.inside == Inside::Brace && self.take(&Kind::SetClose) {
+            return Ok(());
+        }
+        self.close(&[Kind::BraceClose], "a brace is not closed here")
     }
 
     fn root(&mut self, latex: bool) -> Result<Expr, ParseError> {
         let mut degree = None;
         if latex && self.take(&Kind::SquareOpen) {
             degree = Some(self.within(Inside::Bracket, |parser| parser.expr(power::ANY))?);
-            if !self.take(&Kind::SquareClose) {
-                return Err(self.error("a root's degree is not closed"));
-            }
+            self.close(&[Kind::SquareClose], "a root's degree is not closed")?;
         }
         let typed =
             !latex || self.peek(0) == Some(&Kind::RoundOpen) && self.repairs.malformed_operators;
@@ -229,7 +220,7 @@ impl Parser<'_> {
     /// `( … )` and its kin: a group, a point, a list or an interval.
     fn bracket(&mut self, inside: Inside, open: Delimiter) -> Result<Expr, ParseError> {
         let reversed = inside == Inside::Reversed;
-        let mut list = self.within(inside, Parser::list)?;
+        let list = self.within(inside, Parser::list)?;
         let close = match self.peek(0) {
             Some(Kind::RoundClose) => Delimiter::Round,
             Some(Kind::SquareClose) => Delimiter::Square,
@@ -248,9 +239,6 @@ impl Parser<'_> {
         if list.items.len() > 1 && !(round && list.separators.iter().any(connects)) {
             let items = list.items;
             return Ok(Expr::Delimited { open, close, items });
-        }
-        if list.items.len() == 1 {
-            return list.items.pop().ok_or(ParseError::Empty);
         }
         bare(list, true).ok_or_else(|| self.error("empty brackets"))
     }
@@ -295,9 +283,7 @@ impl Parser<'_> {
         function: Function,
     ) -> Result<Expr, ParseError> {
         let inner = self.within(inside, |parser| parser.expr(power::ANY))?;
-        if !closes.iter().any(|close| self.take(close)) {
-            return Err(self.error("a bracket is not closed here"));
-        }
+        self.close(closes, "a bracket is not closed here")?;
         Ok(Expr::Call(function, vec![inner]))
     }
 }

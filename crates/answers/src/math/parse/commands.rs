@@ -21,8 +21,8 @@ pub(super) enum Command {
     Operator,
     /// `\left`, `\bigl`, `\right`, `\bigr`: the side of the delimiter that follows.
     Side(Side),
-    /// `\begin` (true), `\end` (false).
-    Environment(bool),
+    Begin,
+    End,
     Not,
 }
 
@@ -60,8 +60,8 @@ const COMMANDS: &[(&str, Command)] = &[
     ("bigl Bigl biggl Biggl", Command::Side(Side::Open)),
     ("right mright", Command::Side(Side::Close)),
     ("bigr Bigr biggr Biggr", Command::Side(Side::Close)),
-    ("begin", Command::Environment(true)),
-    ("end", Command::Environment(false)),
+    ("begin", Command::Begin),
+    ("end", Command::End),
     ("not", Command::Not),
 ];
 

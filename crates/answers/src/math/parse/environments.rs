@@ -9,9 +9,9 @@ impl Parser<'_> {
     /// An environment whose `\begin` was passed.
     pub(super) fn environment(&mut self, name: &str) -> Result<Expr, ParseError> {
         let mut rows: Vec<Vec<Expr>> = vec![Vec::new()];
-        let mut cells = 0;
-        loop {
-            self.pay(2)?;
+        let end = Kind::End(name.to_owned());
+        for cells in 1.. {
+            self.fuel.spend(2)?;
             // `\text{if}` before a case's condition says nothing.
             if name == "cases" {
                 while matches!(self.peek(0), Some(Kind::Where(_) | Kind::Comma)) {
@@ -19,24 +19,18 @@ impl Parser<'_> {
                 }
             }
             let cell = bare(self.list()?, true);
-            cells += 1;
             if cells > MAX_CELLS {
                 return Err(ParseError::TooLarge);
             }
             if let (Some(cell), Some(row)) = (cell, rows.last_mut()) {
                 row.push(cell);
             }
-            match self.peek(0) {
-                Some(Kind::Ampersand) => self.skip(),
-                Some(Kind::Newline) => {
-                    self.skip();
-                    rows.push(Vec::new());
-                }
-                Some(Kind::End(end)) if end == name => {
-                    self.skip();
-                    break;
-                }
-                _ => return Err(self.error("an environment is not closed here")),
+            if self.take(&end) {
+                break;
+            } else if self.take(&Kind::Newline) {
+                rows.push(Vec::new());
+            } else if !self.take(&Kind::Ampersand) {
+                return Err(self.error("an environment is not closed here"));
             }
         }
         rows.retain(|row| !row.is_empty());

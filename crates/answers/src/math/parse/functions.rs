@@ -1,10 +1,6 @@
 //! Functions and their arguments.
 
-use super::{
-    BigRational, Constant, Expr, Function, Inside, Kind, List, ParseError, Parser, negated, power,
-    quotient,
-};
-use num_traits::One;
+use super::{Constant, Expr, Function, Inside, Kind, ParseError, Parser, negated, power, quotient};
 
 impl Parser<'_> {
     /// A function whose name was passed.
@@ -33,12 +29,12 @@ impl Parser<'_> {
             }
             (Function::Log, base) => {
                 // As in the reference, `\log` alone has base 10.
-                let base = base.unwrap_or(Expr::Number(BigRational::from_integer(10.into())));
+                let base = base.unwrap_or(Expr::integer(10));
                 Expr::Call(Function::Log, vec![self.function_argument(false)?, base])
             }
             (_, Some(_)) => return Err(self.error("a subscript of a function that takes none")),
             (_, None) => {
-                let inverted = raised == Some(Expr::Number(-BigRational::one()));
+                let inverted = raised == Some(Expr::integer(-1));
                 let inverse = inverse(function).filter(|_| inverted);
                 raised = raised.filter(|_| inverse.is_none());
                 let function = inverse.unwrap_or(function);
@@ -103,15 +99,12 @@ impl Parser<'_> {
 
     /// The list in the bracket that opens here, whichever it is.
     fn bracketed_arguments(&mut self) -> Result<Vec<Expr>, ParseError> {
+        use Kind::{BraceClose, RoundClose, SetClose, SquareClose};
         self.skip();
-        let List { items, .. } = self.within(Inside::Bracket, Parser::list)?;
-        match self.peek(0) {
-            Some(Kind::RoundClose | Kind::SetClose | Kind::BraceClose | Kind::SquareClose) => {
-                self.skip();
-                Ok(items)
-            }
-            _ => Err(self.error("a function's bracket is not closed here")),
-        }
+        let list = self.within(Inside::Bracket, Parser::list)?;
+        let closes = [RoundClose, SetClose, BraceClose, SquareClose];
+        self.close(&closes, "a function's bracket is not closed here")?;
+        Ok(list.items)
     }
 
     /// A variable, or where brackets follow that hold arguments, a function by that name.
@@ -168,10 +161,8 @@ impl Parser<'_> {
 
     /// `\operatorname{name}`: of what follows in brackets, or a name alone.
     pub(super) fn operator(&mut self, name: String) -> Result<Expr, ParseError> {
-        let raised = match self.take(&Kind::Caret) {
-            true => Some(self.exponent()?),
-            false => None,
-        };
+        let is_raised = self.take(&Kind::Caret);
+        let raised = is_raised.then(|| self.exponent()).transpose()?;
         let arguments = match self.peek(0) {
             Some(Kind::RoundOpen | Kind::SetOpen) => self.bracketed_arguments()?,
             Some(Kind::Symbol { .. } | Kind::Digits(_) | Kind::Begin(_) | Kind::BraceOpen)
@@ -199,12 +190,10 @@ impl Parser<'_> {
                 above = Some(self.bound()?);
             }
         }
-        let least = if name == "int" {
-            power::SUM
-        } else {
-            power::PRODUCT
+        let of = match name {
+            "int" => self.expr(power::SUM)?,
+            _ => self.expr(power::PRODUCT)?,
         };
-        let of = self.expr(least)?;
         let parts = [below, above, Some(of)].into_iter().flatten();
         Ok(Expr::named(name, parts))
     }

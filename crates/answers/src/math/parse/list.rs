@@ -1,6 +1,6 @@
 //! Lists: what commas, semicolons, `and` and `or` join, and relations.
 
-use super::{Delimiter, Expr, Function, Inside, Kind, ParseError, Parser, Relation, power};
+use super::{Expr, Function, Inside, Kind, ParseError, Parser, Relation, power};
 
 /// Items and what stands between them, one separator fewer than items.
 #[derive(Debug, Default)]
@@ -25,17 +25,14 @@ impl Parser<'_> {
     /// Items up to a token that neither joins nor continues one.
     pub(super) fn list(&mut self) -> Result<List, ParseError> {
         let mut list = List::default();
-        let mut pending = None;
         loop {
-            let mut commas = 0;
+            let (mut pending, mut commas) = (None, 0);
             while let Some(separator) = self.separator() {
                 commas += usize::from(separator == Kind::Comma);
-                // `, and`: the word says more than the comma, but a third item joined by commas
-                // before it makes them all alike.
-                pending = Some(match (pending, separator) {
-                    (Some(before), Kind::Comma) => before,
-                    (_, separator) => separator,
-                });
+                // In `, and` the word says more than the comma.
+                if pending.is_none() || separator != Kind::Comma {
+                    pending = Some(separator);
+                }
                 if commas > 2 {
                     return Err(self.error("too many commas"));
                 }
@@ -51,12 +48,11 @@ impl Parser<'_> {
                 return Ok(list);
             }
             if !list.items.is_empty() {
-                match pending.take() {
+                match pending {
                     Some(separator) => list.separators.push(separator),
                     None => return Ok(list),
                 }
             }
-            pending = None;
             list.items.push(self.relation()?);
         }
     }
@@ -153,9 +149,7 @@ impl Parser<'_> {
         let modulus = if bracket {
             self.pos += 2;
             let modulus = self.within(Inside::Bracket, |p| p.expr(power::ANY))?;
-            if !self.take(&Kind::RoundClose) {
-                return Err(self.error("a bracket is not closed"));
-            }
+            self.close(&[Kind::RoundClose], "a bracket is not closed")?;
             modulus
         } else if !self.take(&Kind::ParenthesisedModulo) {
             return Ok(side);
@@ -209,8 +203,7 @@ pub(super) fn bare(list: List, attach: bool) -> Option<Expr> {
             relations = true;
             return Some(Expr::And(items));
         }
-        let (open, close) = (Delimiter::Round, Delimiter::Round);
-        Some(Expr::Delimited { open, close, items })
+        Some(Expr::point(items))
     };
     let groups = split(items, &separators, &Kind::Semicolon);
     let joined: Vec<Expr> = groups.into_iter().filter_map(together).collect();

@@ -112,7 +112,6 @@ pub(crate) fn number(text: &str) -> Option<(BigRational, usize)> {
 /// Levels that a tree may have.
 const MAX_LEVELS: usize = 100;
 
-/// Reads an answer.
 pub(crate) fn parse(
     text: &str,
     syntax: Syntax,

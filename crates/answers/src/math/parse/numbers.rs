@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::{BigRational, Kind, ParseError};
-use crate::math::pattern;
+use crate::pattern::pattern;
 use num_bigint::BigInt;
 use num_traits::{One, Pow};
 use regex::{Regex, regex};

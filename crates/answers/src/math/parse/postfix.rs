@@ -2,6 +2,7 @@
 
 use super::{
     BigRational, Constant, Expr, Function, Kind, ParseError, Parser, negated, pratt::MAX_CHAIN,
+    quotient,
 };
 use num_bigint::BigInt;
 use num_traits::One;
@@ -21,12 +22,7 @@ impl Parser<'_> {
                 (base, part) => Expr::Product(vec![base, part]),
             };
         }
-        let mut steps = 0;
-        loop {
-            steps += 1;
-            if steps > MAX_CHAIN {
-                return Err(ParseError::TooDeep);
-            }
+        for _ in 0..MAX_CHAIN {
             if self.take(&Kind::Bang) {
                 let function = match !self.spaced(0) && self.take(&Kind::Bang) {
                     true => Function::DoubleFactorial,
@@ -52,6 +48,7 @@ impl Parser<'_> {
                 return Ok(base);
             }
         }
+        Err(ParseError::TooDeep)
     }
 
     /// `\frac{1}{2}`, `\frac12`, `½`.
@@ -73,8 +70,7 @@ impl Parser<'_> {
         if !self.angles {
             return base;
         }
-        let half_turn = Expr::Number(BigRational::from_integer(180.into()));
-        let radian = Expr::Quotient(Box::new(Expr::Constant(Constant::Pi)), Box::new(half_turn));
+        let radian = quotient(Expr::Constant(Constant::Pi), Expr::integer(180));
         Expr::Product(vec![base, radian])
     }
 
@@ -146,10 +142,10 @@ impl Parser<'_> {
             }
             parser.take(&Kind::Plus);
             let base = parser.atom()?;
-            match parser.take(&Kind::Caret) {
-                true => parser.power(base),
-                false => Ok(base),
+            if parser.take(&Kind::Caret) {
+                return parser.power(base);
             }
+            Ok(base)
         })
     }
 
@@ -160,18 +156,14 @@ impl Parser<'_> {
         } else {
             self.atom()?
         };
-        let base = match &subscript {
-            Expr::Number(base) if base.is_integer() => u32::try_from(base.to_integer()).ok(),
-            _ => None,
-        };
-        let base = base.filter(|base| (2..=36).contains(base));
-        if let (Expr::Number(written), Some(base)) = (&digits, base)
-            && written.is_integer()
+        if let (Expr::Number(written), Expr::Number(base)) = (&digits, &subscript)
+            && (written.is_integer() && base.is_integer())
+            && let Ok(base @ 2..=36) = u32::try_from(base.to_integer())
         {
             let written = written.to_integer().to_string();
-            self.pay((written.len() * written.len() / 64) as u64)?;
+            self.fuel.spend((written.len().pow(2) / 64) as u64)?;
             if let Some(value) = BigInt::parse_bytes(written.as_bytes(), base) {
-                return Ok(Expr::Number(BigRational::from_integer(value)));
+                return Ok(Expr::integer(value));
             }
         }
         // No base, or digits that it has not: no number, and not the plain one.

@@ -1,6 +1,6 @@
 //! Expressions by binding power: sums, products, quotients, powers, operations on sets.
 
-use super::{BigRational, Expr, Fuel, Function, Kind, ParseError, Place, Repairs, SetOperation};
+use super::{Expr, Fuel, Function, Kind, ParseError, Place, Repairs, SetOperation};
 use num_traits::Zero;
 
 /// Levels that brackets, powers and functions may be nested.
@@ -47,7 +47,6 @@ pub(super) struct Parser<'a> {
     pub(super) places: Vec<Place>,
     pub(super) pos: usize,
     pub(super) nesting: u32,
-    /// What the innermost bracket is.
     pub(super) inside: Inside,
     /// Whether degrees are angles here, to become radians.
     pub(super) angles: bool,
@@ -83,9 +82,10 @@ impl Parser<'_> {
         ParseError::Malformed { at, message }
     }
 
-    /// Pays for a node.
-    pub(super) fn pay(&mut self, units: u64) -> Result<(), ParseError> {
-        Ok(self.fuel.spend(units)?)
+    /// Takes one of the tokens that close a bracket. `message` is the error if none stands here.
+    pub(super) fn close(&mut self, closes: &[Kind], message: &str) -> Result<(), ParseError> {
+        let is_closed = closes.iter().any(|close| self.take(close));
+        is_closed.then_some(()).ok_or_else(|| self.error(message))
     }
 
     /// Runs `read` one level deeper, inside of a bracket.
@@ -119,7 +119,7 @@ impl Parser<'_> {
     }
 
     fn climb(&mut self, least: u8) -> Result<Expr, ParseError> {
-        self.pay(4)?;
+        self.fuel.spend(4)?;
         let mut left = self.prefix()?;
         // The operator that this loop made `left` with; of a group that follows it is none.
         let mut before = None;
@@ -173,7 +173,7 @@ impl Parser<'_> {
                 };
                 (Operator::Set(*operation), binds)
             }
-            _ if self.starts_factor() => (Operator::Product, power::JUXTAPOSITION),
+            kind if self.starts_factor(kind) => (Operator::Product, power::JUXTAPOSITION),
             _ => return None,
         })
     }
@@ -187,12 +187,9 @@ impl Parser<'_> {
         )
     }
 
-    /// Whether the token can be a factor with no sign before it.
-    fn starts_factor(&self) -> bool {
+    /// Whether the token that stands here can be a factor with no sign before it.
+    fn starts_factor(&self, kind: &Kind) -> bool {
         use Kind::*;
-        let Some(kind) = self.peek(0) else {
-            return false;
-        };
         match kind {
             // `3 4` is no product.
             number if number.is_number() => {
@@ -217,16 +214,15 @@ impl Parser<'_> {
         if let Some(&Kind::PlusMinus(plus_first)) = self.peek(0) {
             self.skip();
             let right = self.expr(power::SUM + 1)?;
-            let zero = Expr::Number(BigRational::zero());
-            return Ok(Operator::PlusMinus(plus_first).joined(zero, right, false));
+            return Ok(Operator::PlusMinus(plus_first).joined(Expr::integer(0), right, false));
         }
         if self.take(&Kind::Minus) {
             return Ok(negated(self.expr(power::PRODUCT + 1)?));
         }
-        match self.take(&Kind::Plus) {
-            true => self.expr(power::PRODUCT + 1),
-            false => self.postfix(),
+        if self.take(&Kind::Plus) {
+            return self.expr(power::PRODUCT + 1);
         }
+        self.postfix()
     }
 }
 

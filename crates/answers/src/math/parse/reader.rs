@@ -106,9 +106,12 @@ impl Lexer<'_> {
                 self.push(commands::function(&name).unwrap_or(Kind::Operator(name)));
             }
             Command::Side(side) => self.side = side,
-            Command::Environment(begins) => {
-                let name = self.group();
-                self.environment(name.trim_end_matches('*'), begins);
+            Command::Begin => self.begin_environment(),
+            Command::End => {
+                let name = self.group().trim_end_matches('*');
+                if self.listing.pop() != Some(true) {
+                    self.push(Kind::End(name.to_string()));
+                }
             }
             Command::Not => self.negated()?,
         }
@@ -118,21 +121,14 @@ impl Lexer<'_> {
     fn negated(&mut self) -> Result<(), ParseError> {
         let (spaces, rest) = self.behind_space();
         let found = NEGATED.iter().find(|(sign, _)| rest.starts_with(sign));
-        let Some((sign, kind)) = found else {
-            return Err(self.error("what \\not negates is not known"));
-        };
+        let (sign, kind) = found.ok_or_else(|| self.error("what \\not negates is not known"))?;
         self.push(kind.clone());
         self.at += spaces + sign.len();
         Ok(())
     }
 
-    fn environment(&mut self, name: &str, begins: bool) {
-        if !begins {
-            if self.listing.pop() != Some(true) {
-                self.push(Kind::End(name.to_string()));
-            }
-            return;
-        }
+    fn begin_environment(&mut self) {
+        let name = self.group().trim_end_matches('*');
         let list = LISTS.split(' ').any(|list| list == name);
         self.listing.push(list);
         if matches!(name, "array" | "tabular" | "alignat") {
@@ -180,8 +176,7 @@ impl Lexer<'_> {
         // A single letter in text takes a subscript as a variable does.
         if self.subscript_follows()
             && let Some(Kind::Text(name)) = self.tokens.last()
-            && name.chars().count() == 1
-            && name.chars().all(char::is_alphabetic)
+            && words::is_letter(name)
         {
             let name = name.clone();
             self.tokens.pop();

@@ -10,7 +10,6 @@ pub(super) struct Place {
     pub(super) spaced: bool,
 }
 
-/// A token.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Kind {
     /// Digits alone; their separators are gone. Kept as text, as `\frac12` takes it apart.

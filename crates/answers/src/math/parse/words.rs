@@ -17,6 +17,10 @@ pub(super) fn is_word(letters: &str) -> bool {
     lower.len() > 2 && !lower.as_bytes().is_sorted() && applied == [false; 2]
 }
 
+pub(super) fn is_letter(word: &str) -> bool {
+    word.chars().count() == 1 && word.chars().all(char::is_alphabetic)
+}
+
 /// Whether a bare word behind an operand is a unit: any is, of two letters those of measure.
 pub(super) fn is_unit(word: &str) -> bool {
     let lower = word.to_lowercase();
