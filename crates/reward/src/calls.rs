@@ -111,22 +111,17 @@ pub fn certainly_text(text: &str, begins: bool, tools: &[Value]) -> usize {
 
 /// How much of a text stands before a line that may be a call without a mark.
 fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
-    let names = tools
-        .iter()
-        .filter_map(|tool| tool["function"]["name"].as_str());
+    let functions = tools.iter().map(|tool| &tool["function"]);
+    let names = functions.filter_map(|function| function["name"].as_str());
     let python = names.map(|name| format!("\n{name}("));
-    let lines = LINES.map(str::to_owned).into_iter().chain(python);
-    let first = text.trim_start();
+    let lines: Vec<String> = LINES.map(str::to_owned).into_iter().chain(python).collect();
     // The first line has no line break before it.
-    let is_first = |line: &String| begins && before(first, &line[1..]) == 0;
-    let place = |line| {
-        if is_first(&line) {
-            0
-        } else {
-            before(text, &line)
-        }
-    };
-    lines.map(place).fold(text.len(), usize::min)
+    let is_first = |line: &String| before(text.trim_start(), &line[1..]) == 0;
+    if begins && lines.iter().any(is_first) {
+        return 0;
+    }
+    let places = lines.iter().map(|line| before(text, line));
+    places.fold(text.len(), usize::min)
 }
 
 /// The calls in an answer, and how much of it stands before them. If one can't be read, there are

@@ -46,11 +46,6 @@ pub struct CompletionView<'a> {
 pub struct OutcomeCache(RefCell<Vec<(Judge, Judgement)>>);
 
 impl CompletionView<'_> {
-    /// Judges a part of its text, or all of it.
-    pub(crate) fn judge(&self, by: Judge, text: &str) -> Outcome {
-        by.explain(self.gold, text, self.prompt).outcome
-    }
-
     /// The text with the tags before it that the prompt ends in: a template that ends in `<think>` has
     /// opened it.
     pub(crate) fn turn(&self) -> Cow<'_, str> {
@@ -69,7 +64,7 @@ impl CompletionView<'_> {
         self.judgement(by).outcome
     }
 
-    /// What `by` takes for its answer.
+    /// What the judge takes for the completion's answer.
     pub fn answer(&self, by: Judge) -> Option<String> {
         self.judgement(by).answer
     }

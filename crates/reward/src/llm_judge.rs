@@ -259,26 +259,21 @@ impl<'a> Ranking<'a> {
         (self.answers.len() > 1).then(|| task.comparison(&self.answers, criteria))
     }
 
-    /// The value of each completion, from 1 for the best to 0 for the worst.
-    fn values(&self, worth: &[f64]) -> Vec<f64> {
-        let value = |place: &usize| worth.get(*place).copied();
-        self.places.iter().filter_map(value).collect()
-    }
-
     /// The values if no question was needed.
     pub fn all_equal(&self) -> Vec<f64> {
-        self.values(&[0.5])
+        vec![0.5; self.places.len()]
     }
 
-    /// Reads a ranking, and the reason for it. The error says what is wrong with the judge's reply.
+    /// Reads the value of each completion, from 1 for the best to 0 for the worst, and the reason for the ranking. The error
+    /// says what is wrong with the judge's reply.
     pub fn read(&self, reply: &str) -> Result<(Vec<f64>, String), String> {
         let reply = behind_thoughts(reply);
         let (count, said) = (self.answers.len(), shortened(reply));
         let wrong = || format!("the judge gave no ranking of {count} answers: {said:?}");
         let label = regex!(r"(?i)\W*\branking\W*:\W*([\d >=,]+)");
         let (order, reason) = read_label(reply, label).ok_or_else(wrong)?;
-        let mut worth = vec![None; self.answers.len()];
-        let last = (self.answers.len() - 1) as f64;
+        let mut worth = vec![None; count];
+        let last = (count - 1) as f64;
         let mut better = 0;
         for rank in order.split(['>', ',']) {
             let numbers = rank.split('=').map(|number| number.trim().parse::<usize>());
@@ -291,8 +286,8 @@ impl<'a> Ranking<'a> {
             }
             better += numbers.len();
         }
-        let worth: Option<Vec<f64>> = worth.into_iter().collect();
-        Ok((self.values(&worth.ok_or_else(wrong)?), reason))
+        let values: Option<Vec<f64>> = self.places.iter().map(|place| worth[*place]).collect();
+        Ok((values.ok_or_else(wrong)?, reason))
     }
 }
 

@@ -48,11 +48,10 @@ impl Rule for RepetitionPenalty {
             let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
             return Verdict::Scored(self.penalty(&words)).into();
         }
-        let verdict = match completion.tokens {
-            Tokens::Ids(tokens) => Ok(self.penalty(tokens)),
-            Tokens::Count(_) | Tokens::Unknown => Err("its tokens are not known".to_owned()),
-        };
-        verdict.into()
+        match completion.tokens {
+            Tokens::Ids(tokens) => Verdict::Scored(self.penalty(tokens)).into(),
+            _ => Verdict::NotJudged("its tokens are not known".to_owned()).into(),
+        }
     }
 }
 

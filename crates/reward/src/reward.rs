@@ -50,12 +50,10 @@ macro_rules! kinds {
                 match self { $(Self::$rule(_) => $name,)* }
             }
 
-            /// What it says, and what it needs for that.
             pub fn rule(&self) -> &dyn Rule {
                 match self { $(Self::$rule(rule) => rule,)* }
             }
 
-            /// [`RewardKind::rule`], to be changed.
             pub fn rule_mut(&mut self) -> &mut dyn Rule {
                 match self { $(Self::$rule(rule) => rule,)* }
             }
@@ -142,9 +140,8 @@ impl Reward {
 
     /// Each kind's name, and what is known of its own keys.
     pub fn kinds() -> impl Iterator<Item = (&'static str, SectionInfo)> {
-        Kind::ALL
-            .into_iter()
-            .map(|kind| (kind.as_str(), kind.info()))
+        let described = |kind: Kind| (kind.as_str(), kind.info());
+        Kind::ALL.into_iter().map(described)
     }
 
     /// Set keys in order.

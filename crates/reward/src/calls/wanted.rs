@@ -63,10 +63,8 @@ impl WantedCall {
     /// A call that is right: with the first of several values.
     pub fn example(&self) -> Call {
         let first = |argument: &Argument| Some((argument.name.clone(), argument.first()?));
-        Call::new(
-            &self.name,
-            self.arguments.iter().filter_map(first).collect(),
-        )
+        let arguments = self.arguments.iter().filter_map(first);
+        Call::new(&self.name, arguments.collect())
     }
 
     /// A description of the function, from which a reader of calls learns the types of its arguments.
@@ -204,10 +202,11 @@ pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {
         pairs.extend(shares.map(|(other, call)| (wanted.share(call), at, other)));
     }
     pairs.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
-    let (mut sum, mut taken) = (0.0, (vec![false; wanted.len()], vec![false; given.len()]));
+    let (mut is_found, mut is_used) = (vec![false; wanted.len()], vec![false; given.len()]);
+    let mut sum = 0.0;
     for (share, at, other) in pairs {
-        if !taken.0[at] && !taken.1[other] {
-            (taken.0[at], taken.1[other]) = (true, true);
+        if !is_found[at] && !is_used[other] {
+            (is_found[at], is_used[other]) = (true, true);
             sum += share;
         }
     }
@@ -237,10 +236,10 @@ fn shown(calls: &[Call]) -> String {
 pub fn shown_gold(gold: &str) -> Cow<'_, str> {
     let wanted = WantedCall::of_gold(gold);
     let calls: Vec<Call> = wanted.iter().map(WantedCall::example).collect();
-    match calls.is_empty() {
-        true => gold.into(),
-        false => shown(&calls).into(),
+    if calls.is_empty() {
+        return gold.into();
     }
+    shown(&calls).into()
 }
 
 /// The names of the functions that a gold answer calls. `None` if it calls none.
