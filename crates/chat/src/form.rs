@@ -17,6 +17,7 @@ pub enum CallFormError {
 }
 
 /// Writes the form of calls as the model's chat template writes them.
+#[derive(Clone)]
 pub struct CallForm<'a> {
     by: &'a Tokenizer,
     /// What stands before the function's name, between the name and the arguments, and after them.
@@ -49,10 +50,8 @@ impl<'a> CallForm<'a> {
 
     fn call(&self, function: &Value) -> Result<Form, CallFormError> {
         let name = function["name"].as_str().unwrap_or_default();
-        let mut schema = function["parameters"]
-            .as_object()
-            .cloned()
-            .unwrap_or_default();
+        let parameters = function["parameters"].as_object();
+        let mut schema = parameters.cloned().unwrap_or_default();
         schema.entry("type").or_insert_with(|| "object".into());
         if schema.len() == 1 {
             // It takes nothing.
@@ -77,18 +76,9 @@ impl<'a> CallForm<'a> {
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Form, CallFormError> {
         let [before, ..] = &self.parts;
         let mark = calls::mark_of_call(before).unwrap_or(before);
-        let text_and_mark = match self.by.special(mark) {
-            Some(token) => Form::sequence(&[Form::any_text(), Form::token(token)]),
-            None => Form::text_up_to(mark),
-        };
-        let rest = CallForm {
-            by: self.by,
-            parts: [
-                before[mark.len()..].to_owned(),
-                self.parts[1].clone(),
-                self.parts[2].clone(),
-            ],
-        };
+        let text_and_mark = Form::text_up_to(mark, self.by.special(mark));
+        let mut rest = self.clone();
+        rest.parts[0] = before[mark.len()..].to_owned();
         let call = Form::sequence(&[text_and_mark, rest.calls(tools)?]);
         Ok(Form::sequence(&[call.repeated(), Form::any_text()]))
     }

@@ -74,11 +74,9 @@ impl<'a> Renderer<'a> {
 
     /// Says whether a text ends where the model's next turn begins.
     #[must_use]
-    pub fn with_generation_prompt(self, add_generation_prompt: bool) -> Self {
-        Self {
-            add_generation_prompt,
-            ..self
-        }
+    pub fn with_generation_prompt(mut self, add_generation_prompt: bool) -> Self {
+        self.add_generation_prompt = add_generation_prompt;
+        self
     }
 
     /// The text of a conversation. `system` is the system message of one that has none. If the template doesn't tell the
@@ -88,9 +86,8 @@ impl<'a> Renderer<'a> {
         mut messages: Vec<Value>,
         system: Option<String>,
     ) -> Result<String, ModelError> {
-        let begins_with_system = messages
-            .first()
-            .is_some_and(|first| first["role"] == "system");
+        let is_system = |message: &Value| message["role"] == "system";
+        let begins_with_system = messages.first().is_some_and(is_system);
         let mut system = system.filter(|_| !begins_with_system);
         let tells = || self.tells_of_tools(messages.first().filter(|_| begins_with_system));
         let tools = self.arguments.get("tools").and_then(Value::as_array);
@@ -128,13 +125,9 @@ impl<'a> Renderer<'a> {
 
     fn render(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
         let has_calls = |message: &Value| !message["tool_calls"].is_null();
-        let has_results = |message: &Value| message["role"] == "tool";
-        if messages
-            .iter()
-            .any(|one| has_calls(one) || has_results(one))
-        {
-            let known = self.known_of_calls();
-            self.put_into_words(&mut messages, known);
+        let is_of_tools = |message: &Value| has_calls(message) || message["role"] == "tool";
+        if messages.iter().any(is_of_tools) {
+            self.put_into_words(&mut messages, self.known_of_calls());
         }
         let mut text = self.render_somehow(messages.clone());
         if text.is_err() && messages.iter().any(has_calls) {
@@ -169,9 +162,8 @@ impl<'a> Renderer<'a> {
         let begin = behind.find('{')?;
         let mut values = serde_json::Deserializer::from_str(&behind[begin..]).into_iter::<Value>();
         let is_json = values.next()?.ok()? == json!({"city": "Bern"});
-        let (between, after) = (&behind[..begin], &behind[begin + values.byte_offset()..]);
-        let ends = stops.iter().filter_map(|stop| after.find(stop.as_str()));
-        let after = &after[..ends.min().unwrap_or(after.len())];
+        let between = &behind[..begin];
+        let after = until_stop(&behind[begin + values.byte_offset()..], stops);
         let call = &before[calls::begin_of_call(before)?..];
         is_json.then(|| [call, between, after].map(str::to_owned))
     }
@@ -193,8 +185,7 @@ impl<'a> Renderer<'a> {
         let same = before.char_indices().zip(text.chars());
         let other = same.into_iter().find(|((_, a), b)| a != b);
         let turn = &text[other.map_or(before.len(), |((at, _), _)| at)..];
-        let ends = stops.iter().filter_map(|stop| turn.find(stop.as_str()));
-        let turn = &turn[..ends.min().unwrap_or(turn.len())];
+        let turn = until_stop(turn, stops);
         let turn = turn.strip_suffix(after).unwrap_or(turn);
         Some(turn.trim().to_owned())
     }
@@ -243,17 +234,21 @@ impl<'a> Renderer<'a> {
         render(&messages).or_else(|error| {
             // Some templates want user and assistant to alternate, and some of these don't know
             // system messages.
-            render(&alternating(&messages))
-                .or_else(|_| {
-                    let systems = messages
-                        .iter_mut()
-                        .filter(|message| message["role"] == "system");
-                    systems.for_each(|message| message["role"] = "user".into());
-                    render(&alternating(&messages))
-                })
-                .map_err(|_| error)
+            if let Ok(text) = render(&alternating(&messages)) {
+                return Ok(text);
+            }
+            for message in messages.iter_mut().filter(|one| one["role"] == "system") {
+                message["role"] = "user".into();
+            }
+            render(&alternating(&messages)).or(Err(error))
         })
     }
+}
+
+/// The text before the first of the `stops` in it.
+fn until_stop<'t>(text: &'t str, stops: &[String]) -> &'t str {
+    let ends = stops.iter().filter_map(|stop| text.find(stop.as_str()));
+    &text[..ends.min().unwrap_or(text.len())]
 }
 
 /// Makes objects of arguments that came as JSON text, which is how OpenAI's clients send them, because templates write

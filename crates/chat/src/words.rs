@@ -5,9 +5,8 @@ use serde_json::Value;
 use tina_model_files::Tokenizer;
 
 pub(super) fn description(tools: &[Value], by: &Tokenizer) -> String {
-    let functions = tools.iter().map(|tool| &tool["function"]);
     if is_token("<|/tool|>", by) {
-        let functions: Value = functions.cloned().collect();
+        let functions: Value = tools.iter().map(|tool| tool["function"].clone()).collect();
         return format!("<|tool|>{}<|/tool|>", json(&functions));
     }
     let tools: Vec<String> = tools.iter().map(Value::to_string).collect();
@@ -42,10 +41,7 @@ pub(super) fn calls(calls: &[Value], by: &Tokenizer) -> String {
         let calls = json(&calls.collect());
         return format!("<|tool_call|>{calls}{close}");
     }
-    let calls = calls.map(|call| {
-        let call = json(&call);
-        format!("<tool_call>\n{call}\n</tool_call>")
-    });
+    let calls = calls.map(|call| format!("<tool_call>\n{}\n</tool_call>", json(&call)));
     calls.collect::<Vec<_>>().join("\n")
 }
 
@@ -79,17 +75,16 @@ enum Style {
 }
 
 fn written(value: &Value, style: Style) -> String {
-    let join = |items: Vec<String>| items.join(", ");
     match (value, style) {
         (Value::Object(fields), _) => {
             let fields = fields.iter().map(|(name, value)| {
                 format!("{}: {}", Value::from(name.as_str()), written(value, style))
             });
-            format!("{{{}}}", join(fields.collect()))
+            format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
         }
         (Value::Array(items), _) => {
-            let items = items.iter().map(|item| written(item, style));
-            format!("[{}]", join(items.collect()))
+            let items: Vec<String> = items.iter().map(|item| written(item, style)).collect();
+            format!("[{}]", items.join(", "))
         }
         (Value::Null, Style::Python) => "None".to_owned(),
         (Value::Bool(true), Style::Python) => "True".to_owned(),

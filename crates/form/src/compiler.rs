@@ -66,7 +66,7 @@ impl FormCompiler {
                 (grammar, Matcher::new(Ok(parser.map_err(FormError::new)?)))
             }
         };
-        let state = FormState::new(known.1.clone());
+        let state = FormState(known.1.clone());
         compiled.push(known);
         if compiled.len() > KEPT {
             compiled.remove(0);
@@ -97,10 +97,7 @@ impl FormCompiler {
             return Ok("start: form".to_owned());
         };
         let [open, close] = marks.map(|mark| token(mark, &self.tokenizer));
-        let text = match close {
-            Some(token) => Form::sequence(&[Form::any_text(), Form::token(token)]),
-            None => Form::text_up_to(marks[1]),
-        };
+        let text = Form::text_up_to(marks[1], close);
         let text = text.as_str();
         Ok(match open.filter(|_| !is_open) {
             Some(open) => format!("start: (<[{open}]> {text} SPACE)? form\nSPACE: /\\n{{0,2}}/"),
@@ -111,10 +108,8 @@ impl FormCompiler {
     fn factory(&self) -> Result<ParserFactory, FormError> {
         let mut words = self.tokenizer.token_bytes().map_err(FormError::new)?;
         words.resize(self.vocab, Vec::new());
-        let first_end = self
-            .ends
-            .first()
-            .ok_or_else(|| FormError::new("the model has no token that ends an answer"))?;
+        let no_end = || FormError::new("the model has no token that ends an answer");
+        let first_end = self.ends.first().ok_or_else(no_end)?;
         let info = TokRxInfo::new(self.vocab as u32, *first_end);
         let trie = TokTrie::from(&info, &words).with_eos_tokens(&self.ends);
         let env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));

@@ -5,7 +5,7 @@ use llguidance::{
     panic_utils::catch_unwind,
     regex_to_lark,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::FormError;
 
@@ -22,17 +22,14 @@ impl Form {
     /// JSON that fits this schema. Properties come in the schema's order, and objects have no others than it names, unless
     /// it allows them expressly.
     pub fn schema(schema: &Value) -> Result<Self, FormError> {
-        let Value::Object(fields) = schema else {
-            return Err(FormError::new(
-                "an object is needed, such as {\"type\": \"object\"}",
-            ));
+        let mut schema = schema.clone();
+        if !is_combined(&schema) {
+            close(&mut schema);
+        }
+        let Value::Object(mut fields) = schema else {
+            let message = r#"an object is needed, such as {"type": "object"}"#;
+            return Err(FormError::new(message));
         };
-        let closed = if is_combined(schema) {
-            schema.clone()
-        } else {
-            close(schema)
-        };
-        let mut fields = closed.as_object().unwrap_or(fields).clone();
         let options = fields.entry("x-guidance").or_insert_with(|| json!({}));
         if let Value::Object(options) = options {
             let space = options.entry("whitespace_pattern");
@@ -51,7 +48,6 @@ impl Form {
         Self::schema(&schema)
     }
 
-    /// [`Form::schema`] of a schema as text.
     pub fn schema_text(text: &str) -> Result<Self, FormError> {
         let schema = serde_json::from_str(text);
         let schema =
@@ -94,8 +90,11 @@ impl Form {
         Self("/(?s:.*)/".to_owned())
     }
 
-    /// Any text up to the first of these marks, which belongs to it.
-    pub fn text_up_to(mark: &str) -> Self {
+    /// Any text up to the first such mark, which belongs to it. `token` is the mark's own token, if the model has one.
+    pub fn text_up_to(mark: &str, token: Option<u32>) -> Self {
+        if let Some(token) = token {
+            return Self::sequence(&[Self::any_text(), Self::token(token)]);
+        }
         let mark = Self::text(mark).0;
         Self(format!(
             "%lark {{\nstart[lazy]: ANY {mark}\nANY: /(?s:.*)/\n}}"
@@ -112,7 +111,6 @@ impl Form {
         Self::joined(parts, " ")
     }
 
-    /// Any of these.
     pub fn any_of(forms: &[Self]) -> Self {
         Self::joined(forms, " | ")
     }
@@ -159,11 +157,8 @@ const FORMATS: &str = "date-time time date duration email hostname ipv4 ipv6 uui
 
 /// Removes unknown formats, which JSON Schema takes for annotations. Unless `is_strict`, patterns with lookarounds go too.
 fn drop_unsupported(schema: &mut Value, is_strict: bool) {
-    let looks_around = |text: &str| {
-        ["(?=", "(?!", "(?<=", "(?<!"]
-            .iter()
-            .any(|s| text.contains(s))
-    };
+    const LOOKAROUNDS: [&str; 4] = ["(?=", "(?!", "(?<=", "(?<!"];
+    let looks_around = |pattern: &str| LOOKAROUNDS.iter().any(|start| pattern.contains(start));
     match schema {
         Value::Object(fields) => fields.retain(|key, value| {
             if !DATA.contains(&&**key) {
@@ -199,24 +194,21 @@ fn is_combined(schema: &Value) -> bool {
     }
 }
 
-/// The same schema, whose objects have no other properties than it names. A model that may add others often never ends.
-fn close(schema: &Value) -> Value {
+/// Forbids the properties that a schema doesn't name. A model that may add others often never ends.
+fn close(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
-            let inner = fields.iter().map(|(key, value)| {
-                let is_data = DATA.contains(&&**key);
-                let inner = if is_data { value.clone() } else { close(value) };
-                (key.clone(), inner)
-            });
-            let mut closed: Map<String, Value> = inner.collect();
-            if fields.get("properties").is_some_and(Value::is_object)
-                && !fields.contains_key("patternProperties")
-            {
-                closed.entry("additionalProperties").or_insert(false.into());
+            for (key, value) in fields.iter_mut() {
+                if !DATA.contains(&key.as_str()) {
+                    close(value);
+                }
             }
-            closed.into()
+            let has_properties = fields.get("properties").is_some_and(Value::is_object);
+            if has_properties && !fields.contains_key("patternProperties") {
+                fields.entry("additionalProperties").or_insert(false.into());
+            }
         }
-        Value::Array(schemas) => schemas.iter().map(close).collect(),
-        other => other.clone(),
+        Value::Array(schemas) => schemas.iter_mut().for_each(close),
+        _ => {}
     }
 }

@@ -7,7 +7,7 @@ use crate::FormError;
 
 /// How far an answer of a given form is.
 #[derive(Clone)]
-pub struct FormState(Matcher);
+pub struct FormState(pub(crate) Matcher);
 
 impl std::fmt::Debug for FormState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -16,10 +16,6 @@ impl std::fmt::Debug for FormState {
 }
 
 impl FormState {
-    pub(crate) fn new(matcher: Matcher) -> Self {
-        Self(matcher)
-    }
-
     /// The tokens that may come next.
     pub fn allowed(&mut self) -> Result<AllowedTokens, FormError> {
         let allowed = self.0.compute_mask().map_err(FormError::new)?;

@@ -31,13 +31,9 @@ impl Thoughts {
             return Ok(None);
         }
         let opened = MARKS.into_iter().find(|[open, _]| end.ends_with(open));
-        let known = || {
-            MARKS
-                .into_iter()
-                .find(|[open, _]| token(open, by).is_some())
-        };
+        let is_known = |[open, _]: &[&str; 2]| token(open, by).is_some();
         let is_open = opened.is_some();
-        let marks = opened.or_else(known);
+        let marks = opened.or_else(|| MARKS.into_iter().find(is_known));
         Ok(marks.map(|marks| Self { marks, is_open }))
     }
 }
