@@ -25,7 +25,7 @@ pub struct Renderer<'a> {
 
 /// Which tool messages a template writes without an error.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Known {
+pub(crate) struct ToolSupport {
     /// Whether it writes the `tool_calls` of the assistant.
     pub(crate) calls: bool,
     /// Whether it writes messages with the role `tool`.
@@ -127,19 +127,19 @@ impl<'a> Renderer<'a> {
         let has_calls = |message: &Value| !message["tool_calls"].is_null();
         let is_of_tools = |message: &Value| has_calls(message) || message["role"] == "tool";
         if messages.iter().any(is_of_tools) {
-            self.put_into_words(&mut messages, self.known_of_calls());
+            self.put_into_words(&mut messages, self.tool_support());
         }
         let mut text = self.render_somehow(messages.clone());
         if text.is_err() && messages.iter().any(has_calls) {
             // Mistral's templates refuse a question after a result, unless both are texts.
-            self.put_into_words(&mut messages, Known::default());
+            self.put_into_words(&mut messages, ToolSupport::default());
             text = self.render_somehow(messages).or(text);
         }
         text
     }
 
     /// Renders a short conversation to find out what the template can write.
-    pub(crate) fn known_of_calls(&self) -> Known {
+    pub(crate) fn tool_support(&self) -> ToolSupport {
         const RESULT: &str = "It rains.";
         let mut trial = question_and_call();
         trial.push(json!({"role": "tool", "content": RESULT, "tool_call_id": CALL_ID}));
@@ -150,7 +150,7 @@ impl<'a> Renderer<'a> {
             text = self.render_somehow(trial).unwrap_or_default();
         }
         let calls = text.contains(NAME);
-        Known { calls, results }
+        ToolSupport { calls, results }
     }
 
     /// What the template writes before a function's name, between the name and the arguments, and after them. `None` if
@@ -192,7 +192,7 @@ impl<'a> Renderer<'a> {
 
     /// If the template can't write calls, they become texts. If it can't write results, they become
     /// messages of the user.
-    fn put_into_words(&self, messages: &mut [Value], known: Known) {
+    fn put_into_words(&self, messages: &mut [Value], known: ToolSupport) {
         for message in messages {
             let content = message["content"].as_str().unwrap_or_default();
             if !known.results && message["role"] == "tool" {

@@ -95,7 +95,7 @@ pub fn template_with_tools(
         ToolDescription::Signatures => (SIGNATURE, AROUND_SIGNATURES),
     };
     let literal = |text: &str| Value::from(text).to_string();
-    let known = renderer.known_of_calls();
+    let known = renderer.tool_support();
     let changed = BEFORE
         .replace("@function@", function)
         .replace("@calls@", &known.calls.to_string())

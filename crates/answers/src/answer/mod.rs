@@ -45,19 +45,19 @@ const MOST_WORDS: usize = 12;
 
 /// A problem's answer, read once, when it is first asked for. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Gold(Arc<Parts>);
+pub struct Gold(Arc<GoldText>);
 
 #[derive(Debug)]
-struct Parts {
+struct GoldText {
     text: String,
     comma: Comma,
     /// The answers, if several are right. The first of them then gives the meaning.
     several: Vec<Gold>,
-    read: OnceLock<Read>,
+    meaning: OnceLock<GoldMeaning>,
 }
 
 #[derive(Debug)]
-struct Read {
+struct GoldMeaning {
     answer: Answer,
     kind: Kind,
     number: Option<BigRational>,
@@ -121,19 +121,19 @@ impl Gold {
     }
 
     fn new(text: &str, comma: Comma, several: Vec<Self>) -> Self {
-        Self(Arc::new(Parts {
+        Self(Arc::new(GoldText {
             text: text.to_owned(),
             comma,
             several,
-            read: OnceLock::new(),
+            meaning: OnceLock::new(),
         }))
     }
 
-    fn meaning(&self) -> &Read {
-        let Parts { text, comma, .. } = &*self.0;
+    fn meaning(&self) -> &GoldMeaning {
+        let GoldText { text, comma, .. } = &*self.0;
         match self.0.several.first() {
             Some(first) => first.meaning(),
-            None => self.0.read.get_or_init(|| Read::of(text, *comma)),
+            None => self.0.meaning.get_or_init(|| GoldMeaning::of(text, *comma)),
         }
     }
 
@@ -224,7 +224,7 @@ impl Gold {
     }
 }
 
-impl Read {
+impl GoldMeaning {
     fn of(text: &str, comma: Comma) -> Self {
         let mut fuel = Fuel::new(fuel::VERDICT);
         let plain = text::in_ascii(text);

@@ -8,7 +8,7 @@ use super::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct Extracted {
     /// The tree of the first find that has one, else why the first find has none.
     pub(super) tree: Option<Result<Expr, ParseError>>,
     /// The first find as written: it is equal to the same text.
@@ -18,10 +18,10 @@ pub(super) struct Answer {
 }
 
 /// Reads the answer of a text. Fuel that is out ends the search; what was found by then counts.
-pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Answer {
+pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
     let source = Source::new(text);
     let priorities = how.priorities().into_iter();
-    let mut answer = Answer::default();
+    let mut answer = Extracted::default();
     for find in priorities.flat_map(|priority| source.finds(how, priority)) {
         let parts = find.parts.iter().map(|(text, _)| text.trim());
         let written = parts.collect::<Vec<&str>>().join(" and ");

@@ -5,7 +5,7 @@ use super::{
     equal::{Stop, equal},
     fuel::{Fuel, VERDICT},
     parse::ParseError::{self, OutOfFuel},
-    read::{Answer, read},
+    read::{Extracted, read},
 };
 
 /// What the verdict is, and what it rests on.
@@ -107,7 +107,7 @@ impl MathConfig {
         }
     }
 
-    fn compare(&self, gold: &Answer, answer: &Answer, fuel: &mut Fuel) -> Outcome {
+    fn compare(&self, gold: &Extracted, answer: &Extracted, fuel: &mut Fuel) -> Outcome {
         let (Some(_), Some(gold_tree)) = (&gold.extracted, &gold.tree) else {
             return Outcome::NotJudged(Unjudged::NoGold);
         };

@@ -1,8 +1,8 @@
 //! Compares two answers by their kinds: numbers, sets, relations, matrices.
 
-use super::{Expr, Judge, Relation, Result, line, matrix::has_matrix, shape, shape::equation};
+use super::{Comparer, Expr, Relation, Result, line, matrix::has_matrix, shape, shape::equation};
 
-impl Judge<'_> {
+impl Comparer<'_> {
     /// Whether two answers of any kind are the same.
     pub(super) fn answers(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
         self.fuel.spend(4)?;

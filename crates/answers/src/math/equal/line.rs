@@ -3,9 +3,9 @@
 //! number in each gap between them.
 
 use super::{
-    BigRational, Delimiter, Expr, Function, Judge, Relation, Result, SetOperation, Stop, numeric,
-    rational, relation::difference, scalar::infinity, scalar::last_decimal, shape, try_all,
-    try_any,
+    BigRational, Comparer, Delimiter, Expr, Function, Relation, Result, SetOperation, Stop,
+    numeric, rational, relation::difference, scalar::infinity, scalar::last_decimal, shape,
+    try_all, try_any,
 };
 use num_bigint::BigInt;
 use num_traits::{One, Signed, Zero};
@@ -52,7 +52,7 @@ fn x() -> Expr {
     Expr::Symbol(String::new())
 }
 
-impl Judge<'_> {
+impl Comparer<'_> {
     /// Whether two sets of reals are the same. False where one is none, or not known to be one, unless
     /// they consist of the same parts.
     pub(super) fn same_on_the_line(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {

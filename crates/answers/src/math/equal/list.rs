@@ -1,7 +1,7 @@
 //! Sets, points, vectors and intervals, item by item.
 
 use super::{
-    BigRational, Delimiter, Expr, Judge, Result, compare::assignment, line, rational, shape,
+    BigRational, Comparer, Delimiter, Expr, Result, compare::assignment, line, rational, shape,
     try_all,
 };
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ enum List<'a> {
     Other,
 }
 
-impl Judge<'_> {
+impl Comparer<'_> {
     /// Where one at least is a list, a set or an interval.
     pub(super) fn lists(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
         let same = match (self.list(gold)?, self.list(answer)?) {

@@ -1,6 +1,6 @@
 //! Matrices entry by entry, and sums and products of them.
 
-use super::{BigRational, Expr, Judge, Result, Stop, rational, shape, try_all};
+use super::{BigRational, Comparer, Expr, Result, Stop, rational, shape, try_all};
 use num_traits::ToPrimitive;
 
 /// Entries up to which matrices are multiplied, and the largest power of one.
@@ -15,7 +15,7 @@ pub(super) fn has_matrix(expression: &Expr) -> bool {
     shape::any(expression, &|node| matches!(node, Expr::Matrix(_)))
 }
 
-impl Judge<'_> {
+impl Comparer<'_> {
     /// A matrix equals only a matrix, as in the reference: a column is not a point.
     pub(super) fn matrices(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
         match (self.rows(gold), self.rows(answer)) {

@@ -59,11 +59,11 @@ pub(crate) fn equal(
     comparison: Comparison,
     fuel: &mut Fuel,
 ) -> Result<bool> {
-    Judge { comparison, fuel }.answers(gold, answer)
+    Comparer { comparison, fuel }.answers(gold, answer)
 }
 
 #[derive(Debug)]
-struct Judge<'a> {
+struct Comparer<'a> {
     comparison: Comparison,
     fuel: &'a mut Fuel,
 }

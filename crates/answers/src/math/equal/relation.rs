@@ -1,9 +1,9 @@
 //! Equations and inequalities.
 
-use super::{Expr, Judge, Relation, Result, line, numeric, shape};
+use super::{Comparer, Expr, Relation, Result, line, numeric, shape};
 use std::cmp::Ordering;
 
-impl Judge<'_> {
+impl Comparer<'_> {
     /// Two equations, or chains of them, each given by its sides: the first and the last say it.
     pub(super) fn equations(&mut self, gold: &[Expr], answer: &[Expr]) -> Result<bool> {
         let ([a, .., b], [c, .., d]) = (gold, answer) else {

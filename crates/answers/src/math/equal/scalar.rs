@@ -1,13 +1,13 @@
 //! Whether two numbers, or two expressions in variables, are the same.
 
 use super::{
-    BigRational, Constant, Expr, Function, Judge, Result, Stop, evaluate::cost, numeric, rational,
-    shape, try_all,
+    BigRational, Comparer, Constant, Expr, Function, Result, Stop, evaluate::cost, numeric,
+    rational, shape, try_all,
 };
 use num_bigint::BigInt;
 use num_traits::Signed;
 
-impl Judge<'_> {
+impl Comparer<'_> {
     /// Numbers and expressions; words too.
     pub(super) fn scalars(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
         self.fuel.spend(2)?;

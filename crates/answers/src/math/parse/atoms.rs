@@ -1,7 +1,7 @@
 //! Atoms: numbers, names, and what brackets hold.
 
 use super::{
-    BigRational, Delimiter, Expr, Function, Inside, Kind, List, ParseError, Parser, bare, numbers,
+    BigRational, Delimiter, Expr, Function, Inside, List, ParseError, Parser, Token, bare, numbers,
     power, quotient, words::is_letter,
 };
 use num_bigint::BigInt;
@@ -12,50 +12,52 @@ const MAX_GROUPS: usize = 12;
 impl Parser<'_> {
     /// The smallest expression that starts here.
     pub(super) fn atom(&mut self) -> Result<Expr, ParseError> {
-        let Some(kind) = self.peek(0).cloned() else {
+        let Some(token) = self.peek(0).cloned() else {
             return Err(self.error("an expression is missing"));
         };
-        if let Kind::Digits(digits) = &kind {
+        if let Token::Digits(digits) = &token {
             return self.number(digits);
         }
         self.skip();
-        match kind {
-            Kind::Decimal(value) => Ok(Expr::Decimal(value)),
-            Kind::Exact(value) => Ok(Expr::Number(value)),
-            Kind::Symbol { name, capital } => self.symbol(name, capital),
-            Kind::Constant(constant) => Ok(Expr::Constant(constant)),
+        match token {
+            Token::Decimal(value) => Ok(Expr::Decimal(value)),
+            Token::Exact(value) => Ok(Expr::Number(value)),
+            Token::Symbol { name, capital } => self.symbol(name, capital),
+            Token::Constant(constant) => Ok(Expr::Constant(constant)),
             // One letter in text is that letter: `\text{(C)}` answers as `C` does.
-            Kind::Text(word) if is_letter(&word) => Ok(Expr::Symbol(word)),
-            Kind::Text(words) => Ok(Expr::Text(words)),
-            Kind::Dots => Ok(Expr::Text("...".to_string())),
-            Kind::Empty => Ok(Expr::default()),
-            Kind::Fraction => {
+            Token::Text(word) if is_letter(&word) => Ok(Expr::Symbol(word)),
+            Token::Text(words) => Ok(Expr::Text(words)),
+            Token::Dots => Ok(Expr::Text("...".to_string())),
+            Token::Empty => Ok(Expr::default()),
+            Token::Fraction => {
                 let upper = self.command_argument(false)?;
                 Ok(quotient(upper, self.command_argument(true)?))
             }
-            Kind::Binomial => {
+            Token::Binomial => {
                 let upper = self.command_argument(false)?;
                 let lower = self.command_argument(false)?;
                 Ok(Expr::Call(Function::Binomial, vec![upper, lower]))
             }
-            Kind::Root { latex } => self.root(latex),
-            Kind::Overline => Ok(Expr::Call(Function::Conjugate, vec![self.argument()?])),
-            Kind::Function(function) => self.function(function),
-            Kind::Operator(name) => self.operator(name),
-            Kind::Big(name) => self.big(name),
-            Kind::RoundOpen => self.bracket(Inside::Bracket, Delimiter::Round),
-            Kind::SquareOpen => self.bracket(Inside::Bracket, Delimiter::Square),
-            Kind::AngleOpen => self.bracket(Inside::Bracket, Delimiter::Angle),
+            Token::Root { latex } => self.root(latex),
+            Token::Overline => Ok(Expr::Call(Function::Conjugate, vec![self.argument()?])),
+            Token::Function(function) => self.function(function),
+            Token::Operator(name) => self.operator(name),
+            Token::Big(name) => self.big(name),
+            Token::RoundOpen => self.bracket(Inside::Bracket, Delimiter::Round),
+            Token::SquareOpen => self.bracket(Inside::Bracket, Delimiter::Square),
+            Token::AngleOpen => self.bracket(Inside::Bracket, Delimiter::Angle),
             // `]a, b[`: an open interval.
-            Kind::SquareClose => self.bracket(Inside::Reversed, Delimiter::Round),
-            Kind::BraceOpen => self.within(Inside::Brace, Self::group),
-            Kind::SetOpen => self.within(Inside::Set, Self::set),
-            Kind::Bar | Kind::BarOpen => {
-                self.enclosed(Inside::Bars, &[Kind::Bar, Kind::BarClose], Function::Abs)
+            Token::SquareClose => self.bracket(Inside::Reversed, Delimiter::Round),
+            Token::BraceOpen => self.within(Inside::Brace, Self::group),
+            Token::SetOpen => self.within(Inside::Set, Self::set),
+            Token::Bar | Token::BarOpen => {
+                self.enclosed(Inside::Bars, &[Token::Bar, Token::BarClose], Function::Abs)
             }
-            Kind::FloorOpen => self.enclosed(Inside::Bracket, &[Kind::FloorClose], Function::Floor),
-            Kind::CeilOpen => self.enclosed(Inside::Bracket, &[Kind::CeilClose], Function::Ceil),
-            Kind::Begin(name) => self.within(Inside::Cell, |parser| parser.environment(&name)),
+            Token::FloorOpen => {
+                self.enclosed(Inside::Bracket, &[Token::FloorClose], Function::Floor)
+            }
+            Token::CeilOpen => self.enclosed(Inside::Bracket, &[Token::CeilClose], Function::Ceil),
+            Token::Begin(name) => self.within(Inside::Cell, |parser| parser.environment(&name)),
             _ => {
                 self.pos -= 1;
                 Err(self.error("an expression can't start so"))
@@ -64,13 +66,14 @@ impl Parser<'_> {
     }
 
     fn number(&mut self, digits: &str) -> Result<Expr, ParseError> {
+        use Token::{Digits, Divide};
         if let Some(value) = self.with_commas(digits) {
             return Ok(value);
         }
         self.skip();
         let whole = BigRational::from_integer(numbers::integer(digits));
         // `2 2/3`, `2-2/3` is a difference.
-        if let [Kind::Digits(upper), Kind::Divide, Kind::Digits(lower), ..] = self.rest()
+        if let [Digits(upper), Divide, Digits(lower), ..] = self.rest()
             && self.spaced(0)
         {
             let (upper, lower) = (numbers::integer(upper), numbers::integer(lower));
@@ -91,7 +94,7 @@ impl Parser<'_> {
         let mut written = digits.to_string();
         let mut ahead = 1;
         let mut last = None;
-        while self.peek(ahead) == Some(&Kind::Comma) && !self.spaced(ahead) {
+        while self.peek(ahead) == Some(&Token::Comma) && !self.spaced(ahead) {
             if ahead > 2 * MAX_GROUPS || last.is_some() {
                 return None;
             }
@@ -99,9 +102,9 @@ impl Parser<'_> {
                 // A space after the comma: a list goes on behind this number.
                 Some(_) if self.spaced(ahead + 1) && ahead > 1 => break,
                 _ if self.spaced(ahead + 1) => return None,
-                Some(Kind::Digits(group)) if group.len() == 3 => written.push_str(group),
+                Some(Token::Digits(group)) if group.len() == 3 => written.push_str(group),
                 // `1,000.5`: the lexer has kept the value, whose integer part tells the group.
-                Some(Kind::Decimal(value)) if value.to_integer() < BigInt::from(1000) => {
+                Some(Token::Decimal(value)) if value.to_integer() < BigInt::from(1000) => {
                     written.push_str(&format!("{:03}", value.to_integer()));
                     last = Some(value.fract());
                 }
@@ -127,13 +130,13 @@ impl Parser<'_> {
     /// Whether the number here stands right behind a number and a comma.
     fn continues_list(&self) -> bool {
         let before = &self.tokens[..self.pos];
-        !self.spaced(0) && matches!(before, [.., Kind::Digits(_), Kind::Comma])
+        !self.spaced(0) && matches!(before, [.., Token::Digits(_), Token::Comma])
     }
 
     /// A command's argument: a group, or without braces a single digit or a small expression. With
     /// `whole` a number without braces is taken with all its digits.
     pub(super) fn command_argument(&mut self, whole: bool) -> Result<Expr, ParseError> {
-        if self.peek(0) == Some(&Kind::BraceOpen) {
+        if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
         }
         if !self.repairs.malformed_operators {
@@ -147,7 +150,7 @@ impl Parser<'_> {
 
     /// The digits here, or the first of them, the others left in their place.
     pub(super) fn digits(&mut self, whole: bool) -> Option<Expr> {
-        let Some(Kind::Digits(digits)) = self.peek(0) else {
+        let Some(Token::Digits(digits)) = self.peek(0) else {
             return None;
         };
         let (taken, rest) = digits.split_at(if whole { digits.len() } else { 1 });
@@ -155,8 +158,8 @@ impl Parser<'_> {
         if rest.is_empty() {
             self.skip();
         } else {
-            self.tokens[self.pos] = Kind::Digits(rest);
-            self.places[self.pos].spaced = false;
+            self.tokens[self.pos] = Token::Digits(rest);
+            self.locations[self.pos].spaced = false;
         }
         Some(Expr::integer(value))
     }
@@ -170,8 +173,8 @@ impl Parser<'_> {
     /// What braces hold; without a command before them it may be a set.
     fn group(&mut self) -> Result<Expr, ParseError> {
         let mut list = self.list()?;
-        let chooses = self.take(&Kind::Choose);
-        if chooses || self.take(&Kind::Over) {
+        let chooses = self.take(&Token::Choose);
+        if chooses || self.take(&Token::Over) {
             let lower = self.list()?;
             let (Some(upper), Some(lower)) = (bare(list, false), bare(lower, false)) else {
                 return Err(self.error("one of two parts is missing"));
@@ -194,22 +197,22 @@ impl Parser<'_> {
     /// A brace that the text's end leaves open is taken as closed: a completion cut short.
     fn close_brace(&mut self) -> Result<(), ParseError> {
         // Braces that may be a set can also end with `\}`.
-        if self.peek(0).is_none() || self.inside == Inside::Brace && self.take(&Kind::SetClose) {
+        if self.peek(0).is_none() || self.inside == Inside::Brace && self.take(&Token::SetClose) {
             return Ok(());
         }
-        self.close(&[Kind::BraceClose], "a brace is not closed here")
+        self.close(&[Token::BraceClose], "a brace is not closed here")
     }
 
     fn root(&mut self, latex: bool) -> Result<Expr, ParseError> {
         let mut degree = None;
-        if latex && self.take(&Kind::SquareOpen) {
+        if latex && self.take(&Token::SquareOpen) {
             degree = Some(self.within(Inside::Bracket, |parser| parser.expr(power::ANY))?);
-            self.close(&[Kind::SquareClose], "a root's degree is not closed")?;
+            self.close(&[Token::SquareClose], "a root's degree is not closed")?;
         }
         let typed =
-            !latex || self.peek(0) == Some(&Kind::RoundOpen) && self.repairs.malformed_operators;
+            !latex || self.peek(0) == Some(&Token::RoundOpen) && self.repairs.malformed_operators;
         let radicand = match self.peek(0) {
-            Some(Kind::BraceOpen) => self.argument()?,
+            Some(Token::BraceOpen) => self.argument()?,
             _ if typed => self.deeper(Parser::atom)?,
             _ => self.command_argument(false)?,
         };
@@ -222,19 +225,19 @@ impl Parser<'_> {
         let reversed = inside == Inside::Reversed;
         let list = self.within(inside, Parser::list)?;
         let close = match self.peek(0) {
-            Some(Kind::RoundClose) => Delimiter::Round,
-            Some(Kind::SquareClose) => Delimiter::Square,
-            Some(Kind::SquareOpen) if reversed || open == Delimiter::Square => Delimiter::Round,
-            Some(Kind::AngleClose) => Delimiter::Angle,
+            Some(Token::RoundClose) => Delimiter::Round,
+            Some(Token::SquareClose) => Delimiter::Square,
+            Some(Token::SquareOpen) if reversed || open == Delimiter::Square => Delimiter::Round,
+            Some(Token::AngleClose) => Delimiter::Angle,
             // `\left( … \right.`
-            Some(Kind::NoDelimiter) => open,
+            Some(Token::NoDelimiter) => open,
             _ => return Err(self.error("a bracket is not closed here")),
         };
         self.skip();
         if reversed && list.items.len() != 2 {
             return Err(self.error("an interval has two ends"));
         }
-        let connects = |separator: &Kind| matches!(separator, Kind::And | Kind::Or);
+        let connects = |separator: &Token| matches!(separator, Token::And | Token::Or);
         let round = open == Delimiter::Round && close == open && !reversed;
         if list.items.len() > 1 && !(round && list.separators.iter().any(connects)) {
             let items = list.items;
@@ -248,9 +251,9 @@ impl Parser<'_> {
         let mut list = self.list()?;
         let built = self.set_builder(&mut list)?;
         match self.peek(0) {
-            Some(Kind::SetClose | Kind::BraceClose) => self.skip(),
+            Some(Token::SetClose | Token::BraceClose) => self.skip(),
             // `\left\{ … \right.`: a system.
-            Some(Kind::NoDelimiter) => {
+            Some(Token::NoDelimiter) => {
                 self.skip();
                 return bare(list, true).ok_or_else(|| self.error("an empty system"));
             }
@@ -262,7 +265,7 @@ impl Parser<'_> {
 
     /// `x | x > 0`, of which the list is what stands before the bar; None where no bar follows.
     fn set_builder(&mut self, list: &mut List) -> Result<Option<Expr>, ParseError> {
-        let bar = matches!(self.peek(0), Some(Kind::Bar | Kind::Mid | Kind::Colon));
+        let bar = matches!(self.peek(0), Some(Token::Bar | Token::Mid | Token::Colon));
         if !bar || list.items.len() != 1 {
             return Ok(None);
         }
@@ -279,7 +282,7 @@ impl Parser<'_> {
     fn enclosed(
         &mut self,
         inside: Inside,
-        closes: &[Kind],
+        closes: &[Token],
         function: Function,
     ) -> Result<Expr, ParseError> {
         let inner = self.within(inside, |parser| parser.expr(power::ANY))?;

@@ -2,11 +2,11 @@
 
 use std::{collections::HashMap, sync::LazyLock};
 
-use super::{Constant, Function, Kind, Relation, SetOperation, lexer::Side};
+use super::{Constant, Function, Relation, SetOperation, Token, lexer::Side};
 
 #[derive(Clone, Debug)]
 pub(super) enum Command {
-    Token(Kind),
+    Token(Token),
     Space,
     /// It says nothing; what follows stays (`\displaystyle`, `\boxed`, `\big`).
     Skip,
@@ -66,67 +66,70 @@ const COMMANDS: &[(&str, Command)] = &[
 ];
 
 /// Commands that are one token.
-const TOKENS: &[(&str, Kind)] = &[
-    ("{ lbrace", Kind::SetOpen),
-    ("} rbrace", Kind::SetClose),
-    ("( lgroup", Kind::RoundOpen),
-    (") rgroup", Kind::RoundClose),
-    ("lbrack", Kind::SquareOpen),
-    ("rbrack", Kind::SquareClose),
-    ("| Vert vert", Kind::Bar),
-    ("lvert lVert", Kind::BarOpen),
-    ("rvert rVert", Kind::BarClose),
-    ("langle", Kind::AngleOpen),
-    ("rangle", Kind::AngleClose),
-    ("lfloor", Kind::FloorOpen),
-    ("rfloor", Kind::FloorClose),
-    ("lceil", Kind::CeilOpen),
-    ("rceil", Kind::CeilClose),
-    ("\\ cr", Kind::Newline),
-    ("& land wedge", Kind::And),
-    ("lor vee", Kind::Or),
-    ("_", Kind::Underscore),
-    ("%", Kind::Percent),
-    ("colon", Kind::Colon),
-    ("pm", Kind::PlusMinus(true)),
-    ("mp", Kind::PlusMinus(false)),
-    ("cdot times ast bullet cdotp", Kind::Times),
-    ("div slash", Kind::Divide),
-    ("frac dfrac tfrac cfrac", Kind::Fraction),
-    ("nicefrac sfrac flatfrac", Kind::Fraction),
-    ("sqrt", Kind::Root { latex: true }),
-    ("binom dbinom tbinom", Kind::Binomial),
-    ("choose", Kind::Choose),
-    ("over atop", Kind::Over),
-    ("bmod mod", Kind::Modulo),
-    ("pmod pod", Kind::ParenthesisedModulo),
-    ("circ", Kind::Circle),
-    ("degree degrees textdegree", Kind::Degree),
-    ("prime", Kind::Prime),
-    ("top intercal", Kind::Transpose),
-    ("forall", Kind::Where(true)),
-    ("infty infin", Kind::Constant(Constant::Infinity)),
-    ("pi uppi", Kind::Constant(Constant::Pi)),
-    ("imath i", Kind::Constant(Constant::I)),
-    ("e", Kind::Constant(Constant::E)),
-    ("ldots dots cdots dotsc dotsb dotsm vdots ddots", Kind::Dots),
-    ("emptyset varnothing O", Kind::Empty),
-    ("cup bigcup", Kind::Set(SetOperation::Union)),
-    ("cap bigcap", Kind::Set(SetOperation::Intersection)),
-    ("setminus backslash", Kind::Set(SetOperation::Difference)),
-    ("smallsetminus", Kind::Set(SetOperation::Difference)),
-    ("mid", Kind::Mid),
-    ("eq equiv coloneqq", Kind::Relation(Relation::Equal)),
-    ("ne neq", Kind::Relation(Relation::NotEqual)),
-    ("lt", Kind::Relation(Relation::Less)),
-    ("gt", Kind::Relation(Relation::Greater)),
-    ("le leq leqslant leqq", Kind::Relation(Relation::LessEqual)),
-    ("ge geq", Kind::Relation(Relation::GreaterEqual)),
-    ("geqslant geqq", Kind::Relation(Relation::GreaterEqual)),
-    ("in", Kind::Relation(Relation::In)),
-    ("notin", Kind::Relation(Relation::NotIn)),
-    ("approx thickapprox", Kind::Relation(Relation::Approximate)),
-    ("approxeq simeq sim", Kind::Relation(Relation::Approximate)),
+const TOKENS: &[(&str, Token)] = &[
+    ("{ lbrace", Token::SetOpen),
+    ("} rbrace", Token::SetClose),
+    ("( lgroup", Token::RoundOpen),
+    (") rgroup", Token::RoundClose),
+    ("lbrack", Token::SquareOpen),
+    ("rbrack", Token::SquareClose),
+    ("| Vert vert", Token::Bar),
+    ("lvert lVert", Token::BarOpen),
+    ("rvert rVert", Token::BarClose),
+    ("langle", Token::AngleOpen),
+    ("rangle", Token::AngleClose),
+    ("lfloor", Token::FloorOpen),
+    ("rfloor", Token::FloorClose),
+    ("lceil", Token::CeilOpen),
+    ("rceil", Token::CeilClose),
+    ("\\ cr", Token::Newline),
+    ("& land wedge", Token::And),
+    ("lor vee", Token::Or),
+    ("_", Token::Underscore),
+    ("%", Token::Percent),
+    ("colon", Token::Colon),
+    ("pm", Token::PlusMinus(true)),
+    ("mp", Token::PlusMinus(false)),
+    ("cdot times ast bullet cdotp", Token::Times),
+    ("div slash", Token::Divide),
+    ("frac dfrac tfrac cfrac", Token::Fraction),
+    ("nicefrac sfrac flatfrac", Token::Fraction),
+    ("sqrt", Token::Root { latex: true }),
+    ("binom dbinom tbinom", Token::Binomial),
+    ("choose", Token::Choose),
+    ("over atop", Token::Over),
+    ("bmod mod", Token::Modulo),
+    ("pmod pod", Token::ParenthesisedModulo),
+    ("circ", Token::Circle),
+    ("degree degrees textdegree", Token::Degree),
+    ("prime", Token::Prime),
+    ("top intercal", Token::Transpose),
+    ("forall", Token::Where(true)),
+    ("infty infin", Token::Constant(Constant::Infinity)),
+    ("pi uppi", Token::Constant(Constant::Pi)),
+    ("imath i", Token::Constant(Constant::I)),
+    ("e", Token::Constant(Constant::E)),
+    (
+        "ldots dots cdots dotsc dotsb dotsm vdots ddots",
+        Token::Dots,
+    ),
+    ("emptyset varnothing O", Token::Empty),
+    ("cup bigcup", Token::Set(SetOperation::Union)),
+    ("cap bigcap", Token::Set(SetOperation::Intersection)),
+    ("setminus backslash", Token::Set(SetOperation::Difference)),
+    ("smallsetminus", Token::Set(SetOperation::Difference)),
+    ("mid", Token::Mid),
+    ("eq equiv coloneqq", Token::Relation(Relation::Equal)),
+    ("ne neq", Token::Relation(Relation::NotEqual)),
+    ("lt", Token::Relation(Relation::Less)),
+    ("gt", Token::Relation(Relation::Greater)),
+    ("le leq leqslant leqq", Token::Relation(Relation::LessEqual)),
+    ("ge geq", Token::Relation(Relation::GreaterEqual)),
+    ("geqslant geqq", Token::Relation(Relation::GreaterEqual)),
+    ("in", Token::Relation(Relation::In)),
+    ("notin", Token::Relation(Relation::NotIn)),
+    ("approx thickapprox", Token::Relation(Relation::Approximate)),
+    ("approxeq simeq sim", Token::Relation(Relation::Approximate)),
 ];
 
 /// Accents, and the relations that have only a name: behind each command what it is called here.
@@ -150,46 +153,46 @@ pub(super) fn command(name: &str) -> Option<Command> {
         known.extend(TOKENS.iter().cloned().map(token).flat_map(named));
         let pairs = |names: &'static str| names.split(' ').filter_map(|pair| pair.split_once('='));
         known.extend(pairs(ACCENTS).map(|(name, accent)| (name, Command::Accent(accent))));
-        known.extend(pairs(RELATIONS).map(|(name, own)| token((name, Kind::NamedRelation(own)))));
-        known.extend(BIG.split(' ').map(|name| token((name, Kind::Big(name)))));
+        known.extend(pairs(RELATIONS).map(|(name, own)| token((name, Token::NamedRelation(own)))));
+        known.extend(BIG.split(' ').map(|name| token((name, Token::Big(name)))));
         known
     });
     let known = || KNOWN.get(name).cloned();
     let symbol = || {
         let (name, capital) = (symbol(name)?.to_string(), false);
-        Some(Command::Token(Kind::Symbol { name, capital }))
+        Some(Command::Token(Token::Symbol { name, capital }))
     };
     let function = function(name).map(Command::Token);
     function.or_else(known).or_else(symbol)
 }
 
 /// What one sign that is typed means.
-pub(super) fn sign(c: char) -> Option<Kind> {
+pub(super) fn sign(c: char) -> Option<Token> {
     Some(match c {
-        '+' => Kind::Plus,
-        '-' => Kind::Minus,
-        '*' => Kind::Times,
-        '/' => Kind::Divide,
-        '^' => Kind::Caret,
-        '_' => Kind::Underscore,
-        '%' => Kind::Percent,
-        '&' => Kind::Ampersand,
-        ',' => Kind::Comma,
-        ';' => Kind::Semicolon,
-        ':' => Kind::Colon,
-        '(' => Kind::RoundOpen,
-        ')' => Kind::RoundClose,
-        '[' => Kind::SquareOpen,
-        ']' => Kind::SquareClose,
-        '{' => Kind::BraceOpen,
-        '}' => Kind::BraceClose,
-        '=' => Kind::Relation(Relation::Equal),
-        '<' => Kind::Relation(Relation::Less),
-        '>' => Kind::Relation(Relation::Greater),
-        '!' => Kind::Bang,
-        '|' => Kind::Bar,
-        '\'' => Kind::Prime,
-        '√' => Kind::Root { latex: false },
+        '+' => Token::Plus,
+        '-' => Token::Minus,
+        '*' => Token::Times,
+        '/' => Token::Divide,
+        '^' => Token::Caret,
+        '_' => Token::Underscore,
+        '%' => Token::Percent,
+        '&' => Token::Ampersand,
+        ',' => Token::Comma,
+        ';' => Token::Semicolon,
+        ':' => Token::Colon,
+        '(' => Token::RoundOpen,
+        ')' => Token::RoundClose,
+        '[' => Token::SquareOpen,
+        ']' => Token::SquareClose,
+        '{' => Token::BraceOpen,
+        '}' => Token::BraceClose,
+        '=' => Token::Relation(Relation::Equal),
+        '<' => Token::Relation(Relation::Less),
+        '>' => Token::Relation(Relation::Greater),
+        '!' => Token::Bang,
+        '|' => Token::Bar,
+        '\'' => Token::Prime,
+        '√' => Token::Root { latex: false },
         _ => return None,
     })
 }
@@ -200,23 +203,23 @@ const FUNCTIONS: &str = "ln log|lg exp sin cos tan|tg cot|ctg|cotg sec csc|cosec
 const OPERATORS: &str = "arcsec arccsc arccot coth sech csch det dim ker deg arg sgn sup inf Re Im Pr rank trace tr \
     arcsinh arccosh arctanh arsinh arcosh artanh erf limsup liminf argmax argmin hom neg lnot";
 
-pub(super) fn function(name: &str) -> Option<Kind> {
+pub(super) fn function(name: &str) -> Option<Token> {
     use Function::*;
     const KNOWN: [Function; 22] = [
         Ln, Log, Exp, Sin, Cos, Tan, Cot, Sec, Csc, Asin, Acos, Atan, Sinh, Cosh, Tanh, Gcd, Lcm,
         Min, Max, Floor, Ceil, Abs,
     ];
-    static KINDS: LazyLock<HashMap<&str, Kind>> = LazyLock::new(|| {
+    static BY_NAME: LazyLock<HashMap<&str, Token>> = LazyLock::new(|| {
         let operators = OPERATORS.split(' ');
-        let operators = operators.map(|name| (name, Kind::Operator(name.to_lowercase())));
+        let operators = operators.map(|name| (name, Token::Operator(name.to_lowercase())));
         let named = |(names, function): (&'static str, Function)| {
             let names = names.split('|');
-            names.map(move |name| (name, Kind::Function(function)))
+            names.map(move |name| (name, Token::Function(function)))
         };
         let functions = FUNCTIONS.split(' ').zip(KNOWN).flat_map(named);
         functions.chain(operators).collect()
     });
-    KINDS.get(name).cloned()
+    BY_NAME.get(name).cloned()
 }
 
 /// Names of symbols, π apart.

@@ -1,6 +1,6 @@
 //! `\begin{…} … \end{…}`: matrices, determinants, cases.
 
-use super::{Expr, Kind, List, ParseError, Parser, bare, negated};
+use super::{Expr, List, ParseError, Parser, Token, bare, negated};
 
 /// Cells that a matrix may have.
 const MAX_CELLS: usize = 400;
@@ -9,12 +9,12 @@ impl Parser<'_> {
     /// An environment whose `\begin` was passed.
     pub(super) fn environment(&mut self, name: &str) -> Result<Expr, ParseError> {
         let mut rows: Vec<Vec<Expr>> = vec![Vec::new()];
-        let end = Kind::End(name.to_owned());
+        let end = Token::End(name.to_owned());
         for cells in 1.. {
             self.fuel.spend(2)?;
             // `\text{if}` before a case's condition says nothing.
             if name == "cases" {
-                while matches!(self.peek(0), Some(Kind::Where(_) | Kind::Comma)) {
+                while matches!(self.peek(0), Some(Token::Where(_) | Token::Comma)) {
                     self.skip();
                 }
             }
@@ -27,9 +27,9 @@ impl Parser<'_> {
             }
             if self.take(&end) {
                 break;
-            } else if self.take(&Kind::Newline) {
+            } else if self.take(&Token::Newline) {
                 rows.push(Vec::new());
-            } else if !self.take(&Kind::Ampersand) {
+            } else if !self.take(&Token::Ampersand) {
                 return Err(self.error("an environment is not closed here"));
             }
         }
@@ -58,7 +58,7 @@ impl Parser<'_> {
     fn cases(&self, rows: Vec<Vec<Expr>>) -> Result<Expr, ParseError> {
         if rows.iter().all(|row| row.len() == 1) {
             let items: Vec<Expr> = rows.into_iter().flatten().collect();
-            let separators = vec![Kind::Comma; items.len().saturating_sub(1)];
+            let separators = vec![Token::Comma; items.len().saturating_sub(1)];
             return bare(List { items, separators }, false)
                 .ok_or_else(|| self.error("an empty environment"));
         }

@@ -1,6 +1,8 @@
 //! Functions and their arguments.
 
-use super::{Constant, Expr, Function, Inside, Kind, ParseError, Parser, negated, power, quotient};
+use super::{
+    Constant, Expr, Function, Inside, ParseError, Parser, Token, negated, power, quotient,
+};
 
 impl Parser<'_> {
     /// A function whose name was passed.
@@ -8,9 +10,9 @@ impl Parser<'_> {
         let (mut raised, mut base) = (None, None);
         // `\log_2^3 x`, `\log^3_2 x`.
         for _ in 0..2 {
-            if raised.is_none() && self.take(&Kind::Caret) {
+            if raised.is_none() && self.take(&Token::Caret) {
                 raised = Some(self.exponent()?);
-            } else if base.is_none() && self.take(&Kind::Underscore) {
+            } else if base.is_none() && self.take(&Token::Underscore) {
                 // `\log_28`: one digit, as LaTeX has it.
                 base = Some(match self.digits(false) {
                     Some(digit) => digit,
@@ -48,10 +50,11 @@ impl Parser<'_> {
     /// What a function is of: what brackets hold, or without brackets the factors that follow up to
     /// the next function.
     fn function_argument(&mut self, angle: bool) -> Result<Expr, ParseError> {
+        use Token::{BraceOpen, Minus, RoundOpen, SquareOpen};
         let outside = std::mem::replace(&mut self.angles, angle);
         let argument = match self.peek(0) {
-            Some(Kind::RoundOpen | Kind::SquareOpen | Kind::BraceOpen) => self.deeper(Parser::atom),
-            Some(Kind::Minus) => {
+            Some(RoundOpen | SquareOpen | BraceOpen) => self.deeper(Parser::atom),
+            Some(Minus) => {
                 self.skip();
                 self.deeper(|parser| parser.factors(angle)).map(negated)
             }
@@ -79,8 +82,8 @@ impl Parser<'_> {
         // `\sin \pi / 4`: what divides an angle belongs to it.
         if angle
             && turns
-            && matches!(self.peek(1), Some(Kind::Digits(_)))
-            && self.take(&Kind::Divide)
+            && matches!(self.peek(1), Some(Token::Digits(_)))
+            && self.take(&Token::Divide)
         {
             return Ok(quotient(argument, self.postfix()?));
         }
@@ -90,7 +93,7 @@ impl Parser<'_> {
     /// Several arguments: `(a, b)`, `\{a, b\}` or what stands there.
     fn arguments(&mut self) -> Result<Vec<Expr>, ParseError> {
         match self.peek(0) {
-            Some(Kind::RoundOpen | Kind::SetOpen | Kind::BraceOpen | Kind::SquareOpen) => {
+            Some(Token::RoundOpen | Token::SetOpen | Token::BraceOpen | Token::SquareOpen) => {
                 self.bracketed_arguments()
             }
             _ => Ok(vec![self.function_argument(false)?]),
@@ -99,7 +102,7 @@ impl Parser<'_> {
 
     /// The list in the bracket that opens here, whichever it is.
     fn bracketed_arguments(&mut self) -> Result<Vec<Expr>, ParseError> {
-        use Kind::{BraceClose, RoundClose, SetClose, SquareClose};
+        use Token::{BraceClose, RoundClose, SetClose, SquareClose};
         self.skip();
         let list = self.within(Inside::Bracket, Parser::list)?;
         let closes = [RoundClose, SetClose, BraceClose, SquareClose];
@@ -109,7 +112,7 @@ impl Parser<'_> {
 
     /// A variable, or where brackets follow that hold arguments, a function by that name.
     pub(super) fn symbol(&mut self, name: String, capital: bool) -> Result<Expr, ParseError> {
-        use Kind::{BraceClose, BraceOpen, Caret, Digits, Minus, RoundOpen};
+        use Token::{BraceClose, BraceOpen, Caret, Digits, Minus, RoundOpen};
         let letter = name.trim_end_matches('\'').split('_').next();
         let usual = matches!(letter, Some("f" | "g" | "h" | "phi" | "psi"));
         if let [Caret, BraceOpen, Minus, Digits(one), behind @ ..] = self.rest()
@@ -133,7 +136,7 @@ impl Parser<'_> {
     /// or a list does (`x(t)`, `P(1, 2)`); sums are factors (`n(n-1)`), but for the usual names of
     /// functions.
     fn applies(&self, bracket: usize, usual: bool, capital: bool) -> bool {
-        use Kind::*;
+        use Token::*;
         let inside = &self.rest()[bracket + 1..];
         match inside {
             _ if usual => return true,
@@ -142,8 +145,8 @@ impl Parser<'_> {
             _ => {}
         }
         let mut depth = 0;
-        for kind in inside.iter().take(31) {
-            match kind {
+        for token in inside.iter().take(31) {
+            match token {
                 RoundOpen | BraceOpen | SquareOpen | SetOpen | Begin(_) => depth += 1,
                 RoundClose if depth == 0 => return false,
                 RoundClose | BraceClose | SquareClose | SetClose | End(_) => depth -= 1,
@@ -161,12 +164,12 @@ impl Parser<'_> {
 
     /// `\operatorname{name}`: of what follows in brackets, or a name alone.
     pub(super) fn operator(&mut self, name: String) -> Result<Expr, ParseError> {
-        let is_raised = self.take(&Kind::Caret);
+        let is_raised = self.take(&Token::Caret);
         let raised = is_raised.then(|| self.exponent()).transpose()?;
         let arguments = match self.peek(0) {
-            Some(Kind::RoundOpen | Kind::SetOpen) => self.bracketed_arguments()?,
-            Some(Kind::Symbol { .. } | Kind::Digits(_) | Kind::Begin(_) | Kind::BraceOpen)
-            | Some(Kind::Fraction | Kind::Root { .. } | Kind::Constant(_)) => {
+            Some(Token::RoundOpen | Token::SetOpen) => self.bracketed_arguments()?,
+            Some(Token::Symbol { .. } | Token::Digits(_) | Token::Begin(_) | Token::BraceOpen)
+            | Some(Token::Fraction | Token::Root { .. } | Token::Constant(_)) => {
                 vec![self.function_argument(false)?]
             }
             _ => return Ok(raised_to(Expr::Text(name), raised)),
@@ -184,9 +187,9 @@ impl Parser<'_> {
     pub(super) fn big(&mut self, name: &str) -> Result<Expr, ParseError> {
         let (mut below, mut above) = (None, None);
         for _ in 0..2 {
-            if below.is_none() && self.take(&Kind::Underscore) {
+            if below.is_none() && self.take(&Token::Underscore) {
                 below = Some(self.bound()?);
-            } else if above.is_none() && self.take(&Kind::Caret) {
+            } else if above.is_none() && self.take(&Token::Caret) {
                 above = Some(self.bound()?);
             }
         }
@@ -200,19 +203,19 @@ impl Parser<'_> {
 
     /// What stands right behind `_` or `^`.
     fn bound(&mut self) -> Result<Expr, ParseError> {
-        if self.peek(0) == Some(&Kind::BraceOpen) {
+        if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
         }
-        let minus = self.take(&Kind::Minus);
+        let minus = self.take(&Token::Minus);
         let bound = self.deeper(Parser::atom)?;
         Ok(if minus { negated(bound) } else { bound })
     }
 }
 
-fn continues_argument(kind: &Kind) -> bool {
-    use Kind::*;
+fn continues_argument(token: &Token) -> bool {
+    use Token::*;
     matches!(
-        kind,
+        token,
         Symbol { .. } | Constant(_) | Fraction | Root { .. } | Binomial | BraceOpen | BarOpen
     )
 }

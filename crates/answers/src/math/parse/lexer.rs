@@ -1,6 +1,6 @@
 //! From characters to tokens.
 
-use super::{Fuel, Kind, ParseError, Place, Relation, commands, numbers};
+use super::{Fuel, Location, ParseError, Relation, Token, commands, numbers};
 
 /// How deep texts may stand in texts (`\text{$\text{a}$}`) and scripts in Unicode.
 const MAX_NESTING: u32 = 4;
@@ -15,15 +15,18 @@ pub(super) enum Side {
 }
 
 /// The tokens of a text, and where they and its end stand.
-pub(super) fn tokens(text: &str, fuel: &mut Fuel) -> Result<(Vec<Kind>, Vec<Place>), ParseError> {
+pub(super) fn tokens(
+    text: &str,
+    fuel: &mut Fuel,
+) -> Result<(Vec<Token>, Vec<Location>), ParseError> {
     let mut lexer = Lexer {
         text,
         ..Lexer::default()
     };
     lexer.run(fuel)?;
     let (at, spaced) = (text.len(), false);
-    lexer.places.push(Place { at, spaced });
-    Ok((lexer.tokens, lexer.places))
+    lexer.locations.push(Location { at, spaced });
+    Ok((lexer.tokens, lexer.locations))
 }
 
 #[derive(Default)]
@@ -33,8 +36,8 @@ pub(super) struct Lexer<'a> {
     pub(super) at: usize,
     /// Where what is read now starts in the text that was given.
     here: usize,
-    pub(super) tokens: Vec<Kind>,
-    pub(super) places: Vec<Place>,
+    pub(super) tokens: Vec<Token>,
+    pub(super) locations: Vec<Location>,
     pub(super) spaced: bool,
     pub(super) side: Side,
     nesting: u32,
@@ -73,17 +76,17 @@ impl<'a> Lexer<'a> {
         ParseError::Malformed { at, message }
     }
 
-    pub(super) fn push(&mut self, kind: Kind) {
-        self.tokens.push(kind);
+    pub(super) fn push(&mut self, token: Token) {
+        self.tokens.push(token);
         let (at, spaced) = (self.here, std::mem::take(&mut self.spaced));
-        self.places.push(Place { at, spaced });
+        self.locations.push(Location { at, spaced });
         self.side = Side::Either;
     }
 
     /// A variable, with the subscript and the primes that follow it.
     pub(super) fn push_name(&mut self, name: impl Into<String>, capital: bool) {
         let name = name.into();
-        self.push(Kind::Symbol { name, capital });
+        self.push(Token::Symbol { name, capital });
         self.scripts();
     }
 
@@ -101,12 +104,12 @@ impl<'a> Lexer<'a> {
         }
         let digits = rest.strip_prefix('.').unwrap_or(rest);
         if digits.starts_with(|c: char| c.is_ascii_digit())
-            && let Some((kind, length)) = numbers::number(rest, ' ')?
+            && let Some((token, length)) = numbers::number(rest, ' ')?
         {
-            if let Kind::Digits(digits) = &kind {
+            if let Token::Digits(digits) = &token {
                 fuel.spend((digits.len() * digits.len() / 64) as u64)?;
             }
-            self.push(kind);
+            self.push(token);
             self.at += length;
             return Ok(());
         }
@@ -118,28 +121,28 @@ impl<'a> Lexer<'a> {
             return self.command(fuel);
         }
         let two = match (c, next) {
-            ('*', Some('*')) => Some(Kind::Caret),
-            ('=' | ':', Some('=')) => Some(Kind::Relation(Relation::Equal)),
-            ('!', Some('=')) => Some(Kind::Relation(Relation::NotEqual)),
-            ('<', Some('=')) => Some(Kind::Relation(Relation::LessEqual)),
-            ('>', Some('=')) => Some(Kind::Relation(Relation::GreaterEqual)),
+            ('*', Some('*')) => Some(Token::Caret),
+            ('=' | ':', Some('=')) => Some(Token::Relation(Relation::Equal)),
+            ('!', Some('=')) => Some(Token::Relation(Relation::NotEqual)),
+            ('<', Some('=')) => Some(Token::Relation(Relation::LessEqual)),
+            ('>', Some('=')) => Some(Token::Relation(Relation::GreaterEqual)),
             _ => None,
         };
         self.at += usize::from(two.is_some());
         let one = match (c, self.side) {
-            ('.', Side::Open | Side::Close) => Some(Kind::NoDelimiter),
-            ('<', Side::Open | Side::Close) => Some(Kind::AngleOpen),
-            ('>', Side::Open | Side::Close) => Some(Kind::AngleClose),
+            ('.', Side::Open | Side::Close) => Some(Token::NoDelimiter),
+            ('<', Side::Open | Side::Close) => Some(Token::AngleOpen),
+            ('>', Side::Open | Side::Close) => Some(Token::AngleClose),
             ('|', _) => Some(self.bar()),
             _ => commands::sign(c),
         };
         match two.or(one) {
-            Some(kind) => self.push(kind),
+            Some(token) => self.push(token),
             None if c == '.' => {
                 // A full stop alone says nothing.
                 let dots = rest.len() - rest.trim_start_matches('.').len();
                 if dots > 1 {
-                    self.push(Kind::Dots);
+                    self.push(Token::Dots);
                 }
                 self.at += dots - 1;
             }
@@ -150,11 +153,11 @@ impl<'a> Lexer<'a> {
     }
 
     /// A bar, and on which side of something it is, where that is said.
-    pub(super) fn bar(&self) -> Kind {
+    pub(super) fn bar(&self) -> Token {
         match self.side {
-            Side::Open => Kind::BarOpen,
-            Side::Close => Kind::BarClose,
-            Side::Either => Kind::Bar,
+            Side::Open => Token::BarOpen,
+            Side::Close => Token::BarClose,
+            Side::Either => Token::Bar,
         }
     }
 
@@ -185,7 +188,7 @@ impl<'a> Lexer<'a> {
         }
         self.at += word.len();
         let word = word.chars().flat_map(char::to_lowercase);
-        self.push(Kind::Text(word.collect()));
+        self.push(Token::Text(word.collect()));
         Ok(())
     }
 
@@ -198,7 +201,7 @@ impl<'a> Lexer<'a> {
             text: latex,
             here: self.here,
             tokens: std::mem::take(&mut self.tokens),
-            places: std::mem::take(&mut self.places),
+            locations: std::mem::take(&mut self.locations),
             spaced: self.spaced,
             side: self.side,
             nesting: self.nesting + 1,
@@ -208,12 +211,12 @@ impl<'a> Lexer<'a> {
         self.spaced = inner.spaced;
         self.side = inner.side;
         self.tokens = inner.tokens;
-        self.places = inner.places;
+        self.locations = inner.locations;
         result
     }
 
     pub(super) fn after_operand(&self) -> bool {
-        self.tokens.last().is_some_and(Kind::ends_operand)
+        self.tokens.last().is_some_and(Token::ends_operand)
     }
 
     /// `[…]` after a command or a line's end.

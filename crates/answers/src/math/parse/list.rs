@@ -1,12 +1,12 @@
 //! Lists: what commas, semicolons, `and` and `or` join, and relations.
 
-use super::{Expr, Function, Inside, Kind, ParseError, Parser, Relation, power};
+use super::{Expr, Function, Inside, ParseError, Parser, Relation, Token, power};
 
 /// Items and what stands between them, one separator fewer than items.
 #[derive(Debug, Default)]
 pub(super) struct List {
     pub(super) items: Vec<Expr>,
-    pub(super) separators: Vec<Kind>,
+    pub(super) separators: Vec<Token>,
 }
 
 impl Parser<'_> {
@@ -28,9 +28,9 @@ impl Parser<'_> {
         loop {
             let (mut pending, mut commas) = (None, 0);
             while let Some(separator) = self.separator() {
-                commas += usize::from(separator == Kind::Comma);
+                commas += usize::from(separator == Token::Comma);
                 // In `, and` the word says more than the comma.
-                if pending.is_none() || separator != Kind::Comma {
+                if pending.is_none() || separator != Token::Comma {
                     pending = Some(separator);
                 }
                 if commas > 2 {
@@ -40,10 +40,10 @@ impl Parser<'_> {
             if self.ends_list() {
                 return Ok(list);
             }
-            if let Some(&Kind::Where(all)) = self.peek(0) {
+            if let Some(&Token::Where(all)) = self.peek(0) {
                 self.skip();
-                self.take(&Kind::Colon);
-                self.take(&Kind::Comma);
+                self.take(&Token::Colon);
+                self.take(&Token::Comma);
                 self.condition(&mut list, all)?;
                 return Ok(list);
             }
@@ -58,17 +58,17 @@ impl Parser<'_> {
     }
 
     /// Takes what joins two items, if it stands here.
-    fn separator(&mut self) -> Option<Kind> {
-        let separators = [Kind::Comma, Kind::Semicolon, Kind::And, Kind::Or];
-        separators.into_iter().find(|kind| self.take(kind))
+    fn separator(&mut self) -> Option<Token> {
+        let separators = [Token::Comma, Token::Semicolon, Token::And, Token::Or];
+        separators.into_iter().find(|token| self.take(token))
     }
 
     fn ends_list(&self) -> bool {
-        use Kind::*;
-        self.peek(0).is_none_or(|kind| match kind {
+        use Token::*;
+        self.peek(0).is_none_or(|token| match token {
             SquareClose => !self.opens_reversed(),
             RoundClose | BraceClose | SetClose | AngleClose => true,
-            _ => matches!(kind, NoDelimiter | Ampersand | Newline | End(_)),
+            _ => matches!(token, NoDelimiter | Ampersand | Newline | End(_)),
         })
     }
 
@@ -78,12 +78,12 @@ impl Parser<'_> {
             return false;
         }
         let mut depth = 0;
-        for kind in self.rest().iter().take(64).skip(1) {
-            match kind {
-                Kind::RoundOpen | Kind::BraceOpen => depth += 1,
-                Kind::RoundClose | Kind::BraceClose if depth > 0 => depth -= 1,
-                Kind::SquareOpen | Kind::SquareClose if depth == 0 => return true,
-                Kind::RoundClose => return true,
+        for token in self.rest().iter().take(64).skip(1) {
+            match token {
+                Token::RoundOpen | Token::BraceOpen => depth += 1,
+                Token::RoundClose | Token::BraceClose if depth > 0 => depth -= 1,
+                Token::SquareOpen | Token::SquareClose if depth == 0 => return true,
+                Token::RoundClose => return true,
                 _ => {}
             }
         }
@@ -106,8 +106,8 @@ impl Parser<'_> {
 
     /// Sides and what relates them.
     pub(super) fn relation(&mut self) -> Result<Expr, ParseError> {
-        let leading = [Relation::Equal, Relation::Approximate].map(Kind::Relation);
-        if self.repairs.nits && self.peek(0).is_some_and(|kind| leading.contains(kind)) {
+        let leading = [Relation::Equal, Relation::Approximate].map(Token::Relation);
+        if self.repairs.nits && self.peek(0).is_some_and(|token| leading.contains(token)) {
             self.skip();
         }
         let has_divisors = !matches!(self.inside, Inside::Set | Inside::Brace | Inside::Bars);
@@ -115,7 +115,7 @@ impl Parser<'_> {
         let mut last = self.side()?;
         loop {
             let name = match self.peek(0) {
-                Some(&Kind::Relation(operator)) => {
+                Some(&Token::Relation(operator)) => {
                     self.skip();
                     if self.repairs.nits && operator == Relation::Equal && self.ends_list() {
                         break;
@@ -124,8 +124,8 @@ impl Parser<'_> {
                     sides.push(std::mem::replace(&mut last, self.side()?));
                     continue;
                 }
-                Some(Kind::NamedRelation(name)) => *name,
-                Some(Kind::Mid | Kind::Bar) if has_divisors => "divides",
+                Some(Token::NamedRelation(name)) => *name,
+                Some(Token::Mid | Token::Bar) if has_divisors => "divides",
                 _ => break,
             };
             self.skip();
@@ -145,15 +145,14 @@ impl Parser<'_> {
 
     fn side(&mut self) -> Result<Expr, ParseError> {
         let side = points(self.expr(power::ANY)?);
-        let bracket = self.peek(0) == Some(&Kind::RoundOpen) && self.peek(1) == Some(&Kind::Modulo);
-        let modulus = if bracket {
+        let modulus = if self.rest().starts_with(&[Token::RoundOpen, Token::Modulo]) {
             self.pos += 2;
             let modulus = self.within(Inside::Bracket, |p| p.expr(power::ANY))?;
-            self.close(&[Kind::RoundClose], "a bracket is not closed")?;
+            self.close(&[Token::RoundClose], "a bracket is not closed")?;
             modulus
-        } else if !self.take(&Kind::ParenthesisedModulo) {
+        } else if !self.take(&Token::ParenthesisedModulo) {
             return Ok(side);
-        } else if self.peek(0) == Some(&Kind::BraceOpen) {
+        } else if self.peek(0) == Some(&Token::BraceOpen) {
             self.argument()?
         } else {
             self.expr(power::POWER)?
@@ -190,7 +189,7 @@ fn equated(expr: &Expr) -> Option<&Expr> {
 /// by choice. With `attach`, `x = 1, 2` gives `x` both values. `None` when there is nothing.
 pub(super) fn bare(list: List, attach: bool) -> Option<Expr> {
     let List { items, separators } = list;
-    if !separators.contains(&Kind::Semicolon) || !separators.contains(&Kind::Comma) {
+    if !separators.contains(&Token::Semicolon) || !separators.contains(&Token::Comma) {
         return join(items, &separators, attach);
     }
     // `p=5,q=2;p=7,q=2`: what commas join within semicolons stays together, in order.
@@ -205,17 +204,17 @@ pub(super) fn bare(list: List, attach: bool) -> Option<Expr> {
         }
         Some(Expr::point(items))
     };
-    let groups = split(items, &separators, &Kind::Semicolon);
+    let groups = split(items, &separators, &Token::Semicolon);
     let joined: Vec<Expr> = groups.into_iter().filter_map(together).collect();
     if relations && joined.len() > 1 && joined.iter().all(is_relational) {
         return Some(Expr::Or(joined));
     }
-    let between = vec![Kind::Comma; joined.len()];
+    let between = vec![Token::Comma; joined.len()];
     join(joined, &between, attach)
 }
 
 /// The items between separators of one kind.
-fn split(items: Vec<Expr>, separators: &[Kind], at: &Kind) -> Vec<Vec<Expr>> {
+fn split(items: Vec<Expr>, separators: &[Token], at: &Token) -> Vec<Vec<Expr>> {
     let mut groups = vec![Vec::new()];
     let before = std::iter::once(None).chain(separators.iter().map(Some));
     for (item, before) in items.into_iter().zip(before) {
@@ -227,7 +226,7 @@ fn split(items: Vec<Expr>, separators: &[Kind], at: &Kind) -> Vec<Vec<Expr>> {
     groups
 }
 
-fn join(items: Vec<Expr>, separators: &[Kind], attach: bool) -> Option<Expr> {
+fn join(items: Vec<Expr>, separators: &[Token], attach: bool) -> Option<Expr> {
     let mut kept: Vec<Expr> = Vec::with_capacity(items.len());
     let mut between = Vec::with_capacity(separators.len());
     // Whether the last relation has a second value already.
@@ -280,21 +279,21 @@ fn share_modulus(items: &mut [Expr]) {
 }
 
 /// Relations that are joined. `x = 1, x = 2` and `x = 1 and x = 2` are a choice of values.
-fn relations(items: Vec<Expr>, separators: &[Kind]) -> Expr {
+fn relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
     let first = items.first().and_then(equated);
     if first.is_some() && items.iter().all(|item| equated(item) == first) {
         return Expr::Or(items);
     }
-    let choices = separators.iter().filter(|s| **s == Kind::Or).count();
+    let choices = separators.iter().filter(|s| **s == Token::Or).count();
     if choices == 0 {
         return Expr::And(items);
     }
     // `a, b, or c`: one `or` at the end speaks for the commas too, where one variable is meant.
     let pairs = choices == 1 && separators.len() == 3;
-    if !pairs && (choices == separators.len() || separators.last() == Some(&Kind::Or)) {
+    if !pairs && (choices == separators.len() || separators.last() == Some(&Token::Or)) {
         return Expr::Or(items);
     }
-    let groups = split(items, separators, &Kind::Or).into_iter();
+    let groups = split(items, separators, &Token::Or).into_iter();
     let groups = groups.filter_map(|mut group| match group.len() {
         0 | 1 => group.pop(),
         _ => Some(relations(group, &[])),

@@ -35,7 +35,7 @@ use super::{
 use crate::number::BigRational;
 use list::{List, bare};
 use pratt::{Inside, Parser, negated, power, quotient};
-use token::{Kind, Place};
+use token::{Location, Token};
 
 /// In which language an answer is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,10 +101,10 @@ pub(crate) fn raised_digit(c: char) -> Option<char> {
 /// The value of the unsigned number that a text begins with, and its length. Thousands may be
 /// set apart by commas too, but not by spaces, which in a text are more than that.
 pub(crate) fn number(text: &str) -> Option<(BigRational, usize)> {
-    let (kind, length) = numbers::number(text, ',').ok()??;
-    match kind {
-        Kind::Digits(digits) => Some((numbers::integer(&digits).into(), length)),
-        Kind::Decimal(value) | Kind::Exact(value) => Some((value, length)),
+    let (token, length) = numbers::number(text, ',').ok()??;
+    match token {
+        Token::Digits(digits) => Some((numbers::integer(&digits).into(), length)),
+        Token::Decimal(value) | Token::Exact(value) => Some((value, length)),
         _ => None,
     }
 }
@@ -157,10 +157,10 @@ pub(crate) fn parse(
 
 /// An error names the byte where it is.
 fn read(text: &str, repairs: Repairs, fuel: &mut Fuel) -> Result<Expr, ParseError> {
-    let (tokens, places) = lexer::tokens(text, fuel)?;
+    let (tokens, locations) = lexer::tokens(text, fuel)?;
     let parser = Parser {
         tokens,
-        places,
+        locations,
         pos: 0,
         nesting: 0,
         inside: Inside::Top,

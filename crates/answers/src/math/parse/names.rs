@@ -2,7 +2,7 @@
 
 use regex::regex;
 
-use super::{Constant, Kind, SetOperation, commands, lexer::Lexer, words};
+use super::{Constant, SetOperation, Token, commands, lexer::Lexer, words};
 
 /// Letters of the longest word that is known.
 const LONGEST: usize = 24;
@@ -16,11 +16,11 @@ impl<'a> Lexer<'a> {
         let (word, behind) = rest.split_at(length);
         // A long run is no word that is known.
         if length <= LONGEST
-            && let Some(kind) = self.word(word, behind)
+            && let Some(token) = self.word(word, behind)
         {
             // `a.m.`, `sq. ft.`: the point belongs to the word.
-            let stop = matches!(kind, Kind::Text(_)) && behind.starts_with('.');
-            self.push(kind);
+            let stop = matches!(token, Token::Text(_)) && behind.starts_with('.');
+            self.push(token);
             self.at += length + usize::from(stop);
             return;
         }
@@ -29,15 +29,15 @@ impl<'a> Lexer<'a> {
         let last = self.tokens.last();
         let power = rest.chars().skip(1).filter(|c| !c.is_whitespace()).take(3);
         let times = c == 'x'
-            && matches!(last, Some(Kind::Digits(_) | Kind::Decimal(_)))
+            && matches!(last, Some(Token::Digits(_) | Token::Decimal(_)))
             && power.eq("10^".chars());
         self.at += 1;
         // `e_1`, `i_2` are variables.
         let alone = !self.subscript_follows();
         match c {
-            'x' if times => self.push(Kind::Times),
-            'e' if alone => self.push(Kind::Constant(Constant::E)),
-            'i' if alone => self.push(Kind::Constant(Constant::I)),
+            'x' if times => self.push(Token::Times),
+            'e' if alone => self.push(Token::Constant(Constant::E)),
+            'i' if alone => self.push(Token::Constant(Constant::I)),
             _ => self.push_name(c.to_ascii_lowercase(), c.is_ascii_uppercase()),
         }
     }
@@ -47,47 +47,47 @@ impl<'a> Lexer<'a> {
     }
 
     /// What a word means that has this behind it.
-    fn word(&self, word: &str, behind: &str) -> Option<Kind> {
+    fn word(&self, word: &str, behind: &str) -> Option<Token> {
         if word.len() < 2 {
             return None;
         }
         match word.to_lowercase().as_str() {
-            "and" => return Some(Kind::And),
-            "or" => return Some(Kind::Or),
-            "percent" | "percentage" | "pct" => return Some(Kind::Percent),
-            "degrees" | "degree" | "deg" if self.after_operand() => return Some(Kind::Degree),
-            "if" if self.after_operand() => return Some(Kind::Where(false)),
-            "where" if !self.tokens.is_empty() => return Some(Kind::Where(true)),
+            "and" => return Some(Token::And),
+            "or" => return Some(Token::Or),
+            "percent" | "percentage" | "pct" => return Some(Token::Percent),
+            "degrees" | "degree" | "deg" if self.after_operand() => return Some(Token::Degree),
+            "if" if self.after_operand() => return Some(Token::Where(false)),
+            "where" if !self.tokens.is_empty() => return Some(Token::Where(true)),
             _ => {}
         }
         let calls = |c: char| c.is_ascii_alphanumeric() || "({\\^_|[".contains(c);
         let called = behind.trim_start().starts_with(calls);
-        if let Some(kind) = commands::function(word)
+        if let Some(token) = commands::function(word)
             && (called || !words::is_unit(word))
-            && !matches!(kind, Kind::Operator(_))
+            && !matches!(token, Token::Operator(_))
         {
-            return Some(kind);
+            return Some(token);
         }
         match word {
-            "sqrt" => return Some(Kind::Root { latex: false }),
-            "pi" | "Pi" | "PI" => return Some(Kind::Constant(Constant::Pi)),
+            "sqrt" => return Some(Token::Root { latex: false }),
+            "pi" | "Pi" | "PI" => return Some(Token::Constant(Constant::Pi)),
             "infinity" | "inf" | "infty" | "oo" | "Infinity" => {
-                return Some(Kind::Constant(Constant::Infinity));
+                return Some(Token::Constant(Constant::Infinity));
             }
-            "pm" if !self.after_operand() => return Some(Kind::PlusMinus(true)),
-            "mod" => return Some(Kind::Modulo),
-            "union" => return Some(Kind::Set(SetOperation::Union)),
+            "pm" if !self.after_operand() => return Some(Token::PlusMinus(true)),
+            "mod" => return Some(Token::Modulo),
+            "union" => return Some(Token::Set(SetOperation::Union)),
             _ => {}
         }
         // Not the rest of a run that was found to be variables.
         let before = self.text.get(..self.at).unwrap_or_default();
         let whole = !before.ends_with(|c: char| c.is_ascii_alphabetic());
         if whole && self.after_operand() && words::is_unit(word) {
-            return Some(Kind::Text(word.to_lowercase()));
+            return Some(Token::Text(word.to_lowercase()));
         }
         let greek = word.len() > 2 && word.chars().all(|c| c.is_ascii_lowercase());
         let (name, capital) = (commands::symbol(word).filter(|_| greek)?.to_string(), false);
-        Some(Kind::Symbol { name, capital })
+        Some(Token::Symbol { name, capital })
     }
 
     /// The inside of the group that follows, without its braces; one character or command where none is
@@ -142,7 +142,7 @@ impl<'a> Lexer<'a> {
 
     /// Puts a subscript into the name of the last token; false when that is no name.
     pub(super) fn attach_subscript(&mut self, subscript: &str) -> bool {
-        let Some(Kind::Symbol { name, .. }) = self.tokens.last_mut() else {
+        let Some(Token::Symbol { name, .. }) = self.tokens.last_mut() else {
             return false;
         };
         // A prime inside the subscript is the name's: `x_{a'}` is `x_a'`.

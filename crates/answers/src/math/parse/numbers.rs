@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use super::{BigRational, Kind, ParseError};
+use super::{BigRational, ParseError, Token};
 use crate::pattern::pattern;
 use num_bigint::BigInt;
 use num_traits::{One, Pow};
@@ -14,7 +14,7 @@ pub(super) const MAX_DIGITS: usize = 5_000;
 /// Reads the number that a text begins with: a digit, or a point before a digit. Gives the token and the number's
 /// length; `None` when no number stands there. Beside what can be nothing else, `bare` may separate thousands: a space
 /// or a comma.
-pub(super) fn number(text: &str, bare: char) -> Result<Option<(Kind, usize)>, ParseError> {
+pub(super) fn number(text: &str, bare: char) -> Result<Option<(Token, usize)>, ParseError> {
     let (first, mut rest) = leading_digits(text);
     let mut digits = first.to_owned();
     if (1..=3).contains(&digits.len()) && !digits.starts_with('0') {
@@ -30,19 +30,19 @@ pub(super) fn number(text: &str, bare: char) -> Result<Option<(Kind, usize)>, Pa
         return Err(ParseError::TooLarge);
     }
     let end = text.len() - point.map_or(rest, |_| behind).len();
-    let (kind, length) = if let Some((period, length)) = point.and_then(|_| period(behind)) {
-        (Kind::Exact(repeating(&digits, fraction, period)), length)
+    let (token, length) = if let Some((period, length)) = point.and_then(|_| period(behind)) {
+        (Token::Exact(repeating(&digits, fraction, period)), length)
     } else if digits.is_empty() && fraction.is_empty() {
         return Ok(None);
     } else if let Some((power, length)) = exponent(&text[end..])? {
-        (Kind::Decimal(decimal(&digits, fraction) * power), length)
+        (Token::Decimal(decimal(&digits, fraction) * power), length)
     } else if fraction.is_empty() {
         // `335.`: the point ends a sentence or says nothing.
-        (Kind::Digits(digits), 0)
+        (Token::Digits(digits), 0)
     } else {
-        (Kind::Decimal(decimal(&digits, fraction)), 0)
+        (Token::Decimal(decimal(&digits, fraction)), 0)
     };
-    Ok(Some((kind, end + length)))
+    Ok(Some((token, end + length)))
 }
 
 /// The digits that a text begins with, and what is behind them.

@@ -1,7 +1,7 @@
 //! What follows an atom: powers, `!`, `%`, degrees, units, a number's base.
 
 use super::{
-    BigRational, Constant, Expr, Function, Kind, ParseError, Parser, negated, pratt::MAX_CHAIN,
+    BigRational, Constant, Expr, Function, ParseError, Parser, Token, negated, pratt::MAX_CHAIN,
     quotient,
 };
 use num_bigint::BigInt;
@@ -10,7 +10,7 @@ use num_traits::One;
 impl Parser<'_> {
     /// An atom with what follows it: powers, `!`, `%`, degrees, units.
     pub(super) fn postfix(&mut self) -> Result<Expr, ParseError> {
-        let literal = matches!(self.peek(0), Some(Kind::Digits(_)));
+        let literal = matches!(self.peek(0), Some(Token::Digits(_)));
         let mut base = self.atom()?;
         if literal && self.is_fraction_of_digits() {
             // An integer before a proper fraction makes a mixed number.
@@ -23,26 +23,26 @@ impl Parser<'_> {
             };
         }
         for _ in 0..MAX_CHAIN {
-            if self.take(&Kind::Bang) {
-                let function = match !self.spaced(0) && self.take(&Kind::Bang) {
+            if self.take(&Token::Bang) {
+                let function = match !self.spaced(0) && self.take(&Token::Bang) {
                     true => Function::DoubleFactorial,
                     false => Function::Factorial,
                 };
                 base = Expr::Call(function, vec![base]);
-            } else if self.take(&Kind::Percent) {
+            } else if self.take(&Token::Percent) {
                 base = Expr::Percent(Box::new(base));
-            } else if self.take(&Kind::Degree) {
+            } else if self.take(&Token::Degree) {
                 base = self.degrees(base);
-            } else if self.take(&Kind::Prime) {
+            } else if self.take(&Token::Prime) {
                 // `15'`: feet or minutes of arc.
                 if !matches!(base, Expr::Number(_) | Expr::Decimal(_)) {
                     base = Expr::named("prime", [base]);
                 }
-            } else if self.take(&Kind::Caret) {
+            } else if self.take(&Token::Caret) {
                 base = self.power(base)?;
-            } else if self.take(&Kind::Underscore) {
+            } else if self.take(&Token::Underscore) {
                 base = self.based(base)?;
-            } else if self.repairs.units && matches!(self.peek(0), Some(Kind::Text(_))) {
+            } else if self.repairs.units && matches!(self.peek(0), Some(Token::Text(_))) {
                 self.unit();
             } else {
                 return Ok(base);
@@ -53,7 +53,7 @@ impl Parser<'_> {
 
     /// `\frac{1}{2}`, `\frac12`, `½`.
     fn is_fraction_of_digits(&self) -> bool {
-        use Kind::{BraceClose, BraceOpen, Digits, Fraction};
+        use Token::{BraceClose, BraceOpen, Digits, Fraction};
         let lower = match self.rest() {
             [Fraction, BraceOpen, Digits(_), BraceClose, lower @ ..] => lower,
             [Fraction, Digits(both), ..] if both.len() > 1 => return true,
@@ -77,9 +77,9 @@ impl Parser<'_> {
     /// `12 m`: as the reference has it, a lone number's letter for metres, seconds or grams is its
     /// unit. Other letters, and these beside anything else, are variables.
     pub(super) fn drop_bare_unit(&mut self) {
-        let ([Kind::Minus | Kind::Plus, unsigned @ ..] | unsigned) = self.rest();
-        if let [number, Kind::Symbol { name, capital }] = unsigned
-            && matches!(number, Kind::Digits(_) | Kind::Decimal(_))
+        let ([Token::Minus | Token::Plus, unsigned @ ..] | unsigned) = self.rest();
+        if let [number, Token::Symbol { name, capital }] = unsigned
+            && matches!(number, Token::Digits(_) | Token::Decimal(_))
             && (!capital && ["m", "s", "g"].contains(&name.as_str()))
         {
             self.tokens.pop();
@@ -88,7 +88,7 @@ impl Parser<'_> {
 
     /// Passes a unit: words, their powers, and what they are divided by.
     fn unit(&mut self) {
-        use Kind::*;
+        use Token::*;
         loop {
             self.skip();
             self.pos += match self.rest() {
@@ -109,20 +109,20 @@ impl Parser<'_> {
     /// What is raised, `^` passed: a power, degrees, an ordinal (`5^{th}`) or a transposed matrix.
     fn power(&mut self, base: Expr) -> Result<Expr, ParseError> {
         let (script, length) = match self.rest() {
-            [Kind::BraceOpen, script, Kind::BraceClose, ..] => (Some(script), 3),
+            [Token::BraceOpen, script, Token::BraceClose, ..] => (Some(script), 3),
             all => (all.first(), 1),
         };
-        let letter = |kind: &Kind| match kind {
-            Kind::Symbol { name, .. } => name.clone(),
+        let letter = |token: &Token| match token {
+            Token::Symbol { name, .. } => name.clone(),
             _ => String::new(),
         };
         let spells_ordinal = match self.rest() {
-            [_, a, b, Kind::BraceClose, ..] => is_ordinal(&(letter(a) + &letter(b))),
+            [_, a, b, Token::BraceClose, ..] => is_ordinal(&(letter(a) + &letter(b))),
             _ => false,
         };
         let (value, length) = match (script, base) {
-            (Some(Kind::Circle | Kind::Degree), base) => (self.degrees(base), length),
-            (Some(Kind::Text(word)), base) if is_ordinal(word) => (base, length),
+            (Some(Token::Circle | Token::Degree), base) => (self.degrees(base), length),
+            (Some(Token::Text(word)), base) if is_ordinal(word) => (base, length),
             (_, base) if spells_ordinal => (base, 4),
             (Some(sign), Expr::Matrix(rows)) if transposes(sign) => (transposed(&rows), length),
             (_, base) => return Ok(Expr::Power(Box::new(base), Box::new(self.exponent()?))),
@@ -133,16 +133,16 @@ impl Parser<'_> {
 
     /// What stands behind `^`: a group, or what binds tighter than any operator.
     pub(super) fn exponent(&mut self) -> Result<Expr, ParseError> {
-        if self.peek(0) == Some(&Kind::BraceOpen) {
+        if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
         }
         self.deeper(|parser| {
-            if parser.take(&Kind::Minus) {
+            if parser.take(&Token::Minus) {
                 return Ok(negated(parser.exponent()?));
             }
-            parser.take(&Kind::Plus);
+            parser.take(&Token::Plus);
             let base = parser.atom()?;
-            if parser.take(&Kind::Caret) {
+            if parser.take(&Token::Caret) {
                 return parser.power(base);
             }
             Ok(base)
@@ -151,7 +151,7 @@ impl Parser<'_> {
 
     /// A number's subscript is the base of its digits; any other subscript stays by name.
     fn based(&mut self, digits: Expr) -> Result<Expr, ParseError> {
-        let subscript = if self.peek(0) == Some(&Kind::BraceOpen) {
+        let subscript = if self.peek(0) == Some(&Token::BraceOpen) {
             self.argument()?
         } else {
             self.atom()?
@@ -176,8 +176,9 @@ fn is_ordinal(word: &str) -> bool {
 }
 
 /// `\top`, and `T`.
-fn transposes(sign: &Kind) -> bool {
-    *sign == Kind::Transpose || matches!(sign, Kind::Symbol { name, capital: true } if name == "t")
+fn transposes(sign: &Token) -> bool {
+    *sign == Token::Transpose
+        || matches!(sign, Token::Symbol { name, capital: true } if name == "t")
 }
 
 fn transposed(rows: &[Vec<Expr>]) -> Expr {

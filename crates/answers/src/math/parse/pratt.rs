@@ -1,6 +1,6 @@
 //! Expressions by binding power: sums, products, quotients, powers, operations on sets.
 
-use super::{Expr, Fuel, Function, Kind, ParseError, Place, Repairs, SetOperation};
+use super::{Expr, Fuel, Function, Location, ParseError, Repairs, SetOperation, Token};
 use num_traits::Zero;
 
 /// Levels that brackets, powers and functions may be nested.
@@ -42,9 +42,9 @@ pub(super) enum Inside {
 }
 
 pub(super) struct Parser<'a> {
-    pub(super) tokens: Vec<Kind>,
+    pub(super) tokens: Vec<Token>,
     /// One more than tokens: the last is the text's end.
-    pub(super) places: Vec<Place>,
+    pub(super) locations: Vec<Location>,
     pub(super) pos: usize,
     pub(super) nesting: u32,
     pub(super) inside: Inside,
@@ -56,34 +56,35 @@ pub(super) struct Parser<'a> {
 
 impl Parser<'_> {
     /// The tokens that are not read yet.
-    pub(super) fn rest(&self) -> &[Kind] {
+    pub(super) fn rest(&self) -> &[Token] {
         self.tokens.get(self.pos..).unwrap_or_default()
     }
-    pub(super) fn peek(&self, ahead: usize) -> Option<&Kind> {
+    pub(super) fn peek(&self, ahead: usize) -> Option<&Token> {
         self.rest().get(ahead)
     }
 
     /// Whether space stands before the token `ahead`.
     pub(super) fn spaced(&self, ahead: usize) -> bool {
-        let place = self.places.get(self.pos + ahead);
-        place.is_some_and(|place| place.spaced)
+        let location = self.locations.get(self.pos + ahead);
+        location.is_some_and(|location| location.spaced)
     }
     pub(super) fn skip(&mut self) {
         self.pos += 1;
     }
-    pub(super) fn take(&mut self, kind: &Kind) -> bool {
-        let here = self.peek(0) == Some(kind);
+    pub(super) fn take(&mut self, token: &Token) -> bool {
+        let here = self.peek(0) == Some(token);
         self.pos += usize::from(here);
         here
     }
     pub(super) fn error(&self, message: &str) -> ParseError {
-        let place = self.places.get(self.pos).or(self.places.last());
-        let (at, message) = (place.map_or(0, |place| place.at), message.to_owned());
+        let location = self.locations.get(self.pos).or(self.locations.last());
+        let at = location.map_or(0, |location| location.at);
+        let message = message.to_owned();
         ParseError::Malformed { at, message }
     }
 
     /// Takes one of the tokens that close a bracket. `message` is the error if none stands here.
-    pub(super) fn close(&mut self, closes: &[Kind], message: &str) -> Result<(), ParseError> {
+    pub(super) fn close(&mut self, closes: &[Token], message: &str) -> Result<(), ParseError> {
         let is_closed = closes.iter().any(|close| self.take(close));
         is_closed.then_some(()).ok_or_else(|| self.error(message))
     }
@@ -125,18 +126,18 @@ impl Parser<'_> {
         let mut before = None;
         let mut nested = 0;
         loop {
-            if self.peek(0) == Some(&Kind::Dots) && self.dots_end() {
+            if self.peek(0) == Some(&Token::Dots) && self.dots_end() {
                 self.skip();
                 continue;
             }
-            if let [Kind::BraceOpen, Kind::BraceClose, ..] = self.rest() {
+            if let [Token::BraceOpen, Token::BraceClose, ..] = self.rest() {
                 self.pos += 2;
                 continue;
             }
             let Some((operator, binds)) = self.infix().filter(|(_, binds)| *binds >= least) else {
                 return Ok(left);
             };
-            let minus = self.peek(0) == Some(&Kind::Minus);
+            let minus = self.peek(0) == Some(&Token::Minus);
             self.pos += usize::from(binds != power::JUXTAPOSITION);
             nested += u32::from(operator.nests());
             if nested > MAX_CHAIN {
@@ -159,13 +160,13 @@ impl Parser<'_> {
     /// The operator that stands here, perhaps without a sign, and how tightly it binds.
     fn infix(&self) -> Option<(Operator, u8)> {
         Some(match self.peek(0)? {
-            Kind::Plus | Kind::Minus => (Operator::Sum, power::SUM),
-            Kind::PlusMinus(plus_first) => (Operator::PlusMinus(*plus_first), power::SUM),
-            Kind::Times => (Operator::Product, power::PRODUCT),
-            Kind::Colon if matches!(self.inside, Inside::Set | Inside::Brace) => return None,
-            Kind::Divide | Kind::Colon => (Operator::Quotient, power::PRODUCT),
-            Kind::Modulo => (Operator::Modulo, power::PRODUCT),
-            Kind::Set(operation) => {
+            Token::Plus | Token::Minus => (Operator::Sum, power::SUM),
+            Token::PlusMinus(plus_first) => (Operator::PlusMinus(*plus_first), power::SUM),
+            Token::Times => (Operator::Product, power::PRODUCT),
+            Token::Colon if matches!(self.inside, Inside::Set | Inside::Brace) => return None,
+            Token::Divide | Token::Colon => (Operator::Quotient, power::PRODUCT),
+            Token::Modulo => (Operator::Modulo, power::PRODUCT),
+            Token::Set(operation) => {
                 let binds = match operation {
                     SetOperation::Difference => power::DIFFERENCE,
                     SetOperation::Union => power::UNION,
@@ -173,14 +174,14 @@ impl Parser<'_> {
                 };
                 (Operator::Set(*operation), binds)
             }
-            kind if self.starts_factor(kind) => (Operator::Product, power::JUXTAPOSITION),
+            token if self.starts_factor(token) => (Operator::Product, power::JUXTAPOSITION),
             _ => return None,
         })
     }
 
     /// Whether dots end what stands here: `2015.318 \ldots`.
     fn dots_end(&self) -> bool {
-        use Kind::*;
+        use Token::*;
         !matches!(
             self.peek(1),
             Some(Plus | Minus | Times | Digits(_) | Symbol { .. } | RoundOpen)
@@ -188,12 +189,12 @@ impl Parser<'_> {
     }
 
     /// Whether the token that stands here can be a factor with no sign before it.
-    fn starts_factor(&self, kind: &Kind) -> bool {
-        use Kind::*;
-        match kind {
+    fn starts_factor(&self, token: &Token) -> bool {
+        use Token::*;
+        match token {
             // `3 4` is no product.
             number if number.is_number() => {
-                !self.tokens[..self.pos].last().is_some_and(Kind::is_number)
+                !self.tokens[..self.pos].last().is_some_and(Token::is_number)
             }
             Symbol { .. } | Root { .. } => true,
             Constant(_) | Text(_) | Function(_) | Operator(_) | Big(_) | Overline | Fraction
@@ -202,8 +203,9 @@ impl Parser<'_> {
             SquareOpen => self.inside != Inside::Reversed,
             // Another bar closes this one: alone it says `divides`.
             Bar => {
+                let mut ahead = self.rest().iter().take(64).skip(1);
                 !matches!(self.inside, Inside::Bars | Inside::Set | Inside::Brace)
-                    && self.rest().iter().take(64).skip(1).any(|kind| *kind == Bar)
+                    && ahead.any(|token| *token == Bar)
             }
             Begin(name) => name != "cases",
             _ => false,
@@ -211,15 +213,15 @@ impl Parser<'_> {
     }
 
     fn prefix(&mut self) -> Result<Expr, ParseError> {
-        if let Some(&Kind::PlusMinus(plus_first)) = self.peek(0) {
+        if let Some(&Token::PlusMinus(plus_first)) = self.peek(0) {
             self.skip();
             let right = self.expr(power::SUM + 1)?;
             return Ok(Operator::PlusMinus(plus_first).joined(Expr::integer(0), right, false));
         }
-        if self.take(&Kind::Minus) {
+        if self.take(&Token::Minus) {
             return Ok(negated(self.expr(power::PRODUCT + 1)?));
         }
-        if self.take(&Kind::Plus) {
+        if self.take(&Token::Plus) {
             return self.expr(power::PRODUCT + 1);
         }
         self.postfix()

@@ -3,7 +3,7 @@
 use regex::regex;
 
 use super::{
-    Constant, Fuel, Kind, ParseError, Relation,
+    Constant, Fuel, ParseError, Relation, Token,
     commands::{self, Command, command},
     lexer::Lexer,
     names::normal_name,
@@ -16,13 +16,13 @@ const LISTS: &str = "aligned align gathered gather split eqnarray equation multl
     displaymath center";
 
 /// What `\not` may stand before.
-const NEGATED: [(&str, Kind); 6] = [
-    ("\\in", Kind::Relation(Relation::NotIn)),
-    ("=", Kind::Relation(Relation::NotEqual)),
-    ("\\equiv", Kind::Relation(Relation::NotEqual)),
-    ("\\mid", Kind::NamedRelation("notdivides")),
-    ("\\subseteq", Kind::NamedRelation("notsubset")),
-    ("\\subset", Kind::NamedRelation("notsubset")),
+const NEGATED: [(&str, Token); 6] = [
+    ("\\in", Token::Relation(Relation::NotIn)),
+    ("=", Token::Relation(Relation::NotEqual)),
+    ("\\equiv", Token::Relation(Relation::NotEqual)),
+    ("\\mid", Token::NamedRelation("notdivides")),
+    ("\\subseteq", Token::NamedRelation("notsubset")),
+    ("\\subset", Token::NamedRelation("notsubset")),
 ];
 
 impl Lexer<'_> {
@@ -61,11 +61,11 @@ impl Lexer<'_> {
     /// Does what a command asks for, which was passed.
     fn apply(&mut self, meaning: Command, fuel: &mut Fuel) -> Result<(), ParseError> {
         match meaning {
-            Command::Token(Kind::Bar) => self.push(self.bar()),
-            Command::Token(Kind::Symbol { name, .. }) => self.push_name(name, false),
-            Command::Token(Kind::Newline) => {
+            Command::Token(Token::Bar) => self.push(self.bar()),
+            Command::Token(Token::Symbol { name, .. }) => self.push_name(name, false),
+            Command::Token(Token::Newline) => {
                 let list = self.listing.last() == Some(&true);
-                self.push(if list { Kind::Comma } else { Kind::Newline });
+                self.push(if list { Token::Comma } else { Token::Newline });
                 // `\\[4pt]`; but `\\[1, 2]` starts a line with a bracket.
                 let size = self.rest().split(']').next().unwrap_or_default();
                 let mut units = ["pt", "em", "ex", "mm", "cm"].iter();
@@ -73,7 +73,7 @@ impl Lexer<'_> {
                     self.skip_optional();
                 }
             }
-            Command::Token(kind) => self.push(kind),
+            Command::Token(token) => self.push(token),
             Command::Space => self.spaced = true,
             Command::Skip => {}
             Command::SkipGroup => {
@@ -83,7 +83,7 @@ impl Lexer<'_> {
             Command::Letters => {
                 let (inner, end) = self.ahead_group();
                 if let Some(digits) = spaced_digits(inner) {
-                    self.push(Kind::Digits(digits));
+                    self.push(Token::Digits(digits));
                     self.at = end;
                 } else if inner == "i" || inner == "e" {
                     // `\mathbf{i}` is a vector, not the imaginary unit.
@@ -94,7 +94,7 @@ impl Lexer<'_> {
             Command::Accent(accent) => {
                 let (inner, end) = self.ahead_group();
                 if accent == "bar" && inner.contains(|c| "+-*/=^()0123456789".contains(c)) {
-                    self.push(Kind::Overline);
+                    self.push(Token::Overline);
                 } else {
                     self.at = end;
                     self.push_name(format!("{accent}{{{}}}", normal_name(inner)), true);
@@ -103,14 +103,14 @@ impl Lexer<'_> {
             Command::Operator => {
                 self.at += usize::from(self.rest().starts_with('*'));
                 let name = normal_name(self.group());
-                self.push(commands::function(&name).unwrap_or(Kind::Operator(name)));
+                self.push(commands::function(&name).unwrap_or(Token::Operator(name)));
             }
             Command::Side(side) => self.side = side,
             Command::Begin => self.begin_environment(),
             Command::End => {
                 let name = self.group().trim_end_matches('*');
                 if self.listing.pop() != Some(true) {
-                    self.push(Kind::End(name.to_string()));
+                    self.push(Token::End(name.to_string()));
                 }
             }
             Command::Not => self.negated()?,
@@ -121,8 +121,8 @@ impl Lexer<'_> {
     fn negated(&mut self) -> Result<(), ParseError> {
         let (spaces, rest) = self.behind_space();
         let found = NEGATED.iter().find(|(sign, _)| rest.starts_with(sign));
-        let (sign, kind) = found.ok_or_else(|| self.error("what \\not negates is not known"))?;
-        self.push(kind.clone());
+        let (sign, token) = found.ok_or_else(|| self.error("what \\not negates is not known"))?;
+        self.push(token.clone());
         self.at += spaces + sign.len();
         Ok(())
     }
@@ -136,7 +136,7 @@ impl Lexer<'_> {
             self.group();
         }
         if !list {
-            self.push(Kind::Begin(name.to_string()));
+            self.push(Token::Begin(name.to_string()));
         }
     }
 
@@ -145,21 +145,21 @@ impl Lexer<'_> {
         let content = self.group();
         let word = content.trim();
         let upright = match word {
-            "e" if roman => Some(Kind::Constant(Constant::E)),
-            "i" if roman => Some(Kind::Constant(Constant::I)),
-            "T" | "d" if roman => Some(Kind::Symbol {
+            "e" if roman => Some(Token::Constant(Constant::E)),
+            "i" if roman => Some(Token::Constant(Constant::I)),
+            "T" | "d" if roman => Some(Token::Symbol {
                 name: word.to_lowercase(),
                 capital: word == "T",
             }),
-            _ => spaced_digits(word).map(Kind::Digits),
+            _ => spaced_digits(word).map(Token::Digits),
         };
-        if let Some(kind) = upright {
-            self.push(kind);
+        if let Some(token) = upright {
+            self.push(token);
             return Ok(());
         }
         self.spaced |= content.starts_with(char::is_whitespace);
-        if let Some(kind) = commands::function(word).filter(|_| roman || !self.after_operand()) {
-            self.push(kind);
+        if let Some(token) = commands::function(word).filter(|_| roman || !self.after_operand()) {
+            self.push(token);
             return Ok(());
         }
         if word.contains('$') || is_formula(content) {
@@ -167,7 +167,7 @@ impl Lexer<'_> {
         }
         for meaning in words::meanings(word) {
             match meaning {
-                Meaning::Token(kind) => self.push(kind),
+                Meaning::Token(token) => self.push(token),
                 Meaning::Mathematics => self.read_in_place(content, fuel)?,
                 Meaning::Words(words) => self.words(words, fuel)?,
             }
@@ -175,12 +175,12 @@ impl Lexer<'_> {
         self.spaced |= content.ends_with(char::is_whitespace);
         // A single letter in text takes a subscript as a variable does.
         if self.subscript_follows()
-            && let Some(Kind::Text(name)) = self.tokens.last()
+            && let Some(Token::Text(name)) = self.tokens.last()
             && words::is_letter(name)
         {
             let name = name.clone();
             self.tokens.pop();
-            self.places.pop();
+            self.locations.pop();
             self.push_name(name, true);
         }
         Ok(())
@@ -201,7 +201,7 @@ impl Lexer<'_> {
         if means_more {
             return self.read_in_place(&words, fuel);
         }
-        self.push(Kind::Text(words));
+        self.push(Token::Text(words));
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use super::{BigRational, Constant, Function, Relation, SetOperation};
 
 /// Where a token stands.
-pub(super) struct Place {
+pub(super) struct Location {
     /// Its first byte, counted from 0 in the text that was given.
     pub(super) at: usize,
     /// Whether space stands before it.
@@ -11,7 +11,7 @@ pub(super) struct Place {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Kind {
+pub(super) enum Token {
     /// Digits alone; their separators are gone. Kept as text, as `\frac12` takes it apart.
     Digits(String),
     Decimal(BigRational),
@@ -103,14 +103,14 @@ pub(super) enum Kind {
     Dots,
 }
 
-impl Kind {
+impl Token {
     pub(super) fn is_number(&self) -> bool {
-        matches!(self, Kind::Digits(_) | Kind::Decimal(_) | Kind::Exact(_))
+        matches!(self, Token::Digits(_) | Token::Decimal(_) | Token::Exact(_))
     }
 
     /// Whether an operand may end with it, so that a word after it is a unit.
     pub(super) fn ends_operand(&self) -> bool {
-        use Kind::*;
+        use Token::*;
         match self {
             Symbol { .. } => true,
             Constant(_) | Text(_) | Bang | Percent | Degree | RoundClose | SquareClose

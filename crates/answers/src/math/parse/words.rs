@@ -2,7 +2,7 @@
 
 use regex::regex;
 
-use super::{Kind, commands};
+use super::{Token, commands};
 
 /// Units of measure that [`is_word`] takes for variables.
 const MEASURES: &str = "s sec min h hr day yr mm cm dm m km in ft foot feet yd mi mg g gm kg oz lb ml l gal \
@@ -44,7 +44,7 @@ fn is_answer(word: &str) -> bool {
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Meaning {
-    Token(Kind),
+    Token(Token),
     Mathematics,
     /// Words, lower-cased and without spaces.
     Words(String),
@@ -59,7 +59,7 @@ pub(super) fn meanings(text: &str) -> Vec<Meaning> {
     let part = |at| parts.as_ref().and_then(|parts| parts.get(at));
     let joins = |at| {
         let is_and = part(at)?.as_str().eq_ignore_ascii_case("and");
-        Some(Meaning::Token(if is_and { Kind::And } else { Kind::Or }))
+        Some(Meaning::Token(if is_and { Token::And } else { Token::Or }))
     };
     let middle = match text.trim() {
         // The comma joins as well.
@@ -77,12 +77,12 @@ fn meaning(text: &str) -> Option<Meaning> {
         return text.contains([',', ';']).then_some(Meaning::Mathematics);
     }
     let token = match lower.as_str() {
-        "percent" | "percentage" | "pct" | "%" | "\\%" | "percents" => Some(Kind::Percent),
-        "degree" | "degrees" | "deg" | "°" => Some(Kind::Degree),
+        "percent" | "percentage" | "pct" | "%" | "\\%" | "percents" => Some(Token::Percent),
+        "degree" | "degrees" | "deg" | "°" => Some(Token::Degree),
         "if" | "when" | "for" | "such that" | "provided" | "provided that" | "unless"
-        | "otherwise" | "whenever" => Some(Kind::Where(false)),
+        | "otherwise" | "whenever" => Some(Token::Where(false)),
         "where" | "with" | "for all" | "for any" | "for every" | "for each" | "for some" => {
-            Some(Kind::Where(true))
+            Some(Token::Where(true))
         }
         _ => None,
     };
