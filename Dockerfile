@@ -10,7 +10,7 @@
 #
 # Both run without root, and on a read-only file system (`--read-only`): everything is written to the volume.
 
-FROM rust:1.89-slim-bookworm AS build
+FROM rust:1.95-slim-bookworm AS build
 WORKDIR /tina
 COPY . .
 RUN cargo build --release --locked --package tina

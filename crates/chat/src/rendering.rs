@@ -252,7 +252,7 @@ fn until_stop<'t>(text: &'t str, stops: &[String]) -> &'t str {
 }
 
 /// Makes objects of arguments that came as JSON text, which is how OpenAI's clients send them, because templates write
-/// objects. False if a call lacks its function's name or arguments.
+/// objects. False if a call lacks its arguments.
 pub fn read_arguments(calls: &mut [Value]) -> bool {
     calls.iter_mut().all(|call| {
         let Some(arguments) = call.pointer_mut("/function/arguments") else {

@@ -56,7 +56,7 @@ pub(super) fn head(text: &str, characters: usize) -> &str {
     end.and_then(|end| text.get(..end)).unwrap_or(text)
 }
 
-/// At most so many characters from the end of a text.
+/// The end of a text: so many characters, and the one before them.
 pub(super) fn tail(text: &str, characters: usize) -> &str {
     let start = text.char_indices().nth_back(characters).map(|(at, _)| at);
     start.and_then(|start| text.get(start..)).unwrap_or(text)

@@ -41,7 +41,7 @@ pub(crate) struct Comparison {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(crate) enum Stop {
     /// Division by zero, the logarithm of zero and so on; or the error hides whether it is that.
-    #[error("a number is too large")]
+    #[error("a value is undefined")]
     Undefined,
     #[error("a number is too large")]
     TooLarge,
