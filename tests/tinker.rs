@@ -182,6 +182,28 @@ fn requests_of_the_tinker_sdk_train_sample_and_resume() {
     assert_eq!(page["notes"], json!([]));
 }
 
+/// The names of four billion samples wouldn't fit into memory.
+#[test]
+fn too_many_samples_are_refused_at_once() {
+    let bench = Bench::new();
+    let server = start(&bench, "cpu");
+    let post = |path: &str, body: Value| -> Value {
+        let (path, body) = (format!("/api/v1/{path}"), body.to_string());
+        let (_, answer) = server.call("POST", &path, "application/json", body.as_bytes());
+        serde_json::from_slice(&answer).unwrap()
+    };
+    let session = &post("create_session", json!({}))["session_id"];
+    let sampler =
+        json!({"session_id": session, "sampling_session_seq_id": 0, "base_model": "stand/in"});
+    let sampler = &post("create_sampling_session", sampler)["sampling_session_id"];
+    let ask = json!({
+        "sampling_session_id": sampler, "seq_id": 0, "num_samples": u32::MAX, "prompt": {"chunks": [{"tokens": [1]}]},
+    });
+    let call = json!({"request_id": post("asample", ask)["request_id"]});
+    let said = post("retrieve_future", call).to_string();
+    assert!(said.contains("1 to 1024"), "{said}");
+}
+
 #[test]
 fn a_refusal_says_what_to_do_instead() {
     let bench = Bench::new();
@@ -246,21 +268,6 @@ fn a_refusal_says_what_to_do_instead() {
             "{done}"
         );
     }
-    // The names of four billion samples wouldn't fit into memory.
-    let session = session["session_id"].as_str().unwrap();
-    let sampler =
-        json!({"session_id": session, "sampling_session_seq_id": 0, "base_model": "stand/in"});
-    assert_eq!(post("create_sampling_session", sampler).0, 200);
-    let ask = json!({
-        "sampling_session_id": format!("{session}:sample:0"), "seq_id": 0, "num_samples": u32::MAX,
-        "prompt": {"chunks": [{"tokens": [1]}]},
-    });
-    let asked: Value = serde_json::from_str(&post("asample", ask).1).unwrap();
-    let (_, said) = post(
-        "retrieve_future",
-        json!({"request_id": asked["request_id"]}),
-    );
-    assert!(said.contains("1 to 1024"), "{said}");
     assert!(
         post("publish", json!({}))
             .1

@@ -7,7 +7,7 @@
 //! - The same batch on the same state gives the same adapter bytes, resumed or not, with one rank or
 //!   several.
 //! - A batch is trained on only if its tokens were sampled by versions that the run allows.
-//! - A step's checkpoint is on disk before the next step begins.
+//! - If a step has a checkpoint, that is on disk before the next step begins.
 //!
 //! - `service`: carries messages between the coordinator and the run
 //! - [`LearnerRun`]: the run, around the trainer (`tina-trainer`), which has losses, gradients and the

@@ -247,6 +247,7 @@ mod tests {
             ("c", Value::Array(vec![text("x"), text("y")])),
             ("d", Value::Array(vec![Value::U32(9)])),
             ("general.alignment", Value::U32(32)),
+            ("tokenizer.ggml.bos_token_id", Value::I32(-1)),
         ];
         let metadata: Vec<_> = metadata.iter().map(|(key, value)| (*key, value)).collect();
         let zeros = Tensor::zeros((2, 32), DType::F32, &Device::Cpu).unwrap();
@@ -277,8 +278,8 @@ mod tests {
         assert_eq!(file.integer("d").unwrap(), Some(9));
         assert!(file.integer("c").is_err());
         assert_eq!(file.float("e").unwrap(), None);
-        let error = file.token("b").unwrap_err().to_string();
-        assert!(error.contains("`b` is not a token id"), "{error}");
+        let error = file.token("bos").unwrap_err().to_string();
+        assert!(error.contains("bos_token_id` is not a token id"), "{error}");
         let w = &file.tensors["w"];
         assert_eq!((w.dtype, &w.shape[..]), (GgmlDType::Q4_0, &[2, 32][..]));
         assert_eq!((w.start, w.end), (bytes.len() - 36, bytes.len()));
