@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use tina_record::{Completion, Purpose, RoundId};
+use tina_record::{Completion, GroupId, Purpose};
 
 use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
 
@@ -63,7 +63,7 @@ impl Scheduler {
     /// it any more, or it is early, because the coordinator restarted and has no policy yet.
     fn completion_of_no_round(&mut self, stream: StreamId, completion: Completion) {
         let id = completion.id();
-        if self.is_recorded(id.group.round()) {
+        if self.is_recorded(id.group) {
             self.out.push(Command::Ack(stream, id));
         } else if self.policy.is_none() && self.rounds.early.len() < self.early_limit() {
             self.rounds.early.push((stream, completion));
@@ -84,9 +84,12 @@ impl Scheduler {
         }
     }
 
-    /// Whether every completion of this round is in the journal.
-    fn is_recorded(&self, id: RoundId) -> bool {
+    /// Whether every completion of this group is known to be in the journal. That isn't known of a
+    /// group that replaced another: it may be from before a rollback, and not have been needed again.
+    fn is_recorded(&self, group: GroupId) -> bool {
+        let id = group.round();
         match id.purpose() {
+            Purpose::Train if group.number() >= self.plan.groups_per_step => false,
             Purpose::Train => {
                 let training = self.batch.as_ref().map(|batch| batch.step());
                 id.step() <= self.done.steps() || training == Some(id.step())

@@ -259,6 +259,21 @@ fn samples_of_a_stalled_worker_are_given_to_an_idle_one_and_the_first_result_cou
     assert_eq!(samples_for(&bench.commands, 1), 0, "{:?}", bench.commands);
 }
 
+/// A worker may still hold it from before a rollback.
+#[test]
+fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
+    let mut bench = Bench::one_worker(Plan {
+        max_resamples: 2,
+        ..ahead(0)
+    });
+    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    assert!(bench.batch_sent().is_some());
+    let recorded = bench.send(brings(0, completion(0, 0, version(0))));
+    assert!(matches!(recorded, [Command::Ack(..)]), "{recorded:?}");
+    let unknown = bench.send(brings(0, completion(1, 0, version(0))));
+    assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
+}
+
 #[test]
 fn a_group_without_spread_gives_way_so_often_and_no_more() {
     let mut bench = Bench::one_worker(Plan {
