@@ -203,6 +203,13 @@ impl Scheduler {
         if self.batch.is_none() && self.policy.is_none() {
             // The journal ends while the learner had a batch.
             self.adopt(recorded, None);
+            // The batch is sent before the evaluation's record is on disk, but after its completions are.
+            if self.done.eval_is_due(&self.plan)
+                && let Some(round) = self.begin_round(RoundId::eval(recorded.step))
+                && round.is_complete()
+            {
+                self.close_evaluation(&round, recorded);
+            }
             let round = self.begin_round(RoundId::train(version.step));
             if let Some(round) = round.filter(Round::is_complete) {
                 self.batch = Some(Batch::new(round, v1::StepRecord::default(), self.now));

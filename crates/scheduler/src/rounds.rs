@@ -197,15 +197,7 @@ impl Scheduler {
             self.rounds.slowest = round.slowest;
         }
         if let (Purpose::Eval, Admits::Exactly(version)) = (round.id.purpose(), round.admits) {
-            self.done.evals.insert(round.id.step());
-            self.verdict_is_due = self.plan.may_end_after_eval;
-            self.step_since = self.now;
-            self.out.push(Command::RecordEval(Box::new(EvalDone {
-                version,
-                seconds: self.now - round.opened,
-                groups: round.batch(),
-                tokens: round.tokens,
-            })));
+            self.close_evaluation(&round, version);
             return true;
         }
         let policy = self.policy.as_ref();
@@ -223,6 +215,18 @@ impl Scheduler {
         };
         self.batch = Some(Batch::new(round, record, self.now));
         true
+    }
+
+    pub(super) fn close_evaluation(&mut self, round: &Round, version: Version) {
+        self.done.evals.insert(round.id.step());
+        self.verdict_is_due = self.plan.may_end_after_eval;
+        self.step_since = self.now;
+        self.out.push(Command::RecordEval(Box::new(EvalDone {
+            version,
+            seconds: self.now - round.opened,
+            groups: round.batch(),
+            tokens: round.tokens,
+        })));
     }
 
     /// From now on no new step begins, and the run ends after the current one.

@@ -465,7 +465,10 @@ fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
         return check(seed);
     }
-    for seed in 0..number("TINA_SIMULATION_SEEDS").unwrap_or(500) {
+    // In this world the coordinator dies between sending a batch and recording the evaluation before it.
+    const LOST_EVALUATION: u64 = 9042;
+    let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(500);
+    for seed in seeds.chain([LOST_EVALUATION]) {
         if let Err(panic) = std::panic::catch_unwind(|| check(seed)) {
             eprintln!("seed {seed}");
             std::panic::resume_unwind(panic);
