@@ -163,6 +163,9 @@ struct SuiteReader<'a> {
     config: &'a RunConfig,
     style: PromptStyle,
     format: RowFormat,
+    /// The format before the first rows completed it.
+    bare: RowFormat,
+    sample: Vec<Row>,
     fields: Fields,
     /// The run is about functions, and the rows call some. They are asked as they are in training.
     has_calls: bool,
@@ -179,32 +182,39 @@ impl<'a> SuiteReader<'a> {
         let fields = Fields::of_rows(&sample).with_labels(files);
         let of_calls = RowFormat::of_calls(config, &sample, &fields)?;
         let has_calls = of_calls.is_some();
-        let format = of_calls.unwrap_or_else(|| {
-            let first = sample
-                .first()
-                .and_then(|row| field_names(row, config, &fields).ok());
-            let [question, answer] = first.unwrap_or(["question", "answer"]);
-            let mut format = RowFormat::new(question, answer, template);
-            format.keep_row = scores_by_program(config);
-            format.completed(&sample, &fields)
-        });
+        let first = sample.first();
+        let first = first.and_then(|row| field_names(row, config, &fields).ok());
+        let [question, answer] = first.unwrap_or(["question", "answer"]);
+        let mut bare = RowFormat::new(question, answer, template);
+        bare.keep_row = scores_by_program(config);
+        let format = of_calls.unwrap_or_else(|| bare.completed(&sample, &fields));
         Ok(Self {
             config,
             style,
             format,
+            bare,
+            sample,
             fields,
             has_calls,
         })
+    }
+
+    /// The format of a row with these fields. A file that was joined from several suites has others in each part.
+    fn format_of(&self, question: &str, answer: &str) -> RowFormat {
+        if self.bare.question_field == question && self.bare.answer_field == answer {
+            return self.format.clone();
+        }
+        let mut own = self.bare.clone();
+        (own.question_field, own.answer_field) = (question.to_owned(), answer.to_owned());
+        own.completed(&self.sample, &self.fields)
     }
 
     fn problem(&self, mut row: Row, line: usize) -> Result<Problem, String> {
         if self.has_calls {
             return read_problem(&row, None, line, &self.format);
         }
-        let mut format = self.format.clone();
-        // A file that was joined from several suites has other fields in each part.
         let [question, answer] = field_names(&row, self.config, &self.fields)?;
-        (format.question_field, format.answer_field) = (question.to_owned(), answer.to_owned());
+        let mut format = self.format_of(question, answer);
         let mut has_choices = format.choice_answer.is_some();
         let wrong = WRONG_CHOICES.iter().filter_map(|name| value(&row, name));
         let wrong: Vec<String> = wrong.collect();
@@ -360,6 +370,14 @@ mod tests {
             error.contains("own.jsonl:1") && error.contains("data.question_field"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn choices_are_asked_behind_rows_with_other_fields() {
+        let text = "{\"problem\": \"Size?\", \"solution\": \"2\"}\n\
+            {\"question\": \"Which?\", \"choices\": [\"red\", \"blue\"], \"answer\": 1}\n";
+        let problems = read_text(text, &config(""), PromptStyle::Config).unwrap();
+        assert_eq!(problems[1].prompt, "Which?\n\nA) red\nB) blue");
     }
 
     #[test]
