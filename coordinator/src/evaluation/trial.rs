@@ -145,8 +145,7 @@ impl Trial {
             AnswerKind::Labels(labels) => labels.iter().map(|label| Gold::read(label)).collect(),
             _ => Vec::new(),
         };
-        let judge = config.reward.get(config.eval_reward());
-        let judge = judge.and_then(|reward| reward.kind.rule().judge());
+        let judge = config.eval_judge();
         let answer = |prompt: &Prompt, completion: &Arc<Completion>| TriedAnswer {
             readable: is_readable(completion, prompt, judge, &labels),
             completion: completion.clone(),

@@ -69,10 +69,7 @@ pub(crate) fn batch(
     tokenizer: impl FnOnce() -> Result<Tokenizer, PageError>,
 ) -> Result<Vec<Group>, PageError> {
     let prompts = run.prompts(round)?;
-    let judge = run.config.as_ref().and_then(|config| {
-        let reward = config.reward.get(config.eval_reward())?;
-        reward.kind.rule().judge()
-    });
+    let judge = run.config.as_ref().and_then(|config| config.eval_judge());
     let scored = run.reader.batch(round)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;

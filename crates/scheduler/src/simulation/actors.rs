@@ -191,44 +191,7 @@ impl Simulation {
                 let delay = self.rng.random_range(5..200);
                 self.later(delay, Happening::AdapterLoaded(index, process, version));
             }
-            Command::Sample(
-                _,
-                Assignment {
-                    group,
-                    indices,
-                    version,
-                    exact,
-                },
-            ) => {
-                if self.workers[index].kind == Kind::Hostile {
-                    return self.answer_with_malice(stream, group, &indices, version);
-                }
-                let worker = &self.workers[index];
-                assert!(worker.kind == Kind::Honest, "a refused worker got work");
-                let held = worker.loaded.expect("asked before it had an adapter");
-                if exact || self.world.plan.drain {
-                    assert_eq!(held, version, "asked for an adapter it hasn't");
-                }
-                assert!(held.step >= version.step, "asked for one that is to come");
-                for (index_in_group, &key) in indices.into_iter().zip(keys) {
-                    let id = SampleId {
-                        group,
-                        index: index_in_group,
-                    };
-                    let begun = held;
-                    let decoding = Decoding {
-                        stream,
-                        begun,
-                        exact,
-                        key,
-                    };
-                    self.workers[index].decoding.insert(id, decoding);
-                    // Some workers stall, and others are given the same.
-                    let stalls = self.rng.random_bool(self.world.mischief);
-                    let delay = self.rng.random_range(20..1500) * if stalls { 6 } else { 1 };
-                    self.later(delay, Happening::Decoded(index, process, id));
-                }
-            }
+            Command::Sample(_, assignment) => self.worker_samples(index, stream, assignment, keys),
             Command::Cancel(_, group, indices) => {
                 for index_in_group in indices {
                     let id = SampleId {
@@ -243,6 +206,50 @@ impl Simulation {
                 self.workers[index].unacked.remove(&sample);
             }
             _ => unreachable!(),
+        }
+    }
+
+    fn worker_samples(
+        &mut self,
+        index: usize,
+        stream: StreamId,
+        assignment: Assignment,
+        keys: &[PromptKey],
+    ) {
+        let Assignment {
+            group,
+            indices,
+            version,
+            exact,
+        } = assignment;
+        let process = self.workers[index].process;
+        if self.workers[index].kind == Kind::Hostile {
+            return self.answer_with_malice(stream, group, &indices, version);
+        }
+        let worker = &self.workers[index];
+        assert!(worker.kind == Kind::Honest, "a refused worker got work");
+        let held = worker.loaded.expect("asked before it had an adapter");
+        if exact || self.world.plan.drain {
+            assert_eq!(held, version, "asked for an adapter it hasn't");
+        }
+        assert!(held.step >= version.step, "asked for one that is to come");
+        for (index_in_group, &key) in indices.into_iter().zip(keys) {
+            let id = SampleId {
+                group,
+                index: index_in_group,
+            };
+            let begun = held;
+            let decoding = Decoding {
+                stream,
+                begun,
+                exact,
+                key,
+            };
+            self.workers[index].decoding.insert(id, decoding);
+            // Some workers stall, and others are given the same.
+            let stalls = self.rng.random_bool(self.world.mischief);
+            let delay = self.rng.random_range(20..1500) * if stalls { 6 } else { 1 };
+            self.later(delay, Happening::Decoded(index, process, id));
         }
     }
 
