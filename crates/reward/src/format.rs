@@ -1,6 +1,6 @@
 //! `format`: 1 where the completion keeps to a form, else 0. Published rules, by name.
 
-use regex::Regex;
+use regex::regex;
 use tina_schema::{choices, section};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
@@ -50,25 +50,30 @@ impl Rule for Format {
 
 impl Format {
     fn keeps(&self, text: &str) -> bool {
-        const THOUGHT: &str = r"(?s)^<think>\n.*\n</think>\n<answer>\n";
-        const END: &str = r"\n</answer>(?:\n|$)";
-        let pattern = match self.rule {
-            FormatRule::Tina => return text.matches("\n</think>\n").count() == 1,
+        match self.rule {
+            FormatRule::Tina => text.matches("\n</think>\n").count() == 1,
             FormatRule::Think => {
                 let ends = |rest: &str| !rest.contains("<think>") && rest.contains("</think>");
-                return text.strip_prefix("<think>").is_some_and(ends);
+                text.strip_prefix("<think>").is_some_and(ends)
             }
-            FormatRule::OpenR1 => format!("{THOUGHT}.*{END}"),
+            FormatRule::OpenR1 => open_r1_answer(text).is_some(),
             FormatRule::OpenR1Base => {
-                r"(?s)^<think>.*</think>\s*<answer>.*</answer>(?:\n|$)".to_owned()
+                regex!(r"(?s)^<think>.*</think>\s*<answer>.*</answer>(?:\n|$)").is_match(text)
             }
             FormatRule::Code => {
-                let language = regex::escape(self.language.as_deref().unwrap_or("python"));
-                format!("{THOUGHT}.*```{language}.*```.*{END}")
+                let fence = format!("```{}", self.language.as_deref().unwrap_or("python"));
+                let block = open_r1_answer(text).and_then(|answer| answer.split_once(&fence));
+                block.is_some_and(|(_, code)| code.contains("```"))
             }
-        };
-        Regex::new(&pattern).is_ok_and(|pattern| pattern.is_match(text))
+        }
     }
+}
+
+/// The answer of a text in Open-R1's format. Where tags are repeated it is the longest possible
+/// one, so that it contains every other.
+fn open_r1_answer(text: &str) -> Option<&str> {
+    let format = regex!(r"(?s)^<think>\n.*?\n</think>\n<answer>\n(.*)\n</answer>(?:\n|$)");
+    Some(format.captures(text)?.get(1)?.as_str())
 }
 
 #[cfg(test)]
@@ -109,6 +114,30 @@ mod tests {
             for (text, expected) in texts.iter().zip(expected) {
                 let expected = Verdict::Scored(f64::from(expected));
                 assert_eq!(score(&format, text), expected, "{rule:?} {text:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn code_is_found_where_the_published_pattern_finds_it() {
+        let published = regex!(
+            r"(?s)^<think>\n.*?\n</think>\n<answer>\n.*?```rust.*?```.*?\n</answer>(?:\n|$)"
+        );
+        let pieces = [
+            "\n</think>\n<answer>\n",
+            "\n</answer>",
+            "\n",
+            "```rust",
+            "```",
+        ];
+        let format = format(FormatRule::Code, "rust");
+        // These are all texts of up to six pieces.
+        let mut texts = vec!["<think>\n".to_owned()];
+        for _ in 0..6 {
+            let longer = |text: &String| pieces.map(|piece| format!("{text}{piece}"));
+            texts = texts.iter().flat_map(longer).collect();
+            for text in &texts {
+                assert_eq!(format.keeps(text), published.is_match(text), "{text:?}");
             }
         }
     }
