@@ -92,6 +92,8 @@ impl Part {
     /// # Safety
     /// The tile with this number of ranks lies inside u, x and out, and the processor has the level.
     unsafe fn run(&self, level: Level, ranks: usize) {
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = level;
         #[cfg(target_arch = "x86_64")]
         if level >= Level::Avx512 {
             let kernel: unsafe fn(&Self) = match ranks {
