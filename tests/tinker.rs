@@ -42,6 +42,13 @@ impl Server {
         let status = String::from_utf8_lossy(&answer[9..12]).parse().unwrap();
         (status, answer[end + 4..].to_vec())
     }
+
+    /// Posts JSON to a route of the API. Returns the status and the body.
+    fn post_to_api(&self, route: &str, body: &Value) -> (u16, String) {
+        let (path, body) = (format!("/api/v1/{route}"), body.to_string());
+        let (status, body) = self.call("POST", &path, "application/json", body.as_bytes());
+        (status, String::from_utf8(body).unwrap())
+    }
 }
 
 /// Recorded names of sessions and calls, and what they are here.
@@ -187,10 +194,8 @@ fn requests_of_the_tinker_sdk_train_sample_and_resume() {
 fn too_many_samples_are_refused_at_once() {
     let bench = Bench::new();
     let server = start(&bench, "cpu");
-    let post = |path: &str, body: Value| -> Value {
-        let (path, body) = (format!("/api/v1/{path}"), body.to_string());
-        let (_, answer) = server.call("POST", &path, "application/json", body.as_bytes());
-        serde_json::from_slice(&answer).unwrap()
+    let post = |route: &str, body: Value| -> Value {
+        serde_json::from_str(&server.post_to_api(route, &body).1).unwrap()
     };
     let session = &post("create_session", json!({}))["session_id"];
     let sampler =
@@ -208,16 +213,7 @@ fn too_many_samples_are_refused_at_once() {
 fn a_refusal_says_what_to_do_instead() {
     let bench = Bench::new();
     let server = start(&bench, "cpu");
-    let post = |path: &str, body: Value| {
-        let path = format!("/api/v1/{path}");
-        let (status, body) = server.call(
-            "POST",
-            &path,
-            "application/json",
-            body.to_string().as_bytes(),
-        );
-        (status, String::from_utf8(body).unwrap())
-    };
+    let post = |route: &str, body: Value| server.post_to_api(route, &body);
     let (_, session) = post("create_session", json!({}));
     let session: Value = serde_json::from_str(&session).unwrap();
     let model = |name: &str| json!({"session_id": session["session_id"], "model_seq_id": 0, "base_model": name});

@@ -205,13 +205,20 @@ fn toml_that_is_no_toml_names_line_and_column() {
     assert!(errors[0].starts_with("c.toml:2:"), "{errors:?}");
 }
 
+/// Checks that each list of settings is refused by an error with these words.
+fn assert_refused(cases: &[(Vec<&str>, &str)]) {
+    for (sets, word) in cases {
+        let errors = parse(SMALL, sets).expect_err(word);
+        assert!(
+            errors.iter().any(|error| error.contains(word)),
+            "{word}: {errors:?}"
+        );
+    }
+}
+
 #[test]
-fn rewards_must_make_sense_together() {
-    for (sets, word) in [
-        (
-            vec!["reward.1.kind=numeric"],
-            "two rewards are called \"numeric\"",
-        ),
+fn a_reward_s_keys_must_fit_its_kind() {
+    assert_refused(&[
         (
             vec!["reward.0.kind=regex"],
             "missing; kind \"regex\" needs it",
@@ -253,6 +260,16 @@ fn rewards_must_make_sense_together() {
             vec!["reward.0.kind=external", "reward.0.command=[]"],
             "must name a program",
         ),
+    ]);
+}
+
+#[test]
+fn rewards_must_make_sense_together() {
+    assert_refused(&[
+        (
+            vec!["reward.1.kind=numeric"],
+            "two rewards are called \"numeric\"",
+        ),
         (
             vec!["reward.0.kind=length"],
             "compares the completions of a group",
@@ -271,13 +288,7 @@ fn rewards_must_make_sense_together() {
             vec!["data.pass_rate=[0.9, 0.1]"],
             "expected two shares between 0 and 1, [from, to], found a list",
         ),
-    ] {
-        let errors = parse(SMALL, &sets).expect_err(word);
-        assert!(
-            errors.iter().any(|error| error.contains(word)),
-            "{word}: {errors:?}"
-        );
-    }
+    ]);
 }
 
 #[test]
