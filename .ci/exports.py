@@ -1,13 +1,20 @@
-"""Compares exported models in transformers, PEFT and llama.cpp with Tina's own log-probs and answers."""
+"""Compares exported models in transformers, PEFT and llama.cpp with Tina's own log-probs and answers.
+
+How far rounded weights move a log-prob depends on the trained model, and says nothing about the export. So a rounded
+file must have exactly the weights of the export in f32, rounded as torch and llama.cpp round them.
+"""
 
 import json
 import os
+import statistics
 import subprocess
 import sys
 
+import gguf
 import torch
 import xllamacpp
 from peft import PeftModel
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 RUN, OUT = sys.argv[1:]
@@ -15,24 +22,46 @@ QUESTIONS = ["What is 17 + 5?", "What is 8 + 9?", "What is 23 + 46?", "What is t
 
 
 def tina(command, *arguments, text=None):
-    command = [os.environ["TINA"], command, "--run", RUN, "--dtype", "f32", *arguments]
+    command = [os.environ["TINA"], command, "--dtype", "f32", *arguments]
     return subprocess.run(command, input=text, check=True, capture_output=True, text=True).stdout
 
 
-def log_probs(sequences):
-    """Tina's, of each sequence's tokens from the second on."""
+def log_probs(sequences, export=None):
+    """Tina's, of each sequence's tokens from the second on, with this export or else with the run's adapter."""
+    model = ["--model", f"{OUT}/{export}"] if export else ["--run", RUN]
     lines = "\n".join(json.dumps({"tokens": tokens}) for tokens in sequences)
-    return [json.loads(line)["logprobs"] for line in tina("logprobs", text=lines).splitlines()]
+    return [json.loads(line)["logprobs"] for line in tina("logprobs", *model, text=lines).splitlines()]
 
 
-def apart(name, ours, theirs, bound):
-    """Fails where any two log-probs are further apart."""
-    worst = max(abs(a - b) for one, other in zip(ours, theirs, strict=True) for a, b in zip(one, other, strict=True))
-    print(f"{name}: log-probs {worst:.1e} apart at most, {bound:.0e} allowed")
-    assert worst < bound, name
+def apart(name, ours, theirs, bound, summary=max):
+    """Fails where any two log-probs are further apart, or where another summary of their distances is larger."""
+    far = summary(abs(a - b) for one, other in zip(ours, theirs, strict=True) for a, b in zip(one, other, strict=True))
+    print(f"{name}: log-probs {far:.1e} apart ({summary.__name__}), {bound:.0e} allowed")
+    assert far < bound, name
 
 
-def check_torch(name, model, tokenizer, bound):
+def metadata(reader: gguf.GGUFReader) -> dict[str, object]:
+    return {key: field.contents() for key, field in reader.fields.items()}
+
+
+def check_rounding() -> None:
+    """Fails unless the rounded exports have the very weights that torch and llama.cpp's `gguf` make of those in f32."""
+    exact, rounded = (load_file(f"{OUT}/{name}/model.safetensors") for name in ("exact", "folder"))
+    assert exact.keys() == rounded.keys()
+    for name, weights in rounded.items():
+        assert weights.dtype == torch.float16 and torch.equal(weights, exact[name].half()), name
+    exact_gguf = gguf.GGUFReader(f"{OUT}/exact.gguf")
+    for file, kind in (("model.gguf", "F16"), ("small.gguf", "Q8_0")):
+        reader = gguf.GGUFReader(f"{OUT}/{file}")
+        file_type = gguf.LlamaFileType[f"MOSTLY_{kind}"]
+        assert metadata(reader) == metadata(exact_gguf) | {"general.file_type": file_type}, file
+        for source, tensor in zip(exact_gguf.tensors, reader.tensors, strict=True):
+            assert tensor.tensor_type.name == (kind if source.data.ndim == 2 else "F32"), (file, tensor.name)
+            assert (tensor.data == gguf.quantize(source.data, tensor.tensor_type)).all(), (file, tensor.name)
+    print("f16 and Q8_0: the weights are those in f32, rounded")
+
+
+def check_torch(name, model, tokenizer, bound, export=None):
     """A model of transformers, in f32 arithmetic: log-probs of its own greedy answers, and their text."""
     sequences, theirs = [], []
     for question in QUESTIONS:
@@ -47,10 +76,10 @@ def check_torch(name, model, tokenizer, bound):
         theirs.append(logits.gather(-1, whole[:, 1:, None])[0, :, 0].tolist())
         answer = tokenizer.decode(whole[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
         assert answer.strip() == ANSWERS[question], (name, question, answer, ANSWERS[question])
-    apart(name, log_probs(sequences), theirs, bound)
+    apart(name, log_probs(sequences, export), theirs, bound)
 
 
-def check_llama(name, bound, same_answers=True):
+def check_llama(name, bound, same_answers=True, summary=max):
     """A GGUF file in llama.cpp: greedy answers through its own chat template, and log-probs of their tokens."""
     params = xllamacpp.CommonParams()
     params.model.path = f"{OUT}/{name}"
@@ -70,10 +99,10 @@ def check_llama(name, bound, same_answers=True):
         sequences.append(prompt + [token["id"] for token in found])
         theirs.append([token["logprob"] for token in found])
     ours = [own[-len(their) :] for own, their in zip(log_probs(sequences), theirs, strict=True)]
-    apart(name, ours, theirs, bound)
+    apart(name, ours, theirs, bound, summary)
 
 
-ANSWERS = {question: tina("sample", "--max-tokens", "24", question).strip() for question in QUESTIONS}
+ANSWERS = {question: tina("sample", "--run", RUN, "--max-tokens", "24", question).strip() for question in QUESTIONS}
 TOKENIZER = AutoTokenizer.from_pretrained(f"{OUT}/folder")
 
 
@@ -81,9 +110,12 @@ def load(name):
     return AutoModelForCausalLM.from_pretrained(f"{OUT}/{name}", dtype=torch.float32).eval()
 
 
+check_rounding()
 check_torch("transformers, merged in f32", load("exact"), TOKENIZER, 1e-3)
-check_torch("transformers, merged in f16", load("folder"), TOKENIZER, 2e-2)
+check_torch("transformers, merged in f16", load("folder"), TOKENIZER, 1e-3, export="folder")
 check_torch("PEFT", PeftModel.from_pretrained(load("base"), f"{OUT}/adapter"), TOKENIZER, 1e-3)
+check_llama("exact.gguf", 1e-1)
 check_llama("model.gguf", 1e-1)
-# Where two digits are about as likely, rounding to 8 bits may change which is said.
-check_llama("small.gguf", 2e-1, same_answers=False)
+# Where two digits are about as likely, rounding to 8 bits may change which is said. With such weights llama.cpp
+# rounds the activations too, which moves a single token's log-prob by tenths, so this run is judged by the mean.
+check_llama("small.gguf", 5e-2, same_answers=False, summary=statistics.mean)
