@@ -53,10 +53,13 @@ def prompts(purpose: str, first: int = 0, last: int = 1 << 30) -> list[dict[str,
     return [{"prompt": text, "gold": gold} for text, gold in found]
 
 
-def score(completions: list[str], gold: list[str], **_: Any) -> list[float]:
+def score(prompts: list[str], completions: list[str], gold: list[str], **_: Any) -> list[float]:
     """The rewards that Tina gives. TRL calls this with more arguments."""
-    pairs = zip(completions, gold, strict=True)
-    lines = [json.dumps({"completion": text, "gold": answer}) for text, answer in pairs]
+    # Without the prompt, a completion that repeats all labels of the instruction would count as right.
+    lines = [
+        json.dumps({"prompt": prompt, "completion": text, "gold": answer})
+        for prompt, text, answer in zip(prompts, completions, gold, strict=True)
+    ]
     command = [args.tina, "reward", str(args.run / "config.toml")]
     done = subprocess.run(
         command, input="\n".join(lines), text=True, check=True, stdout=subprocess.PIPE
@@ -92,7 +95,7 @@ class Evaluation(TrainerCallback):
             answers = tokenizer.batch_decode(
                 found[:, batch["input_ids"].shape[1] :], skip_special_tokens=True
             )
-            right += sum(score(answers, [one["gold"] for one in part]))
+            right += sum(score(texts, answers, [one["gold"] for one in part]))
         model.train(was_training)
         accuracy = right / len(self.problems)
         line = {"step": self.steps, "minutes": self.seconds / 60, "accuracy": accuracy}
