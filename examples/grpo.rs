@@ -1,6 +1,6 @@
 //! Reinforcement learning from top to bottom: on a CPU, in a minute or two, a small model learns to add.
 //!
-//!     cargo run --release --example grpo
+//!     cargo run --example grpo
 //!
 //! Each step samples several answers to each problem, rewards the right ones, and makes answers that were better than
 //! the others to the same problem likelier (GRPO). `tina up` does the same with workers on any number of machines.

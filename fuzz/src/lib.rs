@@ -10,7 +10,7 @@
 //! `tests/mutations.rs` breaks each target's inputs some thousands of times on any toolchain. cargo-fuzz
 //! runs them, too, one at a time:
 //! `TINA_FUZZ_TARGET=gguf cargo +nightly fuzz run target fuzz/corpus/gguf`, in this folder, after
-//! `TINA_FUZZ_CORPUS=fuzz/corpus cargo test --release -p tina-fuzz corpus`, which writes the valid inputs
+//! `TINA_FUZZ_CORPUS=fuzz/corpus cargo test -p tina-fuzz corpus`, which writes the valid inputs
 //! there.
 
 #![allow(

@@ -81,7 +81,7 @@ impl Interface {
         if !new.is_empty() {
             problems.push(format!(
                 "new, and from the next release on a promise. If it shall be one, add these lines to \
-                 tests/compatibility/{ADDED}/{name}.txt, or run\n  {RECORD}=1 cargo test --release -p tina \
+                 tests/compatibility/{ADDED}/{name}.txt, or run\n  {RECORD}=1 cargo test -p tina \
                  compatibility\n{}",
                 text(&new)
             ));

@@ -1,6 +1,6 @@
 //! Writes `proto/src/generated/` from `proto/tina/v1/*.proto`. Run it after every change there:
 //!
-//!     cargo run --release -p tina-proto-codegen
+//!     cargo run -p tina-proto-codegen
 //!
 //! The generated files are in the repository, because building their compiler takes longer than building them.
 
@@ -77,7 +77,7 @@ mod tests {
             let old = fs::read(proto().join("src/generated").join(name)).unwrap();
             assert!(
                 new == old,
-                "{name} is outdated: cargo run --release -p tina-proto-codegen"
+                "{name} is outdated: cargo run -p tina-proto-codegen"
             );
         }
     }

@@ -40,7 +40,7 @@ fn pairs_are_judged_as_a_person_would() {
     );
 }
 
-/// `TINA_PAIRS=FILE cargo test --release -p tina-answers pairs -- --nocapture` prints how many verdicts on
+/// `TINA_PAIRS=FILE cargo test -p tina-answers pairs -- --nocapture` prints how many verdicts on
 /// other pairs are right, by their field `why`, and those that are not. Here "not judged" counts as wrong.
 #[test]
 fn pairs_of_another_file() {
