@@ -1,0 +1,42 @@
+# Runs the same checks as `.ci/run` on a developer's machine: formatting, lints, tests and the quickstart.
+name: ci
+
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      # The version is pinned, so that a new Rust release with new lints doesn't fail unrelated changes.
+      - name: Install the Rust version that Cargo.toml names
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
+          rustup default "$version"
+      - uses: actions/cache@v5
+        with:
+          path: |
+            ~/.cargo/registry
+            target/debug
+            target/tools
+          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/deny') }}
+      # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
+      - run: .ci/deny --install
+      - run: .ci/run
