@@ -7,6 +7,11 @@ use tina_record::{
     summary::{accuracy_of, reward_of},
 };
 
+/// Step lines and evaluation lines are at most this wide.
+const MAX_COLUMNS: usize = 100;
+/// It separates the fields of a line, and indents a continuation line.
+const GAP: &str = "  ";
+
 /// `1:05`, or `2:01:05`.
 pub(crate) fn clock(seconds: f64) -> String {
     let seconds = if seconds.is_finite() {
@@ -99,47 +104,88 @@ pub(crate) fn phase_progress(status: &v1::RunStatus) -> String {
     }
 }
 
-/// One line for a step that is done.
+/// Joins the fields that aren't empty. A field that would pass [`MAX_COLUMNS`] moves to an indented line, so that a
+/// terminal never breaks a number.
+fn wrap(fields: &[String]) -> String {
+    let mut lines = Vec::new();
+    let mut line = String::new();
+    for field in fields {
+        let characters: Vec<char> = field.chars().collect();
+        // Only a name that the user has chosen can be longer than a line.
+        for piece in characters.chunks(MAX_COLUMNS - GAP.len()) {
+            if !line.is_empty() {
+                if line.chars().count() + GAP.len() + piece.len() > MAX_COLUMNS {
+                    lines.push(std::mem::take(&mut line));
+                }
+                line.push_str(GAP);
+            }
+            line.extend(piece);
+        }
+    }
+    lines.push(line);
+    lines.join("\n")
+}
+
+/// The line for a finished step. Several rewards are listed on an indented line below it.
 pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
     let width = steps.to_string().len();
-    let left = time_left("  ", remaining_seconds);
-    let cost = cost("  ", record.cost_usd);
-    if !has_completions(record) {
-        let loss = record.learner.unwrap_or_default().loss;
-        return format!(
-            "step {:>width$}/{steps}  learnt from right answers  loss {loss:.3}  {:.1} s{cost}{left}",
-            record.step, record.seconds_total,
-        );
-    }
-    let unjudged = |r: &v1::RewardRecord| match r.not_judged {
-        0 => String::new(),
-        count => format!(" [{count} not judged]"),
-    };
-    let rewards = match record.rewards.as_slice() {
-        [] => String::new(),
-        [one] if (one.mean - record.reward_mean).abs() < 1e-6 => unjudged(one),
-        many => {
-            let told = |r: &v1::RewardRecord| format!("{} {:.2}{}", r.name, r.mean, unjudged(r));
-            let each: Vec<String> = many.iter().map(told).collect();
-            format!(" ({})", each.join(", "))
+    let metrics = record.learner.unwrap_or_default();
+    let mut fields = vec![format!("step {:>width$}/{steps}", record.step)];
+    if has_completions(record) {
+        fields.push(format!(
+            "reward {:.3} ± {:.3}",
+            record.reward_mean, record.reward_std
+        ));
+        if metrics.teacher_kl == 0.0 {
+            fields.push(format!(
+                "no signal {:.0} %",
+                100.0 * record.groups_without_signal
+            ));
+        } else {
+            fields.push(format!("teacher KL {:.3}", metrics.teacher_kl));
         }
-    };
-    let signal = match record.learner.unwrap_or_default().teacher_kl {
-        0.0 => format!("no signal {:.0} %", 100.0 * record.groups_without_signal),
-        nats => format!("{nats:.3} nats from the teacher"),
-    };
+        fields.push(format!("length {:.1}", record.completion_tokens_mean));
+        fields.push(format!("{:.0} tok/s", record.tokens_per_second));
+    } else {
+        fields.push("SFT".to_owned());
+        fields.push(format!("loss {:.3}", metrics.loss));
+    }
+    fields.push(format!("{:.1} s", record.seconds_total));
+    fields.push(cost("", record.cost_usd));
+    fields.push(time_left("", remaining_seconds));
+    let line = wrap(&fields);
+    let mut rewards = reward_fields(record);
+    if rewards.is_empty() {
+        return line;
+    }
+    rewards.insert(0, format!("{GAP}rewards:"));
+    format!("{line}\n{}", wrap(&rewards))
+}
+
+/// A field for each reward, or none if the step's mean reward already says everything.
+fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
+    if let [only] = record.rewards.as_slice()
+        && (only.mean - record.reward_mean).abs() < 1e-6
+        && only.not_judged == 0
+    {
+        return Vec::new();
+    }
+    let mut fields = Vec::new();
+    for reward in &record.rewards {
+        let mut field = format!("{} {:.2}", reward.name, reward.mean);
+        if reward.not_judged > 0 {
+            field += &format!(" [{} not judged]", reward.not_judged);
+        }
+        fields.push(field);
+    }
+    fields
+}
+
+/// The time of each phase of a step, for which the step's own line has no room.
+pub(crate) fn step_timing(record: &v1::StepRecord) -> String {
     format!(
-        "step {:>width$}/{steps}  reward {:.3} ± {:.3}{rewards}  {signal}  length {:.1}  \
-         {:.0} tok/s  sample {:.1} s, score {:.2} s, learn {:.1} s, sync {:.2} s{cost}{left}",
-        record.step,
-        record.reward_mean,
-        record.reward_std,
-        record.completion_tokens_mean,
-        record.tokens_per_second,
-        record.seconds_sample,
-        record.seconds_score,
-        record.seconds_learn,
-        record.seconds_sync,
+        "{GAP}sample {:.1} s, score {:.2} s, learn {:.1} s, sync {:.2} s",
+        record.seconds_sample, record.seconds_score, record.seconds_learn, record.seconds_sync,
     )
 }
 
@@ -165,22 +211,24 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
 
 /// One line for an evaluation: of what, and on which problems.
 pub(crate) fn evaluation_of(what: &str, problems: &str, record: &v1::EvalRecord) -> String {
-    // A graded reward, such as that for half of a call, doesn't say how many answers are wholly right.
-    let right = match record.reward {
-        Some(_) if record.accuracy > 0.0 => format!("  {:.1} % right", 100.0 * record.accuracy),
-        _ => String::new(),
+    let mean = reward_of(record).map_or_else(|| percent(accuracy_of(record)), number);
+    let result = format!("{mean} of {} {problems}", record.problems);
+    let heading = format!("{what}: {result}");
+    let mut fields = if heading.chars().count() <= MAX_COLUMNS - GAP.len() {
+        vec![heading]
+    } else {
+        vec![format!("{what}:"), result]
     };
-    format!(
-        "{what}: {} of {} {problems}{}{right}  length {:.1}  {:.1} s",
-        reward_of(record).map_or_else(|| percent(accuracy_of(record)), number),
-        record.problems,
-        match record.samples {
-            0 | 1 => String::new(),
-            samples => format!(", {samples} completions each"),
-        },
-        record.completion_tokens_mean,
-        record.seconds,
-    )
+    if record.samples > 1 {
+        fields.push(format!("{} completions each", record.samples));
+    }
+    // A graded reward, such as that for half of a tool call, doesn't say how many answers are fully correct.
+    if record.reward.is_some() && record.accuracy > 0.0 {
+        fields.push(format!("{:.1} % correct", 100.0 * record.accuracy));
+    }
+    fields.push(format!("length {:.1}", record.completion_tokens_mean));
+    fields.push(format!("{:.1} s", record.seconds));
+    wrap(&fields)
 }
 
 /// `0.451 (0.402 to 0.498)`: a mean and its 95 % interval.
@@ -222,14 +270,15 @@ mod tests {
     }
 
     #[test]
-    fn a_step_is_told_in_one_line() {
+    fn a_step_has_a_line_and_one_for_its_rewards() {
         let reward = |name: &str, mean, not_judged| v1::RewardRecord {
             name: name.into(),
             mean,
             not_judged,
         };
-        let record = v1::StepRecord {
+        let mut record = v1::StepRecord {
             step: 3,
+            seconds_total: 7.62,
             reward_mean: 0.125,
             reward_std: 0.331,
             rewards: vec![reward("numeric", 0.125, 2), reward("format", 1.0, 0)],
@@ -245,10 +294,15 @@ mod tests {
         };
         assert_eq!(
             step(&record, 30, 130.0),
-            "step  3/30  reward 0.125 ± 0.331 (numeric 0.12 [2 not judged], format 1.00)  no \
-             signal 38 %  length 22.9  412 tok/s  sample 3.6 s, score 0.00 s, learn 4.0 s, sync \
-             0.05 s  $0.0012  2:10 left"
+            "step  3/30  reward 0.125 ± 0.331  no signal 38 %  length 22.9  412 tok/s  7.6 s  $0.0012  2:10 left\n  \
+             rewards:  numeric 0.12 [2 not judged]  format 1.00"
         );
+        assert_eq!(
+            step_timing(&record),
+            "  sample 3.6 s, score 0.00 s, learn 4.0 s, sync 0.05 s"
+        );
+        record.rewards = vec![reward("numeric", 0.125, 0)];
+        assert_eq!(step(&record, 30, 130.0).lines().count(), 1);
         let examples = v1::StepRecord {
             step: 1,
             seconds_total: 2.5,
@@ -258,10 +312,74 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(
-            step(&examples, 9, 0.0),
-            "step 1/9  learnt from right answers  loss 0.512  2.5 s"
-        );
+        assert_eq!(step(&examples, 9, 0.0), "step 1/9  SFT  loss 0.512  2.5 s");
+    }
+
+    fn assert_fits(text: &str, fields: &[&str]) {
+        for line in text.lines() {
+            assert!(line.chars().count() <= 100, "{text}");
+        }
+        for field in fields {
+            assert!(text.contains(field), "{field} is missing from:\n{text}");
+        }
+    }
+
+    #[test]
+    fn a_step_with_large_values_fits_100_columns() {
+        let reward = |length| v1::RewardRecord {
+            name: "r".repeat(length),
+            mean: -1000.0,
+            not_judged: 65_536,
+        };
+        let mut record = v1::StepRecord {
+            step: 1_000_000,
+            reward_mean: -1000.0,
+            reward_std: 1000.0,
+            rewards: [10, 20, 30, 40, 250].map(reward).to_vec(),
+            groups_without_signal: 1.0,
+            completion_tokens_mean: 131_072.0,
+            tokens_per_second: 1e6,
+            seconds_total: 86_400.0,
+            cost_usd: 12_345.0,
+            ..Default::default()
+        };
+        let fields = [
+            "-1000.000 ± 1000.000",
+            "length 131072.0",
+            "1000000 tok/s",
+            "86400.0 s",
+            "$12345.00",
+            "10000:00:00 left",
+        ];
+        assert_fits(&step(&record, 1_000_000, 36e6), &fields);
+        record.learner.get_or_insert_default().teacher_kl = 100.0;
+        assert_fits(&step(&record, 1_000_000, 36e6), &["teacher KL 100.000"]);
+    }
+
+    #[test]
+    fn an_evaluation_with_large_values_fits_100_columns() {
+        let mut record = v1::EvalRecord {
+            step: 1_000_000,
+            problems: 1_000_000,
+            samples: 1024,
+            accuracy: 1.0,
+            completion_tokens_mean: 131_072.0,
+            seconds: 86_400.0,
+            ..Default::default()
+        };
+        let fields = [
+            "of 1000000",
+            "1024 completions each",
+            "length 131072.0",
+            "86400.0 s",
+        ];
+        assert_fits(&evaluation(&record), &fields);
+        record.reward = Some(Default::default());
+        assert_fits(&evaluation(&record), &["100.0 % correct"]);
+        for length in 1..250 {
+            let adapter = "a".repeat(length);
+            assert_fits(&evaluation_of(&adapter, "problems", &record), &fields);
+        }
     }
 
     #[test]
