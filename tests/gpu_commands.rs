@@ -1,5 +1,5 @@
-//! The GPU commands of docs/gpu.md and docs/scaling.md, typed into a shell as they stand there, on a machine with emulated
-//! GPUs: a renamed flag, key or file fails here. What a test adds is settings that make a run small.
+//! Runs the GPU commands of the README and the docs in a shell, as written, on emulated GPUs. A renamed flag, key or
+//! file fails here. The tests only append settings that make a run small.
 //!
 //! Those of `tina-bench` run in `bench/tests/gpu.rs`.
 
@@ -10,6 +10,8 @@ use serde_json::Value;
 use crate::support::{Bench, FOR_GPUS, Up, on_two_gpus};
 
 const SCALING_PAGE: &str = include_str!("../docs/scaling.md");
+const README: &str = include_str!("../README.md");
+const LOCAL_CLUSTER_PAGE: &str = include_str!("../docs/local-cluster.md");
 const GPU_PAGE: &str = include_str!("../docs/gpu.md");
 
 /// Settings of a run with a tiny model, which learns although all its answers are wrong.
@@ -85,6 +87,35 @@ fn runs_on_gpus_start_as_documented() {
 }
 
 #[test]
+fn workers_sample_on_two_gpus_as_documented() {
+    let local_cluster = commands(LOCAL_CLUSTER_PAGE, "cuda:1");
+    assert_eq!(commands(README, "rollout.workers="), local_cluster);
+    let two_gpus = commands(SCALING_PAGE, "up deploy/two-gpus.toml");
+    let bench = repository();
+    for (name, command) in [("local", local_cluster[0]), ("paper", two_gpus[0])] {
+        // With one slot each, both workers get a share of the step's four completions.
+        let command = format!(
+            "{command} --set rollout.slots=1 --set rollout.max_slots=1 --set run.max_steps_without_signal=0"
+        );
+        let mut up = start(&bench, &command, name, 1_000_000);
+        let status = up.wait_for("a step that both workers sampled", |status| {
+            status.tail.iter().any(|step| step.workers.len() == 2)
+        });
+        let mut devices: Vec<_> = status
+            .workers
+            .into_iter()
+            .map(|worker| worker.device.unwrap().device)
+            .collect();
+        devices.sort();
+        assert_eq!(devices, ["cuda:0", "cuda:1"]);
+        let stop = typed(&bench, &format!("tina control stop runs/{name}")).output();
+        assert!(stop.unwrap().status.success());
+        up.finish().summary_of_stopped();
+    }
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
 fn roles_join_a_coordinator_as_documented() {
     let bench = repository();
     let mut up = start(
@@ -143,4 +174,98 @@ fn a_rank_joins_a_learner_as_documented() {
     assert!(stop.unwrap().status.success());
     up.finish().summary_of_stopped();
     bench.assert_no_gpu_faults();
+}
+
+/// Runs `tina COMMAND run.toml OPTIONS` on a machine with one GPU, and returns its error.
+fn error_with_one_gpu(bench: &Bench, command: &str, options: &str) -> String {
+    let mut shell = typed(
+        bench,
+        &format!("tina {command} run.toml --set run.name=gpu {options}"),
+    );
+    let output = shell.env("TINA_GPU_EMULATOR_GPUS", "1").output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{error}");
+    error
+}
+
+#[test]
+fn a_missing_gpu_is_reported_once_before_anything_starts() {
+    let bench = repository();
+    let workers = "--set \"rollout.workers=[{device='cuda:0'}, {device='cuda:1'}]\"";
+    let ranks = "--device cuda:0 --set learner.ranks=2";
+    let listed_ranks = "--set learner.ranks=2 --set \"learner.rank_devices=['cuda:1']\"";
+    for (command, options, key) in [
+        ("up", "--device cuda:1", "learner.device"),
+        ("up", workers, "rollout.workers.1.device"),
+        ("up", ranks, "learner.ranks: rank 1"),
+        ("up", listed_ranks, "learner.rank_devices.0"),
+        ("eval", workers, "rollout.workers.1.device"),
+        ("try", "--device cuda:1", "rollout.workers.0.device"),
+    ] {
+        // The GPU is reported although the model doesn't exist, so no download came first.
+        let options = format!("{options} --set model.source=$PWD/no-model");
+        let error = error_with_one_gpu(&bench, command, &options);
+        assert!(error.contains(&format!("{key}: cuda:1 is not")), "{error}");
+        assert_eq!(error.matches("1 GPU here: cuda:0").count(), 1, "{error}");
+        assert!(error.contains("--device cpu"), "{error}");
+        assert!(!bench.path("runs").exists(), "{command} {options}");
+    }
+}
+
+#[test]
+fn a_missing_gpu_leaves_an_existing_run_alone() {
+    let bench = repository();
+    let short = ["--set", "run.steps=1"];
+    bench.up("kept", &short).finish().summary();
+    let options = "--set run.name=kept --device cuda:1";
+    error_with_one_gpu(&bench, "up", &format!("{options} --overwrite"));
+    assert_eq!(bench.steps("kept").len(), 1);
+    let error = error_with_one_gpu(&bench, "eval", options);
+    assert_eq!(error.matches("1 GPU here").count(), 1, "{error}");
+
+    // An evaluation starts no learner, and `--device cpu` replaces the config's workers.
+    let on_cpu = ["--device", "cpu", "--set", "learner.device=cuda:99"];
+    let on_cpu = [&on_cpu[..], &["--max-tokens", "4"]].concat();
+    bench.eval("kept", "report", &on_cpu).finish().summary();
+}
+
+#[test]
+fn an_unsuitable_driver_or_cublaslt_is_reported_once() {
+    let bench = repository();
+    let mut shell = typed(
+        &bench,
+        "tina up run.toml --set run.name=gpu --device cuda:0",
+    );
+    let output = shell
+        .env("TINA_GPU_EMULATOR_DRIVER", "11080")
+        .output()
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(error.matches("made for CUDA 11.8").count(), 1, "{error}");
+
+    let output = shell
+        .env("TINA_GPU_EMULATOR_DRIVER", "12040")
+        .output()
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(error.matches("needs a newer driver").count(), 1, "{error}");
+    assert!(error.contains("learner.device: cuda:0"), "{error}");
+    assert!(error.contains("--device cpu"), "{error}");
+}
+
+#[test]
+fn roles_that_are_started_by_hand_check_their_own_gpus() {
+    let bench = repository();
+    let mut coordinator = bench.coordinator_with("by-hand", &["--device", "cuda:99"]);
+    let address = coordinator.address();
+    let options = ["--device", "cuda:99", "--set", "cluster.launch=false"];
+    bench.up("not-launched", &options).address();
+    for role in ["learner", "rollout-worker"] {
+        let line = format!("tina {role} --coordinator {address} --device cuda:2");
+        let output = typed(&bench, &line).output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{error}");
+        assert!(error.contains("only 2 GPUs here"), "{error}");
+        assert!(error.contains("--device cpu"), "{error}");
+    }
 }

@@ -9,7 +9,8 @@ use std::{
 use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_coordinator::{
-    CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, load_config, load_resumed_config,
+    CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, load_config,
+    load_config_before_resume, load_resumed_config,
 };
 use tina_proto::v1::Phase;
 use tina_record::{
@@ -54,17 +55,22 @@ pub(crate) struct RunArgs {
 impl RunArgs {
     /// The keys that `--device` and `--set` override, in this order.
     fn sets(&self) -> Vec<String> {
-        let roles = self.device.iter().flat_map(|device| {
-            [
-                format!("learner.device={device}"),
-                format!("rollout.workers=[{{device='{device}'}}]"),
-            ]
-        });
-        roles.chain(self.sets.iter().cloned()).collect()
+        overrides(self.device.as_deref(), &self.sets)
     }
 }
 
-fn device(text: &str) -> Result<String, &'static str> {
+/// The overrides that `--device` stands for, followed by those of `--set`.
+pub(crate) fn overrides(device: Option<&str>, sets: &[String]) -> Vec<String> {
+    let mut overrides = Vec::new();
+    if let Some(device) = device {
+        overrides.push(format!("learner.device={device}"));
+        overrides.push(format!("rollout.workers=[{{device='{device}'}}]"));
+    }
+    overrides.extend_from_slice(sets);
+    overrides
+}
+
+pub(crate) fn device(text: &str) -> Result<String, &'static str> {
     let is_gpu = text
         .strip_prefix("cuda:")
         .is_some_and(|number| number.parse::<u32>().is_ok());
@@ -94,13 +100,22 @@ async fn find_stored(
 
 /// Runs a coordinator to its end; `launch`: and the processes that the config names.
 pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
-    let config = load_config(&args.config, &args.sets())?;
+    let may_resume = args.resume || args.resume_or_start;
+    let config = if may_resume {
+        load_config_before_resume(&args.config, &args.sets())?
+    } else {
+        load_config(&args.config, &args.sets())?
+    };
     config.check_programs_and_keys(&args.config)?;
     let log = logging::to_run_log();
     let progress = Progress::new(args.json);
     let stored = find_stored(args, &config, &progress).await?;
     let resume = stored.is_some();
-    let config = stored.unwrap_or(config);
+    let config = match stored {
+        Some(stored) => stored,
+        None if may_resume => load_config(&args.config, &args.sets())?,
+        None => config,
+    };
     let length = match (config.run.steps, config.data.epochs) {
         (0, Some(epochs)) => format!("data.epochs = {epochs}"),
         (steps, Some(epochs)) => {

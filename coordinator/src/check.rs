@@ -18,6 +18,11 @@ pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigErro
     RunConfig::load(path, sets, check)
 }
 
+/// Reads a config to find a run that may be resumed, as [`RunConfig::load_before_resume`] does.
+pub fn load_config_before_resume(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
+    RunConfig::load_before_resume(path, sets, check)
+}
+
 /// The config of the run in `run_dir` from its last start, with overrides. The run may have been
 /// moved to another folder.
 pub fn load_run_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {

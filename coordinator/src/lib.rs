@@ -26,7 +26,10 @@ mod teacher;
 mod training;
 mod weight_type;
 
-pub use check::{explain_config, load_config, load_resumed_config, load_run_config, parse_config};
+pub use check::{
+    explain_config, load_config, load_config_before_resume, load_resumed_config, load_run_config,
+    parse_config,
+};
 pub use derive::fill_unset;
 pub use driver::{CoordinatorError, RunEvent, RunSummary, restore};
 pub use training::{CoordinatorOptions, run};

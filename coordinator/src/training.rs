@@ -22,8 +22,8 @@ use tokio::{
 use crate::{
     derive::fill_unset,
     driver::{
-        CoordinatorError, PreparedRun, RunEvent, RunSummary, claim_store, drive,
-        run_unless_stopped, unopened,
+        CoordinatorError, PreparedRun, RunEvent, RunSummary, check_training_gpus, claim_store,
+        drive, run_unless_stopped, unopened,
     },
     evaluation::pass_rates::{self, PassRates},
     services::Services,
@@ -53,6 +53,9 @@ pub fn run(
     // Boxed, so that it is compiled here and not by every program that awaits it.
     Box::pin(async move {
         let started = Instant::now();
+        if options.launch {
+            check_training_gpus(&options.config)?;
+        }
         let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
         folder.check_links()?;
         let saver = claim_store(&options, &folder).await?;

@@ -95,11 +95,8 @@ fn an_overwrite_that_can_not_begin_deletes_nothing() {
     let port = format!("cluster.listen=\"{}\"", busy.local_addr().unwrap());
     let error = refused(config(folder.path(), &[&port]), false, true);
     assert!(matches!(error, CoordinatorError::Services(_)), "{error}");
-    let error = refused(
-        config(folder.path(), &["data.source=none.jsonl"]),
-        false,
-        true,
-    );
+    let missing = format!("data.source={}/none.jsonl", folder.path().display());
+    let error = refused(config(folder.path(), &[&missing]), false, true);
     assert!(matches!(error, CoordinatorError::Data(_)), "{error}");
     assert!(all_there());
 }

@@ -90,6 +90,9 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
+    #[arg(long, value_parser = run::device)]
+    device: Option<String>,
     /// Print only the report, as one JSON object
     #[arg(long)]
     json: bool,
@@ -100,10 +103,11 @@ pub(crate) struct Args {
 fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let folder = report::folder(&args.config);
     let is_run = folder.join(CONFIG_FILE).is_file();
+    let sets = run::overrides(args.device.as_deref(), &args.sets);
     let config = if is_run {
-        load_run_config(&folder, &args.sets)?
+        load_run_config(&folder, &sets)?
     } else {
-        load_config(&args.config, &args.sets)?
+        load_config(&args.config, &sets)?
     };
     // A run is evaluated as it evaluates itself, and everything else as in the paper.
     let (mut samples, mut temperature, mut top_p) = (1, 0.6, 0.95);

@@ -30,6 +30,9 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. sampling.max_tokens=64
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
+    /// Sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
+    #[arg(long, value_parser = run::device)]
+    device: Option<String>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -56,7 +59,8 @@ struct Shown {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let config = load_config(&args.config, &args.sets)?;
+    let sets = run::overrides(args.device.as_deref(), &args.sets);
+    let config = load_config(&args.config, &sets)?;
     if config.has_environment() {
         let name = args.config.display();
         return Err(format!(

@@ -129,6 +129,57 @@ impl Launch<'_> {
     }
 }
 
+/// Fails if a GPU is missing for a process that a training run starts. Otherwise each process would fail by itself, and
+/// be restarted.
+pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
+    if !config.cluster.launch {
+        return Ok(());
+    }
+    let learner = &config.learner;
+    let ranks = rank_devices(config);
+    let mut cpu_options = "--device cpu".to_owned();
+    // `--device` leaves this key as it is.
+    if learner.rank_devices.is_some() && ranks.iter().any(|device| device != "cpu") {
+        let devices = vec!["cpu"; ranks.len()];
+        cpu_options += &format!(" --set 'learner.rank_devices={devices:?}'");
+    }
+    check_gpu("learner.device", &learner.device, &cpu_options)?;
+    for (index, device) in ranks.iter().enumerate() {
+        let key = match learner.rank_devices {
+            Some(_) => format!("learner.rank_devices.{index}"),
+            None => format!("learner.ranks: rank {}", index + 1),
+        };
+        check_gpu(&key, device, &cpu_options)?;
+    }
+    check_workers(config, &cpu_options)
+}
+
+/// Like [`check_training_gpus`], for an evaluation, which starts only rollout workers.
+pub(crate) fn check_evaluation_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
+    if !config.cluster.launch {
+        return Ok(());
+    }
+    check_workers(config, "--device cpu")
+}
+
+fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), CoordinatorError> {
+    for (index, worker) in config.rollout.workers.iter().enumerate() {
+        let key = format!("rollout.workers.{index}.device");
+        check_gpu(&key, &worker.device, cpu_options)?;
+    }
+    Ok(())
+}
+
+/// `cpu_options` are the command line options with which the run needs no GPU.
+fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), CoordinatorError> {
+    tina_model::check_gpu(device).map_err(|reason| {
+        let message = format!(
+            "{device} is not available: {reason}.\nTo run without a GPU, use `{cpu_options}`."
+        );
+        CoordinatorError::of_key(key, &message)
+    })
+}
+
 /// The devices of the learner's ranks 1, 2, ... that the run starts.
 fn rank_devices(config: &RunConfig) -> Vec<String> {
     let learner = &config.learner;

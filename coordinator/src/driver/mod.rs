@@ -52,6 +52,7 @@ use self::event_loop::{EventLoop, TaskResult, first_failure};
 pub use self::{error::CoordinatorError, keeper::restore};
 pub(crate) use self::{
     keeper::claim as claim_store,
+    launch::{check_evaluation_gpus, check_training_gpus},
     policies::{FixedPolicy, Weights},
 };
 use crate::{

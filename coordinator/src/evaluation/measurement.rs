@@ -27,7 +27,9 @@ use tokio::{
 use toml::Table;
 
 use super::adapters;
-use crate::driver::{CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, drive};
+use crate::driver::{
+    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_evaluation_gpus, drive,
+};
 
 /// The only evaluation of a measurement. It is that of the base model, before any step.
 pub(super) const ROUND: u64 = 0;
@@ -53,6 +55,12 @@ pub(super) struct Measurement {
 }
 
 impl Measurement {
+    /// Whether an earlier measurement may have stored answers for `run`. Only the loaded model and dataset tell for sure.
+    pub(super) fn may_be_stored(run: &RunConfig) -> bool {
+        let shared = PathBuf::from(&run.run.dir).join(PASS_RATES);
+        shared.exists() || run.run_dir().join(PASS_RATES).exists()
+    }
+
     /// Asks the model each problem of `data` this many times, as `run` would in training. `rewards`
     /// judge the answers.
     pub(super) fn new(run: &RunConfig, data: DataSet, samples: u32, rewards: Vec<Reward>) -> Self {
@@ -98,6 +106,9 @@ impl Measurement {
     ) -> Result<Reader, CoordinatorError> {
         if let Some(done) = self.done()? {
             return Ok(done);
+        }
+        if workers.launch {
+            check_evaluation_gpus(&self.config)?;
         }
         let begun = self.journal().exists();
         let folder = RunFolder::claim(&self.config, begun, false)?;

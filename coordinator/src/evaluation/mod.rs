@@ -40,7 +40,8 @@ use tokio::{
 use toml::{Table, Value};
 
 use crate::driver::{
-    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, drive, run_unless_stopped, unopened,
+    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, check_evaluation_gpus, drive,
+    run_unless_stopped, unopened,
 };
 
 pub use self::{
@@ -144,6 +145,12 @@ pub async fn evaluate(
 ) -> Result<Evaluated, CoordinatorError> {
     let started = Instant::now();
     check(&options)?;
+    // A finished evaluation is reported again without workers. If there may be one, the GPUs are checked later.
+    let may_be_finished =
+        options.config.run_dir().exists() || options.out.as_deref().is_some_and(Path::exists);
+    if options.launch && !may_be_finished {
+        check_evaluation_gpus(&options.config)?;
+    }
     let _ = events.send(RunEvent::Note(format!(
         "opening the model {} (downloaded first if necessary)",
         options.config.model.source
@@ -161,6 +168,9 @@ pub async fn evaluate(
     let folder = run_folder.path().to_owned();
     let mut stopped_early = false;
     if adapters_done(&folder, &prepared)? < asked.names.len() {
+        if prepared.launch {
+            check_evaluation_gpus(&prepared.config)?;
+        }
         let done = drive(prepared, run_folder, started, events, shutdown).await?;
         stopped_early = done.stopped_early;
     }

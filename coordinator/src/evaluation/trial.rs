@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     derive::{fill_unset, learning_rate},
-    driver::{CoordinatorError, RunEvent, run_unless_stopped},
+    driver::{CoordinatorError, RunEvent, check_evaluation_gpus, run_unless_stopped},
     training,
 };
 
@@ -96,6 +96,10 @@ pub async fn try_out(
     mut shutdown: watch::Receiver<u32>,
 ) -> Result<Trial, CoordinatorError> {
     let mut config = options.config;
+    // Stored answers need no workers. If there may be some, the measurement checks the GPUs later.
+    if options.launch && !Measurement::may_be_stored(&config) {
+        check_evaluation_gpus(&config)?;
+    }
     let (loading, notes) = (config.clone(), events.clone());
     let load = move || training::load(&loading, None, &notes);
     let (text, data) = run_unless_stopped(&mut shutdown, load).await?;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use tina_schema::{
-    Finding,
+    Finding, toml,
     tree::{self, Node, Place, Tree},
 };
 
@@ -59,6 +59,8 @@ pub(super) struct Files {
     files: Vec<SourceFile>,
     /// The config that a resumed run was begun with: it gives the keys that no file sets.
     stored: Option<SourceFile>,
+    /// A resumed run may no longer need an input file, such as the adapter that it started from.
+    pub(super) allow_missing_inputs: bool,
 }
 
 impl Files {
@@ -81,6 +83,7 @@ impl Files {
         Ok(Self {
             files: vec![file],
             stored: None,
+            allow_missing_inputs: false,
         })
     }
 
@@ -89,6 +92,7 @@ impl Files {
         Self {
             files: vec![SourceFile::of_text(text, name, folder)],
             stored: None,
+            allow_missing_inputs: false,
         }
     }
 
@@ -96,6 +100,16 @@ impl Files {
     pub(super) fn resume(&mut self, text: &str) {
         let name = "the run's stored config";
         self.stored = Some(SourceFile::of_text(text, name, Path::new("")));
+        self.allow_missing_inputs = true;
+    }
+
+    /// Whether the stored config of a resumed run has this path as a value.
+    pub(super) fn was_started_with(&self, path: &Path) -> bool {
+        let Some(stored) = &self.stored else {
+            return false;
+        };
+        let quoted = toml::Value::String(path.display().to_string()).to_string();
+        stored.text.contains(&quoted)
     }
 
     pub(super) fn is_resumed(&self) -> bool {

@@ -1,10 +1,11 @@
 //! The form that a run's completions must have.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use tina_form::{Form, FormError};
+use tina_schema::Reader;
 
-use super::{RunConfig, SamplingSection, in_home};
+use super::{RunConfig, SamplingSection, files::Files, paths};
 
 impl SamplingSection {
     /// The form, and the key that says so. `None` if completions may be any text.
@@ -27,10 +28,10 @@ impl SamplingSection {
 
 /// Puts the content of a JSON file in place of its path, because workers and learner may run on other machines. A path
 /// that can't be read stays.
-pub(crate) fn read_json(value: &mut Option<String>, folder: &Path) {
+pub(crate) fn read_json(key: &str, value: &mut Option<String>, files: &Files, reader: &mut Reader) {
     if let Some(value) = value
         && !value.trim_start().starts_with(['{', '['])
-        && let Ok(text) = fs::read_to_string(folder.join(in_home(value)))
+        && let Ok(text) = fs::read_to_string(paths::locate(key, value, files, reader))
     {
         *value = text;
     }

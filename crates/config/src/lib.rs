@@ -11,6 +11,7 @@
 //!   `rewards` checks.
 //! - `derived`: keys that follow from the model. `escapes`: backslashes that a text has lost. `foreign`: other trainers' names for our keys. `retired`: keys that only
 //!   stored configs have. `reference`: the documentation of all keys.
+//! - `paths`: where input files are looked for.
 //! - `programs`: the files of programs that a config names. `release`: whether two roles are of one build.
 //! - `wire`: parts of a config in the types of other crates.
 
@@ -20,6 +21,7 @@ mod escapes;
 mod files;
 mod foreign;
 mod form;
+mod paths;
 mod programs;
 mod reference;
 mod release;
@@ -161,13 +163,26 @@ impl RunConfig {
     /// among them, are replaced as a whole.
     ///
     /// Paths to files in it (data, model, chat template, token, certificates) are made absolute, from
-    /// the folder of the file that they stand in; what is unset and follows from other keys
+    /// the folder of the file that they stand in. A path of an override that doesn't exist beside the
+    /// config is looked for in the current folder. What is unset and follows from other keys
     /// (`learner.warmup_steps`) is filled in.
     ///
     /// # Errors
     /// The file can't be read, or everything that is wrong with it.
     pub fn load(path: &Path, sets: &[String], check: Check) -> Result<Self, ConfigError> {
         Self::build(&mut Files::open(path)?, sets, check).map(|(config, _)| config)
+    }
+
+    /// [`RunConfig::load`] for finding a run that may be resumed. Input files may be missing, since such a run doesn't
+    /// need all of them again.
+    pub fn load_before_resume(
+        path: &Path,
+        sets: &[String],
+        check: Check,
+    ) -> Result<Self, ConfigError> {
+        let mut files = Files::open(path)?;
+        files.allow_missing_inputs = true;
+        Self::build(&mut files, sets, check).map(|(config, _)| config)
     }
 
     /// [`RunConfig::load`] for a run that is resumed. Keys that neither the files nor the overrides set have
@@ -224,7 +239,7 @@ impl RunConfig {
         }
         let mut config = Self::read_all(root, sets, &mut reader);
         if let Some(config) = &mut config {
-            config.resolve(files, &reader);
+            config.resolve(files, &mut reader);
             check::check(config, &mut reader);
             check(config, &mut reader);
         }
@@ -427,29 +442,35 @@ impl RunConfig {
         self.learner.warmup_steps.get_or_insert(schedule / 10);
     }
 
-    /// Makes paths absolute: each from the folder of the file that it was written in.
-    fn resolve_paths(&mut self, files: &Files, reader: &Reader) {
-        let folder_of = |key: &str| files.folder(reader.place_of(key));
-        let resolve_path = |key: &str, path: &mut String| {
-            *path = folder_of(key).join(in_home(path)).display().to_string();
-        };
-        let resolve_source = |key: &str, source: Option<&mut String>| {
-            if let Some(path) = source.filter(|text| !text.is_empty() && scheme(text).is_none()) {
-                resolve_path(key, path);
-            }
-        };
+    /// Makes paths absolute, by [`paths::locate`].
+    fn resolve_paths(&mut self, files: &Files, reader: &mut Reader) {
         self.run.dir = in_home(&self.run.dir);
         self.run.store = self.run.store.as_deref().map(in_home);
         let data = &mut self.data;
+        let mut sources = vec![
+            ("data.source".to_owned(), data.source.as_mut()),
+            (
+                "data.held_out_source".to_owned(),
+                data.held_out_source.as_mut(),
+            ),
+            ("model.source".to_owned(), Some(&mut self.model.source)),
+            ("teacher.source".to_owned(), self.teacher.source.as_mut()),
+        ];
         for (at, one) in data.sources.iter_mut().enumerate() {
-            resolve_source(&format!("data.sources.{at}.source"), Some(&mut one.source));
+            sources.push((format!("data.sources.{at}.source"), Some(&mut one.source)));
         }
-        resolve_source("data.source", data.source.as_mut());
-        resolve_source("data.held_out_source", data.held_out_source.as_mut());
-        resolve_source("model.source", Some(&mut self.model.source));
-        resolve_source("teacher.source", self.teacher.source.as_mut());
-        form::read_json(&mut self.sampling.schema, folder_of("sampling.schema"));
-        form::read_json(&mut data.tools, folder_of("data.tools"));
+        for (key, source) in sources {
+            if let Some(path) = source
+                && !path.is_empty()
+                && scheme(path).is_none()
+            {
+                *path = paths::locate(&key, path, files, reader)
+                    .display()
+                    .to_string();
+            }
+        }
+        form::read_json("sampling.schema", &mut self.sampling.schema, files, reader);
+        form::read_json("data.tools", &mut data.tools, files, reader);
         let cluster = &mut self.cluster;
         let optional = [
             ("lora.init_from", &mut self.lora.init_from),
@@ -464,17 +485,19 @@ impl RunConfig {
         ];
         for (key, path) in optional {
             if let Some(path) = path {
-                resolve_path(key, path);
+                *path = paths::locate(key, path, files, reader)
+                    .display()
+                    .to_string();
             }
         }
 
         for (key, command) in programs::commands(self) {
-            programs::find_files(command, folder_of(&key));
+            programs::find_files(command, files.folder(reader.place_of(&key)));
         }
     }
 
     /// Makes paths absolute, and fills in what follows from other keys.
-    fn resolve(&mut self, files: &Files, reader: &Reader) {
+    fn resolve(&mut self, files: &Files, reader: &mut Reader) {
         self.resolve_paths(files, reader);
         let steps = reader.place_of("run.steps");
         match self.data.epochs {

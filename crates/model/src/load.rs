@@ -77,6 +77,18 @@ pub fn parse_device(text: &str) -> Result<Device> {
     Gpu::open(ordinal).map(Device::Cuda)
 }
 
+/// Checks that [`parse_device`] would find a GPU ("cuda:N") and its libraries, without creating a CUDA context. Any other
+/// device passes.
+///
+/// # Errors
+/// The error says what is missing, and how to get it.
+pub fn check_gpu(device: &str) -> Result<(), String> {
+    match gpu_number(device) {
+        Some(ordinal) => Gpu::check(ordinal),
+        None => Ok(()),
+    }
+}
+
 fn gpu_number(device: &str) -> Option<usize> {
     match device.split_once(':') {
         None if device == "cuda" => Some(0),

@@ -526,7 +526,8 @@ fn adapters_come_and_go() -> Result<(), String> {
 fn what_a_gpu_is_not_made_for_is_refused() -> Result<(), String> {
     with_gpu(|| {
         let error = parse_device("cuda:1").unwrap_err().to_string();
-        assert!(error.contains("there are 1 GPUs"), "{error}");
+        assert!(error.contains("only 1 GPU here: cuda:0 ("), "{error}");
+        assert!(error.contains("--device cpu"), "{error}");
         let gpu = parse_device("cuda:0").unwrap();
         let config = config("llama", 96, 3);
         let weights = MapWeights::random(&config, 1).unwrap();

@@ -103,6 +103,7 @@ fn tables_are_merged_and_lists_replaced() {
 fn a_path_starts_from_the_file_that_it_stands_in() {
     let folder = folder(&[
         ("shared/base.toml", BASE),
+        ("mine/token", ""),
         (
             "mine/top.toml",
             "extends = \"../shared/base.toml\"\ndata.source = \"own.jsonl\"",
@@ -226,4 +227,65 @@ fn what_is_explained_says_where_it_was_written_and_can_be_read_again() {
         RunConfig::parse(&text, "again.toml", Path::new("/"), &[], |_, _| {}).expect("valid");
     let config = load(&path, &["learner.lr=1e-5"]).expect("valid");
     assert_eq!(again, config);
+}
+
+/// Tests run in this crate's folder, so its files stand in for a user's.
+fn in_current_folder(path: &str) -> String {
+    let folder = std::env::current_dir().expect("a current folder");
+    folder.join(path).display().to_string()
+}
+
+#[test]
+fn a_path_of_an_override_is_also_looked_for_in_the_current_folder() {
+    let folder = folder(&[("run.toml", BASE), ("Cargo.toml", "")]);
+    let file = folder.path().join("run.toml");
+    for path in ["src", "src/lib.rs", "src/*.rs"] {
+        let config = load(&file, &[&format!("data.source={path}")]).expect("valid");
+        assert_eq!(config.data.source, Some(in_current_folder(path)));
+    }
+    let sets = [
+        "model.source=src",
+        "cluster.token_file=src/lib.rs",
+        "data.chat_template=Cargo.toml",
+    ];
+    let config = load(&file, &sets).expect("valid");
+    assert_eq!(config.model.source, in_current_folder("src"));
+    assert_eq!(
+        config.cluster.token_file,
+        Some(in_current_folder("src/lib.rs"))
+    );
+    // The config's folder comes first.
+    let template = folder.path().join("Cargo.toml").display().to_string();
+    assert_eq!(config.data.chat_template, Some(template));
+}
+
+#[test]
+fn a_path_in_neither_folder_is_reported_with_both() {
+    let folder = folder(&[("run.toml", BASE), ("part-07.jsonl", "")]);
+    let file = folder.path().join("run.toml");
+    load(&file, &["data.source=part-{07..09}.jsonl"]).expect("valid");
+    let errors = load(&file, &["data.source=none-*.jsonl"]).expect_err("refused");
+    let expected = format!(
+        "--set data.source=none-*.jsonl: data.source: there is no none-*.jsonl in {}, where the config is, nor in {}, \
+         the current folder",
+        folder.path().display(),
+        std::env::current_dir().expect("a current folder").display()
+    );
+    assert_eq!(errors, [expected]);
+}
+
+#[test]
+fn a_resumed_run_keeps_the_paths_that_it_started_with() {
+    let folder = folder(&[("run.toml", BASE)]);
+    let file = folder.path().join("run.toml");
+    let mut sets = vec!["data.source=Cargo.toml".to_owned()];
+    let started = RunConfig::load(&file, &sets, |_, _| {}).expect("valid");
+    std::fs::write(folder.path().join("Cargo.toml"), "").expect("written");
+    sets.push("lora.init_from=deleted".to_owned());
+    RunConfig::load_before_resume(&file, &sets, |_, _| {}).expect("valid");
+    let resumed = RunConfig::load_resumed(&file, &sets, &started.to_toml(), |_, _| {});
+    assert_eq!(
+        resumed.expect("valid").data.source,
+        Some(in_current_folder("Cargo.toml"))
+    );
 }

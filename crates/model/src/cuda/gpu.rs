@@ -53,6 +53,47 @@ unsafe impl Argument for f32 {}
 // SAFETY: an address.
 unsafe impl Argument for u64 {}
 
+fn driver_message(error: DriverError) -> String {
+    ModelError::from(error).to_string()
+}
+
+fn gpu_name(ordinal: usize) -> Result<String, DriverError> {
+    result::device::get_name(result::device::get(ordinal as i32)?)
+}
+
+fn compute_capability(ordinal: usize) -> Result<(i32, i32), DriverError> {
+    use sys::CUdevice_attribute::{
+        CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR, CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR,
+    };
+    let device = result::device::get(ordinal as i32)?;
+    // SAFETY: the driver has just returned this device.
+    let attribute = |name| unsafe { result::device::get_attribute(device, name) };
+    let major = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
+    let minor = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
+    Ok((major, minor))
+}
+
+/// Lists the GPUs for a user who has asked for another one.
+fn describe_visible_gpus(count: usize) -> Result<String, DriverError> {
+    let mut gpus = Vec::new();
+    for ordinal in 0..count {
+        gpus.push(format!("cuda:{ordinal} ({})", gpu_name(ordinal)?));
+    }
+    let mut text = match count {
+        0 => "the NVIDIA driver finds no GPU here".to_owned(),
+        1 => format!("there is only 1 GPU here: {}", gpus[0]),
+        _ => format!(
+            "there are only {count} GPUs here: {}; `nvidia-smi -L` lists them in the same order if \
+             CUDA_DEVICE_ORDER=PCI_BUS_ID is set",
+            gpus.join(", ")
+        ),
+    };
+    if let Ok(visible) = std::env::var("CUDA_VISIBLE_DEVICES") {
+        text += &format!("; CUDA_VISIBLE_DEVICES is \"{visible}\"");
+    }
+    Ok(text)
+}
+
 impl Gpu {
     /// Opens GPU `ordinal` of those that the driver lists. Later calls return the same one.
     ///
@@ -66,24 +107,12 @@ impl Gpu {
         if let Some(gpu) = known.and_then(|(_, gpu)| gpu.upgrade()) {
             return Ok(gpu);
         }
-        let driver = libraries::load_driver().map_err(ModelError::Unsupported)?;
-        let count = CudaContext::device_count()?;
-        if ordinal >= count as usize {
-            return Err(ModelError::Unsupported(format!(
-                "device `cuda:{ordinal}`: there are {count} GPUs here, counted from 0; `nvidia-smi -L` lists them, \
-                 in the same order if CUDA_DEVICE_ORDER=PCI_BUS_ID is set"
-            )));
-        }
+        Self::check(ordinal).map_err(|reason| {
+            ModelError::Unsupported(format!(
+                "device `cuda:{ordinal}`: {reason}. To run without a GPU, use `--device cpu`"
+            ))
+        })?;
         let context = CudaContext::new(ordinal)?;
-        let (major, minor) = context.compute_capability()?;
-        if major < CAPABILITY {
-            return Err(ModelError::Unsupported(format!(
-                "device `cuda:{ordinal}`: {} has compute capability {major}.{minor}, and {CAPABILITY}.0 is needed \
-                 (Ampere or newer); `--device cpu` does without",
-                context.name()?
-            )));
-        }
-        libraries::load_cublaslt(driver, major).map_err(ModelError::Unsupported)?;
         // SAFETY: there is only one stream, so no events are needed to order its work.
         unsafe { context.disable_event_tracking() };
         if context.has_async_alloc() {
@@ -100,6 +129,28 @@ impl Gpu {
         });
         open.push((ordinal, Arc::downgrade(&gpu)));
         Ok(gpu)
+    }
+
+    /// Checks that the driver, the GPU and cuBLASLt are present and fit each other. It creates no CUDA context and
+    /// compiles no kernel, so it takes none of the GPU's memory.
+    pub(crate) fn check(ordinal: usize) -> Result<(), String> {
+        let driver = libraries::load_driver()?;
+        let count = match CudaContext::device_count() {
+            Ok(count) => count as usize,
+            Err(DriverError(sys::CUresult::CUDA_ERROR_NO_DEVICE)) => 0,
+            Err(error) => return Err(driver_message(error)),
+        };
+        if ordinal >= count {
+            return Err(describe_visible_gpus(count).unwrap_or_else(driver_message));
+        }
+        let (major, minor) = compute_capability(ordinal).map_err(driver_message)?;
+        if major < CAPABILITY {
+            let name = gpu_name(ordinal).map_err(driver_message)?;
+            return Err(format!(
+                "{name} has compute capability {major}.{minor}, and {CAPABILITY}.0 is needed (Ampere or newer)"
+            ));
+        }
+        libraries::load_cublaslt(driver, major)
     }
 
     /// The memory of a GPU, without loading kernels. What the driver takes for this process is given back afterwards.

@@ -1,0 +1,70 @@
+//! Finds the input files that a config names.
+//!
+//! A relative path starts from the folder of the config file that contains it. A path of `--set` that doesn't exist there
+//! is looked for in the current folder, because that is what a shell completes.
+
+use std::path::{Path, PathBuf};
+
+use tina_schema::{Reader, tree::Place};
+
+use super::{files::Files, in_home};
+
+/// Returns the location of `path`, the value of `key`. A path of `--set` that is in neither folder is reported to `reader`.
+pub(super) fn locate(key: &str, path: &str, files: &Files, reader: &mut Reader) -> PathBuf {
+    let path = in_home(path);
+    let place = reader.place_of(key);
+    let config_folder = files.folder(place);
+    let in_config_folder = config_folder.join(&path);
+    let is_override = matches!(place, Some(Place::Set(_)));
+    if !is_override || Path::new(&path).is_absolute() || !config_folder.is_dir() {
+        return in_config_folder;
+    }
+    let Ok(current_folder) = std::env::current_dir() else {
+        return in_config_folder;
+    };
+    if current_folder == config_folder {
+        return in_config_folder;
+    }
+    let in_current_folder = current_folder.join(&path);
+    // A resumed run keeps its file, even if one of the same name has appeared beside the config since.
+    if files.was_started_with(&in_current_folder) {
+        return in_current_folder;
+    }
+    if exists(config_folder, &path) {
+        return in_config_folder;
+    }
+    if exists(&current_folder, &path) {
+        return in_current_folder;
+    }
+    if !files.allow_missing_inputs {
+        let message = format!(
+            "there is no {path} in {}, where the config is, nor in {}, the current folder",
+            config_folder.display(),
+            current_folder.display()
+        );
+        reader.complain_at(key, message);
+    }
+    in_config_folder
+}
+
+/// Whether `folder` contains `path`, which may be a glob pattern or have a range such as `{00..09}`.
+fn exists(folder: &Path, path: &str) -> bool {
+    let path = first_of_range(path).unwrap_or_else(|| path.to_owned());
+    if folder.join(&path).exists() {
+        return true;
+    }
+    let folder = glob::Pattern::escape(&folder.to_string_lossy());
+    let Ok(mut matches) = glob::glob(&format!("{folder}/{path}")) else {
+        return false;
+    };
+    matches.any(|found| found.is_ok())
+}
+
+/// Turns `part-{00..09}.jsonl` into `part-00.jsonl`.
+fn first_of_range(path: &str) -> Option<String> {
+    let (before, rest) = path.split_once('{')?;
+    let (range, after) = rest.split_once('}')?;
+    let (first, _) = range.split_once("..")?;
+    first.parse::<u32>().ok()?;
+    Some(format!("{before}{first}{after}"))
+}
