@@ -1,5 +1,5 @@
-//! The disk that a run writes to is full for a while. The disk is a tmpfs, which takes root and Linux;
-//! elsewhere the test is skipped and says so.
+//! The disk that a run writes to is full for a while. The disk is a tmpfs, which takes root and Linux,
+//! so the test runs only in `.ci/nightly disk_full`.
 
 use std::{
     fs::{self, File},
@@ -50,12 +50,10 @@ impl Drop for Disk {
 }
 
 #[test]
+#[ignore = "needs the right to mount a tmpfs, in `.ci/nightly`"]
 fn a_run_whose_disk_is_full_stops_and_goes_on_when_there_is_room() {
     let bench = Bench::new();
-    let Some(disk) = Disk::at(&bench.path("runs")) else {
-        eprintln!("skipped: no tmpfs can be mounted here");
-        return;
-    };
+    let disk = Disk::at(&bench.path("runs")).expect("a tmpfs can be mounted, which takes root");
     bench.up("whole", &[]).finish().summary();
     let whole = bench.final_adapter("whole");
 

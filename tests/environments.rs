@@ -31,6 +31,10 @@ fn bench() -> Option<Bench> {
         .arg("--version")
         .output();
     if !python.is_ok_and(|output| output.status.success()) {
+        assert!(
+            std::env::var_os("TINA_NO_SKIP").is_none(),
+            "there is no python3"
+        );
         eprintln!("skipped: there is no python3");
         return None;
     }

@@ -132,6 +132,10 @@ fn python() -> bool {
     let found = Command::new("python3").arg("--version").output();
     let found = found.is_ok_and(|output| output.status.success());
     if !found {
+        assert!(
+            std::env::var_os("TINA_NO_SKIP").is_none(),
+            "there is no python3"
+        );
         eprintln!("skipped: there is no python3");
     }
     found

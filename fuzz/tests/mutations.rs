@@ -10,6 +10,7 @@
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
+    collections::BTreeSet,
     fs,
     panic::{self, AssertUnwindSafe},
     path::Path,
@@ -160,18 +161,29 @@ fn valid_inputs_are_taken() {
     }
 }
 
-/// Writes the valid inputs for cargo-fuzz, where `TINA_FUZZ_CORPUS` says to (from this package's folder).
+/// Writes the valid inputs for cargo-fuzz to `TINA_FUZZ_CORPUS` (relative to this package's folder), or else to a temporary
+/// folder. Every target needs a folder of its own with at least one input.
 #[test]
 fn corpus() {
-    let Some(folder) = std::env::var_os("TINA_FUZZ_CORPUS") else {
-        return;
-    };
     let _alone = alone();
+    let temporary = tempfile::tempdir().unwrap();
+    let corpus = std::env::var_os("TINA_FUZZ_CORPUS").unwrap_or_else(|| temporary.path().into());
+    let mut names = BTreeSet::new();
     for target in TARGETS {
-        let folder = Path::new(&folder).join(target.name);
+        assert!(
+            names.insert(target.name),
+            "two targets are named {}",
+            target.name
+        );
+        let folder = Path::new(&corpus).join(target.name);
         fs::create_dir_all(&folder).unwrap();
         for (at, seed) in (target.seeds)().iter().enumerate() {
             fs::write(folder.join(format!("seed-{at}")), seed).unwrap();
         }
+        assert!(
+            folder.join("seed-0").is_file(),
+            "{} has no input",
+            target.name
+        );
     }
 }

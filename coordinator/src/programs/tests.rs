@@ -16,6 +16,10 @@ fn python() -> bool {
         .status()
         .is_ok_and(|status| status.success());
     if !found {
+        assert!(
+            std::env::var_os("TINA_NO_SKIP").is_none(),
+            "there is no python3"
+        );
         eprintln!("skipped: there is no python3");
     }
     found

@@ -1,6 +1,6 @@
 //! Gold answers, repeated, written otherwise, and changed: of lists that are made here, and as data sets have them.
 //!
-//! `TINA_DATA=FOLDER cargo test -p tina-answers golds:: -- --nocapture` reads every file
+//! `TINA_DATA=FOLDER cargo test -p tina-answers golds:: -- --ignored --nocapture` reads every file
 //! of JSON lines with a field `answer` in a folder, and prints for each how many golds are judged right
 //! when they are repeated in a box and when they are written otherwise, how many are judged wrong when
 //! they are changed, and the first that are not.
@@ -106,11 +106,9 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
 }
 
 #[test]
+#[ignore = "needs datasets in TINA_DATA, which `.ci/nightly verifier` generates"]
 fn golds_of_a_folder() {
-    let Ok(folder) = std::env::var("TINA_DATA") else {
-        println!("TINA_DATA is not set: skipped");
-        return;
-    };
+    let folder = std::env::var("TINA_DATA").expect("TINA_DATA names a folder");
     let shown = std::env::var("TINA_SHOWN").map_or(SHOWN, |shown| shown.parse().unwrap());
     let mut files: Vec<_> = fs::read_dir(folder)
         .unwrap()
@@ -118,6 +116,7 @@ fn golds_of_a_folder() {
         .collect();
     files.retain(|path| path.extension().is_some_and(|end| end == "jsonl"));
     files.sort();
+    assert!(!files.is_empty(), "TINA_DATA has no .jsonl file");
     let mut failed = Vec::new();
     for path in files {
         let name = path.file_stem().unwrap().display().to_string();

@@ -31,9 +31,8 @@ fn parse(text: &str, sets: &[&str]) -> Result<RunConfig, Vec<String>> {
 
 #[test]
 fn a_tilde_is_the_home_folder() {
-    let Ok(home) = std::env::var("HOME") else {
-        return;
-    };
+    let home = std::env::var("HOME").unwrap_or_else(|_| "~".to_owned());
+    let data = Path::new("/configs").join(&home).join("p.jsonl");
     let sets = [
         "run.dir=~/runs",
         "data.source=~/p.jsonl",
@@ -41,7 +40,7 @@ fn a_tilde_is_the_home_folder() {
     ];
     let config = parse(SMALL, &sets).expect("valid");
     assert_eq!(config.run.dir, format!("{home}/runs"));
-    assert_eq!(config.data.source, Some(format!("{home}/p.jsonl")));
+    assert_eq!(config.data.source, Some(data.display().to_string()));
     assert_eq!(config.lora.init_from.as_deref(), Some("/configs/~user/a"));
 }
 

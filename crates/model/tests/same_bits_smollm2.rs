@@ -289,6 +289,7 @@ fn with_one_thread(recorded: &Completions) -> usize {
         .args([
             "--exact",
             "same_bits_smollm2::the_process_with_one_thread",
+            "--ignored",
             "--nocapture",
         ])
         .env(ONE_THREAD, folder.path())
@@ -312,10 +313,9 @@ fn with_one_thread(recorded: &Completions) -> usize {
 
 /// Not a test by itself: what [`with_one_thread`] runs.
 #[test]
+#[ignore = "run by `with_one_thread`, in a process of its own"]
 fn the_process_with_one_thread() {
-    let Some(folder) = env::var_os(ONE_THREAD).map(PathBuf::from) else {
-        return;
-    };
+    let folder = PathBuf::from(env::var_os(ONE_THREAD).expect("the parent test names a folder"));
     assert_eq!(team::threads(), 1);
     let policy = Policy::load().unwrap();
     let write = |name: &str, json: Vec<u8>| fs::write(folder.join(name), json).unwrap();

@@ -525,9 +525,7 @@ fn open_elsewhere(
 #[test]
 #[ignore = "run by the tests of the Hub, in a process of its own"]
 fn opens_what_it_is_told() {
-    let Ok(source) = std::env::var("TINA_TEST_SOURCE") else {
-        return;
-    };
+    let source = std::env::var("TINA_TEST_SOURCE").expect("the parent test names a source");
     if let Some(file) = source.strip_prefix("file ") {
         let path = file.parse().and_then(|file: DatasetFile| file.fetch());
         match path {

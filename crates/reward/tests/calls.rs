@@ -1,6 +1,5 @@
 //! Calls of reward functions with the numbers they gave: our own, with numbers in closed form
-//! (`golden.jsonl`), and, where `TINA_VERDICTS` names a folder with them, the recorded calls of the
-//! published code (`tina_`, `open_r1_` and `trl_reward_cases.jsonl`).
+//! (`golden.jsonl`), and the recorded calls of the published code (`recorded/`).
 
 use std::{error::Error, path::Path};
 
@@ -209,14 +208,12 @@ const LEFT_OUT: [(&str, &str); 10] = [
 
 #[test]
 fn recorded_calls_of_the_published_code() -> Outcome<()> {
-    let Some(folder) = std::env::var_os("TINA_VERDICTS") else {
-        eprintln!("skipped: TINA_VERDICTS names no folder of recorded calls");
-        return Ok(());
-    };
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recorded");
     let mut all = Vec::new();
     for name in ["tina", "open_r1", "trl"] {
-        let path = Path::new(&folder).join(format!("{name}_reward_cases.jsonl"));
+        let path = folder.join(format!("{name}_reward_cases.jsonl"));
         let (count, wrong) = run(&path)?;
+        assert!(count > 0, "{name} has no calls");
         eprintln!(
             "{name}: {} of {count} calls as recorded",
             count - wrong.len()

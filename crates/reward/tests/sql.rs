@@ -54,6 +54,10 @@ fn queries_are_right_that_give_the_same_rows() {
     ];
     let texts: Vec<_> = asked.iter().map(|(gold, said, _)| (*gold, *said)).collect();
     let Some(rewards) = rewards(&texts) else {
+        assert!(
+            std::env::var_os("TINA_NO_SKIP").is_none(),
+            "there is no python3"
+        );
         println!("there is no python3: skipped");
         return;
     };

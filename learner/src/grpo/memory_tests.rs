@@ -100,10 +100,9 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
 
 /// Runs one case if its name is asked for; see the next test.
 #[test]
+#[ignore = "run by `check`, in a process of its own"]
 fn case_of_its_own_process() {
-    let Ok(case) = std::env::var(CASE) else {
-        return;
-    };
+    let case = std::env::var(CASE).expect("the parent test names a case");
     let words: Vec<&str> = case.split(' ').collect();
     let dtype = words[1].parse().unwrap();
     let (kept, kl_beta) = (words[2].parse().unwrap(), words[3].parse().unwrap());
@@ -117,6 +116,7 @@ fn check(cases: &[&str]) {
             .args([
                 "--exact",
                 "grpo::memory_tests::case_of_its_own_process",
+                "--ignored",
                 "--nocapture",
             ])
             .env(CASE, case)

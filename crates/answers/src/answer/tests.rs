@@ -40,13 +40,14 @@ fn pairs_are_judged_as_a_person_would() {
     );
 }
 
-/// `TINA_PAIRS=FILE cargo test -p tina-answers pairs -- --nocapture` prints how many verdicts on
-/// other pairs are right, by their field `why`, and those that are not. Here "not judged" counts as wrong.
+/// An answer that isn't scored counts as incorrect here, as it does in training.
+///
+/// `TINA_PAIRS=FILE cargo test -p tina-answers pairs -- --nocapture` checks another file, and prints the agreement for each
+/// value of the field `why`.
 #[test]
-fn pairs_of_another_file() {
-    let Ok(path) = std::env::var("TINA_PAIRS") else {
-        return;
-    };
+fn pairs_of_each_category_get_the_expected_reward() {
+    let default = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers/collected.jsonl");
+    let path = std::env::var("TINA_PAIRS").unwrap_or_else(|_| default.to_owned());
     let mut kinds = std::collections::BTreeMap::<String, [usize; 2]>::new();
     for line in std::fs::read_to_string(path).unwrap().lines() {
         let case: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -70,4 +71,6 @@ fn pairs_of_another_file() {
         println!("{agree} of {all}: {kind}");
     }
     println!("{} of {} in all", total[1], total[0]);
+    assert!(total[0] > 0, "the file has no pairs");
+    assert_eq!(total[1], total[0], "the pairs above are scored incorrectly");
 }

@@ -1,11 +1,12 @@
 //! Verdicts against known ones.
 //!
-//! `cases/*.jsonl` beside this file always runs: each line a gold, a completion, and the right verdict
-//! under the two configurations. With `TINA_VERDICTS` set to a folder that holds recorded calls of
-//! math-verify (`math_verify_cases.jsonl`: its own test suite; `generated_cases.jsonl`: golds with
-//! realistic answers), the share of equal verdicts is printed, and what differs is listed:
+//! Each line of `tests/cases/*.jsonl` has a reference answer, a completion, and the expected score under the two
+//! configurations. `tests/recorded/math_verify_cases.jsonl` is math-verify's own test suite.
 //!
-//! `TINA_VERDICTS=FOLDER cargo test -p tina-answers agreement_tests:: -- --nocapture`
+//! `.ci/nightly verifier` generates more cases and scores them with math-verify. To check such a `generated_cases.jsonl`
+//! and list what differs:
+//!
+//! `TINA_VERDICTS=FOLDER cargo test -p tina-answers agreement_tests:: -- --include-ignored --nocapture`
 
 use std::{fs, path::Path};
 
@@ -43,15 +44,17 @@ fn own_cases() {
 }
 
 #[test]
-fn recorded_verdicts() {
-    let Ok(folder) = std::env::var("TINA_VERDICTS") else {
-        println!("TINA_VERDICTS is not set: skipped");
-        return;
-    };
-    let folder = Path::new(&folder);
+fn the_test_suite_of_math_verify_passes() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recorded");
     let suite = math_verify_suite(&folder.join("math_verify_cases.jsonl"));
-    let [default, tina] = generated(&folder.join("generated_cases.jsonl"));
     assert!(suite >= 0.99, "math_verify_cases: {suite}");
+}
+
+#[test]
+#[ignore = "needs scores of math-verify in TINA_VERDICTS, which `.ci/nightly verifier` generates"]
+fn generated_cases_agree_with_math_verify() {
+    let folder = std::env::var("TINA_VERDICTS").expect("TINA_VERDICTS names a folder");
+    let [default, tina] = generated(&Path::new(&folder).join("generated_cases.jsonl"));
     assert!(default >= 0.98, "generated_cases, default: {default}");
     assert!(tina >= 0.98, "generated_cases, tina: {tina}");
 }

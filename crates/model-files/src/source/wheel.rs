@@ -232,6 +232,10 @@ with zipfile.ZipFile(sys.argv[1] + '/toy-1-py3-none-any.whl', 'w', zipfile.ZIP_D
         let found = Command::new("python3").arg("--version").output();
         let is_missing = !found.is_ok_and(|found| found.status.success());
         if is_missing {
+            assert!(
+                std::env::var_os("TINA_NO_SKIP").is_none(),
+                "there is no python3"
+            );
             eprintln!("skipped: there is no python3");
         }
         is_missing
