@@ -38,7 +38,8 @@ pub(crate) fn page(status: &v1::RunStatus) -> String {
     }
     lines.extend(status.warnings.iter().map(|text| format!("warning {text}")));
     lines.extend(status.notes.iter().map(|text| format!("note: {text}")));
-    add_roles(&mut lines, status);
+    add_workers(&mut lines, &status.workers);
+    add_learner(&mut lines, status);
     if let Some(queues) = &status.queues {
         lines.push(format!(
             "queues: {} groups waiting, {} samples in flight, {} groups complete",
@@ -56,25 +57,61 @@ pub(crate) fn page(status: &v1::RunStatus) -> String {
     lines.join("\n") + "\n"
 }
 
-/// A line for each worker, and one for the learner.
-fn add_roles(lines: &mut Vec<String>, status: &v1::RunStatus) {
-    for worker in &status.workers {
-        let device = worker.device.clone().unwrap_or_default();
-        lines.push(format!(
-            "worker {} ({}): {}, {} {}, {}/{} slots, {}{:.0} tok/s, policy {}, last heartbeat {:.1} s ago",
-            worker.worker_id,
-            worker.address,
-            worker.state,
-            device.device,
-            device.name,
-            worker.slots_used,
-            worker.slots,
-            kv_share(worker),
-            worker.tokens_per_second,
-            words::version(worker.version.as_ref()),
-            worker.seconds_since_heartbeat,
-        ));
+/// The titles of the columns that [`worker_row`] fills.
+const WORKER_COLUMNS: [&str; 10] = [
+    "WORKER", "DEVICE", "STATE", "TOKENS/S", "TOKENS", "SLOTS", "KV CACHE", "POLICY", "SEEN",
+    "HOST:PID",
+];
+
+fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
+    let device = worker.device.as_ref().map_or("", |info| &info.device);
+    // The address of the worker's connection follows its host and process, and would only widen the table.
+    let process = worker.address.split(" (").next().unwrap_or_default();
+    [
+        worker.worker_id.clone(),
+        device.to_owned(),
+        worker.state_name().to_owned(),
+        format!("{:.0}", worker.tokens_per_second),
+        worker.tokens_total.to_string(),
+        format!("{}/{}", worker.slots_used, worker.slots),
+        kv_usage(worker),
+        worker
+            .version
+            .as_ref()
+            .map_or("-".to_owned(), |version| version.step.to_string()),
+        format!("{:.0} s ago", worker.seconds_since_heartbeat),
+        process.to_owned(),
+    ]
+}
+
+/// Adds a table of the workers. Reasons for their states are too long for a cell, so they follow it.
+fn add_workers(lines: &mut Vec<String>, workers: &[v1::WorkerStatus]) {
+    if workers.is_empty() {
+        return;
     }
+    let mut rows = vec![WORKER_COLUMNS.map(str::to_owned)];
+    rows.extend(workers.iter().map(worker_row));
+    let mut widths = [0; WORKER_COLUMNS.len()];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().max(*width);
+        }
+    }
+    for row in &rows {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(widths) {
+            line += &format!("{cell:width$}  ");
+        }
+        lines.push(line.trim_end().to_owned());
+    }
+    for worker in workers {
+        if worker.state != worker.state_name() {
+            lines.push(format!("worker {}: {}", worker.worker_id, worker.state));
+        }
+    }
+}
+
+fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
     if let Some(learner) = &status.learner {
         let device = learner.device.clone().unwrap_or_default();
         lines.push(format!(
@@ -112,6 +149,7 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
     if let Some(last) = status.tail.last() {
         lines.push(words::step(last, status.steps, 0.0));
+        lines.push(words::step_timing(last));
         lines.extend(last.learner.as_ref().map(words::log_prob_difference));
     }
     lines.extend(status.evals.iter().map(words::evaluation));
@@ -151,14 +189,11 @@ pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     Ok(json)
 }
 
-/// How full its memory of keys and values is, where that has a limit.
-fn kv_share(worker: &v1::WorkerStatus) -> String {
+/// The share of the worker's KV cache that is in use, or a dash if the cache has no limit.
+fn kv_usage(worker: &v1::WorkerStatus) -> String {
     match worker.kv_limit_bytes {
-        0 => String::new(),
-        limit => {
-            let share = 100.0 * worker.kv_bytes as f64 / limit as f64;
-            format!("KV cache {share:.0} % full, ")
-        }
+        0 => "-".to_owned(),
+        limit => format!("{:.0} %", 100.0 * worker.kv_bytes as f64 / limit as f64),
     }
 }
 
@@ -177,13 +212,26 @@ mod tests {
                 step: 3,
                 digest: vec![0xab; 32],
             }),
-            workers: vec![v1::WorkerStatus {
-                worker_id: "w0".into(),
-                state: "ready".into(),
-                slots: 64,
-                slots_used: 12,
-                ..Default::default()
-            }],
+            workers: vec![
+                v1::WorkerStatus {
+                    worker_id: "w0".into(),
+                    state: "ready".into(),
+                    slots: 64,
+                    slots_used: 12,
+                    tokens_per_second: 2100.0,
+                    address: "node:77 (10.0.0.2:50000)".into(),
+                    device: Some(v1::DeviceInfo {
+                        device: "cuda:1".into(),
+                        ..Default::default()
+                    }),
+                    ..Default::default()
+                },
+                v1::WorkerStatus {
+                    worker_id: "w1".into(),
+                    state: "lost: the connection broke".into(),
+                    ..Default::default()
+                },
+            ],
             phase_done: 5,
             phase_total: 64,
             ..Default::default()
@@ -194,7 +242,12 @@ mod tests {
             "{page}"
         );
         assert!(
-            page.contains("worker w0 (): ready,") && page.contains("12/64 slots"),
+            page.contains(
+                "WORKER  DEVICE  STATE  TOKENS/S  TOKENS  SLOTS  KV CACHE  POLICY  SEEN     HOST:PID\n\
+                 w0      cuda:1  ready  2100      0       12/64  -         -       0 s ago  node:77\n\
+                 w1              lost   0         0       0/0    -         -       0 s ago\n\
+                 worker w1: lost: the connection broke\n"
+            ),
             "{page}"
         );
         let json = to_json(&status).unwrap();

@@ -22,6 +22,7 @@ use tina_net::{
 };
 use tina_proto::v1::RunStatus;
 use tina_record::folder::end_of_log;
+use tina_scheduler::STATE_LEFT;
 use tokio::{
     process::{Child, Command},
     sync::{mpsc, watch},
@@ -161,7 +162,7 @@ async fn keep_running(
             }
             Err(error) => format!("{} can't be started: {error}", role.exe.display()),
         };
-        if ending.is_cancelled() {
+        if ending.is_cancelled() || has_left(&status.borrow(), &role.name) {
             return;
         }
         let (name, lived) = (&role.name, started.elapsed());
@@ -198,6 +199,12 @@ fn describe(status: ExitStatus, out_of_memory: bool) -> String {
         );
     }
     status.to_string()
+}
+
+/// Whether this worker was stopped on purpose. That is how a user scales down, so it isn't restarted.
+fn has_left(status: &RunStatus, worker_id: &str) -> bool {
+    let mut workers = status.workers.iter();
+    workers.any(|worker| worker.worker_id == worker_id && worker.state == STATE_LEFT)
 }
 
 fn done(status: &RunStatus) -> u64 {

@@ -28,11 +28,11 @@ use tina_net::{
     gpu_link::GpuLinks,
     listener::ListenOptions,
     platform::run_blocking,
-    session::{self, Commands, Messages, Role, Session},
+    session::{self, Commands, Exit, Messages, Role, Session},
 };
 use tina_proto::v1::{
-    BatchRefused, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage, LearnerStop,
-    LearnerWelcome, PolicyVersion, RunSpec, StepResult, learner_command::Command,
+    BatchRefused, Goodbye, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage,
+    LearnerStop, LearnerWelcome, PolicyVersion, RunSpec, StepResult, learner_command::Command,
     learner_message::Message,
 };
 use tina_trainer::Progress;
@@ -95,7 +95,7 @@ fn stopped(stop: LearnerStop) -> End {
 /// current step. When the run is resumed, that step is made again and gives the same bytes.
 pub async fn run(
     options: LearnerOptions,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), LearnerError> {
     // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
     // have to compile all kernels whenever it is opened.
@@ -111,22 +111,17 @@ pub async fn run(
         activity: LearnerHeartbeat::default(),
         batch: None,
     };
-    let ended = tokio::select! {
-        biased;
-        () = shutdown => None,
-        ended = learner.work() => Some(ended),
-    };
+    let ended = learner.work(shutdown.boxed()).await;
     let saved = learner.finish().await;
     // If the run isn't over, the other ranks wait for the next learner.
-    if let (Some(listener), Some(Ok(_))) = (learner.listener.take(), &ended) {
+    if let (Some(listener), Ok(Exit::RunOver(_))) = (learner.listener.take(), &ended) {
         listener.close("the run has ended").await;
     }
-    let ended = ended.unwrap_or_else(|| Ok("asked to end".to_owned()));
     if matches!(ended, Ok(_) | Err(LearnerError::Stopped(_))) {
         saved?;
     }
-    let reason = ended?;
-    info!(reason, "the learner ends");
+    let exit = ended?;
+    info!(reason = exit.reason(), "the learner exits");
     Ok(())
 }
 
@@ -161,9 +156,12 @@ const LEARNING: &str = "learning";
 impl Learner {
     /// Runs one session after the other until the run is over, and returns the reason. The future
     /// is boxed, so that it is compiled here and not in every program that awaits it.
-    fn work(&mut self) -> BoxFuture<'_, Result<String, LearnerError>> {
+    fn work<'a>(
+        &'a mut self,
+        shutdown: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<Exit, LearnerError>> {
         let (id, give_up_after) = (self.options.learner_id.clone(), self.options.give_up_after);
-        session::run(self, id, give_up_after).boxed()
+        session::run(self, id, give_up_after, shutdown).boxed()
     }
 
     /// Cancels the current step, and saves what is not on disk yet.
@@ -342,6 +340,10 @@ impl Role for Learner {
             version: tina_config::release(),
             address: tina_net::host::address(),
         })
+    }
+
+    fn goodbye() -> Option<Message> {
+        Some(Message::Goodbye(Goodbye {}))
     }
 
     async fn open(

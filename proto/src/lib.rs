@@ -4,6 +4,7 @@
 //! - [`FILE_DESCRIPTOR_SET`]: for gRPC server reflection.
 //! - [`version`]: what a policy version's digest is, and how a person reads it.
 
+mod status;
 pub mod version;
 
 /// Generated from `proto/tina/v1/*.proto`, where the fields are documented.

@@ -22,10 +22,10 @@ use tina_net::{
     client::{AuthInterceptor, ClientOptions, rollouts_client},
     gpu_link::GpuLinks,
     host, platform,
-    session::{self, Commands, End, Messages, Role, Session, SessionError},
+    session::{self, Commands, End, Exit, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
-    DeviceInfo, PolicyVersion, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerReady,
+    DeviceInfo, Goodbye, PolicyVersion, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerReady,
     WorkerWelcome, worker_command::Command, worker_message::Message,
 };
 use tina_sampler::{Engine, EngineOptions, EngineThread};
@@ -96,7 +96,7 @@ pub enum WorkerError {
 /// if the coordinator ends the worker earlier or if waiting would not help.
 pub async fn run(
     options: WorkerOptions,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), WorkerError> {
     // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
     // have to compile all kernels whenever it is opened.
@@ -118,12 +118,8 @@ pub async fn run(
         stored: None,
         last_heartbeat: (Instant::now(), 0),
     };
-    let reason = tokio::select! {
-        biased;
-        () = shutdown => "asked to end".to_owned(),
-        ended = worker.work() => ended?,
-    };
-    info!(reason, "the worker ends");
+    let exit = worker.work(shutdown.boxed()).await?;
+    info!(reason = exit.reason(), "the worker exits");
     Ok(())
 }
 
@@ -146,9 +142,12 @@ struct Worker {
 impl Worker {
     /// Runs one session after the other until the run is over. The future is boxed, so that it is
     /// compiled here and not in every program that awaits it.
-    fn work(&mut self) -> BoxFuture<'_, Result<String, WorkerError>> {
+    fn work<'a>(
+        &'a mut self,
+        shutdown: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<Exit, WorkerError>> {
         let (id, give_up_after) = (self.options.worker_id.clone(), self.options.give_up_after);
-        session::run(self, id, give_up_after).boxed()
+        session::run(self, id, give_up_after, shutdown).boxed()
     }
 
     fn act(&mut self, action: Action, session: &Session<Self>) -> Result<(), End<WorkerError>> {
@@ -266,6 +265,10 @@ impl Role for Worker {
 
     fn hello(&mut self) -> Message {
         Message::Hello(self.state.connected())
+    }
+
+    fn goodbye() -> Option<Message> {
+        Some(Message::Goodbye(Goodbye {}))
     }
 
     async fn open(

@@ -634,7 +634,7 @@ fn exit_of(child: &mut Child) -> ExitStatus {
     }
 }
 
-fn signal(pid: u32, name: &str) {
+pub(crate) fn signal(pid: u32, name: &str) {
     let sent = Command::new("kill")
         .args([format!("-{name}"), pid.to_string()])
         .status()

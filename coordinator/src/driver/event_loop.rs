@@ -249,6 +249,13 @@ impl EventLoop {
                 self.roles.learners.insert(stream, outbox);
                 self.handle(Event::LearnerHello(stream, address, hello));
             }
+            Inbound::Event(Event::Left(stream)) => {
+                self.handle(Event::Left(stream));
+                // The process exits when its stream ends. By then the supervisor must see in the status
+                // that it has left, or it would restart the process.
+                self.reporter.report_now(&self.scheduler);
+                self.roles.close(stream, "goodbye");
+            }
             Inbound::Event(event) => {
                 if let Event::Lost(stream, _) = &event {
                     self.roles.forget(*stream);

@@ -131,6 +131,12 @@ impl Reporter {
         }
     }
 
+    /// Prints and logs a change of the cluster's membership.
+    pub(super) fn announce(&self, text: String) {
+        tracing::info!("{text}");
+        self.send(RunEvent::Note(text));
+    }
+
     pub(super) fn warn(&mut self, text: String) {
         self.keep_warning(&text);
         // The event is shown to the user; a warning would print it on standard error again.

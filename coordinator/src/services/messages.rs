@@ -34,6 +34,7 @@ impl Limits {
                 Self::check_heartbeat(&heartbeat)?;
                 Event::WorkerHeartbeat(stream, heartbeat)
             }
+            Message::Goodbye(_) => Event::Left(stream),
             Message::SampleFailed(mut failed) => {
                 shorten(&mut failed.error);
                 self.check_failed(&failed)?;
@@ -82,6 +83,7 @@ impl Limits {
                 shorten(&mut heartbeat.phase);
                 Event::LearnerHeartbeat(stream, heartbeat)
             }
+            Message::Goodbye(_) => Event::Left(stream),
             Message::Failed(mut failed) => {
                 shorten(&mut failed.error);
                 Event::LearnerFailed(stream, failed.error)

@@ -4,6 +4,7 @@
 //! becomes an event, and so does the stream's end, whichever side ends it.
 
 use std::{
+    error::Error as _,
     net::SocketAddr,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -28,6 +29,9 @@ const LEARNER_OUTBOX: usize = 64;
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 /// The longest text in which a role names its host and process, in characters.
 const MAX_PROCESS: usize = 256;
+
+/// The reason that users see for every transport error. The details of HTTP/2 wouldn't help them.
+const CONNECTION_BROKE: &str = "the connection broke";
 
 /// The sending end of one stream. `C` is the type of its commands.
 #[derive(Clone, Debug)]
@@ -66,12 +70,18 @@ impl<C> Outbox<C> {
             biased;
             outcome = messages => outcome,
             () = self.open.cancelled() => return "closed by the coordinator".into(),
-            () = self.commands.closed() => return "it hung up".into(),
+            () = self.commands.closed() => return CONNECTION_BROKE.into(),
         };
         match outcome {
             Ok(()) => "it ended the stream".into(),
             Err(status) => {
-                let reason = status.message().to_owned();
+                // Only transport errors have a source. The others explain an invalid message.
+                let reason = if status.source().is_some() {
+                    tracing::debug!(?status, "{CONNECTION_BROKE}");
+                    CONNECTION_BROKE.to_owned()
+                } else {
+                    status.message().to_owned()
+                };
                 let _ = self.commands.try_send(Err(status));
                 reason
             }
@@ -158,14 +168,14 @@ async fn read_worker(
     peer: Option<SocketAddr>,
 ) -> Result<(), Status> {
     let first = first(&mut messages).await?.and_then(|first| first.message);
-    let Some(worker_message::Message::Hello(mut hello)) = first else {
+    let Some(worker_message::Message::Hello(hello)) = first else {
         let reason = "a worker's first message must be Hello";
         return Err(Status::failed_precondition(reason));
     };
     let name = shown(&hello.worker_id);
     let bad = |what: String| Status::invalid_argument(format!("worker {name}: {what}"));
     check_hello(&hello.worker_id, &hello.version, hello.device.as_ref()).map_err(bad)?;
-    let address = address(&mut hello.address, peer);
+    let address = address(&hello.address, peer);
     let opened = Inbound::Worker(stream, address, hello, outbox);
     shared.send(opened).await?;
     while let Some(message) = messages.message().await? {
@@ -186,14 +196,14 @@ async fn read_learner(
     peer: Option<SocketAddr>,
 ) -> Result<(), Status> {
     let first = first(&mut messages).await?.and_then(|first| first.message);
-    let Some(learner_message::Message::Hello(mut hello)) = first else {
+    let Some(learner_message::Message::Hello(hello)) = first else {
         let reason = "a learner's first message must be Hello";
         return Err(Status::failed_precondition(reason));
     };
     let name = shown(&hello.learner_id);
     let bad = |what: String| Status::invalid_argument(format!("learner {name}: {what}"));
     check_hello(&hello.learner_id, &hello.version, hello.device.as_ref()).map_err(bad)?;
-    let address = address(&mut hello.address, peer);
+    let address = address(&hello.address, peer);
     let opened = Inbound::Learner(stream, address, hello, outbox);
     shared.send(opened).await?;
     while let Some(message) = messages.message().await? {
@@ -223,7 +233,9 @@ fn shown(name: &str) -> String {
 }
 
 /// The address of a role, from its Hello and its connection.
-fn address(said: &mut String, peer: Option<SocketAddr>) -> Address {
-    let process = std::mem::take(said).chars().take(MAX_PROCESS).collect();
+fn address(said: &str, peer: Option<SocketAddr>) -> Address {
+    // The text is printed on the user's terminal, where control characters would be commands.
+    let printable = said.chars().filter(|c| !c.is_control());
+    let process = printable.take(MAX_PROCESS).collect();
     Address { process, peer }
 }

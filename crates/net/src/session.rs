@@ -5,12 +5,20 @@
 //! 3. When the stream is lost, the role connects again, with back-off, until it has been without contact
 //!    for too long. On an error that waiting doesn't cure it reports the error, where the service has a
 //!    message for that, and gives up.
+//! 4. When the process is asked to exit, the role says Goodbye, so that the server doesn't take its
+//!    departure for a crash.
 //!
 //! A role keeps what it holds (a model, an adapter, completions) over all its sessions. A session never
 //! waits without a deadline, except for the next command; there the connection's keep-alive shows whether
 //! the other end is alive.
 
-use std::{convert::Infallible, fmt, future::Future, time::Duration};
+use std::{
+    convert::Infallible,
+    fmt,
+    future::Future,
+    pin::{Pin, pin},
+    time::Duration,
+};
 
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::{
@@ -31,7 +39,7 @@ use crate::{
 const WELCOME_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a message may wait for room on the stream.
 const SEND_DEADLINE: Duration = Duration::from_secs(30);
-/// How long the other end may take to end the stream after an error was reported.
+/// How long the other end may take to read a role's last message and end the stream.
 const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
 /// The shortest and the longest time between heartbeats that a server may ask for, in milliseconds.
 const HEARTBEAT_MS: (u32, u32) = (100, 60_000);
@@ -89,6 +97,11 @@ pub trait Role: Send + Sized {
         None
     }
 
+    /// The message that announces an orderly exit. `None` means that the service has no such message.
+    fn goodbye() -> Option<Self::Message> {
+        None
+    }
+
     /// Whether a stream that ended with this status would end the same way again. `welcomed` says
     /// whether a command had come.
     fn is_refusal(code: Code, _welcomed: bool) -> bool {
@@ -112,6 +125,8 @@ pub fn is_refusal(code: Code) -> bool {
 pub enum End<E> {
     /// The run is over.
     Stopped(String),
+    /// This process was asked to exit.
+    Shutdown,
     /// The stream broke, and dialling again may help.
     Lost(String),
     /// Trying again would not help.
@@ -154,20 +169,40 @@ pub enum SessionError {
     },
 }
 
-/// Holds one session after the other until the run is over. Returns the reason that came with the
-/// last command. It gives up once it has had no contact for `give_up_after`. `id` is the name of
-/// this process.
+/// Why a role ended without an error.
+#[derive(Debug)]
+pub enum Exit {
+    /// The server ended the run, for this reason.
+    RunOver(String),
+    /// This process was asked to exit before the run was over.
+    Shutdown,
+}
+
+impl Exit {
+    pub fn reason(&self) -> &str {
+        match self {
+            Self::RunOver(reason) => reason,
+            Self::Shutdown => "shutdown requested",
+        }
+    }
+}
+
+/// Runs sessions, and reconnects between them, until the run is over or `shutdown` completes. It gives
+/// up once it has had no contact for `give_up_after`. `id` is the name of this process.
 pub async fn run<R: Role>(
     role: &mut R,
     id: String,
     give_up_after: Duration,
-) -> Result<String, R::Error> {
+    shutdown: impl Future<Output = ()>,
+) -> Result<Exit, R::Error> {
+    let mut shutdown = pin!(shutdown);
     let mut backoff = Backoff::new(R::LONGEST_WAIT, Backoff::seed_for(&id));
     let mut last_contact = Instant::now();
     loop {
-        let (welcomed, end) = hold(role).await;
+        let (welcomed, end) = hold(role, shutdown.as_mut()).await;
         let last = match end {
-            End::Stopped(reason) => return Ok(reason),
+            End::Stopped(reason) => return Ok(Exit::RunOver(reason)),
+            End::Shutdown => return Ok(Exit::Shutdown),
             End::Failed(error) => return Err(error),
             End::Lost(why) => why,
         };
@@ -190,24 +225,40 @@ pub async fn run<R: Role>(
             why = last,
             wait_ms, "no contact with {server}; dialling again"
         );
-        sleep(wait.min(give_up_after.saturating_sub(away))).await;
+        tokio::select! {
+            biased;
+            () = shutdown.as_mut() => return Ok(Exit::Shutdown),
+            () = sleep(wait.min(give_up_after.saturating_sub(away))) => {}
+        }
     }
 }
 
 /// Holds one session, from dialling to its end. Also returns whether a command came at all.
-async fn hold<R: Role>(role: &mut R) -> (bool, End<R::Error>) {
-    let mut session = match Session::open(role).await {
+async fn hold<R: Role>(
+    role: &mut R,
+    mut shutdown: Pin<&mut impl Future<Output = ()>>,
+) -> (bool, End<R::Error>) {
+    let opened = tokio::select! {
+        biased;
+        () = shutdown.as_mut() => Err(End::Shutdown),
+        opened = Session::open(role) => opened,
+    };
+    let mut session = match opened {
         Ok(session) => session,
         Err(end) => return (false, end),
     };
-    let Err(end) = role.serve(&mut session).await;
-    if let End::Failed(error) = &end
-        && let Some(last) = R::error_message(error)
-        && session.send(last).await.is_ok()
-    {
-        // The other end closes the stream once it has read the message.
-        let closed = async { while session.commands.next().await.is_some_and(|c| c.is_ok()) {} };
-        let _ = timeout(FAREWELL_DEADLINE, closed).await;
+    let Err(end) = tokio::select! {
+        biased;
+        () = shutdown => Err(End::Shutdown),
+        served = role.serve(&mut session) => served,
+    };
+    let last_message = match &end {
+        End::Failed(error) => R::error_message(error),
+        End::Shutdown => R::goodbye(),
+        End::Stopped(_) | End::Lost(_) => None,
+    };
+    if let Some(message) = last_message {
+        session.close_with(message).await;
     }
     (session.welcome_by.is_none(), end)
 }
@@ -284,6 +335,17 @@ impl<R: Role> Session<R> {
             Ok(Err(_)) => Err(End::Lost(format!("the stream to {server} closed"))),
             Err(_) => Err(End::Lost(format!("{server} reads no messages"))),
         }
+    }
+
+    /// Sends the role's last message, and waits until the server ends the stream. Without this wait the
+    /// process could exit while the message is still in a buffer.
+    async fn close_with(&mut self, last: R::Message) {
+        let delivered = async {
+            if self.messages.send(last).await.is_ok() {
+                while let Some(Ok(_)) = self.commands.next().await {}
+            }
+        };
+        let _ = timeout(FAREWELL_DEADLINE, delivered).await;
     }
 
     /// A channel for messages from outside the session's own loop.

@@ -1,85 +1,220 @@
-//! Writes the newest report for Prometheus, in its text format 0.0.4 and with units in the names.
+//! Writes a run's status for Prometheus, in its text format 0.0.4 and with units in the metrics' names.
 
 use std::fmt::Write as _;
 
-use tina_proto::v1::{RunStatus, WorkerStatus};
+use tina_proto::v1::{Phase, RunStatus, WorkerStatus};
 
-/// The metrics of a run, in this order: each has a name and its help text. The name of a counter ends in `_total`.
-const OF_RUN: [&str; 16] = [
-    "step Steps done.",
-    "planned_steps Steps that the run has in all.",
-    "reward_mean Mean reward of the newest step.",
-    "accuracy_ratio Accuracy on held-out problems at the newest evaluation.",
-    "groups_without_signal_ratio Prompts of the newest step that taught nothing.",
-    "completion_tokens_mean Mean length of the newest step's completions.",
-    "truncated_ratio Completions cut off by the token limit.",
-    "entropy_nats Entropy of a token.",
-    "kl_nats Divergence from the base model, a token.",
-    "step_seconds Time that the newest step took.",
-    "cost_usd What the run cost so far.",
-    "elapsed_seconds_total Time that the run went.",
-    "learner_wait_seconds_total Time in which the learner had no batch.",
-    "rollout_wait_seconds_total Time in which slots stood free because the step was not done.",
-    "sampled_tokens_total Tokens sampled.",
-    "trained_tokens_total Tokens trained on.",
-];
-const OF_WORKERS: [&str; 3] = [
-    "worker_slots Sequences that a worker can decode at a time.",
-    "worker_slots_used Sequences that it decodes.",
-    "worker_kv_bytes Memory of its keys and values.",
+/// Every state has a series, with the value 0 or 1, so that an alert can compare it before it first occurs.
+const WORKER_STATES: [&str; 7] = [
+    "loading", "syncing", "ready", "failing", "refused", "left", "lost",
 ];
 
-/// Writes the metrics as text for Prometheus: a line for each value, and before them their help
-/// text and type.
 pub(crate) fn text(status: &RunStatus) -> String {
-    let newest = status.tail.last().cloned().unwrap_or_default();
-    let learner = newest.learner.unwrap_or_default();
-    let of_run: [f64; OF_RUN.len()] = [
-        status.step as f64,
-        status.steps as f64,
-        newest.reward_mean,
-        status.evals.last().map_or(f64::NAN, |eval| eval.accuracy),
-        newest.groups_without_signal,
-        newest.completion_tokens_mean,
-        newest.truncated_share,
-        learner.entropy,
-        learner.kl,
-        newest.seconds_total,
-        status.cost_usd,
-        status.elapsed_seconds,
-        status.learner_wait_seconds,
-        status.rollout_wait_seconds,
-        status.tokens_sampled as f64,
-        status.tokens_trained as f64,
-    ];
-    let mut text = String::new();
-    let mut tell = |about: &str, values: &mut dyn Iterator<Item = (String, f64)>| {
-        let (name, help) = about.split_once(' ').unwrap_or_default();
-        let is_counter = name.ends_with("_total");
-        let kind = if is_counter { "counter" } else { "gauge" };
-        let _ = writeln!(text, "# HELP tina_{name} {help}\n# TYPE tina_{name} {kind}");
-        for (labels, value) in values {
-            let _ = writeln!(text, "tina_{name}{labels} {value}");
-        }
-    };
-    for (about, value) in OF_RUN.into_iter().zip(of_run) {
-        tell(about, &mut std::iter::once((String::new(), value)));
-    }
-    let of_worker = |w: &WorkerStatus| [w.slots.into(), w.slots_used.into(), w.kv_bytes as f64];
-    for (at, about) in OF_WORKERS.into_iter().enumerate() {
-        let value = |worker: &WorkerStatus| (label(&worker.worker_id), of_worker(worker)[at]);
-        tell(about, &mut status.workers.iter().map(value));
-    }
-    text
+    let mut out = Exposition::default();
+    add_progress(&mut out, status);
+    add_last_step(&mut out, status);
+    add_workers(&mut out, &status.workers);
+    out.text
 }
 
-/// The label of a worker. The format knows only these three escapes.
-fn label(worker: &str) -> String {
-    let escaped = worker
-        .replace('\\', "\\\\")
+fn add_progress(out: &mut Exposition, status: &RunStatus) {
+    out.metric("step", "Completed training steps.", status.step as f64);
+    out.metric(
+        "planned_steps",
+        "Total steps of the run.",
+        status.steps as f64,
+    );
+    out.family("phase", "1 for the run's current phase, 0 for the others.");
+    for phase in (1..).map_while(|number| Phase::try_from(number).ok()) {
+        out.sample(
+            &[("phase", &phase.name())],
+            f64::from(phase == status.phase()),
+        );
+    }
+    out.metric(
+        "remaining_seconds",
+        "Estimated time left; NaN until a step has been timed.",
+        remaining_seconds(status),
+    );
+    out.metric("cost_usd", "Cost of the run so far.", status.cost_usd);
+    out.metric(
+        "elapsed_seconds_total",
+        "Wall time of the run.",
+        status.elapsed_seconds,
+    );
+    out.metric(
+        "learner_wait_seconds_total",
+        "Time that the learner waited for batches.",
+        status.learner_wait_seconds,
+    );
+    out.metric(
+        "rollout_wait_seconds_total",
+        "Time that rollout workers waited for the learner.",
+        status.rollout_wait_seconds,
+    );
+    out.metric(
+        "sampled_tokens_total",
+        "Tokens sampled.",
+        status.tokens_sampled as f64,
+    );
+    out.metric(
+        "trained_tokens_total",
+        "Tokens trained on.",
+        status.tokens_trained as f64,
+    );
+}
+
+/// The status says 0 while the time left is unknown, which a graph would show as a finished run.
+fn remaining_seconds(status: &RunStatus) -> f64 {
+    if status.tail.is_empty() {
+        f64::NAN
+    } else {
+        status.remaining_seconds
+    }
+}
+
+fn add_last_step(out: &mut Exposition, status: &RunStatus) {
+    let step = status.tail.last().cloned().unwrap_or_default();
+    let learner = step.learner.unwrap_or_default();
+    let accuracy = status.evals.last().map_or(f64::NAN, |eval| eval.accuracy);
+    out.metric(
+        "reward_mean",
+        "Mean reward of the last step.",
+        step.reward_mean,
+    );
+    out.metric(
+        "accuracy_ratio",
+        "Held-out accuracy at the last evaluation.",
+        accuracy,
+    );
+    out.metric(
+        "groups_without_signal_ratio",
+        "Share of the last step's groups whose rewards were all equal.",
+        step.groups_without_signal,
+    );
+    out.metric(
+        "completion_tokens_mean",
+        "Mean completion length of the last step.",
+        step.completion_tokens_mean,
+    );
+    out.metric(
+        "truncated_ratio",
+        "Share of the last step's completions that hit the token limit.",
+        step.truncated_share,
+    );
+    out.metric("entropy_nats", "Mean entropy per token.", learner.entropy);
+    out.metric(
+        "kl_nats",
+        "KL divergence from the base model, per token.",
+        learner.kl,
+    );
+    out.metric(
+        "step_seconds",
+        "Duration of the last step.",
+        step.seconds_total,
+    );
+}
+
+fn add_workers(out: &mut Exposition, workers: &[WorkerStatus]) {
+    out.family(
+        "worker_info",
+        "Always 1; the labels name the worker's device.",
+    );
+    for worker in workers {
+        let info = worker.device.clone().unwrap_or_default();
+        let labels = [
+            ("worker", &*worker.worker_id),
+            ("device", &info.device),
+            ("device_name", &info.name),
+        ];
+        out.sample(&labels, 1.0);
+    }
+    out.family(
+        "worker_state",
+        "1 for the worker's current state, 0 for the others.",
+    );
+    for worker in workers {
+        for state in WORKER_STATES {
+            let labels = [("worker", &*worker.worker_id), ("state", state)];
+            out.sample(&labels, f64::from(state == worker.state_name()));
+        }
+    }
+    out.family(
+        "worker_tokens_per_second",
+        "Sampling throughput between the worker's last two heartbeats.",
+    );
+    out.per_worker(workers, |worker| worker.tokens_per_second);
+    out.family(
+        "worker_sampled_tokens_total",
+        "Tokens that the worker has sampled.",
+    );
+    out.per_worker(workers, |worker| worker.tokens_total as f64);
+    out.family(
+        "worker_slots",
+        "Sequences that the worker can decode at a time.",
+    );
+    out.per_worker(workers, |worker| worker.slots.into());
+    out.family(
+        "worker_slots_used",
+        "Sequences that the worker is decoding.",
+    );
+    out.per_worker(workers, |worker| worker.slots_used.into());
+    out.family("worker_kv_bytes", "Memory that the worker's KV cache uses.");
+    out.per_worker(workers, |worker| worker.kv_bytes as f64);
+}
+
+/// The text of a scrape, written one metric family at a time.
+#[derive(Default)]
+struct Exposition {
+    text: String,
+    /// The family that the next samples belong to.
+    name: &'static str,
+}
+
+impl Exposition {
+    /// Starts a metric family. It is a counter if its name ends in `_total`, and a gauge otherwise.
+    fn family(&mut self, name: &'static str, help: &str) {
+        self.name = name;
+        let kind = if name.ends_with("_total") {
+            "counter"
+        } else {
+            "gauge"
+        };
+        let _ = writeln!(self.text, "# HELP tina_{name} {help}");
+        let _ = writeln!(self.text, "# TYPE tina_{name} {kind}");
+    }
+
+    /// Writes a family that has one sample and no labels.
+    fn metric(&mut self, name: &'static str, help: &str, value: f64) {
+        self.family(name, help);
+        let _ = writeln!(self.text, "tina_{name} {value}");
+    }
+
+    fn sample(&mut self, labels: &[(&str, &str)], value: f64) {
+        let pairs: Vec<String> = labels
+            .iter()
+            .map(|(name, text)| format!("{name}=\"{}\"", escape(text)))
+            .collect();
+        let _ = writeln!(
+            self.text,
+            "tina_{}{{{}}} {value}",
+            self.name,
+            pairs.join(",")
+        );
+    }
+
+    fn per_worker(&mut self, workers: &[WorkerStatus], value: fn(&WorkerStatus) -> f64) {
+        for worker in workers {
+            self.sample(&[("worker", &worker.worker_id)], value(worker));
+        }
+    }
+}
+
+/// Escapes a label's value. The format has only these three escapes.
+fn escape(text: &str) -> String {
+    text.replace('\\', "\\\\")
         .replace('"', "\\\"")
-        .replace('\n', "\\n");
-    format!("{{worker=\"{escaped}\"}}")
+        .replace('\n', "\\n")
 }
 
 #[cfg(test)]
@@ -106,6 +241,40 @@ mod tests {
             "tina_accuracy_ratio NaN\n",
         ] {
             assert!(text.contains(line), "{text}");
+        }
+    }
+
+    #[test]
+    fn phase_time_left_and_workers_are_reported() {
+        let mut status = RunStatus {
+            phase: Phase::Learning.into(),
+            workers: vec![WorkerStatus {
+                worker_id: "w".into(),
+                state: "lost: the connection broke".into(),
+                tokens_per_second: 12.5,
+                device: Some(tina_proto::v1::DeviceInfo {
+                    device: "cuda:1".into(),
+                    name: "L40S".into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        assert!(text(&status).contains("tina_remaining_seconds NaN\n"));
+        status.tail.push(Default::default());
+        status.remaining_seconds = 90.0;
+        let text = text(&status);
+        for line in [
+            r#"tina_phase{phase="learning"} 1"#,
+            r#"tina_phase{phase="stopped"} 0"#,
+            "tina_remaining_seconds 90",
+            r#"tina_worker_info{worker="w",device="cuda:1",device_name="L40S"} 1"#,
+            r#"tina_worker_state{worker="w",state="lost"} 1"#,
+            r#"tina_worker_state{worker="w",state="ready"} 0"#,
+            r#"tina_worker_tokens_per_second{worker="w"} 12.5"#,
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
     }
 }

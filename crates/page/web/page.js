@@ -80,10 +80,11 @@ function line(run, at) {
 function workers(run) {
   const now = run.state === 'running' && run.now?.workers;
   const bar = (used, all) => [el('span', { class: 'bar' }, el('i', { style: `width: ${(100 * used) / (all || 1)}%` })), ` ${used} of ${all}`];
+  const device = (info) => (info ? `${info.device} (${info.name})` : '');
   if (now?.length) {
     return table(
-      ['Worker', 'Slots in use', 'Tokens a second', 'Device', 'State'],
-      now.map((one) => [one.worker_id, bar(one.slots_used, one.slots), figure(one.tokens_per_second), one.device?.name ?? '', one.state]),
+      ['Worker', 'Slots in use', 'Tokens/s', 'Device', 'State'],
+      now.map((one) => [one.worker_id, bar(one.slots_used, one.slots), figure(one.tokens_per_second), device(one.device), one.state]),
     );
   }
   const step = run.steps.at(-1);

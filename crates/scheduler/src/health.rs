@@ -125,7 +125,7 @@ impl Scheduler {
         let somebody_may = || {
             let patience = self.plan.start_timeout;
             let mut here = self.workers.open.values().filter(|w| w.refused.is_none());
-            let lost = self.workers.lost.iter();
+            let lost = self.workers.departed.iter();
             let mut back = lost.filter(|(_, (lost, _))| self.now < lost.last_seen + patience);
             // Workers connect one by one, so the first ones must not decide alone.
             let coming = self.now < self.plan.worker_timeout;

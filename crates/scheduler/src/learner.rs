@@ -14,6 +14,7 @@ use tina_record::{RoundId, Version};
 
 use crate::{
     Address, Command, Scheduler, StepDone, StreamId,
+    membership::{Departure, describe_join},
     policy::{Policy, Probe},
     round::Round,
 };
@@ -89,6 +90,7 @@ impl Scheduler {
             }
             self.close(other.stream, "the same learner connected again".to_owned());
         }
+        self.announce_learner(&describe_join(hello.device.as_ref(), &address));
         self.learner = Some(Learner {
             stream,
             id: hello.learner_id,
@@ -130,9 +132,13 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn learner_lost(&mut self, stream: StreamId) {
-        let lost = self.learner.take_if(|learner| learner.stream == stream);
-        if let (Some(_), Some(batch)) = (lost, &mut self.batch) {
+    pub(super) fn remove_learner(&mut self, stream: StreamId, departure: &Departure) {
+        let removed = self.learner.take_if(|learner| learner.stream == stream);
+        if removed.is_none() {
+            return;
+        }
+        self.announce_learner(&departure.describe());
+        if let Some(batch) = &mut self.batch {
             batch.sent = false;
         }
     }

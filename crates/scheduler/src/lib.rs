@@ -18,7 +18,7 @@
 //! - `dispatch` assigns samples to workers, and `arrivals` handles completions. `episodes`: samples that a
 //!   program plays.
 //! - `direct` sends adapters from GPU to GPU. `fixed_policies` stand in for a learner.
-//! - `deadlines` ends waiting. `snapshot` is for reports.
+//! - `deadlines` ends waiting. `snapshot` is for reports. `membership` announces joins and departures.
 //!
 //! `types`: the plan, events and commands. `address`: where a role runs.
 
@@ -31,6 +31,7 @@ mod episodes;
 mod fixed_policies;
 mod health;
 mod learner;
+mod membership;
 mod policy;
 mod round;
 mod rounds;
@@ -54,10 +55,12 @@ use tina_record::{Version, journal::Restored};
 pub use self::{
     address::{Address, StreamId},
     episodes::{call_ids, episode_of},
+    membership::STATE_LEFT,
     types::{Assignment, Command, EvalDone, Event, Group, Plan, PromptKey, StepDone},
 };
 use self::{
     learner::{Batch, Learner},
+    membership::Departure,
     policy::Policy,
     round::Round,
     rounds::{Done, Rounds},
@@ -167,6 +170,7 @@ impl Scheduler {
             Event::LearnerFailed(stream, error) => {
                 self.learner_failed(stream, format!("the learner can't go on: {error}"));
             }
+            Event::Left(stream) => self.remove_role(stream, &Departure::Left),
             Event::Lost(stream, reason) => self.lost(stream, &reason),
             Event::Tick => self.check_deadlines(),
             Event::Pause => self.paused = true,
@@ -182,10 +186,14 @@ impl Scheduler {
         self.out.push(Command::Close(stream, reason));
     }
 
-    /// Handles a stream that closed. The samples or the batch of its role wait for another one.
     fn lost(&mut self, stream: StreamId, reason: &str) {
-        self.worker_lost(stream, reason);
-        self.learner_lost(stream);
+        self.remove_role(stream, &Departure::Lost(reason.to_owned()));
+    }
+
+    /// Removes the worker or learner of this stream. Its samples or its batch wait for another one.
+    fn remove_role(&mut self, stream: StreamId, departure: &Departure) {
+        self.remove_worker(stream, departure);
+        self.remove_learner(stream, departure);
     }
 
     /// Ends the run with a reason that came from outside the scheduler.

@@ -96,9 +96,9 @@ impl Scheduler {
         };
         let open = self.workers.open.values();
         let open = open.map(|worker| status(worker, self.worker_state(worker)));
-        let lost = self.workers.lost.values();
-        let lost = lost.map(|(worker, why)| status(worker, format!("lost: {why}")));
-        let mut all: Vec<v1::WorkerStatus> = open.chain(lost).collect();
+        let departed = self.workers.departed.values();
+        let departed = departed.map(|(worker, departure)| status(worker, departure.state()));
+        let mut all: Vec<v1::WorkerStatus> = open.chain(departed).collect();
         all.sort_by(|a, b| a.worker_id.cmp(&b.worker_id));
         all
     }

@@ -103,6 +103,8 @@ pub enum Event {
     StepResult(StreamId, Version, Box<v1::StepResult>),
     BatchRefused(StreamId, v1::BatchRefused),
     LearnerFailed(StreamId, String),
+    /// A worker or the learner said Goodbye, because its process was asked to exit.
+    Left(StreamId),
     /// The stream of a worker or the learner ended, for this reason.
     Lost(StreamId, String),
     /// An episode calls the model with this prompt. The id is the call's (see [`crate::call_ids`]).
@@ -212,6 +214,8 @@ pub enum Command {
     /// Forget everything after this version. The learner's adapter of that step differs from the
     /// recorded one, because its arithmetic isn't deterministic, so later steps are void.
     Rollback(Version),
+    /// Log a join, departure or loss of a worker or the learner, and show it to the user.
+    Announce(String),
     /// Log a warning, and show it to the user.
     Warn(String),
     Finish {

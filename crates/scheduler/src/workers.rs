@@ -12,7 +12,11 @@ use std::{
 use tina_proto::v1;
 use tina_record::{SampleId, Version};
 
-use crate::{Address, Command, Scheduler, StreamId, health::Health};
+use crate::{
+    Address, Command, Scheduler, StreamId,
+    health::Health,
+    membership::{Departure, describe_join},
+};
 
 /// After this many failures to load an adapter, a worker isn't used until the next adapter.
 const MAX_LOAD_FAILURES: u32 = 3;
@@ -20,7 +24,7 @@ const MAX_LOAD_FAILURES: u32 = 3;
 /// The pause before a worker is asked again to load an adapter.
 const LOAD_RETRY: Duration = Duration::from_secs(1);
 
-const LOST_KEPT: usize = 64;
+const MAX_DEPARTED: usize = 64;
 
 const MAX_WORKERS: usize = 1 << 14;
 
@@ -31,8 +35,8 @@ pub(super) struct Workers {
     pub(super) free: BTreeSet<StreamId>,
     /// Whether all workers have to be checked, because of a tick or an unusual event.
     pub(super) needs_dispatch: bool,
-    /// Workers that were disconnected, with the reason.
-    pub(super) lost: BTreeMap<Arc<str>, (Worker, String)>,
+    /// Workers that have left or were lost. Status reports still list them.
+    pub(super) departed: BTreeMap<Arc<str>, (Worker, Departure)>,
 }
 
 #[derive(Debug, Default)]
@@ -185,20 +189,23 @@ impl Workers {
         }
     }
 
-    /// Remembers a lost worker. If there are too many, the one that was lost first is forgotten.
-    fn remember(&mut self, mut worker: Worker, reason: &str) {
+    /// Remembers a departed worker. If there are too many, the one that departed first is forgotten.
+    fn remember(&mut self, mut worker: Worker, departure: &Departure) {
         worker.slots = 0;
         worker.loaded = None;
         worker.heartbeat = v1::WorkerHeartbeat {
             tokens_total: worker.heartbeat.tokens_total,
             ..Default::default()
         };
-        self.lost
-            .insert(worker.id.clone(), (worker, reason.to_owned()));
-        if self.lost.len() > LOST_KEPT {
-            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.0.last_seen);
+        self.departed
+            .insert(worker.id.clone(), (worker, departure.clone()));
+        if self.departed.len() > MAX_DEPARTED {
+            let oldest = self
+                .departed
+                .iter()
+                .min_by_key(|(_, (worker, _))| worker.last_seen);
             if let Some(oldest) = oldest.map(|(id, _)| id.clone()) {
-                self.lost.remove(&oldest);
+                self.departed.remove(&oldest);
             }
         }
     }
@@ -227,10 +234,11 @@ impl Scheduler {
             let reason = format!("this run has {MAX_WORKERS} workers already");
             return self.out.push(Command::Close(stream, reason));
         }
-        let before = self.workers.lost.remove(&id);
+        let before = self.workers.departed.remove(&id);
+        let joined = describe_join(hello.device.as_ref(), &address);
         let worker = Worker {
             stream,
-            id,
+            id: id.clone(),
             address,
             device: hello.device,
             max_slots,
@@ -240,6 +248,7 @@ impl Scheduler {
             ..Worker::default()
         };
         self.workers.open.insert(stream, worker);
+        self.announce_worker(&id, &joined);
     }
 
     pub(super) fn worker_ready(&mut self, stream: StreamId, ready: v1::WorkerReady) {
@@ -306,8 +315,8 @@ impl Scheduler {
         }
     }
 
-    /// Assigns the samples of a lost worker again.
-    pub(super) fn worker_lost(&mut self, stream: StreamId, reason: &str) {
+    /// Removes a worker, and frees its samples for others.
+    pub(super) fn remove_worker(&mut self, stream: StreamId, departure: &Departure) {
         let Some(mut worker) = self.workers.open.remove(&stream) else {
             return;
         };
@@ -316,7 +325,8 @@ impl Scheduler {
                 round.take_from(id, stream);
             }
         }
-        self.workers.remember(worker, reason);
+        self.announce_worker(&worker.id, &departure.describe());
+        self.workers.remember(worker, departure);
     }
 
     pub(super) fn cancel_all(&mut self) {

@@ -87,7 +87,7 @@ impl RankOptions {
 /// waiting would not help. Nothing is lost when a rank dies: rank 0 has all that it was given.
 pub async fn run(
     options: RankOptions,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), LearnerError> {
     // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
     // have to compile all kernels whenever it is opened.
@@ -98,12 +98,9 @@ pub async fn run(
         model: Arc::default(),
     };
     // Boxed, so that it is compiled here and not in every program that awaits it.
-    let work = session::run(&mut rank, id, give_up_after).boxed();
-    let reason = tokio::select! {
-        ended = work => ended?,
-        () = shutdown => "asked to end".to_owned(),
-    };
-    info!(reason, "the rank ends");
+    let work = session::run(&mut rank, id, give_up_after, shutdown.boxed()).boxed();
+    let exit = work.await?;
+    info!(reason = exit.reason(), "the rank exits");
     Ok(())
 }
 

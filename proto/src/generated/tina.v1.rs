@@ -125,6 +125,10 @@ pub struct Turn {
     #[prost(string, tag = "3")]
     pub form: ::prost::alloc::string::String,
 }
+/// The last message of a worker or learner that was asked to exit (Ctrl-C, SIGTERM). It lets the coordinator tell a
+/// departure from a crash. The coordinator answers by ending the stream.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Goodbye {}
 /// The device that a role computes on, and how.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -174,7 +178,7 @@ impl FinishReason {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
-    #[prost(oneof = "worker_message::Message", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "worker_message::Message", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub message: ::core::option::Option<worker_message::Message>,
 }
 /// Nested message and enum types in `WorkerMessage`.
@@ -193,6 +197,8 @@ pub mod worker_message {
         Heartbeat(super::WorkerHeartbeat),
         #[prost(message, tag = "6")]
         SampleFailed(super::SampleFailed),
+        #[prost(message, tag = "7")]
+        Goodbye(super::Goodbye),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -680,7 +686,7 @@ pub mod rollouts_server {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LearnerMessage {
-    #[prost(oneof = "learner_message::Message", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "learner_message::Message", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub message: ::core::option::Option<learner_message::Message>,
 }
 /// Nested message and enum types in `LearnerMessage`.
@@ -699,6 +705,8 @@ pub mod learner_message {
         Failed(super::LearnerFailed),
         #[prost(message, tag = "6")]
         BatchRefused(super::BatchRefused),
+        #[prost(message, tag = "7")]
+        Goodbye(super::Goodbye),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2293,7 +2301,8 @@ pub struct WorkerStatus {
     pub version: ::core::option::Option<PolicyVersion>,
     #[prost(double, tag = "9")]
     pub seconds_since_heartbeat: f64,
-    /// "loading", "syncing", "ready"; "failing: ...", "refused: ...", "lost: ..." with why.
+    /// "loading", "syncing", "ready", "failing", "refused", "left" (it was stopped properly) or "lost" (it crashed or is
+    /// unreachable). A colon and a reason may follow.
     #[prost(string, tag = "10")]
     pub state: ::prost::alloc::string::String,
     #[prost(double, tag = "11")]

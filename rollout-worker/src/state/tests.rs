@@ -127,6 +127,7 @@ fn said(state: &mut State) -> Vec<String> {
             Message::Completion(c) => format!("completion {}.{}", c.group_id, c.sample_index),
             Message::Heartbeat(beat) => format!("heartbeat {}", beat.queued),
             Message::SampleFailed(failed) => format!("failed {}", failed.group_id),
+            Message::Goodbye(_) => "goodbye".to_owned(),
         })
         .collect()
 }

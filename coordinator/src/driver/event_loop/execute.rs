@@ -67,6 +67,7 @@ impl EventLoop {
             Command::RecordStep(done) => self.record_step(*done),
             Command::RecordEval(done) => self.record_eval(*done),
             Command::Rollback(version) => self.roll_back(version),
+            Command::Announce(text) => self.reporter.announce(text),
             Command::Warn(text) => self.reporter.warn(text),
             Command::Finish { stopped_early } => {
                 self.outcome = Some(RunEnd::Finished { stopped_early });

@@ -297,7 +297,7 @@ impl Simulation {
                 self.give_up_episodes();
                 self.write(Write::Rollback(version));
             }
-            Command::Warn(_) => {}
+            Command::Announce(_) | Command::Warn(_) => {}
             Command::Finish { stopped_early } => {
                 assert!(!stopped_early);
                 let writes = std::mem::take(&mut self.writes);

@@ -1,0 +1,139 @@
+//! How workers and the learner depart, and the lines that announce each join, departure and loss.
+
+use tina_proto::v1;
+
+use crate::{Address, Command, Scheduler};
+
+/// The state that status reports give a worker that was stopped properly.
+pub const STATE_LEFT: &str = "left";
+
+/// How a worker or the learner stopped being part of the run.
+#[derive(Clone, Debug)]
+pub(super) enum Departure {
+    /// It was asked to exit, and said Goodbye.
+    Left,
+    /// It crashed, became unreachable or was disconnected, for this reason.
+    Lost(String),
+}
+
+impl Departure {
+    /// The `state` of a departed worker in status reports.
+    pub(super) fn state(&self) -> String {
+        match self {
+            Self::Left => STATE_LEFT.to_owned(),
+            Self::Lost(reason) => format!("lost: {reason}"),
+        }
+    }
+
+    /// The words that follow the role's name in an announcement.
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Left => "left".to_owned(),
+            Self::Lost(reason) => format!("was lost: {reason}"),
+        }
+    }
+}
+
+/// The words that follow a new role's name in an announcement: `joined (cuda:1, HOST pid 123)`.
+pub(super) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) -> String {
+    let device = device.map_or("unknown device", |info| &info.device);
+    let process = match address.process.rsplit_once(':') {
+        Some((host, pid)) => format!("{host} pid {pid}"),
+        None => address.process.clone(),
+    };
+    format!("joined ({}, {process})", device.escape_debug())
+}
+
+impl Scheduler {
+    /// Announces what a worker did. Call this after the change, because the line counts the workers.
+    pub(super) fn announce_worker(&mut self, id: &str, change: &str) {
+        let connected = match self.workers.open.len() {
+            1 => "1 worker".to_owned(),
+            count => format!("{count} workers"),
+        };
+        let line = format!("worker {id} {change}; {connected} connected");
+        self.out.push(Command::Announce(line));
+    }
+
+    pub(super) fn announce_learner(&mut self, change: &str) {
+        let line = format!("learner {change}");
+        self.out.push(Command::Announce(line));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Event,
+        tests::{Bench, LEARNER, plan, version},
+    };
+
+    fn announcements(commands: &[Command]) -> Vec<&str> {
+        let lines = commands.iter().filter_map(|command| match command {
+            Command::Announce(line) => Some(line.as_str()),
+            _ => None,
+        });
+        lines.collect()
+    }
+
+    #[test]
+    fn a_join_is_announced_with_device_and_process() {
+        let mut bench = Bench::new(plan());
+        let commands = bench.send(Event::WorkerHello {
+            stream: 0,
+            address: Address {
+                process: "node-2:4711".into(),
+                peer: None,
+            },
+            hello: v1::WorkerHello {
+                worker_id: "w".into(),
+                device: Some(v1::DeviceInfo {
+                    device: "cuda:1".into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            },
+            max_slots: 8,
+        });
+        assert_eq!(
+            announcements(commands),
+            ["worker w joined (cuda:1, node-2 pid 4711); 1 worker connected"]
+        );
+    }
+
+    #[test]
+    fn a_departure_differs_from_a_loss_and_is_announced_once() {
+        let mut bench = Bench::with_workers(&[4, 4]);
+        let commands = bench.send(Event::Left(0));
+        assert_eq!(
+            announcements(commands),
+            ["worker w0 left; 1 worker connected"]
+        );
+        // The end of the stream follows every Goodbye.
+        let commands = bench.send(Event::Lost(0, "closed".into()));
+        assert!(announcements(commands).is_empty());
+        assert_eq!(bench.status("w0").state, "left");
+
+        let commands = bench.send(Event::Lost(1, "the connection broke".into()));
+        assert_eq!(
+            announcements(commands),
+            ["worker w1 was lost: the connection broke; 0 workers connected"]
+        );
+        assert_eq!(bench.status("w1").state, "lost: the connection broke");
+        assert_eq!(
+            announcements(bench.send(Event::Left(LEARNER))),
+            ["learner left"]
+        );
+    }
+
+    #[test]
+    fn the_samples_of_a_worker_that_left_go_to_another() {
+        let mut bench = Bench::with_workers(&[8]);
+        bench.worker_joins(1, 8, "cpu-x");
+        bench.loads(1, version(0), &[-1.0, -2.0]);
+        assert_eq!(bench.status("w1").slots_used, 0);
+        bench.send(Event::Left(0));
+        assert_eq!(bench.status("w1").slots_used, 8);
+    }
+}
