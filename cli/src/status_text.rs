@@ -38,7 +38,7 @@ pub(crate) fn page(status: &v1::RunStatus) -> String {
     }
     lines.extend(status.warnings.iter().map(|text| format!("warning {text}")));
     lines.extend(status.notes.iter().map(|text| format!("note: {text}")));
-    add_workers(&mut lines, &status.workers);
+    add_workers(&mut lines, status);
     add_learner(&mut lines, status);
     if let Some(queues) = &status.queues {
         lines.push(format!(
@@ -63,7 +63,7 @@ const WORKER_COLUMNS: [&str; 10] = [
     "HOST:PID",
 ];
 
-fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
+fn worker_row(status: &v1::RunStatus, worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
     let device = worker.device.as_ref().map_or("", |info| &info.device);
     // The address of the worker's connection follows its host and process, and would only widen the table.
     let process = worker.address.split(" (").next().unwrap_or_default();
@@ -71,7 +71,7 @@ fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
         worker.worker_id.clone(),
         device.to_owned(),
         worker.state_name().to_owned(),
-        format!("{:.0}", worker.tokens_per_second),
+        format!("{:.0}", status.sampling_throughput(worker)),
         worker.tokens_total.to_string(),
         format!("{}/{}", worker.slots_used, worker.slots),
         kv_usage(worker),
@@ -85,12 +85,13 @@ fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
 }
 
 /// Adds a table of the workers. Reasons for their states are too long for a cell, so they follow it.
-fn add_workers(lines: &mut Vec<String>, workers: &[v1::WorkerStatus]) {
+fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
+    let workers = &status.workers;
     if workers.is_empty() {
         return;
     }
     let mut rows = vec![WORKER_COLUMNS.map(str::to_owned)];
-    rows.extend(workers.iter().map(worker_row));
+    rows.extend(workers.iter().map(|worker| worker_row(status, worker)));
     let mut widths = [0; WORKER_COLUMNS.len()];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {

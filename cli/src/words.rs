@@ -90,10 +90,7 @@ pub(crate) fn quoted(text: &str) -> String {
 }
 
 pub(crate) fn phase(status: &v1::RunStatus) -> String {
-    match status.phase() {
-        v1::Phase::Unspecified => "unknown".to_owned(),
-        phase => phase.as_str_name().replace("PHASE_", "").to_lowercase(),
-    }
+    status.phase().name()
 }
 
 /// `sampling 5/64`, or the phase alone where nothing is counted.

@@ -1,6 +1,6 @@
-//! The names of phases and worker states, which `tina status` and `/metrics` share.
+//! Values derived from a status report, which `tina status` and `/metrics` share.
 
-use crate::v1::{Phase, WorkerStatus};
+use crate::v1::{Phase, RunStatus, WorkerStatus};
 
 impl Phase {
     /// The phase in lower case, such as `sampling`.
@@ -12,9 +12,57 @@ impl Phase {
     }
 }
 
+impl RunStatus {
+    /// The tokens per second that a worker sampled in the last step. A worker's own figure covers only
+    /// one heartbeat and is 0 while the learner computes, so it is used only until the worker has been
+    /// part of a step.
+    pub fn sampling_throughput(&self, worker: &WorkerStatus) -> f64 {
+        if let Some(step) = self.tail.last()
+            && step.seconds_sample > 0.0
+            && let Some(share) = step
+                .workers
+                .iter()
+                .find(|share| share.worker_id == worker.worker_id)
+        {
+            return share.tokens as f64 / step.seconds_sample;
+        }
+        worker.tokens_per_second
+    }
+}
+
 impl WorkerStatus {
     /// The worker's state without the reason that may follow it, such as `lost`.
     pub fn state_name(&self) -> &str {
         self.state.split(':').next().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::{StepRecord, WorkerShare};
+
+    #[test]
+    fn throughput_is_that_of_the_last_step_unless_the_worker_is_new() {
+        let status = RunStatus {
+            tail: vec![StepRecord {
+                seconds_sample: 2.0,
+                workers: vec![WorkerShare {
+                    worker_id: "old".into(),
+                    tokens: 500,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        for (id, expected) in [("old", 250.0), ("new", 7.0)] {
+            let worker = WorkerStatus {
+                worker_id: id.into(),
+                tokens_per_second: 7.0,
+                ..Default::default()
+            };
+            assert_eq!(status.sampling_throughput(&worker), expected);
+        }
     }
 }

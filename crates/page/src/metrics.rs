@@ -13,7 +13,7 @@ pub(crate) fn text(status: &RunStatus) -> String {
     let mut out = Exposition::default();
     add_progress(&mut out, status);
     add_last_step(&mut out, status);
-    add_workers(&mut out, &status.workers);
+    add_workers(&mut out, status);
     out.text
 }
 
@@ -115,7 +115,8 @@ fn add_last_step(out: &mut Exposition, status: &RunStatus) {
     );
 }
 
-fn add_workers(out: &mut Exposition, workers: &[WorkerStatus]) {
+fn add_workers(out: &mut Exposition, status: &RunStatus) {
+    let workers = &status.workers;
     out.family(
         "worker_info",
         "Always 1; the labels name the worker's device.",
@@ -141,9 +142,9 @@ fn add_workers(out: &mut Exposition, workers: &[WorkerStatus]) {
     }
     out.family(
         "worker_tokens_per_second",
-        "Sampling throughput between the worker's last two heartbeats.",
+        "The worker's sampling throughput in the last step.",
     );
-    out.per_worker(workers, |worker| worker.tokens_per_second);
+    out.per_worker(workers, |worker| status.sampling_throughput(worker));
     out.family(
         "worker_sampled_tokens_total",
         "Tokens that the worker has sampled.",
@@ -203,7 +204,7 @@ impl Exposition {
         );
     }
 
-    fn per_worker(&mut self, workers: &[WorkerStatus], value: fn(&WorkerStatus) -> f64) {
+    fn per_worker(&mut self, workers: &[WorkerStatus], value: impl Fn(&WorkerStatus) -> f64) {
         for worker in workers {
             self.sample(&[("worker", &worker.worker_id)], value(worker));
         }

@@ -291,13 +291,10 @@ async fn what_is_selected_in_a_log_stays_so_while_the_log_grows() {
 
 /// Every view of the real run whose folder `TINA_PICTURED` names, on a desk and on a phone; the pictures in README and
 /// docs are written where `TINA_PICTURES` says.
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium, and a run in TINA_PICTURED"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
-    let Ok(folder) = std::env::var("TINA_PICTURED") else {
-        println!("SKIPPED: TINA_PICTURED names no run");
-        return;
-    };
+    let folder = std::env::var("TINA_PICTURED").expect("TINA_PICTURED names a run's folder");
     let out = std::env::var_os("TINA_PICTURES").map(PathBuf::from);
     let url = served(Path::new(&folder)).await;
     let mut browser = Browser::start();

@@ -81,13 +81,18 @@ function workers(run) {
   const now = run.state === 'running' && run.now?.workers;
   const bar = (used, all) => [el('span', { class: 'bar' }, el('i', { style: `width: ${(100 * used) / (all || 1)}%` })), ` ${used} of ${all}`];
   const device = (info) => (info ? `${info.device} (${info.name})` : '');
+  const step = run.steps.at(-1);
+  // A worker's own figure is 0 while the learner computes, so its rate in the last step is shown if there is one.
+  const throughput = (worker) => {
+    const share = step?.workers?.find((one) => one.worker_id === worker.worker_id);
+    return share && step.seconds_sample > 0 ? share.tokens / step.seconds_sample : worker.tokens_per_second;
+  };
   if (now?.length) {
     return table(
       ['Worker', 'Slots in use', 'Tokens/s', 'Device', 'State'],
-      now.map((one) => [one.worker_id, bar(one.slots_used, one.slots), figure(one.tokens_per_second), device(one.device), one.state]),
+      now.map((one) => [one.worker_id, bar(one.slots_used, one.slots), figure(throughput(one)), device(one.device), one.state]),
     );
   }
-  const step = run.steps.at(-1);
   return table(
     ['Worker', 'Slots in use', 'Tokens', 'Completions'],
     (step?.workers ?? []).map((one) => [one.worker_id, figure(one.slot_seconds / step.seconds_sample), figure(one.tokens), one.completions]),

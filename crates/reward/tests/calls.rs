@@ -1,5 +1,5 @@
 //! Calls of reward functions with the numbers they gave: our own, with numbers in closed form
-//! (`golden.jsonl`), and the recorded calls of the published code (`recorded/`).
+//! (`golden.jsonl`), and recorded calls of the published code, in the folder that `TINA_VERDICTS` names.
 
 use std::{error::Error, path::Path};
 
@@ -207,11 +207,16 @@ const LEFT_OUT: [(&str, &str); 10] = [
 ];
 
 #[test]
+#[ignore = "needs calls of TRL's rewards in TINA_VERDICTS, which `.ci/nightly verifier` generates"]
 fn recorded_calls_of_the_published_code() -> Outcome<()> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recorded");
+    let folder = std::env::var("TINA_VERDICTS")?;
     let mut all = Vec::new();
     for name in ["tina", "open_r1", "trl"] {
-        let path = folder.join(format!("{name}_reward_cases.jsonl"));
+        let path = Path::new(&folder).join(format!("{name}_reward_cases.jsonl"));
+        // Only TRL is on PyPI, so the nightly check can't record the other two.
+        if name != "trl" && !path.exists() {
+            continue;
+        }
         let (count, wrong) = run(&path)?;
         assert!(count > 0, "{name} has no calls");
         eprintln!(

@@ -1,10 +1,10 @@
 //! Verdicts against known ones.
 //!
 //! Each line of `tests/cases/*.jsonl` has a reference answer, a completion, and the expected score under the two
-//! configurations. `tests/recorded/math_verify_cases.jsonl` is math-verify's own test suite.
+//! configurations.
 //!
-//! `.ci/nightly verifier` generates more cases and scores them with math-verify. To check such a `generated_cases.jsonl`
-//! and list what differs:
+//! `.ci/nightly verifier` generates more cases and scores them with math-verify: `math_verify_cases.jsonl` has calls with
+//! various options, and `generated_cases.jsonl` whole completions. To check such files and list what differs:
 //!
 //! `TINA_VERDICTS=FOLDER cargo test -p tina-answers agreement_tests:: -- --include-ignored --nocapture`
 
@@ -44,9 +44,10 @@ fn own_cases() {
 }
 
 #[test]
-fn the_test_suite_of_math_verify_passes() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recorded");
-    let suite = math_verify_suite(&folder.join("math_verify_cases.jsonl"));
+#[ignore = "needs calls of math-verify in TINA_VERDICTS, which `.ci/nightly verifier` generates"]
+fn recorded_calls_agree_with_math_verify() {
+    let folder = std::env::var("TINA_VERDICTS").expect("TINA_VERDICTS names a folder");
+    let suite = math_verify_suite(&Path::new(&folder).join("math_verify_cases.jsonl"));
     assert!(suite >= 0.99, "math_verify_cases: {suite}");
 }
 
