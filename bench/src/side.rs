@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
-use tina_form::FormCompiler;
+use tina_grammar::FormCompiler;
 use tina_model::{Decoder, Device, LoadOptions, ModelSource, Tokenizer, kernels};
 use tina_proto::v1::SamplingParams;
 use tina_sampler::Request;

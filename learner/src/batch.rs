@@ -1,7 +1,7 @@
 //! Receives a step's batch. The coordinator has checked each completion when it came from a worker, so
 //! this checks only what the trainer relies on, and that the learner made the versions that sampled.
 
-use tina_form::Form;
+use tina_grammar::Form;
 use tina_proto::v1::{
     BeginStep, Completion, Conversation, EndStep, FinishReason, PolicyVersion, TrainingGroup, Turn,
 };

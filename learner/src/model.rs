@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use tina_form::FormCompiler;
+use tina_grammar::FormCompiler;
 use tina_model::Decoder;
 use tina_trainer::{SequenceLimits, TrainerOptions, memory::default_limit, ranks::SharedRanks};
 use tracing::info;

@@ -15,7 +15,7 @@ use futures::{
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
-use tina_form::FormCompiler;
+use tina_grammar::FormCompiler;
 use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, parse_device};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,

@@ -1,7 +1,7 @@
 //! The form of calls that fit the schemas of their functions.
 
 use serde_json::{Value, json};
-use tina_form::{Form, FormError};
+use tina_grammar::{Form, FormError};
 use tina_model_files::{ModelError, TextModel, Tokenizer};
 use tina_reward::calls;
 

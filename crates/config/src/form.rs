@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use tina_form::{Form, FormError};
+use tina_grammar::{Form, FormError};
 use tina_schema::Reader;
 
 use super::{RunConfig, SamplingSection, files::Files, paths};

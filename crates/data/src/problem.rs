@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use tina_form::Form;
+use tina_grammar::Form;
 use tina_model_files::ChatMessage;
 use tina_reward::Gold;
 

@@ -11,7 +11,7 @@ use serde_json::Map;
 use tina_chat::{
     CallForm, CallFormError, Renderer, ToolDescription::Signatures, template_with_tools,
 };
-use tina_form::Form;
+use tina_grammar::Form;
 use tina_model_files::{ChatMessage, ChatTemplate, ModelError, TextModel, WordEncoder};
 
 use super::{

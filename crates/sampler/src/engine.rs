@@ -18,7 +18,7 @@ use std::{
 };
 
 use tina_config::AdapterSwap;
-use tina_form::{Form, FormCompiler};
+use tina_grammar::{Form, FormCompiler};
 use tina_model::{Decoder, KvCache, ModelError, PromptKv};
 use tina_proto::v1::PolicyVersion;
 

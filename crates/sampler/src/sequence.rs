@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use tina_form::{FormError, FormState};
+use tina_grammar::{FormError, FormState};
 use tina_model::{AllowedTokens, Draw, Next, Scratch};
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
 

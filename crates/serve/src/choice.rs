@@ -1,7 +1,7 @@
 //! Turns the tokens of one answer into text, thoughts and calls as they come.
 
 use serde_json::{Value, json};
-use tina_form::ThoughtReader;
+use tina_grammar::ThoughtReader;
 use tina_model::{ModelError, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
 use tina_reward::calls::{self, Call, before};

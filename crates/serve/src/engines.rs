@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use tina_form::{Form, FormCompiler};
+use tina_grammar::{Form, FormCompiler};
 use tina_http::HttpError;
 use tina_model::{AdapterFolder, Ranked};
 use tina_net::platform;

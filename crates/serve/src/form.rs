@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use tina_chat::{CallForm, CallFormError};
-use tina_form::Form;
+use tina_grammar::Form;
 
 use crate::{ApiError, ChatFormat, messages, request::Fields};
 

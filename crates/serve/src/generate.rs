@@ -2,7 +2,7 @@
 //! Programs that train on their samples use it, because no text has to be encoded again.
 
 use serde_json::{Map, Value, json};
-use tina_form::Form;
+use tina_grammar::Form;
 use tina_proto::v1::{Completion, FinishReason};
 
 use crate::{

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tina_config::{MAX_STOP_BYTES, MAX_STOPS};
-use tina_form::Form;
+use tina_grammar::Form;
 use tina_model::Distribution;
 use tina_proto::v1::SamplingParams;
 

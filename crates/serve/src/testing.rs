@@ -4,7 +4,7 @@ use std::{collections::HashMap, fs, path::Path, sync::Arc};
 
 use candle_core::Tensor;
 use serde_json::{Map, Value, json};
-use tina_form::{Form, FormCompiler};
+use tina_grammar::{Form, FormCompiler};
 use tina_model::{
     Adapter, Architecture, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig,
     ModelSource, TextModel, Tokenizer, parse_device,

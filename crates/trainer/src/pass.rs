@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, time::Instant};
 
-use tina_form::FormCompiler;
+use tina_grammar::FormCompiler;
 use tina_model::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, Keep,
     PackedRows, PassShape, Tape, Target, TokenLogProb,

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use tina_form::{Form, FormCompiler, FormError};
+use tina_grammar::{Form, FormCompiler, FormError};
 use tina_model::{AllowedTokens, Distribution, Target};
 
 /// Log-probs may be above 0 by a rounding error, but not by more than this.

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use tina_form::{FormCompiler, FormError};
+use tina_grammar::{FormCompiler, FormError};
 use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, ModelError};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tina_form::{Form, FormCompiler};
+use tina_grammar::{Form, FormCompiler};
 use tina_model::{Distribution, TextModel, Tokenizer};
 use tina_proto::v1::{Completion, SamplingParams};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use tina_chat::{Renderer, ToolDescription, template_with_tools};
 use tina_config::RunConfig;
 use tina_data::{DataSet, PromptRenderer};
-use tina_form::{Form, FormCompiler};
+use tina_grammar::{Form, FormCompiler};
 use tina_model::ChatTemplate;
 use tina_proto::v1::FinishReason;
 use tina_reward::calls::calls;

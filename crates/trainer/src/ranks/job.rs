@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tina_form::FormCompiler;
+use tina_grammar::FormCompiler;
 use tina_model::{Adapter, Decoder, Dropout};
 
 use super::join;
