@@ -1,7 +1,7 @@
 //! A model of support messages meets a fifth department on its page. The messages are made up.
 
 #[allow(dead_code, reason = "the page's own tests use the rest")]
-#[path = "../../crates/page/tests/chromium.rs"]
+#[path = "../../crates/dashboard/tests/chromium.rs"]
 mod chromium;
 
 use std::{fs, process::Command, time::Duration};

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_page::{Runs, save};
+use tina_dashboard::{Runs, save};
 use tina_record::folder::JOURNAL_FILE;
 
 use crate::Failure;

@@ -5,8 +5,8 @@ use std::path::Path;
 use clap::ValueEnum;
 use serde_json::json;
 use tina_config::RunConfig;
+use tina_dashboard::{ModelApi, Runs};
 use tina_data::{PromptRenderer, QuestionTemplate};
-use tina_page::{ModelApi, Runs};
 use tina_record::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
     journal::Reader,
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     // Beside the API a run's page, with a box to ask both models.
     let runs = served_run.then(|| Runs::open(Path::new(&args.served)));
     let runs = runs.transpose()?.map(|runs| runs.with_api(ModelApi::Own));
-    let page = |admission| runs.map(|runs| tina_page::router(runs, admission));
+    let page = |admission| runs.map(|runs| tina_dashboard::router(runs, admission));
     let (url, _) = tina_serve::serve(served, &options, token.as_deref(), page).await?;
     println!("{url}/v1  (Ctrl-C stops it)");
     if served_run {

@@ -7,8 +7,8 @@ use std::{
 };
 
 use tina_config::RunConfig;
+use tina_dashboard::{ModelApi, Runs, serve, serve_beside};
 use tina_net::listener::{ListenOptions, ServerTls};
-use tina_page::{ModelApi, Runs, serve, serve_beside};
 use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
 

@@ -1,10 +1,10 @@
 //! The page over HTTP.
 
+use tina_dashboard::{Runs, serve};
 use tina_net::{
     auth::{Role, role_token},
     listener::ListenOptions,
 };
-use tina_page::{Runs, serve};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

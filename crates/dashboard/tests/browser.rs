@@ -6,8 +6,8 @@ use std::{
     time::Instant,
 };
 
+use tina_dashboard::{ModelApi, Runs, save, serve};
 use tina_net::listener::ListenOptions;
-use tina_page::{ModelApi, Runs, save, serve};
 
 use crate::{answers::LOOKED_UP, chromium::Browser, made_up::MadeUp};
 

@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use serde_json::Value;
-use tina_page::{PageError, Runs, save};
+use tina_dashboard::{PageError, Runs, save};
 use tina_proto::v1;
 use tina_record::{
     RoundId,
