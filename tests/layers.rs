@@ -12,7 +12,14 @@ const CORE: [&str; 6] = [
     "learner",
     "trainer",
 ];
-const FRONTENDS: [&str; 6] = ["tina", "serve", "tinker", "dashboard", "http", "writer"];
+const FRONTENDS: [&str; 6] = [
+    "tina",
+    "serve",
+    "tinker",
+    "dashboard",
+    "http",
+    "synthetic-data",
+];
 const DEVELOPER_TOOLS: [&str; 2] = ["bench", "fuzz"];
 /// Environments call the model through the chat API, which the coordinator serves for them.
 const EXCEPTIONS: [(&str, &str); 2] = [("coordinator", "http"), ("coordinator", "serve")];

@@ -9,7 +9,7 @@ use tina_data::answer_kinds::AnswerKind;
 use tina_hub::OpenAiServer;
 use tina_record::statistics::{Estimate, mean_share};
 use tina_reward::Judge;
-use tina_writer::{Price, Question, RemoteModel, Reply};
+use tina_synthetic_data::{Price, Question, RemoteModel, Reply};
 
 use crate::{Failure, words};
 

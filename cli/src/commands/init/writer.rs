@@ -9,7 +9,7 @@ use std::{
 
 use tina_data::{Source, ToolList};
 use tina_hub::OpenAiServer;
-use tina_writer::{Price, Task, Writer};
+use tina_synthetic_data::{Price, Task, Writer};
 
 use super::{Args, columns::Columns, draft};
 use crate::{Failure, run::same_command, words};
