@@ -101,7 +101,7 @@ fn tokens_that_are_not_told_are_asked_for() {
 }
 
 /// What SmolLM2-135M-Instruct said, and what a person would say of it.
-const SMOLLM2: &str = include_str!("../crates/answers/tests/answers/smollm2.jsonl");
+const SMOLLM2: &str = include_str!("../crates/verifier/tests/answers/smollm2.jsonl");
 
 #[test]
 fn the_config_that_init_writes_judges_a_small_model_as_a_person_would() {

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, cell::RefCell};
 
-use tina_answers::{Judgement, Outcome};
+use tina_verifier::{Judgement, Outcome};
 
 use crate::{Compat, Gold, Judge};
 

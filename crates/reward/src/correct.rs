@@ -1,7 +1,7 @@
 //! Whether a completion's answer is right: the question that several rewards share.
 
-use tina_answers::{Judgement, MathConfig, Outcome};
 use tina_schema::choices;
+use tina_verifier::{Judgement, MathConfig, Outcome};
 
 use crate::{Compat, Gold, calls};
 

@@ -9,11 +9,11 @@
 use std::collections::BTreeSet;
 
 use regex::{Regex, regex};
-use tina_answers::{behind_thoughts, hash};
 use tina_schema::{
     FromNode, Reader, choices, mistyped, positive_to, section, toml,
     tree::{Node, Tree},
 };
+use tina_verifier::{behind_thoughts, hash};
 
 use crate::{CompletionView, Finding, Rule, Share, Verdict};
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value, json};
 
 use super::{Call, calls, reader::type_of};
-use tina_answers::{Difference, Judgement, Outcome};
+use tina_verifier::{Difference, Judgement, Outcome};
 
 /// A call that is wanted, as a gold answer names it.
 #[derive(Clone, Debug, PartialEq)]

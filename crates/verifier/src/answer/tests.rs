@@ -42,7 +42,7 @@ fn pairs_are_judged_as_a_person_would() {
 
 /// An answer that isn't scored counts as incorrect here, as it does in training.
 ///
-/// `TINA_PAIRS=FILE cargo test -p tina-answers pairs -- --nocapture` checks another file, and prints the agreement for each
+/// `TINA_PAIRS=FILE cargo test -p tina-verifier pairs -- --nocapture` checks another file, and prints the agreement for each
 /// value of the field `why`.
 #[test]
 fn pairs_of_each_category_get_the_expected_reward() {

@@ -6,7 +6,7 @@
 //! `.ci/nightly verifier` generates more cases and scores them with math-verify: `math_verify_cases.jsonl` has calls with
 //! various options, and `generated_cases.jsonl` whole completions. To check such files and list what differs:
 //!
-//! `TINA_VERDICTS=FOLDER cargo test -p tina-answers agreement_tests:: -- --include-ignored --nocapture`
+//! `TINA_VERDICTS=FOLDER cargo test -p tina-verifier agreement_tests:: -- --include-ignored --nocapture`
 
 use std::{fs, path::Path};
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use proptest::{collection::vec, prelude::*, sample::select};
-use tina_answers::{Gold, MathConfig, Outcome};
+use tina_verifier::{Gold, MathConfig, Outcome};
 
 /// What answers and the prose around them are made of, beside [`SPACED`].
 const FRAGMENTS: &str = r##"$ $$ \[ \] \( \) \boxed{ \fbox{ } { \{ \} 0 1 7 -3 1,234 0.5 .5 5. 9^{9^{9^9}} 1e9999 10^{100} 99!!

@@ -1,6 +1,6 @@
 //! Gold answers, repeated, written otherwise, and changed: of lists that are made here, and as data sets have them.
 //!
-//! `TINA_DATA=FOLDER cargo test -p tina-answers golds:: -- --ignored --nocapture` reads every file
+//! `TINA_DATA=FOLDER cargo test -p tina-verifier golds:: -- --ignored --nocapture` reads every file
 //! of JSON lines with a field `answer` in a folder, and prints for each how many golds are judged right
 //! when they are repeated in a box and when they are written otherwise, how many are judged wrong when
 //! they are changed, and the first that are not.
@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use tina_answers::{Gold, Judgement, Kind};
+use tina_verifier::{Gold, Judgement, Kind};
 
 /// Shares of right verdicts that every file must have: repeated, written otherwise, changed.
 const LEAST: [f64; 3] = [0.99, 0.98, 0.98];
