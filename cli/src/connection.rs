@@ -13,7 +13,7 @@ use tina_net::{
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE, read_pem},
 };
 
-use tina_record::folder::ADDRESS_FILE;
+use tina_run_state::folder::ADDRESS_FILE;
 use tokio::time::Instant;
 
 use crate::Failure;

@@ -3,7 +3,7 @@
 use tina_config::RunConfig;
 use tina_data::{QuestionTemplate, turn};
 use tina_model::TextModel;
-use tina_record::{RoundId, journal::Reader};
+use tina_run_state::{RoundId, journal::Reader};
 
 /// What stands for the user's message while the chat template is taken apart.
 const MESSAGE: &str = "@message@";

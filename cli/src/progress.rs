@@ -9,7 +9,7 @@ use std::{
 };
 
 use tina_proto::v1;
-use tina_record::notes::has_completions;
+use tina_run_state::notes::has_completions;
 
 use crate::words;
 

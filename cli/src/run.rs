@@ -13,7 +13,7 @@ use tina_coordinator::{
     load_config_before_resume, load_resumed_config,
 };
 use tina_proto::v1::Phase;
-use tina_record::{
+use tina_run_state::{
     answers::labels_text, folder::JOURNAL_FILE, journal::Reader, statistics::Estimate,
 };
 use tokio::sync::{mpsc, watch};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tina_proto::v1;
-use tina_record::{answers::labels_text, notes::has_completions};
+use tina_run_state::{answers::labels_text, notes::has_completions};
 
 use crate::words;
 

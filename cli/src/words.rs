@@ -1,7 +1,7 @@
 //! Numbers and states in words, for people.
 
 use tina_proto::v1;
-use tina_record::{
+use tina_run_state::{
     notes::has_completions,
     statistics::Estimate,
     summary::{accuracy_of, reward_of},

@@ -4,7 +4,7 @@
 use std::{fs, path::Path};
 
 use tina_config::{ConfigError, Reader, RunConfig, without_retired_keys};
-use tina_record::{
+use tina_run_state::{
     RoundId,
     folder::{CONFIG_FILE, JOURNAL_FILE},
     journal::Reader as JournalReader,
@@ -108,7 +108,7 @@ fn check(config: &RunConfig, reader: &mut Reader) {
 
 #[cfg(test)]
 mod tests {
-    use tina_record::journal::{Journal, fingerprint};
+    use tina_run_state::journal::{Journal, fingerprint};
 
     use super::*;
 

@@ -1,5 +1,5 @@
 //! The coordinator: hands prompts to rollout workers, scores their completions, sends batches to the learner, and records
-//! everything in a journal (`tina-record`) from which a run can be resumed.
+//! everything in a journal (`tina-run-state`) from which a run can be resumed.
 //!
 //! - `training`: [`run()`], a training run from config to summary. [`evaluation`]: adapters on suites of problems. Both
 //!   prepare a run, and `driver` drives it: scheduler, scoring and journal. [`RunEvent`]: what happens meanwhile.

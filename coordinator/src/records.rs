@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal};
-use tina_record::{
+use tina_run_state::{
     Comparison, Completion,
     answers::{common_answer, labels},
     journal::Counters,
@@ -177,7 +177,7 @@ pub(crate) fn eval_record(
 mod tests {
     use std::path::Path;
 
-    use tina_record::{RewardValue, Version};
+    use tina_run_state::{RewardValue, Version};
 
     use super::*;
 

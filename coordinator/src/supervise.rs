@@ -21,7 +21,7 @@ use tina_net::{
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE},
 };
 use tina_proto::v1::RunStatus;
-use tina_record::folder::end_of_log;
+use tina_run_state::folder::end_of_log;
 use tina_scheduler::STATE_LEFT;
 use tokio::{
     process::{Child, Command},

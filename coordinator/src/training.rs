@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use tina_config::RunConfig;
 use tina_data::{DataSet, Golds, PromptRenderer, examples};
 use tina_model::{ModelSource, TextModel};
-use tina_record::{
+use tina_run_state::{
     folder::RunFolder,
     journal::{self, Reader},
 };

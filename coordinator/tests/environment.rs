@@ -7,8 +7,8 @@ use tina_config::EnvironmentSection;
 use tina_coordinator::environment::{Environment, EpisodeSpec, ModelCall, Played};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_proto::v1::{self, FinishReason, SamplingParams};
-use tina_record::Completion;
 use tina_reward::Verdict;
+use tina_run_state::Completion;
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
 

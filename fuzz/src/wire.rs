@@ -11,8 +11,8 @@ use tina_net::adapters::AdapterStore;
 use tina_proto::v1::{
     self, learner_message::Message as FromLearner, worker_message::Message as FromWorker,
 };
-use tina_record::{RoundId, journal::Restored};
 use tina_rollout_worker::check;
+use tina_run_state::{RoundId, journal::Restored};
 use tina_scheduler::{Address, Command, Event, Plan, Scheduler};
 use tina_trainer::SequenceLimits;
 
@@ -90,7 +90,7 @@ impl Run {
             max_staleness,
             drain: true,
             max_resamples: 0,
-            comparison: tina_record::Comparison::Sum,
+            comparison: tina_run_state::Comparison::Sum,
             worker_timeout: seconds(5),
             learner_timeout: seconds(5),
             sync_deadline: seconds(3),

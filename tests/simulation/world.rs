@@ -26,8 +26,8 @@ use tina_net::{
     platform::{Connection, Simulated, World, simulate},
 };
 use tina_proto::v1::Phase;
-use tina_record::folder::JOURNAL_FILE;
 use tina_rollout_worker::WorkerOptions;
+use tina_run_state::folder::JOURNAL_FILE;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{mpsc, watch},

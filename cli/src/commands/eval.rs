@@ -11,7 +11,7 @@ use tina_coordinator::{
     evaluation::{BASE, Evaluated, EvaluationOptions, HELD_OUT, PromptStyle, evaluate},
     load_config, load_run_config,
 };
-use tina_record::folder::CONFIG_FILE;
+use tina_run_state::folder::CONFIG_FILE;
 
 use self::against::{AgainstArgs, Rival};
 use super::report;

@@ -24,7 +24,7 @@ use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, ChatTemplate, Export, ModelSource, StoredAs,
     TextModel,
 };
-use tina_record::{folder::JOURNAL_FILE, journal::Reader};
+use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
 
 use self::{card::Card, target::Target};
 use super::report;

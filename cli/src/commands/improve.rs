@@ -14,7 +14,7 @@ use std::{
 use tina_config::RunConfig;
 use tina_data::{DataSet, PromptRenderer, QuestionTemplate};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder};
-use tina_record::{
+use tina_run_state::{
     adapters,
     folder::{self, ADAPTERS, CORRECTIONS_FILE},
 };

@@ -11,8 +11,8 @@ use tina_coordinator::{
 use tina_data::{DataSet, Prompt, PromptRenderer};
 use tina_model::{Decoder, TextModel, Tokenizer};
 use tina_proto::version::sha256;
-use tina_record::{Completion, folder::CONFIG_FILE};
 use tina_reward::Verdict;
+use tina_run_state::{Completion, folder::CONFIG_FILE};
 use tina_serve::{
     ChatFormat, Served,
     engines::{EngineHandle, Engines},

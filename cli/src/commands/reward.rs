@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 use tina_config::RunConfig;
 use tina_coordinator::{load_config, scoring::Scorer};
 use tina_model::{ModelSource, Tokenizer};
-use tina_record::RewardValue;
 use tina_reward::{CompletionView, Gold, OutcomeCache, Reward, Tokens, llm_judge::Task};
+use tina_run_state::RewardValue;
 
 use crate::{Failure, lines};
 

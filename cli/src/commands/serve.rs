@@ -7,7 +7,7 @@ use serde_json::json;
 use tina_config::RunConfig;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::{PromptRenderer, QuestionTemplate};
-use tina_record::{
+use tina_run_state::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
     journal::Reader,
 };

@@ -8,7 +8,7 @@ use tina_net::{
     client::{ClientOptions, STREAM_OPEN_DEADLINE, call, connect, reason, status_client},
 };
 use tina_proto::v1;
-use tina_record::{folder::ADDRESS_FILE, summary::of_ended_run};
+use tina_run_state::{folder::ADDRESS_FILE, summary::of_ended_run};
 use tokio::time::timeout;
 use tonic::{Request, transport::Channel};
 

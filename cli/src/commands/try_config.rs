@@ -8,8 +8,8 @@ use tina_coordinator::{
     load_config,
 };
 use tina_data::instruction::capitalized;
-use tina_record::{questions, statistics::Estimate};
 use tina_reward::calls::shown_gold;
+use tina_run_state::{questions, statistics::Estimate};
 
 use crate::{Failure, run, shutdown::Stopped};
 

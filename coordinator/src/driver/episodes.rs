@@ -8,8 +8,8 @@ use tina_data::Prompt;
 use tina_model::Tokenizer;
 use tina_net::platform::run_blocking;
 use tina_proto::v1;
-use tina_record::{Completion, GroupId, Purpose, RewardValue, SampleId, folder::RunFolder};
 use tina_reward::Verdict;
+use tina_run_state::{Completion, GroupId, Purpose, RewardValue, SampleId, folder::RunFolder};
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
 use tokio::{

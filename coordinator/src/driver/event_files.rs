@@ -14,7 +14,7 @@ use std::{
 use prost::Message;
 use tina_net::platform::BlockingWorker;
 use tina_proto::v1;
-use tina_record::folder::{FolderError, RunFolder};
+use tina_run_state::folder::{FolderError, RunFolder};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// `SessionLog::START`, which makes all events of other files from this step on void.

@@ -16,7 +16,7 @@ use tina_config::{RunConfig, Tracker};
 use tina_data::StepExamples;
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
-use tina_record::{
+use tina_run_state::{
     Completion, Version,
     folder::RunFolder,
     journal::{Resumed, Write},

@@ -9,7 +9,7 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_net::{host, platform};
-use tina_record::{
+use tina_run_state::{
     atomic::remove_folder,
     folder::{
         CONFIG_FILE, FolderError, JOURNAL_FILE, LOCK, PASS_RATES, PROBLEMS_FILE, RunFolder,

@@ -8,7 +8,7 @@ use tina_net::{
     auth::{Role, role_token},
     tls::read_pem,
 };
-use tina_record::folder::{FolderError, RunFolder};
+use tina_run_state::folder::{FolderError, RunFolder};
 
 use super::{CoordinatorError, PreparedRun};
 use crate::{services::ServiceError, supervise::ProcessSpec};

@@ -33,7 +33,7 @@ use tina_data::{DataSet, StepExamples};
 use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
 use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1;
-use tina_record::{
+use tina_run_state::{
     adapters::{AdapterDir, Keep},
     folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
     journal::{Journal, Resumed},
@@ -130,7 +130,7 @@ pub(crate) fn unopened(config: &RunConfig) -> impl Fn(ModelError) -> Coordinator
 pub(crate) struct PreparedRun {
     pub(crate) config: Arc<RunConfig>,
     /// The part of the config that decides what is computed, by
-    /// [`tina_record::journal::fingerprint`]. An evaluation has a fingerprint of its own.
+    /// [`tina_run_state::journal::fingerprint`]. An evaluation has a fingerprint of its own.
     pub(crate) fingerprint: String,
     pub(crate) text: TextModel,
     pub(crate) data: DataSet,

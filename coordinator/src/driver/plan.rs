@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_model::ModelConfig;
-use tina_record::{Comparison, journal::Resumed};
+use tina_run_state::{Comparison, journal::Resumed};
 use tina_scheduler::Plan;
 
 use super::{CoordinatorError, PreparedRun, launch::worker_id};

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use tina_net::adapters::AdapterStore;
 use tina_proto::version::sha256;
-use tina_record::{
+use tina_run_state::{
     Version,
     adapters::{AdapterDir, Change},
 };

@@ -8,7 +8,7 @@ use tina_proto::{
     v1,
     version::{Digest, Sha256},
 };
-use tina_record::{GroupId, Purpose, RoundId, journal::PromptRow};
+use tina_run_state::{GroupId, Purpose, RoundId, journal::PromptRow};
 use tina_scheduler::{Assignment, Group};
 
 /// The prompts of this many rounds stay in memory, besides those of rounds that are sampled ahead.

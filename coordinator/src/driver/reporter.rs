@@ -6,7 +6,7 @@ use std::{mem::replace, sync::Arc, time::Duration};
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
-use tina_record::{
+use tina_run_state::{
     folder::RunFolder,
     journal::{Counters, Resumed, Write},
     messages,

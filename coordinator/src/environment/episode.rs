@@ -14,8 +14,8 @@ use tina_proto::{
     v1::{self, SamplingParams},
     version::{Digest, Sha256, sha256},
 };
-use tina_record::{Completion, GroupId};
 use tina_reward::Verdict;
+use tina_run_state::{Completion, GroupId};
 use tina_serve::{ApiError, ChatApi, ChatFormat, ChatRequest, ChatResponse};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 

@@ -10,7 +10,7 @@ use tina_model::{
     ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
 };
 use tina_proto::version::sha256;
-use tina_record::{Version, folder::ADAPTERS};
+use tina_run_state::{Version, folder::ADAPTERS};
 
 use crate::driver::{CoordinatorError, FixedPolicy, Weights};
 

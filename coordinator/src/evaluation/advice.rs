@@ -10,11 +10,11 @@ use tina_data::{
     answer_kinds::{AnswerKind, mostly},
     instruction::{self, asks_itself, subject},
 };
-use tina_record::{
+use tina_reward::Judge;
+use tina_run_state::{
     notes::{SOLVED, percent},
     questions,
 };
-use tina_reward::Judge;
 
 /// If this share of answers has a fault, a change is worthwhile. If this share of groups teaches
 /// something, that is enough.

@@ -14,12 +14,12 @@ use tina_config::RunConfig;
 use tina_data::DataSet;
 use tina_model::{LoraConfig, LoraModule, TextModel};
 use tina_proto::version::{hex, sha256};
-use tina_record::{
+use tina_reward::Reward;
+use tina_run_state::{
     Version,
     folder::{FolderError, JOURNAL_FILE, PASS_RATES, RunFolder},
     journal::{self, Reader},
 };
-use tina_reward::Reward;
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,

@@ -28,11 +28,11 @@ use tina_config::RunConfig;
 use tina_data::{DataSet, Problem, Prompt, PromptRenderer};
 use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_proto::version::{hex, sha256};
-use tina_record::{
+use tina_reward::{Accuracy, Gold, Reward, RewardKind};
+use tina_run_state::{
     folder::{EVALUATIONS, JOURNAL_FILE, RunFolder},
     journal::Reader,
 };
-use tina_reward::{Accuracy, Gold, Reward, RewardKind};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,

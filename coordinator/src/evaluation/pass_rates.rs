@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use tina_config::{ExampleSource, RunConfig};
 use tina_data::{DataSet, Example};
 use tina_model::TextModel;
-use tina_record::statistics::Tally;
+use tina_run_state::statistics::Tally;
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,

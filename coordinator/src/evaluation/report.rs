@@ -8,7 +8,8 @@ use tina_proto::{
     v1,
     version::{Digest, hex},
 };
-use tina_record::{
+use tina_reward::Gold;
+use tina_run_state::{
     RoundId,
     answers::labels,
     atomic::replace_file,
@@ -16,7 +17,6 @@ use tina_record::{
     journal::{Answer, JournalError, Reader},
     statistics::{self, Estimate, Tally},
 };
-use tina_reward::Gold;
 
 use super::{PromptStyle, REPORT_JSON, REPORT_MARKDOWN};
 use crate::driver::CoordinatorError;

@@ -1,10 +1,10 @@
 //! Forecasts how many groups of the first steps will teach something, from a few answers to each
 //! problem.
 //!
-//! A group teaches nothing if all its completions got the same reward (`Comparison` in `tina-record`). How often that happens
+//! A group teaches nothing if all its completions got the same reward (`Comparison` in `tina-run-state`). How often that happens
 //! follows from how likely the model is to solve a problem, and this likelihood changes while the model learns.
 
-use tina_record::statistics::{Estimate, mean_share};
+use tina_run_state::statistics::{Estimate, mean_share};
 
 /// How much the log-odds of a right answer rise in one step that learns from rewards at the default
 /// learning rate, and in one that learns from examples. Adam's steps have the same size whatever

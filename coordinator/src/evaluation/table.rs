@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tina_record::{answers::labels_text, statistics::Estimate};
+use tina_run_state::{answers::labels_text, statistics::Estimate};
 
 use super::EvaluationReport;
 

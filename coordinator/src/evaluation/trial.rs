@@ -6,11 +6,11 @@ use serde::Serialize;
 use tina_config::{RunConfig, Shares};
 use tina_data::{DataSet, Golds, Prompt, answer_kinds::AnswerKind};
 use tina_model::{LoraConfig, TextModel};
-use tina_record::{
+use tina_reward::{Gold, Judge};
+use tina_run_state::{
     Completion, RoundId,
     statistics::{Estimate, Tally, mean_share, pass_at_1},
 };
-use tina_reward::{Gold, Judge};
 use tokio::sync::{mpsc, watch};
 
 use super::{

@@ -21,11 +21,11 @@ use tina_config::RunConfig;
 use tina_data::{Prompt, object};
 use tina_model::Tokenizer;
 use tina_net::platform;
-use tina_record::{Completion, RewardValue};
 use tina_reward::{
     CompletionView, External, Finding, Gold, Judge, Needs, NotJudged, OutcomeCache, Reward,
     RewardKind, Share, Tokens, Verdict, llm_judge::Task,
 };
+use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
 
 use self::judge::{JudgeClient, Judged};

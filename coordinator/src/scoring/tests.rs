@@ -1,6 +1,6 @@
 use super::*;
 use tina_proto::v1;
-use tina_record::{GroupId, RoundId};
+use tina_run_state::{GroupId, RoundId};
 
 /// A scorer for these `[[reward]]` tables in TOML.
 fn scorer(rewards: &str) -> Scorer {
@@ -41,9 +41,9 @@ const LENGTH: &str = "
 
 /// Completion `index` of a group. It has one token, sampled by the version with which the group's
 /// round begins.
-fn completion(group: GroupId, index: u32) -> tina_record::Completion {
+fn completion(group: GroupId, index: u32) -> tina_run_state::Completion {
     let version = v1::PolicyVersion::new(group.round().base_step(), [0; 32]);
-    tina_record::Completion::new(v1::Completion {
+    tina_run_state::Completion::new(v1::Completion {
         group_id: group.to_wire(),
         sample_index: index,
         tokens: vec![1],

@@ -5,7 +5,7 @@ use tina_config::check_release;
 use tina_net::gpu_link;
 use tina_proto::v1;
 
-use tina_record::{Completion, GroupId, LOGPROB_SLACK, Purpose, RoundId};
+use tina_run_state::{Completion, GroupId, LOGPROB_SLACK, Purpose, RoundId};
 
 const MAX_SLOTS: u32 = 1 << 16;
 const MAX_NAME: usize = 256;

@@ -3,7 +3,7 @@
 //! An invalid message ends its stream. An invalid completion counts as a failure at its sample.
 
 use tina_proto::v1::{self, learner_message, worker_message};
-use tina_record::Version;
+use tina_run_state::Version;
 use tina_scheduler::{Event, StreamId};
 
 use super::Limits;

@@ -31,7 +31,7 @@ use tina_proto::{
         status_server::StatusServer,
     },
 };
-use tina_record::journal::Journal;
+use tina_run_state::journal::Journal;
 use tina_store::Store;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;

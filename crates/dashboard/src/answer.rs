@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
-use tina_record::{
+use tina_run_state::{
     RoundId,
     answers::labels_text,
     folder::{
@@ -250,7 +250,7 @@ impl Runs {
             "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
         });
         let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
-        notes.extend(tina_record::notes::notes(&steps, &evals, config));
+        notes.extend(tina_run_state::notes::notes(&steps, &evals, config));
         let warnings = messages::warnings(&run.folder).into_iter();
         notes.extend(warnings.map(|warning| format!("Warning {warning}")));
         // A change of the problems moves every curve, but the curves don't show it.

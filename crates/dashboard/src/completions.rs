@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
-use tina_record::{Completion, GroupId, RoundId};
 use tina_reward::{Gold, Judge, calls::shown_gold};
+use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
     PageError,

@@ -19,7 +19,7 @@ mod turn;
 use std::{io, path::PathBuf};
 
 use tina_model_files::ModelError;
-use tina_record::journal::JournalError;
+use tina_run_state::journal::JournalError;
 
 pub use answer::{ModelApi, Runs};
 pub use saved::save;

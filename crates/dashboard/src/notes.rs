@@ -1,9 +1,9 @@
-//! Sentences for the page besides the run's own notes ([`tina_record::notes`]): how it ended, and
+//! Sentences for the page besides the run's own notes ([`tina_run_state::notes`]): how it ended, and
 //! where its curves turned.
 
 use tina_config::RunConfig;
 use tina_proto::v1::StepRecord;
-use tina_record::notes::reward_mean;
+use tina_run_state::notes::reward_mean;
 
 use crate::{
     answer::State,

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
-use tina_record::{
+use tina_reward::calls::shown_gold;
+use tina_run_state::{
     GroupId, RoundId,
     statistics::{Estimate, Tally, difference},
 };
-use tina_reward::calls::shown_gold;
 
 use crate::{PageError, answer::Run};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use itertools::Itertools as _;
-use tina_record::{folder::JOURNAL_FILE, journal::Reader};
+use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
 
 use crate::{PageError, Runs, document};
 

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use serde_json::Value;
 use tina_dashboard::{PageError, Runs, save};
 use tina_proto::v1;
-use tina_record::{
+use tina_run_state::{
     RoundId,
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
     journal::Write,

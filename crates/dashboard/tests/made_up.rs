@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use tina_config::RunConfig;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
-use tina_record::{
+use tina_run_state::{
     Completion, RewardValue, RoundId, Version,
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, TOKENIZER_FILE},
     journal::{Counters, Journal, PromptRow, Write, fingerprint},

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use tina_record::{Completion, GroupId, Purpose};
+use tina_run_state::{Completion, GroupId, Purpose};
 
 use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
 

@@ -5,7 +5,7 @@
 //!    send it to those on its machine.
 //! 3. These workers are then told to expect it. A worker that receives nothing fetches the adapter.
 
-use tina_record::Version;
+use tina_run_state::Version;
 
 use super::{Scheduler, learner::Learner, types::Command, workers::Worker};
 

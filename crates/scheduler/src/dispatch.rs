@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
-use tina_record::{GroupId, SampleId, Version};
+use tina_run_state::{GroupId, SampleId, Version};
 
 use crate::{
     Assignment, Command, Scheduler, StreamId, episode_of,

@@ -10,7 +10,7 @@
 //! - A call has the id of its episode with a call number from 1. When the call is answered, a later
 //!   call may get the same number, so only the prompt's key tells which of them an answer is for.
 
-use tina_record::{Completion, GroupId, SampleId};
+use tina_run_state::{Completion, GroupId, SampleId};
 
 use crate::{Command, PromptKey, Scheduler, StreamId};
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tina_proto::v1;
-use tina_record::{GroupId, SampleId};
+use tina_run_state::{GroupId, SampleId};
 
 use crate::{Command, Scheduler, StreamId, sample::SampleState};
 
@@ -145,7 +145,7 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
-    use tina_record::RoundId;
+    use tina_run_state::RoundId;
 
     use super::*;
     use crate::{

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use tina_proto::v1;
-use tina_record::{RoundId, Version};
+use tina_run_state::{RoundId, Version};
 
 use crate::{
     Address, Command, Scheduler, StepDone, StreamId,

@@ -50,7 +50,7 @@ mod workers;
 
 use std::time::Duration;
 
-use tina_record::{Version, journal::Restored};
+use tina_run_state::{Version, journal::Restored};
 
 pub use self::{
     address::{Address, StreamId},

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tina_record::Version;
+use tina_run_state::Version;
 
 use super::workers::Worker;
 

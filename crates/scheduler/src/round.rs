@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tina_record::{Comparison, Completion, GroupId, RoundId, SampleId, Version};
+use tina_run_state::{Comparison, Completion, GroupId, RoundId, SampleId, Version};
 
 use crate::{
     Group, PromptKey, StreamId,

@@ -14,7 +14,7 @@ use std::{
 };
 
 use tina_proto::v1;
-use tina_record::{Comparison, Completion, GroupId, Purpose, RoundId, Version};
+use tina_run_state::{Comparison, Completion, GroupId, Purpose, RoundId, Version};
 
 use crate::{
     Command, EvalDone, Plan, Scheduler, StreamId,

@@ -1,7 +1,7 @@
 //! The scheduler's state, for status reports.
 
 use tina_proto::v1;
-use tina_record::{Purpose, Version};
+use tina_run_state::{Purpose, Version};
 
 use crate::{Over, Scheduler, round::Round, workers::Worker};
 

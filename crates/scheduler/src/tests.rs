@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_proto::v1;
-use tina_record::{Comparison, Completion, RoundId};
+use tina_run_state::{Comparison, Completion, RoundId};
 
 use super::{types::*, *};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_proto::v1;
-use tina_record::{Comparison, Completion, RewardValue, RoundId};
+use tina_run_state::{Comparison, Completion, RewardValue, RoundId};
 
 use super::{tests::*, types::*, *};
 

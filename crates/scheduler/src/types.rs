@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tina_proto::v1;
-use tina_record::{Comparison, Completion, GroupId, SampleId, Version};
+use tina_run_state::{Comparison, Completion, GroupId, SampleId, Version};
 
 use crate::address::{Address, StreamId};
 

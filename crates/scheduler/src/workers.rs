@@ -10,7 +10,7 @@ use std::{
 };
 
 use tina_proto::v1;
-use tina_record::{SampleId, Version};
+use tina_run_state::{SampleId, Version};
 
 use crate::{
     Address, Command, Scheduler, StreamId,

@@ -13,8 +13,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::QuestionTemplate;
-use tina_record::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_corrections};
 use tina_reward::calls::WantedCall;
+use tina_run_state::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_corrections};
 
 use crate::{
     ApiError, Served,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_proto::v1::{StepMetrics, StepRecord};
-use tina_record::{
+use tina_run_state::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
     journal::{Counters, Journal, JournalError, Write},
 };

@@ -14,7 +14,7 @@ use tina_http::HttpError;
 use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, Architecture, LoraConfig, ModelSource,
 };
-use tina_record::atomic::{recover_folders, remove_folder, replace_folder};
+use tina_run_state::atomic::{recover_folders, remove_folder, replace_folder};
 use tina_trainer::SavedTrainer;
 
 const MOMENTS: &str = "optimizer.safetensors";

@@ -7,8 +7,8 @@ use tina_config::RunConfig;
 use tina_coordinator::evaluation::{Evaluated, EvaluationReport, SuiteProblems};
 use tina_data::answer_kinds::AnswerKind;
 use tina_hub::OpenAiServer;
-use tina_record::statistics::{Estimate, mean_share};
 use tina_reward::Judge;
+use tina_run_state::statistics::{Estimate, mean_share};
 use tina_synthetic_data::{Price, Question, RemoteModel, Reply};
 
 use crate::{Failure, words};

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_model::{ModelSource, StoredAs};
-use tina_record::{
+use tina_run_state::{
     journal::Reader,
     summary::{accuracy_of, reward_of},
 };

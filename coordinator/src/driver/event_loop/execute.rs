@@ -11,7 +11,7 @@ use tina_data::Example;
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
-use tina_record::{
+use tina_run_state::{
     Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::Change, journal::Write,
     summary::NO_GAIN,
 };

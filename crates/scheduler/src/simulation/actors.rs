@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use rand::Rng;
 use tina_proto::v1;
-use tina_record::{Completion, GroupId, RoundId, SampleId, Version};
+use tina_run_state::{Completion, GroupId, RoundId, SampleId, Version};
 
 use super::{
     Happening, Simulation,

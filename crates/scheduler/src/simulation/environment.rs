@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use rand::Rng;
 use tina_proto::v1;
-use tina_record::{Completion, SampleId};
+use tina_run_state::{Completion, SampleId};
 
 use super::{
     Happening, Simulation,

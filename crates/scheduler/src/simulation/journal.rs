@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tina_record::{Completion, Purpose, RoundId, SampleId, Version, journal::Restored};
+use tina_run_state::{Completion, Purpose, RoundId, SampleId, Version, journal::Restored};
 
 use crate::types::Plan;
 

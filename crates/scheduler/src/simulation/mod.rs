@@ -26,7 +26,7 @@ use std::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::v1;
-use tina_record::{Completion, SampleId, Version, journal::Restored};
+use tina_run_state::{Completion, SampleId, Version, journal::Restored};
 
 use self::{
     actors::{Kind, SimLearner, SimWorker},

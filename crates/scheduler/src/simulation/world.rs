@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tina_proto::version::Sha256;
-use tina_record::{RoundId, SampleId, Version};
+use tina_run_state::{RoundId, SampleId, Version};
 
 use crate::types::{Plan, PromptKey};
 
@@ -47,7 +47,7 @@ fn plan(rng: &mut ChaCha8Rng) -> Plan {
         max_staleness: [0, 0, 1, 2, 4][rng.random_range(0..5)],
         drain: rng.random_bool(0.5),
         max_resamples: [0, 0, 1, 3][rng.random_range(0..4)],
-        comparison: tina_record::Comparison::Sum,
+        comparison: tina_run_state::Comparison::Sum,
         worker_timeout: Duration::from_secs(5),
         learner_timeout: Duration::from_secs(5),
         sync_deadline: Duration::from_secs(3),
