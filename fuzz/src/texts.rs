@@ -12,8 +12,8 @@ use tina_config::{BadRows, RunConfig};
 use tina_coordinator::parse_config;
 use tina_data::{Filter, PromptTemplate, RowFormat, Source, read_problems};
 use tina_model::{ChatMessage, ChatTemplate};
+use tina_remote_store::Manifest;
 use tina_reward::{Gold, MathConfig};
-use tina_store::Manifest;
 
 use crate::{file, texts};
 

@@ -11,7 +11,7 @@ use tina_net::{
     host::is_loopback_url,
 };
 use tina_proto::v1::PolicyVersion;
-use tina_store::Store;
+use tina_remote_store::Store;
 use tokio::time::timeout;
 use tracing::info;
 

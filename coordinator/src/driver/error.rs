@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use tina_config::ConfigError;
 use tina_data::DataError;
+use tina_remote_store::StoreError;
 use tina_run_state::{folder::FolderError, journal::JournalError};
-use tina_store::StoreError;
 
 use crate::services::ServiceError;
 

@@ -9,6 +9,7 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_net::{host, platform};
+use tina_remote_store::{Before, Saver, Store, StoreError};
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
@@ -17,7 +18,6 @@ use tina_run_state::{
     },
     journal::{self, Journal, Reader},
 };
-use tina_store::{Before, Saver, Store, StoreError};
 use tokio::{
     sync::{Notify, mpsc::UnboundedSender},
     task::JoinHandle,

@@ -33,6 +33,7 @@ use tina_data::{DataSet, StepExamples};
 use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
 use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1;
+use tina_remote_store::Saver;
 use tina_run_state::{
     adapters::{AdapterDir, Keep},
     folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
@@ -40,7 +41,6 @@ use tina_run_state::{
     messages,
     statistics::Estimate,
 };
-use tina_store::Saver;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,

@@ -31,8 +31,8 @@ use tina_proto::{
         status_server::StatusServer,
     },
 };
+use tina_remote_store::Store;
 use tina_run_state::journal::Journal;
-use tina_store::Store;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::Router};
