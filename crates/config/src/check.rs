@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use tina_config_schema::Reader;
 use tina_net::{auth::TOKEN_VARIABLE, listener::is_loopback};
 use tina_reward::{Reward, RewardKind};
-use tina_schema::Reader;
 
 use super::{ExampleSource, RunConfig, rewards, rules::MAX_PROMPTS};
 

@@ -1,7 +1,7 @@
 //! Texts that have lost a backslash: in double quotes TOML reads `\b` as a backspace and `\f` as a form feed. No prompt and
 //! no pattern needs either.
 
-use tina_schema::{
+use tina_config_schema::{
     Reader,
     tree::{Node, Tree},
 };

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_schema::{
+use tina_config_schema::{
     Finding, toml,
     tree::{self, Node, Place, Tree},
 };

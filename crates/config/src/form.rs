@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use tina_config_schema::Reader;
 use tina_grammar::{Form, FormError};
-use tina_schema::Reader;
 
 use super::{RunConfig, SamplingSection, files::Files, paths};
 

@@ -49,13 +49,13 @@ pub use sections::{
     Tracker, WarmupSection, WorkerSection,
 };
 
-use tina_net::auth::{Role, TokenError, read_token};
-use tina_reward::Reward;
-use tina_schema::{
+use tina_config_schema::{
     Finding, FromNode as _, Section as _, SectionInfo, nearest, toml,
     tree::{self, Node, Place, Tree},
 };
-pub use tina_schema::{Reader, Reload};
+pub use tina_config_schema::{Reader, Reload};
+use tina_net::auth::{Role, TokenError, read_token};
+use tina_reward::Reward;
 
 use files::Files;
 

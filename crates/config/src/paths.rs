@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_schema::{Reader, tree::Place};
+use tina_config_schema::{Reader, tree::Place};
 
 use super::{files::Files, in_home};
 

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
+use tina_config_schema::{Reload, SectionInfo};
 use tina_reward::Reward;
-use tina_schema::{Reload, SectionInfo};
 
 use super::RunConfig;
 

@@ -1,6 +1,6 @@
 //! Keys that earlier releases wrote into runs' folders and that no longer exist.
 
-use tina_schema::toml::{Table, Value};
+use tina_config_schema::toml::{Table, Value};
 
 /// Sections and their keys. Workers no longer hand adapters on to each other.
 const KEYS: [(&str, &str); 2] = [("cluster", "adapter_relay"), ("cluster", "adapter_fan_out")];

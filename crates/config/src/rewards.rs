@@ -1,7 +1,7 @@
 //! `[[reward]]`: what follows from other sections, and what must fit together.
 
+use tina_config_schema::Reader;
 use tina_reward::{Accuracy, Judge, Reward, RewardKind};
-use tina_schema::Reader;
 
 use super::{RewardAggregation, RunConfig};
 

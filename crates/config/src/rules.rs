@@ -1,10 +1,10 @@
 //! Rules for a single key's text or list. A key names its rule where it is declared.
 
-use tina_model_files::{LoraModule, ModelSource};
-use tina_schema::{
+use tina_config_schema::{
     FromNode, Reader, mistyped, toml,
     tree::{Node, Tree},
 };
+use tina_model_files::{LoraModule, ModelSource};
 
 /// Where a coordinator listens unless its config says otherwise; commands that name no run ask there.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7461";

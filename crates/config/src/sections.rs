@@ -2,8 +2,8 @@
 //!
 //! A key is declared here and nowhere else; `docs/keys.md` is made from this file.
 
+use tina_config_schema::{Arguments, POSITIVE, choices, positive_to, section};
 use tina_model_files::{Dtype, LoraModule};
-use tina_schema::{Arguments, POSITIVE, choices, positive_to, section};
 
 use super::rules::{
     DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_TOKENS, Shares, device, devices, folder_name,

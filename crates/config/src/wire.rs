@@ -1,8 +1,8 @@
 //! Converts parts of a config into the types of other crates and of the wire.
 
+use tina_config_schema::toml;
 use tina_model_files::LoraConfig;
 use tina_proto::v1;
-use tina_schema::toml;
 
 use super::{ConfigError, LoraSection, RunConfig};
 

@@ -34,7 +34,7 @@ impl Dtype {
     }
 }
 
-tina_schema::by_name!(Dtype, Dtype::NAMED.map(|(dtype, _)| dtype), Dtype::as_str);
+tina_config_schema::by_name!(Dtype, Dtype::NAMED.map(|(dtype, _)| dtype), Dtype::as_str);
 
 impl FromStr for Dtype {
     type Err = ModelError;

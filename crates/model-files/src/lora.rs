@@ -61,7 +61,7 @@ impl LoraModule {
     }
 }
 
-tina_schema::by_name!(LoraModule, LoraModule::ALL, LoraModule::name);
+tina_config_schema::by_name!(LoraModule, LoraModule::ALL, LoraModule::name);
 
 impl fmt::Display for LoraModule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -3,7 +3,7 @@
 //! Source: Open-R1 `src/open_r1/rewards.py`, `accuracy_reward`, which Tina's is a copy of; `after` is
 //! TRL's `trl/rewards/accuracy_rewards.py`, `reasoning_accuracy_reward`.
 
-use tina_schema::section;
+use tina_config_schema::section;
 use tina_verifier::{Difference, Outcome};
 
 use crate::{AnswerJudge, Compat, CompletionView, Finding, Judge, Rule};

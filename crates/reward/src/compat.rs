@@ -1,7 +1,7 @@
 //! `compat`: numbers that published code gives, where they differ from a reward's formula as meant.
 //! `docs/rewards.md` lists the differences.
 
-use tina_schema::choices;
+use tina_config_schema::choices;
 
 choices! {
     /// Whose published numbers a reward reproduces.

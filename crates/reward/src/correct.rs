@@ -1,6 +1,6 @@
 //! Whether a completion's answer is right: the question that several rewards share.
 
-use tina_schema::choices;
+use tina_config_schema::choices;
 use tina_verifier::{Judgement, MathConfig, Outcome};
 
 use crate::{Compat, Gold, calls};

@@ -6,7 +6,7 @@
 //! `min_wrong` to `max_wrong` for a wrong one. Lengths are in tokens; TRL's
 //! `get_cosine_scaled_reward` is the same.
 
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{AnswerJudge, Compat, CompletionView, Finding, Judge, Rule, Verdict};
 

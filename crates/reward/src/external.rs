@@ -1,7 +1,7 @@
 //! `external`: a program of the user's says what a completion is worth. The coordinator runs it; here are its
 //! keys.
 
-use tina_schema::{positive_to, section};
+use tina_config_schema::{positive_to, section};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 

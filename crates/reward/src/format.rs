@@ -1,7 +1,7 @@
 //! `format`: 1 where the completion keeps to a form, else 0. Published rules, by name.
 
 use regex::regex;
-use tina_schema::{choices, section};
+use tina_config_schema::{choices, section};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 

@@ -9,7 +9,7 @@
 //! `len_reward_l1_max` (Tina).
 
 use regex::{Regex, regex};
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{
     AnswerJudge, Compat, CompletionView, Finding, Judge, Rule, Share, pattern::Pattern, rule::range,

@@ -7,7 +7,7 @@
 //! Lengths are in tokens, and a completion whose answer could not be judged takes no part. Published as
 //! `len_reward` (Tina and Open-R1).
 
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{AnswerJudge, Compat, CompletionView, Finding, Judge, Rule, Share, rule::range};
 

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use regex::{Regex, regex};
-use tina_schema::{
+use tina_config_schema::{
     FromNode, Reader, choices, mistyped, positive_to, section, toml,
     tree::{Node, Tree},
 };

@@ -2,7 +2,7 @@
 //! backtracking: a match takes time linear in the text.
 
 use regex::RegexBuilder;
-use tina_schema::{FromNode, Reader, section, toml, tree::Node};
+use tina_config_schema::{FromNode, Reader, section, toml, tree::Node};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 

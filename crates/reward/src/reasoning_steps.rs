@@ -6,7 +6,7 @@
 //! line, against its own docstring: there a number counts at the text's start only.
 
 use regex::regex;
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{Compat, CompletionView, Finding, Rule, Verdict};
 

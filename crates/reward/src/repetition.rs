@@ -8,7 +8,7 @@
 
 use std::{collections::HashSet, hash::Hash};
 
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{Compat, CompletionView, Finding, Needs, Rule, Tokens, Verdict};
 

@@ -1,6 +1,6 @@
 //! One `[[reward]]` of a config: the keys that all have, and the kind's own.
 
-use tina_schema::{
+use tina_config_schema::{
     FromNode, Reader, Section, SectionInfo, choices, section, toml,
     tree::{Entry, Node},
 };

@@ -4,7 +4,7 @@
 //! 0 up to `max_len - cache`; then `((max_len - cache) - len) / cache`, down to -1 at `max_len`; -1
 //! beyond it. In tokens, as Open-R1 and TRL (`get_soft_overlong_punishment`).
 
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{CompletionView, Finding, Needs, Rule};
 

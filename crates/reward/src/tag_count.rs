@@ -1,6 +1,6 @@
 //! `tag_count`: part marks for each tag that stands in the text exactly once.
 
-use tina_schema::{choices, section};
+use tina_config_schema::{choices, section};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 

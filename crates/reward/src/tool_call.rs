@@ -3,7 +3,7 @@
 //! Source: the rule of the Berkeley Function Calling Leaderboard (`ast_checker`): the same function, each argument that is
 //! wanted and no other, and equal values. Its shares are this program's own.
 
-use tina_schema::section;
+use tina_config_schema::section;
 
 use crate::{
     CompletionView, Finding, Judge, Rule, Verdict,

@@ -4,8 +4,8 @@
 use std::{error::Error, path::Path};
 
 use serde_json::Value;
+use tina_config_schema::{FromNode as _, Reader, tree};
 use tina_reward::{CompletionView, Finding, Gold, OutcomeCache, Reward, Share, Tokens, Verdict};
-use tina_schema::{FromNode as _, Reader, tree};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
