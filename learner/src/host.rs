@@ -6,7 +6,11 @@ use tina_proto::v1::DeviceInfo;
 
 /// Describes the device "cpu" or "cuda:N" for the coordinator. `numerics` may be incomplete.
 pub(crate) fn device_info(device: &str, numerics: String) -> DeviceInfo {
-    tina_net::host::device_info(device, numerics, tina_model::kernels::team::threads())
+    tina_net::host::device_info(
+        device,
+        numerics,
+        tina_model::kernels::thread_pool::threads(),
+    )
 }
 
 /// The peak resident memory of this process in bytes, or 0 if the system doesn't say.

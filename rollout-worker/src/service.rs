@@ -459,7 +459,11 @@ fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerErro
 }
 
 fn device_info(device: &str, numerics: String) -> DeviceInfo {
-    host::device_info(device, numerics, tina_model::kernels::team::threads())
+    host::device_info(
+        device,
+        numerics,
+        tina_model::kernels::thread_pool::threads(),
+    )
 }
 
 #[cfg(test)]

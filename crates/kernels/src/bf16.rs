@@ -2,7 +2,7 @@
 
 use half::bf16;
 
-use super::{dispatch, team};
+use super::{dispatch, thread_pool};
 
 /// The fewest values that one task converts.
 const TASK: usize = 32 * 1024;
@@ -54,7 +54,7 @@ pub fn to_f32(x: &[bf16], out: &mut [f32]) {
 
 fn convert<A: Sync, B: Send>(x: &[A], out: &mut [B], convert: fn(&[A], &mut [B])) {
     assert_eq!(x.len(), out.len(), "a conversion keeps the length");
-    team::for_each_chunk(out, TASK, |i, out| {
+    thread_pool::for_each_chunk(out, TASK, |i, out| {
         convert(&x[i * TASK..i * TASK + out.len()], out);
     });
 }

@@ -2,7 +2,7 @@
 
 use half::f16;
 
-use super::{dispatch, memory::filled, team};
+use super::{dispatch, memory::filled, thread_pool};
 
 pub const BLOCK: usize = 32;
 
@@ -108,7 +108,7 @@ impl Blocks {
     /// All weights, row by row.
     pub fn values(&self) -> Vec<f32> {
         let mut values = filled(0f32, self.levels.len());
-        team::for_each_chunk(&mut values, TASK * BLOCK, |i, values| {
+        thread_pool::for_each_chunk(&mut values, TASK * BLOCK, |i, values| {
             let levels = &self.levels[i * TASK * BLOCK..][..values.len()];
             dequantise(&self.scales[i * TASK..], levels, values);
         });

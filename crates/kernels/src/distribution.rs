@@ -14,7 +14,7 @@ pub use self::allowed::AllowedTokens;
 use crate::{
     elementwise::scaled_to_bf16,
     math::{self, CHUNK, ExpSum},
-    team,
+    thread_pool,
 };
 
 /// A parameter of a [`Distribution`] is out of range.
@@ -353,7 +353,7 @@ pub fn each_row<T: Send>(items: &mut [T], f: impl Fn(&mut T, &mut Scratch) + Syn
     thread_local! {
         static SCRATCH: RefCell<Scratch> = RefCell::default();
     }
-    team::for_each_chunk(items, 1, |_, items| {
+    thread_pool::for_each_chunk(items, 1, |_, items| {
         SCRATCH.with_borrow_mut(|scratch| items.iter_mut().for_each(|item| f(item, scratch)));
     });
 }

@@ -2,14 +2,14 @@
 
 use half::bf16;
 
-use super::{bf16::round, dispatch, math, team};
+use super::{bf16::round, dispatch, math, thread_pool};
 
 /// The fewest floats for one task. With fewer, threads cost more than they save.
 const TASK: usize = 16 * 1024;
 
 /// out += x, element by element; equal lengths.
 pub fn add(out: &mut [f32], x: &[f32]) {
-    team::for_each_chunk(out, TASK, |i, out| {
+    thread_pool::for_each_chunk(out, TASK, |i, out| {
         math::add(&x[i * TASK..][..out.len()], out)
     });
 }
@@ -24,7 +24,7 @@ dispatch!(
 
 /// out = x * y, element by element; equal lengths.
 pub fn multiply(x: &[f32], y: &[f32], out: &mut [f32]) {
-    team::for_each_chunk(out, TASK, |i, out| {
+    thread_pool::for_each_chunk(out, TASK, |i, out| {
         let part = i * TASK..i * TASK + out.len();
         multiply_chunk(&x[part.clone()], &y[part], out);
     });

@@ -4,7 +4,7 @@
 //! threads share the work. So a token's log-prob is the same to the last bit in a worker that decodes it beside 63
 //! others, and in a learner that runs whole sequences. Products are always summed over K in order.
 //!
-//! - [`team`]: the threads that share the work
+//! - [`thread_pool`]: the threads that share the work
 //! - [`matmul`]: products with a matrix packed once (frozen weights, LoRA factors, the vocabulary)
 //! - [`bf16`]: rounding to bf16 and back
 //! - [`blocks`]: matrices as quantised files store them
@@ -37,7 +37,7 @@ pub mod matmul;
 pub mod memory;
 pub mod rows;
 pub mod scatter;
-pub mod team;
+pub mod thread_pool;
 
 pub use self::{
     level::{LEVEL_VARIABLE, Level, UnknownLevel, check_level, level},

@@ -11,7 +11,7 @@ use super::{
     bf16::round,
     dispatch,
     math::{self, dot},
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 /// The fewest floats for one task. With fewer, threads cost more than they save.
@@ -20,7 +20,7 @@ const TASK_FLOATS: usize = 16 * 1024;
 /// Calls `f(first row, number of rows)` for all rows, about [`TASK_FLOATS`] at a time.
 fn each_rows(rows: usize, width: usize, f: impl Fn(usize, usize) + Sync) {
     let chunk = (TASK_FLOATS / width.max(1)).max(1);
-    team::for_each(rows.div_ceil(chunk), |i| {
+    thread_pool::for_each(rows.div_ceil(chunk), |i| {
         let first = i * chunk;
         f(first, chunk.min(rows - first));
     });
@@ -302,7 +302,7 @@ dispatch!(
 
 /// out = sigmoid(gate) * x, element by element.
 pub fn sigmoid_mul(gate: &[f32], x: &[f32], out: &mut [f32]) {
-    team::for_each_chunk(out, TASK_FLOATS, |i, out| {
+    thread_pool::for_each_chunk(out, TASK_FLOATS, |i, out| {
         let part = i * TASK_FLOATS..i * TASK_FLOATS + out.len();
         sigmoid_mul_chunk(&gate[part.clone()], &x[part], out);
     });

@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 use crate::kernels::{
     bf16::{to_bf16, to_f32},
     memory::filled,
-    team,
+    thread_pool,
 };
 
 /// The number of f16 values that one task converts.
@@ -45,7 +45,7 @@ pub fn in_f32(tensor: &Tensor) -> Result<Tensor> {
         to_f32(&flat.to_vec1::<bf16>()?, &mut wide);
     } else {
         let values = flat.to_vec1::<f16>()?;
-        team::for_each_chunk(&mut wide, TASK, |i, wide| {
+        thread_pool::for_each_chunk(&mut wide, TASK, |i, wide| {
             values[i * TASK..][..wide.len()].convert_to_f32_slice(wide);
         });
     }

@@ -17,7 +17,7 @@ use tina_model::{
         self,
         bf16::to_bf16,
         matmul::{Add, Format, Frozen, Packed, Rows, Then, Thin, matmul, product, thin_gradient},
-        rows, team,
+        rows, thread_pool,
     },
 };
 
@@ -71,7 +71,7 @@ fn frozen(k: usize, n: usize, format: Format) -> Frozen {
 }
 
 fn products(c: &mut Criterion) {
-    let _hot = team::stay_hot();
+    let _hot = thread_pool::stay_hot();
     for format in [Format::F32, kernels::matmul::fastest_format()] {
         let mut group = group(c, &format!("product/{}", kernels::numerics(format)));
         for (m, k, n) in [
@@ -124,7 +124,7 @@ fn products(c: &mut Criterion) {
 }
 
 fn thin_products(c: &mut Criterion) {
-    let _hot = team::stay_hot();
+    let _hot = thread_pool::stay_hot();
     let mut group = group(c, "thin");
     for (m, k, rank) in [
         (1, HIDDEN, 3 * RANK),
@@ -151,7 +151,7 @@ fn thin_products(c: &mut Criterion) {
 }
 
 fn row_kernels(c: &mut Criterion) {
-    let _hot = team::stay_hot();
+    let _hot = thread_pool::stay_hot();
     let mut group = group(c, "rows");
     let (m, n) = (512, HIDDEN);
     let (x, y, weight) = (values(m * n, 1), values(m * n, 2), values(n, 3));
@@ -237,11 +237,11 @@ fn distributions(c: &mut Criterion) {
 }
 
 fn calls(c: &mut Criterion) {
-    let _hot = team::stay_hot();
+    let _hot = thread_pool::stay_hot();
     let mut group = group(c, "team");
     group.bench_function("for_each", |b| {
         b.iter(|| {
-            team::for_each(black_box(2 * team::threads()), |i| {
+            thread_pool::for_each(black_box(2 * thread_pool::threads()), |i| {
                 black_box(i);
             })
         });

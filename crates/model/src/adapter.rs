@@ -19,7 +19,7 @@ use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 use crate::{
     cuda::{CudaAdapter, Gpu},
     kernels::scatter::mix,
-    kernels::{matmul::Packed, team},
+    kernels::{matmul::Packed, thread_pool},
     load::Device,
 };
 use tina_model_files::{
@@ -237,7 +237,7 @@ impl Adapter {
         let modules = LoraModule::ALL;
         let mut found: Vec<Result<Option<LoraPair>>> = Vec::new();
         found.resize_with(model.layers * modules.len(), || Ok(None));
-        team::for_each_chunk(&mut found, 1, |i, place| {
+        thread_pool::for_each_chunk(&mut found, 1, |i, place| {
             let (layer, module) = (i / modules.len(), modules[i % modules.len()]);
             let matrix = matrices[layer].iter().find(|m| m.modules.contains(&module));
             place[0] = matrix.map(|matrix| pair(layer, module, matrix)).transpose();

@@ -4,7 +4,7 @@
 //! the same values, and so does a layer that is computed again in the backward pass. `cuda/drop.cu` computes the same
 //! mask.
 
-use crate::kernels::{scatter::mix, team};
+use crate::kernels::{scatter::mix, thread_pool};
 
 /// The number of neighbouring values whose random numbers come from one 64-bit number, with 16 bits each.
 const TOGETHER: usize = 4;
@@ -45,7 +45,7 @@ impl<'a> DropMask<'a> {
     /// Returns x `[rows, width]` with dropped values set to 0, and the others scaled by 1 / (1 − p).
     pub(crate) fn apply(&self, x: &[f32], width: usize) -> Vec<f32> {
         let mut out = vec![0f32; x.len()];
-        team::for_each_chunk(&mut out, ROWS * width, |chunk, out| {
+        thread_pool::for_each_chunk(&mut out, ROWS * width, |chunk, out| {
             let rows = out.chunks_exact_mut(width).zip(&self.keys[chunk * ROWS..]);
             for ((out, key), x) in rows.zip(x[chunk * ROWS * width..].chunks_exact(width)) {
                 let row = mix(self.seed ^ key);

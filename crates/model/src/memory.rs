@@ -9,7 +9,7 @@ use crate::{
     kernels::{
         attention::{CHUNK, PAGE},
         matmul::Format,
-        team,
+        thread_pool,
     },
     load::{Device, LoadOptions},
     packed_rows::PackedRows,
@@ -228,10 +228,10 @@ fn cpu_memory(
     working += F32 * (pages + (rows + shape.seen.div_ceil(CHUNK)) * heads.query_row());
     if let Some(net) = &config.recurrent {
         let scratch = net.heads.map_or(0, |heads| heads.backward_scratch(rows));
-        working += F32 * team::threads() * scratch;
+        working += F32 * thread_pool::threads() * scratch;
     }
     // Each thread has the exponentials of a row and the ids of kept tokens.
-    let scratch = team::threads() * vocab * (F32 + size_of::<u32>());
+    let scratch = thread_pool::threads() * vocab * (F32 + size_of::<u32>());
     PassMemory {
         weights,
         layers: config.layers,

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command};
 
 use tina_model::{
     Adapter, Decoder, Device, Distribution, ForwardOptions, Keep, LoadOptions, ModelError,
-    ModelSource, PackedRows, Scratch, each_row, kernels::team, open,
+    ModelSource, PackedRows, Scratch, each_row, kernels::thread_pool, open,
 };
 
 /// Set where the Hub can be reached, as in CI: then nothing is skipped.
@@ -275,7 +275,7 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     println!(
         "{}, {} threads: {tokens} tokens, {learned} of them with one thread",
         policy.decoder.numerics(),
-        team::threads()
+        thread_pool::threads()
     );
 }
 
@@ -316,7 +316,7 @@ fn with_one_thread(recorded: &Completions) -> usize {
 #[ignore = "run by `with_one_thread`, in a process of its own"]
 fn the_process_with_one_thread() {
     let folder = PathBuf::from(env::var_os(ONE_THREAD).expect("the parent test names a folder"));
-    assert_eq!(team::threads(), 1);
+    assert_eq!(thread_pool::threads(), 1);
     let policy = Policy::load().unwrap();
     let write = |name: &str, json: Vec<u8>| fs::write(folder.join(name), json).unwrap();
     let sampled: Vec<(Job, Completion)> = policy.sample(&FEW, 3).into_iter().collect();

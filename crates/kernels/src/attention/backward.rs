@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     Level, level,
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 /// The fewest rows in a block, counted over positions and the query heads of a key head.
@@ -77,7 +77,15 @@ pub fn backward(
     d_out: &[f32],
     gradients: [&mut [f32]; 3],
 ) {
-    backward_at(level(), team::threads(), rows, out, stats, d_out, gradients);
+    backward_at(
+        level(),
+        thread_pool::threads(),
+        rows,
+        out,
+        stats,
+        d_out,
+        gradients,
+    );
 }
 
 pub(super) fn backward_at(
@@ -129,7 +137,7 @@ pub(super) fn backward_at(
         let strips: Vec<&Strip> = trees.iter().flatten().collect();
         return strips_at_once(level, &call, &strips, rows, &d_q);
     }
-    team::for_each(trees.len() * heads.keys, |i| {
+    thread_pool::for_each(trees.len() * heads.keys, |i| {
         let (tree, key_head) = (&trees[i / heads.keys], i % heads.keys);
         let queries = Queries {
             to: &d_q,
@@ -171,12 +179,12 @@ fn strips_at_once(
             stride: size,
         }
     };
-    team::for_each(ends.len(), |i| {
+    thread_pool::for_each(ends.len(), |i| {
         let (s, key_head) = (i / heads.keys, i % heads.keys);
         compute_strip(level, call, strips[s], key_head, &part(s, key_head));
     });
     let block = 64;
-    team::for_each(rows.div_ceil(block), |i| {
+    thread_pool::for_each(rows.div_ceil(block), |i| {
         let block = i * block..rows.min((i + 1) * block);
         for (s, strip) in strips.iter().enumerate() {
             for run in &strip.seen_by {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Level, level,
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 /// Query rows at consecutive positions of one sequence.
@@ -128,7 +128,7 @@ pub(super) fn attend_at(
         parts: Shared::new(&mut part_memory),
     };
     let room = ROWS * (STRIDE + 3 * shape.padded);
-    team::for_each(tasks.len(), |i| {
+    thread_pool::for_each(tasks.len(), |i| {
         with_scratch(room, |scratch| block(level, &call, &tasks[i], scratch));
     });
     if parts > 0 {
@@ -140,7 +140,7 @@ pub(super) fn attend_at(
 fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
     let blocks: usize = spans.iter().map(|s| s.len.div_ceil(BLOCK)).sum();
     // Threads share the chunks of a long sequence if it decodes beside few others.
-    let few = blocks * heads.keys < 4 * team::threads();
+    let few = blocks * heads.keys < 4 * thread_pool::threads();
     let (mut tasks, mut parts) = (Vec::with_capacity(blocks * heads.keys), 0);
     for (i, span) in spans.iter().enumerate() {
         let chunks = span.chunks();

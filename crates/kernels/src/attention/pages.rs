@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     level,
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 pub const PAGE: usize = LANES;
@@ -228,7 +228,7 @@ impl Pages {
             .map(|s| Shared::new(s.as_mut_slice()))
             .collect();
         let (offsets, slabs) = (&offsets, &slabs);
-        team::for_each(places.0.len(), |i| {
+        thread_pool::for_each(places.0.len(), |i| {
             let (slab, at, lane) = offsets[i];
             // SAFETY: `Places` has no page twice, so no other task has this one.
             let page = unsafe { slabs[slab as usize].part(at, shape.page()) };
@@ -249,7 +249,7 @@ impl Pages {
             return;
         };
         let slab = Shared::new(slab.as_mut_slice());
-        team::for_each(n, |i| {
+        thread_pool::for_each(n, |i| {
             // SAFETY: each page belongs to one task.
             let page = unsafe { slab.part(i * shape.page(), shape.page()) };
             fill(page, shape, &runs(i));

@@ -10,7 +10,7 @@ use crate::{
     attention::{Segment, trees, with_scratch},
     dispatch,
     math::{self, dot},
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 /// The number of tokens from one stored state to the next.
@@ -76,7 +76,7 @@ pub fn backward(
         gates: Shared::new(d_gates),
     };
     let share = heads.values / heads.keys;
-    team::for_each(trees.len() * heads.keys, |task| {
+    thread_pool::for_each(trees.len() * heads.keys, |task| {
         let tree = trees[task / heads.keys];
         let first = task % heads.keys * share;
         for head in first..first + share {

@@ -3,7 +3,7 @@
 use crate::{
     attention::Segment,
     dispatch, math,
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 /// The number of channels that one task of the backward pass computes.
@@ -102,7 +102,7 @@ impl Convolution {
         input: impl Fn(usize, usize) -> Option<&'a [f32]> + Sync,
         out: &mut [f32],
     ) {
-        team::for_each_chunk(out, self.channels(), |row, out| {
+        thread_pool::for_each_chunk(out, self.channels(), |row, out| {
             self.sum(|back| input(row, back), out);
             if self.silu {
                 silu(out);
@@ -152,12 +152,12 @@ impl Convolution {
             d.copy_from_slice(&sum);
         };
         if self.silu {
-            team::for_each_chunk(d_out, channels, through_silu);
+            thread_pool::for_each_chunk(d_out, channels, through_silu);
         }
         d_x.fill(0.0);
         let (d_sum, d_x) = (&*d_out, Shared::new(d_x));
         // Several completions see the last rows of a prompt, so each task computes some channels of all rows, in order.
-        team::for_each(channels.div_ceil(CHANNELS), |task| {
+        thread_pool::for_each(channels.div_ceil(CHANNELS), |task| {
             let first = task * CHANNELS;
             let len = CHANNELS.min(channels - first);
             for row in 0..previous.len() {

@@ -38,7 +38,7 @@ use crate::{
         trees, with_scratch,
     },
     level,
-    team::{self, Shared},
+    thread_pool::{self, Shared},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,7 +244,7 @@ pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaRun<'_>], out: &mut [f32])
     let out = Shared::new(out);
     let rows: Vec<Range<usize>> = runs.iter().map(|run| run.rows.clone()).collect();
     let states: Vec<_> = runs.iter_mut().map(|r| Shared::new(r.state)).collect();
-    team::for_each(rows.len() * heads.values, |task| {
+    thread_pool::for_each(rows.len() * heads.values, |task| {
         let (run, head) = (task / heads.values, task % heads.values);
         let state = heads.head_state();
         // SAFETY: each head of a run belongs to one task.
@@ -261,7 +261,7 @@ pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaRun<'_>], out: &mut [f32])
 pub fn forward(input: DeltaRows<'_>, segments: &[Segment], out: &mut [f32]) {
     let (heads, trees) = (input.heads, trees(segments));
     let out = Shared::new(out);
-    team::for_each(trees.len() * heads.values, |task| {
+    thread_pool::for_each(trees.len() * heads.values, |task| {
         let tree = trees[task / heads.values];
         let head = input.head(task % heads.values);
         with_scratch(2 * heads.head_state(), |scratch| {

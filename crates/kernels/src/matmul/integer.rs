@@ -15,7 +15,7 @@ use crate::{
     blocks::BLOCK,
     dispatch,
     math::LANES,
-    team,
+    thread_pool,
 };
 
 /// A block has this many pairs of k. A pair is i and i + 16.
@@ -85,7 +85,7 @@ pub(super) fn round_rows(
     out: &mut [RowBlock],
 ) {
     let (blocks, largest) = (blocks(inner), largest(bits));
-    team::for_each_chunk(out, height * blocks, |tile, out| {
+    thread_pool::for_each_chunk(out, height * blocks, |tile, out| {
         let x = &x[tile * height * inner..];
         let height = out.len() / blocks;
         for (r, x) in x.chunks_exact(inner).take(height).enumerate() {

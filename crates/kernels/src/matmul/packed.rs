@@ -16,7 +16,7 @@ use crate::{
     dispatch,
     math::LANES,
     memory::{ZeroBytes, sized},
-    team,
+    thread_pool,
 };
 
 /// One cache line of a packed matrix.
@@ -129,7 +129,7 @@ impl Frozen {
         mut lines: Vec<Line>,
     ) -> Self {
         sized(&mut lines, lines_of(kind, inner, columns));
-        team::for_each_chunk(&mut lines, kind.lines(inner), |panel, lines| {
+        thread_pool::for_each_chunk(&mut lines, kind.lines(inner), |panel, lines| {
             pack_panel(source, inner, columns, kind, panel, lines);
         });
         Self {

@@ -19,7 +19,7 @@ use crate::{
     blocks::{BLOCK, Bits, Blocks},
     math::LANES,
     memory::zeros,
-    team,
+    thread_pool,
 };
 
 /// The number of bits in a level.
@@ -71,7 +71,7 @@ pub(super) fn pack(w: &Blocks) -> Vec<Line> {
     let bits = Width::from(w.bits);
     let (size, blocks) = (block_lines(bits), w.inner / BLOCK);
     let mut lines: Vec<Line> = zeros(w.rows.div_ceil(LANES) * blocks * size);
-    team::for_each_chunk(&mut lines, blocks * size, |panel, lines| {
+    thread_pool::for_each_chunk(&mut lines, blocks * size, |panel, lines| {
         let first = panel * LANES;
         for column in first..w.rows.min(first + LANES) {
             let lane = column - first;

@@ -3,7 +3,7 @@
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
 
-use crate::{Level, level, math::LANES, team};
+use crate::{Level, level, math::LANES, thread_pool};
 
 const TILE_RANKS: usize = 8;
 /// The number of groups of 16 columns in one register tile.
@@ -52,7 +52,7 @@ pub(super) fn gradient_at(
         scale,
         columns: 0,
     };
-    team::for_each(n.div_ceil(TASK), |task| {
+    thread_pool::for_each(n.div_ceil(TASK), |task| {
         let first = task * TASK;
         let columns = TASK.min(n - first);
         for r in (0..rank).step_by(TILE_RANKS) {

@@ -11,7 +11,7 @@ use super::{
     kernel,
     quantised::{Width, block_lines},
 };
-use crate::{Level, blocks::BLOCK, math::LANES, team};
+use crate::{Level, blocks::BLOCK, math::LANES, thread_pool};
 
 /// The most rows of x that a task multiplies with the panels. They fit into the second-level cache.
 const BLOCK_ROWS: usize = 96;
@@ -144,7 +144,7 @@ pub(super) unsafe fn run(job: &Job<'_>) {
     // end at about the same time. The bits don't depend on which thread computes a task.
     let panels = job.columns.div_ceil(LANES);
     let unit = width(job.level, job.kind, job.height, panels);
-    let threads = team::threads();
+    let threads = thread_pool::threads();
     let tasks = job.rows.max(8) * job.inner * job.columns / TASK;
     let tasks = match tasks {
         0 | 1 => 1,
@@ -160,7 +160,7 @@ pub(super) unsafe fn run(job: &Job<'_>) {
         .div_ceil(tasks.div_ceil(row_blocks))
         .next_multiple_of(unit);
     let runs = panels.div_ceil(run);
-    team::for_each(row_blocks * runs, |task| {
+    thread_pool::for_each(row_blocks * runs, |task| {
         let (first, from) = (task / runs * block, task % runs * run);
         let rows = first..job.rows.min(first + block);
         let panels = from..panels.min(from + run);

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     adapter::Adapter,
-    kernels::{delta_net::DeltaRows, team},
+    kernels::{delta_net::DeltaRows, thread_pool},
     packed_rows::PackedRows,
 };
 use tina_model_files::Result;
@@ -89,7 +89,7 @@ impl FoundRows {
         let passes = self.passes.iter().map(|p| (&p.layers[layer], p.rows));
         let passes = passes.chain([(missing, self.missing.len())]);
         let from: Vec<_> = passes.map(|(a, rows)| (buffers(a), rows)).collect();
-        team::for_each_chunk(&mut to, 1, |which, to| {
+        thread_pool::for_each_chunk(&mut to, 1, |which, to| {
             let width = self.rows.first().map_or(0, |(pass, _)| {
                 let (buffers, rows) = &from[*pass];
                 buffers[which].len() / rows

@@ -7,7 +7,7 @@ use crate::{
     decoder::{Pass, Passed},
     kernels::{
         delta_net::{self, DeltaRows, DeltaRun},
-        team,
+        thread_pool,
     },
     kv::{Floats, KvCache, PassStates},
 };
@@ -75,7 +75,7 @@ impl CpuModel {
         states: &mut PassStates,
         logits: &mut Vec<f32>,
     ) -> Result<Passed> {
-        let _hot = team::stay_hot();
+        let _hot = thread_pool::stay_hot();
         let mut attend = Sampling {
             cache,
             pass,

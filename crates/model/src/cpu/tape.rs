@@ -17,7 +17,7 @@ use crate::{
     kernels::{
         attention::{self, AttentionRows, Heads, Segment},
         delta_net::{self, DeltaRows, previous_rows},
-        team,
+        thread_pool,
     },
     packed_rows::{PackedRows, Target},
     tape::KeptLast,
@@ -108,7 +108,7 @@ impl CpuModel {
         dropout: Option<Dropout>,
         keep: Option<KeptLast>,
     ) -> Result<CpuTape> {
-        let _hot = team::stay_hot();
+        let _hot = thread_pool::stay_hot();
         let mut tape = CpuTape {
             turns: self.rotary.turns(&rows.positions),
             segments: rows.segments.clone(),
@@ -183,7 +183,7 @@ impl CpuModel {
         adapter: &Adapter,
         gradients: &mut [LayerGradients],
     ) -> Result<()> {
-        let _hot = team::stay_hot();
+        let _hot = thread_pool::stay_hot();
         let mut d = Vec::new();
         self.norm.run_backward(&tape.last, d_hidden, &mut d);
         // Dropping these layers returns their memory to the pool, even after an error.

@@ -12,7 +12,7 @@ use crate::{
     kernels::{
         elementwise,
         matmul::{Format, Rows, Then, product},
-        team,
+        thread_pool,
     },
     packed_rows::Target,
 };
@@ -66,7 +66,7 @@ impl CpuModel {
             tape.kept && Self::probability_bytes(self.format, targets.len(), vocab).is_some();
         let mut found = Vec::with_capacity(targets.len());
         let kept = self.with_workspace(|w| {
-            let _hot = team::stay_hot();
+            let _hot = thread_pool::stay_hot();
             let mut kept = keep.then(|| std::mem::take(&mut w.probabilities));
             if let Some(kept) = &mut kept {
                 sized(kept, targets.len() * vocab);
@@ -138,7 +138,7 @@ impl CpuModel {
         } = scored;
         let inverse_temperature = 1.0 / dist.scored().temperature;
         self.with_workspace(|w| {
-            let _hot = team::stay_hot();
+            let _hot = thread_pool::stay_hot();
             let w_out = self.output().for_gradients(&mut w.scratch.weight);
             for (i, slice) in targets.chunks(Self::SLICE).enumerate() {
                 let slopes = &slopes[i * Self::SLICE..][..slice.len()];

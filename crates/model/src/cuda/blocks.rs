@@ -13,7 +13,7 @@ use super::{
 };
 use crate::kernels::{
     blocks::{BLOCK, Bits, Blocks},
-    team,
+    thread_pool,
 };
 use tina_model_files::Result;
 
@@ -228,7 +228,7 @@ fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
     let (in_word, words) = (32 / bits, bits / 2);
     let row_of_tiles = blocks.inner / BLOCK * LANES * words;
     let mut packed = vec![0; blocks.rows.div_ceil(TILE) * row_of_tiles];
-    team::for_each_chunk(&mut packed, row_of_tiles, |top, packed| {
+    thread_pool::for_each_chunk(&mut packed, row_of_tiles, |top, packed| {
         for (index, word) in packed.iter_mut().enumerate() {
             let (tile, lane) = (index / words / LANES, index / words % LANES);
             for k in 0..in_word {

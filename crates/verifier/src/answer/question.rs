@@ -123,7 +123,7 @@ impl<'a> Labels<'a> {
         said
     }
 
-    /// How a label is named that has these words around it: `the intent is _`, `this is about _`, `_ is the right team`.
+    /// How a label is named that has these words around it: `the intent is _`, `this is about _`, `_ is the right thread_pool`.
     fn how(&self, before: &[String], after: &[String]) -> Option<How> {
         let is = |word: &String| rules::IS_LABEL.is_match(word);
         let is_asked = |word: &String| self.asked.contains(word);

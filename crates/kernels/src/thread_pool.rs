@@ -1,0 +1,457 @@
+//! Threads that share the tasks of one call after another.
+//!
+//! A decoding step has a few hundred products of some ten microseconds each, so a call must cost far less than that.
+//! That's why workers watch one word of memory and claim tasks from a counter. A call waits only for workers that have
+//! joined it, so one that sleeps, or that the machine runs late, delays nobody. A thread that has waited for long
+//! sleeps, so that others can use its processor.
+//!
+//! One call runs at a time. A call that comes during another one, from another thread or from a task, runs its tasks on
+//! its own thread.
+
+use std::{
+    any::Any,
+    cell::UnsafeCell,
+    hint::spin_loop,
+    marker::PhantomData,
+    num::NonZeroUsize,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::{
+        Condvar, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// How long a worker watches for the next call before it sleeps.
+const PATIENCE: Duration = Duration::from_micros(30);
+/// The same time while somebody holds a [`Hot`], and the time for which a caller watches for the last tasks of others.
+const HOT_PATIENCE: Duration = Duration::from_micros(200);
+/// How often the word is read before the clock is read again. This takes about a microsecond.
+const LOOKS: u32 = 64;
+
+/// Calls `f(0)`, `f(1)`, ... `f(tasks - 1)` once each, on all threads including the caller's, and returns when all are
+/// done. Any thread may run any task, at any time.
+///
+/// # Panics
+/// When a task panics, with the same payload. Tasks that have begun end first, and others may not run.
+pub fn for_each(tasks: usize, f: impl Fn(usize) + Sync) {
+    thread_pool().run(tasks, &f);
+}
+
+/// Calls `f(i, chunk i)` for the chunks of `size` elements of `values`, like [`for_each`]. The last
+/// chunk may be shorter.
+pub fn for_each_chunk<T: Send>(values: &mut [T], size: usize, f: impl Fn(usize, &mut [T]) + Sync) {
+    let (size, len) = (size.max(1), values.len());
+    let values = Shared::new(values);
+    for_each(len.div_ceil(size), |i| {
+        // SAFETY: chunks don't overlap, and each belongs to one task.
+        let chunk = unsafe { values.part(i * size, size.min(len - i * size)) };
+        f(i, chunk);
+    });
+}
+
+/// The number of threads that share the work: `RAYON_NUM_THREADS` if it is set, or else all that the machine offers.
+pub fn threads() -> usize {
+    thread_pool().workers + 1
+}
+
+/// While one is held, workers watch longer for the next call before they sleep.
+#[must_use]
+#[derive(Debug)]
+pub struct Hot(());
+
+/// Keeps the workers awake between calls until the guard is dropped.
+pub fn stay_hot() -> Hot {
+    thread_pool().hot.fetch_add(1, Ordering::Relaxed);
+    Hot(())
+}
+
+impl Drop for Hot {
+    fn drop(&mut self) {
+        thread_pool().hot.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A slice of which each task writes a different part.
+pub(crate) struct Shared<'a, T> {
+    start: *mut T,
+    len: usize,
+    slice: PhantomData<&'a mut [T]>,
+}
+
+// SAFETY: `part` returns each `&mut [T]` to one task only, by its contract.
+unsafe impl<T: Send> Sync for Shared<'_, T> {}
+
+impl<'a, T> Shared<'a, T> {
+    pub(crate) fn new(values: &'a mut [T]) -> Self {
+        Self {
+            start: values.as_mut_ptr(),
+            len: values.len(),
+            slice: PhantomData,
+        }
+    }
+
+    /// The `len` elements from `from` on.
+    ///
+    /// # Safety
+    /// No other part that is alive overlaps this one.
+    #[allow(clippy::mut_from_ref, reason = "disjoint by the caller's promise")]
+    pub(crate) unsafe fn part(&self, from: usize, len: usize) -> &mut [T] {
+        assert!(
+            from <= self.len && len <= self.len - from,
+            "a part outside its slice"
+        );
+        // SAFETY: the part is inside the slice, and the caller promises that no other overlaps it.
+        unsafe { std::slice::from_raw_parts_mut(self.start.add(from), len) }
+    }
+}
+
+/// A value on a cache line of its own.
+#[repr(align(128))]
+struct Line<T>(T);
+
+// The fields of the word that workers watch: how many workers are inside a call, whether more may join it, whether its
+// caller sleeps until they have left, and the call's number.
+const OPEN: usize = 1 << 16;
+const INSIDE: usize = OPEN - 1;
+const AWAITED: usize = OPEN << 1;
+const CALL: usize = OPEN << 2;
+
+/// The task of a call. The closure is on the caller's stack.
+#[derive(Clone, Copy)]
+struct Job {
+    f: *const (dyn Fn(usize) + Sync),
+    tasks: usize,
+}
+
+struct ThreadPool {
+    workers: usize,
+    /// Whether a call is running.
+    busy: AtomicBool,
+    /// The fields [`INSIDE`], [`OPEN`], [`AWAITED`] and [`CALL`].
+    state: Line<AtomicUsize>,
+    /// The next task to claim.
+    next: Line<AtomicUsize>,
+    /// The caller writes this while no worker is inside a call.
+    job: UnsafeCell<Option<Job>>,
+    panic: Mutex<Option<Box<dyn Any + Send>>>,
+    /// The number of [`Hot`] guards.
+    hot: AtomicUsize,
+    sleeping: AtomicUsize,
+    /// Threads hold this lock while they decide to sleep or wake others.
+    sleep_lock: Mutex<()>,
+    /// Wakes workers for a new call.
+    call_opened: Condvar,
+    /// Wakes the caller when the last worker has left a call that is [`AWAITED`].
+    workers_left: Condvar,
+}
+
+// SAFETY: `job` is written only while no worker is inside (see `run`), and all other fields are synchronised.
+unsafe impl Sync for ThreadPool {}
+// SAFETY: as above. The pointer in `job` is followed only during its call.
+unsafe impl Send for ThreadPool {}
+
+fn thread_pool() -> &'static ThreadPool {
+    static THREAD_POOL: OnceLock<&'static ThreadPool> = OnceLock::new();
+    THREAD_POOL.get_or_init(|| ThreadPool::start(thread_count()))
+}
+
+fn thread_count() -> usize {
+    std::env::var("RAYON_NUM_THREADS")
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .filter(|n| *n > 0)
+        .unwrap_or_else(|| thread::available_parallelism().map_or(1, NonZeroUsize::get))
+        .min(INSIDE)
+}
+
+impl ThreadPool {
+    /// Starts a team of `threads`, including the caller's. Its workers live as long as the process.
+    fn start(threads: usize) -> &'static Self {
+        let thread_pool: &'static Self = Box::leak(Box::new(Self {
+            workers: threads - 1,
+            busy: AtomicBool::new(false),
+            state: Line(AtomicUsize::new(0)),
+            next: Line(AtomicUsize::new(0)),
+            job: UnsafeCell::new(None),
+            panic: Mutex::new(None),
+            hot: AtomicUsize::new(0),
+            sleeping: AtomicUsize::new(0),
+            sleep_lock: Mutex::new(()),
+            call_opened: Condvar::new(),
+            workers_left: Condvar::new(),
+        }));
+        for i in 0..thread_pool.workers {
+            let name = format!("tina-team-{}", i + 1);
+            // If the system refuses a thread, the others do its share.
+            if let Err(error) = thread::Builder::new()
+                .name(name)
+                .spawn(|| thread_pool.work())
+            {
+                tracing::warn!(%error, "a thread could not be started");
+            }
+        }
+        thread_pool
+    }
+
+    fn run(&self, tasks: usize, f: &(dyn Fn(usize) + Sync)) {
+        if tasks <= 1 || self.workers == 0 || self.busy.swap(true, Ordering::Acquire) {
+            return (0..tasks).for_each(f);
+        }
+        // SAFETY: the borrow outlives its use, because `run` returns or unwinds only when the call is closed and no
+        // worker is inside.
+        let f = unsafe {
+            std::mem::transmute::<*const (dyn Fn(usize) + Sync), *const (dyn Fn(usize) + Sync)>(f)
+        };
+        let job = Job { f, tasks };
+        // SAFETY: the last call is closed, all workers have left it, and this thread has set `busy`.
+        unsafe { *self.job.get() = Some(job) };
+        self.next.0.store(0, Ordering::Relaxed);
+        let before = self.state.0.load(Ordering::Relaxed) & !(INSIDE | AWAITED);
+        let call = before.wrapping_add(CALL) | OPEN;
+        // With `SeqCst` here and in `wait`, either the worker sees the call before it sleeps, or we see that it sleeps.
+        self.state.0.store(call, Ordering::SeqCst);
+        let sleeping = self.sleeping.load(Ordering::SeqCst);
+        if sleeping > 0 {
+            drop(self.lock_sleep());
+            for _ in 0..sleeping.min(tasks - 1) {
+                self.call_opened.notify_one();
+            }
+        }
+        self.claim(job);
+        self.state.0.fetch_and(!OPEN, Ordering::AcqRel);
+        self.wait_for_workers();
+        let panic = self
+            .panic
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        self.busy.store(false, Ordering::Release);
+        if let Some(payload) = panic {
+            resume_unwind(payload);
+        }
+    }
+
+    /// Returns when every worker has left the call, which must be closed.
+    fn wait_for_workers(&self) {
+        let empty = || (self.state.0.load(Ordering::Acquire) & INSIDE == 0).then_some(());
+        if empty().or_else(|| watch(|| HOT_PATIENCE, empty)).is_some() {
+            return;
+        }
+        let mut lock = self.lock_sleep();
+        // The last worker sees this and notifies us, or it has left already.
+        self.state.0.fetch_or(AWAITED, Ordering::AcqRel);
+        while empty().is_none() {
+            lock = (self.workers_left.wait(lock)).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    fn lock_sleep(&self) -> MutexGuard<'_, ()> {
+        self.sleep_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs tasks until none is left.
+    fn claim(&self, job: Job) {
+        // SAFETY: the caller's closure lives until the call is closed and all workers have left it.
+        let f = unsafe { &*job.f };
+        let all = AssertUnwindSafe(|| {
+            loop {
+                let task = self.next.0.fetch_add(1, Ordering::Relaxed);
+                if task >= job.tasks {
+                    break;
+                }
+                f(task);
+            }
+        });
+        if let Err(payload) = catch_unwind(all) {
+            self.next.0.store(job.tasks, Ordering::Relaxed);
+            let mut first = self.panic.lock().unwrap_or_else(PoisonError::into_inner);
+            first.get_or_insert(payload);
+        }
+    }
+
+    /// The loop that a worker runs.
+    fn work(&self) {
+        let mut last = 0;
+        loop {
+            let call = self.wait(last);
+            last = call & !INSIDE;
+            let mut now = call;
+            // Join the call, unless it was closed meanwhile.
+            while now & !INSIDE == last {
+                let joined = self.state.0.compare_exchange_weak(
+                    now,
+                    now + 1,
+                    Ordering::Acquire,
+                    Ordering::Relaxed,
+                );
+                match joined {
+                    Ok(_) => {
+                        // SAFETY: the caller doesn't write it while we are inside.
+                        if let Some(job) = unsafe { *self.job.get() } {
+                            self.claim(job);
+                        }
+                        let before = self.state.0.fetch_sub(1, Ordering::AcqRel);
+                        if before & (AWAITED | INSIDE) == AWAITED + 1 {
+                            drop(self.lock_sleep());
+                            self.workers_left.notify_one();
+                        }
+                        break;
+                    }
+                    Err(other) => now = other,
+                }
+            }
+        }
+    }
+
+    /// Waits for an open call other than `last`, and returns its state.
+    fn wait(&self, last: usize) -> usize {
+        let fresh = |state: usize| state & OPEN > 0 && state & !INSIDE != last;
+        let look = || Some(self.state.0.load(Ordering::Acquire)).filter(|state| fresh(*state));
+        let patience = || match self.hot.load(Ordering::Relaxed) {
+            0 => PATIENCE,
+            _ => HOT_PATIENCE,
+        };
+        if let Some(state) = watch(patience, look) {
+            return state;
+        }
+        let mut lock = self.lock_sleep();
+        self.sleeping.fetch_add(1, Ordering::SeqCst);
+        let state = loop {
+            let state = self.state.0.load(Ordering::SeqCst);
+            if fresh(state) {
+                break state;
+            }
+            lock = (self.call_opened.wait(lock)).unwrap_or_else(PoisonError::into_inner);
+        };
+        self.sleeping.fetch_sub(1, Ordering::SeqCst);
+        state
+    }
+}
+
+/// Calls `look` until it returns a value, but no longer than `patience`.
+fn watch<T>(patience: impl Fn() -> Duration, look: impl Fn() -> Option<T>) -> Option<T> {
+    let since = Instant::now();
+    loop {
+        for _ in 0..LOOKS {
+            if let Some(found) = look() {
+                return Some(found);
+            }
+            spin_loop();
+        }
+        let watched = since.elapsed();
+        if watched > patience() {
+            return None;
+        }
+        if watched > PATIENCE {
+            // Another thread may need this core. If none does, this costs little.
+            thread::yield_now();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_task_runs_once() {
+        for tasks in [0, 1, 2, 3, 17, 1000] {
+            let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
+            for_each(tasks, |i| {
+                counts[i].fetch_add(1, Ordering::Relaxed);
+            });
+            assert!(counts.iter().all(|c| c.load(Ordering::Relaxed) == 1));
+        }
+    }
+
+    #[test]
+    fn chunks_cover_the_slice() {
+        let mut values = vec![0; 103];
+        for_each_chunk(&mut values, 10, |i, chunk| chunk.fill(i + 1));
+        assert!(values.iter().enumerate().all(|(at, v)| *v == at / 10 + 1));
+    }
+
+    #[test]
+    fn many_calls_from_many_threads_lose_nothing() {
+        let thread_pool = ThreadPool::start(4);
+        thread::scope(|scope| {
+            for caller in 0..3 {
+                scope.spawn(move || {
+                    for call in 0..3_000usize {
+                        let tasks = (call * 7 + caller) % 23;
+                        let sum = AtomicUsize::new(0);
+                        thread_pool.run(tasks, &|i| {
+                            sum.fetch_add(i + 1, Ordering::Relaxed);
+                        });
+                        assert_eq!(sum.into_inner(), tasks * (tasks + 1) / 2);
+                        if call % 500 == 0 {
+                            // Long enough for the workers to fall asleep.
+                            thread::sleep(Duration::from_millis(2));
+                        }
+                    }
+                });
+            }
+        });
+    }
+
+    #[test]
+    fn a_caller_that_sleeps_is_woken_by_the_last_worker() {
+        let thread_pool = ThreadPool::start(4);
+        for call in 0..100 {
+            let done = AtomicUsize::new(0);
+            thread_pool.run(7, &|i| {
+                // About as long as a caller watches, or several times that.
+                thread::sleep(HOT_PATIENCE * (i as u32 * call % 5));
+                done.fetch_add(1, Ordering::Relaxed);
+            });
+            assert_eq!(done.into_inner(), 7);
+        }
+    }
+
+    #[test]
+    fn a_call_within_a_task_runs_there() {
+        let thread_pool = ThreadPool::start(3);
+        let sum = AtomicUsize::new(0);
+        thread_pool.run(20, &|_| {
+            thread_pool.run(10, &|i| {
+                sum.fetch_add(i, Ordering::Relaxed);
+            });
+        });
+        assert_eq!(sum.into_inner(), 20 * 45);
+    }
+
+    #[test]
+    fn a_panic_reaches_the_caller_and_the_team_goes_on() {
+        let thread_pool = ThreadPool::start(3);
+        for _ in 0..20 {
+            let payload = catch_unwind(AssertUnwindSafe(|| {
+                thread_pool.run(50, &|i| assert!(i != 31, "task thirty-one"));
+            }))
+            .unwrap_err();
+            assert!(
+                payload
+                    .downcast_ref::<&str>()
+                    .is_some_and(|s| s.contains("thirty-one"))
+            );
+            let sum = AtomicUsize::new(0);
+            thread_pool.run(50, &|i| {
+                sum.fetch_add(i, Ordering::Relaxed);
+            });
+            assert_eq!(sum.into_inner(), 49 * 50 / 2);
+        }
+    }
+
+    #[test]
+    fn guards_are_counted() {
+        let before = thread_pool().hot.load(Ordering::Relaxed);
+        let (a, b) = (stay_hot(), stay_hot());
+        drop(a);
+        for_each(100, |_| {});
+        drop(b);
+        assert_eq!(thread_pool().hot.load(Ordering::Relaxed), before);
+    }
+}
