@@ -99,7 +99,7 @@ fn check(config: &RunConfig, reader: &mut Reader) {
     let algorithm = &config.algorithm;
     let most = u64::from(RoundId::GROUPS);
     if u64::from(algorithm.prompts_per_step) * (u64::from(algorithm.max_resamples) + 1) >= most {
-        reader.complain_at(
+        reader.error_at(
             "algorithm.max_resamples",
             format!("plus 1, times algorithm.prompts_per_step, must be less than {most}"),
         );

@@ -41,7 +41,7 @@ impl Reader {
     }
 
     /// Complains about a key by its path, at a place.
-    pub fn complain(&mut self, key: &str, place: Option<Place>, message: impl Into<String>) {
+    pub fn report_error(&mut self, key: &str, place: Option<Place>, message: impl Into<String>) {
         self.findings.push(Finding {
             place,
             key: key.to_owned(),
@@ -51,10 +51,10 @@ impl Reader {
 
     /// Complains about a key by its path, at the place where it was written; a key that was not
     /// written is looked for in what surrounds it.
-    pub fn complain_at(&mut self, path: &str, message: impl Into<String>) {
+    pub fn error_at(&mut self, path: &str, message: impl Into<String>) {
         let mut scopes = successors(Some(path), |scope| Some(scope.rsplit_once('.')?.0));
         let place = scopes.find_map(|scope| self.place_of(scope));
-        self.complain(path, place, message);
+        self.report_error(path, place, message);
     }
 
     /// Where a key was written, by its path from the root; none: nowhere.
@@ -72,7 +72,7 @@ impl Reader {
         self.remember(path, node.place);
         let Tree::Table(entries) = &node.tree else {
             let found = node.tree.kind();
-            self.complain_at(path, format!("expected a table, found {found}"));
+            self.error_at(path, format!("expected a table, found {found}"));
             return &[];
         };
         for entry in entries {
@@ -85,7 +85,7 @@ impl Reader {
     pub fn refuse(&mut self, entry: &Entry, path: &str, keys: &[&'static str]) {
         let hint = self.hint(path, &entry.key, keys);
         let full = format!("{path}.{}", entry.key);
-        self.complain(&full, Some(entry.place), format!("unknown key{hint}"));
+        self.report_error(&full, Some(entry.place), format!("unknown key{hint}"));
     }
 
     fn hint(&self, path: &str, key: &str, keys: &[&'static str]) -> String {
@@ -120,7 +120,7 @@ impl Reader {
         let full = format!("{path}.{name}");
         let Some(entry) = entries.iter().find(|entry| entry.key == name) else {
             if default.is_none() {
-                self.complain_at(&full, format!("missing; it takes {}", T::kind()));
+                self.error_at(&full, format!("missing; it takes {}", T::kind()));
             }
             return default;
         };
@@ -129,7 +129,7 @@ impl Reader {
             return default;
         };
         for message in rules.iter().filter_map(|rule| rule(&value)) {
-            self.complain(&full, Some(entry.place), message);
+            self.report_error(&full, Some(entry.place), message);
         }
         Some(value)
     }

@@ -24,7 +24,7 @@ pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut Reader) -> Op
         other => other.kind().to_owned(),
     };
     let message = format!("expected {}, found {found}", T::kind());
-    reader.complain(path, Some(node.place), message);
+    reader.report_error(path, Some(node.place), message);
     None
 }
 

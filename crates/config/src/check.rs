@@ -25,20 +25,20 @@ fn check_work(config: &RunConfig, reader: &mut Reader) {
     let (learner, algorithm) = (&config.learner, &config.algorithm);
     if config.run.steps == 0 && config.data.epochs.is_none() {
         let message = "must be 1 or more, or data.epochs must say how long the run goes";
-        reader.complain_at("run.steps", message);
+        reader.error_at("run.steps", message);
     }
     let prompts = u64::from(algorithm.prompts_per_step);
     if prompts * u64::from(algorithm.completions_per_prompt) > MAX_COMPLETIONS {
         let message = format!("times algorithm.prompts_per_step must be {MAX_COMPLETIONS} at most");
-        reader.complain_at("algorithm.completions_per_prompt", message);
+        reader.error_at("algorithm.completions_per_prompt", message);
     }
     if learner.rank_devices.as_ref().map_or(0, Vec::len) >= learner.ranks.max(1) as usize {
         let message = "must be fewer than learner.ranks: the learner itself is one of these";
-        reader.complain_at("learner.rank_devices", message);
+        reader.error_at("learner.rank_devices", message);
     }
     if learner.schedule_steps.is_some() && learner.warmup_steps > learner.schedule_steps {
         let message = "must not be more than learner.schedule_steps";
-        reader.complain_at("learner.warmup_steps", message);
+        reader.error_at("learner.warmup_steps", message);
     }
     check_warmup(config, reader);
     check_teacher(config, reader);
@@ -49,12 +49,12 @@ fn check_work(config: &RunConfig, reader: &mut Reader) {
     let has_price = config.cost.usd_per_hour > 0.0 || config.reward.iter().any(is_paid);
     if config.cost.budget_usd.is_some() && !has_price {
         let message = "needs a price: cost.usd_per_hour, or that of a judge";
-        reader.complain_at("cost.budget_usd", message);
+        reader.error_at("cost.budget_usd", message);
     }
     let beat = f64::from(config.cluster.heartbeat_ms) / 1000.0;
     if config.cluster.worker_timeout_s < 2.0 * beat {
         let message = "must be at least two heartbeats (cluster.heartbeat_ms)";
-        reader.complain_at("cluster.worker_timeout_s", message);
+        reader.error_at("cluster.worker_timeout_s", message);
     }
 }
 
@@ -62,18 +62,18 @@ fn check_warmup(config: &RunConfig, reader: &mut Reader) {
     let warmup = &config.warmup;
     if warmup.steps > config.run.steps && config.data.epochs.is_none() {
         let message = "must not be more than run.steps, of which they are the first";
-        reader.complain_at("warmup.steps", message);
+        reader.error_at("warmup.steps", message);
     }
     if warmup.steps > 0 && warmup.from != ExampleSource::Own && config.has_environment() {
         let message = "must be \"own\" with an [environment]: its episodes have no given answers";
-        reader.complain_at("warmup.from", message);
+        reader.error_at("warmup.from", message);
     }
     if warmup.solution_field.is_some() && warmup.from != ExampleSource::Answers {
-        reader.complain_at("warmup.solution_field", "needs warmup.from = \"answers\"");
+        reader.error_at("warmup.solution_field", "needs warmup.from = \"answers\"");
     }
     if config.data.balance_labels && !config.data.sources.is_empty() {
         let message = "needs one data.source instead of data.sources";
-        reader.complain_at("data.balance_labels", message);
+        reader.error_at("data.balance_labels", message);
     }
 }
 
@@ -83,20 +83,20 @@ fn check_teacher(config: &RunConfig, reader: &mut Reader) {
     for (key, value) in [("source", &teacher.source), ("adapter", &teacher.adapter)] {
         if value.is_some() && has_server {
             let message = "there is teacher.url too: write one of them";
-            reader.complain_at(&format!("teacher.{key}"), message);
+            reader.error_at(&format!("teacher.{key}"), message);
         }
     }
     for (key, value) in [("model", &teacher.model), ("key_env", &teacher.key_env)] {
         if value.is_some() && !has_server {
             let message = "needs teacher.url, the server that it is for";
-            reader.complain_at(&format!("teacher.{key}"), message);
+            reader.error_at(&format!("teacher.{key}"), message);
         }
     }
     let has_form = !config.form().is_empty() || config.data.form_field.is_some();
     if has_server && has_form {
         let message = "isn't possible where completions have a form: the server doesn't know which \
                        tokens it allows. Name the teacher by teacher.source";
-        reader.complain_at("teacher.url", message);
+        reader.error_at("teacher.url", message);
     }
 }
 
@@ -105,19 +105,19 @@ fn check_evaluation(config: &RunConfig, reader: &mut Reader) {
     if eval.samples > 1 && eval.temperature <= 0.0 {
         let message = "more than 1 needs eval.temperature above 0: greedy completions of one \
                        prompt are all the same";
-        reader.complain_at("eval.samples", message);
+        reader.error_at("eval.samples", message);
     }
     if problems as u64 * u64::from(eval.samples) > MAX_COMPLETIONS {
         let message = format!("times eval.problems must be {MAX_COMPLETIONS} at most");
-        reader.complain_at("eval.samples", message);
+        reader.error_at("eval.samples", message);
     }
     if problems > MAX_PROMPTS as usize {
-        reader.complain_at("eval.problems", format!("must be {MAX_PROMPTS} at most"));
+        reader.error_at("eval.problems", format!("must be {MAX_PROMPTS} at most"));
     }
     if problems > config.data.held_out {
         let message =
             "must not be more than data.held_out: these are the problems that training never sees";
-        reader.complain_at("eval.problems", message);
+        reader.error_at("eval.problems", message);
     }
 }
 
@@ -125,22 +125,22 @@ fn check_data(config: &RunConfig, reader: &mut Reader) {
     let data = &config.data;
     if data.source.is_none() && data.sources.is_empty() {
         let message = "missing; it takes text, or write a [[data.sources]] for each of several";
-        reader.complain_at("data.source", message);
+        reader.error_at("data.source", message);
     }
     if data.source.is_some() && !data.sources.is_empty() {
         let message = "there is data.sources too: write one of them";
-        reader.complain_at("data.source", message);
+        reader.error_at("data.source", message);
     }
     let weighted = data.sources.iter().any(|source| source.weight.is_some());
     for (at, source) in data.sources.iter().enumerate() {
         if weighted && source.weight.is_none() {
             let message = "missing: give every source a weight, or none";
-            reader.complain_at(&format!("data.sources.{at}.weight"), message);
+            reader.error_at(&format!("data.sources.{at}.weight"), message);
         }
     }
     if data.max_prompt_tokens > 0 && data.min_prompt_tokens > data.max_prompt_tokens {
         let message = "must not be more than data.max_prompt_tokens";
-        reader.complain_at("data.min_prompt_tokens", message);
+        reader.error_at("data.min_prompt_tokens", message);
     }
 }
 
@@ -157,9 +157,9 @@ fn check_form(config: &RunConfig, reader: &mut Reader) {
     };
     if forms.into_iter().filter(|is_set| *is_set).count() > 1 {
         let problem = "one of sampling.choices, sampling.regex, sampling.schema and sampling.tool_schemas is possible";
-        reader.complain_at(key, problem);
+        reader.error_at(key, problem);
     } else if let Err(error) = form {
-        reader.complain_at(key, error.to_string());
+        reader.error_at(key, error.to_string());
     }
 }
 
@@ -167,18 +167,18 @@ fn check_form(config: &RunConfig, reader: &mut Reader) {
 fn check_ports(config: &RunConfig, reader: &mut Reader) {
     let cluster = &config.cluster;
     if cluster.tls_cert.is_some() && cluster.tls_key.is_none() {
-        reader.complain_at("cluster.tls_cert", "needs cluster.tls_key beside it");
+        reader.error_at("cluster.tls_cert", "needs cluster.tls_key beside it");
     }
     if cluster.tls_key.is_some() && cluster.tls_cert.is_none() {
-        reader.complain_at("cluster.tls_key", "needs cluster.tls_cert beside it");
+        reader.error_at("cluster.tls_key", "needs cluster.tls_cert beside it");
     }
     if cluster.tls_client_ca.is_some() && cluster.tls_cert.is_none() {
         let message = "needs cluster.tls_cert and cluster.tls_key beside it";
-        reader.complain_at("cluster.tls_client_ca", message);
+        reader.error_at("cluster.tls_client_ca", message);
     }
     if cluster.tls_client_dir.is_some() && cluster.tls_client_ca.is_none() {
         let message = "needs cluster.tls_client_ca beside it";
-        reader.complain_at("cluster.tls_client_dir", message);
+        reader.error_at("cluster.tls_client_dir", message);
     }
     check_address(config, "cluster.listen", &cluster.listen, reader);
     if config.learner.ranks > 1 {
@@ -191,7 +191,7 @@ fn check_address(config: &RunConfig, key: &str, listen: &str, reader: &mut Reade
     let cluster = &config.cluster;
     let Ok(listen) = listen.parse::<SocketAddr>() else {
         let message = "must be an IP address and a port, e.g. 127.0.0.1:7461 or [::1]:0";
-        return reader.complain_at(key, message);
+        return reader.error_at(key, message);
     };
     if is_loopback(listen.ip()) {
         return;
@@ -202,13 +202,13 @@ fn check_address(config: &RunConfig, key: &str, listen: &str, reader: &mut Reade
             "{listen} can be reached from other machines, and there is no token: set \
              cluster.token_file or {TOKEN_VARIABLE} (or cluster.tls_client_ca), or listen on 127.0.0.1"
         );
-        reader.complain_at(key, message);
+        reader.error_at(key, message);
     }
     if cluster.tls_cert.is_none() && !cluster.insecure {
         let message = format!(
             "{listen} can be reached from other machines, and there is no TLS: set \
              cluster.tls_cert and cluster.tls_key, or cluster.insecure = true on a network that you trust"
         );
-        reader.complain_at(key, message);
+        reader.error_at(key, message);
     }
 }

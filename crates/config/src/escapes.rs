@@ -7,14 +7,14 @@ use tina_config_schema::{
 };
 
 /// Complains of each such text below `path`.
-pub(super) fn complain(node: &Node, path: &str, reader: &mut Reader) {
+pub(super) fn report_error(node: &Node, path: &str, reader: &mut Reader) {
     let mut within = |key: &str, node: &Node| {
         let path = format!("{path}.{key}");
-        complain(node, path.trim_start_matches('.'), reader);
+        report_error(node, path.trim_start_matches('.'), reader);
     };
     match &node.tree {
         Tree::Text(text) if text.contains(['\u{8}', '\u{c}']) => {
-            reader.complain(path, Some(node.place), message(text));
+            reader.report_error(path, Some(node.place), message(text));
         }
         Tree::Array(items) => {
             let items = items.iter().enumerate();

@@ -235,7 +235,7 @@ impl RunConfig {
         let root = root.map_err(|finding| refusal(vec![finding], files, sets))?;
         let mut reader = Self::reader();
         if !files.is_resumed() {
-            escapes::complain(&root, "", &mut reader);
+            escapes::report_error(&root, "", &mut reader);
         }
         let mut config = Self::read_all(root, sets, &mut reader);
         if let Some(config) = &mut config {
@@ -276,7 +276,7 @@ impl RunConfig {
     fn read_all(mut root: Node, sets: &[String], reader: &mut Reader) -> Option<Self> {
         for (index, set) in sets.iter().enumerate() {
             if let Err(message) = tree::apply(&mut root, index, set) {
-                reader.complain("", Some(Place::Set(index)), message);
+                reader.report_error("", Some(Place::Set(index)), message);
             }
         }
         let Tree::Table(entries) = &root.tree else {
@@ -286,7 +286,7 @@ impl RunConfig {
             .iter()
             .filter(|entry| !SECTIONS.contains(&&*entry.key))
         {
-            reader.complain(&entry.key, Some(entry.place), why_no_section(entry));
+            reader.report_error(&entry.key, Some(entry.place), why_no_section(entry));
         }
         Self::read(entries, reader)
     }

@@ -42,7 +42,7 @@ pub(super) fn locate(key: &str, path: &str, files: &Files, reader: &mut Reader) 
             config_folder.display(),
             current_folder.display()
         );
-        reader.complain_at(key, message);
+        reader.error_at(key, message);
     }
     in_config_folder
 }

@@ -58,7 +58,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
         return check_environment(config, reader);
     }
     if rewards.is_empty() {
-        reader.complain_at(
+        reader.error_at(
             "reward",
             "missing: without a reward or a [teacher] nothing is learnt; add [[reward]] with kind = \"accuracy\", \
              \"numeric\", \"boxed\", ...",
@@ -69,20 +69,20 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
         let (path, name) = (format!("reward.{at}"), &reward.name);
         if rewards.iter().filter(|other| other.name == *name).count() > 1 {
             let message = format!("two rewards are called {name:?}: give them names");
-            reader.complain_at(&format!("{path}.name"), message);
+            reader.error_at(&format!("{path}.name"), message);
         }
         if let Some((key, message)) = reward.kind.rule().misfit() {
-            reader.complain_at(&format!("{path}.{key}"), message);
+            reader.error_at(&format!("{path}.{key}"), message);
         }
     }
     if !config.has_teacher() && rewards.iter().all(|reward| reward.weight == 0.0) {
         let message = "all weights are 0: nothing is learnt without a [teacher]";
-        reader.complain_at("reward.0.weight", message);
+        reader.error_at("reward.0.weight", message);
     }
     let has_spread = |reward: &Reward| reward.weight != 0.0 && !reward.kind.rule().is_relative();
     if config.algorithm.max_resamples > 0 && !rewards.iter().any(has_spread) {
         let message = "needs a reward that judges each completion by itself: before the group is complete, all others are equal";
-        reader.complain_at("algorithm.max_resamples", message);
+        reader.error_at("algorithm.max_resamples", message);
     }
     let Some(name) = &config.eval.reward else {
         return;
@@ -92,14 +92,14 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
             let names: Vec<&str> = rewards.iter().map(|reward| &*reward.name).collect();
             let names = names.join(", ");
             let message = format!("no reward is called {name:?}; there are {names}");
-            reader.complain_at("eval.reward", message);
+            reader.error_at("eval.reward", message);
         }
         Some(reward) if reward.kind.rule().is_relative() => {
             let message = format!(
                 "{name:?} compares the completions of a group, and says nothing of one alone; \
                  name another reward, or add one of kind \"accuracy\" or \"judge\" with weight = 0"
             );
-            reader.complain_at("eval.reward", message);
+            reader.error_at("eval.reward", message);
         }
         Some(_) => {}
     }
@@ -109,18 +109,18 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
 fn check_environment(config: &RunConfig, reader: &mut Reader) {
     if !config.reward.is_empty() {
         let message = "the program of [environment] gives the reward: leave one of them out";
-        reader.complain_at("reward", message);
+        reader.error_at("reward", message);
     }
     if config.eval.reward.as_deref() != Some(ENVIRONMENT_REWARD) {
         let message = format!("with an [environment] it can only be {ENVIRONMENT_REWARD:?}");
-        reader.complain_at("eval.reward", message);
+        reader.error_at("eval.reward", message);
     }
     if config.algorithm.multi_objective_aggregation != RewardAggregation::SumThenNormalize {
         let message =
             "needs several [[reward]], and the program of [environment] gives a single one";
-        reader.complain_at("algorithm.multi_objective_aggregation", message);
+        reader.error_at("algorithm.multi_objective_aggregation", message);
     }
     if config.data.pass_rate.is_some() {
-        reader.complain_at("data.pass_rate", "isn't possible with an [environment]");
+        reader.error_at("data.pass_rate", "isn't possible with an [environment]");
     }
 }

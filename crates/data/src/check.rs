@@ -6,7 +6,7 @@ use tina_config::{Reader, RunConfig};
 /// Complains about sources, templates and filters that can't be read.
 pub fn check(config: &RunConfig, reader: &mut Reader) {
     let data = &config.data;
-    let mut complain = |key: &str, message: String| reader.complain_at(key, message);
+    let mut report_error = |key: &str, message: String| reader.error_at(key, message);
     let sources = data.sources.iter().enumerate();
     let sources = sources.map(|(at, own)| (format!("data.sources.{at}.source"), &own.source));
     let one = data.source.iter().map(|s| ("data.source".to_owned(), s));
@@ -14,18 +14,18 @@ pub fn check(config: &RunConfig, reader: &mut Reader) {
     let held_out = held_out.map(|s| ("data.held_out_source".to_owned(), s));
     for (key, source) in sources.chain(one).chain(held_out) {
         if let Err(error) = source.parse::<Source>() {
-            complain(&key, error.to_string());
+            report_error(&key, error.to_string());
         }
     }
     let mut texts = |scope: &str, templates: [Option<&String>; 2], filter: &[String]| {
         for (key, template) in ["prompt_template", "answer_template"].iter().zip(templates) {
             if let Some(Err(message)) = template.map(|text| PromptTemplate::parse(text)) {
-                complain(&format!("{scope}.{key}"), message);
+                report_error(&format!("{scope}.{key}"), message);
             }
         }
         for text in filter {
             if let Err(error) = Filter::parse(text) {
-                complain(&format!("{scope}.filter"), error.to_string());
+                report_error(&format!("{scope}.filter"), error.to_string());
             }
         }
     };

@@ -46,7 +46,7 @@ impl FromNode for Pattern {
             Ok(regex) => Some(Self(regex)),
             Err(error) => {
                 let message = format!("the pattern can't be used: {error}");
-                reader.complain(path, Some(node.place), message);
+                reader.report_error(path, Some(node.place), message);
                 None
             }
         }

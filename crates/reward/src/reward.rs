@@ -177,12 +177,12 @@ impl FromNode for Reward {
                 own => own.join(", "),
             };
             let message = format!("kind {name:?} takes no `{key}`; it takes {takes}");
-            reader.complain_at(&format!("{path}.{key}"), message);
+            reader.error_at(&format!("{path}.{key}"), message);
         }
         for key in kind.info().keys {
             if key.required && !entries.iter().any(|entry| entry.key == key.name) {
                 let message = format!("missing; kind {name:?} needs it");
-                reader.complain_at(&format!("{path}.{}", key.name), message);
+                reader.error_at(&format!("{path}.{}", key.name), message);
                 return None;
             }
         }
