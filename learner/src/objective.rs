@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The most bytes of differences between log-probs in the result of a step. The rest is left out.
-const MOST_APART: usize = 1 << 20;
+const MAX_APART: usize = 1 << 20;
 
 /// The rewards of a batch. If the divergence from the base model is part of them, it is taken off.
 pub(crate) struct Rewards {
@@ -186,7 +186,7 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &Output) -> Vec<Logpro
         let thousandths: Vec<u8> = apart.flat_map(i16::to_le_bytes).collect();
         let has_form = sample.sequences.iter().any(|one| !one.forms.is_empty());
         let differs = !has_form && thousandths.iter().any(|byte| *byte != 0);
-        if differs && bytes + thousandths.len() <= MOST_APART {
+        if differs && bytes + thousandths.len() <= MAX_APART {
             bytes += thousandths.len();
             found.push(LogprobsApart {
                 group_id,

@@ -8,9 +8,9 @@ use tina_reward::{Gold, Kind, calls::names_of_gold};
 use super::choices::are_shown;
 
 /// Most labels that the model is told to choose from. More would fill the prompt, and are learned from right answers.
-pub const MOST_LABELS: usize = 30;
+pub const MAX_LABELS: usize = 30;
 /// Most numbers that are taken for labels, such as 0 and 1, where the question may ask for a calculation.
-const MOST_CLASSES: usize = 3;
+const MAX_CLASSES: usize = 3;
 /// Numbers that questions have in words. With those in digits they tell a calculation from a class.
 const NUMBERS: &str =
     "two three four five six seven eight nine ten eleven twelve twenty half twice";
@@ -53,7 +53,7 @@ impl AnswerKind {
             return Self::Choice;
         }
         let labels = labels(problems, asks);
-        let are_few = |labels: &Vec<String>| labels.len() <= MOST_LABELS;
+        let are_few = |labels: &Vec<String>| labels.len() <= MAX_LABELS;
         if let Some(labels) = labels.as_ref().filter(|labels| are_few(labels)) {
             return Self::Labels(labels.clone());
         }
@@ -96,7 +96,7 @@ fn labels(problems: &[(&str, &Gold)], asks: bool) -> Option<Vec<String>> {
     }
     let has_letter = |label: &String| label.chars().any(char::is_alphabetic);
     let are_names = !asks
-        || labels.len() <= MOST_CLASSES
+        || labels.len() <= MAX_CLASSES
         || labels.keys().all(has_letter)
         || mostly(problems, |(question, _)| !has_number(question));
     let are_repeated = ROWS_PER_LABEL * labels.len() <= problems.len();

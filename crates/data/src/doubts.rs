@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use super::{
     Problem, RowFormat,
-    answer_kinds::{MOST_LABELS, mostly},
+    answer_kinds::{MAX_LABELS, mostly},
     decisions::{self, DECISION},
     looks::{is_address, is_date},
     rows::{Row, field, text},
@@ -15,7 +15,7 @@ const ROWS_PER_LABEL: usize = 5;
 /// Rows for each question from which on they are told to repeat.
 const REPEATS: usize = 5;
 /// Such labels that are told. Where there are more, they are probably meant.
-const MOST_LONE: usize = 2;
+const MAX_LONE: usize = 2;
 
 /// How often each answer is given, while there are few different ones.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(super) struct Labels {
 impl Labels {
     pub(super) fn add(&mut self, problem: &Problem) {
         self.problems += 1;
-        if self.counts.len() <= MOST_LABELS {
+        if self.counts.len() <= MAX_LABELS {
             let label = problem.answer.text().trim().to_owned();
             let first = || (0, problem.id.clone());
             self.counts.entry(label).or_insert_with(first).0 += 1;
@@ -46,10 +46,10 @@ impl Labels {
         let counts = self.counts.iter();
         let lone = counts.filter(|(label, (count, _))| *count == 1 && !label.is_empty());
         let lone: Vec<_> = lone.map(|(label, (_, id))| (label, id)).collect();
-        let are_labels = self.counts.len() <= MOST_LABELS
+        let are_labels = self.counts.len() <= MAX_LABELS
             && self.counts.len() > lone.len() + 1
             && self.problems >= ROWS_PER_LABEL * self.counts.len();
-        match are_labels && lone.len() <= MOST_LONE {
+        match are_labels && lone.len() <= MAX_LONE {
             true => lone,
             false => Vec::new(),
         }

@@ -1,6 +1,6 @@
 //! What a model is told to answer with, where a config or a person doesn't say it.
 
-use super::answer_kinds::{AnswerKind, MOST_LABELS};
+use super::answer_kinds::{AnswerKind, MAX_LABELS};
 
 /// Words of a field's name that say no more than that it has the answer.
 const NO_SUBJECT: &str = "\
@@ -71,7 +71,7 @@ pub fn instruction(answers: &AnswerKind, subject: Option<&str>, reasons: bool) -
         (AnswerKind::Calls, _) => String::new(),
         (AnswerKind::Code, _) => "Answer with Python code in a fenced block.".to_owned(),
         (AnswerKind::Choice, _) => "Answer with the letter of the right choice.".to_owned(),
-        (AnswerKind::Labels(labels), subject) if labels.len() <= MOST_LABELS => {
+        (AnswerKind::Labels(labels), subject) if labels.len() <= MAX_LABELS => {
             let both = labels.join(" ").to_lowercase();
             let asking = match subject {
                 Some(subject) if YES_NO.split(',').any(|pair| pair == both) => {

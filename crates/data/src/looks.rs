@@ -1,7 +1,7 @@
 //! What a short text looks like: a date, or an address.
 
 /// Words that a time may have.
-const MOST_WORDS: usize = 8;
+const MAX_WORDS: usize = 8;
 const MONTHS: &str =
     "january february march april may june july august september october november december";
 const DAYS: &str = "monday tuesday wednesday thursday friday saturday sunday";
@@ -20,7 +20,7 @@ pub fn is_date(text: &str) -> bool {
     });
     let is_month = |word: &&str| is_name(word, MONTHS);
     let is_named = || words.iter().any(|word| is_number(word)) && words.iter().any(is_month);
-    words.len() <= MOST_WORDS
+    words.len() <= MAX_WORDS
         && words.iter().all(|word| is_time(word) || is_month(word))
         && (is_numeric || is_named())
 }

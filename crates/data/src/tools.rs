@@ -53,7 +53,7 @@ const ANSWERS: [&str; 4] = ["answers", "answer", "ground_truth", "output"];
 /// Fields of a text that stands before the conversation.
 const SYSTEM: [&str; 3] = ["system", "system_instruction", "systemInstruction"];
 /// Lists of functions that are remembered. Files in which each row has a list of its own would fill the memory.
-const MOST_LISTS: usize = 256;
+const MAX_LISTS: usize = 256;
 
 /// A conversation in which functions can be called, up to where the model answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl ToolReader {
         }
         let list = Arc::new(ToolList::read(value)?);
         let mut known = known();
-        if known.len() >= MOST_LISTS {
+        if known.len() >= MAX_LISTS {
             known.clear();
         }
         Ok(known.entry(text).or_insert(list).clone())

@@ -16,7 +16,7 @@ use crate::{Error, Result, client::Found, environment::Environment};
 /// A download that is still going on writes at least this often, even while the Hub makes it wait.
 const ABANDONED: Duration = Duration::from_secs(600);
 /// The Hub keeps larger files outside Git.
-const MOST_IN_GIT: u64 = 10 << 20;
+const MAX_IN_GIT: u64 = 10 << 20;
 
 /// One repository's part of the cache.
 pub(super) struct Cache {
@@ -211,7 +211,7 @@ fn check(file: &mut File, path: &Path, etag: &str) -> Result<()> {
 /// and has none.
 fn git_sha256(file: &mut File) -> io::Result<Option<String>> {
     let size = file.metadata()?.len();
-    if size > MOST_IN_GIT {
+    if size > MAX_IN_GIT {
         return Ok(None);
     }
     let mut hash = Context::new(&SHA256);

@@ -115,7 +115,7 @@ pub(crate) struct Loader<'a> {
 /// gradients when these are computed, which takes longer, but half the memory. This changes some bits of the gradients.
 /// So it depends only on the model and not on the machine's memory, and the same config gives the same adapter
 /// everywhere.
-const MOST_PACKED_TWICE: u64 = 500_000_000;
+const MAX_PACKED_TWICE: u64 = 500_000_000;
 
 /// The name and size of a linear layer.
 struct LinearSpec {
@@ -152,7 +152,7 @@ impl<'a> Loader<'a> {
             config,
             weights,
             options,
-            pack_twice: options.train && config.parameter_count() <= MOST_PACKED_TWICE,
+            pack_twice: options.train && config.parameter_count() <= MAX_PACKED_TWICE,
         }
     }
 

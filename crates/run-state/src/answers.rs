@@ -13,11 +13,11 @@ const COMPARED: usize = 200;
 /// From this share of completions on, a few answers count as nearly all that the model gives.
 pub(crate) const NEARLY_ALL: f64 = 0.9;
 /// The most answers that count as "a few". A sentence can still name them.
-const MOST_COMMON: usize = 4;
+const MAX_COMMON: usize = 4;
 /// Right answers are labels only if they have at least this many problems each on average.
 const PROBLEMS_PER_LABEL: usize = 2;
 /// Numbers are labels only if there are at most this many, like the stars of a review.
-const MOST_NUMBERS: usize = 5;
+const MAX_NUMBERS: usize = 5;
 /// How many labels a sentence names.
 const LABELS_SHOWN: usize = 12;
 
@@ -51,7 +51,7 @@ pub fn common_answer<'a>(
     let mut answers: Vec<(&str, f64)> = answers.into_values().collect();
     answers.sort_by(|(_, a), (_, b)| b.total_cmp(a));
     let share = |count: usize| answers.iter().take(count).map(|(_, share)| share).sum();
-    let count = (1..=MOST_COMMON).find(|count| share(*count) >= NEARLY_ALL);
+    let count = (1..=MAX_COMMON).find(|count| share(*count) >= NEARLY_ALL);
     let count = count.unwrap_or(1);
     let mut common = answers.iter().take(count).map(|(text, _)| *text);
     let right = prompts.values().filter(|(gold, completions)| {
@@ -106,7 +106,7 @@ pub fn labels(problems: impl IntoIterator<Item = (Gold, Tally)>) -> Vec<v1::Labe
         label.correct += tally.correct;
     }
     let has_letter = |label: &String| label.chars().any(char::is_alphabetic);
-    let are_names = labels.len() <= MOST_NUMBERS || labels.keys().all(has_letter);
+    let are_names = labels.len() <= MAX_NUMBERS || labels.keys().all(has_letter);
     let are_shared = labels.len() >= 2 && labels.len() * PROBLEMS_PER_LABEL <= count;
     if are_names && are_shared {
         labels.into_values().collect()

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// The most bytes of recent conversations that are held in memory for feedback.
-const MOST_RECENT: usize = 64 << 20;
+const MAX_RECENT: usize = 64 << 20;
 
 /// The run whose model is served, and what takes feedback for it.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl Feedback {
         }
         recent.bytes += line.len();
         recent.conversations.push_back((conversation.id, line));
-        while recent.bytes > MOST_RECENT
+        while recent.bytes > MAX_RECENT
             && let Some((_, oldest)) = recent.conversations.pop_front()
         {
             recent.bytes -= oldest.len();

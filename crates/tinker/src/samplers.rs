@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The most completions of one call.
-pub(crate) const MOST_SAMPLES: u32 = 1024;
+pub(crate) const MAX_SAMPLES: u32 = 1024;
 
 /// The first client of a sampler numbers its calls from 0. Its n-th clone begins at n times this
 /// number.
@@ -82,8 +82,8 @@ impl Ask {
     pub(crate) fn plan(&self, service: &Service) -> Result<(Vec<u32>, SamplingParams), HttpError> {
         let refuse = |problem: String| Err(HttpError::refused(problem));
         let samples = self.num_samples;
-        if !(1..=MOST_SAMPLES).contains(&samples) {
-            return refuse(format!("num_samples {samples}: 1 to {MOST_SAMPLES} go"));
+        if !(1..=MAX_SAMPLES).contains(&samples) {
+            return refuse(format!("num_samples {samples}: 1 to {MAX_SAMPLES} go"));
         }
         let mut prompt = Vec::new();
         for chunk in &self.prompt.chunks {

@@ -5,7 +5,7 @@ use tina_trainer::{PerToken, TrainingSequence, loss::Objective};
 use crate::{loss::NamedLoss, wire};
 
 /// The most targets in one row. There are several where a teacher's likeliest tokens are learnt.
-const MOST_COLUMNS: usize = 64;
+const MAX_COLUMNS: usize = 64;
 
 pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequence, String> {
     let mut tokens = Vec::new();
@@ -20,7 +20,7 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
         let tensor = datum.loss_fn_inputs.get(name);
         let tensor = tensor.ok_or_else(|| format!("loss_fn_inputs has no {name:?}"))?;
         let (values, columns) = tensor
-            .read(tokens.len() * MOST_COLUMNS)
+            .read(tokens.len() * MAX_COLUMNS)
             .map_err(|error| format!("{name}: {error}"))?;
         if values.len() != tokens.len() * columns {
             let rows = values.len() / columns.max(1);

@@ -25,7 +25,7 @@ use crate::{
     download::Signer,
     models::{self, Call, Work},
     requests::{CreateModel, CreateSampler, LoadWeights, ModelCall, Save, Step, read, unsupported},
-    samplers::{Ask, MOST_SAMPLES},
+    samplers::{Ask, MAX_SAMPLES},
     store::{About, Checkpoints, SaveKind, TinkerPath, expiry},
     training::TrainingRun,
     wire,
@@ -394,7 +394,7 @@ impl Service {
     pub(crate) fn sample(self: &Arc<Self>, ask: Ask) -> Result<Value, HttpError> {
         let call = format!("{}#{}", ask.sampling_session_id, ask.seq_id);
         // More samples are refused in the call's result, so they must not take memory here.
-        let samples = (0..ask.num_samples.min(MOST_SAMPLES)).map(|at| format!("{call}-{at}"));
+        let samples = (0..ask.num_samples.min(MAX_SAMPLES)).map(|at| format!("{call}-{at}"));
         let answer =
             json!({"request_id": call, "sample_sequence_ids": samples.collect::<Vec<_>>()});
         self.adapter_of(&ask.sampling_session_id)?;

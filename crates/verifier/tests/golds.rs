@@ -53,7 +53,7 @@ A%d; -%d%d; %d%d/7; %d\sqrt{%d}; x^%d+%d; (%d, %d%d); %d%%; \frac{%d}{1%d}"#;
 
 /// Golds that are made of each list, and the share of verdicts that may be wrong.
 const MADE: usize = 400;
-const MOST_WRONG: f64 = 1.0 / 500.0;
+const MAX_WRONG: f64 = 1.0 / 500.0;
 
 #[test]
 fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
@@ -98,7 +98,7 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
     }
     let wrong = tally.wrong.len() as f64 / tally.all as f64;
     assert!(
-        wrong <= MOST_WRONG,
+        wrong <= MAX_WRONG,
         "{wrong} of {}: {:#?}",
         tally.all,
         tally.wrong

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use serde_json::Value;
 use tina_data::{
     Choices, Fields, Source,
-    answer_kinds::{MOST_LABELS, mostly, stands_in},
+    answer_kinds::{MAX_LABELS, mostly, stands_in},
     first_names, first_rows,
     instruction::asks_itself,
     looks::{is_address, is_date},
@@ -190,7 +190,7 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
     if mostly(&answers, |text| is_date(text)) {
         return Fit::Date;
     }
-    if values <= MOST_LABELS && 3 * values <= answers.len() {
+    if values <= MAX_LABELS && 3 * values <= answers.len() {
         return Fit::Good;
     }
     let has = |text: &String, test: fn(char) -> bool| text.contains(test);

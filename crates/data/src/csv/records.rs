@@ -13,7 +13,7 @@ use std::{
 use csv::ByteRecord;
 
 /// Lines that one quoted text may have.
-const MOST_LINES: usize = 10_000;
+const MAX_LINES: usize = 10_000;
 /// Lines in a row that look like rows of their own within a quoted text. From then on its quotation mark counts as a
 /// character, since a text with so many would be a rare coincidence. Texts hardly ever have tabs.
 const ROWS_WITHIN: usize = 5;
@@ -217,7 +217,7 @@ impl<R: BufRead> Records<R> {
         let (first, mut are_rows, mut within) = (text.len(), is_row(text), 0);
         let mut more = Vec::new();
         let mut found = None;
-        while found.is_none() && within < most && more.len() < MOST_LINES {
+        while found.is_none() && within < most && more.len() < MAX_LINES {
             let Some(line) = self.line()? else { break };
             let from = text.len();
             text.extend_from_slice(&line);

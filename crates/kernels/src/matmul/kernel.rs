@@ -7,7 +7,7 @@ use std::hint::black_box;
 
 use super::{
     Add, integer,
-    tile::{Finish, Kind, MOST_LINES, Tile},
+    tile::{Finish, Kind, MAX_LINES, Tile},
 };
 #[cfg(target_arch = "x86_64")]
 use crate::attention::lanes::{Avx2, Avx512};
@@ -22,7 +22,7 @@ pub(super) type Kernel = unsafe fn(&Tile<'_>);
 /// Prefetches the tile's share of the next panels, while group `k` of w is read.
 #[inline(always)]
 fn fetch<V: Lanes>(tile: &Tile<'_>, k: usize) {
-    for line in 0..MOST_LINES {
+    for line in 0..MAX_LINES {
         if line < tile.fetch_lines {
             let at = (k * tile.fetch_lines + line) * LANES;
             V::prefetch(tile.fetch.wrapping_add(at));

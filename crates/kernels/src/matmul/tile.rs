@@ -21,7 +21,7 @@ const BLOCK_BYTES: usize = 4096;
 /// The number of panels in the widest tile with more than four rows.
 const TILE_PANELS: usize = 3;
 /// The most cache lines that a tile prefetches while it reads one group of w.
-pub(super) const MOST_LINES: usize = 3;
+pub(super) const MAX_LINES: usize = 3;
 /// The fewest multiplications in a task, which take some microseconds. If there are few rows,
 /// reading w takes as long as eight rows would.
 const TASK: usize = 1 << 19;
@@ -225,7 +225,7 @@ impl Run {
             && self.k.len() == job.inner
             && !matches!(job.kind, Kind::Blocks(_))
         {
-            width.div_ceil(tiles).min(MOST_LINES)
+            width.div_ceil(tiles).min(MAX_LINES)
         } else {
             0
         };

@@ -17,7 +17,7 @@ use super::Tokenizer;
 use crate::error::Result;
 
 /// The number of words that are remembered, and the bytes of the longest. Together they take some megabytes.
-const MOST_WORDS: usize = 1 << 16;
+const MAX_WORDS: usize = 1 << 16;
 const LONGEST_WORD: usize = 64;
 /// As long as fewer words than these are remembered, this is the longest one: prompts may begin with the same descriptions of functions,
 /// which are JSON without spaces.
@@ -94,7 +94,7 @@ impl<'a> WordEncoder<'a> {
                 }
             }
         }
-        let is_full = known.len() >= MOST_WORDS;
+        let is_full = known.len() >= MAX_WORDS;
         drop(known);
         if !new.is_empty() && !is_full {
             let mut known = words.write().unwrap_or_else(PoisonError::into_inner);

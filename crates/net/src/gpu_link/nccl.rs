@@ -11,7 +11,7 @@ use super::{Mover, NAME_BYTES, Side, nccl_library::Library};
 
 /// The most links at a time. Each holds memory of the GPU, and the link of a process that has gone
 /// is never used again.
-const MOST_LINKS: usize = 16;
+const MAX_LINKS: usize = 16;
 
 /// One GPU, with a stream of its own beside those that the model computes on.
 pub(super) struct Nccl {
@@ -48,7 +48,7 @@ impl Nccl {
     }
 
     fn join(&mut self, link: &[u8], side: Side) -> Result<Communicator, String> {
-        if self.links.len() >= MOST_LINKS {
+        if self.links.len() >= MAX_LINKS {
             self.links.pop_front();
         }
         let mut id = ncclUniqueId {

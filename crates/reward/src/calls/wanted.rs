@@ -172,7 +172,7 @@ pub fn calls_of_answer(answer: &str, wanted: &[WantedCall], prompt: &str) -> Vec
     let mut words: Vec<&str> = answer
         .split(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))
         .filter(|word| word.len() > 1)
-        .take(MOST_WORDS)
+        .take(MAX_WORDS)
         .collect();
     words.sort_unstable();
     words.dedup();
@@ -188,7 +188,7 @@ pub fn calls_of_answer(answer: &str, wanted: &[WantedCall], prompt: &str) -> Vec
 }
 
 /// Words of an answer that may name a function.
-const MOST_WORDS: usize = 200;
+const MAX_WORDS: usize = 200;
 
 /// How much of an answer's calls is right: 1 if each wanted call is there and no other. Their order doesn't matter.
 pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {

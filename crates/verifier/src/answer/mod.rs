@@ -41,7 +41,7 @@ pub use numerals::Comma;
 use read::Answer;
 
 /// Words of the longest answer in words; more are a solution.
-const MOST_WORDS: usize = 12;
+const MAX_WORDS: usize = 12;
 
 /// A problem's answer, read once, when it is first asked for. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -254,7 +254,7 @@ fn kind(answer: &Answer, number: bool) -> Kind {
             _ if answer.letter.is_some() => Kind::Letter,
             _ if answer.language.is_some() => Kind::Text,
             _ if words == 0 => Kind::NotUnderstood("it is empty".to_owned()),
-            _ if words > MOST_WORDS && !answer.is_data() => {
+            _ if words > MAX_WORDS && !answer.is_data() => {
                 Kind::NotUnderstood(format!("it is a text of {words} words"))
             }
             Some(problem) if is_cut_off(&answer.text) && !answer.is_data() => {

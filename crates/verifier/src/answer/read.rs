@@ -4,7 +4,7 @@ use num_bigint::BigInt;
 use regex::{Regex, regex};
 
 use super::{
-    MOST_WORDS,
+    MAX_WORDS,
     code::Language,
     compare::is_plain,
     formula,
@@ -208,7 +208,7 @@ impl Answer {
         let phrase = format!("(?i){}", words.join(r"\s+").trim_end_matches(r"\."));
         self.phrase = match words.len() {
             _ if self.has_initial() => Some(INITIAL.clone()),
-            2..=MOST_WORDS if self.is_text() && !self.is_laid_out() => Regex::new(&phrase).ok(),
+            2..=MAX_WORDS if self.is_text() && !self.is_laid_out() => Regex::new(&phrase).ok(),
             _ => None,
         };
         self

@@ -12,7 +12,7 @@ use num_traits::{One, Signed, Zero};
 use std::cmp::Ordering;
 
 /// Places up to which sets are compared.
-const MOST_PLACES: usize = 60;
+const MAX_PLACES: usize = 60;
 /// Farther out than any place where a condition changes.
 const FAR: i64 = 1_000_000_000;
 
@@ -72,7 +72,7 @@ impl Comparer<'_> {
         let near = last_decimal(if is_rounded { rounding } else { 9 });
         places.sort();
         places.dedup_by(|a, b| (&*a - &*b).abs() < near);
-        if places.len() > MOST_PLACES {
+        if places.len() > MAX_PLACES {
             return Ok(false);
         }
         let one = BigRational::one();
