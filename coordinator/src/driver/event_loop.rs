@@ -13,7 +13,7 @@ mod execute;
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
 use tina_config::{RunConfig, Tracker};
-use tina_data::StepExamples;
+use tina_data::SftSchedule;
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_run_state::{
@@ -87,7 +87,7 @@ pub(super) struct EventLoop {
     reporter: Reporter,
     policies: Policies,
     prompts: Prompts,
-    examples: StepExamples,
+    examples: SftSchedule,
     episodes: Option<Episodes>,
     scorer: Scorer,
     tokenizer: Arc<Tokenizer>,

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use tina_config::{ExampleSource, RunConfig};
-use tina_data::{DataSet, Example};
+use tina_data::{DataSet, SftExample};
 use tina_model::TextModel;
 use tina_run_state::statistics::Tally;
 use tokio::{
@@ -28,7 +28,7 @@ pub(crate) struct PassRates {
     pub(crate) rates: Vec<f64>,
     /// An answer to each problem, by the tokens of its prompt, if a warm-up learns from these
     /// (`warmup.from`).
-    pub(crate) answers: HashMap<Vec<u32>, Example>,
+    pub(crate) answers: HashMap<Vec<u32>, SftExample>,
 }
 
 /// Reads what was measured before, and measures the rest. If it is stopped, the answers that it has
@@ -84,7 +84,7 @@ pub(crate) async fn measure(
             let best = journal.best_answers(ROUND, SAMPLES)?.into_iter();
             answers.extend(best.map(|best| {
                 let (tokens, is_right) = (best.tokens, best.correct);
-                (best.prompt, Example { tokens, is_right })
+                (best.prompt, SftExample { tokens, is_right })
             }));
         }
     }

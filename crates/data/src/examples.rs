@@ -16,7 +16,7 @@ const ANSWER: &str = "@answer@";
 
 /// What a step of a warm-up learns to answer to a prompt.
 #[derive(Clone, Debug)]
-pub struct Example {
+pub struct SftExample {
     /// The answer, with the token that ends it.
     pub tokens: Vec<u32>,
     /// False where the model has found no right answer to the prompt: nothing is learnt from it.
@@ -25,7 +25,7 @@ pub struct Example {
 
 /// For each step of a warm-up the examples for its prompts, in their order. Empty where the steps' own completions are the
 /// examples.
-pub type StepExamples = Vec<Vec<Example>>;
+pub type SftSchedule = Vec<Vec<SftExample>>;
 
 /// The examples of a run's warm-up. `own` has answers that the model itself has given, by the tokens of their prompts; empty:
 /// it learns from given ones.
@@ -34,8 +34,8 @@ pub fn examples(
     config: &RunConfig,
     model: &TextModel,
     data: &DataSet,
-    own: &HashMap<Vec<u32>, Example>,
-) -> Result<StepExamples, DataError> {
+    own: &HashMap<Vec<u32>, SftExample>,
+) -> Result<SftSchedule, DataError> {
     let steps = 1..=config.warmup.steps;
     let steps = steps.take_while(|step| config.learns_from_answers(*step));
     let chat = model.chat.as_ref();
@@ -58,7 +58,7 @@ pub fn examples(
             length if length > most => Err(failed(format!(
                 "it has {length} tokens, but completions have {most} at most: raise sampling.max_tokens to {length}"
             ))),
-            _ => Ok(Example {
+            _ => Ok(SftExample {
                 tokens,
                 is_right: true,
             }),

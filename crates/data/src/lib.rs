@@ -69,7 +69,7 @@ pub use check::check;
 pub use choices::Choices;
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
-pub use examples::{Example, StepExamples, answer_tokens, examples};
+pub use examples::{SftExample, SftSchedule, answer_tokens, examples};
 pub use fields::{Fields, first_rows};
 pub use filter::Filter;
 pub use format::RowFormat;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::future::try_join_all;
-use tina_data::Example;
+use tina_data::SftExample;
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
@@ -346,7 +346,7 @@ impl EventLoop {
 }
 
 /// An example of the warm-up, in the form of a completion.
-fn given(group: GroupId, version: Version, example: &Example) -> v1::TrainingCompletion {
+fn given(group: GroupId, version: Version, example: &SftExample) -> v1::TrainingCompletion {
     let completion = v1::Completion {
         group_id: group.to_wire(),
         tokens: example.tokens.clone(),
