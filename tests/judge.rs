@@ -10,7 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tina_reward::{CompletionView, Finding, Gold, OutcomeCache, RewardKind, Tokens, Verdict};
+use tina_reward::{
+    CompletionView, Finding, OutcomeCache, ReferenceAnswer, RewardKind, Tokens, Verdict,
+};
 
 use crate::{
     reward::{lines, reward},
@@ -22,14 +24,14 @@ use crate::{
 
 /// Whether the last number of the answer is the right one, as `numeric` finds it.
 fn has_number(question: &str) -> bool {
-    let [_, gold, answer] = quoted(question)[..] else {
+    let [_, reference, answer] = quoted(question)[..] else {
         panic!("{question}");
     };
-    let gold = Gold::read(gold);
+    let reference = ReferenceAnswer::read(reference);
     let view = CompletionView {
         text: answer,
         tokens: Tokens::Unknown,
-        gold: &gold,
+        reference: &reference,
         prompt: "",
         truncated: false,
         outcomes: OutcomeCache::default(),

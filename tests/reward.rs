@@ -124,11 +124,11 @@ fn the_config_that_init_writes_judges_a_small_model_as_a_person_would() {
     let asked: String = said
         .iter()
         .map(|pair| {
-            let (completion, gold, prompt) =
+            let (completion, reference, prompt) =
                 (&pair["completion"], &pair["gold"], &pair["question"]);
             format!(
                 "{}\n",
-                json!({"completion": completion, "gold": gold, "prompt": prompt, "tokens": 8})
+                json!({"completion": completion, "gold": reference, "prompt": prompt, "tokens": 8})
             )
         })
         .collect();

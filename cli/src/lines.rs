@@ -9,7 +9,7 @@ use tina_data::{
     rows::{Row, answers, text},
     utf8_noting,
 };
-use tina_reward::{Comma, Gold};
+use tina_reward::{Comma, ReferenceAnswer};
 
 use crate::Failure;
 
@@ -68,14 +68,14 @@ impl Line {
     }
 
     /// The gold answer, or several, any of which is right.
-    pub(crate) fn gold(&self) -> Result<Gold, String> {
+    pub(crate) fn reference(&self) -> Result<ReferenceAnswer, String> {
         let answers = match self.0.get("gold") {
-            Some(Value::String(text)) => return Ok(Gold::read(text)),
+            Some(Value::String(text)) => return Ok(ReferenceAnswer::read(text)),
             value => value.and_then(answers),
         };
         let wanted = "the right answer as text or a number, or a list of them";
         let answers = answers.ok_or_else(|| self.wrong("gold", wanted))?;
-        Ok(Gold::any_of(&answers, Comma::Unknown))
+        Ok(ReferenceAnswer::any_of(&answers, Comma::Unknown))
     }
 
     pub(crate) fn flag(&self, name: &str) -> Result<bool, String> {
@@ -124,12 +124,12 @@ mod tests {
     fn fields_are_read_as_programs_write_them() {
         let read =
             line(r#"{"gold": ["NYC", 7], "tokens": 9.0, "ids": [1.0, "2"], "truncated": null}"#);
-        assert_eq!(read.gold().unwrap().text(), r#"["NYC","7"]"#);
+        assert_eq!(read.reference().unwrap().text(), r#"["NYC","7"]"#);
         assert_eq!(read.count("tokens"), Ok(Some(9)));
         assert_eq!(read.token_ids("ids"), Ok(Some(vec![1, 2])));
         assert_eq!(read.flag("truncated"), Ok(false));
         assert_eq!(
-            line("\u{feff}{\"gold\": true}").gold().unwrap().text(),
+            line("\u{feff}{\"gold\": true}").reference().unwrap().text(),
             "true"
         );
         assert!(Line::read(b" \r\n").unwrap().is_none());
@@ -144,7 +144,7 @@ mod tests {
             ),
             (r#"{"answer": 1}"#, "there is no \"gold\""),
         ] {
-            let error = line(text).gold().unwrap_err();
+            let error = line(text).reference().unwrap_err();
             assert!(error.contains(word), "{error}");
         }
         let error = line(r#"{"tokens": -1}"#).count("tokens").unwrap_err();

@@ -35,7 +35,7 @@ pub(crate) fn step_record(
     let reward_mean = mean(judged().map(|scored| scored.reward));
     let variance = mean(judged().map(|scored| (scored.reward - reward_mean).powi(2)));
     let asked = prompts.iter().zip(&done.groups);
-    let asked = asked.map(|(prompt, group)| (&*prompt.text, &prompt.gold, &**group));
+    let asked = asked.map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
     // A resumed run has completions from before its start, whose time only they themselves know.
     let decoded = all().filter(|scored| scored.wire().episode.is_none());
     let decoded = decoded.map(|scored| scored.wire().decode_seconds);
@@ -154,7 +154,7 @@ pub(crate) fn eval_record(
         let Estimate { mean, low, high } = statistics::mean_reward(&means);
         v1::MeanReward { mean, low, high }
     });
-    let golds = prompts.iter().map(|prompt| prompt.gold.clone());
+    let references = prompts.iter().map(|prompt| prompt.reference.clone());
     v1::EvalRecord {
         step: done.version.step,
         problems: done.groups.len() as u32,
@@ -169,7 +169,7 @@ pub(crate) fn eval_record(
         tokens: all().map(|scored| scored.tokens().len() as u64).sum(),
         pass_at_k: statistics::pass_at_powers(&tallies),
         reward: mean_reward,
-        labels: labels(golds.zip(tallies)),
+        labels: labels(references.zip(tallies)),
     }
 }
 

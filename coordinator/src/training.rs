@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tina_config::RunConfig;
-use tina_data::{DataSet, Golds, PromptRenderer, examples};
+use tina_data::{DataSet, PromptRenderer, ReferenceReport, examples};
 use tina_model::{ModelSource, TextModel};
 use tina_run_state::{
     folder::RunFolder,
@@ -91,8 +91,8 @@ pub fn run(
             data.keep_pass_rates(&measured.rates, range)?;
         }
         note(data.summary());
-        let golds = Golds::of(&config, &data, false);
-        if let Some(message) = golds.complaint() {
+        let references = ReferenceReport::of(&config, &data, false);
+        if let Some(message) = references.complaint() {
             return Err(CoordinatorError::of_key("reward", &message));
         }
         let bad_rows = data.report().first_bad();

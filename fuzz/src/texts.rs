@@ -13,7 +13,7 @@ use tina_coordinator::parse_config;
 use tina_data::{Filter, PromptTemplate, RowFormat, Source, read_problems};
 use tina_model::{ChatMessage, ChatTemplate};
 use tina_remote_store::Manifest;
-use tina_reward::{Gold, MathConfig};
+use tina_reward::{MathConfig, ReferenceAnswer};
 
 use crate::{file, texts};
 
@@ -209,12 +209,15 @@ pub fn chat_template_seeds() -> Vec<Vec<u8>> {
 /// Any two texts get a verdict, a person's and those of published code.
 pub fn verify(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
-    let (gold, completion) = text.split_once('\n').unwrap_or((text, text));
-    Gold::read(gold).judge(completion, Some(gold));
+    let (reference, completion) = text.split_once('\n').unwrap_or((text, text));
+    ReferenceAnswer::read(reference).judge(completion, Some(reference));
     for config in [MathConfig::reference(), MathConfig::tina()] {
-        config.verify(gold, completion);
+        config.verify(reference, completion);
         // The whole of it inside of a box reaches the parser more often.
-        config.verify(&format!("${gold}$"), &format!("\\boxed{{{completion}}}"));
+        config.verify(
+            &format!("${reference}$"),
+            &format!("\\boxed{{{completion}}}"),
+        );
     }
     Some(())
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
 use tina_data::{
-    DataReport, DataSet, Golds, PromptRenderer, ReaderVersion, SourceReport, WINDOWS_NOTE,
+    DataReport, DataSet, PromptRenderer, ReaderVersion, ReferenceReport, SourceReport, WINDOWS_NOTE,
 };
 use tina_model::{ModelSource, Tokenizer};
 use tina_reward::calls::shown_gold;
@@ -44,7 +44,7 @@ struct Page {
     /// Of every prompt made of the sources to train on, also of those left out for their length.
     prompt_tokens: Lengths,
     /// Of the problems to train on, and of those held out.
-    answers: Golds,
+    answers: ReferenceReport,
     prompts: Vec<Shown>,
 }
 
@@ -70,7 +70,8 @@ pub(super) struct Shown {
     /// Decoded from the tokens, special tokens written out.
     prompt: String,
     tokens: usize,
-    gold: String,
+    #[serde(rename = "gold")]
+    reference: String,
     /// Bytes of whole lines at its beginning that the first prompt has as well, such as a list of functions.
     #[serde(skip)]
     known: usize,
@@ -99,8 +100,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 
 fn page(config: &RunConfig, data: &DataSet, tokenizer: &Tokenizer) -> Result<Page, Failure> {
     let answers = match config.has_environment() {
-        true => Golds::default(),
-        false => Golds::of(config, data, true),
+        true => ReferenceReport::default(),
+        false => ReferenceReport::of(config, data, true),
     };
     let per_step = f64::from(config.algorithm.prompts_per_step);
     Ok(Page {
@@ -130,7 +131,7 @@ pub(super) fn first_prompts(data: &DataSet, tokenizer: &Tokenizer) -> Result<Vec
                     .map_or(0, |first| same_lines(&first.prompt, &text)),
                 prompt: text,
                 tokens: prompt.tokens.len(),
-                gold: prompt.gold.text().to_owned(),
+                reference: prompt.reference.text().to_owned(),
             });
         }
     }
@@ -153,10 +154,10 @@ impl fmt::Display for Shown {
             _ => write!(f, "{prompt}")?,
         }
         // The task of an environment has no right answer.
-        if self.gold.is_empty() {
+        if self.reference.is_empty() {
             return Ok(());
         }
-        write!(f, "\n--- right answer: {}", shown_gold(&self.gold))
+        write!(f, "\n--- right answer: {}", shown_gold(&self.reference))
     }
 }
 
@@ -210,7 +211,7 @@ fn words(page: &Page) -> String {
             first.reward,
             page.answers.unjudged,
             first.problem,
-            first.gold,
+            first.reference,
             first.reason,
             first.help
         ));

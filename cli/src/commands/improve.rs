@@ -189,7 +189,7 @@ async fn learn(
 fn spell_as_the_run(corrections: &mut [Correction], data: &DataSet) {
     let known: BTreeSet<String> = data
         .train()
-        .map(|problem| problem.gold.text().to_owned())
+        .map(|problem| problem.reference.text().to_owned())
         .collect();
     for correction in corrections {
         let typed = correction.answer.to_lowercase();

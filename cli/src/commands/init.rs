@@ -15,7 +15,7 @@ use std::{
 };
 
 use tina_coordinator::{fill_unset, parse_config};
-use tina_data::{DataSet, Golds, PromptRenderer, Source, SourceReport};
+use tina_data::{DataSet, PromptRenderer, ReferenceReport, Source, SourceReport};
 use tina_model::ModelSource;
 
 use self::{columns::Columns, draft::Draft};
@@ -118,7 +118,7 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
         "\nWrote {name}. Derived from the model: {}",
         derived.join(", ")
     );
-    match Golds::of(&config, &problems, false).complaint() {
+    match ReferenceReport::of(&config, &problems, false).complaint() {
         Some(complaint) => {
             println!(
                 "The run can't start yet: {complaint}\nAfter that, start it with: tina up {name}"

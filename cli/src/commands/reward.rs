@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use tina_config::RunConfig;
 use tina_coordinator::{load_config, scoring::Scorer};
 use tina_model::{ModelSource, Tokenizer};
-use tina_reward::{CompletionView, Gold, OutcomeCache, Reward, Tokens, llm_judge::Task};
+use tina_reward::{CompletionView, OutcomeCache, ReferenceAnswer, Reward, Tokens, llm_judge::Task};
 use tina_run_state::RewardValue;
 
 use crate::{Failure, lines};
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         let texts: Vec<&str> = given.iter().map(|given| &*given.text).collect();
         let task = Task {
             prompt: &given[0].prompt,
-            gold: given[0].gold.text(),
+            reference: given[0].reference.text(),
         };
         scorer.rank(task, &texts, &mut rewards).await?;
         scorer.finish(&mut rewards);
@@ -92,7 +92,7 @@ struct Given {
     tokens: Option<Vec<u32>>,
     /// How many tokens there are, where the line doesn't say which.
     count: Option<usize>,
-    gold: Gold,
+    reference: ReferenceAnswer,
     prompt: String,
     truncated: bool,
     /// The problem's row as JSON, for reward programs.
@@ -115,10 +115,10 @@ impl Given {
                 None => line.count("tokens")?,
             },
             tokens,
-            gold: if needs_gold || line.get("gold").is_some() {
-                line.gold()?
+            reference: if needs_gold || line.get("gold").is_some() {
+                line.reference()?
             } else {
-                Gold::default()
+                ReferenceAnswer::default()
             },
             prompt: line.text("prompt")?.unwrap_or_default(),
             truncated: line.flag("truncated")?,
@@ -139,7 +139,7 @@ impl Given {
         let view = CompletionView {
             text: &self.text,
             tokens: self.tokens(),
-            gold: &self.gold,
+            reference: &self.reference,
             prompt: &self.prompt,
             truncated: self.truncated,
             outcomes: OutcomeCache::default(),
@@ -154,13 +154,13 @@ struct Groups {
     count: usize,
     named: HashMap<String, usize>,
     /// Gold and prompt of the line before, if its group had no name.
-    last: Option<(Gold, String)>,
+    last: Option<(ReferenceAnswer, String)>,
 }
 
 impl Groups {
     /// The number of the next line's group.
     fn find(&mut self, name: Option<String>, given: &Given) -> usize {
-        let like = (given.gold.clone(), given.prompt.clone());
+        let like = (given.reference.clone(), given.prompt.clone());
         let group = match name {
             Some(name) => {
                 self.last = None;
@@ -244,11 +244,11 @@ mod tests {
     #[test]
     fn lines_of_a_name_belong_together_and_so_do_neighbours_alike() {
         let mut groups = Groups::default();
-        let given = |gold: &str| Given {
+        let given = |reference: &str| Given {
             text: String::new(),
             tokens: None,
             count: None,
-            gold: Gold::read(gold),
+            reference: ReferenceAnswer::read(reference),
             prompt: String::new(),
             truncated: false,
             row: String::new(),
@@ -263,7 +263,7 @@ mod tests {
             (name("a"), "3"),
             (None, "1"),
         ];
-        let found = lines.map(|(group, gold)| groups.find(group, &given(gold)));
+        let found = lines.map(|(group, reference)| groups.find(group, &given(reference)));
         assert_eq!(found, [0, 0, 1, 2, 3, 2, 4]);
     }
 }

@@ -109,7 +109,7 @@ fn answers(trial: &Trial) -> Vec<Shown> {
             let (problem, question) = left.remove(at);
             shown.push(Shown {
                 question,
-                right_answer: problem.prompt.gold.text().to_owned(),
+                right_answer: problem.prompt.reference.text().to_owned(),
                 answer: answer.completion.text.clone(),
                 correct: answer.completion.correct,
                 truncated: answer.completion.is_truncated(),

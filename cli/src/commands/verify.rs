@@ -96,12 +96,12 @@ fn reply(judge: Judge, number: usize, line: &[u8]) -> Option<Value> {
         let Some(line) = lines::Line::read(line)? else {
             return Ok(None);
         };
-        let (gold, completion) = (line.gold()?, line.completion()?);
+        let (reference, completion) = (line.reference()?, line.completion()?);
         let question = line.text("question")?.unwrap_or_default();
-        let judgement = judge.explain(&gold, &completion, &question);
+        let judgement = judge.explain(&reference, &completion, &question);
         Ok(Some(json!({
             "verdict": judgement.outcome.verdict(),
-            "gold": gold.kind().to_string(),
+            "gold": reference.kind().to_string(),
             "answer": judgement.answer,
             "reason": judgement.outcome.reason(),
         })))

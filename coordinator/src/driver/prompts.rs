@@ -128,7 +128,7 @@ fn row(group: GroupId, prompt: &Prompt) -> PromptRow {
         group,
         problem: prompt.id.clone(),
         text: prompt.text.clone(),
-        gold: prompt.gold.text().to_owned(),
+        reference: prompt.reference.text().to_owned(),
         tokens: prompt.tokens.clone(),
     }
 }

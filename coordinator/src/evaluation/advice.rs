@@ -67,19 +67,19 @@ impl GivenAnswers {
     pub(super) fn of(prompts: &[Arc<Prompt>]) -> Self {
         let has_solution = |prompt: &Arc<Prompt>| {
             let mut marks = ["####", "\\boxed"].into_iter();
-            marks.any(|mark| prompt.gold.text().contains(mark))
+            marks.any(|mark| prompt.reference.text().contains(mark))
         };
-        let is_missing = |prompt: &Arc<Prompt>| prompt.gold.text().trim().is_empty();
+        let is_missing = |prompt: &Arc<Prompt>| prompt.reference.text().trim().is_empty();
         let texts: Vec<&str> = prompts.iter().map(|prompt| &*prompt.text).collect();
         let questions = questions(&texts);
-        let golds = questions.iter().zip(prompts);
-        let golds: Vec<_> = golds
-            .map(|(text, prompt)| (&**text, &prompt.gold))
+        let references = questions.iter().zip(prompts);
+        let references: Vec<_> = references
+            .map(|(text, prompt)| (&**text, &prompt.reference))
             .collect();
         let are_asked_for = asks_itself(questions.iter().map(|text| &**text));
         Self {
             are_asked_for,
-            kind: match AnswerKind::of(&golds, are_asked_for) {
+            kind: match AnswerKind::of(&references, are_asked_for) {
                 // Without right answers a program judges.
                 _ if mostly(prompts, is_missing) => AnswerKind::Code,
                 kind => kind,
@@ -249,16 +249,16 @@ fn instruction(config: &RunConfig, found: &Findings) -> String {
 mod tests {
     use std::path::Path;
 
-    use tina_reward::Gold;
+    use tina_reward::ReferenceAnswer;
 
     use super::*;
 
-    fn prompt(text: &str, gold: &str) -> Arc<Prompt> {
+    fn prompt(text: &str, reference: &str) -> Arc<Prompt> {
         Arc::new(Prompt {
             id: text.to_owned(),
             text: text.to_owned(),
             tokens: Vec::new(),
-            gold: Gold::read(gold),
+            reference: ReferenceAnswer::read(reference),
             form: String::new(),
             row: None,
         })
@@ -268,7 +268,7 @@ mod tests {
     fn right_answers_are_told_apart_by_what_showing_them_teaches() {
         let all = |one: &dyn Fn(usize) -> (String, String)| {
             let problems = (0..40).map(one);
-            let problems = problems.map(|(text, gold)| prompt(&text, &gold));
+            let problems = problems.map(|(text, reference)| prompt(&text, &reference));
             GivenAnswers::of(&problems.collect::<Vec<_>>())
         };
         let labels = |given: &GivenAnswers| match &given.kind {

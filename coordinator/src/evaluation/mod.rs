@@ -28,7 +28,7 @@ use tina_config::RunConfig;
 use tina_data::{DataSet, Problem, Prompt, PromptRenderer};
 use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_proto::version::{hex, sha256};
-use tina_reward::{Accuracy, Gold, Reward, RewardKind};
+use tina_reward::{Accuracy, ReferenceAnswer, Reward, RewardKind};
 use tina_run_state::{
     folder::{EVALUATIONS, JOURNAL_FILE, RunFolder},
     journal::Reader,
@@ -99,7 +99,7 @@ pub struct SuiteProblems {
     /// Each problem with its system message.
     pub problems: Vec<(Problem, Option<String>)>,
     /// The right answers that the run was trained on, if it is the run's own suite.
-    pub answers: Vec<Gold>,
+    pub answers: Vec<ReferenceAnswer>,
 }
 
 fn of_suite(name: &str, message: &str) -> CoordinatorError {
@@ -342,7 +342,10 @@ fn read_suite(
     let kept = problems.transpose()?.map(|problems| SuiteProblems {
         name,
         problems,
-        answers: data.train().map(|prompt| prompt.gold.clone()).collect(),
+        answers: data
+            .train()
+            .map(|prompt| prompt.reference.clone())
+            .collect(),
     });
     let prompts = data.held_out(limit).into_iter().map(Arc::unwrap_or_clone);
     Ok((prompts.collect(), kept))

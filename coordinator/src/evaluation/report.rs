@@ -8,7 +8,7 @@ use tina_proto::{
     v1,
     version::{Digest, hex},
 };
-use tina_reward::Gold;
+use tina_reward::ReferenceAnswer;
 use tina_run_state::{
     RoundId,
     answers::labels,
@@ -104,7 +104,7 @@ struct Suite {
 
 #[derive(Clone, Default)]
 struct Problem {
-    gold: Gold,
+    reference: ReferenceAnswer,
     answers: Vec<Answer>,
 }
 
@@ -167,7 +167,7 @@ fn suites(
     let mut problems = vec![Problem::default(); count];
     for prompt in reader.prompts(RoundId::eval(step))? {
         if let Some(problem) = problems.get_mut(prompt.group.number() as usize) {
-            problem.gold = Gold::read(&prompt.gold);
+            problem.reference = ReferenceAnswer::read(&prompt.reference);
         }
     }
     for answer in reader.answers(step)? {
@@ -220,7 +220,10 @@ impl Suite {
 
     fn report(&self, seconds_per_token: f64, usd_per_second: f64) -> SuiteReport {
         let (tallies, tokens) = (self.tallies(), self.tokens());
-        let golds = self.problems.iter().map(|problem| problem.gold.clone());
+        let references = self
+            .problems
+            .iter()
+            .map(|problem| problem.reference.clone());
         let count = self.answers().count().max(1) as f64;
         let truncated = self.answers().filter(|answer| answer.truncated);
         let seconds = seconds_per_token * tokens as f64;
@@ -232,7 +235,7 @@ impl Suite {
             length_mean: tokens as f64 / count,
             truncated_share: truncated.count() as f64 / count,
             not_judged: self.answers().filter(|answer| !answer.judged).count(),
-            labels: labels(golds.zip(tallies)),
+            labels: labels(references.zip(tallies)),
             tokens,
             seconds,
             cost_usd: seconds * usd_per_second,

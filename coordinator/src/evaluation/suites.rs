@@ -344,8 +344,8 @@ mod tests {
             {\"problem\": \"Half?\", \"answer\": \"\\\\frac{1}{2}\", \"solution\": \"no\"}\n\
             {\"problem\": \"Size?\", \"solution\": \"so $\\\\boxed{1.6}$\"}\n";
         let problems = read_text(text, &config(""), PromptStyle::Paper).unwrap();
-        let golds: Vec<&str> = problems.iter().map(|p| p.answer.text()).collect();
-        assert_eq!(golds.len(), 4);
+        let references: Vec<&str> = problems.iter().map(|p| p.answer.text()).collect();
+        assert_eq!(references.len(), 4);
         for (problem, answer) in problems.iter().zip(["2", "1008", "0.5", "1.6"]) {
             assert_eq!(
                 problem.answer.judge(answer, None).outcome.verdict(),

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tina_config::{RunConfig, Shares};
-use tina_data::{DataSet, Golds, Prompt, answer_kinds::AnswerKind};
+use tina_data::{DataSet, Prompt, ReferenceReport, answer_kinds::AnswerKind};
 use tina_model::{LoraConfig, TextModel};
-use tina_reward::{Gold, Judge};
+use tina_reward::{Judge, ReferenceAnswer};
 use tina_run_state::{
     Completion, RoundId,
     statistics::{Estimate, Tally, mean_share, pass_at_1},
@@ -104,7 +104,7 @@ pub async fn try_out(
     let load = move || training::load(&loading, None, &notes);
     let (text, data) = run_unless_stopped(&mut shutdown, load).await?;
     fill_unset(&mut config, &text, &data);
-    if let Some(message) = Golds::of(&config, &data, false).complaint() {
+    if let Some(message) = ReferenceReport::of(&config, &data, false).complaint() {
         return Err(CoordinatorError::of_key("reward", &message));
     }
     let (measurement, _) = measurement(&config, &data);
@@ -145,8 +145,11 @@ impl Trial {
     ) -> Self {
         let all: Vec<Arc<Prompt>> = data.train().collect();
         let given = GivenAnswers::of(&all);
-        let labels: Vec<Gold> = match &given.kind {
-            AnswerKind::Labels(labels) => labels.iter().map(|label| Gold::read(label)).collect(),
+        let labels: Vec<ReferenceAnswer> = match &given.kind {
+            AnswerKind::Labels(labels) => labels
+                .iter()
+                .map(|label| ReferenceAnswer::read(label))
+                .collect(),
             _ => Vec::new(),
         };
         let judge = config.eval_judge();
@@ -248,25 +251,28 @@ fn is_readable(
     completion: &Completion,
     prompt: &Prompt,
     judge: Option<Judge>,
-    labels: &[Gold],
+    labels: &[ReferenceAnswer],
 ) -> bool {
     let Some(judge) = judge.filter(|_| !completion.correct) else {
         return completion.judged;
     };
-    let explain = |gold| judge.explain(gold, &completion.text, &prompt.text);
+    let explain = |reference| judge.explain(reference, &completion.text, &prompt.text);
     if labels.is_empty() {
-        return explain(&prompt.gold).answer.is_some();
+        return explain(&prompt.reference).answer.is_some();
     }
     let mut labels = labels.iter();
     labels.any(|label| explain(label).outcome.reason().is_none())
 }
 
 fn longest_gold(text: &TextModel, prompts: &[Arc<Prompt>]) -> u32 {
-    let mut golds: Vec<&str> = prompts.iter().map(|prompt| prompt.gold.text()).collect();
-    golds.sort_by_key(|gold| std::cmp::Reverse(gold.len()));
-    let lengths = golds.into_iter().take(LONGEST).map(|gold| {
+    let mut references: Vec<&str> = prompts
+        .iter()
+        .map(|prompt| prompt.reference.text())
+        .collect();
+    references.sort_by_key(|reference| std::cmp::Reverse(reference.len()));
+    let lengths = references.into_iter().take(LONGEST).map(|reference| {
         text.tokenizer
-            .encode(gold)
+            .encode(reference)
             .map_or(0, |tokens| tokens.len() as u32)
     });
     lengths.max().unwrap_or(0)

@@ -22,8 +22,8 @@ use tina_data::{Prompt, object};
 use tina_model::Tokenizer;
 use tina_net::platform;
 use tina_reward::{
-    CompletionView, External, Finding, Gold, Judge, Needs, NotJudged, OutcomeCache, Reward,
-    RewardKind, Share, Tokens, Verdict, llm_judge::Task,
+    CompletionView, External, Finding, Judge, Needs, NotJudged, OutcomeCache, ReferenceAnswer,
+    Reward, RewardKind, Share, Tokens, Verdict, llm_judge::Task,
 };
 use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
@@ -64,7 +64,7 @@ struct Question {
     request: Value,
     /// The prompt without special tokens.
     prompt: String,
-    gold: String,
+    reference: String,
     completion: String,
 }
 
@@ -320,7 +320,7 @@ impl Scorer {
         let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
         let task = Task {
             prompt: &plain(tokenizer, prompt.as_deref()),
-            gold: prompt.as_ref().map_or("", |prompt| prompt.gold.text()),
+            reference: prompt.as_ref().map_or("", |prompt| prompt.reference.text()),
         };
         self.rank(task, &texts, &mut rewards).await?;
         own.iter_mut().for_each(|one| self.sum_up(one));
@@ -412,11 +412,11 @@ impl Scorer {
                 return None;
             }
         };
-        let no_gold = Gold::default();
+        let no_gold = ReferenceAnswer::default();
         let view = CompletionView {
             text: &text,
             tokens: Tokens::Ids(completion.tokens()),
-            gold: prompt.map_or(&no_gold, |prompt| &prompt.gold),
+            reference: prompt.map_or(&no_gold, |prompt| &prompt.reference),
             prompt: prompt.map_or("", |prompt| &prompt.text),
             truncated: completion.is_truncated(),
             outcomes: OutcomeCache::default(),
@@ -459,18 +459,18 @@ fn plain(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
 impl Question {
     /// `row` is the problem's row as JSON.
     fn new(completion: &CompletionView<'_>, row: Option<&str>, prompt: String) -> Self {
-        let gold = completion.gold.text();
+        let reference = completion.reference.text();
         Self {
             request: json!({
                 "completion": completion.text,
-                "gold": gold,
+                "gold": reference,
                 "prompt": completion.prompt,
                 "tokens": completion.tokens.count(),
                 "truncated": completion.truncated,
                 "row": row.and_then(|row| object(row).ok()),
             }),
             prompt,
-            gold: gold.to_owned(),
+            reference: reference.to_owned(),
             completion: completion.text.to_owned(),
         }
     }
@@ -478,7 +478,7 @@ impl Question {
     fn task(&self) -> Task<'_> {
         Task {
             prompt: &self.prompt,
-            gold: &self.gold,
+            reference: &self.reference,
         }
     }
 }

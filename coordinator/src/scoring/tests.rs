@@ -12,11 +12,11 @@ fn scorer(rewards: &str) -> Scorer {
 }
 
 /// A completion with this many tokens.
-fn view<'a>(text: &'a str, gold: &'a Gold, tokens: usize) -> CompletionView<'a> {
+fn view<'a>(text: &'a str, reference: &'a ReferenceAnswer, tokens: usize) -> CompletionView<'a> {
     CompletionView {
         text,
         tokens: Tokens::Count(tokens),
-        gold,
+        reference,
         prompt: "",
         truncated: false,
         outcomes: OutcomeCache::default(),
@@ -62,7 +62,9 @@ fn completion(group: GroupId, index: u32) -> tina_run_state::Completion {
 #[test]
 fn a_group_is_finished_when_it_is_complete_and_only_once() {
     let scorer = scorer(LENGTH);
-    let judge = |text, gold, tokens| scorer.judge(&view(text, &Gold::read(gold), tokens));
+    let judge = |text, reference, tokens| {
+        scorer.judge(&view(text, &ReferenceAnswer::read(reference), tokens))
+    };
     let judged = [
         judge("so 7", "7", 10),
         judge("so 7 at last", "7", 30),
@@ -105,7 +107,7 @@ fn what_is_not_judged_is_skipped_or_zero_as_the_config_says() {
         let scorer = scorer(&format!(
             "[[reward]]\nkind = \"regex\"\npattern = \"a\"\n{more}"
         ));
-        let rewards = scorer.judge(&view("a", &Gold::read("gold"), 1));
+        let rewards = scorer.judge(&view("a", &ReferenceAnswer::read("gold"), 1));
         (scorer.total(&rewards), reasons(&rewards))
     };
     let numeric = "[[reward]]\nkind = \"numeric\"\n";
@@ -128,8 +130,8 @@ async fn a_program_and_the_rest_judge_the_same_completion() {
         "[[reward]]\nkind = \"numeric\"\n[[reward]]\nkind = \"external\"\ncommand = [\"sh\", \"-c\", \
          \"while read -r line; do id=${line##*'\\\"id\\\":'}; echo '{\\\"reward\\\":0.25,\\\"id\\\":'${id%\\\\}}'}'; done\"]",
     );
-    let gold = Gold::read("7");
-    let completions = ["so 7", "so 8"].map(|text| (view(text, &gold, 3), None));
+    let reference = ReferenceAnswer::read("7");
+    let completions = ["so 7", "so 8"].map(|text| (view(text, &reference, 3), None));
     let judged = scorer.judge_all(&completions).await.expect("judged");
     let values: Vec<Vec<_>> = judged
         .iter()

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
-use tina_reward::{Gold, Judge, calls::shown_gold};
+use tina_reward::{Judge, ReferenceAnswer, calls::shown_gold};
 use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
@@ -23,7 +23,8 @@ pub(crate) struct Group {
     question: String,
     /// The prompt as the model sees it, or the task of an environment.
     prompt: String,
-    gold: String,
+    #[serde(rename = "gold")]
+    reference: String,
     samples: Vec<ShownSample>,
 }
 
@@ -76,14 +77,14 @@ pub(crate) fn batch(
     let mut episodes = tokenizer.map(EpisodeReader::new);
     let mut groups: Vec<Group> = Vec::new();
     for (prompt, question) in prompts {
-        let gold = Gold::read(&prompt.gold);
+        let reference = ReferenceAnswer::read(&prompt.reference);
         let own = scored.iter().filter(|one| one.id().group == prompt.group);
         let samples = own.map(|one| {
             let episode = one.wire().episode.as_ref().zip(episodes.as_mut());
             let episode = episode.map(|(episode, reader)| reader.read(episode, one.tokens()));
             Ok(ShownSample {
                 episode: episode.transpose()?,
-                ..sample(one, judge, &gold, &prompt.text)
+                ..sample(one, judge, &reference, &prompt.text)
             })
         });
         groups.push(Group {
@@ -92,7 +93,7 @@ pub(crate) fn batch(
             question,
             samples: samples.collect::<Result<_, ModelError>>()?,
             prompt: prompt.text,
-            gold: shown_gold(&prompt.gold).into_owned(),
+            reference: shown_gold(&prompt.reference).into_owned(),
         });
     }
     // Groups that were replaced are shown too, although nothing was trained on them.
@@ -100,8 +101,13 @@ pub(crate) fn batch(
     Ok(groups)
 }
 
-fn sample(scored: &Completion, judge: Option<Judge>, gold: &Gold, prompt: &str) -> ShownSample {
-    let judged = judge.map(|judge| judge.explain(gold, &scored.text, prompt));
+fn sample(
+    scored: &Completion,
+    judge: Option<Judge>,
+    reference: &ReferenceAnswer,
+    prompt: &str,
+) -> ShownSample {
+    let judged = judge.map(|judge| judge.explain(reference, &scored.text, prompt));
     let rewards = scored.rewards.iter();
     let rewards = rewards.map(|reward| (reward.name.to_string(), reward.value.into()));
     let reasons = scored.rewards.iter();

@@ -26,7 +26,8 @@ pub(crate) struct Problems {
 struct Problem {
     name: String,
     question: String,
-    gold: String,
+    #[serde(rename = "gold")]
+    reference: String,
     /// The share of right completions at each evaluation. Null means that the problem wasn't asked.
     right: Vec<Option<f64>>,
 }
@@ -52,7 +53,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, PageError> {
                 all.problems.push(Problem {
                     name: prompt.problem,
                     question,
-                    gold: shown_gold(&prompt.gold).into_owned(),
+                    reference: shown_gold(&prompt.reference).into_owned(),
                     right: vec![None; all.steps.len()],
                 });
                 all.problems.len() - 1

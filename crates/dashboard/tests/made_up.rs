@@ -150,7 +150,7 @@ impl MadeUp {
             group: round.group(0),
             problem: "t0".to_owned(),
             text: r#"{"thing":"door","colours":["blue","red"]}"#.to_owned(),
-            gold: String::new(),
+            reference: String::new(),
             tokens: vec![1, 2],
         };
         self.write(Write::Prompts(vec![row]));
@@ -204,7 +204,7 @@ impl MadeUp {
             group: round.group(group),
             problem: format!("p{group}"),
             text: format!("<|user|>\nWhat is {group} + 5?<|end|>\n"),
-            gold: (group + 5).to_string(),
+            reference: (group + 5).to_string(),
             tokens: vec![1, 2],
         };
         self.write(Write::Prompts((0..groups).map(row).collect()));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rayon::prelude::*;
-use tina_reward::{Gold, Kind, calls::names_of_gold};
+use tina_reward::{Kind, ReferenceAnswer, calls::names_of_gold};
 
 use super::choices::are_shown;
 
@@ -41,13 +41,17 @@ pub enum AnswerKind {
 impl AnswerKind {
     /// The kind for these questions and right answers, which have neither tests nor choices of their own. `asks`: the
     /// questions ask something, rather than being texts about which something is asked.
-    pub fn of(problems: &[(&str, &Gold)], asks: bool) -> Self {
-        let has_calls = |(_, gold): &(&str, &Gold)| names_of_gold(gold.text()).is_some();
+    pub fn of(problems: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
+        let has_calls =
+            |(_, reference): &(&str, &ReferenceAnswer)| names_of_gold(reference.text()).is_some();
         // To call nothing where no function fits is an answer, too.
         if problems.iter().any(has_calls) {
             return Self::Calls;
         }
-        let kinds: Vec<&Kind> = problems.par_iter().map(|(_, gold)| gold.kind()).collect();
+        let kinds: Vec<&Kind> = problems
+            .par_iter()
+            .map(|(_, reference)| reference.kind())
+            .collect();
         let are_letters = asks && kinds.iter().all(|kind| **kind == Kind::Letter);
         if are_letters && mostly(problems, |(question, _)| are_shown(question)) {
             return Self::Choice;
@@ -57,8 +61,8 @@ impl AnswerKind {
         if let Some(labels) = labels.as_ref().filter(|labels| are_few(labels)) {
             return Self::Labels(labels.clone());
         }
-        if mostly(problems, |(question, gold)| {
-            stands_in(gold.text(), question)
+        if mostly(problems, |(question, reference)| {
+            stands_in(reference.text(), question)
         }) {
             return Self::Extract;
         }
@@ -70,7 +74,7 @@ impl AnswerKind {
             () if mostly(&kinds, |kind| **kind == Kind::Number) => Self::Number,
             () if mostly(&kinds, is_text) => Self::Words,
             // Some SQL can be read as mathematics.
-            () if mostly(problems, |(_, gold)| has_word(gold.text())) => Self::Words,
+            () if mostly(problems, |(_, reference)| has_word(reference.text())) => Self::Words,
             () => Self::Formula,
         }
     }
@@ -88,10 +92,10 @@ pub fn mostly<T>(items: &[T], is: impl Fn(&T) -> bool) -> bool {
 }
 
 /// What all problems are answered with, where that is little and comes again and again.
-fn labels(problems: &[(&str, &Gold)], asks: bool) -> Option<Vec<String>> {
+fn labels(problems: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<String>> {
     let mut labels = BTreeMap::<String, &str>::new();
-    for (_, gold) in problems {
-        let label = gold.text().trim();
+    for (_, reference) in problems {
+        let label = reference.text().trim();
         labels.entry(label.to_lowercase()).or_insert(label);
     }
     let has_letter = |label: &String| label.chars().any(char::is_alphabetic);
@@ -180,10 +184,12 @@ mod tests {
         let kind = |answer: &dyn Fn(usize) -> String, asks| {
             let problem = |number| {
                 let question = format!("Item {number} costs {number}.50");
-                (question, Gold::read(&answer(number)))
+                (question, ReferenceAnswer::read(&answer(number)))
             };
-            let problems: Vec<(String, Gold)> = (0..100).map(problem).collect();
-            let problems = problems.iter().map(|(question, gold)| (&**question, gold));
+            let problems: Vec<(String, ReferenceAnswer)> = (0..100).map(problem).collect();
+            let problems = problems
+                .iter()
+                .map(|(question, reference)| (&**question, reference));
             AnswerKind::of(&problems.collect::<Vec<_>>(), asks)
         };
         let stars = |number: usize| ["10", "2", "5", "1"][number % 4].to_owned();
@@ -191,8 +197,8 @@ mod tests {
         assert_eq!(kind(&stars, false), AnswerKind::Labels(labels));
         assert_eq!(kind(&stars, true), AnswerKind::Number);
         let letters = |number: usize| ["A", "B", "C", "D"][number % 4].to_owned();
-        let gold = Gold::read("B");
-        let asked = [("Which is 5? (A) 4 (B) 5", &gold)];
+        let reference = ReferenceAnswer::read("B");
+        let asked = [("Which is 5? (A) 4 (B) 5", &reference)];
         assert_eq!(AnswerKind::of(&asked, true), AnswerKind::Choice);
         // Nobody can choose from what isn't shown.
         assert!(matches!(kind(&letters, true), AnswerKind::Labels(_)));
@@ -209,10 +215,12 @@ mod tests {
             let problem = |number: usize| {
                 let answer = number % 4 + number % 3;
                 let question = question(number % 4, number % 3);
-                (question, Gold::read(&answer.to_string()))
+                (question, ReferenceAnswer::read(&answer.to_string()))
             };
-            let problems: Vec<(String, Gold)> = (0..120).map(problem).collect();
-            let problems = problems.iter().map(|(question, gold)| (&**question, gold));
+            let problems: Vec<(String, ReferenceAnswer)> = (0..120).map(problem).collect();
+            let problems = problems
+                .iter()
+                .map(|(question, reference)| (&**question, reference));
             AnswerKind::of(&problems.collect::<Vec<_>>(), true)
         };
         let places = ["Yugoslavia", "Rome", "the Nile", "Dublin in 1916"];

@@ -84,10 +84,10 @@ pub fn answer_tokens(
 /// The text that the model should have answered.
 fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, String> {
     let Some(field) = solution_field else {
-        let gold = prompt.gold.text().trim();
-        return match gold {
+        let reference = prompt.reference.text().trim();
+        return match reference {
             "" => Err("it has no right answer to learn from".to_owned()),
-            gold => Ok(gold.to_owned()),
+            reference => Ok(reference.to_owned()),
         };
     };
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
@@ -183,16 +183,16 @@ impl Turn {
 
 #[cfg(test)]
 mod tests {
-    use tina_reward::Gold;
+    use tina_reward::ReferenceAnswer;
 
     use super::*;
 
-    fn prompt(gold: &str, row: Option<&str>) -> Prompt {
+    fn prompt(reference: &str, row: Option<&str>) -> Prompt {
         Prompt {
             id: "7".to_owned(),
             text: "?".to_owned(),
             tokens: vec![1],
-            gold: Gold::read(gold),
+            reference: ReferenceAnswer::read(reference),
             form: String::new(),
             row: row.map(Into::into),
         }

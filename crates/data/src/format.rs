@@ -117,9 +117,9 @@ impl RowFormat {
         if format.version.is_current() {
             format.filter.extend(decisions::filter(sample, &format));
         }
-        let gold = |row| text(&*field(row, &format.answer_field)?);
-        let golds: Vec<String> = sample.iter().filter_map(gold).collect();
-        format.comma = Comma::of(golds.iter().map(String::as_str));
+        let reference = |row| text(&*field(row, &format.answer_field)?);
+        let references: Vec<String> = sample.iter().filter_map(reference).collect();
+        format.comma = Comma::of(references.iter().map(String::as_str));
         if format.version >= ReaderVersion::WithChoices {
             let by = Choices::named_by_as(sample, &format.answer_field, format.version);
             // A template that names the choices has its own way with them; an index means nothing to a model, though.

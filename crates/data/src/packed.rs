@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tina_reward::{Comma, Gold};
+use tina_reward::{Comma, ReferenceAnswer};
 
 use super::Prompt;
 
@@ -12,7 +12,8 @@ use super::Prompt;
 pub(super) struct Packed {
     ids: Texts,
     texts: Texts,
-    golds: Texts,
+    #[serde(rename = "golds")]
+    references: Texts,
     /// What the commas in each gold answer mean.
     commas: Vec<Comma>,
     /// The forms of completions, empty for a prompt without one.
@@ -102,8 +103,8 @@ impl Packed {
     pub(super) fn push(&mut self, prompt: &Prompt) -> u32 {
         self.ids.push(&prompt.id);
         self.texts.push_shared(&prompt.text);
-        self.golds.push(prompt.gold.text());
-        self.commas.push(prompt.gold.comma());
+        self.references.push(prompt.reference.text());
+        self.commas.push(prompt.reference.comma());
         self.forms.push(&prompt.form);
         self.rows.push(prompt.row.as_deref().unwrap_or_default());
         let (begin, end) = self.heads.whole;
@@ -120,7 +121,7 @@ impl Packed {
             id: self.ids.get(at as usize).to_owned(),
             text: self.texts.get_shared(at as usize),
             tokens: self.tokens(at),
-            gold: Gold::read_with(self.gold(at), self.comma(at)),
+            reference: ReferenceAnswer::read_with(self.reference(at), self.comma(at)),
             form: self.forms.get(at as usize).to_owned(),
             row: row.map(Into::into),
         })
@@ -144,8 +145,8 @@ impl Packed {
         end - begin + self.ends[at] - start(&self.ends, at)
     }
 
-    pub(super) fn gold(&self, at: u32) -> &str {
-        self.golds.get(at as usize)
+    pub(super) fn reference(&self, at: u32) -> &str {
+        self.references.get(at as usize)
     }
 
     pub(super) fn comma(&self, at: u32) -> Comma {
@@ -164,7 +165,7 @@ mod tests {
             id: String::new(),
             tokens: text.chars().map(u32::from).collect(),
             text,
-            gold: Gold::default(),
+            reference: ReferenceAnswer::default(),
             form: String::new(),
             row: None,
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use tina_grammar::Form;
 use tina_model_files::ChatMessage;
-use tina_reward::Gold;
+use tina_reward::ReferenceAnswer;
 
 use super::{
     PromptTemplate, ReaderVersion, RowFormat,
@@ -27,7 +27,7 @@ pub struct Problem {
     pub question: String,
     /// The system message and the turns before the question, where the source has a conversation.
     pub earlier: Vec<ChatMessage>,
-    pub answer: Gold,
+    pub answer: ReferenceAnswer,
     /// The form that completions must have. It is empty if the row names none.
     pub form: String,
     /// The user's message: the template, filled in.
@@ -88,8 +88,8 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Problem, String> {
     };
     let prompt = fill(&format.template, answers.first(), "data.prompt_template")?;
     let key = "data.answer_template";
-    let gold = |answer| fill(&format.answer_template, Some(answer), key);
-    let golds: Vec<String> = answers.iter().map(gold).collect::<Result<_, _>>()?;
+    let reference = |answer| fill(&format.answer_template, Some(answer), key);
+    let references: Vec<String> = answers.iter().map(reference).collect::<Result<_, _>>()?;
     let form = match &format.form_field {
         Some(name) => form(row, name)?,
         None => String::new(),
@@ -98,7 +98,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Problem, String> {
         earlier,
         question,
         form,
-        answer: Gold::any_of(&golds, format.comma),
+        answer: ReferenceAnswer::any_of(&references, format.comma),
         prompt,
         ..Problem::default()
     })
@@ -132,7 +132,7 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Probl
     }
     Ok(Problem {
         question,
-        answer: Gold::any_of(answer.as_slice(), format.comma),
+        answer: ReferenceAnswer::any_of(answer.as_slice(), format.comma),
         prompt,
         tool_chat: Some(chat),
         ..Problem::default()

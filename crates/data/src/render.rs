@@ -135,7 +135,7 @@ impl<'a> PromptRenderer<'a> {
             id: problem.id.clone(),
             text,
             tokens: tokens.map_err(|error| failed(problem, error))?,
-            gold: problem.answer.clone(),
+            reference: problem.answer.clone(),
             form,
             row: problem.row.clone(),
         })

@@ -16,7 +16,7 @@ use rand::{
 };
 use rand_chacha::ChaCha8Rng;
 use tina_proto::version::{Sha256, hex};
-use tina_reward::{Comma, Gold};
+use tina_reward::{Comma, ReferenceAnswer};
 
 use super::{
     DataError, DataReport, Problem, PromptRenderer, ReaderVersion, SourceReport,
@@ -37,7 +37,7 @@ pub struct Prompt {
     pub text: String,
     /// The text's tokens: what the sampler sees, and the learner trains on.
     pub tokens: Vec<u32>,
-    pub gold: Gold,
+    pub reference: ReferenceAnswer,
     /// The form that completions must have. It is empty if the problem names none.
     pub form: String,
     /// The problem's whole row as JSON, where a program scores.
@@ -337,11 +337,14 @@ impl DataSet {
     }
 
     /// Problem and gold answer of every prompt to train on, then of those held out if they are asked for.
-    pub(super) fn golds(&self, with_held_out: bool) -> impl Iterator<Item = (&str, &str, Comma)> {
+    pub(super) fn references(
+        &self,
+        with_held_out: bool,
+    ) -> impl Iterator<Item = (&str, &str, Comma)> {
         let held_out = self.held_out.iter().filter(move |_| with_held_out);
         let all = self.train.iter().flatten().chain(held_out);
         let prompts = &self.prompts;
-        all.map(|at| (prompts.id(*at), prompts.gold(*at), prompts.comma(*at)))
+        all.map(|at| (prompts.id(*at), prompts.reference(*at), prompts.comma(*at)))
     }
 
     /// Prompts that training goes through: the size of an epoch, whatever the sources' weights.
@@ -367,11 +370,14 @@ impl DataSet {
         for part in self.train.iter().chain([&self.held_out]) {
             bytes.extend((part.len() as u64).to_le_bytes());
             for number in part {
-                let (tokens, gold) = (self.prompts.tokens(*number), self.prompts.gold(*number));
+                let (tokens, reference) = (
+                    self.prompts.tokens(*number),
+                    self.prompts.reference(*number),
+                );
                 bytes.extend((tokens.len() as u64).to_le_bytes());
                 bytes.extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
-                bytes.extend((gold.len() as u64).to_le_bytes());
-                bytes.extend(gold.as_bytes());
+                bytes.extend((reference.len() as u64).to_le_bytes());
+                bytes.extend(reference.as_bytes());
                 if bytes.len() >= 1 << 16 {
                     hash.update(&bytes);
                     bytes.clear();
@@ -441,7 +447,7 @@ fn key(tokens: &[u32]) -> u64 {
 fn by_label(prompts: &[u32], packed: &Packed) -> Vec<Vec<u32>> {
     let mut lists = BTreeMap::<String, Vec<u32>>::new();
     for prompt in prompts {
-        let label = packed.gold(*prompt).trim().to_lowercase();
+        let label = packed.reference(*prompt).trim().to_lowercase();
         lists.entry(label).or_default().push(*prompt);
     }
     lists.into_values().collect()

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rayon::prelude::*;
-use tina_reward::{Comma, Gold, Kind};
+use tina_reward::{Comma, Kind, ReferenceAnswer};
 
 use super::{
     BadRow, DataError, Fields, Parts, Problem, ReaderVersion, RowFormat, Source, SourceFile,
@@ -301,7 +301,7 @@ impl RowReader<'_> {
 }
 
 /// Whether the gold answer is of the kind that is asked for.
-fn fits(answer: &Gold, answers: Answers) -> bool {
+fn fits(answer: &ReferenceAnswer, answers: Answers) -> bool {
     match answers {
         Answers::Any => true,
         Answers::Parseable => !matches!(answer.kind(), Kind::Text | Kind::NotUnderstood(_)),

@@ -309,7 +309,9 @@ fn a_step_has_equal_shares_of_labels_where_that_is_asked_for() {
     for step in 1..=20 {
         let mut shares: HashMap<String, usize> = HashMap::new();
         for prompt in data.prompts_of_step(step) {
-            *shares.entry(prompt.gold.text().to_lowercase()).or_default() += 1;
+            *shares
+                .entry(prompt.reference.text().to_lowercase())
+                .or_default() += 1;
         }
         assert!(
             shares.len() == 3 && shares.values().all(|count| *count == 2),

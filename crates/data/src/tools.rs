@@ -98,7 +98,7 @@ impl ToolList {
     ///
     /// # Errors
     /// A call doesn't fit these functions.
-    pub fn gold(&self, answer: &Value) -> Result<String, String> {
+    pub fn reference(&self, answer: &Value) -> Result<String, String> {
         // Anthropic's and Gemini's clients have the calls among the parts of a turn.
         let turns = parts::plain(&serde_json::json!({"content": answer}));
         let answer = turns

@@ -51,11 +51,11 @@ impl Rule for Accuracy {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let (judge, gold, prompt) = (self.by(), completion.gold, completion.prompt);
+        let (judge, reference, prompt) = (self.by(), completion.reference, completion.prompt);
         let after = |end: &String| completion.text.rsplit_once(end.as_str());
         let outcome = match self.after.iter().find_map(after) {
             _ if self.after.is_empty() => completion.outcome(judge),
-            Some((_, rest)) => judge.explain(gold, rest, prompt).outcome,
+            Some((_, rest)) => judge.explain(reference, rest, prompt).outcome,
             None => Outcome::Different(Difference::NoAnswer),
         };
         let right = match self.compat {

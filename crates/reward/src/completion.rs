@@ -4,7 +4,7 @@ use std::{borrow::Cow, cell::RefCell};
 
 use tina_verifier::{Judgement, Outcome};
 
-use crate::{Compat, Gold, Judge};
+use crate::{Compat, Judge, ReferenceAnswer};
 
 /// What is known of a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct CompletionView<'a> {
     /// Its text, special tokens left out.
     pub text: &'a str,
     pub tokens: Tokens<'a>,
-    pub gold: &'a Gold,
+    pub reference: &'a ReferenceAnswer,
     /// The whole text that the model was to continue; empty: not known.
     pub prompt: &'a str,
     /// It was cut off by the token limit.
@@ -74,7 +74,7 @@ impl CompletionView<'_> {
         if let Some((_, known)) = outcomes.borrow().iter().find(|(judge, _)| *judge == by) {
             return known.clone();
         }
-        let judgement = by.explain(self.gold, self.text, self.prompt);
+        let judgement = by.explain(self.reference, self.text, self.prompt);
         outcomes.borrow_mut().push((by, judgement.clone()));
         judgement
     }
@@ -114,11 +114,11 @@ mod tests {
             language: None,
         };
         let score = |rule: &dyn Rule, prompt: &str, text: &str| {
-            let gold = Gold::read("4");
+            let reference = ReferenceAnswer::read("4");
             rule.score(&CompletionView {
                 text,
                 tokens: Tokens::Unknown,
-                gold: &gold,
+                reference: &reference,
                 prompt,
                 truncated: false,
                 outcomes: OutcomeCache::default(),

@@ -3,7 +3,7 @@
 use tina_config_schema::choices;
 use tina_verifier::{Judgement, MathConfig, Outcome};
 
-use crate::{Compat, Gold, calls};
+use crate::{Compat, ReferenceAnswer, calls};
 
 choices! {
     /// A judge that a config can ask for.
@@ -16,7 +16,7 @@ choices! {
 /// What decides whether an answer is right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judge {
-    /// As a person would: [`Gold::judge`].
+    /// As a person would: [`ReferenceAnswer::judge`].
     Answer,
     /// The last closed box is the gold answer.
     Boxed,
@@ -52,13 +52,13 @@ impl Judge {
     }
 
     /// Why it can judge no completion beside this gold answer; `None`: it can.
-    pub fn unjudged(self, gold: &Gold) -> Option<String> {
-        self.explain(gold, "", "").outcome.decided().err()
+    pub fn unjudged(self, reference: &ReferenceAnswer) -> Option<String> {
+        self.explain(reference, "", "").outcome.decided().err()
     }
 
     /// Whether a completion's text has the gold answer, why not, and what was taken for its answer. `prompt`:
     /// what the model was to continue; empty: not known. Of several gold answers any is right.
-    pub fn explain(self, gold: &Gold, text: &str, prompt: &str) -> Judgement {
+    pub fn explain(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
         let rank = |judgement: &Judgement| match judgement.outcome {
             Outcome::Equal => 0,
             // The one that can't be judged might have been right, unless this judge has no use for it.
@@ -67,19 +67,19 @@ impl Judge {
             Outcome::Different(_) => 2,
         };
         let compare = |one| self.compare(one, text, prompt);
-        let best = gold.each().iter().map(compare).min_by_key(rank);
-        best.unwrap_or_else(|| self.compare(gold, text, prompt))
+        let best = reference.each().iter().map(compare).min_by_key(rank);
+        best.unwrap_or_else(|| self.compare(reference, text, prompt))
     }
 
-    fn compare(self, gold: &Gold, text: &str, prompt: &str) -> Judgement {
+    fn compare(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
         match self {
-            Self::Answer => gold.judge(text, Some(prompt).filter(|prompt| !prompt.is_empty())),
-            Self::Boxed => gold.judge_box(text),
-            Self::Numeric => gold.judge_last_number(text),
-            Self::Calls => calls::judge(gold.text(), text, prompt),
-            Self::MathVerify => MathConfig::reference().verify(gold.text(), text),
-            Self::Paper => MathConfig::tina().verify(gold.text(), text),
-            Self::Reversed => MathConfig::reversed().verify(gold.text(), text),
+            Self::Answer => reference.judge(text, Some(prompt).filter(|prompt| !prompt.is_empty())),
+            Self::Boxed => reference.judge_box(text),
+            Self::Numeric => reference.judge_last_number(text),
+            Self::Calls => calls::judge(reference.text(), text, prompt),
+            Self::MathVerify => MathConfig::reference().verify(reference.text(), text),
+            Self::Paper => MathConfig::tina().verify(reference.text(), text),
+            Self::Reversed => MathConfig::reversed().verify(reference.text(), text),
         }
     }
 }
@@ -92,15 +92,16 @@ mod tests {
     #[test]
     fn any_of_several_answers_is_right() {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
-        let gold = Gold::any_of(&texts, Comma::Unknown);
-        for gold in [gold.clone(), Gold::read(gold.text())] {
-            let right = |judge: Judge, text: &str| judge.explain(&gold, text, "").outcome.verdict();
+        let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
+        for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
+            let right =
+                |judge: Judge, text: &str| judge.explain(&reference, text, "").outcome.verdict();
             assert_eq!(right(Judge::Answer, "It is NYC."), Some(true));
             assert_eq!(right(Judge::Answer, "New York"), Some(true));
             assert_eq!(right(Judge::Answer, "Boston"), Some(false));
             assert_eq!(right(Judge::Boxed, "\\boxed{NYC}"), Some(true));
             assert_eq!(right(Judge::Numeric, "so 7"), Some(true));
-            assert_eq!(Judge::Numeric.unjudged(&gold), None);
+            assert_eq!(Judge::Numeric.unjudged(&reference), None);
         }
     }
 }

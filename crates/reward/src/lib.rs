@@ -6,7 +6,7 @@
 //! - `accuracy`, `format`, `tag_count`, `reasoning_steps`, `length`, `cosine`, `repetition`, `l1`,
 //!   `soft_overlong`, `pattern`, `external`, `llm_judge`, `tool_call`: one file a reward, with its keys, its formula and its source.
 //! - [`CompletionView`]: the completion that is judged.
-//! - `correct`: the judges that rewards can ask whether an answer is the [`Gold`] one. They come from `tina-verifier`.
+//! - `correct`: the judges that rewards can ask whether an answer is the [`ReferenceAnswer`] one. They come from `tina-verifier`.
 //!   `compat`: published numbers.
 //! - [`calls`]: calls of functions in what a model wrote.
 //!
@@ -39,7 +39,9 @@ pub use correct::{AnswerJudge, Judge};
 pub use external::External;
 pub use reward::{NotJudged, Reward, RewardKind};
 pub use rule::{Finding, Needs, Rule, Share};
-pub use tina_verifier::{Comma, Gold, Kind, MathConfig, Outcome, behind_thoughts, literal};
+pub use tina_verifier::{
+    Comma, Kind, MathConfig, Outcome, ReferenceAnswer, behind_thoughts, literal,
+};
 
 /// What a reward says of a completion.
 #[derive(Clone, Debug, PartialEq)]

@@ -154,7 +154,7 @@ pub struct Task<'a> {
     /// The prompt without the marks of a chat template.
     pub prompt: &'a str,
     /// The right answer, or an empty text if there is none.
-    pub gold: &'a str,
+    pub reference: &'a str,
 }
 
 /// Puts a text between lines of more backticks than it contains, so that nothing in it can end the quotation.
@@ -171,8 +171,8 @@ fn quoted(text: &str) -> String {
 impl Task<'_> {
     fn described(&self) -> String {
         let mut text = format!("The task:\n{}\n", quoted(self.prompt));
-        if !self.gold.is_empty() {
-            text += &format!("\nThe right answer:\n{}\n", quoted(self.gold));
+        if !self.reference.is_empty() {
+            text += &format!("\nThe right answer:\n{}\n", quoted(self.reference));
         }
         text
     }
@@ -369,7 +369,7 @@ mod tests {
         let equal = Ranking::new(&["a", " a"]);
         let task = Task {
             prompt: "",
-            gold: "",
+            reference: "",
         };
         assert!(equal.question(task, &[]).is_none());
         assert_eq!(equal.all_equal(), [0.5, 0.5]);

@@ -26,7 +26,7 @@ impl Rule for ToolCall {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let wanted = WantedCall::of_gold(completion.gold.text());
+        let wanted = WantedCall::of_gold(completion.reference.text());
         let given = calls_of_answer(completion.text, &wanted, completion.prompt);
         let share = share_of_calls(&wanted, &given);
         let counts = self.partial || share >= 1.0;

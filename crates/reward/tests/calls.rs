@@ -5,7 +5,9 @@ use std::{error::Error, path::Path};
 
 use serde_json::Value;
 use tina_config_schema::{FromNode as _, Reader, tree};
-use tina_reward::{CompletionView, Finding, Gold, OutcomeCache, Reward, Share, Tokens, Verdict};
+use tina_reward::{
+    CompletionView, Finding, OutcomeCache, ReferenceAnswer, Reward, Share, Tokens, Verdict,
+};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -110,7 +112,7 @@ fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
         all => serde_json::from_value(all.clone())?,
     };
     let list = |name: &str| case[name].as_array().cloned().unwrap_or_default();
-    let (texts, golds, lengths) = (
+    let (texts, references, lengths) = (
         list("completions"),
         list("solution"),
         list("completion_ids_len"),
@@ -122,7 +124,9 @@ fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
         text.unwrap_or("").to_owned()
     };
     let texts: Vec<String> = (0..count).map(|at| text(&texts, at)).collect();
-    let golds: Vec<Gold> = (0..count).map(|at| Gold::read(&text(&golds, at))).collect();
+    let references: Vec<ReferenceAnswer> = (0..count)
+        .map(|at| ReferenceAnswer::read(&text(&references, at)))
+        .collect();
     let group: Vec<CompletionView<'_>> = (0..count)
         .map(|at| CompletionView {
             text: &texts[at],
@@ -131,7 +135,7 @@ fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
                 (_, Some(count)) => Tokens::Count(count as usize),
                 _ => Tokens::Unknown,
             },
-            gold: &golds[at],
+            reference: &references[at],
             prompt,
             truncated: false,
             outcomes: OutcomeCache::default(),

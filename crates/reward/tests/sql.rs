@@ -21,9 +21,9 @@ fn rewards(asked: &[(&str, &str)]) -> Option<Vec<Value>> {
         .spawn()
         .ok()?;
     let mut input = program.stdin.take().unwrap();
-    for (id, (gold, completion)) in asked.iter().enumerate() {
+    for (id, (reference, completion)) in asked.iter().enumerate() {
         let row = json!({ "context": TABLE });
-        let ask = json!({ "id": id, "gold": gold, "completion": completion, "row": row });
+        let ask = json!({ "id": id, "gold": reference, "completion": completion, "row": row });
         writeln!(input, "{ask}").unwrap();
     }
     drop(input);
@@ -52,7 +52,10 @@ fn queries_are_right_that_give_the_same_rows() {
         (OLDER, "I do not know.", json!(0.0)),
         ("SELECT x FROM nowhere", "SELECT 1", json!(null)),
     ];
-    let texts: Vec<_> = asked.iter().map(|(gold, said, _)| (*gold, *said)).collect();
+    let texts: Vec<_> = asked
+        .iter()
+        .map(|(reference, said, _)| (*reference, *said))
+        .collect();
     let Some(rewards) = rewards(&texts) else {
         assert!(
             std::env::var_os("TINA_NO_SKIP").is_none(),

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_proto::v1;
-use tina_reward::{Gold, Outcome, calls::names_of_gold};
+use tina_reward::{Outcome, ReferenceAnswer, calls::names_of_gold};
 
 use crate::{Completion, statistics::Tally};
 
@@ -34,11 +34,11 @@ fn answer_of(completion: &Completion) -> &str {
 /// the most frequent one. Each group comes with its prompt and gold answer, and groups with the
 /// same prompt count as one.
 pub fn common_answer<'a>(
-    groups: impl IntoIterator<Item = (&'a str, &'a Gold, &'a [Arc<Completion>])>,
+    groups: impl IntoIterator<Item = (&'a str, &'a ReferenceAnswer, &'a [Arc<Completion>])>,
 ) -> Option<v1::CommonAnswer> {
-    let mut prompts = BTreeMap::<&str, (&Gold, Vec<&Completion>)>::new();
-    for (prompt, gold, group) in groups {
-        let (_, completions) = prompts.entry(prompt).or_insert((gold, Vec::new()));
+    let mut prompts = BTreeMap::<&str, (&ReferenceAnswer, Vec<&Completion>)>::new();
+    for (prompt, reference, group) in groups {
+        let (_, completions) = prompts.entry(prompt).or_insert((reference, Vec::new()));
         completions.extend(group.iter().map(|completion| &**completion));
     }
     let mut answers = BTreeMap::<String, (&str, f64)>::new();
@@ -54,9 +54,9 @@ pub fn common_answer<'a>(
     let count = (1..=MAX_COMMON).find(|count| share(*count) >= NEARLY_ALL);
     let count = count.unwrap_or(1);
     let mut common = answers.iter().take(count).map(|(text, _)| *text);
-    let right = prompts.values().filter(|(gold, completions)| {
+    let right = prompts.values().filter(|(reference, completions)| {
         let mut common = common.clone();
-        common.any(|answer| may_be_right(answer, gold, completions))
+        common.any(|answer| may_be_right(answer, reference, completions))
     });
     let right = right.count() as f64 / prompts.len() as f64;
     Some(v1::CommonAnswer {
@@ -70,33 +70,35 @@ pub fn common_answer<'a>(
 
 /// Whether an answer is right for a prompt. This is decided by the completions that give it, or if
 /// none does, by the gold answer.
-fn may_be_right(answer: &str, gold: &Gold, completions: &[&Completion]) -> bool {
+fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Completion]) -> bool {
     let mut same = completions
         .iter()
         .filter(|one| answer_of(one).eq_ignore_ascii_case(answer))
         .peekable();
     match same.peek() {
         Some(_) => same.any(|completion| completion.correct),
-        None => !matches!(gold.judge(answer, None).outcome, Outcome::Different(_)),
+        None => !matches!(reference.judge(answer, None).outcome, Outcome::Different(_)),
     }
 }
 
 /// Counts the right completions for each label, in the labels' order. Calls are labelled with their functions. It returns none if too few
 /// problems share their right answers, which then aren't labels.
-pub fn labels(problems: impl IntoIterator<Item = (Gold, Tally)>) -> Vec<v1::LabelRecord> {
+pub fn labels(
+    problems: impl IntoIterator<Item = (ReferenceAnswer, Tally)>,
+) -> Vec<v1::LabelRecord> {
     let mut labels = BTreeMap::<String, v1::LabelRecord>::new();
     let named = problems
         .into_iter()
-        .map(|(gold, tally)| (names_of_gold(gold.text()), gold, tally));
-    let named: Vec<(Option<String>, Gold, Tally)> = named.collect();
+        .map(|(reference, tally)| (names_of_gold(reference.text()), reference, tally));
+    let named: Vec<(Option<String>, ReferenceAnswer, Tally)> = named.collect();
     let (count, are_calls) = (named.len(), named.iter().any(|(names, ..)| names.is_some()));
-    for (functions, gold, tally) in &named {
+    for (functions, reference, tally) in &named {
         // If there are several right answers, the first one is the problem's label.
-        let gold = gold.each().first().unwrap_or(gold);
+        let reference = reference.each().first().unwrap_or(reference);
         let text = match functions {
             Some(functions) => functions,
             None if are_calls => "no call",
-            None => gold.text().trim(),
+            None => reference.text().trim(),
         };
         let label = labels.entry(text.to_lowercase()).or_default();
         if label.label.is_empty() {
@@ -161,9 +163,12 @@ mod tests {
 
     /// The common answer to prompts that come with their gold answers.
     fn common(groups: &[(&str, &str, Vec<Arc<Completion>>)]) -> Option<v1::CommonAnswer> {
-        let golds: Vec<Gold> = groups.iter().map(|(_, gold, _)| Gold::read(gold)).collect();
-        let groups = groups.iter().zip(&golds);
-        common_answer(groups.map(|((prompt, _, group), gold)| (*prompt, gold, &**group)))
+        let references: Vec<ReferenceAnswer> = groups
+            .iter()
+            .map(|(_, reference, _)| ReferenceAnswer::read(reference))
+            .collect();
+        let groups = groups.iter().zip(&references);
+        common_answer(groups.map(|((prompt, _, group), reference)| (*prompt, reference, &**group)))
     }
 
     #[test]
@@ -200,12 +205,16 @@ mod tests {
     #[test]
     fn a_few_answers_that_nearly_all_completions_give_are_common_together() {
         let says = |text: &str, correct| vec![said(text, Some(text), correct); 4];
-        let asked = |golds: [&'static str; 4]| {
+        let asked = |references: [&'static str; 4]| {
             let found = common(&[
-                ("a", golds[0], says("Billing", golds[0] == "Billing")),
-                ("b", golds[1], says("sales", golds[1] == "Sales")),
-                ("c", golds[2], says("billing", false)),
-                ("d", golds[3], says("billing", false)),
+                (
+                    "a",
+                    references[0],
+                    says("Billing", references[0] == "Billing"),
+                ),
+                ("b", references[1], says("sales", references[1] == "Sales")),
+                ("c", references[2], says("billing", false)),
+                ("d", references[3], says("billing", false)),
             ]);
             let found = found.unwrap();
             assert_eq!(
@@ -221,20 +230,20 @@ mod tests {
         assert_eq!(asked(["Tech", "Tech", "Tech", "Tech"]), 0.0);
     }
 
-    fn problems(golds: &[&str]) -> Vec<v1::LabelRecord> {
-        let all = golds.iter().enumerate().map(|(at, gold)| {
+    fn problems(references: &[&str]) -> Vec<v1::LabelRecord> {
+        let all = references.iter().enumerate().map(|(at, reference)| {
             let tally = Tally {
                 samples: 2,
                 correct: u32::from(at % 2 == 0),
             };
-            (Gold::read(gold), tally)
+            (ReferenceAnswer::read(reference), tally)
         });
         labels(all)
     }
 
     #[test]
     fn labels_are_answers_that_problems_share() {
-        let told = |golds: &[&str]| labels_text(&problems(golds));
+        let told = |references: &[&str]| labels_text(&problems(references));
         assert_eq!(
             told(&["Sales", "Billing", "sales", "Billing"]).unwrap(),
             "Billing 0 of 4, Sales 2 of 4"
@@ -255,7 +264,7 @@ mod tests {
         let call = |name: &str, value: u8| {
             format!(r#"[{{"name": "{name}", "arguments": {{"a": {value}}}}}]"#)
         };
-        let golds = [
+        let references = [
             call("play", 1),
             call("stop", 2),
             call("play", 3),
@@ -263,8 +272,8 @@ mod tests {
             "Where?".to_owned(),
             call("stop", 4),
         ];
-        let golds: Vec<&str> = golds.iter().map(String::as_str).collect();
-        let told = labels_text(&problems(&golds)).unwrap();
+        let references: Vec<&str> = references.iter().map(String::as_str).collect();
+        let told = labels_text(&problems(&references)).unwrap();
         assert_eq!(told, "no call 1 of 4, play 2 of 4, stop 0 of 4");
     }
 

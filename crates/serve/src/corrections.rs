@@ -126,11 +126,12 @@ impl CorrectionFormat<'_> {
     /// Calls have to fit the functions.
     fn right_answer(self, row: &Row, answer: &Value) -> Result<String, String> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
-        let gold = |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.gold(answer);
-        let is_text = |gold: String| WantedCall::of_gold(&gold).is_empty();
+        let reference =
+            |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.reference(answer);
+        let is_text = |reference: String| WantedCall::of_gold(&reference).is_empty();
         let answer = if !tools.is_empty() {
-            gold(tools)?
-        } else if self.format.tools.is_empty() || gold(&self.format.tools).is_ok_and(is_text) {
+            reference(tools)?
+        } else if self.format.tools.is_empty() || reference(&self.format.tools).is_ok_and(is_text) {
             text_of(answer)
         } else {
             return Err("it is a call, but no functions were offered: ask with `tools`, or with `tool_choice` for the run's".to_owned());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tina_data::{Problem, ToolList};
-use tina_reward::{Gold, Judge};
+use tina_reward::{Judge, ReferenceAnswer};
 
 use crate::Question;
 
@@ -178,7 +178,7 @@ impl Task {
             Judge::Answer
         };
         let asked = format!("Answer with one of: {}.", self.labels().join(", "));
-        let verdict = judge.explain(&Gold::read(&example.answer), reply, &asked);
+        let verdict = judge.explain(&ReferenceAnswer::read(&example.answer), reply, &asked);
         // Long texts have no verdict, unless they are the same.
         verdict.outcome.verdict() == Some(true) || reply.trim() == example.answer.trim()
     }

@@ -1,4 +1,4 @@
-//! Whether a text has the gold answer. Rewards need only [`Gold`] and the [`Judgement`] that it returns.
+//! Whether a text has the gold answer. Rewards need only [`ReferenceAnswer`] and the [`Judgement`] that it returns.
 //!
 //! - `answer`: finds and compares answers as a person would. Its `rules` say what an answer is.
 //! - `math`: reads and compares mathematics. [`MathConfig`] gives the verdicts of published code.
@@ -14,7 +14,7 @@ mod pattern;
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-pub use answer::{Comma, Gold, Kind};
+pub use answer::{Comma, Kind, ReferenceAnswer};
 pub use math::{Difference, Judgement, MathConfig, Outcome, Unjudged, parse::ParseError};
 
 /// A number that looks random, and is the same in every run.

@@ -6,5 +6,5 @@
     reason = "tests fail by panicking"
 )]
 
-mod golds;
 mod properties;
+mod references;

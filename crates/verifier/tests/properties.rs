@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use proptest::{collection::vec, prelude::*, sample::select};
-use tina_verifier::{Gold, MathConfig, Outcome};
+use tina_verifier::{MathConfig, Outcome, ReferenceAnswer};
 
 /// What answers and the prose around them are made of, beside [`SPACED`].
 const FRAGMENTS: &str = r##"$ $$ \[ \] \( \) \boxed{ \fbox{ } { \{ \} 0 1 7 -3 1,234 0.5 .5 5. 9^{9^{9^9}} 1e9999 10^{100} 99!!
@@ -22,7 +22,7 @@ fn text() -> impl Strategy<Value = String> {
 }
 
 /// Gold answers of every kind, and such that are none.
-const GOLDS: &str = r"42|-3.5|2,5|\frac{1}{2}|5 cm|25\%|x^2+1|xy|n|\pi|1, 2, 3|(2, 3)|[0, 1)|x > 3|y = 2x|B|b|(C) Paris|
+const REFERENCES: &str = r"42|-3.5|2,5|\frac{1}{2}|5 cm|25\%|x^2+1|xy|n|\pi|1, 2, 3|(2, 3)|[0, 1)|x > 3|y = 2x|B|b|(C) Paris|
 D) 7|no|True|hot|it|Ann and Bob|3:30 PM|3:4|2024-03-15|July 4|19th century|C++|=|O(n log n)|{'a': 1}|[]|10.0.0.1|
 #FF0000|/usr/bin|Fe^{3+}|(A) and (B)|x > 3 or|12 Main St.|北京|😀||?|\frac{|3 +|...|<";
 
@@ -63,20 +63,20 @@ fn value() -> impl Strategy<Value = String> {
     ]
 }
 
-fn bounded(gold: &str, completion: &str) {
+fn bounded(reference: &str, completion: &str) {
     let start = Instant::now();
-    Gold::read(gold).judge(completion, Some(completion));
+    ReferenceAnswer::read(reference).judge(completion, Some(completion));
     assert!(
         start.elapsed() < Duration::from_secs(2),
-        "{gold} {completion}"
+        "{reference} {completion}"
     );
     for config in [MathConfig::reference(), MathConfig::tina()] {
         let start = Instant::now();
-        config.verify(gold, completion);
+        config.verify(reference, completion);
         // Generous: tests run unoptimized and beside others.
         assert!(
             start.elapsed() < Duration::from_secs(2),
-            "{gold} {completion}"
+            "{reference} {completion}"
         );
     }
 }
@@ -85,28 +85,28 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn any_text_gets_a_verdict(gold in text(), completion in text()) {
-        bounded(&gold, &completion);
-        bounded(&format!("${gold}$"), &format!("\\boxed{{{completion}}}"));
+    fn any_text_gets_a_verdict(reference in text(), completion in text()) {
+        bounded(&reference, &completion);
+        bounded(&format!("${reference}$"), &format!("\\boxed{{{completion}}}"));
     }
 
     #[test]
-    fn any_characters_get_a_verdict(gold in any::<String>(), completion in any::<String>()) {
-        bounded(&gold, &completion);
-        bounded(&format!("${gold}$"), &format!("\\boxed{{{completion}}}"));
+    fn any_characters_get_a_verdict(reference in any::<String>(), completion in any::<String>()) {
+        bounded(&reference, &completion);
+        bounded(&format!("${reference}$"), &format!("\\boxed{{{completion}}}"));
     }
 
     #[test]
     fn an_unrelated_text_is_never_right(
-        known in select(GOLDS.split('|').collect::<Vec<_>>()),
+        known in select(REFERENCES.split('|').collect::<Vec<_>>()),
         any in text(),
         prose in prose(),
         question in proptest::option::of(prose()),
     ) {
-        for gold in [known, &any] {
+        for reference in [known, &any] {
             for completion in [prose.clone(), format!("\\boxed{{{prose}}}"), format!("Answer: {prose}")] {
-                let judgement = Gold::read(gold).judge(&completion, question.as_deref());
-                prop_assert_ne!(judgement.outcome, Outcome::Equal, "{} {}", gold, completion);
+                let judgement = ReferenceAnswer::read(reference).judge(&completion, question.as_deref());
+                prop_assert_ne!(judgement.outcome, Outcome::Equal, "{} {}", reference, completion);
             }
         }
     }
@@ -120,8 +120,8 @@ proptest! {
     #[test]
     fn values_are_equal_both_ways(a in value(), b in value()) {
         let config = MathConfig::reference();
-        let [one, other] = [(&a, &b), (&b, &a)].map(|(gold, answer)| {
-            config.verify(&format!("${gold}$"), &format!("\\boxed{{{answer}}}")).outcome.verdict()
+        let [one, other] = [(&a, &b), (&b, &a)].map(|(reference, answer)| {
+            config.verify(&format!("${reference}$"), &format!("\\boxed{{{answer}}}")).outcome.verdict()
         });
         prop_assert_eq!(one, other);
     }

@@ -97,8 +97,8 @@ impl Rival {
             }
             let mut right = Vec::new();
             for ((problem, _), reply) in suite.problems.iter().zip(&replies) {
-                let (gold, prompt) = (&problem.answer, &problem.prompt);
-                let judged = self.judge.explain(gold, &reply.text, prompt);
+                let (reference, prompt) = (&problem.answer, &problem.prompt);
+                let judged = self.judge.explain(reference, &reply.text, prompt);
                 right.push(f64::from(judged.outcome.verdict() == Some(true)));
             }
             let mean = |of: &dyn Fn(&Reply) -> f64| {
@@ -121,9 +121,9 @@ impl Rival {
 /// A suite's problems as questions. A trained model knows labels that its prompts don't list, so the other is told them.
 fn questions(suite: &SuiteProblems) -> impl Iterator<Item = Question> {
     let problems = suite.problems.iter().map(|(problem, _)| problem);
-    let golds: Vec<_> = problems.map(|one| (&*one.prompt, &one.answer)).collect();
-    let known = suite.answers.iter().map(|gold| ("", gold));
-    let labels = match AnswerKind::of(&known.chain(golds).collect::<Vec<_>>(), false) {
+    let references: Vec<_> = problems.map(|one| (&*one.prompt, &one.answer)).collect();
+    let known = suite.answers.iter().map(|reference| ("", reference));
+    let labels = match AnswerKind::of(&known.chain(references).collect::<Vec<_>>(), false) {
         AnswerKind::Labels(labels) => BTreeSet::from_iter(labels),
         _ => BTreeSet::new(),
     };

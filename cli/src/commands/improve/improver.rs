@@ -9,7 +9,7 @@ use tina_data::{DataSet, Prompt, answer_tokens};
 use tina_model::{Adapter, Decoder, TextModel};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reward::{
-    CompletionView, Gold, OutcomeCache, Tokens,
+    CompletionView, OutcomeCache, ReferenceAnswer, Tokens,
     calls::{WantedCall, calls_of_answer, share_of_calls},
 };
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
@@ -232,7 +232,7 @@ impl<'a> Improver<'a> {
                 let view = CompletionView {
                     text: &completion.text,
                     tokens: Tokens::Ids(&completion.tokens),
-                    gold: &problem.gold,
+                    reference: &problem.reference,
                     prompt: &problem.text,
                     truncated: completion.is_truncated,
                     outcomes: OutcomeCache::default(),
@@ -268,7 +268,11 @@ impl<'a> Improver<'a> {
         let judge = self.config.eval_judge().filter(|_| correction.is_right());
         let is_same = if wanted.is_empty() {
             let judged = |judge: tina_reward::Judge| {
-                judge.explain(&Gold::read(&correction.answer), text, &correction.prompt)
+                judge.explain(
+                    &ReferenceAnswer::read(&correction.answer),
+                    text,
+                    &correction.prompt,
+                )
             };
             text == correction.answer
                 || judge.is_some_and(|judge| judged(judge).outcome.reason().is_none())

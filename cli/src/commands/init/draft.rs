@@ -14,7 +14,7 @@ use tina_data::{
     read_problems,
 };
 use tina_model::TextModel;
-use tina_reward::Gold;
+use tina_reward::ReferenceAnswer;
 use toml::Value;
 
 use super::{
@@ -96,12 +96,12 @@ impl Draft {
         let read = read(args, source, &columns)?;
         let asks = asks_itself(read.problems.iter().map(|one| one.question.as_str()));
         let subject = subject(&columns.answer).filter(|_| !asks);
-        let golds = read.problems.iter();
-        let golds: Vec<_> = golds.map(|one| (&*one.prompt, &one.answer)).collect();
+        let references = read.problems.iter();
+        let references: Vec<_> = references.map(|one| (&*one.prompt, &one.answer)).collect();
         let answers = match columns.has_tests {
             true => AnswerKind::Code,
             false if read.has_choices => AnswerKind::Choice,
-            false => AnswerKind::of(&golds, subject.is_none()),
+            false => AnswerKind::of(&references, subject.is_none()),
         };
         let is_small = model.config.is_small();
         let own = || instruction(&answers, subject.as_deref(), !is_small);
@@ -110,7 +110,7 @@ impl Draft {
         let is_short = is_short(&answers);
         let skips_thinking = is_short && template.contains("enable_thinking");
         let thinks = template.contains("</think>") && !skips_thinking;
-        let texts = golds.iter().map(|(_, gold)| gold.text());
+        let texts = references.iter().map(|(_, reference)| reference.text());
         let max_tokens = max_tokens(&answers, texts.clone(), thinks, model)?;
         let prompt_tokens = longest_prompt(&read.problems, model)? + AROUND;
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
@@ -120,7 +120,7 @@ impl Draft {
             answers: &answers,
             count: problems.len(),
             different_answers: texts.collect::<HashSet<_>>().len(),
-            question_tokens: mean_length(&golds, model)?,
+            question_tokens: mean_length(&references, model)?,
         };
         let is_given = is_short || matches!(answers, AnswerKind::Choice) && !thinks;
         let from_answers = is_given.then(|| facts.schedule());
@@ -369,7 +369,7 @@ fn is_short(answers: &AnswerKind) -> bool {
 /// The length of a completion that is enough for these right answers. `None` leaves it to the default.
 fn max_tokens<'a>(
     answers: &AnswerKind,
-    golds: impl Iterator<Item = &'a str>,
+    references: impl Iterator<Item = &'a str>,
     thinks: bool,
     model: &TextModel,
 ) -> Result<Option<usize>, Failure> {
@@ -378,7 +378,7 @@ fn max_tokens<'a>(
         _ if thinks => None,
         AnswerKind::Number | AnswerKind::Formula if !model.config.is_small() => None,
         AnswerKind::Number => Some(CALCULATION),
-        _ => Some(longest(golds, model)? * 4 / 3 + SENTENCE),
+        _ => Some(longest(references, model)? * 4 / 3 + SENTENCE),
     })
 }
 
@@ -395,7 +395,7 @@ fn longest<'a>(texts: impl Iterator<Item = &'a str>, model: &TextModel) -> Resul
 }
 
 /// Tokens of a question, on average.
-fn mean_length(problems: &[(&str, &Gold)], model: &TextModel) -> Result<usize, Failure> {
+fn mean_length(problems: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Result<usize, Failure> {
     let every = problems.len().div_ceil(SAMPLE).max(1);
     let sample = problems.iter().step_by(every);
     let (mut tokens, count) = (0, sample.len());

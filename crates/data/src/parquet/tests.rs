@@ -210,17 +210,17 @@ fn a_damaged_file_is_an_error_and_never_a_panic() {
 fn labels_are_answered_by_their_names() {
     let (_folder, path) = file(Compression::SNAPPY, 1);
     let source = path.display().to_string().parse().expect("a source");
-    let golds = |template: &str| {
+    let references = |template: &str| {
         let template = PromptTemplate::parse(template).expect("a template");
         let format = RowFormat::new("problem", "level", template);
         let read = read_problems(&source, &format, BadRows::Skip).expect("problems");
-        let golds = read.problems.iter().map(|one| one.answer.text().to_owned());
-        golds.collect::<Vec<_>>()
+        let references = read.problems.iter().map(|one| one.answer.text().to_owned());
+        references.collect::<Vec<_>>()
     };
-    assert_eq!(golds("{question}"), ["World", "Science"]);
+    assert_eq!(references("{question}"), ["World", "Science"]);
     // Configs of earlier releases ask for the numbers.
     assert_eq!(
-        golds("{question} Answer with one of: 0, 1, 2, 3."),
+        references("{question} Answer with one of: 0, 1, 2, 3."),
         ["0", "3"]
     );
 }

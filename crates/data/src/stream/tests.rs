@@ -187,7 +187,7 @@ fn a_file_that_is_not_there_is_named() {
 
 #[test]
 fn golds_may_be_wanted_by_their_kind() {
-    let fits = |answer: &str, answers| super::fits(&Gold::read(answer), answers);
+    let fits = |answer: &str, answers| super::fits(&ReferenceAnswer::read(answer), answers);
     assert!(fits("x^2", Answers::Parseable) && fits("7", Answers::Parseable));
     assert!(!fits("none", Answers::Parseable) && !fits("x^2", Answers::Number));
     assert!(fits("none", Answers::Any) && fits("\\frac{1}{2}", Answers::Number));
@@ -343,7 +343,7 @@ fn any_of_several_answers_is_right() {
         .answer
         .each()
         .iter()
-        .map(Gold::text)
+        .map(ReferenceAnswer::text)
         .collect();
     assert_eq!(answers, ["New York", "NYC"]);
 }
@@ -561,7 +561,7 @@ fn choices_are_asked_however_the_file_has_them() {
             "{row}"
         );
     }
-    for (row, gold) in [
+    for (row, reference) in [
         (
             r#"{"question": {"stem": "Which is 5?", "choices": [{"text": "6", "label": "A"}, {"text": "5", "label": "B"},
                 {"text": "7", "label": "C"}]}, "answerKey": "B"}"#,
@@ -575,7 +575,7 @@ fn choices_are_asked_however_the_file_has_them() {
         let (problem, _) = one(&row.replace('\n', " "));
         assert_eq!(
             (&*problem.prompt, problem.answer.text()),
-            (expected, gold),
+            (expected, reference),
             "{row}"
         );
     }

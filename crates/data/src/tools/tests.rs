@@ -23,13 +23,13 @@ fn read(row: &Value) -> Result<ToolRow, String> {
     ToolReader::default().read(row.as_object().unwrap(), ["question", "answer"])
 }
 
-const GOLD: &str = r#"[{"name":"play","arguments":{"artist":"Air","year":1998}}]"#;
+const REFERENCE: &str = r#"[{"name":"play","arguments":{"artist":"Air","year":1998}}]"#;
 
 #[test]
 fn a_right_call_has_its_arguments_in_the_schema_s_order() {
     let call = json!({"name": "play", "arguments": {"year": 1998, "artist": "Air"}});
     let row = read(&json!({"question": "1998, Air", "tools": tools(), "answer": [call]}));
-    assert_eq!(row.unwrap().answer.as_deref(), Some(GOLD));
+    assert_eq!(row.unwrap().answer.as_deref(), Some(REFERENCE));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn every_format_is_the_same_conversation() {
         json!({"function": bare(), "question": [[{"role": "user", "content": question}]], "answer": [call]}),
     ] {
         let found = read(&row).unwrap();
-        assert_eq!(found.answer.as_deref(), Some(GOLD), "{row}");
+        assert_eq!(found.answer.as_deref(), Some(REFERENCE), "{row}");
         assert_eq!(
             found.chat.messages,
             [json!({"role": "user", "content": question})],
@@ -127,8 +127,8 @@ fn turns_in_parts_are_read() {
         {"role": "assistant", "content": [call("play", &air)]}]});
     for row in [of_anthropic, of_gemini, of_llama_factory] {
         let found = read(&row).unwrap();
-        let gold = r#"[{"name":"play","arguments":{"artist":"Air"}}]"#;
-        assert_eq!(found.answer.as_deref(), Some(gold), "{row}");
+        let reference = r#"[{"name":"play","arguments":{"artist":"Air"}}]"#;
+        assert_eq!(found.answer.as_deref(), Some(reference), "{row}");
         assert_eq!(Value::from(found.chat.tools.functions()), tools(), "{row}");
         let turns = found.chat.messages.iter();
         let turns: Vec<_> = turns
@@ -163,7 +163,7 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
     let whole = row(
         json!([asked, {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": "ok"}, told]),
     );
-    let gold = |row: &Row, rewards_calls| {
+    let reference = |row: &Row, rewards_calls| {
         let reader = ToolReader {
             rewards_calls,
             ..ToolReader::default()
@@ -172,11 +172,14 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
         (found.chat.messages.len(), found.answer.unwrap())
     };
     let stop = r#"[{"name":"stop","arguments":{}}]"#.to_owned();
-    assert_eq!(gold(&whole, Some(true)), (1, stop));
-    assert_eq!(gold(&whole, Some(false)), (3, "It is quiet.".to_owned()));
+    assert_eq!(reference(&whole, Some(true)), (1, stop));
+    assert_eq!(
+        reference(&whole, Some(false)),
+        (3, "It is quiet.".to_owned())
+    );
     // Here no function is to be called.
     assert_eq!(
-        gold(&row(json!([asked, told])), Some(true)),
+        reference(&row(json!([asked, told])), Some(true)),
         (1, "It is quiet.".to_owned())
     );
     // Before there is a config, the rows' calls are looked for.
@@ -264,8 +267,8 @@ fn lists_of_other_formats_become_openai_s() {
 fn ground_truth_of_bfcl_keeps_all_values_and_what_is_required() {
     let truth = json!([{"play": {"artist": ["Air", ""], "year": ["", 1998]}}]);
     let row = json!({"function": bare(), "question": [[{"role": "user", "content": "?"}]], "ground_truth": truth});
-    let gold = r#"[{"play":{"artist":["Air"],"year":["",1998]}}]"#;
-    assert_eq!(read(&row).unwrap().answer.as_deref(), Some(gold));
+    let reference = r#"[{"play":{"artist":["Air"],"year":["",1998]}}]"#;
+    assert_eq!(read(&row).unwrap().answer.as_deref(), Some(reference));
 }
 
 #[test]
@@ -350,24 +353,24 @@ fn a_correction_may_be_a_call_in_any_form() {
         r#"[{{"name": "dim", "parameters": {parameters}}}]"#
     ))
     .unwrap();
-    let gold = |answer: Value| tools.gold(&answer);
+    let reference = |answer: Value| tools.reference(&answer);
     let call = r#"{"name":"dim","arguments":{"room":"hall"}}"#;
     for answer in [
         serde_json::json!("dim(room = 'hall')"),
         serde_json::json!([{"function": {"name": "dim", "arguments": "{\"room\": \"hall\"}"}}]),
         serde_json::json!([{"type": "text", "text": "Yes."}, {"type": "tool_use", "name": "dim", "input": {"room": "hall"}}]),
     ] {
-        assert_eq!(gold(answer), Ok(format!("[{call}]")));
+        assert_eq!(reference(answer), Ok(format!("[{call}]")));
     }
     assert_eq!(
-        gold("dim(room=\"hall\")\ndim(room=\"hall\")".into()),
+        reference("dim(room=\"hall\")\ndim(room=\"hall\")".into()),
         Ok(format!("[{call},{call}]"))
     );
     assert_eq!(
-        gold("I can't (sorry)".into()).as_deref(),
+        reference("I can't (sorry)".into()).as_deref(),
         Ok("I can't (sorry)")
     );
     for refused in ["dim()", "brighten(room='hall')", "dim(room=)"] {
-        assert!(gold(refused.into()).is_err(), "{refused}");
+        assert!(reference(refused.into()).is_err(), "{refused}");
     }
 }

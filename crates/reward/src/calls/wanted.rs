@@ -27,8 +27,8 @@ struct Argument {
 impl WantedCall {
     /// The calls of a gold answer: `[{"name": "add", "arguments": {"a": 1}}]`, or BFCL's ground truth, in which each argument
     /// has a list of values. Any other answer is a text, with which no call is wanted.
-    pub fn of_gold(gold: &str) -> Vec<Self> {
-        let list: Option<Vec<Value>> = serde_json::from_str(gold).ok();
+    pub fn of_gold(reference: &str) -> Vec<Self> {
+        let list: Option<Vec<Value>> = serde_json::from_str(reference).ok();
         let calls = list.and_then(|list| list.iter().map(Self::read).collect::<Option<Vec<_>>>());
         calls.unwrap_or_default()
     }
@@ -214,8 +214,8 @@ pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {
 }
 
 /// Whether the calls in a text are those of a gold answer, and what they are.
-pub(crate) fn judge(gold: &str, text: &str, prompt: &str) -> Judgement {
-    let wanted = WantedCall::of_gold(gold);
+pub(crate) fn judge(reference: &str, text: &str, prompt: &str) -> Judgement {
+    let wanted = WantedCall::of_gold(reference);
     let given = calls_of_answer(text, &wanted, prompt);
     let outcome = match share_of_calls(&wanted, &given) {
         1.0.. => Outcome::Equal,
@@ -233,18 +233,18 @@ fn shown(calls: &[Call]) -> String {
 }
 
 /// A gold answer as people read it: calls as [`Call`] writes them, and any other text as it is.
-pub fn shown_gold(gold: &str) -> Cow<'_, str> {
-    let wanted = WantedCall::of_gold(gold);
+pub fn shown_gold(reference: &str) -> Cow<'_, str> {
+    let wanted = WantedCall::of_gold(reference);
     let calls: Vec<Call> = wanted.iter().map(WantedCall::example).collect();
     if calls.is_empty() {
-        return gold.into();
+        return reference.into();
     }
     shown(&calls).into()
 }
 
 /// The names of the functions that a gold answer calls. `None` if it calls none.
-pub fn names_of_gold(gold: &str) -> Option<String> {
-    let calls = WantedCall::of_gold(gold).into_iter();
+pub fn names_of_gold(reference: &str) -> Option<String> {
+    let calls = WantedCall::of_gold(reference).into_iter();
     let names: Vec<String> = calls.map(|call| call.name).collect();
     (!names.is_empty()).then(|| names.join(" and "))
 }
@@ -255,8 +255,8 @@ mod tests {
 
     const MUSIC: &str = r#"[{"name": "play", "arguments": {"artist": "Air", "year": 1998}}]"#;
 
-    fn share(gold: &str, answer: &str) -> f64 {
-        let wanted = WantedCall::of_gold(gold);
+    fn share(reference: &str, answer: &str) -> f64 {
+        let wanted = WantedCall::of_gold(reference);
         let prompt = r#"{"name": "play"} {"name":"stop"}"#;
         share_of_calls(&wanted, &calls_of_answer(answer, &wanted, prompt))
     }
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn ground_truth_of_bfcl_has_all_values_that_count() {
-        let gold = r#"[{"play": {"artist": ["Air", "AIR (band)"], "year": ["", 1998], "at": [{"room": ["hall", "attic"]}]}}]"#;
+        let reference = r#"[{"play": {"artist": ["Air", "AIR (band)"], "year": ["", 1998], "at": [{"room": ["hall", "attic"]}]}}]"#;
         for (answer, expected) in [
             (r#"play(artist="Air (band)", at={"room": "attic"})"#, 1.0),
             (r#"play(artist="Air", year=1998, at={"room": "hall"})"#, 1.0),
@@ -324,11 +324,11 @@ mod tests {
             ),
             (r#"play(artist="Air", at={"room": "cellar"})"#, 0.75),
         ] {
-            assert_eq!(share(gold, answer), expected, "{answer}");
+            assert_eq!(share(reference, answer), expected, "{answer}");
         }
         let first = r#"play(artist="Air", year=1998, at={"room":"hall"})"#;
-        assert_eq!(shown_gold(gold), first);
-        assert_eq!(names_of_gold(gold).as_deref(), Some("play"));
+        assert_eq!(shown_gold(reference), first);
+        assert_eq!(names_of_gold(reference).as_deref(), Some("play"));
         assert_eq!(shown_gold("Which artist?"), "Which artist?");
     }
 }

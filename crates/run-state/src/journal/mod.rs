@@ -57,7 +57,7 @@ pub struct PromptRow {
     pub problem: String,
     /// The prompt as the model sees it, chat template included.
     pub text: String,
-    pub gold: String,
+    pub reference: String,
     pub tokens: Vec<u32>,
 }
 

@@ -250,7 +250,7 @@ impl Reader {
                 group: GroupId::from_wire(row.get::<_, i64>(0)? as u64),
                 problem: row.get(1)?,
                 text: row.get(2)?,
-                gold: row.get(3)?,
+                reference: row.get(3)?,
                 tokens: numbers(row.get(4)?, u32::from_le_bytes),
             })
         })

@@ -132,7 +132,7 @@ async fn the_best_answer_to_a_problem_is_its_first_right_one() {
         group: round.group(number),
         problem: number.to_string(),
         text: "?".to_owned(),
-        gold: "12".to_owned(),
+        reference: "12".to_owned(),
         tokens: vec![number, 9],
     };
     journal.write(Write::Prompts((0..3).map(prompt).collect()));

@@ -17,7 +17,7 @@ async fn journal(folder: &Path) -> (PathBuf, String) {
             group: round.group(group),
             problem: format!("p{group}"),
             text: "what?".repeat(20),
-            gold: "1".into(),
+            reference: "1".into(),
             tokens: vec![1, 2, 3],
         });
         journal.write(Write::Prompts(prompts.collect()));

@@ -64,8 +64,8 @@ fn write_prompt(db: &Transaction<'_>, row: &PromptRow) -> Result<()> {
     };
     let (group, step) = (row.group.to_wire() as i64, round.step() as i64);
     let tokens = le_bytes(&row.tokens, |token| token.to_le_bytes());
-    let (problem, text, gold) = (&row.problem, &row.text, &row.gold);
-    let row = params![group, purpose, step, problem, text, gold, tokens];
+    let (problem, text, reference) = (&row.problem, &row.text, &row.reference);
+    let row = params![group, purpose, step, problem, text, reference, tokens];
     insert(db, "INSERT OR REPLACE INTO prompts", row)
 }
 

@@ -271,7 +271,7 @@ fn a_run_asks_as_the_same_conversation_is_served() {
         let plan = request::chat(body.as_object().unwrap(), &served).unwrap();
         assert_eq!(prompt.tokens, plan.prompts[0], "{}", family.name);
         assert_eq!(
-            prompt.gold.text(),
+            prompt.reference.text(),
             r#"[{"name":"add","arguments":{"a":1}}]"#
         );
     }

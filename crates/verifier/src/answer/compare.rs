@@ -21,55 +21,55 @@ const COMPARISON: Comparison = Comparison {
 
 /// Whether an answer is the gold one; an error says why that can't be told.
 pub(super) fn same(
-    gold: &Answer,
+    reference: &Answer,
     answer: &Answer,
     question: Option<&str>,
     fuel: &mut Fuel,
 ) -> Result<bool, Stop> {
-    if let Some(language) = gold.language {
-        return Ok(language.words(&gold.written) == language.words(&answer.written));
+    if let Some(language) = reference.language {
+        return Ok(language.words(&reference.written) == language.words(&answer.written));
     }
-    if !gold.key.is_empty() && gold.key == answer.key {
+    if !reference.key.is_empty() && reference.key == answer.key {
         return Ok(true);
     }
-    let listed = gold.written.contains(',') || gold.written.contains(" and ");
+    let listed = reference.written.contains(',') || reference.written.contains(" and ");
     let ordered = listed && question.is_some_and(|asked| rules::ORDER.is_match(asked));
     let sequence = ordered.then(|| Answer {
-        tree: gold.tree.as_ref().map(point),
-        others: gold.others.iter().map(point).collect(),
-        ..gold.clone()
+        tree: reference.tree.as_ref().map(point),
+        others: reference.others.iter().map(point).collect(),
+        ..reference.clone()
     });
-    let gold = sequence.as_ref().unwrap_or(gold);
-    if gold.is_laid_out() {
-        return Ok(same_parts(&gold.written, &answer.written));
+    let reference = sequence.as_ref().unwrap_or(reference);
+    if reference.is_laid_out() {
+        return Ok(same_parts(&reference.written, &answer.written));
     }
-    if let (Some(ours), Some(theirs)) = (gold.letter, answer.letter) {
-        return Ok(ours == theirs && fits_initial(gold, ours, answer, question));
+    if let (Some(ours), Some(theirs)) = (reference.letter, answer.letter) {
+        return Ok(ours == theirs && fits_initial(reference, ours, answer, question));
     }
     // One is a letter alone, the other what the question has behind it.
     let alone = |side: &Answer| side.letter.filter(|_| side.text.is_empty());
-    if let Some(letter) = alone(gold).or(alone(answer)) {
+    if let Some(letter) = alone(reference).or(alone(answer)) {
         return match choice_text(letter, question).map(|text| Answer::read(text, false, fuel)) {
-            Some(choice) if alone(gold).is_some() => same(&choice, answer, None, fuel),
-            Some(choice) => same(gold, &choice, None, fuel),
+            Some(choice) if alone(reference).is_some() => same(&choice, answer, None, fuel),
+            Some(choice) => same(reference, &choice, None, fuel),
             None => Ok(false),
         };
     }
-    if gold.truth.is_some() {
-        return Ok(gold.truth == answer.truth);
+    if reference.truth.is_some() {
+        return Ok(reference.truth == answer.truth);
     }
-    if let Some(date) = &gold.date {
+    if let Some(date) = &reference.date {
         return Ok(answer.date.as_ref().is_some_and(|other| date.is(other)));
     }
     // `9` may be a time as well.
     let hour = || Clock::read(&format!("{}:00", answer.text));
-    if let Some(ours) = gold.clock
+    if let Some(ours) = reference.clock
         && let Some(theirs) = answer.clock.or_else(hour)
     {
         return Ok(ours.is(theirs));
     }
-    let (Some(ours), Some(theirs)) = (&gold.tree, &answer.tree) else {
-        return Ok(gold.tree.is_none() && same_words(gold, answer, ordered));
+    let (Some(ours), Some(theirs)) = (&reference.tree, &answer.tree) else {
+        return Ok(reference.tree.is_none() && same_words(reference, answer, ordered));
     };
     let mut settled = settled(theirs, matches!(ours, Expr::Decimal(_)));
     // `4x + 2x = 6x` says 6x.
@@ -84,15 +84,15 @@ pub(super) fn same(
     if is_plain(ours) && is_work(settled, answer, question) {
         return Ok(false);
     }
-    same_value(gold, ours, answer, settled, fuel)
+    same_value(reference, ours, answer, settled, fuel)
 }
 
 /// Whether the words behind a letter agree: `J. Cole` is neither `J. Smith`, nor `J` where the question has no such choice.
-fn fits_initial(gold: &Answer, letter: char, answer: &Answer, question: Option<&str>) -> bool {
-    if !gold.has_initial() || choice_text(letter, question).is_some() {
+fn fits_initial(reference: &Answer, letter: char, answer: &Answer, question: Option<&str>) -> bool {
+    if !reference.has_initial() || choice_text(letter, question).is_some() {
         return true;
     }
-    let [said, wanted] = [answer, gold].map(|side| text::words(&side.text, false).concat());
+    let [said, wanted] = [answer, reference].map(|side| text::words(&side.text, false).concat());
     if said.is_empty() {
         return question.is_none();
     }
@@ -101,7 +101,7 @@ fn fits_initial(gold: &Answer, letter: char, answer: &Answer, question: Option<&
 
 /// Whether two answers have the same value, by their trees and units.
 fn same_value(
-    gold: &Answer,
+    reference: &Answer,
     ours: &Expr,
     answer: &Answer,
     theirs: &Expr,
@@ -113,7 +113,7 @@ fn same_value(
     {
         return Ok(false);
     }
-    let [wanted, named] = [gold, answer].map(|side| {
+    let [wanted, named] = [reference, answer].map(|side| {
         let found = rules::CURRENCY.captures(&side.written)?;
         found.iter().skip(1).position(|name| name.is_some())
     });
@@ -122,9 +122,9 @@ fn same_value(
     }
     // 0.46 may be dollars, and 46 cents the same.
     let dollars = Unit::read("$").filter(|_| matches!(ours, Expr::Decimal(_)));
-    let factor = match (gold.unit.as_ref().or(dollars.as_ref()), &answer.unit) {
+    let factor = match (reference.unit.as_ref().or(dollars.as_ref()), &answer.unit) {
         (Some(ours), Some(unit)) => match unit.of(ours) {
-            None if gold.unit.is_some() && wanted.and(named).is_none() => return Ok(false),
+            None if reference.unit.is_some() && wanted.and(named).is_none() => return Ok(false),
             factor => factor,
         },
         _ => None,
@@ -132,7 +132,7 @@ fn same_value(
     if let Some(factor) = factor.filter(|factor| !factor.is_one()) {
         let scaled = Expr::Product(vec![theirs.clone(), Expr::Number(factor)]);
         let same = is(ours, &scaled)?;
-        if same || gold.unit.is_some() {
+        if same || reference.unit.is_some() {
             return Ok(same);
         }
     }
@@ -141,9 +141,11 @@ fn same_value(
         pair => pair,
     };
     // `119,120,121` is one number or three, and `2,5` two or a decimal, whichever the other side is.
-    let golds = gold.others.iter().map(|ours| (ours, theirs));
+    let references = reference.others.iter().map(|ours| (ours, theirs));
     let answers = answer.others.iter().map(|theirs| (ours, theirs));
-    let readings = std::iter::once((ours, theirs)).chain(golds).chain(answers);
+    let readings = std::iter::once((ours, theirs))
+        .chain(references)
+        .chain(answers);
     try_any(readings, |(ours, theirs)| is(ours, theirs))
 }
 
@@ -224,17 +226,17 @@ fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
 
 /// Whether two answers in words are the same: spaces say nothing, and unless they have an order what "and" joins
 /// may be turned round, as may the letters of several choices.
-fn same_words(gold: &Answer, answer: &Answer, ordered: bool) -> bool {
+fn same_words(reference: &Answer, answer: &Answer, ordered: bool) -> bool {
     let parts = |answer: &Answer| -> Vec<String> {
-        let words = text::words(&answer.text, gold.signs);
+        let words = text::words(&answer.text, reference.signs);
         let parts = words.split(|word| word == "and").map(<[_]>::concat);
-        if !gold.has_choices() {
+        if !reference.has_choices() {
             return parts.collect();
         }
         let letters: String = parts.collect();
         letters.chars().map(String::from).collect()
     };
-    let (mut ours, mut theirs) = (parts(gold), parts(answer));
+    let (mut ours, mut theirs) = (parts(reference), parts(answer));
     if ours.concat() == theirs.concat() {
         return !ours.concat().is_empty();
     }

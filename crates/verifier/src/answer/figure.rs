@@ -19,8 +19,8 @@ use crate::{math::parse::is_function, number, pattern::captured};
 
 /// Without brackets that say why or what, where a number is asked for: `5 apples (7 - 2 = 5)`,
 /// `10 (red) + 5 (blue)`. They stand behind a word, or have one.
-pub(super) fn without_asides<'t>(text: &'t str, gold: &Answer) -> Cow<'t, str> {
-    if !gold.is_plain_number() {
+pub(super) fn without_asides<'t>(text: &'t str, reference: &Answer) -> Cow<'t, str> {
+    if !reference.is_plain_number() {
         return Cow::Borrowed(text);
     }
     let is_word =
@@ -48,18 +48,18 @@ impl Search<'_> {
             |part: &str| text::words(part, false).len() > 3 && asked.contains(&text::key(part));
         let parts = STOP.split(&line).filter(written);
         let line = parts.filter(|part| !copied(part)).last()?;
-        let line = &numerals::in_digits(&without_asides(line, self.gold));
+        let line = &numerals::in_digits(&without_asides(line, self.reference));
         let reason = REASON.captures(line).and_then(|found| found.get(1));
         let reason = reason.filter(|reason| !FOLLOWS.is_match(reason.as_str()));
         let line = line.get(..reason.map_or(line.len(), |reason| reason.start()))?;
         // A hyphen before a list's item is no sign.
         let line = line.trim_start().trim_start_matches("- ");
-        if let Some(result) = calculated(line, self.gold) {
+        if let Some(result) = calculated(line, self.reference) {
             return Some(Answer::read(result, true, self.fuel));
         }
         let count = |clause: &str| regex!(r"\d[\d.,:/]*").find_iter(clause).count();
         let line = captured(&LEADS, line).unwrap_or(line);
-        let single = self.gold.clock.is_some() || self.gold.is_plain_number();
+        let single = self.reference.clock.is_some() || self.reference.is_plain_number();
         let question = self.question.filter(|_| single);
         let line = question.map_or(line, |question| answering(line, question, count));
         let start = last_formula(line, self.question)?;
@@ -75,8 +75,10 @@ impl Search<'_> {
 
 /// What a sentence works out: 20 % of `90 minutes / 450 minutes * 100 % = 20 % of her time`. None
 /// where a variable stands before the sign, or another number is concluded from it.
-pub(super) fn calculated<'a>(line: &'a str, gold: &Answer) -> Option<&'a str> {
-    let (work, result) = line.rsplit_once('=').filter(|_| gold.is_plain_number())?;
+pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a str> {
+    let (work, result) = line
+        .rsplit_once('=')
+        .filter(|_| reference.is_plain_number())?;
     let work = numerals::times(&work.rsplit('=').next()?.replace(" x ", " * "));
     let value = VALUE.captures(result)?.get(1)?;
     let after = result.get(value.end()..)?;

@@ -104,7 +104,7 @@ fn marked(text: &str) -> Option<Cow<'_, str>> {
 
 pub(super) struct Search<'a> {
     /// The gold decides which kind of answer is looked for.
-    pub(super) gold: &'a Answer,
+    pub(super) reference: &'a Answer,
     pub(super) question: Option<&'a str>,
     pub(super) fuel: &'a mut Fuel,
 }
@@ -113,9 +113,9 @@ impl Search<'_> {
     /// The answer that a text gives: the gold, if the text or what marks set apart in it is that; else what its sentences
     /// say.
     pub(super) fn answer(&mut self, text: &str) -> Option<Answer> {
-        let (gold, question) = (self.gold, self.question.unwrap_or_default());
-        let text = &in_its_words(final_part(text), gold, question);
-        let phrase = gold.phrase.as_ref();
+        let (reference, question) = (self.reference, self.question.unwrap_or_default());
+        let text = &in_its_words(final_part(text), reference, question);
+        let phrase = reference.phrase.as_ref();
         let pieces = phrase.map(|phrase| text::joined(text, phrase));
         let text = pieces.as_deref().unwrap_or(text);
         let mut rest = text;
@@ -130,7 +130,7 @@ impl Search<'_> {
             rest = text.get(..cut).unwrap_or_default();
         }
         let marked = marked(rest);
-        if let Some(language) = gold.language {
+        if let Some(language) = reference.language {
             return self.code(marked.as_deref().unwrap_or(rest), language);
         }
         let whole = rest;
@@ -139,17 +139,18 @@ impl Search<'_> {
         if clauses.is_empty() && marked.is_some() && !rest.trim().contains('\n') {
             clauses.push(rest);
         }
-        let is_label = gold.is_text() && gold.truth.is_none() && gold.letter.is_none();
-        if is_label && let Some(labels) = Labels::of(question, &gold.text) {
+        let is_label =
+            reference.is_text() && reference.truth.is_none() && reference.letter.is_none();
+        if is_label && let Some(labels) = Labels::of(question, &reference.text) {
             let said = clauses.iter().filter_map(|one| STOP.split(one).next());
             let chosen = said.chain([rest]).find_map(|said| labels.chosen(said));
             let chosen = chosen.unwrap_or(text::tail(rest, LONGEST));
             return Some(Answer::read(chosen, true, self.fuel));
         }
         if self.says_gold(whole) || self.says_gold(rest) {
-            return Some(gold.clone());
+            return Some(reference.clone());
         }
-        if gold.is_laid_out() {
+        if reference.is_laid_out() {
             return self.laid_out(text::tail(rest, 10 * LONGEST), clauses.first().copied());
         }
         let Some(newest) = clauses.first() else {
@@ -168,29 +169,33 @@ impl Search<'_> {
     /// Whether a text is the gold, word for word, or ends with "is" and the gold, if that is no plain number.
     fn says_gold(&self, text: &str) -> bool {
         let ends = |c: char| c.is_whitespace() || ".!*`$".contains(c);
-        let gold = self.gold.written.trim_end_matches(ends).to_lowercase();
-        let text = text::parted(text::tail(text, gold.len() + 40)).to_lowercase();
+        let reference = self.reference.written.trim_end_matches(ends).to_lowercase();
+        let text = text::parted(text::tail(text, reference.len() + 40)).to_lowercase();
         let text = text.trim_start().trim_end_matches(ends);
-        let before = text.strip_suffix(&*gold);
-        let may_follow = gold.len() > 1 && !self.gold.is_plain_number();
+        let before = text.strip_suffix(&*reference);
+        let may_follow = reference.len() > 1 && !self.reference.is_plain_number();
         let stands = |before: &str| before.is_empty() || may_follow && IS.is_match(before);
-        !gold.is_empty() && before.is_some_and(stands)
+        !reference.is_empty() && before.is_some_and(stands)
     }
 
     /// The answer that a clause begins with; else the last of its line.
     fn answer_in_clause(&mut self, clause: &str) -> Option<Answer> {
-        let gold = self.gold;
-        let line: &str = &without_asides(text::head(clause, LONGEST), gold);
+        let reference = self.reference;
+        let line: &str = &without_asides(text::head(clause, LONGEST), reference);
         let short = until_end(line, formula::environment(line).unwrap_or(0));
         let first = short.split(',').next().unwrap_or_default();
         let ends = |_: &[String], after: &[String]| after.is_empty();
-        if gold.is_text()
+        if reference.is_text()
             && let Some(said) = self.stated_in(&[short, first], ends)
         {
             return Some(said);
         }
-        let answer = Answer::read(calculated(short, gold).unwrap_or(short), true, self.fuel);
-        if answer.fits(gold) {
+        let answer = Answer::read(
+            calculated(short, reference).unwrap_or(short),
+            true,
+            self.fuel,
+        );
+        if answer.fits(reference) {
             return Some(answer);
         }
         self.last_answer(clause.lines().next()?)
@@ -198,22 +203,22 @@ impl Search<'_> {
 
     /// The last answer of a text: a letter, the gold's words, a formula or a number.
     fn last_answer(&mut self, text: &str) -> Option<Answer> {
-        let gold = self.gold;
+        let reference = self.reference;
         let text = text::tail(text, 4 * LONGEST);
-        if let Some(letter) = gold.letter.and_then(|_| last_letter(text)) {
+        if let Some(letter) = reference.letter.and_then(|_| last_letter(text)) {
             return Some(Answer::read(letter, true, self.fuel));
         }
-        if gold.is_text() || !text::has_digit(&gold.written) {
+        if reference.is_text() || !text::has_digit(&reference.written) {
             let text = FENCE.replace_all(text, "");
             let mut sentences = STOP.split(&text).filter(|part| !part.trim().is_empty());
             let first = sentences.next()?;
             let last = sentences.last().unwrap_or(first);
             let said = self.last_statement(first, last, &text);
             let dates = |clause: &str| usize::from(Date::find(clause).is_some());
-            let asked = self.question.filter(|_| gold.date.is_some());
+            let asked = self.question.filter(|_| reference.date.is_some());
             let last = &regex!(r",( \d{4})\b").replace_all(last, "$1");
             let last = asked.map_or(&**last, |question| answering(last, question, dates));
-            if said.is_some() || gold.is_text() {
+            if said.is_some() || reference.is_text() {
                 return said.or_else(|| Some(Answer::read(last, true, self.fuel)));
             }
         }

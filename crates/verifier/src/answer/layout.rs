@@ -58,15 +58,15 @@ fn lengths(text: &str) -> Vec<usize> {
 }
 
 /// Whether two texts have the same parts.
-pub(super) fn same_parts(gold: &str, answer: &str) -> bool {
+pub(super) fn same_parts(reference: &str, answer: &str) -> bool {
     // `[[7, 0], [6, 9]]` is two lines as well, `7 0` and `6 9`.
     let bare = |text: &str| {
         let lines: Vec<&str> = text.lines().map(without_number).collect();
         text::key(&lines.join("\n").replace(['[', ']', '"', '\'', ','], " "))
     };
-    match (data(gold), data(answer)) {
-        (Some(gold), Some(answer)) => gold == answer,
-        _ => bare(gold) == bare(answer),
+    match (data(reference), data(answer)) {
+        (Some(reference), Some(answer)) => reference == answer,
+        _ => bare(reference) == bare(answer),
     }
 }
 
@@ -74,13 +74,13 @@ impl Search<'_> {
     /// The gold, where a text says it as a whole or behind `said`, in brackets, or in as many lines; else
     /// what looks like it.
     pub(super) fn laid_out(&mut self, text: &str, said: Option<&str>) -> Option<Answer> {
-        let gold = self.gold.written.as_str();
-        let (open, close) = (gold.chars().next()?, gold.chars().next_back()?);
+        let reference = self.reference.written.as_str();
+        let (open, close) = (reference.chars().next()?, reference.chars().next_back()?);
         let end = text.rfind(close).map_or(0, |at| at + close.len_utf8());
         let openings = text.match_indices(open).rev().take(OPENINGS);
         let listed =
             openings.filter_map(|(at, _)| text.get(at..end).filter(|part| data(part).is_some()));
-        let (wanted, all) = (lengths(gold), lengths(text));
+        let (wanted, all) = (lengths(reference), lengths(text));
         let mut lines: Vec<&str> = text.lines().collect();
         lines.retain(|line| !line.trim().is_empty());
         let mut blocks = all.windows(wanted.len().max(1));
@@ -88,7 +88,7 @@ impl Search<'_> {
         let block = at.and_then(|at| Some(lines.get(at..at + wanted.len())?.join("\n")));
         let found = [Some(text), said, listed.last(), block.as_deref()];
         let mut found = found.into_iter().flatten();
-        let right = found.clone().find(|found| same_parts(gold, found));
+        let right = found.clone().find(|found| same_parts(reference, found));
         let answer = right.or_else(|| found.next_back())?;
         Some(Answer::read(answer, false, self.fuel))
     }

@@ -1,6 +1,6 @@
 //! Whether a completion's answer is right, as a person would say.
 //!
-//! - [`Gold`]: a problem's answer, read once. [`Gold::judge`] looks at a completion.
+//! - [`ReferenceAnswer`]: a problem's answer, read once. [`ReferenceAnswer::judge`] looks at a completion.
 //! - `rules`: what an answer is, where it stands and what ends it. **Begin there.**
 //! - `find` finds it (`sentence`: in words, `figure`: a number, `layout`: in several lines), `read` reads it,
 //!   `compare` compares it.
@@ -45,37 +45,37 @@ const MAX_WORDS: usize = 12;
 
 /// A problem's answer, read once, when it is first asked for. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Gold(Arc<GoldText>);
+pub struct ReferenceAnswer(Arc<ReferenceText>);
 
 #[derive(Debug)]
-struct GoldText {
+struct ReferenceText {
     text: String,
     comma: Comma,
     /// The answers, if several are right. The first of them then gives the meaning.
-    several: Vec<Gold>,
-    meaning: OnceLock<GoldMeaning>,
+    several: Vec<ReferenceAnswer>,
+    meaning: OnceLock<ReferenceMeaning>,
 }
 
 #[derive(Debug)]
-struct GoldMeaning {
+struct ReferenceMeaning {
     answer: Answer,
     kind: Kind,
     number: Option<BigRational>,
 }
 
-impl Default for Gold {
+impl Default for ReferenceAnswer {
     fn default() -> Self {
         Self::read("")
     }
 }
 
-impl PartialEq for Gold {
+impl PartialEq for ReferenceAnswer {
     fn eq(&self, other: &Self) -> bool {
         self.text() == other.text()
     }
 }
 
-impl Eq for Gold {}
+impl Eq for ReferenceAnswer {}
 
 /// What a gold answer is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl fmt::Display for Kind {
     }
 }
 
-impl Gold {
+impl ReferenceAnswer {
     /// Reads a gold answer as the whole that it is. Only of a text with `####` or a box in it what
     /// these mark counts. A JSON list of texts has several answers, any of which is right.
     pub fn read(text: &str) -> Self {
@@ -121,7 +121,7 @@ impl Gold {
     }
 
     fn new(text: &str, comma: Comma, several: Vec<Self>) -> Self {
-        Self(Arc::new(GoldText {
+        Self(Arc::new(ReferenceText {
             text: text.to_owned(),
             comma,
             several,
@@ -129,11 +129,14 @@ impl Gold {
         }))
     }
 
-    fn meaning(&self) -> &GoldMeaning {
-        let GoldText { text, comma, .. } = &*self.0;
+    fn meaning(&self) -> &ReferenceMeaning {
+        let ReferenceText { text, comma, .. } = &*self.0;
         match self.0.several.first() {
             Some(first) => first.meaning(),
-            None => self.0.meaning.get_or_init(|| GoldMeaning::of(text, *comma)),
+            None => self
+                .0
+                .meaning
+                .get_or_init(|| ReferenceMeaning::of(text, *comma)),
         }
     }
 
@@ -158,9 +161,9 @@ impl Gold {
     pub fn judge(&self, completion: &str, question: Option<&str>) -> Judgement {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
-        let judgement = self.judge_found(question, |gold, fuel| {
+        let judgement = self.judge_found(question, |reference, fuel| {
             find::Search {
-                gold,
+                reference,
                 question,
                 fuel,
             }
@@ -190,7 +193,7 @@ impl Gold {
         let answer = number::last(completion);
         let outcome = match &self.meaning().number {
             None => Outcome::NotJudged(Unjudged::NotANumber(self.text().to_owned())),
-            Some(gold) if answer.as_ref() == Some(gold) => Outcome::Equal,
+            Some(reference) if answer.as_ref() == Some(reference) => Outcome::Equal,
             Some(_) if answer.is_none() => Outcome::Different(Difference::NoAnswer),
             Some(_) => Outcome::Different(Difference::Unequal),
         };
@@ -203,20 +206,22 @@ impl Gold {
         question: Option<&str>,
         find: impl FnOnce(&Answer, &mut Fuel) -> Option<Answer>,
     ) -> Judgement {
-        let (gold, mut fuel) = (&self.meaning().answer, Fuel::new(fuel::VERDICT));
-        let found = find(gold, &mut fuel);
+        let (reference, mut fuel) = (&self.meaning().answer, Fuel::new(fuel::VERDICT));
+        let found = find(reference, &mut fuel);
         let outcome = match &found {
             None => Outcome::Different(Difference::NoAnswer),
             Some(answer) => {
                 let problem = answer.problem.clone().filter(|_| answer.tree.is_none());
                 let why = problem.map_or(Difference::Unequal, Difference::NotUnderstood);
-                Outcome::of(compare::same(gold, answer, question, &mut fuel), why)
+                Outcome::of(compare::same(reference, answer, question, &mut fuel), why)
             }
         };
         let outcome = match self.kind() {
             _ if outcome == Outcome::Equal => outcome,
-            Kind::NotUnderstood(_) if gold.key.is_empty() => Outcome::NotJudged(Unjudged::NoGold),
-            Kind::NotUnderstood(why) => Outcome::NotJudged(Unjudged::Gold(why.clone())),
+            Kind::NotUnderstood(_) if reference.key.is_empty() => {
+                Outcome::NotJudged(Unjudged::NoReference)
+            }
+            Kind::NotUnderstood(why) => Outcome::NotJudged(Unjudged::ReferenceAnswer(why.clone())),
             _ => outcome,
         };
         let answer = found.map(|answer| answer.written);
@@ -224,7 +229,7 @@ impl Gold {
     }
 }
 
-impl GoldMeaning {
+impl ReferenceMeaning {
     fn of(text: &str, comma: Comma) -> Self {
         let mut fuel = Fuel::new(fuel::VERDICT);
         let plain = text::in_ascii(text);

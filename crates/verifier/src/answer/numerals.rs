@@ -208,13 +208,13 @@ pub enum Comma {
 
 impl Comma {
     /// What most of a file's gold answers show that have a comma or a point between digits.
-    pub fn of<'a>(golds: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn of<'a>(references: impl IntoIterator<Item = &'a str>) -> Self {
         let comma = regex!(r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$");
         let other = regex!(r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d");
         let (mut commas, mut others) = (0, 0);
-        for gold in golds {
-            others += usize::from(other.is_match(gold));
-            commas += usize::from(comma.is_match(gold) && Self::is_decimal(gold));
+        for reference in references {
+            others += usize::from(other.is_match(reference));
+            commas += usize::from(comma.is_match(reference) && Self::is_decimal(reference));
         }
         if commas > 10 * others {
             Self::Decimal
@@ -224,17 +224,17 @@ impl Comma {
     }
 
     /// Whether the comma can't be one of thousands.
-    fn is_decimal(gold: &str) -> bool {
-        let after = gold.split(',').next_back().unwrap_or_default();
-        after.bytes().take_while(u8::is_ascii_digit).count() != 3 || gold.starts_with("0,")
+    fn is_decimal(reference: &str) -> bool {
+        let after = reference.split(',').next_back().unwrap_or_default();
+        after.bytes().take_while(u8::is_ascii_digit).count() != 3 || reference.starts_with("0,")
     }
 
     /// A gold answer with its numbers as English has them.
-    pub(super) fn in_english(self, gold: &str) -> Cow<'_, str> {
+    pub(super) fn in_english(self, reference: &str) -> Cow<'_, str> {
         let number = regex!(r"\d+(?:\.\d{3})*(?:,\d+)?");
         match self {
-            Self::Unknown => Cow::Borrowed(gold),
-            Self::Decimal => number.replace_all(gold, |found: &Captures<'_>| {
+            Self::Unknown => Cow::Borrowed(reference),
+            Self::Decimal => number.replace_all(reference, |found: &Captures<'_>| {
                 found[0].replace('.', "").replace(',', ".")
             }),
         }
@@ -292,21 +292,24 @@ mod tests {
             assert_eq!(in_english(text).as_deref(), english, "{text}");
         }
         // Spreadsheets set no-break spaces between thousands.
-        let gold = crate::Gold::read("1\u{a0}750");
-        assert_eq!(gold.meaning().number.as_ref().unwrap().to_string(), "1750");
+        let reference = crate::ReferenceAnswer::read("1\u{a0}750");
+        assert_eq!(
+            reference.meaning().number.as_ref().unwrap().to_string(),
+            "1750"
+        );
     }
 
     #[test]
     fn the_other_golds_say_what_a_comma_means() {
         assert_eq!(Comma::of(["3,14", "7", "0,5", "1.250"]), Comma::Decimal);
         assert_eq!(Comma::of(["1\u{a0}250,5"]), Comma::Decimal);
-        for golds in [
+        for references in [
             ["3.14", "2,5"],
             ["1,250", "7"],
             ["1, 2", "2,5"],
             ["1,2,3", "4,5"],
         ] {
-            assert_eq!(Comma::of(golds), Comma::Unknown, "{golds:?}");
+            assert_eq!(Comma::of(references), Comma::Unknown, "{references:?}");
         }
         assert_eq!(Comma::Decimal.in_english("1.250,5 kg"), "1250.5 kg");
     }

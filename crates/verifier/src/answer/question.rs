@@ -33,10 +33,10 @@ enum How {
 }
 
 impl<'a> Labels<'a> {
-    pub(super) fn of(question: &'a str, gold: &str) -> Option<Self> {
+    pub(super) fn of(question: &'a str, reference: &str) -> Option<Self> {
         let plain = rules::TAGS.replace_all(question, "\n");
         let behind = plain.get(rules::OFFERS.find(&plain)?.start()..)?;
-        let wanted = text::words(gold, false).concat();
+        let wanted = text::words(reference, false).concat();
         let bullets = rules::BULLET.captures_iter(behind);
         let listed = bullets.filter_map(|found| Some(found.get(1)?.as_str()));
         let sentences = regex!(r"[:?!()\n]|\.(?:\s|$)").split(behind).map(items);
@@ -220,14 +220,14 @@ pub(super) fn answering<'t>(
 
 /// A text in the words that the question and the gold have: `infinity` as `\infty`, `4` for `4 out of 5`, `7` for
 /// `7 dozen` where dozens are asked for.
-pub(super) fn in_its_words<'t>(text: &'t str, gold: &Answer, question: &str) -> Cow<'t, str> {
-    let Some(tree) = &gold.tree else {
-        return match gold.date {
+pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str) -> Cow<'t, str> {
+    let Some(tree) = &reference.tree else {
+        return match reference.date {
             Some(_) => regex!(r"(?i)\s*\n\W*time\W*:\W*").replace(text, " at "),
             None => text.into(),
         };
     };
-    let text = match gold.clock {
+    let text = match reference.clock {
         Some(_) => moment::in_digits(text),
         None if regex!(r"(?i)\bhow many dozens?\b").is_match(question) => {
             regex!(r"(?i)(\d|\w\w) dozens?\b").replace_all(text, "$1")
@@ -248,17 +248,20 @@ pub(super) fn in_its_words<'t>(text: &'t str, gold: &Answer, question: &str) -> 
         }
     };
     for (signs, words, by) in rules::SIGN_WORDS.iter() {
-        if signs.split(' ').any(|sign| gold.written.contains(sign)) {
+        if signs
+            .split(' ')
+            .any(|sign| reference.written.contains(sign))
+        {
             replace(words, by);
         }
     }
     if is_plain(tree) {
         replace(&rules::OUT_OF, "$1");
         replace(regex!(r"(\d) ?[x×]( [a-z]{2}|\W*$)"), "$1 times$2");
-        if gold.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
+        if reference.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
             replace(&rules::NONE, "0");
         }
-        if rules::SCORE.is_match(question) || Labels::of(question, &gold.text).is_some() {
+        if rules::SCORE.is_match(question) || Labels::of(question, &reference.text).is_some() {
             replace(regex!(r"\b(\d+)\s*/\s*\d+\b"), "$1");
         }
     }

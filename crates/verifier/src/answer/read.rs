@@ -237,11 +237,11 @@ impl Answer {
     }
 
     /// Whether this is an answer of the gold's kind.
-    pub(super) fn fits(&self, gold: &Self) -> bool {
-        match (&gold.tree, gold.letter) {
+    pub(super) fn fits(&self, reference: &Self) -> bool {
+        match (&reference.tree, reference.letter) {
             (Some(_), None) => self.tree.is_some() || self.letter.is_some(),
-            (Some(_), Some(_)) => self.tree.is_some() || self.letter == gold.letter,
-            (None, Some(_)) => self.letter.is_some() || !gold.text.is_empty(),
+            (Some(_), Some(_)) => self.tree.is_some() || self.letter == reference.letter,
+            (None, Some(_)) => self.letter.is_some() || !reference.text.is_empty(),
             (None, None) => !self.text.is_empty(),
         }
     }

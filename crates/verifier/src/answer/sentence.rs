@@ -36,11 +36,11 @@ fn letter_in(text: &str) -> Option<&str> {
 impl Search<'_> {
     /// What the last sentence says of a gold in words, or the first (`Yes, because …`).
     pub(super) fn last_statement(&mut self, first: &str, last: &str, text: &str) -> Option<Answer> {
-        let gold = self.gold;
+        let reference = self.reference;
         let mut parts = vec![last];
         // Each of `Monday, Tuesday, Wednesday` is one of several.
         let single = |part: &&str| part.split_whitespace().count() == 1;
-        if gold.truth.is_some() || PARTS.split(last).skip(1).filter(single).count() < 2 {
+        if reference.truth.is_some() || PARTS.split(last).skip(1).filter(single).count() < 2 {
             parts.extend(PARTS.split(last));
         }
         let is = |before: &[String]| {
@@ -50,13 +50,13 @@ impl Search<'_> {
         let opening = [first.split(',').next().unwrap_or_default()];
         let opens = self.stated_in(&opening, |before, after| after.is_empty() && is(before));
         let opens = opens.filter(|_| first == last || !CORRECTS.is_match(text));
-        if gold.truth.is_some() && opens.is_some() {
+        if reference.truth.is_some() && opens.is_some() {
             return opens;
         }
         // `It` and `on` begin many a sentence.
-        let long = gold.text.len() > 3 || gold.text.contains(char::is_uppercase);
-        let anywhere = gold.signs && gold.tree.is_none() && gold.text.len() > 1
-            || gold.text.contains(text::is_unspaced);
+        let long = reference.text.len() > 3 || reference.text.contains(char::is_uppercase);
+        let anywhere = reference.signs && reference.tree.is_none() && reference.text.len() > 1
+            || reference.text.contains(text::is_unspaced);
         let ends = |before: &[String], after: &[String]| {
             anywhere || after.is_empty() || before.is_empty() && long
         };
@@ -70,26 +70,26 @@ impl Search<'_> {
         parts: &[&str],
         counts: impl Fn(&[String], &[String]) -> bool,
     ) -> Option<Answer> {
-        let gold = self.gold;
+        let reference = self.reference;
         let whole = text::words(parts.first()?, false);
-        if whole.iter().any(|word| word == "or") && !gold.text.contains(" or ") {
+        if whole.iter().any(|word| word == "or") && !reference.text.contains(" or ") {
             return None;
         }
-        if gold.truth.is_some() {
+        if reference.truth.is_some() {
             let mut said = parts.iter().rev().map(|part| text::words(part, false));
             let says = said
                 .find_map(|words| yes_or_no(&words).or_else(|| repeats(&words, self.question?)))?;
             let said = if says { "yes" } else { "no" };
             return Some(Answer::read(said, true, self.fuel));
         }
-        let mut wanted = text::words(&gold.text, gold.signs);
-        let several = wanted.len() > 1 || gold.has_choices();
+        let mut wanted = text::words(&reference.text, reference.signs);
+        let several = wanted.len() > 1 || reference.has_choices();
         wanted.retain(|word| !several || word != "and");
         let phrase = wanted.concat();
         // One sign may stand anywhere.
         let is_sign = phrase.chars().count() == 1 && !phrase.contains(char::is_alphanumeric);
         let says = |part: &&str| {
-            let mut words = text::words(part, gold.signs);
+            let mut words = text::words(part, reference.signs);
             words.retain(|word| !several || word != "and");
             text::places(&words, &phrase).any(|(before, after)| {
                 let joins = |word: &String| word == "and" || word == "-";
@@ -100,7 +100,7 @@ impl Search<'_> {
                     && !before.iter().chain(after).any(|word| denies(word))
             })
         };
-        (!phrase.is_empty() && parts.iter().any(says)).then(|| gold.clone())
+        (!phrase.is_empty() && parts.iter().any(says)).then(|| reference.clone())
     }
 }
 

@@ -4,10 +4,10 @@
 
 use serde_json::Value;
 
-use super::{Comma, Gold};
+use super::{Comma, ReferenceAnswer};
 
-impl Gold {
-    /// A gold of these answers, any of which is right; `comma` as in [`Gold::read_with`].
+impl ReferenceAnswer {
+    /// A gold of these answers, any of which is right; `comma` as in [`ReferenceAnswer::read_with`].
     pub fn any_of(answers: &[String], comma: Comma) -> Self {
         match answers {
             [] => Self::default(),
@@ -64,17 +64,17 @@ mod tests {
     #[test]
     fn the_text_of_several_answers_keeps_them() {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
-        let gold = Gold::any_of(&texts, Comma::Unknown);
-        assert_eq!(gold.text(), r#"["New York","NYC","7"]"#);
+        let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
+        assert_eq!(reference.text(), r#"["New York","NYC","7"]"#);
         let steps = [r#"["fill A","pour A->B"]"#.to_owned()];
-        let sequence = Gold::any_of(&steps, Comma::Unknown);
+        let sequence = ReferenceAnswer::any_of(&steps, Comma::Unknown);
         assert_eq!(sequence.text(), r#"["fill A", "pour A->B"]"#);
-        assert_eq!(Gold::read(sequence.text()).each().len(), 1);
-        assert_eq!(Gold::read(r#"["2"]"#).text(), "2");
-        let one = Gold::any_of(&texts[1..2], Comma::Unknown);
+        assert_eq!(ReferenceAnswer::read(sequence.text()).each().len(), 1);
+        assert_eq!(ReferenceAnswer::read(r#"["2"]"#).text(), "2");
+        let one = ReferenceAnswer::any_of(&texts[1..2], Comma::Unknown);
         assert_eq!((one.text(), one.each().len()), ("NYC", 1));
         for one in ["[1, 2]", "[\"a\", 2]", "[\"a\"", "[]", "[a]"] {
-            assert_eq!(Gold::read(one).each().len(), 1, "{one}");
+            assert_eq!(ReferenceAnswer::read(one).each().len(), 1, "{one}");
         }
     }
 }

@@ -19,15 +19,15 @@ fn pairs_are_judged_as_a_person_would() {
         for (at, line) in text.lines().enumerate() {
             let case: serde_json::Value = serde_json::from_str(line).unwrap();
             let field = |name: &str| case[name].as_str();
-            let gold = Gold::read(field("gold").unwrap());
-            let judgement = gold.judge(field("completion").unwrap(), field("question"));
+            let reference = ReferenceAnswer::read(field("gold").unwrap());
+            let judgement = reference.judge(field("completion").unwrap(), field("question"));
             count += 1;
             if judgement.outcome.verdict() != case["expected"].as_bool() {
                 let name = path.file_name().unwrap().display();
                 wrong.push(format!(
                     "{name}:{} {line}\n   {} {judgement:?}",
                     at + 1,
-                    gold.kind()
+                    reference.kind()
                 ));
             }
         }
@@ -52,8 +52,8 @@ fn pairs_of_each_category_get_the_expected_reward() {
     for line in std::fs::read_to_string(path).unwrap().lines() {
         let case: serde_json::Value = serde_json::from_str(line).unwrap();
         let field = |name: &str| case[name].as_str();
-        let gold = Gold::read(field("gold").unwrap());
-        let judgement = gold.judge(field("completion").unwrap(), field("question"));
+        let reference = ReferenceAnswer::read(field("gold").unwrap());
+        let judgement = reference.judge(field("completion").unwrap(), field("question"));
         let right = judgement.outcome == Outcome::Equal;
         let [all, agree] = kinds
             .entry(field("why").unwrap_or_default().to_owned())
@@ -62,7 +62,7 @@ fn pairs_of_each_category_get_the_expected_reward() {
         if case["expected"].as_bool() == Some(right) {
             *agree += 1;
         } else {
-            println!("{line}\n   {} {judgement:?}", gold.kind());
+            println!("{line}\n   {} {judgement:?}", reference.kind());
         }
     }
     let mut total = [0; 2];

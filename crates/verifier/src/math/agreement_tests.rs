@@ -86,13 +86,16 @@ fn math_verify_suite(path: &Path) -> f64 {
                     .map(|value| value.as_str().unwrap())
                     .collect();
                 // A reading is right if it equals what is expected, read as a gold in plain text.
-                let gold = Extraction {
+                let reference = Extraction {
                     latex: None,
                     typed: true,
                     ..config.answer
                 };
-                let judgement = MathConfig { gold, ..config }
-                    .verify(wanted.last().unwrap_or(&"0"), text(&case, "pred"));
+                let judgement = MathConfig {
+                    reference,
+                    ..config
+                }
+                .verify(wanted.last().unwrap_or(&"0"), text(&case, "pred"));
                 let unread = matches!(
                     judgement.outcome,
                     Outcome::Different(Difference::NoAnswer | Difference::NotUnderstood(_))
@@ -114,10 +117,10 @@ fn math_verify_suite(path: &Path) -> f64 {
             }
             _ => {
                 let mut fuel = Fuel::new(30_000);
-                let [gold, answer] = ["gold", "pred"].map(|key| {
+                let [reference, answer] = ["gold", "pred"].map(|key| {
                     parse(text(&case, key), Syntax::Plain, NO_REPAIRS, &mut fuel).unwrap()
                 });
-                let right = equal(&gold, &answer, config.comparison, &mut fuel).unwrap()
+                let right = equal(&reference, &answer, config.comparison, &mut fuel).unwrap()
                     == case["expected"].as_bool().unwrap();
                 tally.count(right, || format!("{id}: {case}"));
             }
@@ -214,18 +217,18 @@ fn suite_config(config: &Value) -> MathConfig {
         typed: has("expr"),
         first_only: config["extraction_mode"] == "first_match",
     };
-    let reference = MathConfig::reference();
+    let defaults = MathConfig::reference();
     let float_rounding = config["float_rounding"].as_u64();
     MathConfig {
-        gold: reading,
+        reference: reading,
         answer: reading,
         comparison: Comparison {
-            float_rounding: float_rounding.map_or(reference.comparison.float_rounding, |digits| {
+            float_rounding: float_rounding.map_or(defaults.comparison.float_rounding, |digits| {
                 u32::try_from(digits).unwrap()
             }),
             set_relation: config["allow_set_relation_comp"] == true,
         },
-        ..reference
+        ..defaults
     }
 }
 

@@ -9,19 +9,19 @@ use super::{
 /// Everything that a verdict depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MathConfig {
-    pub(crate) gold: Extraction,
+    pub(crate) reference: Extraction,
     pub(crate) answer: Extraction,
     pub(crate) comparison: Comparison,
     /// Compare the other way round, the completion as if it were the gold. The length rewards of
-    /// Tina and Open-R1 call `verify(answer, gold)`, which differs where `verify` is not symmetric.
+    /// Tina and Open-R1 call `verify(answer, reference)`, which differs where `verify` is not symmetric.
     pub(crate) swapped: bool,
 }
 
 impl MathConfig {
-    /// math-verify 0.9.0 as it is without arguments: `verify(parse(gold), parse(completion))`.
+    /// math-verify 0.9.0 as it is without arguments: `verify(parse(reference), parse(completion))`.
     pub fn reference() -> Self {
         Self {
-            gold: Extraction::REFERENCE,
+            reference: Extraction::REFERENCE,
             answer: Extraction::REFERENCE,
             comparison: Comparison {
                 float_rounding: 6,
@@ -45,7 +45,7 @@ impl MathConfig {
             },
         };
         Self {
-            gold: Extraction {
+            reference: Extraction {
                 first_only: true,
                 ..Extraction::REFERENCE
             },
@@ -60,7 +60,7 @@ impl MathConfig {
     /// The length rewards of Tina and Open-R1: as [`MathConfig::tina`], but the gold is looked for in LaTeX only.
     pub fn reversed() -> Self {
         Self {
-            gold: Extraction::LATEX,
+            reference: Extraction::LATEX,
             swapped: true,
             ..Self::tina()
         }

@@ -39,11 +39,11 @@ pub enum Difference {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unjudged {
     #[error("no answer found in the gold")]
-    NoGold,
+    NoReference,
     #[error("the gold answer {0:?} is not a number")]
     NotANumber(String),
     #[error("the gold is not understood: {0}")]
-    Gold(String),
+    ReferenceAnswer(String),
     #[error("{0}")]
     TooMuchWork(String),
 }
@@ -73,8 +73,8 @@ impl Outcome {
 
     /// Whether there was no gold answer to judge by.
     pub fn lacks_gold(&self) -> bool {
-        use Unjudged::{NoGold, NotANumber};
-        matches!(self, Self::NotJudged(NoGold | NotANumber(_)))
+        use Unjudged::{NoReference, NotANumber};
+        matches!(self, Self::NotJudged(NoReference | NotANumber(_)))
     }
 
     /// Whether published code takes the answer for right: it does so without a gold answer too.
@@ -93,35 +93,37 @@ impl Outcome {
 }
 
 impl MathConfig {
-    /// Judges a completion. `gold` is a text as well: `$\frac{1}{2}$`, `1/2`, `The answer is 1/2.`
+    /// Judges a completion. `reference` is a text as well: `$\frac{1}{2}$`, `1/2`, `The answer is 1/2.`
     ///
     /// Time is linear in the texts' lengths to find the answers, and bounded from there on. Never panics.
-    pub fn verify(&self, gold: &str, completion: &str) -> Judgement {
+    pub fn verify(&self, reference: &str, completion: &str) -> Judgement {
         let mut fuel = Fuel::new(VERDICT);
-        let gold = read(gold, &self.gold, &mut fuel);
+        let reference = read(reference, &self.reference, &mut fuel);
         let answer = read(completion, &self.answer, &mut fuel);
-        let outcome = self.compare(&gold, &answer, &mut fuel);
+        let outcome = self.compare(&reference, &answer, &mut fuel);
         Judgement {
             outcome,
             answer: answer.extracted,
         }
     }
 
-    fn compare(&self, gold: &Extracted, answer: &Extracted, fuel: &mut Fuel) -> Outcome {
-        let (Some(_), Some(gold_tree)) = (&gold.extracted, &gold.tree) else {
-            return Outcome::NotJudged(Unjudged::NoGold);
+    fn compare(&self, reference: &Extracted, answer: &Extracted, fuel: &mut Fuel) -> Outcome {
+        let (Some(_), Some(gold_tree)) = (&reference.extracted, &reference.tree) else {
+            return Outcome::NotJudged(Unjudged::NoReference);
         };
         // Text is compared with text alone, as written.
-        if gold.text == answer.text {
+        if reference.text == answer.text {
             return Outcome::Equal;
         }
         let same = match (gold_tree, &answer.tree) {
-            (Ok(gold), Some(Ok(answer))) if self.swapped => {
-                equal(answer, gold, self.comparison, fuel)
+            (Ok(reference), Some(Ok(answer))) if self.swapped => {
+                equal(answer, reference, self.comparison, fuel)
             }
-            (Ok(gold), Some(Ok(answer))) => equal(gold, answer, self.comparison, fuel),
+            (Ok(reference), Some(Ok(answer))) => equal(reference, answer, self.comparison, fuel),
             (Err(OutOfFuel(why)), _) | (Ok(_), Some(Err(OutOfFuel(why)))) => Err((*why).into()),
-            (Err(problem), _) => return Outcome::NotJudged(Unjudged::Gold(problem.to_string())),
+            (Err(problem), _) => {
+                return Outcome::NotJudged(Unjudged::ReferenceAnswer(problem.to_string()));
+            }
             (Ok(_), Some(Err(problem))) if answer.extracted.is_some() => {
                 return Outcome::Different(Difference::NotUnderstood(problem.clone()));
             }

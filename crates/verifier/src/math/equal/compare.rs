@@ -4,43 +4,45 @@ use super::{Comparer, Expr, Relation, Result, line, matrix::has_matrix, shape, s
 
 impl Comparer<'_> {
     /// Whether two answers of any kind are the same.
-    pub(super) fn answers(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
+    pub(super) fn answers(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         self.fuel.spend(4)?;
-        if gold == answer {
+        if reference == answer {
             return Ok(true);
         }
         // Numbers are what most answers are.
-        if let (Expr::Number(a), Expr::Number(b)) = (gold, answer) {
+        if let (Expr::Number(a), Expr::Number(b)) = (reference, answer) {
             return Ok(a == b);
         }
-        if let Some(gold) = prepared(gold) {
-            return self.answers(&gold, answer);
+        if let Some(reference) = prepared(reference) {
+            return self.answers(&reference, answer);
         }
         if let Some(answer) = prepared(answer) {
-            return self.answers(gold, &answer);
+            return self.answers(reference, &answer);
         }
-        let values = match (equation(gold), equation(answer)) {
-            (Some(gold), Some(answer)) => return self.equations(gold, answer),
-            (None, None) => return self.values(gold, answer),
-            (None, Some(sides)) => value(sides).map(|value| (gold, value)),
+        let values = match (equation(reference), equation(answer)) {
+            (Some(reference), Some(answer)) => return self.equations(reference, answer),
+            (None, None) => return self.values(reference, answer),
+            (None, Some(sides)) => value(sides).map(|value| (reference, value)),
             // `x = 4` and `4`; but `2x + z = 4` is not 4.
             (Some(sides), None) => assignment(sides).map(|(_, value)| (value, answer)),
         };
-        values.map_or(Ok(false), |(gold, answer)| self.answers(gold, answer))
+        values.map_or(Ok(false), |(reference, answer)| {
+            self.answers(reference, answer)
+        })
     }
 
     /// Compares two answers of which neither is an equation.
-    fn values(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        if shape::is_inequality(gold) || shape::is_inequality(answer) {
-            return self.inequalities(gold, answer);
+    fn values(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        if shape::is_inequality(reference) || shape::is_inequality(answer) {
+            return self.inequalities(reference, answer);
         }
-        if has_matrix(gold) || has_matrix(answer) {
-            return self.matrices(gold, answer);
+        if has_matrix(reference) || has_matrix(answer) {
+            return self.matrices(reference, answer);
         }
-        if !line::is_number(gold) || !line::is_number(answer) {
-            return self.lists(gold, answer);
+        if !line::is_number(reference) || !line::is_number(answer) {
+            return self.lists(reference, answer);
         }
-        self.scalars(gold, answer)
+        self.scalars(reference, answer)
     }
 }
 

@@ -55,19 +55,19 @@ fn x() -> Expr {
 impl Comparer<'_> {
     /// Whether two sets of reals are the same. False where one is none, or not known to be one, unless
     /// they consist of the same parts.
-    pub(super) fn same_on_the_line(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        let (mut ours, mut theirs) = (gold.clone(), answer.clone());
-        self.valued(&mut ours, variable(gold))?;
+    pub(super) fn same_on_the_line(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        let (mut ours, mut theirs) = (reference.clone(), answer.clone());
+        self.valued(&mut ours, variable(reference))?;
         self.valued(&mut theirs, variable(answer))?;
         let mut places = Vec::new();
         let mut sets = [&ours, &theirs].into_iter();
         match sets.try_for_each(|set| self.places(set, &mut places)) {
-            Err(Stop::Undefined) => return self.same_parts(gold, answer),
+            Err(Stop::Undefined) => return self.same_parts(reference, answer),
             found => found?,
         }
         // Ends that are written as decimals are the same as far as these go.
         let is_decimal = |set: &Expr| shape::any(set, &|node| matches!(node, Expr::Decimal(_)));
-        let is_rounded = is_decimal(gold) || is_decimal(answer);
+        let is_rounded = is_decimal(reference) || is_decimal(answer);
         let rounding = self.comparison.float_rounding;
         let near = last_decimal(if is_rounded { rounding } else { 9 });
         places.sort();
@@ -87,13 +87,13 @@ impl Comparer<'_> {
         })
     }
 
-    fn same_parts(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        match (gold, answer) {
+    fn same_parts(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        match (reference, answer) {
             (Expr::SetOperation(a, ours), Expr::SetOperation(b, theirs)) if a == b => {
                 self.some_order(ours, theirs)
             }
             (Expr::SetBuilder { .. }, Expr::SetBuilder { .. }) => {
-                self.in_order(shape::children(gold), shape::children(answer))
+                self.in_order(shape::children(reference), shape::children(answer))
             }
             _ => Ok(false),
         }

@@ -23,8 +23,8 @@ enum List<'a> {
 
 impl Comparer<'_> {
     /// Where one at least is a list, a set or an interval.
-    pub(super) fn lists(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        let same = match (self.list(gold)?, self.list(answer)?) {
+    pub(super) fn lists(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        let same = match (self.list(reference)?, self.list(answer)?) {
             (List::Set(ours), List::Set(theirs)) => self.any_order(ours, theirs)?,
             (List::Set(ours), List::Point(theirs)) => self.set_and_point(ours, theirs)?,
             // `(3, 4)` and `y = 4, x = 3`.
@@ -49,10 +49,10 @@ impl Comparer<'_> {
             _ => false,
         };
         // What a bare number is on the line says nothing new.
-        if same || line::is_number(gold) || line::is_number(answer) {
+        if same || line::is_number(reference) || line::is_number(answer) {
             return Ok(same);
         }
-        self.same_on_the_line(gold, answer)
+        self.same_on_the_line(reference, answer)
     }
 
     fn list<'e>(&mut self, expression: &'e Expr) -> Result<List<'e>> {

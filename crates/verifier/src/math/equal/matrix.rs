@@ -17,8 +17,8 @@ pub(super) fn has_matrix(expression: &Expr) -> bool {
 
 impl Comparer<'_> {
     /// A matrix equals only a matrix, as in the reference: a column is not a point.
-    pub(super) fn matrices(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        match (self.rows(gold), self.rows(answer)) {
+    pub(super) fn matrices(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        match (self.rows(reference), self.rows(answer)) {
             (Ok(ours), Ok(theirs)) if ours.len() == theirs.len() => {
                 try_all(ours.iter().zip(&theirs), |(a, b)| self.in_order(a, b))
             }

@@ -51,15 +51,15 @@ pub(crate) enum Stop {
 
 type Result<T, E = Stop> = std::result::Result<T, E>;
 
-/// Whether `answer` is what `gold` asks for. Not symmetric where the reference is not: a set gold
+/// Whether `answer` is what `reference` asks for. Not symmetric where the reference is not: a set gold
 /// takes any order, an inequality gold an interval.
 pub(crate) fn equal(
-    gold: &Expr,
+    reference: &Expr,
     answer: &Expr,
     comparison: Comparison,
     fuel: &mut Fuel,
 ) -> Result<bool> {
-    Comparer { comparison, fuel }.answers(gold, answer)
+    Comparer { comparison, fuel }.answers(reference, answer)
 }
 
 #[derive(Debug)]

@@ -69,14 +69,14 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
 }
 
 /// Where to evaluate: at whole numbers where there is a factorial of a variable.
-fn points(gold: &Expr, answer: &Expr) -> Vec<Point> {
+fn points(reference: &Expr, answer: &Expr) -> Vec<Point> {
     let counts = |node: &Expr| match node {
         Expr::Call(Function::Factorial | Function::DoubleFactorial | Function::Binomial, items) => {
             items.iter().any(|item| !shape::is_constant(item))
         }
         _ => false,
     };
-    if shape::any(gold, &counts) || shape::any(answer, &counts) {
+    if shape::any(reference, &counts) || shape::any(answer, &counts) {
         // Small first: there a small difference shows beside a factorial.
         return (0..8).map(|at| Point::Whole(5 + 6 * at)).collect();
     }

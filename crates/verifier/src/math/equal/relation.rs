@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 
 impl Comparer<'_> {
     /// Two equations, or chains of them, each given by its sides: the first and the last say it.
-    pub(super) fn equations(&mut self, gold: &[Expr], answer: &[Expr]) -> Result<bool> {
-        let ([a, .., b], [c, .., d]) = (gold, answer) else {
+    pub(super) fn equations(&mut self, reference: &[Expr], answer: &[Expr]) -> Result<bool> {
+        let ([a, .., b], [c, .., d]) = (reference, answer) else {
             return Ok(false);
         };
         let all = |is: fn(&Expr) -> bool| [a, b, c, d].into_iter().all(is);
@@ -29,34 +29,38 @@ impl Comparer<'_> {
     }
 
     /// At least one is an inequality, or several joined.
-    pub(super) fn inequalities(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        let (ours, theirs) = (shape::is_inequality(gold), shape::is_inequality(answer));
+    pub(super) fn inequalities(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        let (ours, theirs) = (
+            shape::is_inequality(reference),
+            shape::is_inequality(answer),
+        );
         if ours && theirs {
-            return self.two_inequalities(gold, answer);
+            return self.two_inequalities(reference, answer);
         }
         // An inequality gold takes a set of reals; the other way round only where it is asked for.
-        let are_sets = !line::is_number(gold) && !line::is_number(answer);
+        let are_sets = !line::is_number(reference) && !line::is_number(answer);
         let is_asked = ours || self.comparison.set_relation;
-        Ok(is_asked && are_sets && self.same_on_the_line(gold, answer)?)
+        Ok(is_asked && are_sets && self.same_on_the_line(reference, answer)?)
     }
 
-    fn two_inequalities(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        let (ours, theirs) = match (gold, answer) {
+    fn two_inequalities(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        let (ours, theirs) = match (reference, answer) {
             (Expr::Or(ours), Expr::Or(theirs)) => (ours.clone(), theirs.clone()),
-            _ => (singles(gold), singles(answer)),
+            _ => (singles(reference), singles(answer)),
         };
         let same = match (ours.as_slice(), theirs.as_slice()) {
             ([one], [other]) => self.same_single(one, other)?,
             (ours, theirs) => self.some_order(ours, theirs)?,
         };
-        let variable = line::variable(gold);
+        let variable = line::variable(reference);
         let same_variable = variable.is_some() && variable == line::variable(answer);
-        Ok(same || same_variable && self.same_on_the_line(gold, answer)?)
+        Ok(same || same_variable && self.same_on_the_line(reference, answer)?)
     }
 
     /// Compares two relations of two sides each.
-    fn same_single(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        let (Some((a, operator, b)), Some((c, other, d))) = (single(gold), single(answer)) else {
+    fn same_single(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        let (Some((a, operator, b)), Some((c, other, d))) = (single(reference), single(answer))
+        else {
             return Ok(false);
         };
         if operator != other {

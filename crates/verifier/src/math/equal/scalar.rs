@@ -9,21 +9,21 @@ use num_traits::Signed;
 
 impl Comparer<'_> {
     /// Numbers and expressions; words too.
-    pub(super) fn scalars(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
+    pub(super) fn scalars(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         self.fuel.spend(2)?;
-        if gold == answer {
+        if reference == answer {
             return Ok(true);
         }
-        match (hundredfold(gold), hundredfold(answer)) {
+        match (hundredfold(reference), hundredfold(answer)) {
             (Some(a), Some(b)) => return self.scalars(&a, &b),
             // 9% is also 9.
             (Some(a), None) if self.same_value(&a, answer)? => return Ok(true),
-            (None, Some(b)) if self.same_value(&b, gold)? => return Ok(true),
+            (None, Some(b)) if self.same_value(&b, reference)? => return Ok(true),
             _ => {}
         }
-        let are_words = |kind: fn(&Expr) -> bool| kind(gold) || kind(answer);
+        let are_words = |kind: fn(&Expr) -> bool| kind(reference) || kind(answer);
         if are_words(|side| matches!(side, Expr::Text(_) | Expr::Symbol(_)))
-            && let (Some(ours), Some(theirs)) = (shape::word(gold), shape::word(answer))
+            && let (Some(ours), Some(theirs)) = (shape::word(reference), shape::word(answer))
             && ours == theirs
         {
             return Ok(true);
@@ -31,40 +31,43 @@ impl Comparer<'_> {
         if are_words(|side| matches!(side, Expr::Text(_))) {
             return Ok(false);
         }
-        if (shape::is_decimal(gold) || shape::is_decimal(answer))
-            && shape::is_constant(gold)
+        if (shape::is_decimal(reference) || shape::is_decimal(answer))
+            && shape::is_constant(reference)
             && shape::is_constant(answer)
         {
-            return self.rounded(gold, answer);
+            return self.rounded(reference, answer);
         }
-        self.same_value(gold, answer)
+        self.same_value(reference, answer)
     }
 
     /// Without the rules for decimals and percents.
-    pub(super) fn same_value(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        if gold == answer {
+    pub(super) fn same_value(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        if reference == answer {
             return Ok(true);
         }
-        if let (Some(a), Some(b)) = (rational(gold, self.fuel)?, rational(answer, self.fuel)?) {
+        if let (Some(a), Some(b)) = (
+            rational(reference, self.fuel)?,
+            rational(answer, self.fuel)?,
+        ) {
             return Ok(a == b);
         }
-        if infinity(gold).is_some() || infinity(answer).is_some() {
-            return Ok(infinity(gold) == infinity(answer));
+        if infinity(reference).is_some() || infinity(answer).is_some() {
+            return Ok(infinity(reference) == infinity(answer));
         }
-        match numeric::same(gold, answer, self.fuel) {
-            Err(Stop::TooLarge) => self.towers(gold, answer),
+        match numeric::same(reference, answer, self.fuel) {
+            Err(Stop::TooLarge) => self.towers(reference, answer),
             same => same,
         }
     }
 
     /// Where a number is too large to be computed: `9^(9^(9^9))` and 7.
-    fn towers(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        if let (Expr::Power(base, exponent), Expr::Power(other, another)) = (gold, answer)
+    fn towers(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        if let (Expr::Power(base, exponent), Expr::Power(other, another)) = (reference, answer)
             && base == other
         {
             return self.same_value(exponent, another);
         }
-        for (tower, other) in [(gold, answer), (answer, gold)] {
+        for (tower, other) in [(reference, answer), (answer, reference)] {
             if self.is_tower(tower)? && numeric::constant(other, self.fuel).is_ok() {
                 return Ok(false);
             }
@@ -91,9 +94,9 @@ impl Comparer<'_> {
 
     /// Two constants, one of them a decimal: the same as far as the comparison asks for; where zeros
     /// are most of that, in their first digits: 0.0000001 is not 0.0000002.
-    fn rounded(&mut self, gold: &Expr, answer: &Expr) -> Result<bool> {
-        let gold = numeric::real(gold, self.fuel)?;
-        let Some((a, b)) = gold.zip(numeric::real(answer, self.fuel)?) else {
+    fn rounded(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+        let reference = numeric::real(reference, self.fuel)?;
+        let Some((a, b)) = reference.zip(numeric::real(answer, self.fuel)?) else {
             return Ok(false);
         };
         self.fuel.spend(2 * (cost(&a) + cost(&b)))?;

@@ -224,12 +224,17 @@ fn read(text: &str) -> Expr {
     parsed(text).unwrap_or_else(|problem| panic!("{text}: {problem}"))
 }
 
-fn judge(gold: &str, answer: &str, fuel: u64) -> Result<bool> {
-    equal(&read(gold), &read(answer), DEFAULT, &mut Fuel::new(fuel))
+fn judge(reference: &str, answer: &str, fuel: u64) -> Result<bool> {
+    equal(
+        &read(reference),
+        &read(answer),
+        DEFAULT,
+        &mut Fuel::new(fuel),
+    )
 }
 
-fn same(gold: &str, answer: &str) -> bool {
-    judge(gold, answer, 1_000_000).unwrap()
+fn same(reference: &str, answer: &str) -> bool {
+    judge(reference, answer, 1_000_000).unwrap()
 }
 
 #[test]
@@ -239,10 +244,10 @@ fn pairs_are_told_apart() {
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let wrong: Vec<&str> = cases
         .filter(|line| match line.split_once(" !~ ") {
-            Some((gold, answer)) => same(gold, answer),
+            Some((reference, answer)) => same(reference, answer),
             None => line
                 .split_once(" ~ ")
-                .is_none_or(|(gold, answer)| !same(gold, answer)),
+                .is_none_or(|(reference, answer)| !same(reference, answer)),
         })
         .collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -250,9 +255,9 @@ fn pairs_are_told_apart() {
 
 #[test]
 fn a_comparison_says_how_strict_it_is() {
-    let judge = |gold, answer, comparison| {
+    let judge = |reference, answer, comparison| {
         equal(
-            &read(gold),
+            &read(reference),
             &read(answer),
             comparison,
             &mut Fuel::new(100_000),

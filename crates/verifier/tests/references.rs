@@ -1,6 +1,6 @@
 //! Gold answers, repeated, written otherwise, and changed: of lists that are made here, and as data sets have them.
 //!
-//! `TINA_DATA=FOLDER cargo test -p tina-verifier golds:: -- --ignored --nocapture` reads every file
+//! `TINA_DATA=FOLDER cargo test -p tina-verifier references:: -- --ignored --nocapture` reads every file
 //! of JSON lines with a field `answer` in a folder, and prints for each how many golds are judged right
 //! when they are repeated in a box and when they are written otherwise, how many are judged wrong when
 //! they are changed, and the first that are not.
@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use tina_verifier::{Gold, Judgement, Kind};
+use tina_verifier::{Judgement, Kind, ReferenceAnswer};
 
 /// Shares of right verdicts that every file must have: repeated, written otherwise, changed.
 const LEAST: [f64; 3] = [0.99, 0.98, 0.98];
@@ -68,20 +68,21 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
     for list in LISTS.lines() {
         let forms: Vec<&str> = list.split("; ").collect();
         let mut made = |form: &str| {
-            let mut gold = form.replace('|', "\n");
+            let mut reference = form.replace('|', "\n");
             for (mark, words) in PARTS {
                 let words: Vec<&str> = words.split('|').collect();
-                while gold.contains(mark) {
-                    gold = gold.replacen(mark, words[random(words.len())], 1);
+                while reference.contains(mark) {
+                    reference = reference.replacen(mark, words[random(words.len())], 1);
                 }
             }
-            gold
+            reference
         };
-        let golds: BTreeSet<String> = (0..MADE).map(|at| made(forms[at % forms.len()])).collect();
-        let golds: Vec<String> = golds.into_iter().collect();
-        for (at, text) in golds.iter().enumerate() {
-            let gold = Gold::read(text);
-            let other = &golds[(at + golds.len() / 2) % golds.len()];
+        let references: BTreeSet<String> =
+            (0..MADE).map(|at| made(forms[at % forms.len()])).collect();
+        let references: Vec<String> = references.into_iter().collect();
+        for (at, text) in references.iter().enumerate() {
+            let reference = ReferenceAnswer::read(text);
+            let other = &references[(at + references.len() / 2) % references.len()];
             for (said, right) in [(text, true), (other, false)] {
                 for frame in [
                     "_",
@@ -91,7 +92,7 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
                     "\\boxed{_}",
                 ] {
                     let answer = frame.replacen('_', said, 1);
-                    tally.count(&gold, &answer, &gold.judge(&answer, None), right);
+                    tally.count(&reference, &answer, &reference.judge(&answer, None), right);
                 }
             }
         }
@@ -126,20 +127,20 @@ fn golds_of_a_folder() {
         for line in fs::read_to_string(&path).unwrap().lines() {
             let row: serde_json::Value = serde_json::from_str(line).unwrap();
             let answer = row["answer"].as_str().unwrap();
-            let gold = Gold::read(answer);
-            *kinds.entry(gold.kind().to_string()).or_default() += 1;
+            let reference = ReferenceAnswer::read(answer);
+            *kinds.entry(reference.kind().to_string()).or_default() += 1;
             // Behind a solution, as models write them.
             let solution = row["solution"].as_str().unwrap_or_default();
             let start = Instant::now();
             let text = format!("{solution}\n\nThe final answer is $\\boxed{{{answer}}}$.");
-            let judgement = gold.judge(&text, row["problem"].as_str());
+            let judgement = reference.judge(&text, row["problem"].as_str());
             seconds += start.elapsed().as_secs_f64();
-            repeated.count(&gold, answer, &judgement, true);
-            for text in written_otherwise(answer, gold.kind()) {
-                otherwise.judge(&gold, &text, true);
+            repeated.count(&reference, answer, &judgement, true);
+            for text in written_otherwise(answer, reference.kind()) {
+                otherwise.judge(&reference, &text, true);
             }
-            for text in made_wrong(answer, gold.kind()) {
-                changed.judge(&gold, &text, false);
+            for text in made_wrong(answer, reference.kind()) {
+                changed.judge(&reference, &text, false);
             }
         }
         let rate = repeated.all as f64 / seconds;
@@ -172,19 +173,25 @@ struct Tally {
 }
 
 impl Tally {
-    fn judge(&mut self, gold: &Gold, answer: &str, right: bool) {
-        let judgement = gold.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
-        self.count(gold, answer, &judgement, right);
+    fn judge(&mut self, reference: &ReferenceAnswer, answer: &str, right: bool) {
+        let judgement = reference.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
+        self.count(reference, answer, &judgement, right);
     }
 
-    fn count(&mut self, gold: &Gold, answer: &str, judgement: &Judgement, right: bool) {
+    fn count(
+        &mut self,
+        reference: &ReferenceAnswer,
+        answer: &str,
+        judgement: &Judgement,
+        right: bool,
+    ) {
         self.all += 1;
         if judgement.outcome.verdict() != Some(right) {
             let reason = judgement.outcome.reason().unwrap_or_default();
             self.wrong.push(format!(
                 "{} ({}) | {answer} | {reason}",
-                gold.text(),
-                gold.kind()
+                reference.text(),
+                reference.kind()
             ));
         }
     }

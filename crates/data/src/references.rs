@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use rayon::prelude::*;
 use serde::Serialize;
 use tina_reward::{
-    Comma, Gold, Judge, Reward,
+    Comma, Judge, ReferenceAnswer, Reward,
     calls::{names_of_gold, shown_gold},
 };
 
@@ -14,16 +14,16 @@ use tina_config::RunConfig;
 
 /// The gold answers of a run's problems.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Golds {
+pub struct ReferenceReport {
     /// Of each kind how many, and the first.
-    pub kinds: BTreeMap<String, GoldKind>,
+    pub kinds: BTreeMap<String, ReferenceKind>,
     /// Those by which a reward that counts can judge no completion.
     pub unjudged: usize,
-    pub first_unjudged: Option<UnjudgedGold>,
+    pub first_unjudged: Option<UnverifiableReference>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub struct GoldKind {
+pub struct ReferenceKind {
     pub count: usize,
     /// The first, as the data set has it.
     pub example: String,
@@ -31,66 +31,74 @@ pub struct GoldKind {
 
 /// A gold answer by which a reward can judge no completion.
 #[derive(Clone, Debug, Serialize)]
-pub struct UnjudgedGold {
+pub struct UnverifiableReference {
     pub problem: String,
-    pub gold: String,
+    #[serde(rename = "gold")]
+    pub reference: String,
     pub reward: String,
     pub reason: String,
     pub help: &'static str,
 }
 
-impl Golds {
+impl ReferenceReport {
     /// Looks at the gold answers of the prompts to train on, and of those held out if they are asked for.
     pub fn of(config: &RunConfig, data: &DataSet, with_held_out: bool) -> Self {
-        Self::of_texts(&config.reward, data.golds(with_held_out))
+        Self::of_texts(&config.reward, data.references(with_held_out))
     }
 
     /// Of problems, their gold answers, and how their commas are read. Equal ones are looked at once: many problems have few answers.
     fn of_texts<'a>(
         rewards: &[Reward],
-        golds: impl Iterator<Item = (&'a str, &'a str, Comma)>,
+        references: impl Iterator<Item = (&'a str, &'a str, Comma)>,
     ) -> Self {
         let mut numbers: HashMap<(&str, bool), usize> = HashMap::new();
         let mut distinct: Vec<(&str, &str, Comma, usize)> = Vec::new();
         // Some problems have none.
-        for (problem, gold, comma) in golds.filter(|(_, gold, _)| !gold.is_empty()) {
-            let key = (gold, comma == Comma::Decimal);
+        for (problem, reference, comma) in
+            references.filter(|(_, reference, _)| !reference.is_empty())
+        {
+            let key = (reference, comma == Comma::Decimal);
             let number = *numbers.entry(key).or_insert(distinct.len());
             match distinct.get_mut(number) {
                 Some((.., count)) => *count += 1,
-                None => distinct.push((problem, gold, comma, 1)),
+                None => distinct.push((problem, reference, comma, 1)),
             }
         }
         let seen: Vec<_> = distinct
             .par_iter()
-            .map(|(_, gold, comma, _)| {
-                let gold = Gold::read_with(gold, *comma);
-                let kind = match names_of_gold(gold.text()) {
+            .map(|(_, reference, comma, _)| {
+                let reference = ReferenceAnswer::read_with(reference, *comma);
+                let kind = match names_of_gold(reference.text()) {
                     Some(_) => "call".to_owned(),
-                    None => gold.kind().to_string(),
+                    None => reference.kind().to_string(),
                 };
-                (kind, unjudged(&gold, rewards))
+                (kind, unjudged(&reference, rewards))
             })
             .collect();
-        let mut golds = Self::default();
-        for ((problem, gold, _, count), (kind, unjudged)) in distinct.into_iter().zip(seen) {
-            let kind = golds.kinds.entry(kind).or_insert_with(|| GoldKind {
-                count: 0,
-                example: shortened(&shown_gold(gold)),
-            });
+        let mut references = Self::default();
+        for ((problem, reference, _, count), (kind, unjudged)) in distinct.into_iter().zip(seen) {
+            let kind = references
+                .kinds
+                .entry(kind)
+                .or_insert_with(|| ReferenceKind {
+                    count: 0,
+                    example: shortened(&shown_gold(reference)),
+                });
             kind.count += count;
             if let Some((reward, judge, reason)) = unjudged {
-                golds.unjudged += count;
-                golds.first_unjudged.get_or_insert_with(|| UnjudgedGold {
-                    problem: problem.to_owned(),
-                    gold: shortened(gold),
-                    reward,
-                    reason,
-                    help: help(judge),
-                });
+                references.unjudged += count;
+                references
+                    .first_unjudged
+                    .get_or_insert_with(|| UnverifiableReference {
+                        problem: problem.to_owned(),
+                        reference: shortened(reference),
+                        reward,
+                        reason,
+                        help: help(judge),
+                    });
             }
         }
-        golds
+        references
     }
 
     /// Why a run would learn too little from its rewards; none: they can judge nine tenths or more.
@@ -101,18 +109,18 @@ impl Golds {
             format!(
                 "reward {:?} can't judge by {} of {all} gold answers; the first is that of problem {}, \
                  {:?}: {}; {}",
-                first.reward, self.unjudged, first.problem, first.gold, first.reason, first.help
+                first.reward, self.unjudged, first.problem, first.reference, first.reason, first.help
             )
         })
     }
 }
 
 /// The first reward that counts and can't judge by this answer, its judge, and why.
-fn unjudged(gold: &Gold, rewards: &[Reward]) -> Option<(String, Judge, String)> {
+fn unjudged(reference: &ReferenceAnswer, rewards: &[Reward]) -> Option<(String, Judge, String)> {
     let mut counting = rewards.iter().filter(|reward| reward.weight != 0.0);
     counting.find_map(|reward| {
         let judge = reward.kind.rule().judge()?;
-        Some((reward.name.clone(), judge, judge.unjudged(gold)?))
+        Some((reward.name.clone(), judge, judge.unjudged(reference)?))
     })
 }
 
@@ -134,10 +142,10 @@ fn help(judge: Judge) -> &'static str {
     }
 }
 
-fn shortened(gold: &str) -> String {
-    match gold.char_indices().nth(60) {
-        Some((end, _)) => format!("{}…", gold.get(..end).unwrap_or_default()),
-        None => gold.to_owned(),
+fn shortened(reference: &str) -> String {
+    match reference.char_indices().nth(60) {
+        Some((end, _)) => format!("{}…", reference.get(..end).unwrap_or_default()),
+        None => reference.to_owned(),
     }
 }
 
@@ -147,26 +155,27 @@ mod tests {
 
     use super::*;
 
-    fn golds(reward: &str, answers: &[&str]) -> Golds {
+    fn references(reward: &str, answers: &[&str]) -> ReferenceReport {
         let text = format!(
             "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n[[reward]]\n{reward}"
         );
         let config =
             RunConfig::parse(&text, "t.toml", Path::new("."), &[], crate::check).expect("valid");
         let numbers: Vec<String> = (0..answers.len()).map(|at| at.to_string()).collect();
-        let golds = numbers.iter().zip(answers);
-        let golds = golds.map(|(number, gold)| (number.as_str(), *gold, Comma::Unknown));
-        Golds::of_texts(&config.reward, golds)
+        let references = numbers.iter().zip(answers);
+        let references =
+            references.map(|(number, reference)| (number.as_str(), *reference, Comma::Unknown));
+        ReferenceReport::of_texts(&config.reward, references)
     }
 
     #[test]
     fn golds_are_told_by_kind_and_a_reward_that_cannot_judge_them_is_refused() {
         let answers = ["7", "3\\sqrt{13}", "#### 1,250", "Evelyn", "C", "(1, 2)"];
-        let all = golds("kind = \"accuracy\"", &answers);
+        let all = references("kind = \"accuracy\"", &answers);
         assert_eq!(all.kinds["number"].count, 2);
         assert_eq!(all.kinds["expression"].example, "3\\sqrt{13}");
         assert!(all.complaint().is_none());
-        let numeric = golds("kind = \"numeric\"", &answers);
+        let numeric = references("kind = \"numeric\"", &answers);
         assert_eq!(numeric.unjudged, 4);
         let complaint = numeric.complaint().expect("refused");
         for words in ["\"numeric\"", "4 of 6", "problem 1", "\"accuracy\""] {
@@ -174,9 +183,9 @@ mod tests {
         }
         let solution =
             "First we add the ones, and then we add the tens, and so we have the sum at last.";
-        let complaint = golds("kind = \"accuracy\"", &[solution]).complaint();
+        let complaint = references("kind = \"accuracy\"", &[solution]).complaint();
         assert!(complaint.expect("refused").contains("data.answer_field"));
-        let paper = golds("kind = \"accuracy\"\ncompat = \"tina\"", &["\\text{none}"]);
+        let paper = references("kind = \"accuracy\"\ncompat = \"tina\"", &["\\text{none}"]);
         assert!(
             paper
                 .complaint()
@@ -184,6 +193,6 @@ mod tests {
         );
         // A reward that counts for nothing may be blind.
         let both = "kind = \"accuracy\"\n[[reward]]\nkind = \"numeric\"\nweight = 0";
-        assert!(golds(both, &answers).complaint().is_none());
+        assert!(references(both, &answers).complaint().is_none());
     }
 }
