@@ -52,7 +52,7 @@ pub(crate) fn engine(model: &Model, sampling: &Sampling) -> Result<Engine> {
         seed: model.config.run.seed,
         max_sequence_tokens: (sampling.prompt + sampling.new) as usize,
         slots: sampling.sequences as usize,
-        forms: Some(Arc::clone(&model.forms)),
+        grammars: Some(Arc::clone(&model.grammars)),
         ..EngineOptions::new(tokenizer)
     };
     let mut engine = Engine::new(decoder.clone(), options)?;

@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
-use tina_grammar::FormCompiler;
+use tina_grammar::GrammarCompiler;
 use tina_model::{Decoder, Device, LoadOptions, ModelSource, Tokenizer, kernels};
 use tina_proto::v1::SamplingParams;
 use tina_sampler::Request;
@@ -62,7 +62,7 @@ pub(crate) struct ModelArgs {
 pub(crate) struct Model {
     pub(crate) decoder: Arc<Decoder>,
     pub(crate) tokenizer: Tokenizer,
-    pub(crate) forms: Arc<FormCompiler>,
+    pub(crate) grammars: Arc<GrammarCompiler>,
     pub(crate) config: RunConfig,
 }
 
@@ -93,7 +93,7 @@ impl Model {
         let decoder = Decoder::load(&model.text.config, &*model.weights, &options)?;
         Ok(Self {
             decoder: Arc::new(decoder),
-            forms: Arc::new(FormCompiler::new(&model.text)),
+            grammars: Arc::new(GrammarCompiler::new(&model.text)),
             tokenizer: model.text.tokenizer,
             config,
         })
@@ -109,7 +109,7 @@ impl Model {
             temperature: 1.0,
             top_p: 1.0,
             max_tokens,
-            form: self.config.form(),
+            form: self.config.grammar(),
             ..SamplingParams::default()
         };
         Arc::new(Request {

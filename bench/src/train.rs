@@ -52,7 +52,7 @@ pub(crate) fn measure(model: &Model, training: &Training) -> Result<Value> {
         settings,
         decoder: model.decoder.clone(),
         digest: String::new(),
-        forms: None,
+        grammars: None,
         ranks: None,
         teacher: None,
     };

@@ -1,12 +1,12 @@
 //! Receives a step's batch. The coordinator has checked each completion when it came from a worker, so
 //! this checks only what the trainer relies on, and that the learner made the versions that sampled.
 
-use tina_grammar::Form;
+use tina_grammar::Grammar;
 use tina_proto::v1::{
     BeginStep, Completion, Conversation, EndStep, FinishReason, PolicyVersion, TrainingGroup, Turn,
 };
 use tina_sampler::distribution_of;
-use tina_trainer::{FormedAnswer, SequenceLimits, TrainingSequence};
+use tina_trainer::{ConstrainedSpan, SequenceLimits, TrainingSequence};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
@@ -185,7 +185,7 @@ impl Assembly {
     fn check_sample(
         &self,
         prompt: &mut TrainingSequence,
-        form: &str,
+        grammar: &str,
         completion: Completion,
         reward: Option<f64>,
     ) -> Result<ScoredSample, String> {
@@ -204,7 +204,7 @@ impl Assembly {
                 turns: vec![Turn {
                     context_tokens: prompt.prompt.to_vec(),
                     sampled_tokens: completion.tokens.len() as u32,
-                    form: form.to_owned(),
+                    form: grammar.to_owned(),
                 }],
             }],
         };
@@ -235,7 +235,7 @@ impl Assembly {
         prompt: &mut TrainingSequence,
         sampled: &mut (&[u32], &[f32]),
     ) -> Result<TrainingSequence, String> {
-        let (mut tokens, mut is_target, mut forms) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut tokens, mut is_target, mut grammars) = (Vec::new(), Vec::new(), Vec::new());
         let first = sampled.1;
         for (at, turn) in conversation.turns.into_iter().enumerate() {
             let count = turn.sampled_tokens as usize;
@@ -250,9 +250,9 @@ impl Assembly {
             } else if *prompt.prompt != *turn.context_tokens {
                 prompt.prompt = turn.context_tokens.into();
             }
-            if let Some(form) = Form::from_wire(&turn.form) {
+            if let Some(grammar) = Grammar::from_wire(&turn.form) {
                 let tokens = tokens.len()..tokens.len() + count;
-                forms.push(FormedAnswer { tokens, form });
+                grammars.push(ConstrainedSpan { tokens, grammar });
             }
             tokens.extend(own);
             is_target.resize(tokens.len(), true);
@@ -266,7 +266,7 @@ impl Assembly {
             is_target: (learnt < tokens.len()).then(|| is_target.into()),
             logprobs: logprobs.into(),
             tokens: tokens.into(),
-            forms: forms.into(),
+            grammars: grammars.into(),
             ..prompt.clone()
         })
     }

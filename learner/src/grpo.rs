@@ -19,7 +19,7 @@ use tracing::warn;
 use crate::{
     batch::Batch,
     error::LearnerError,
-    forms::without_forced_tokens,
+    grammars::without_forced_tokens,
     host,
     objective::{Rewards, example_sequences, logprob_mismatches, weighted_sequences},
     run::LearnerRun,

@@ -13,13 +13,13 @@
 //! - [`LearnerRun`]: the run, around the trainer (`tina-trainer`), which has losses, gradients and the
 //!   optimiser. It begins and continues in `run`, with [`Model`] and [`checkpoint`]; its steps are in `grpo`.
 //! - [`batch`]: a batch, checked as it arrives. `objective`: its completions with advantages and weights.
-//!   `forms`: completions that had to have a form.
+//!   `grammars`: completions that had to have a form.
 //! - [`settings`]: the run's config, as the learner uses it. [`schedule`]: the learning rate.
 
 pub mod batch;
 pub mod checkpoint;
 mod error;
-mod forms;
+mod grammars;
 mod grpo;
 mod host;
 mod model;

@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use tina_grammar::FormCompiler;
+use tina_grammar::GrammarCompiler;
 use tina_model::Decoder;
 use tina_trainer::{SequenceLimits, TrainerOptions, memory::default_limit, ranks::SharedRanks};
 use tracing::info;
@@ -26,7 +26,7 @@ pub struct Model {
     /// SHA-256 in hex over configuration and weights.
     pub digest: String,
     /// Compiles the forms of answers.
-    pub forms: Option<Arc<FormCompiler>>,
+    pub grammars: Option<Arc<GrammarCompiler>>,
     /// The run's other ranks, if this is rank 0 and has any.
     pub ranks: Option<SharedRanks>,
     /// The run's teacher, if this is rank 0 and the config has one.
@@ -55,7 +55,7 @@ impl Model {
             settings,
             decoder,
             digest,
-            forms: Some(Arc::new(FormCompiler::new(&model.text))),
+            grammars: Some(Arc::new(GrammarCompiler::new(&model.text))),
             ranks: None,
             teacher: None,
         })
@@ -82,7 +82,7 @@ impl Model {
             pass_tokens: self.pass_tokens(),
             memory: self.settings.train.memory,
             ranks: self.ranks.clone(),
-            forms: self.forms.clone(),
+            grammars: self.grammars.clone(),
             ..TrainerOptions::default()
         }
     }

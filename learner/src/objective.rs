@@ -96,7 +96,7 @@ pub(crate) fn example_sequences(batch: &Batch) -> Vec<TrainingSequence> {
     for sequence in &mut sequences {
         sequence.distribution = Distribution::FULL;
         sequence.logprobs = Arc::default();
-        sequence.forms = Arc::default();
+        sequence.grammars = Arc::default();
     }
     // Completions of one prompt share more with each other than with other prompts.
     if batch.groups.iter().any(|group| group.samples.len() > 1) {
@@ -184,8 +184,8 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &Output) -> Vec<Logpro
         // The cast limits differences to 32 nats.
         let apart = pairs.map(|(sampled, own)| ((own - sampled) * 1000.0).round() as i16);
         let thousandths: Vec<u8> = apart.flat_map(i16::to_le_bytes).collect();
-        let has_form = sample.sequences.iter().any(|one| !one.forms.is_empty());
-        let differs = !has_form && thousandths.iter().any(|byte| *byte != 0);
+        let has_grammar = sample.sequences.iter().any(|one| !one.grammars.is_empty());
+        let differs = !has_grammar && thousandths.iter().any(|byte| *byte != 0);
         if differs && bytes + thousandths.len() <= MAX_APART {
             bytes += thousandths.len();
             found.push(LogprobsApart {

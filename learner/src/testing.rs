@@ -90,7 +90,7 @@ pub(crate) fn model(train: TrainSettings) -> Model {
         },
         decoder: decoder(),
         digest: "model".to_owned(),
-        forms: None,
+        grammars: None,
         ranks: None,
         teacher: None,
     }

@@ -15,7 +15,7 @@ use futures::{
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
-use tina_grammar::FormCompiler;
+use tina_grammar::GrammarCompiler;
 use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, parse_device};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
@@ -379,7 +379,7 @@ fn load(run: Arc<Run>, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
         shares_gpu: config.learner.device == options.device,
         has_environment: config.has_environment(),
         swap: plan.swap,
-        forms: Some(Arc::new(FormCompiler::new(&text))),
+        grammars: Some(Arc::new(GrammarCompiler::new(&text))),
         ..EngineOptions::new(Arc::new(text.tokenizer))
     };
     let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl

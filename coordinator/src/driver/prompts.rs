@@ -51,8 +51,8 @@ impl Prompts {
             Purpose::Train => self.train.clone(),
             Purpose::Eval => self.eval.clone(),
         };
-        if let Some(prompt) = prompt.filter(|prompt| !prompt.form.is_empty()) {
-            params.form.clone_from(&prompt.form);
+        if let Some(prompt) = prompt.filter(|prompt| !prompt.grammar.is_empty()) {
+            params.form.clone_from(&prompt.grammar);
         }
         params
     }

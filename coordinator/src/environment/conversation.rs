@@ -28,7 +28,7 @@ struct Call {
     context: Vec<u32>,
     answer: v1::Completion,
     /// The form that the answer had to have, if it isn't empty.
-    form: String,
+    grammar: String,
     /// The whole conversation, including the answer.
     text: String,
     delivered: bool,
@@ -73,19 +73,19 @@ impl Calls {
     }
 
     /// Adds the answer to a prompt, and returns the index of the call. `text` is the answer's text
-    /// with special tokens, and `form` the form that it had to have.
+    /// with special tokens, and `grammar` the form that it had to have.
     pub(super) fn add(
         &mut self,
         prompt: Prompt,
         answer: v1::Completion,
         text: &str,
-        form: &str,
+        grammar: &str,
     ) -> usize {
         self.0.push(Call {
             parent: prompt.parent,
             context: prompt.context,
             answer,
-            form: form.to_owned(),
+            grammar: grammar.to_owned(),
             text: prompt.text + text,
             delivered: false,
         });
@@ -117,7 +117,7 @@ impl Calls {
     fn take_children(&self, children: &mut [Vec<usize>], of: usize) -> Vec<usize> {
         let key = |&index: &usize| {
             let call = &self.0[index];
-            let answer = (&call.answer.tokens, &call.form);
+            let answer = (&call.answer.tokens, &call.grammar);
             (call.context.len(), &call.context, answer)
         };
         let mut own = std::mem::take(&mut children[of]);
@@ -154,7 +154,7 @@ impl Calls {
                 turns.push(Turn {
                     context_tokens: [read, &call.context].concat(),
                     sampled_tokens: call.answer.tokens.len() as u32,
-                    form: call.form.clone(),
+                    form: call.grammar.clone(),
                 });
                 said.extend(call.context.iter().chain(&call.answer.tokens));
                 append(&mut all, &call.answer);

@@ -324,7 +324,7 @@ impl Episode {
             tracing::debug!("a client's temperature or top_p is ignored: those of the run apply");
         }
         SamplingParams {
-            form: self.form(wanted).to_owned(),
+            form: self.grammar(wanted).to_owned(),
             max_tokens: wanted.max_tokens.min(own.max_tokens).min(room as u32),
             stop: wanted.stop.clone(),
             stop_token_ids: wanted.stop_token_ids.clone(),
@@ -333,10 +333,10 @@ impl Episode {
     }
 
     /// The form that an answer must have: the client's, or else the run's.
-    fn form<'a>(&'a self, wanted: &'a SamplingParams) -> &'a str {
+    fn grammar<'a>(&'a self, wanted: &'a SamplingParams) -> &'a str {
         match &*wanted.form {
             "" => &self.spec.params.form,
-            form => form,
+            grammar => grammar,
         }
     }
 
@@ -351,12 +351,12 @@ impl Episode {
             state.tool_calls.insert(id.clone(), written);
         }
         state.last_worker = completion.worker.clone();
-        let form = self.form(request.params());
+        let grammar = self.grammar(request.params());
         Ok(Reply {
             response,
             call_index: state
                 .calls
-                .add(question.prompt, answer.clone(), &text, form),
+                .add(question.prompt, answer.clone(), &text, grammar),
         })
     }
 

@@ -259,7 +259,7 @@ mod tests {
             text: text.to_owned(),
             tokens: Vec::new(),
             reference: ReferenceAnswer::read(reference),
-            form: String::new(),
+            grammar: String::new(),
             row: None,
         })
     }

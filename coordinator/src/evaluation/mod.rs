@@ -56,7 +56,7 @@ pub use self::{
 const REPORT_JSON: &str = "report.json";
 const REPORT_MARKDOWN: &str = "report.md";
 /// The end of the name of a suite whose answers may have any form, though the run's have one.
-const WITHOUT_FORM: &str = " without form";
+const UNCONSTRAINED: &str = " without form";
 /// Characters of suites' names in an evaluation's own.
 const NAME_LENGTH: usize = 48;
 
@@ -370,22 +370,26 @@ fn prompts(
             let message = "there are no problems in it (data.held_out)";
             return Err(of_suite(&suite.name, message));
         }
-        let mut add = |name: String, form: &dyn Fn(&Prompt) -> String| {
+        let mut add = |name: String, grammar: &dyn Fn(&Prompt) -> String| {
             all.extend(rendered.iter().map(|prompt| Prompt {
                 id: format!("{name}/{}", prompt.id),
-                form: form(prompt),
+                grammar: grammar(prompt),
                 ..prompt.clone()
             }));
             sizes.push((name, rendered.len()));
         };
-        let own_form = |prompt: &Prompt| match &*prompt.form {
-            "" => run.form(),
-            form => form.to_owned(),
+        let own_grammar = |prompt: &Prompt| match &*prompt.grammar {
+            "" => run.grammar(),
+            grammar => grammar.to_owned(),
         };
         // A run with a form is evaluated with it, and as the model answers where nobody asks for the form.
-        if suite.source.is_none() && rendered.iter().any(|prompt| !own_form(prompt).is_empty()) {
-            add(suite.name.clone(), &own_form);
-            add(format!("{}{WITHOUT_FORM}", suite.name), &|_| String::new());
+        if suite.source.is_none()
+            && rendered
+                .iter()
+                .any(|prompt| !own_grammar(prompt).is_empty())
+        {
+            add(suite.name.clone(), &own_grammar);
+            add(format!("{}{UNCONSTRAINED}", suite.name), &|_| String::new());
         } else {
             add(suite.name.clone(), &|_| String::new());
         }

@@ -2,18 +2,18 @@
 //!
 //! - [`Renderer`]: a chat template that writes any conversation. `words` has what some templates can't write.
 //! - [`template_with_tools`]: the same for programs that read the model's files.
-//! - [`CallForm`]: calls that fit the schemas of their functions.
+//! - [`ToolCallGrammar`]: calls that fit the schemas of their functions.
 //! - [`sort_arguments`]: the order in which a model writes arguments.
 //! - [`text_with_marks`]: an answer's text, in which [`tina_reward::calls`] finds the calls.
 
-mod form;
+mod grammar;
 mod marks;
 mod order;
 mod rendering;
 mod template;
 mod words;
 
-pub use form::{CallForm, CallFormError};
+pub use grammar::{ToolCallGrammar, ToolCallGrammarError};
 pub use marks::{text_with_marks, without_other_specials};
 pub use order::sort_arguments;
 pub use rendering::{Renderer, read_arguments};

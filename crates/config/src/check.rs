@@ -16,7 +16,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     check_work(config, reader);
     check_evaluation(config, reader);
     check_data(config, reader);
-    check_form(config, reader);
+    check_grammar(config, reader);
     rewards::check(config, reader);
     check_ports(config, reader);
 }
@@ -92,8 +92,8 @@ fn check_teacher(config: &RunConfig, reader: &mut Reader) {
             reader.error_at(&format!("teacher.{key}"), message);
         }
     }
-    let has_form = !config.form().is_empty() || config.data.form_field.is_some();
-    if has_server && has_form {
+    let has_grammar = !config.grammar().is_empty() || config.data.form_field.is_some();
+    if has_server && has_grammar {
         let message = "isn't possible where completions have a form: the server doesn't know which \
                        tokens it allows. Name the teacher by teacher.source";
         reader.error_at("teacher.url", message);
@@ -144,21 +144,21 @@ fn check_data(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_form(config: &RunConfig, reader: &mut Reader) {
+fn check_grammar(config: &RunConfig, reader: &mut Reader) {
     let sampling = &config.sampling;
-    let forms = [
+    let grammars = [
         !sampling.choices.is_empty(),
         sampling.regex.is_some(),
         sampling.schema.is_some(),
         sampling.tool_schemas,
     ];
-    let Some((key, form)) = sampling.form() else {
+    let Some((key, grammar)) = sampling.grammar() else {
         return;
     };
-    if forms.into_iter().filter(|is_set| *is_set).count() > 1 {
+    if grammars.into_iter().filter(|is_set| *is_set).count() > 1 {
         let problem = "one of sampling.choices, sampling.regex, sampling.schema and sampling.tool_schemas is possible";
         reader.error_at(key, problem);
-    } else if let Err(error) = form {
+    } else if let Err(error) = grammar {
         reader.error_at(key, error.to_string());
     }
 }

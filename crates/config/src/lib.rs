@@ -20,7 +20,7 @@ mod derived;
 mod escapes;
 mod files;
 mod foreign;
-mod form;
+mod grammar;
 mod paths;
 mod programs;
 mod reference;
@@ -469,8 +469,8 @@ impl RunConfig {
                     .to_string();
             }
         }
-        form::read_json("sampling.schema", &mut self.sampling.schema, files, reader);
-        form::read_json("data.tools", &mut data.tools, files, reader);
+        grammar::read_json("sampling.schema", &mut self.sampling.schema, files, reader);
+        grammar::read_json("data.tools", &mut data.tools, files, reader);
         let cluster = &mut self.cluster;
         let optional = [
             ("lora.init_from", &mut self.lora.init_from),

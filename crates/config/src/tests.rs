@@ -587,12 +587,12 @@ fn completions_have_one_form_which_is_read_and_checked_at_once() {
         &schema,
     ] {
         let config = parse(SMALL, &[set]).expect(set);
-        assert!(!config.form().is_empty(), "{set}");
+        assert!(!config.grammar().is_empty(), "{set}");
         // Workers on other machines have no such file.
         let sent = RunConfig::from_toml(&config.to_toml()).expect(set);
-        assert_eq!(sent.sampling_params(&[]).form, config.form());
+        assert_eq!(sent.sampling_params(&[]).form, config.grammar());
     }
-    assert_eq!(parse(SMALL, &[]).expect("valid").form(), "");
+    assert_eq!(parse(SMALL, &[]).expect("valid").grammar(), "");
     for (sets, words) in [
         (&["sampling.regex='('"][..], "sampling.regex: unclosed"),
         (&["sampling.schema=none.json"], "none.json can't be read"),

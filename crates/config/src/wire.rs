@@ -49,7 +49,7 @@ impl RunConfig {
             max_tokens: self.max_tokens(),
             stop_token_ids,
             stop: sampling.stop.clone(),
-            form: self.form(),
+            form: self.grammar(),
         }
     }
 

@@ -155,7 +155,7 @@ impl Choices {
             ChoiceAnswer::Text => {
                 let both = self.texts.iter().zip(&self.written);
                 let mut both = both.map(|(text, written)| [text.trim(), written.trim()]);
-                both.position(|forms| forms.contains(&answer))
+                both.position(|grammars| grammars.contains(&answer))
             }
             ChoiceAnswer::Index(first) => {
                 let place = answer.parse::<f64>().ok()? - first as f64;

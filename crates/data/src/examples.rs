@@ -193,7 +193,7 @@ mod tests {
             text: "?".to_owned(),
             tokens: vec![1],
             reference: ReferenceAnswer::read(reference),
-            form: String::new(),
+            grammar: String::new(),
             row: row.map(Into::into),
         }
     }

@@ -17,7 +17,8 @@ pub(super) struct Packed {
     /// What the commas in each gold answer mean.
     commas: Vec<Comma>,
     /// The forms of completions, empty for a prompt without one.
-    forms: Texts,
+    #[serde(rename = "forms")]
+    grammars: Texts,
     /// Empty for a prompt without a row.
     rows: Texts,
     tokens: Vec<u32>,
@@ -105,7 +106,7 @@ impl Packed {
         self.texts.push_shared(&prompt.text);
         self.references.push(prompt.reference.text());
         self.commas.push(prompt.reference.comma());
-        self.forms.push(&prompt.form);
+        self.grammars.push(&prompt.grammar);
         self.rows.push(prompt.row.as_deref().unwrap_or_default());
         let (begin, end) = self.heads.whole;
         let same = same(&self.tokens[begin..end], &prompt.tokens);
@@ -122,7 +123,7 @@ impl Packed {
             text: self.texts.get_shared(at as usize),
             tokens: self.tokens(at),
             reference: ReferenceAnswer::read_with(self.reference(at), self.comma(at)),
-            form: self.forms.get(at as usize).to_owned(),
+            grammar: self.grammars.get(at as usize).to_owned(),
             row: row.map(Into::into),
         })
     }
@@ -166,7 +167,7 @@ mod tests {
             tokens: text.chars().map(u32::from).collect(),
             text,
             reference: ReferenceAnswer::default(),
-            form: String::new(),
+            grammar: String::new(),
             row: None,
         };
         // The first letters behind the tools begin with the same byte.

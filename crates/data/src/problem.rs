@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use tina_grammar::Form;
+use tina_grammar::Grammar;
 use tina_model_files::ChatMessage;
 use tina_reward::ReferenceAnswer;
 
@@ -29,7 +29,7 @@ pub struct Problem {
     pub earlier: Vec<ChatMessage>,
     pub answer: ReferenceAnswer,
     /// The form that completions must have. It is empty if the row names none.
-    pub form: String,
+    pub grammar: String,
     /// The user's message: the template, filled in.
     pub prompt: String,
     /// The whole conversation, where functions can be called in it.
@@ -90,14 +90,14 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Problem, String> {
     let key = "data.answer_template";
     let reference = |answer| fill(&format.answer_template, Some(answer), key);
     let references: Vec<String> = answers.iter().map(reference).collect::<Result<_, _>>()?;
-    let form = match &format.form_field {
-        Some(name) => form(row, name)?,
+    let grammar = match &format.form_field {
+        Some(name) => grammar(row, name)?,
         None => String::new(),
     };
     Ok(Problem {
         earlier,
         question,
-        form,
+        grammar,
         answer: ReferenceAnswer::any_of(&references, format.comma),
         prompt,
         ..Problem::default()
@@ -140,22 +140,22 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Probl
 }
 
 /// The form that a row names for its completions: a list of choices, a JSON schema, or a regular expression.
-fn form(row: &Row, name: &str) -> Result<String, String> {
+fn grammar(row: &Row, name: &str) -> Result<String, String> {
     let Some(value) = field(row, name).filter(|value| !value.is_null()) else {
         return Err(missing(row, name, "data.form_field"));
     };
     // Tables hold lists and objects as text.
     let inner = value.as_str().and_then(cell);
-    let form = match inner.as_ref().unwrap_or(&value) {
+    let grammar = match inner.as_ref().unwrap_or(&value) {
         Value::Array(choices) => {
             let choices: Vec<String> = choices.iter().filter_map(text).collect();
-            Form::choices(&choices)
+            Grammar::choices(&choices)
         }
-        Value::String(regex) => Form::regex(regex),
-        schema => Form::schema(schema),
+        Value::String(regex) => Grammar::regex(regex),
+        schema => Grammar::schema(schema),
     };
-    let form = form.map_err(|error| format!("data.form_field {name}: {error}"))?;
-    Ok(Form::to_wire(Some(form)))
+    let grammar = grammar.map_err(|error| format!("data.form_field {name}: {error}"))?;
+    Ok(Grammar::to_wire(Some(grammar)))
 }
 
 /// The turns of a question that is a conversation: as a list, as the text of one, or in a chat template's marks.

@@ -9,9 +9,10 @@ use std::{
 
 use serde_json::Map;
 use tina_chat::{
-    CallForm, CallFormError, Renderer, ToolDescription::Signatures, template_with_tools,
+    Renderer, ToolCallGrammar, ToolCallGrammarError, ToolDescription::Signatures,
+    template_with_tools,
 };
-use tina_grammar::Form;
+use tina_grammar::Grammar;
 use tina_model_files::{ChatMessage, ChatTemplate, ModelError, TextModel, WordEncoder};
 
 use super::{
@@ -49,7 +50,7 @@ struct ToolRenderer<'a> {
     tools: Arc<ToolList>,
     renderer: Renderer<'a>,
     /// The form of completions; empty: any text.
-    form: String,
+    grammar: String,
 }
 
 /// The chat template that a run asks through: the config's, else the model's, told what the config has
@@ -105,14 +106,14 @@ impl<'a> PromptRenderer<'a> {
 
     /// The prompt of a problem that is asked with this system message, if any.
     pub fn render_as(&self, problem: &Problem, system: Option<&str>) -> Result<Prompt, DataError> {
-        let mut form = problem.form.clone();
+        let mut grammar = problem.grammar.clone();
         let (text, tokens) = match &self.model.chat {
             Some(template) if !self.are_tasks => {
                 let text = match &problem.tool_chat {
                     Some(chat) => {
                         let tools = self.tools(template, chat);
                         let tools = tools.map_err(|error| failed(problem, error))?;
-                        form.clone_from(&tools.form);
+                        grammar.clone_from(&tools.grammar);
                         let system = system.map(str::to_owned);
                         let text = tools.renderer.conversation(chat.messages.clone(), system);
                         text.map_err(|error| failed(problem, error))
@@ -136,7 +137,7 @@ impl<'a> PromptRenderer<'a> {
             text,
             tokens: tokens.map_err(|error| failed(problem, error))?,
             reference: problem.answer.clone(),
-            form,
+            grammar,
             row: problem.row.clone(),
         })
     }
@@ -146,7 +147,7 @@ impl<'a> PromptRenderer<'a> {
         &self,
         template: &'a ChatTemplate,
         chat: &ToolChat,
-    ) -> Result<Arc<ToolRenderer<'a>>, CallFormError> {
+    ) -> Result<Arc<ToolRenderer<'a>>, ToolCallGrammarError> {
         let mut last = self
             .last_tools
             .lock()
@@ -159,17 +160,17 @@ impl<'a> PromptRenderer<'a> {
         }
         let functions = chat.tools.functions();
         let renderer = Renderer::new(template, &self.model.tokenizer, functions, Map::new());
-        let form = match self.tool_schemas && !functions.is_empty() {
+        let grammar = match self.tool_schemas && !functions.is_empty() {
             true => {
-                let form = CallForm::new(&renderer, self.model)?;
-                Some(form.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
+                let grammar = ToolCallGrammar::new(&renderer, self.model)?;
+                Some(grammar.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
             }
             false => None,
         };
         let tools = Arc::new(ToolRenderer {
             tools: chat.tools.clone(),
             renderer,
-            form: Form::to_wire(form),
+            grammar: Grammar::to_wire(grammar),
         });
         Ok(last.insert(tools).clone())
     }

@@ -39,7 +39,7 @@ pub struct Prompt {
     pub tokens: Vec<u32>,
     pub reference: ReferenceAnswer,
     /// The form that completions must have. It is empty if the problem names none.
-    pub form: String,
+    pub grammar: String,
     /// The problem's whole row as JSON, where a program scores.
     pub row: Option<Arc<str>>,
 }

@@ -539,15 +539,18 @@ fn each_row_may_name_the_form_of_its_completions() {
         &source,
     ];
     let data = build(&sets).expect("four rows");
-    let mut forms: Vec<(String, String)> = data
+    let mut grammars: Vec<(String, String)> = data
         .train()
-        .map(|prompt| (prompt.text.clone(), prompt.form.clone()))
+        .map(|prompt| (prompt.text.clone(), prompt.grammar.clone()))
         .collect();
-    forms.sort();
-    let forms: Vec<&str> = forms.iter().map(|(_, form)| form.as_str()).collect();
-    assert_eq!(forms[..3], [r#""a" | "b""#, r#""a" | "b""#, "/[0-9]+/"]);
+    grammars.sort();
+    let grammars: Vec<&str> = grammars
+        .iter()
+        .map(|(_, grammar)| grammar.as_str())
+        .collect();
+    assert_eq!(grammars[..3], [r#""a" | "b""#, r#""a" | "b""#, "/[0-9]+/"]);
     assert!(
-        forms[3].starts_with("%json") && forms.len() == 4,
-        "{forms:?}"
+        grammars[3].starts_with("%json") && grammars.len() == 4,
+        "{grammars:?}"
     );
 }

@@ -1,30 +1,30 @@
 //! Answers of a given form: one of some choices, a text that matches a regular expression, or JSON that fits a schema.
 //!
-//! - `form`: [`Form`] says which form is wanted. It is a short text, which is sent and compared as it is.
-//! - `compiler`: [`FormCompiler`] compiles forms for the tokens of a model.
-//! - `state`: [`FormState`] follows one answer, and says which tokens may come next.
+//! - `grammar`: [`Grammar`] says which form is wanted. It is a short text, which is sent and compared as it is.
+//! - `compiler`: [`GrammarCompiler`] compiles forms for the tokens of a model.
+//! - `state`: [`GrammarState`] follows one answer, and says which tokens may come next.
 //! - `thoughts`: what a model may think before it; [`ThoughtReader`] separates it from the answer.
 //!
 //! The grammars are those of the crate `llguidance`.
 
 mod compiler;
-mod form;
+mod grammar;
 mod state;
 #[cfg(test)]
 mod tests;
 mod thoughts;
 
-pub use compiler::FormCompiler;
-pub use form::Form;
-pub use state::FormState;
+pub use compiler::GrammarCompiler;
+pub use grammar::Grammar;
+pub use state::GrammarState;
 pub use thoughts::ThoughtReader;
 
 /// Why a form can't be followed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct FormError(String);
+pub struct GrammarError(String);
 
-impl FormError {
+impl GrammarError {
     /// An error with what this message says in its first line, or behind `error:`.
     ///
     /// The library also writes its state, an excerpt of the grammar and the place there.

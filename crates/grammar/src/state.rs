@@ -3,28 +3,28 @@
 use llguidance::Matcher;
 use tina_kernels::distribution::AllowedTokens;
 
-use crate::FormError;
+use crate::GrammarError;
 
 /// How far an answer of a given form is.
 #[derive(Clone)]
-pub struct FormState(pub(crate) Matcher);
+pub struct GrammarState(pub(crate) Matcher);
 
-impl std::fmt::Debug for FormState {
+impl std::fmt::Debug for GrammarState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FormState").finish_non_exhaustive()
     }
 }
 
-impl FormState {
+impl GrammarState {
     /// The tokens that may come next.
-    pub fn allowed(&mut self) -> Result<AllowedTokens, FormError> {
-        let allowed = self.0.compute_mask().map_err(FormError::new)?;
+    pub fn allowed(&mut self) -> Result<AllowedTokens, GrammarError> {
+        let allowed = self.0.compute_mask().map_err(GrammarError::new)?;
         Ok(AllowedTokens::from_bits(allowed.as_slice()))
     }
 
     /// Adds the next token of the answer.
-    pub fn push(&mut self, token: u32) -> Result<(), FormError> {
-        self.0.consume_token(token).map_err(FormError::new)
+    pub fn push(&mut self, token: u32) -> Result<(), GrammarError> {
+        self.0.consume_token(token).map_err(GrammarError::new)
     }
 
     /// Whether the answer has its form and nothing can follow.

@@ -49,8 +49,8 @@ fn model() -> TextModel {
 }
 
 /// An answer whose tokens are drawn among those that are allowed, each as likely as the others.
-fn answer(forms: &FormCompiler, form: &Form, prompt: &[u32], seed: u64) -> Vec<u32> {
-    let mut state = forms.start(form, prompt).unwrap();
+fn answer(grammars: &GrammarCompiler, grammar: &Grammar, prompt: &[u32], seed: u64) -> Vec<u32> {
+    let mut state = grammars.start(grammar, prompt).unwrap();
     let mut random = seed;
     let mut tokens = Vec::new();
     while !state.is_complete() {
@@ -84,7 +84,7 @@ fn text(model: &TextModel, tokens: &[u32]) -> String {
 #[test]
 fn random_answers_have_their_form() {
     let model = model();
-    let forms = FormCompiler::new(&model);
+    let grammars = GrammarCompiler::new(&model);
     let is_person = |text: &str| {
         let value: Value = serde_json::from_str(text).unwrap();
         let object = value.as_object().unwrap();
@@ -106,38 +106,40 @@ fn random_answers_have_their_form() {
     let inner = json!({"type": "object", "properties": {"c": {"const": {"properties": {}}}}});
     let open = json!({"$defs": {"b": inner}, "type": "object", "required": ["a"], "properties": {"a": {"$ref": "#/$defs/b"}}});
     type Fits<'a> = &'a dyn Fn(&str) -> bool;
-    let cases: [(Form, Fits<'_>); 6] = [
-        (Form::schema(&person).unwrap(), &is_person),
+    let cases: [(Grammar, Fits<'_>); 6] = [
+        (Grammar::schema(&person).unwrap(), &is_person),
         (
-            Form::schema_text(r#"{"type": "object", "additionalProperties": {"type": "string"}}"#)
-                .unwrap(),
+            Grammar::schema_text(
+                r#"{"type": "object", "additionalProperties": {"type": "string"}}"#,
+            )
+            .unwrap(),
             &|text| serde_json::from_str::<Value>(text).unwrap().is_object(),
         ),
-        (Form::schema(&open).unwrap(), &|text| {
+        (Grammar::schema(&open).unwrap(), &|text| {
             let value: Value = serde_json::from_str(text).unwrap();
             let inner = value["a"].as_object().unwrap();
             value.as_object().unwrap().len() == 1 && inner.keys().all(|key| key == "c")
         }),
         (
-            Form::choices(&["yes", "yes, please", "no", "\"\n/"]).unwrap(),
+            Grammar::choices(&["yes", "yes, please", "no", "\"\n/"]).unwrap(),
             &|text| ["yes", "yes, please", "no", "\"\n/"].contains(&text),
         ),
-        (Form::regex(r"^\d{2}/\d{4}$").unwrap(), &|text| {
+        (Grammar::regex(r"^\d{2}/\d{4}$").unwrap(), &|text| {
             text.len() == 7 && text.as_bytes()[2] == b'/'
         }),
         (
-            Form::any_of(&[Form::text("a b"), Form::token(OPEN)]),
+            Grammar::any_of(&[Grammar::text("a b"), Grammar::token(OPEN)]),
             &|text| text == "a b" || text == "<think>",
         ),
     ];
     let closed = model.tokenizer.encode("<think>\n\n</think>\n\n").unwrap();
-    for (at, (form, fits)) in cases.iter().enumerate() {
+    for (at, (grammar, fits)) in cases.iter().enumerate() {
         for seed in 0..60 {
-            let tokens = answer(&forms, form, &closed, seed);
+            let tokens = answer(&grammars, grammar, &closed, seed);
             let text = text(&model, &tokens);
             assert!(fits(&text), "{at}: {text}");
             let answered: Vec<u32> = tokens.iter().copied().filter(|id| *id != END).collect();
-            let allowed = forms.allowed(form, &closed, &answered).unwrap();
+            let allowed = grammars.allowed(grammar, &closed, &answered).unwrap();
             assert_eq!(allowed.len(), answered.len());
         }
     }
@@ -146,14 +148,14 @@ fn random_answers_have_their_form() {
 #[test]
 fn a_model_that_thinks_does_so_before_the_form() {
     let model = model();
-    let forms = FormCompiler::new(&model);
-    let form = Form::choices(&["yes", "no"]).unwrap();
+    let grammars = GrammarCompiler::new(&model);
+    let grammar = Grammar::choices(&["yes", "no"]).unwrap();
     let [asked, opened] = ["assistant\n", "assistant\n<think>\n"]
         .map(|prompt| model.tokenizer.encode(prompt).unwrap());
     let mut thought = 0;
     for seed in 0..40 {
         for prompt in [&asked, &opened] {
-            let tokens = answer(&forms, &form, prompt, seed);
+            let tokens = answer(&grammars, &grammar, prompt, seed);
             let thinks = prompt == &opened || tokens[0] == OPEN;
             thought += usize::from(thinks);
             let answer = tokens.rsplit(|token| *token == CLOSE).next().unwrap();
@@ -175,7 +177,7 @@ fn a_model_that_thinks_does_so_before_the_form() {
 
 #[test]
 fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
-    let schema = |schema: Value| Form::schema(&schema).unwrap_err().to_string();
+    let schema = |schema: Value| Grammar::schema(&schema).unwrap_err().to_string();
     for (error, words) in [
         (schema(json!([])), "an object is needed"),
         (
@@ -185,14 +187,17 @@ fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
             "week",
         ),
         (schema(json!({"if": {"type": "string"}})), "if"),
-        (Form::regex("(").unwrap_err().to_string(), "unclosed group"),
-        (Form::regex("(?=a)b").unwrap_err().to_string(), "look"),
         (
-            Form::choices::<&str>(&[]).unwrap_err().to_string(),
+            Grammar::regex("(").unwrap_err().to_string(),
+            "unclosed group",
+        ),
+        (Grammar::regex("(?=a)b").unwrap_err().to_string(), "look"),
+        (
+            Grammar::choices::<&str>(&[]).unwrap_err().to_string(),
             "one text or more",
         ),
         (
-            Form::schema_text("schema.json").unwrap_err().to_string(),
+            Grammar::schema_text("schema.json").unwrap_err().to_string(),
             "schema.json",
         ),
     ] {
@@ -203,9 +208,9 @@ fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
 #[test]
 fn an_answer_of_another_form_is_noticed() {
     let model = model();
-    let forms = FormCompiler::new(&model);
-    let form = Form::choices(&["yes", "no"]).unwrap();
+    let grammars = GrammarCompiler::new(&model);
+    let grammar = Grammar::choices(&["yes", "no"]).unwrap();
     let no = model.tokenizer.encode("</think>").unwrap();
-    assert!(forms.allowed(&form, &no, &[257]).is_ok());
-    assert!(forms.allowed(&form, &no, &[258]).is_err());
+    assert!(grammars.allowed(&grammar, &no, &[257]).is_ok());
+    assert!(grammars.allowed(&grammar, &no, &[258]).is_err());
 }

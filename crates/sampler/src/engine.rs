@@ -18,7 +18,7 @@ use std::{
 };
 
 use tina_config::AdapterSwap;
-use tina_grammar::{Form, FormCompiler};
+use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::{Decoder, KvCache, ModelError, PromptKv};
 use tina_proto::v1::PolicyVersion;
 
@@ -39,7 +39,7 @@ pub struct EngineOptions {
     /// Finds stop strings in the text of sampled tokens.
     pub tokenizer: Arc<dyn TokenText>,
     /// Compiles the forms of answers. With `None` requests with a form fail.
-    pub forms: Option<Arc<FormCompiler>>,
+    pub grammars: Option<Arc<GrammarCompiler>>,
     /// The seed of all completions.
     pub seed: u64,
     /// The most tokens that a prompt and its completion have together.
@@ -66,7 +66,7 @@ impl EngineOptions {
     pub fn new(tokenizer: Arc<dyn TokenText>) -> Self {
         Self {
             tokenizer,
-            forms: None,
+            grammars: None,
             seed: 0,
             max_sequence_tokens: 2048,
             slots: 64,
@@ -354,11 +354,11 @@ impl Engine {
         let uniforms = Uniforms::new(self.options.seed, key, index, self.adapter.digest());
         let longest = self.options.max_sequence_tokens;
         let mut sequence = Sequence::new(Arc::clone(request), index, uniforms, longest);
-        if let Some(form) = Form::from_wire(&request.params.form) {
-            let forms = self.options.forms.as_ref();
-            let forms = forms.ok_or("this engine can't follow the form of an answer")?;
-            let started = forms.start(&form, &request.prompt);
-            let started = started.and_then(|form| sequence.with_form(form));
+        if let Some(grammar) = Grammar::from_wire(&request.params.form) {
+            let grammars = self.options.grammars.as_ref();
+            let grammars = grammars.ok_or("this engine can't follow the form of an answer")?;
+            let started = grammars.start(&grammar, &request.prompt);
+            let started = started.and_then(|grammar| sequence.with_grammar(grammar));
             sequence = started.map_err(|error| format!("the answer's form: {error}"))?;
         }
         self.sequences[slot] = Some(sequence);

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use tina_grammar::{FormError, FormState};
+use tina_grammar::{GrammarError, GrammarState};
 use tina_model::{AllowedTokens, Draw, Next, Scratch};
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
 
@@ -28,7 +28,7 @@ pub(crate) struct Sequence {
     uniforms: Uniforms,
     stop_scan: StopScan,
     /// The form that the completion must have, if there is one.
-    form: Option<FormState>,
+    grammar: Option<GrammarState>,
     /// The number of tokens at which the completion ends.
     max_tokens: usize,
     started: Instant,
@@ -58,7 +58,7 @@ impl Sequence {
             },
             uniforms,
             stop_scan: StopScan::new(&params.stop),
-            form: None,
+            grammar: None,
             max_tokens: room.min(params.max_tokens as usize),
             started: Instant::now(),
             end: None,
@@ -67,22 +67,22 @@ impl Sequence {
     }
 
     /// The same completion, which must have this form.
-    pub(crate) fn with_form(mut self, mut form: FormState) -> Result<Self, FormError> {
-        self.draw.allowed = form.allowed()?;
-        self.form = Some(form);
+    pub(crate) fn with_grammar(mut self, mut grammar: GrammarState) -> Result<Self, GrammarError> {
+        self.draw.allowed = grammar.allowed()?;
+        self.grammar = Some(grammar);
         Ok(self)
     }
 
     /// Adds a token to the form, and finds the tokens that it allows next. Returns whether the form is complete.
-    fn extend_form(&mut self, token: u32) -> Result<bool, FormError> {
-        let Some(form) = &mut self.form else {
+    fn advance_grammar(&mut self, token: u32) -> Result<bool, GrammarError> {
+        let Some(grammar) = &mut self.grammar else {
             return Ok(false);
         };
-        form.push(token)?;
-        if !form.is_complete() {
-            self.draw.allowed = form.allowed()?;
+        grammar.push(token)?;
+        if !grammar.is_complete() {
+            self.draw.allowed = grammar.allowed()?;
         }
-        Ok(form.is_complete())
+        Ok(grammar.is_complete())
     }
 
     /// The tokens whose keys and values are not yet computed, if the cache has the first `cached` tokens of prompt and
@@ -167,7 +167,7 @@ impl Sequence {
         if self.request.params.stop_token_ids.contains(&token) {
             return Ok(Some(FinishReason::Stop));
         }
-        let is_complete = self.extend_form(token);
+        let is_complete = self.advance_grammar(token);
         if is_complete.map_err(|error| format!("the answer's form: {error}"))? {
             return Ok(Some(FinishReason::Stop));
         }

@@ -109,7 +109,7 @@ pub(crate) async fn answer(
 }
 
 pub(crate) async fn sample(plan: &Plan, engine: &EngineHandle) -> Result<Completions, ApiError> {
-    engine.check_form(plan).await?;
+    engine.check_grammar(plan).await?;
     let seed = plan
         .seed
         .unwrap_or_else(|| RandomState::new().build_hasher().finish());

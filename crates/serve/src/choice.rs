@@ -66,7 +66,7 @@ impl Choice {
         let prompt = plan.prompt_of(index);
         let echo = plan.echo.then(|| by.decode(prompt, false));
         let echo = echo.transpose()?.unwrap_or_default();
-        let thoughts = plan.has_form().then(|| ThoughtReader::new(prompt, by));
+        let thoughts = plan.has_grammar().then(|| ThoughtReader::new(prompt, by));
         let has_tools = !plan.tools.is_empty();
         Ok(Self {
             index,

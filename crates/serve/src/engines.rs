@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use tina_grammar::{Form, FormCompiler};
+use tina_grammar::{Grammar, GrammarCompiler};
 use tina_http::HttpError;
 use tina_model::{AdapterFolder, Ranked};
 use tina_net::platform;
@@ -105,7 +105,7 @@ pub struct EngineHandle {
     calls: EngineCalls,
     adapter: PolicyAdapter,
     served: Arc<Served>,
-    forms: Arc<FormCompiler>,
+    grammars: Arc<GrammarCompiler>,
     scoring: Arc<Semaphore>,
 }
 
@@ -115,7 +115,7 @@ type Entry = (Option<PathBuf>, Arc<OnceCell<EngineHandle>>);
 pub struct Engines {
     served: Arc<Served>,
     /// Compiles the forms of answers for all engines.
-    forms: Arc<FormCompiler>,
+    grammars: Arc<GrammarCompiler>,
     /// The most recently used engine is the last.
     engines: Mutex<Vec<Entry>>,
     /// Has a permit for each engine that may run.
@@ -129,7 +129,7 @@ impl Engines {
     /// No engine runs at first. `low_latency` is passed to [`EngineOptions`].
     pub fn new(served: Arc<Served>, low_latency: bool) -> Self {
         Self {
-            forms: Arc::new(FormCompiler::new(&served.format.text)),
+            grammars: Arc::new(GrammarCompiler::new(&served.format.text)),
             served,
             low_latency,
             engines: Mutex::default(),
@@ -161,8 +161,8 @@ impl Engines {
         let permit = Arc::clone(&self.running).acquire_owned().await;
         let permit = permit.map_err(HttpError::internal)?;
         let (served, low_latency) = (Arc::clone(&self.served), self.low_latency);
-        let forms = Arc::clone(&self.forms);
-        let loaded = platform::run_blocking(move || load(&served, forms, folder, low_latency));
+        let grammars = Arc::clone(&self.grammars);
+        let loaded = platform::run_blocking(move || load(&served, grammars, folder, low_latency));
         let loaded = loaded.await.map_err(HttpError::internal)?;
         let (engine, adapter) = loaded.map_err(HttpError::internal)?;
         let engine = EngineThread::start(engine).map_err(HttpError::internal)?;
@@ -172,7 +172,7 @@ impl Engines {
             calls,
             adapter,
             served: Arc::clone(&self.served),
-            forms: Arc::clone(&self.forms),
+            grammars: Arc::clone(&self.grammars),
             scoring: Arc::clone(&self.scoring),
         })
     }
@@ -181,7 +181,7 @@ impl Engines {
 /// Loads an engine with the adapter in this folder. This blocks.
 fn load(
     served: &Served,
-    forms: Arc<FormCompiler>,
+    grammars: Arc<GrammarCompiler>,
     folder: Option<PathBuf>,
     low_latency: bool,
 ) -> Result<(Engine, PolicyAdapter), Box<dyn Error + Send + Sync>> {
@@ -201,7 +201,7 @@ fn load(
         max_slots: MAX_SLOTS,
         kv_bytes: decoder.available_bytes().map(|bytes| bytes / 2),
         low_latency,
-        forms: Some(forms),
+        grammars: Some(grammars),
         ..EngineOptions::new(tokenizer)
     };
     let mut engine = Engine::new(Arc::clone(decoder), options)?.with_token_events();
@@ -287,13 +287,15 @@ impl EngineHandle {
     }
 
     /// Compiles the form of a plan's answers. The engine has it then, and an error reaches the client as its own.
-    pub(crate) async fn check_form(&self, plan: &Plan) -> Result<(), ApiError> {
-        let Some(form) = Form::from_wire(&plan.params.form) else {
+    pub(crate) async fn check_grammar(&self, plan: &Plan) -> Result<(), ApiError> {
+        let Some(grammar) = Grammar::from_wire(&plan.params.form) else {
             return Ok(());
         };
-        let (forms, prompts) = (Arc::clone(&self.forms), plan.prompts.clone());
+        let (grammars, prompts) = (Arc::clone(&self.grammars), plan.prompts.clone());
         let compiled = platform::run_blocking(move || {
-            let mut compiled = prompts.iter().map(|prompt| forms.start(&form, prompt));
+            let mut compiled = prompts
+                .iter()
+                .map(|prompt| grammars.start(&grammar, prompt));
             compiled.try_for_each(|state| state?.allowed().map(drop))
         });
         let compiled = compiled.await.map_err(ApiError::internal)?;
@@ -420,7 +422,7 @@ mod tests {
         let engine = EngineHandle {
             calls,
             adapter: PolicyAdapter::base(),
-            forms: Arc::new(FormCompiler::new(&served.format.text)),
+            grammars: Arc::new(GrammarCompiler::new(&served.format.text)),
             served,
             scoring: Arc::new(Semaphore::new(1)),
         };

@@ -2,13 +2,13 @@
 //! Programs that train on their samples use it, because no text has to be encoded again.
 
 use serde_json::{Map, Value, json};
-use tina_grammar::Form;
+use tina_grammar::Grammar;
 use tina_proto::v1::{Completion, FinishReason};
 
 use crate::{
     ApiError, Served, answer,
     engines::EngineHandle,
-    form,
+    grammar,
     reply::usage,
     request::{self, Fields, Plan},
 };
@@ -38,7 +38,7 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
     };
     let prompts = ("token_ids", vec![prompt]);
     let mut plan = request::common(plan, params, &served.format, prompts, most)?;
-    plan.params.form = Form::to_wire(form::of_answer(params)?);
+    plan.params.form = Grammar::to_wire(grammar::of_answer(params)?);
     Ok(plan)
 }
 

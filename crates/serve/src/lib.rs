@@ -3,7 +3,7 @@
 //! Pure modules first:
 //! - [`ApiError`]: why a request is refused, as OpenAI's clients read it.
 //! - `request`: a request's fields, checked, to a [`request::Plan`]; `messages`: a conversation to a prompt.
-//! - `form`: the form that a request asks its answer to have.
+//! - `grammar`: the form that a request asks its answer to have.
 //! - `choice`: tokens as they come to an answer; `reply`: answers in OpenAI's format, whole or in chunks; `logprobs` to them.
 //! - `adapters`: what may be asked for by `model`.
 //! - [`engines`]: a sampling engine for each adapter that is asked for.
@@ -22,8 +22,8 @@ mod cors;
 pub mod engines;
 mod error;
 mod feedback;
-mod form;
 mod generate;
+mod grammar;
 mod logprobs;
 mod messages;
 mod on_demand;

@@ -3,11 +3,11 @@
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tina_config::{MAX_STOP_BYTES, MAX_STOPS};
-use tina_grammar::Form;
+use tina_grammar::Grammar;
 use tina_model::Distribution;
 use tina_proto::v1::SamplingParams;
 
-use crate::{ApiError, AskAsTrained, ChatFormat, Served, form, messages};
+use crate::{ApiError, AskAsTrained, ChatFormat, Served, grammar, messages};
 
 /// Completions of one prompt at most.
 const MAX_COUNT: u32 = 8;
@@ -55,7 +55,7 @@ impl Plan {
     }
 
     /// Whether the answers must have a form.
-    pub(crate) fn has_form(&self) -> bool {
+    pub(crate) fn has_grammar(&self) -> bool {
         !self.params.form.is_empty()
     }
 }
@@ -175,7 +175,7 @@ pub(crate) fn chat_with(
     };
     let prompts = ("messages", vec![prompt]);
     let mut plan = common(plan, fields, format, prompts, most.unwrap_or(u32::MAX))?;
-    plan.params.form = Form::to_wire(form::of_chat(fields, choice, &offered, format)?);
+    plan.params.form = Grammar::to_wire(grammar::of_chat(fields, choice, &offered, format)?);
     plan.tools = offered;
     Ok(plan)
 }
@@ -241,7 +241,7 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
     };
     let prompts = ("prompt", prompts(fields, format)?);
     let mut plan = common(plan, fields, format, prompts, most)?;
-    plan.params.form = Form::to_wire(form::of_answer(fields)?);
+    plan.params.form = Grammar::to_wire(grammar::of_answer(fields)?);
     Ok(plan)
 }
 

@@ -197,8 +197,8 @@ fn reading(
     })
 }
 
-fn chat(form: ChatApi) -> MethodRouter<Arc<Api>> {
-    let read = move |body: &_, served: &_| chat::plan(form, body, served);
+fn chat(grammar: ChatApi) -> MethodRouter<Arc<Api>> {
+    let read = move |body: &_, served: &_| chat::plan(grammar, body, served);
     post(async move |State(api): State<Arc<Api>>, body: Bytes| complete(&api, body, read).await)
 }
 

@@ -4,7 +4,7 @@ use std::{collections::HashMap, fs, path::Path, sync::Arc};
 
 use candle_core::Tensor;
 use serde_json::{Map, Value, json};
-use tina_grammar::{Form, FormCompiler};
+use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::{
     Adapter, Architecture, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig,
     ModelSource, TextModel, Tokenizer, parse_device,
@@ -100,9 +100,9 @@ pub(crate) fn served() -> Served {
 
 /// An answer to a plan's prompt: tokens that are drawn from all that its form allows.
 pub(crate) fn random_answer(text: &TextModel, plan: &Plan, seed: u64) -> Vec<u32> {
-    let form = Form::from_wire(&plan.params.form).expect("the plan has a form");
-    let mut state = FormCompiler::new(text)
-        .start(&form, &plan.prompts[0])
+    let grammar = Grammar::from_wire(&plan.params.form).expect("the plan has a form");
+    let mut state = GrammarCompiler::new(text)
+        .start(&grammar, &plan.prompts[0])
         .unwrap();
     let (mut tokens, mut random) = (Vec::new(), (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     while !state.is_complete() && tokens.last() != Some(&END) {

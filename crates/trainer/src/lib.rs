@@ -56,6 +56,6 @@ pub use self::{
     adamw::AdamW,
     loss::Loss,
     progress::Progress,
-    sequence::{FormedAnswer, PerToken, SequenceLimits, TrainingSequence},
+    sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
     trainer::{Output, SavedTrainer, Snapshot, TrainError, Trainer, TrainerOptions},
 };

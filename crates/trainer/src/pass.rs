@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, time::Instant};
 
-use tina_grammar::FormCompiler;
+use tina_grammar::GrammarCompiler;
 use tina_model::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, Keep,
     PackedRows, PassShape, Tape, Target, TokenLogProb,
@@ -140,8 +140,8 @@ pub(crate) struct PassComputer<'a> {
     pub(crate) most_rows: usize,
     /// Passes of the whole gradient.
     pub(crate) passes: usize,
-    /// See [`TrainerOptions::forms`](crate::TrainerOptions::forms).
-    pub(crate) forms: Option<&'a FormCompiler>,
+    /// See [`TrainerOptions::grammars`](crate::TrainerOptions::forms).
+    pub(crate) grammars: Option<&'a GrammarCompiler>,
 }
 
 impl PassComputer<'_> {
@@ -177,7 +177,7 @@ impl PassComputer<'_> {
     /// Says how much memory a pass needs at least, and how much there is.
     fn no_room(&self, pass: &Pass) -> Result<TrainError, TrainError> {
         self.decoder.free_learning_memory();
-        let packed = PackedPass::new(pass, self.forms, self.decoder)?;
+        let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let shape = PassShape::of(&packed.rows, packed.targets.len());
         let memory = StepMemory::new(self.decoder, self.adapter, self.loss, &shape);
         Ok(TrainError::NoRoom {
@@ -188,7 +188,7 @@ impl PassComputer<'_> {
     }
 
     fn run_whole(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
-        let packed = PackedPass::new(pass, self.forms, self.decoder)?;
+        let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let keep = self.keep(&packed);
         let (tape, slopes, mut outcome) = self.forward(pass, &packed, keep)?;
         let started = Instant::now();
@@ -223,7 +223,7 @@ impl PassComputer<'_> {
 
     /// Loss and log-probs of one pass, without a gradient.
     pub(crate) fn evaluate(&self, pass: &Pass) -> Result<PassOutcome, TrainError> {
-        let packed = PackedPass::new(pass, self.forms, self.decoder)?;
+        let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         Ok(self.forward(pass, &packed, Keep::Nothing)?.2)
     }
 
@@ -282,10 +282,10 @@ pub(crate) fn log_probs(
     decoder: &Decoder,
     adapter: Option<&Adapter>,
     pass: &Pass,
-    forms: Option<&FormCompiler>,
+    grammars: Option<&GrammarCompiler>,
 ) -> Result<PassOutcome, TrainError> {
     let started = Instant::now();
-    let packed = PackedPass::new(pass, forms, decoder)?;
+    let packed = PackedPass::new(pass, grammars, decoder)?;
     let (tape, scored) = packed.forward(decoder, adapter, &ForwardOptions::default())?;
     drop(tape);
     Ok(PassOutcome {
@@ -311,7 +311,7 @@ impl PackedPass {
     /// Lays out the rows of a pass. If the decoder supports branches, texts of different groups share rows, too.
     fn new(
         pass: &Pass,
-        forms: Option<&FormCompiler>,
+        grammars: Option<&GrammarCompiler>,
         decoder: &Decoder,
     ) -> Result<Self, TrainError> {
         let mut rows = PackedRows::new();
@@ -334,20 +334,22 @@ impl PackedPass {
             places: Vec::new(),
             distribution: pass.distribution(),
         };
-        let has_forms = pass.sequences().any(|sequence| !sequence.forms.is_empty());
+        let has_grammars = pass
+            .sequences()
+            .any(|sequence| !sequence.grammars.is_empty());
         let mut known = HashMap::new();
         for (number, (sequence, rows)) in pass.sequences().zip(&rows_of_texts).enumerate() {
-            let allowed = if has_forms {
-                sequence.allowed_for_targets(forms.ok_or(TrainError::NoForms)?)?
+            let allowed = if has_grammars {
+                sequence.allowed_for_targets(grammars.ok_or(TrainError::NoGrammarCompiler)?)?
             } else {
                 Vec::new()
             };
             // Answers may have had different forms, and so the same token other probabilities.
-            let form = (!sequence.forms.is_empty()).then_some(number);
+            let grammar = (!sequence.grammars.is_empty()).then_some(number);
             for (at, target) in sequence.placed_targets().enumerate() {
                 let row = rows[target.row as usize];
                 let next = packed.targets.len();
-                let place = *known.entry((row, target.token, form)).or_insert(next);
+                let place = *known.entry((row, target.token, grammar)).or_insert(next);
                 packed.places.push(place);
                 if place == next {
                     packed.targets.push(Target { row, ..target });

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use tina_grammar::{Form, FormCompiler, FormError};
+use tina_grammar::{Grammar, GrammarCompiler, GrammarError};
 use tina_model::{AllowedTokens, Distribution, Target};
 
 /// Log-probs may be above 0 by a rounding error, but not by more than this.
@@ -30,7 +30,8 @@ pub struct TrainingSequence {
     /// What the tokens were sampled from. Log-probs are computed under the same distribution.
     pub distribution: Distribution,
     /// The answers among the tokens that had to have a form. Log-probs are computed among the tokens that it allowed.
-    pub forms: Arc<[FormedAnswer]>,
+    #[serde(rename = "forms")]
+    pub grammars: Arc<[ConstrainedSpan]>,
     /// What is to be predicted *after* each of `tokens`, where that isn't simply the next one: `k` candidates for each
     /// token, as distillation takes a teacher's likeliest ones. All that is per token is then per candidate.
     pub targets: Option<Arc<[u32]>>,
@@ -48,10 +49,11 @@ pub struct TrainingSequence {
 
 /// An answer that had to have a form.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct FormedAnswer {
+pub struct ConstrainedSpan {
     /// Its place among the tokens of the sequence.
     pub tokens: Range<usize>,
-    pub form: Form,
+    #[serde(rename = "form")]
+    pub grammar: Grammar,
 }
 
 /// A number for each token of a sequence: the same for all, or one each.
@@ -100,7 +102,7 @@ impl TrainingSequence {
             weight: PerToken::Same(1.0),
             logprobs: Arc::default(),
             distribution: Distribution::FULL,
-            forms: Arc::default(),
+            grammars: Arc::default(),
             targets: None,
             is_target: None,
             ratio_mask: None,
@@ -122,11 +124,15 @@ impl TrainingSequence {
         if !fits || targets == 0 {
             return Err(format!("{targets} targets for {tokens} tokens"));
         }
-        if !self.forms.is_empty() && self.targets.is_some() {
+        if !self.grammars.is_empty() && self.targets.is_some() {
             return Err("targets of its own and an answer of a form".into());
         }
         let is_outside = |range: &Range<usize>| range.start > range.end || range.end > tokens;
-        if self.forms.iter().any(|answer| is_outside(&answer.tokens)) {
+        if self
+            .grammars
+            .iter()
+            .any(|answer| is_outside(&answer.tokens))
+        {
             return Err(format!("an answer of a form outside of {tokens} tokens"));
         }
         let each = |values: &PerToken| match values {
@@ -163,11 +169,11 @@ impl TrainingSequence {
     }
 
     /// For each of the tokens those among which it was chosen.
-    pub fn allowed(&self, forms: &FormCompiler) -> Result<Vec<AllowedTokens>, FormError> {
+    pub fn allowed(&self, grammars: &GrammarCompiler) -> Result<Vec<AllowedTokens>, GrammarError> {
         let mut all = vec![AllowedTokens::ALL; self.tokens.len()];
-        for FormedAnswer { tokens, form } in self.forms.iter() {
+        for ConstrainedSpan { tokens, grammar } in self.grammars.iter() {
             let before = [&*self.prompt, &self.tokens[..tokens.start]].concat();
-            let allowed = forms.allowed(form, &before, &self.tokens[tokens.clone()])?;
+            let allowed = grammars.allowed(grammar, &before, &self.tokens[tokens.clone()])?;
             all.splice(tokens.clone(), allowed);
         }
         Ok(all)
@@ -176,9 +182,9 @@ impl TrainingSequence {
     /// The same for each learnt token.
     pub(crate) fn allowed_for_targets(
         &self,
-        forms: &FormCompiler,
-    ) -> Result<Vec<AllowedTokens>, FormError> {
-        let mut allowed = self.allowed(forms)?;
+        grammars: &GrammarCompiler,
+    ) -> Result<Vec<AllowedTokens>, GrammarError> {
+        let mut allowed = self.allowed(grammars)?;
         if let Some(is_target) = &self.is_target {
             let mut is_target = is_target.iter();
             allowed.retain(|_| is_target.next() == Some(&true));

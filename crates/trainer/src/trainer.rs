@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use tina_grammar::{FormCompiler, FormError};
+use tina_grammar::{GrammarCompiler, GrammarError};
 use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, ModelError};
 
 use crate::{
@@ -47,10 +47,10 @@ pub enum TrainError {
     Saved(String),
     /// An answer doesn't have the form that it had to have.
     #[error("the form of an answer: {0}")]
-    Form(#[from] FormError),
-    /// [`TrainerOptions::forms`] is missing.
+    Grammar(#[from] GrammarError),
+    /// [`TrainerOptions::grammars`] is missing.
     #[error("sequences have answers of a form, and the trainer has no options.forms")]
-    NoForms,
+    NoGrammarCompiler,
     /// Called off through [`Progress::cancel`].
     #[error("the step was called off")]
     Cancelled,
@@ -72,8 +72,8 @@ pub struct TrainerOptions {
     pub progress: Progress,
     /// Other processes that compute a part of each gradient.
     pub ranks: Option<SharedRanks>,
-    /// Compiles the forms of answers. Sequences with [`TrainingSequence::forms`] need it.
-    pub forms: Option<Arc<FormCompiler>>,
+    /// Compiles the forms of answers. Sequences with [`TrainingSequence::grammars`] need it.
+    pub grammars: Option<Arc<GrammarCompiler>>,
 }
 
 impl Default for TrainerOptions {
@@ -84,7 +84,7 @@ impl Default for TrainerOptions {
             dropout: None,
             progress: Progress::default(),
             ranks: None,
-            forms: None,
+            grammars: None,
         }
     }
 }
@@ -264,8 +264,9 @@ impl Trainer {
     ) -> Result<Output, TrainError> {
         let _buffers = LearningBuffers(decoder);
         let (cuts, passes) = self.divide(sequences)?;
-        let forms = self.options.forms.as_deref();
-        let outcomes = self.each_pass(&passes, |pass| log_probs(decoder, adapter, pass, forms))?;
+        let grammars = self.options.grammars.as_deref();
+        let outcomes =
+            self.each_pass(&passes, |pass| log_probs(decoder, adapter, pass, grammars))?;
         Ok(Output::new(sequences, &cuts, outcomes))
     }
 
@@ -356,7 +357,7 @@ impl Trainer {
             memory: step_limit(&self.decoder, self.options.memory),
             most_rows: passes.iter().map(Pass::rows).max().unwrap_or(0),
             passes: passes.len(),
-            forms: self.options.forms.as_deref(),
+            grammars: self.options.grammars.as_deref(),
         }
     }
 

@@ -245,7 +245,7 @@ fn work(
     }
     let adapter = held.as_ref();
     let adapter = adapter.ok_or_else(|| End::lost("the adapter of a job was never sent"))?;
-    let forms = model.forms.as_deref();
+    let grammars = model.grammars.as_deref();
     let answer = |answer| {
         for frame in frames(&encode(&answer)) {
             let sent = outgoing.blocking_send(Message::Frame(frame));
@@ -253,7 +253,14 @@ fn work(
         }
         Ok(())
     };
-    match job.compute(decoder, adapter, &train.loss, train.memory, forms, answer) {
+    match job.compute(
+        decoder,
+        adapter,
+        &train.loss,
+        train.memory,
+        grammars,
+        answer,
+    ) {
         Ok(()) => {}
         Err(TrainError::Cancelled) => return Err(End::lost("rank 0 takes no answer")),
         Err(error) => return Err(LearnerError::from(error).into()),

@@ -1,7 +1,7 @@
 //! The engine on a tiny random model.
 
-mod form;
 mod gpu;
+mod grammar;
 mod memory;
 mod swap;
 mod turns;

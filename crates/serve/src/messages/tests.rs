@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use tina_chat::{Renderer, ToolDescription, template_with_tools};
 use tina_config::RunConfig;
 use tina_data::{DataSet, PromptRenderer};
-use tina_grammar::{Form, FormCompiler};
+use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::ChatTemplate;
 use tina_proto::v1::FinishReason;
 use tina_reward::calls::calls;
@@ -490,13 +490,15 @@ fn a_strict_function_is_called_with_what_its_schema_allows_or_not_at_all() {
         let body = json!({"messages": [{"role": "user", "content": "?"}], "tools": [tool]});
         let plan = request::chat(body.as_object().unwrap(), &served).unwrap();
         let text = &served.format.text;
-        let (forms, form) = (
-            FormCompiler::new(text),
-            Form::from_wire(&plan.params.form).unwrap(),
+        let (grammars, grammar) = (
+            GrammarCompiler::new(text),
+            Grammar::from_wire(&plan.params.form).unwrap(),
         );
         let fits = |answer: &str| {
             let tokens = text.tokenizer.encode(answer).unwrap();
-            forms.allowed(&form, &plan.prompts[0], &tokens).is_ok()
+            grammars
+                .allowed(&grammar, &plan.prompts[0], &tokens)
+                .is_ok()
         };
         let wrong = family.call.replace("\"a\": 1", "\"a\": null");
         let name = family.name;

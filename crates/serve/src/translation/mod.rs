@@ -144,7 +144,7 @@ impl PartWriter {
         let prompt = plan.prompts.first().map_or(&[][..], Vec::as_slice);
         let last = &prompt[prompt.len().saturating_sub(parts::OPEN.len() + 2)..];
         let last = tokenizer.decode(last, false)?;
-        let place = if plan.has_form() {
+        let place = if plan.has_grammar() {
             Place::Text
         } else if last.trim_end().ends_with(parts::OPEN) {
             Place::Thought

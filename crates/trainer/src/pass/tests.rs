@@ -57,7 +57,7 @@ fn computer<'a>(decoder: &'a Decoder, adapter: &'a Adapter, pass: &Pass) -> Pass
         memory: Some(usize::MAX),
         most_rows: pass.rows(),
         passes: 1,
-        forms: None,
+        grammars: None,
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tina_grammar::FormCompiler;
+use tina_grammar::GrammarCompiler;
 use tina_model::{Adapter, Decoder, Dropout};
 
 use super::join;
@@ -73,7 +73,7 @@ impl RankJob {
         adapter: &Adapter,
         loss: &Loss,
         memory: Option<usize>,
-        forms: Option<&FormCompiler>,
+        grammars: Option<&GrammarCompiler>,
         mut answer: impl FnMut(RankAnswer) -> Result<(), TrainError>,
     ) -> Result<(), TrainError> {
         let _buffers = LearningBuffers(decoder);
@@ -86,7 +86,7 @@ impl RankJob {
             dropout: self.dropout_seed.map(|seed| Dropout { p, seed }),
             most_rows: self.passes.values().map(Pass::rows).max().unwrap_or(0),
             passes: self.all_passes,
-            forms,
+            grammars,
         };
         for &node in &self.nodes {
             let mut outcomes = Vec::new();

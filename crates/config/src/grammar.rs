@@ -3,26 +3,26 @@
 use std::fs;
 
 use tina_config_schema::Reader;
-use tina_grammar::{Form, FormError};
+use tina_grammar::{Grammar, GrammarError};
 
 use super::{RunConfig, SamplingSection, files::Files, paths};
 
 impl SamplingSection {
     /// The form, and the key that says so. `None` if completions may be any text.
-    pub(crate) fn form(&self) -> Option<(&'static str, Result<Form, FormError>)> {
+    pub(crate) fn grammar(&self) -> Option<(&'static str, Result<Grammar, GrammarError>)> {
         if !self.choices.is_empty() {
-            return Some(("sampling.choices", Form::choices(&self.choices)));
+            return Some(("sampling.choices", Grammar::choices(&self.choices)));
         }
         if let Some(regex) = &self.regex {
-            return Some(("sampling.regex", Form::regex(regex)));
+            return Some(("sampling.regex", Grammar::regex(regex)));
         }
         let schema = self.schema.as_ref()?;
-        let form = if schema.trim_start().starts_with('{') {
-            Form::schema_text(schema)
+        let grammar = if schema.trim_start().starts_with('{') {
+            Grammar::schema_text(schema)
         } else {
-            Err(FormError::new(format!("{schema} can't be read")))
+            Err(GrammarError::new(format!("{schema} can't be read")))
         };
-        Some(("sampling.schema", form))
+        Some(("sampling.schema", grammar))
     }
 }
 
@@ -39,8 +39,8 @@ pub(crate) fn read_json(key: &str, value: &mut Option<String>, files: &Files, re
 
 impl RunConfig {
     /// The form that completions of training must have, as it is sent to workers. It is empty if they may be any text.
-    pub fn form(&self) -> String {
-        let form = self.sampling.form();
-        Form::to_wire(form.and_then(|(_, form)| form.ok()))
+    pub fn grammar(&self) -> String {
+        let grammar = self.sampling.grammar();
+        Grammar::to_wire(grammar.and_then(|(_, grammar)| grammar.ok()))
     }
 }

@@ -14,7 +14,7 @@ pub(crate) fn without_forced_tokens<'a>(
     trainer: &Trainer,
 ) -> Result<Cow<'a, Batch>, TrainError> {
     let mut sequences = batch.samples().flat_map(|sample| &sample.sequences);
-    if sequences.all(|sequence| sequence.forms.is_empty()) {
+    if sequences.all(|sequence| sequence.grammars.is_empty()) {
         return Ok(Cow::Borrowed(batch));
     }
     let mut batch = batch.clone();
@@ -30,11 +30,15 @@ pub(crate) fn without_forced_tokens<'a>(
 }
 
 fn leave_out_forced(sequence: &mut TrainingSequence, trainer: &Trainer) -> Result<(), TrainError> {
-    if sequence.forms.is_empty() {
+    if sequence.grammars.is_empty() {
         return Ok(());
     }
-    let forms = trainer.options.forms.as_ref().ok_or(TrainError::NoForms)?;
-    let allowed = sequence.allowed(forms)?;
+    let grammars = trainer
+        .options
+        .grammars
+        .as_ref()
+        .ok_or(TrainError::NoGrammarCompiler)?;
+    let allowed = sequence.allowed(grammars)?;
     let places = 0..sequence.tokens.len();
     let sampled = places.clone().filter(|at| sequence.is_learnt(*at));
     let logprobs = sampled.zip(sequence.logprobs.iter());

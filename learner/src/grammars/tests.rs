@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tina_grammar::{Form, FormCompiler};
+use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::{Distribution, TextModel, Tokenizer};
 use tina_proto::v1::{Completion, SamplingParams};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
-use tina_trainer::{FormedAnswer, Progress};
+use tina_trainer::{ConstrainedSpan, Progress};
 
 use super::*;
 use crate::{
@@ -36,11 +36,11 @@ fn letters() -> TextModel {
 
 fn sample(
     params: SamplingParams,
-    forms: &Arc<FormCompiler>,
+    grammars: &Arc<GrammarCompiler>,
     policy: PolicyAdapter,
 ) -> Vec<Completion> {
     let options = EngineOptions {
-        forms: Some(forms.clone()),
+        grammars: Some(grammars.clone()),
         max_sequence_tokens: 64,
         ..EngineOptions::new(Arc::new(letters().tokenizer))
     };
@@ -68,10 +68,10 @@ fn sample(
 #[test]
 fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
     let text = letters();
-    let forms = Arc::new(FormCompiler::new(&text));
-    let form = Form::choices(&CHOICES).unwrap();
+    let grammars = Arc::new(GrammarCompiler::new(&text));
+    let grammar = Grammar::choices(&CHOICES).unwrap();
     let mut run = trainer(settings());
-    run.trainer.options.forms = Some(forms.clone());
+    run.trainer.options.grammars = Some(grammars.clone());
     let distribution = Distribution {
         temperature: 0.9,
         top_p: 0.95,
@@ -82,11 +82,11 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
         top_p: distribution.top_p,
         max_tokens: 20,
         stop_token_ids: text.stop_token_ids.clone(),
-        form: Form::to_wire(Some(form.clone())),
+        form: Grammar::to_wire(Some(grammar.clone())),
         ..SamplingParams::default()
     };
     let policy = PolicyAdapter::from_weights(0, run.trainer.adapter().clone()).unwrap();
-    let completions = sample(params, &forms, policy);
+    let completions = sample(params, &grammars, policy);
 
     let mut choices = 0;
     let (mut texts, mut samples) = (Vec::new(), Vec::new());
@@ -99,9 +99,9 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
             sequences: vec![TrainingSequence {
                 logprobs: completion.logprobs.into(),
                 distribution,
-                forms: Arc::new([FormedAnswer {
+                grammars: Arc::new([ConstrainedSpan {
                     tokens: 0..completion.tokens.len(),
-                    form: form.clone(),
+                    grammar: grammar.clone(),
                 }]),
                 ..TrainingSequence::new(PROMPT, completion.tokens)
             }],

@@ -27,13 +27,13 @@ pub(super) fn a_completion_is_one_of_the_choices_and_their_probabilities_add_up_
     let decoder = decoder();
     let text = letters(&decoder);
     let options = EngineOptions {
-        forms: Some(Arc::new(FormCompiler::new(&text))),
+        grammars: Some(Arc::new(GrammarCompiler::new(&text))),
         ..options(8)
     };
     let mut bench = Bench::with(&decoder, options);
-    let form = Form::choices(&["b", "cd"]).unwrap();
+    let grammar = Grammar::choices(&["b", "cd"]).unwrap();
     let params = SamplingParams {
-        form: Form::to_wire(Some(form)),
+        form: Grammar::to_wire(Some(grammar)),
         ..params(20)
     };
     bench.sample(1, &(0..24).collect::<Vec<_>>(), params);

@@ -1,8 +1,8 @@
 //! The form that a request asks its answer to have: `response_format`, the fields of vLLM, and calls that are forced.
 
 use serde_json::{Map, Value, json};
-use tina_chat::{CallForm, CallFormError};
-use tina_grammar::Form;
+use tina_chat::{ToolCallGrammar, ToolCallGrammarError};
+use tina_grammar::Grammar;
 
 use crate::{ApiError, ChatFormat, messages, request::Fields};
 
@@ -30,40 +30,40 @@ enum Kind {
 }
 
 /// The form of the answer itself, where the request names one.
-pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Form>, ApiError> {
-    let mut forms = Vec::new();
+pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError> {
+    let mut grammars = Vec::new();
     if let Some(format) = fields.value("response_format") {
-        forms.extend(response_format(format)?);
+        grammars.extend(response_format(format)?);
     }
     let outputs: Map<String, Value> = fields.get("structured_outputs")?.unwrap_or_default();
     let outputs = Fields(&outputs);
     for (name, kind) in KINDS {
-        forms
+        grammars
             .extend(read(outputs, name, kind).map_err(|error| error.within("structured_outputs"))?);
     }
     if outputs.get::<bool>("json_object")? == Some(true) {
-        forms.push(any_object()?);
+        grammars.push(any_object()?);
     }
     for (name, kind) in FIELDS {
-        forms.extend(read(fields, name, kind)?);
+        grammars.extend(read(fields, name, kind)?);
     }
     for name in GRAMMARS {
         fields.refuse(name, asks_nothing)?;
         let refused = outputs.refuse(name, asks_nothing);
         refused.map_err(|error| error.within("structured_outputs"))?;
     }
-    if forms.len() > 1 {
+    if grammars.len() > 1 {
         let problem = "the request names several forms for its answer; one is possible";
         return Err(ApiError::new(400, problem));
     }
-    Ok(forms.pop())
+    Ok(grammars.pop())
 }
 
 fn asks_nothing(value: &Value) -> bool {
     ["\"\"", "{}", "[]"].contains(&&*value.to_string())
 }
 
-fn response_format(format: &Value) -> Result<Option<Form>, ApiError> {
+fn response_format(format: &Value) -> Result<Option<Grammar>, ApiError> {
     const SCHEMA: &str = "response_format.json_schema.schema";
     let schema = match format["type"].as_str() {
         Some("text") => return Ok(None),
@@ -78,34 +78,34 @@ fn response_format(format: &Value) -> Result<Option<Form>, ApiError> {
             return Err(ApiError::field("response_format", problem));
         }
     };
-    let form = match schema {
+    let grammar = match schema {
         Some(schema) => {
-            let form = Form::schema_as(schema, format["json_schema"]["strict"] == true);
-            form.map_err(|error| ApiError::field(SCHEMA, error))?
+            let grammar = Grammar::schema_as(schema, format["json_schema"]["strict"] == true);
+            grammar.map_err(|error| ApiError::field(SCHEMA, error))?
         }
         None => any_object()?,
     };
-    Ok(Some(form))
+    Ok(Some(grammar))
 }
 
-fn any_object() -> Result<Form, ApiError> {
-    Form::schema(&json!({"type": "object"})).map_err(ApiError::internal)
+fn any_object() -> Result<Grammar, ApiError> {
+    Grammar::schema(&json!({"type": "object"})).map_err(ApiError::internal)
 }
 
-fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Form>, ApiError> {
+fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Grammar>, ApiError> {
     let Some(value) = fields.value(name).filter(|value| !asks_nothing(value)) else {
         return Ok(None);
     };
-    let form = match kind {
+    let grammar = match kind {
         // Clients send a schema as an object or as its text.
         Kind::Schema => match value.as_str() {
-            Some(text) => Form::schema_text(text),
-            None => Form::schema(value),
+            Some(text) => Grammar::schema_text(text),
+            None => Grammar::schema(value),
         },
-        Kind::Regex => Form::regex(&fields.get::<String>(name)?.unwrap_or_default()),
-        Kind::Choices => Form::choices(&fields.get::<Vec<String>>(name)?.unwrap_or_default()),
+        Kind::Regex => Grammar::regex(&fields.get::<String>(name)?.unwrap_or_default()),
+        Kind::Choices => Grammar::choices(&fields.get::<Vec<String>>(name)?.unwrap_or_default()),
     };
-    Ok(Some(form.map_err(|error| ApiError::field(name, error))?))
+    Ok(Some(grammar.map_err(|error| ApiError::field(name, error))?))
 }
 
 /// The form of a chat's answer, of which calls of the `offered` functions are a part.
@@ -114,7 +114,7 @@ pub(crate) fn of_chat(
     choice: Option<&Value>,
     offered: &[Value],
     format: &ChatFormat,
-) -> Result<Option<Form>, ApiError> {
+) -> Result<Option<Grammar>, ApiError> {
     let answer = of_answer(fields)?;
     let forced = forced(choice, offered)?;
     let is_strict = |tool: &Value| tool["function"]["strict"] == true;
@@ -124,16 +124,16 @@ pub(crate) fn of_chat(
     }
     let renderer = messages::renderer(fields, &[], format)?;
     let all: Vec<&Value> = offered.iter().collect();
-    let form = || {
-        let calls = CallForm::new(&renderer, &format.text)?;
+    let grammar = || {
+        let calls = ToolCallGrammar::new(&renderer, &format.text)?;
         Ok(match (forced, answer) {
             (Some(tools), _) => calls.calls(&tools)?,
-            (None, Some(answer)) => Form::any_of(&[answer, calls.calls(&all)?]),
+            (None, Some(answer)) => Grammar::any_of(&[answer, calls.calls(&all)?]),
             (None, None) => calls.text_or_calls(&all)?,
         })
     };
-    let form = form().map_err(|error: CallFormError| ApiError::field("tools", error));
-    form.map(Some)
+    let grammar = grammar().map_err(|error: ToolCallGrammarError| ApiError::field("tools", error));
+    grammar.map(Some)
 }
 
 /// The functions of which one must be called. `None` if the model decides whether it calls any.

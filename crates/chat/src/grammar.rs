@@ -1,7 +1,7 @@
 //! The form of calls that fit the schemas of their functions.
 
 use serde_json::{Value, json};
-use tina_grammar::{Form, FormError};
+use tina_grammar::{Grammar, GrammarError};
 use tina_model_files::{ModelError, TextModel, Tokenizer};
 use tina_reward::calls;
 
@@ -9,24 +9,24 @@ use crate::{Renderer, order::sort_properties};
 
 /// Why calls can't be held to their schemas.
 #[derive(Debug, thiserror::Error)]
-pub enum CallFormError {
+pub enum ToolCallGrammarError {
     #[error("the parameters of {name}: {error}")]
-    Parameters { name: String, error: FormError },
+    Parameters { name: String, error: GrammarError },
     #[error(transparent)]
     Text(#[from] ModelError),
 }
 
 /// Writes the form of calls as the model's chat template writes them.
 #[derive(Clone)]
-pub struct CallForm<'a> {
+pub struct ToolCallGrammar<'a> {
     by: &'a Tokenizer,
     /// What stands before the function's name, between the name and the arguments, and after them.
     parts: [String; 3],
 }
 
-impl<'a> CallForm<'a> {
+impl<'a> ToolCallGrammar<'a> {
     /// Finds out how the `renderer`'s template writes calls for this model.
-    pub fn new(renderer: &Renderer<'_>, text: &'a TextModel) -> Result<Self, CallFormError> {
+    pub fn new(renderer: &Renderer<'_>, text: &'a TextModel) -> Result<Self, ToolCallGrammarError> {
         let stops = text.stop_token_ids.iter();
         let stops = stops.map(|stop| text.tokenizer.decode(&[*stop], false));
         let parts = renderer.parts_of_call(&stops.collect::<Result<Vec<_>, _>>()?);
@@ -43,12 +43,12 @@ impl<'a> CallForm<'a> {
     }
 
     /// One call of any of these functions.
-    pub fn calls(&self, tools: &[&Value]) -> Result<Form, CallFormError> {
+    pub fn calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let calls = tools.iter().map(|tool| self.call(&tool["function"]));
-        Ok(Form::any_of(&calls.collect::<Result<Vec<_>, _>>()?))
+        Ok(Grammar::any_of(&calls.collect::<Result<Vec<_>, _>>()?))
     }
 
-    fn call(&self, function: &Value) -> Result<Form, CallFormError> {
+    fn call(&self, function: &Value) -> Result<Grammar, ToolCallGrammarError> {
         let name = function["name"].as_str().unwrap_or_default();
         let parameters = function["parameters"].as_object();
         let mut schema = parameters.cloned().unwrap_or_default();
@@ -60,49 +60,50 @@ impl<'a> CallForm<'a> {
         let mut schema = Value::from(schema);
         sort_properties(&mut schema);
         let is_strict = function["strict"] == true;
-        let arguments =
-            Form::schema_as(&schema, is_strict).map_err(|error| CallFormError::Parameters {
+        let arguments = Grammar::schema_as(&schema, is_strict).map_err(|error| {
+            ToolCallGrammarError::Parameters {
                 name: name.to_owned(),
                 error,
-            })?;
+            }
+        })?;
         let [before, between, after] = &self.parts;
         let mut parts = self.text(&format!("{before}{name}{between}"))?;
         parts.push(arguments);
         parts.extend(self.text(after)?);
-        Ok(Form::sequence(&parts))
+        Ok(Grammar::sequence(&parts))
     }
 
     /// Any text, in which calls of these functions have their form.
-    pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Form, CallFormError> {
+    pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let [before, ..] = &self.parts;
         let mark = calls::mark_of_call(before).unwrap_or(before);
-        let text_and_mark = Form::text_up_to(mark, self.by.special(mark));
+        let text_and_mark = Grammar::text_up_to(mark, self.by.special(mark));
         let mut rest = self.clone();
         rest.parts[0] = before[mark.len()..].to_owned();
-        let call = Form::sequence(&[text_and_mark, rest.calls(tools)?]);
-        Ok(Form::sequence(&[call.repeated(), Form::any_text()]))
+        let call = Grammar::sequence(&[text_and_mark, rest.calls(tools)?]);
+        Ok(Grammar::sequence(&[call.repeated(), Grammar::any_text()]))
     }
 
     /// This text, in which special tokens are tokens.
-    fn text(&self, text: &str) -> Result<Vec<Form>, CallFormError> {
-        let mut forms = Vec::new();
+    fn text(&self, text: &str) -> Result<Vec<Grammar>, ToolCallGrammarError> {
+        let mut grammars = Vec::new();
         let mut plain = Vec::new();
         for token in self.by.encode(text)? {
             let is_special = self.by.decode(&[token], true)?.is_empty();
             if is_special {
-                forms.extend(self.plain(&mut plain)?);
-                forms.push(Form::token(token));
+                grammars.extend(self.plain(&mut plain)?);
+                grammars.push(Grammar::token(token));
             } else {
                 plain.push(token);
             }
         }
-        forms.extend(self.plain(&mut plain)?);
-        Ok(forms)
+        grammars.extend(self.plain(&mut plain)?);
+        Ok(grammars)
     }
 
     /// The text of these tokens, which are then gone.
-    fn plain(&self, tokens: &mut Vec<u32>) -> Result<Option<Form>, CallFormError> {
+    fn plain(&self, tokens: &mut Vec<u32>) -> Result<Option<Grammar>, ToolCallGrammarError> {
         let text = self.by.decode(&std::mem::take(tokens), false)?;
-        Ok((!text.is_empty()).then(|| Form::text(&text)))
+        Ok((!text.is_empty()).then(|| Grammar::text(&text)))
     }
 }

@@ -7,7 +7,7 @@ use llguidance::{
 };
 use serde_json::{Value, json};
 
-use crate::FormError;
+use crate::GrammarError;
 
 /// Spaces between the parts of JSON. Without a limit a model may go on with them for ever.
 const JSON_SPACE: &str = r" |\n{1,2}[ \t]{0,20}";
@@ -16,19 +16,19 @@ const JSON_SPACE: &str = r" |\n{1,2}[ \t]{0,20}";
 ///
 /// It is the right side of a rule in llguidance's variant of Lark, so forms can be put together.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Form(String);
+pub struct Grammar(String);
 
-impl Form {
+impl Grammar {
     /// JSON that fits this schema. Properties come in the schema's order, and objects have no others than it names, unless
     /// it allows them expressly.
-    pub fn schema(schema: &Value) -> Result<Self, FormError> {
+    pub fn schema(schema: &Value) -> Result<Self, GrammarError> {
         let mut schema = schema.clone();
         if !is_combined(&schema) {
             close(&mut schema);
         }
         let Value::Object(mut fields) = schema else {
             let message = r#"an object is needed, such as {"type": "object"}"#;
-            return Err(FormError::new(message));
+            return Err(GrammarError::new(message));
         };
         let options = fields.entry("x-guidance").or_insert_with(|| json!({}));
         if let Value::Object(options) = options {
@@ -38,8 +38,8 @@ impl Form {
         Self(format!("%json {}", Value::Object(fields))).checked()
     }
 
-    /// [`Form::schema`], but what the grammar has no words for is an error only if `is_strict`; else it isn't promised.
-    pub fn schema_as(schema: &Value, is_strict: bool) -> Result<Self, FormError> {
+    /// [`Grammar::schema`], but what the grammar has no words for is an error only if `is_strict`; else it isn't promised.
+    pub fn schema_as(schema: &Value, is_strict: bool) -> Result<Self, GrammarError> {
         let mut schema = schema.clone();
         drop_unsupported(&mut schema, is_strict);
         if let Some(fields) = schema.as_object_mut().filter(|_| !is_strict) {
@@ -48,15 +48,15 @@ impl Form {
         Self::schema(&schema)
     }
 
-    pub fn schema_text(text: &str) -> Result<Self, FormError> {
+    pub fn schema_text(text: &str) -> Result<Self, GrammarError> {
         let schema = serde_json::from_str(text);
         let schema =
-            schema.map_err(|error| FormError::new(format!("{text:.60} is no JSON: {error}")))?;
+            schema.map_err(|error| GrammarError::new(format!("{text:.60} is no JSON: {error}")))?;
         Self::schema(&schema)
     }
 
     /// A text that matches this regular expression as a whole. It has the syntax of Rust's `regex`.
-    pub fn regex(pattern: &str) -> Result<Self, FormError> {
+    pub fn regex(pattern: &str) -> Result<Self, GrammarError> {
         // The whole text has to match anyway.
         let inner = pattern.strip_prefix('^').unwrap_or(pattern);
         let inner = match inner.strip_suffix('$') {
@@ -67,9 +67,9 @@ impl Form {
     }
 
     /// One of these texts.
-    pub fn choices<T: AsRef<str>>(choices: &[T]) -> Result<Self, FormError> {
+    pub fn choices<T: AsRef<str>>(choices: &[T]) -> Result<Self, GrammarError> {
         if choices.is_empty() || choices.iter().any(|choice| choice.as_ref().is_empty()) {
-            return Err(FormError::new(
+            return Err(GrammarError::new(
                 "one text or more is needed, and none may be empty",
             ));
         }
@@ -111,8 +111,8 @@ impl Form {
         Self::joined(parts, " ")
     }
 
-    pub fn any_of(forms: &[Self]) -> Self {
-        Self::joined(forms, " | ")
+    pub fn any_of(grammars: &[Self]) -> Self {
+        Self::joined(grammars, " | ")
     }
 
     fn joined(parts: &[Self], by: &str) -> Self {
@@ -121,8 +121,8 @@ impl Form {
     }
 
     /// The text by which a form is sent to other processes. It is empty if there is none.
-    pub fn to_wire(form: Option<Self>) -> String {
-        form.map(|form| form.0).unwrap_or_default()
+    pub fn to_wire(grammar: Option<Self>) -> String {
+        grammar.map(|grammar| grammar.0).unwrap_or_default()
     }
 
     /// The form that another process has sent.
@@ -135,15 +135,15 @@ impl Form {
     }
 
     /// The form, if the library can follow it.
-    fn checked(self) -> Result<Self, FormError> {
+    fn checked(self) -> Result<Self, GrammarError> {
         let grammar = TopLevelGrammar::from_lark(format!("start: {}", self.0));
         // The library panics on some schemas.
         let checked = catch_unwind(|| {
             let grammar = GrammarInit::Serialized(grammar);
             Ok(grammar.validate(None, ParserLimits::default()))
         });
-        match checked.map_err(FormError::new)? {
-            ValidationResult::Error(error) => Err(FormError::new(error)),
+        match checked.map_err(GrammarError::new)? {
+            ValidationResult::Error(error) => Err(GrammarError::new(error)),
             _ => Ok(self),
         }
     }
