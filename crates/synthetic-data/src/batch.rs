@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 use tina_reward::behind_thoughts;
 
-use crate::task::{Example, NO_FUNCTION, ProblemKind, SHOWN, Task, calling};
+use crate::task::{GeneratedExample, NO_FUNCTION, ProblemKind, SHOWN, Task, calling};
 
 /// How many examples a batch asks for.
 pub(crate) const EXAMPLES: usize = 8;
@@ -192,7 +192,7 @@ impl Batch<'_> {
     }
 
     /// The examples in a reply. They may stand anywhere in it, and the reply may have been cut off.
-    pub(crate) fn read(&self, reply: &str) -> Vec<Result<Example, Flaw>> {
+    pub(crate) fn read(&self, reply: &str) -> Vec<Result<GeneratedExample, Flaw>> {
         let reply = behind_thoughts(reply);
         let objects = reply.match_indices('{').filter_map(|(at, _)| {
             let mut values = serde_json::Deserializer::from_str(&reply[at..]).into_iter::<Value>();
@@ -212,7 +212,7 @@ impl Batch<'_> {
         examples
     }
 
-    fn example(&self, written: &Value) -> Option<Example> {
+    fn example(&self, written: &Value) -> Option<GeneratedExample> {
         let text = |key: &str| Some(written[key].as_str()?.trim()).filter(|text| !text.is_empty());
         let user = |key: &str| Some(json!({"role": "user", "content": text(key)?}));
         let call = |key: &str| {
@@ -245,7 +245,7 @@ impl Batch<'_> {
             },
         };
         messages.push(user("request")?);
-        Some(Example { messages, answer })
+        Some(GeneratedExample { messages, answer })
     }
 }
 

@@ -22,7 +22,7 @@ const LABEL_WORDS: usize = 4;
 pub struct Task {
     /// The functions that requests need. Without any, problems are like the given rows.
     pub(crate) tools: ToolList,
-    pub(crate) given: Vec<Example>,
+    pub(crate) given: Vec<GeneratedExample>,
     /// The names of the fields for question and answer, in rows without functions.
     fields: [String; 2],
     /// Whether each row has to list the functions, because no file does.
@@ -31,7 +31,7 @@ pub struct Task {
 
 /// A question with its right answer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Example {
+pub(crate) struct GeneratedExample {
     pub(crate) messages: Vec<Value>,
     /// A text, or a list of calls as JSON.
     pub(crate) answer: String,
@@ -59,7 +59,7 @@ impl ProblemKind {
     }
 }
 
-impl Example {
+impl GeneratedExample {
     /// The user's last words.
     pub(crate) fn request(&self) -> &str {
         let last = self.messages.iter().rfind(|one| one["role"] == "user");
@@ -93,7 +93,7 @@ impl Task {
     /// their functions.
     pub fn of_rows(problems: &[Problem], fields: [&str; 2], has_tools_file: bool) -> Self {
         let chat = problems.iter().find_map(|one| one.tool_chat.as_ref());
-        let example = |problem: &Problem| Example {
+        let example = |problem: &Problem| GeneratedExample {
             messages: Question::of(problem, None).messages,
             answer: problem.answer.text().to_owned(),
         };
@@ -151,7 +151,7 @@ impl Task {
     }
 
     /// The question of an example without its answer. Given rows show what is to be done, where no functions do.
-    pub(crate) fn question(&self, example: &Example) -> Question {
+    pub(crate) fn question(&self, example: &GeneratedExample) -> Question {
         let mut messages = Vec::new();
         if !self.has_tools() {
             let mut rule = "Answer as in the examples, with the answer only.".to_owned();
@@ -171,7 +171,7 @@ impl Task {
     }
 
     /// Whether a reply to [`Task::question`] has the example's answer, by the rule that training rewards.
-    pub(crate) fn agrees(&self, example: &Example, reply: &str) -> bool {
+    pub(crate) fn agrees(&self, example: &GeneratedExample, reply: &str) -> bool {
         let judge = if self.has_tools() {
             Judge::Calls
         } else {
@@ -184,7 +184,7 @@ impl Task {
     }
 
     /// The example as a line of the file.
-    pub(crate) fn row(&self, example: &Example) -> Value {
+    pub(crate) fn row(&self, example: &GeneratedExample) -> Value {
         if !self.has_tools() {
             let [question, answer] = self.fields();
             let asked = match example.messages.len() {

@@ -17,7 +17,7 @@ use crate::{
     RemoteModel, Reply, Task,
     batch::{Batch, EXAMPLES, Flaw},
     lines::LineFile,
-    task::{Example, ProblemKind},
+    task::{GeneratedExample, ProblemKind},
 };
 
 /// A kind is given up after this many batches in a row that brought no problem.
@@ -135,7 +135,7 @@ impl Writer {
         };
         Ok(Self {
             shares: task.shares(rows).into_iter().map(share).collect(),
-            seen: task.given.iter().map(Example::key).collect(),
+            seen: task.given.iter().map(GeneratedExample::key).collect(),
             problems: LineFile::open::<Value>(file)?.0,
             added: added.into_iter().collect(),
             report: WriterReport::default(),
@@ -150,7 +150,8 @@ impl Writer {
     /// About how many tokens the model will read and write, if a fifth of its examples is left out.
     pub fn estimate(&self) -> (u64, u64) {
         let tokens = |value: &Value| value.to_string().len() / TOKEN_BYTES;
-        let check = tokens(&self.task.question(&Example::default()).request(0)) + EXAMPLE_TOKENS;
+        let check =
+            tokens(&self.task.question(&GeneratedExample::default()).request(0)) + EXAMPLE_TOKENS;
         let (mut input, mut output) = (0, 0);
         for Share { kind, wanted, .. } in &self.shares {
             let examples = wanted * 5 / 4;
@@ -213,7 +214,10 @@ impl Writer {
     }
 
     /// Asks for batches. Returns the examples that are new and fit their schemas, each with the place of its share.
-    fn write(&mut self, numbers: &[(usize, usize)]) -> Result<Vec<(usize, Example)>, String> {
+    fn write(
+        &mut self,
+        numbers: &[(usize, usize)],
+    ) -> Result<Vec<(usize, GeneratedExample)>, String> {
         let batch = |&(at, number): &(usize, usize)| Batch {
             task: &self.task,
             kind: &self.shares[at].kind,
@@ -242,7 +246,7 @@ impl Writer {
     }
 
     /// Asks examples again without their answers, and keeps those that get the same one. It asks no more than are lacking.
-    fn check(&mut self, mut waiting: Vec<(usize, Example)>) -> Result<(), String> {
+    fn check(&mut self, mut waiting: Vec<(usize, GeneratedExample)>) -> Result<(), String> {
         while !waiting.is_empty() {
             waiting.retain(|(at, _)| self.shares[*at].lacking() > 0);
             let mut lacking: Vec<usize> = self.shares.iter().map(Share::lacking).collect();
@@ -251,8 +255,8 @@ impl Writer {
                 lacking[*at] -= usize::from(is_needed);
                 is_needed
             });
-            let asked: Vec<(usize, Example)> = asked.collect();
-            let request = |(_, example): &(usize, Example)| {
+            let asked: Vec<(usize, GeneratedExample)> = asked.collect();
+            let request = |(_, example): &(usize, GeneratedExample)| {
                 self.task.question(example).request(self.max_tokens)
             };
             let (replies, error) = self.model.ask_all(asked.iter().map(request));
@@ -273,7 +277,7 @@ impl Writer {
     }
 
     /// Appends a problem to the file, unless an earlier start has done so.
-    fn add(&mut self, example: &Example) -> Result<(), String> {
+    fn add(&mut self, example: &GeneratedExample) -> Result<(), String> {
         if self.added.insert(example.key()) {
             self.problems.append(&self.task.row(example))?;
             self.added_file.append(&example.key().into())?;
