@@ -10,14 +10,14 @@ const MESSAGE: &str = "@message@";
 
 /// A user's message that asks a run's model something.
 #[derive(Clone, Debug)]
-pub(crate) struct Example {
+pub(crate) struct UsageExample {
     /// The whole message, as training asked it.
     pub(crate) message: String,
     /// The question alone, without the run's prompt template; the whole message where the template needs more than that.
     pub(crate) question: String,
 }
 
-impl Example {
+impl UsageExample {
     /// The shortest problem of the newest evaluation, or of the first step; a text that stands for one where there is
     /// none yet. `text` has the chat template that the run asks through.
     pub(crate) fn of(

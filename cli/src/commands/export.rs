@@ -28,7 +28,7 @@ use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
 
 use self::{card::Card, target::Target};
 use super::report;
-use crate::{Failure, example::Example, policy::run_config};
+use crate::{Failure, example::UsageExample, policy::run_config};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -164,14 +164,14 @@ impl Run {
     }
 
     /// A problem to ask. Where the model's files are gone, its place is left to the reader.
-    fn example(&self) -> Example {
+    fn example(&self) -> UsageExample {
         let text = || {
             let source = self.config.model.source.parse().ok()?;
             let mut text = tina_model::open_text(&source).ok()?;
             PromptRenderer::new(&self.config, &mut text).ok()?;
             Some(text)
         };
-        Example::of(self.journal.as_ref(), &self.config, text().as_ref())
+        UsageExample::of(self.journal.as_ref(), &self.config, text().as_ref())
     }
 
     /// The step that made the adapter, as its folder is called; 0 for the base model.

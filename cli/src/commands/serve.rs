@@ -14,7 +14,7 @@ use tina_run_state::{
 use tina_serve::{AskAsTrained, ChatFormat, Feedback, Served};
 
 use super::report;
-use crate::{Failure, connection::Port, example::Example, policy, shutdown, words};
+use crate::{Failure, connection::Port, example::UsageExample, policy, shutdown, words};
 
 /// Which user messages of a chat get the run's prompt template around them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -100,8 +100,8 @@ struct Usage {
 impl Usage {
     fn new(run: &Path, config: &RunConfig, served: &Served) -> Self {
         let journal = Reader::open(&run.join(JOURNAL_FILE)).ok().flatten();
-        let Example { message, question } =
-            Example::of(journal.as_ref(), config, Some(&served.format.text));
+        let UsageExample { message, question } =
+            UsageExample::of(journal.as_ref(), config, Some(&served.format.text));
         let mut adapters = ["best", "latest"].into_iter();
         let model = adapters.find(|name| run.join("adapters").join(name).exists());
         let model = model.unwrap_or("base");

@@ -8,7 +8,7 @@ use tina_run_state::{
     summary::{accuracy_of, reward_of},
 };
 
-use crate::{Failure, example::Example, words, words::quoted};
+use crate::{Failure, example::UsageExample, words, words::quoted};
 
 /// What the card comes with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) struct Card<'a> {
     pub(super) stored: Option<StoredAs>,
     /// The name of the exported file or folder.
     pub(super) name: String,
-    pub(super) example: Example,
+    pub(super) example: UsageExample,
 }
 
 impl Card<'_> {
@@ -274,7 +274,7 @@ mod tests {
             form: Form::Folder,
             stored: None,
             name: "game".to_owned(),
-            example: Example {
+            example: UsageExample {
                 message: "Hello!".to_owned(),
                 question: "Hello!".to_owned(),
             },
