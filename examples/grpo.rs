@@ -49,8 +49,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Sample.
         let policy = PolicyAdapter::from_weights(step, trainer.adapter().clone())?;
         engine.load_adapter(policy);
-        let problems: Vec<Problem> = (0..PROBLEMS_PER_STEP)
-            .map(|number| Problem::new(&text, step * PROBLEMS_PER_STEP + number))
+        let problems: Vec<Example> = (0..PROBLEMS_PER_STEP)
+            .map(|number| Example::new(&text, step * PROBLEMS_PER_STEP + number))
             .collect::<Result<_, _>>()?;
         let groups = sample(&mut engine, &text, &problems)?;
 
@@ -87,12 +87,12 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// A sum, as the model is asked it.
-struct Problem {
+struct Example {
     prompt: Arc<[u32]>,
     answer: u64,
 }
 
-impl Problem {
+impl Example {
     fn new(text: &TextModel, number: u64) -> Result<Self, Box<dyn Error>> {
         let (a, b) = (1 + number * 7 % 20, 1 + number * 11 % 19);
         let question = ChatMessage {
@@ -120,7 +120,7 @@ impl Problem {
 fn sample(
     engine: &mut Engine,
     text: &TextModel,
-    problems: &[Problem],
+    problems: &[Example],
 ) -> Result<Vec<Vec<Completion>>, Box<dyn Error>> {
     for (id, problem) in problems.iter().enumerate() {
         let request = Request {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tina_data::{DataSet, PromptRenderer, ReaderVersion};
+use tina_data::{Dataset, PromptRenderer, ReaderVersion};
 use tina_model::ModelSource;
 use tina_proto::version::sha256;
 
@@ -229,10 +229,10 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     let source: ModelSource = config.model.source.parse().unwrap();
     let mut model = tina_model::open_text(&source).unwrap();
     let renderer = PromptRenderer::new(&config, &mut model).unwrap();
-    let earlier = DataSet::read(&config, &renderer, ReaderVersion::WithChoices, &|_| {});
+    let earlier = Dataset::read(&config, &renderer, ReaderVersion::WithChoices, &|_| {});
     let earlier = earlier.unwrap().digest();
     let again = |begun_with| {
-        let data = DataSet::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
+        let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
         // `tina eval --against` asks another model these problems.
         let problems = data.held_out_problems(&config, &renderer, 1).unwrap();
         let has_context = data.held_out(1)[0].text.contains("birds");

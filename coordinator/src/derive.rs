@@ -2,7 +2,7 @@
 //! `docs/configuration.md` states the rules, and `docs/results.md` what they achieve.
 
 use tina_config::{Derived, RunConfig};
-use tina_data::DataSet;
+use tina_data::Dataset;
 use tina_model::{LoraConfig, TextModel};
 
 /// The best learning rate in measurements, for a model of [`MEASURED_WIDTH`] with an adapter of
@@ -24,7 +24,7 @@ const THOUGHT_TOKENS: usize = 4096;
 
 /// Sets the keys that the config leaves unset, and returns each as `key = value`. `model` has the
 /// chat template with which the run asks. Evaluations ask no more problems than there are.
-pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &DataSet) -> Vec<String> {
+pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
     let lora = LoraConfig::from(&config.lora);
     let first = data.train().next();
     let thinks = first.is_some_and(|prompt| thinks(model, &prompt.text));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tina_config::RunConfig;
-use tina_data::{DataSet, PromptRenderer, ReferenceReport, examples};
+use tina_data::{Dataset, PromptRenderer, ReferenceReport, examples};
 use tina_model::{ModelSource, TextModel};
 use tina_run_state::{
     folder::RunFolder,
@@ -125,12 +125,12 @@ pub(crate) fn load(
     config: &RunConfig,
     begun_with: Option<String>,
     events: &mpsc::UnboundedSender<RunEvent>,
-) -> Result<(TextModel, DataSet), CoordinatorError> {
+) -> Result<(TextModel, Dataset), CoordinatorError> {
     let note = |text| drop(events.send(RunEvent::Note(text)));
     let source: ModelSource = config.model.source.parse().map_err(unopened(config))?;
     let mut text = tina_model::open_text(&source).map_err(unopened(config))?;
     teacher::check(config, &text)?;
     let renderer = PromptRenderer::new(config, &mut text)?;
-    let data = DataSet::read_again(config, &renderer, &note, begun_with.as_deref())?;
+    let data = Dataset::read_again(config, &renderer, &note, begun_with.as_deref())?;
     Ok((text, data))
 }

@@ -1,13 +1,13 @@
 //! Prompts as the model sees them: what the config tells the chat template, and where completions end.
 
-use tina_data::{DataError, Problem, Prompt, PromptRenderer};
+use tina_data::{DataError, Example, Prompt, PromptRenderer};
 use tina_model::{ChatMessage, TextModel, open_text};
 
 /// The prompt for `2+2` with this template, and the tokens that end a completion.
 fn ask(template: &str, sets: &[&str]) -> Result<(Prompt, Vec<u32>), DataError> {
-    let problem = Problem {
+    let problem = Example {
         prompt: "2+2".into(),
-        ..Problem::default()
+        ..Example::default()
     };
     let (mut prompts, text) = ask_all(template, sets, &[problem])?;
     Ok((prompts.remove(0), text.stop_token_ids))
@@ -17,7 +17,7 @@ fn ask(template: &str, sets: &[&str]) -> Result<(Prompt, Vec<u32>), DataError> {
 fn ask_all(
     template: &str,
     sets: &[&str],
-    problems: &[Problem],
+    problems: &[Example],
 ) -> Result<(Vec<Prompt>, TextModel), DataError> {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("chat.jinja"), template).unwrap();
@@ -79,14 +79,14 @@ fn a_conversations_own_system_message_always_finds_a_place() {
         role: role.into(),
         content: content.into(),
     };
-    let problem = Problem {
+    let problem = Example {
         prompt: "and 3+3".into(),
         earlier: vec![
             turn("system", "be brief"),
             turn("user", "2+2"),
             turn("assistant", "4"),
         ],
-        ..Problem::default()
+        ..Example::default()
     };
     let asked = |template: &str| {
         let sets = ["data.system_prompt=be long"];
@@ -107,9 +107,9 @@ fn what_prompts_share_is_encoded_once_and_their_tokens_are_the_same() {
                     {{ eos_token }} x{{ eos_token }}{% endfor %}?";
     for template in [template, PLAIN] {
         let questions = ["2+2", "3+3", " 7", "", "s", "e", "x", "2 <e> 2", "1+1 1+1"];
-        let problems = questions.map(|question| Problem {
+        let problems = questions.map(|question| Example {
             prompt: question.into(),
-            ..Problem::default()
+            ..Example::default()
         });
         let (prompts, text) = ask_all(template, &[], &problems).unwrap();
         for prompt in prompts {

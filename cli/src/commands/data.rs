@@ -6,7 +6,7 @@ use serde::Serialize;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
 use tina_data::{
-    DataReport, DataSet, PromptRenderer, ReaderVersion, ReferenceReport, SourceReport, WINDOWS_NOTE,
+    DataReport, Dataset, PromptRenderer, ReaderVersion, ReferenceReport, SourceReport, WINDOWS_NOTE,
 };
 use tina_model::{ModelSource, Tokenizer};
 use tina_reward::calls::shown_gold;
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let mut text = tina_model::open_text(&source)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;
     let note = |text| eprintln!("{text}");
-    let data = DataSet::read(&config, &renderer, ReaderVersion::Current, &note)?;
+    let data = Dataset::read(&config, &renderer, ReaderVersion::Current, &note)?;
     config.settle_steps(data.train_len());
     let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
     let page = page(&config, &data, &text.tokenizer)?;
@@ -98,7 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn page(config: &RunConfig, data: &DataSet, tokenizer: &Tokenizer) -> Result<Page, Failure> {
+fn page(config: &RunConfig, data: &Dataset, tokenizer: &Tokenizer) -> Result<Page, Failure> {
     let answers = match config.has_environment() {
         true => ReferenceReport::default(),
         false => ReferenceReport::of(config, data, true),
@@ -118,7 +118,7 @@ fn page(config: &RunConfig, data: &DataSet, tokenizer: &Tokenizer) -> Result<Pag
 }
 
 /// What training asks first.
-pub(super) fn first_prompts(data: &DataSet, tokenizer: &Tokenizer) -> Result<Vec<Shown>, Failure> {
+pub(super) fn first_prompts(data: &Dataset, tokenizer: &Tokenizer) -> Result<Vec<Shown>, Failure> {
     let mut shown: Vec<Shown> = Vec::new();
     // A few steps, since a step may ask the same again.
     for prompt in (1..=SHOWN as u64).flat_map(|step| data.prompts_of_step(step)) {

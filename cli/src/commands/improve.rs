@@ -12,7 +12,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_data::{DataSet, PromptRenderer, QuestionTemplate};
+use tina_data::{Dataset, PromptRenderer, QuestionTemplate};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder};
 use tina_run_state::{
     adapters,
@@ -95,7 +95,7 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let compute = args.compute.as_in_run(config);
     let lora = AdapterFolder::open(&best)?;
     let (mut text, decoder, adapter) = compute.load(&config.model.source, Some(&lora), true)?;
-    let data = DataSet::load(config, &PromptRenderer::new(config, &mut text)?)?;
+    let data = Dataset::load(config, &PromptRenderer::new(config, &mut text)?)?;
     let format = ChatFormat::of_run(config, text);
     let template = QuestionTemplate::of(config).ok();
     let mut corrections = CorrectionFormat {
@@ -186,7 +186,7 @@ async fn learn(
 }
 
 /// A label that was typed in other letter case is the run's label, and no new one.
-fn spell_as_the_run(corrections: &mut [Correction], data: &DataSet) {
+fn spell_as_the_run(corrections: &mut [Correction], data: &Dataset) {
     let known: BTreeSet<String> = data
         .train()
         .map(|problem| problem.reference.text().to_owned())

@@ -15,7 +15,7 @@ use std::{
 };
 
 use tina_coordinator::{fill_unset, parse_config};
-use tina_data::{DataSet, PromptRenderer, ReferenceReport, Source, SourceReport};
+use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
 use tina_model::ModelSource;
 
 use self::{columns::Columns, draft::Draft};
@@ -95,7 +95,7 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
     let mut config = parse_config(&text, &out.display().to_string(), folder, &[])?;
 
     let renderer = PromptRenderer::new(&config, &mut model)?;
-    let problems = DataSet::load(&config, &renderer)?;
+    let problems = Dataset::load(&config, &renderer)?;
     let derived = fill_unset(&mut config, &model, &problems);
 
     write(out, &text, args.overwrite)?;

@@ -29,7 +29,7 @@ use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Dura
 
 use futures::future::{BoxFuture, OptionFuture};
 use tina_config::RunConfig;
-use tina_data::{DataSet, SftSchedule};
+use tina_data::{Dataset, SftSchedule};
 use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
 use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1;
@@ -133,7 +133,7 @@ pub(crate) struct PreparedRun {
     /// [`tina_run_state::journal::fingerprint`]. An evaluation has a fingerprint of its own.
     pub(crate) fingerprint: String,
     pub(crate) text: TextModel,
-    pub(crate) data: DataSet,
+    pub(crate) data: Dataset,
     pub(crate) examples: SftSchedule,
     /// The adapters to evaluate. If it is empty, a learner makes the policies.
     pub(crate) fixed_policies: Vec<FixedPolicy>,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_config::RunConfig;
-use tina_data::{DataSet, Prompt};
+use tina_data::{Dataset, Prompt};
 use tina_proto::{
     v1,
     version::{Digest, Sha256},
@@ -15,7 +15,7 @@ use tina_scheduler::{Assignment, Group};
 const KEPT: usize = 4;
 
 pub(super) struct Prompts {
-    data: DataSet,
+    data: Dataset,
     eval_problems: usize,
     train: v1::SamplingParams,
     eval: v1::SamplingParams,
@@ -30,7 +30,7 @@ pub(super) struct Prompts {
 impl Prompts {
     pub(super) fn new(
         config: &RunConfig,
-        data: DataSet,
+        data: Dataset,
         model_stop_ids: &[u32],
         write: impl Fn(Vec<PromptRow>) + Send + 'static,
     ) -> Self {
@@ -191,7 +191,7 @@ mod tests {
         let config = crate::parse_config(text, "t.toml", Path::new("/"), &[]).unwrap();
         let mut model = model();
         let renderer = PromptRenderer::new(&config, &mut model).unwrap();
-        let data = DataSet::load(&config, &renderer).unwrap();
+        let data = Dataset::load(&config, &renderer).unwrap();
         let (journal, rows) = std::sync::mpsc::channel();
         let write =
             move |new: Vec<PromptRow>| new.into_iter().for_each(|row| journal.send(row).unwrap());

@@ -11,7 +11,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_data::DataSet;
+use tina_data::Dataset;
 use tina_model::{LoraConfig, LoraModule, TextModel};
 use tina_proto::version::{hex, sha256};
 use tina_reward::Reward;
@@ -48,7 +48,7 @@ pub(super) struct WorkerSettings {
 pub(super) struct Measurement {
     config: RunConfig,
     fingerprint: String,
-    pub(super) data: DataSet,
+    pub(super) data: Dataset,
     /// A copy in the folder of the run that asks. It goes to `run.store` and comes back with the
     /// run.
     copy: PathBuf,
@@ -63,7 +63,7 @@ impl Measurement {
 
     /// Asks the model each problem of `data` this many times, as `run` would in training. `rewards`
     /// judge the answers.
-    pub(super) fn new(run: &RunConfig, data: DataSet, samples: u32, rewards: Vec<Reward>) -> Self {
+    pub(super) fn new(run: &RunConfig, data: Dataset, samples: u32, rewards: Vec<Reward>) -> Self {
         let (mut config, fingerprint) = config(run, &data, samples, rewards);
         let digest = sha256(format!("{fingerprint}{}", data.digest()).as_bytes());
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
@@ -181,7 +181,7 @@ fn copy_if_missing(from: &Path, to: &Path) -> Result<(), CoordinatorError> {
 /// seed and the shape of its adapter don't matter for these.
 fn config(
     run: &RunConfig,
-    data: &DataSet,
+    data: &Dataset,
     samples: u32,
     rewards: Vec<Reward>,
 ) -> (RunConfig, String) {

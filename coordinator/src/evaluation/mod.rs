@@ -25,7 +25,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_data::{DataSet, Problem, Prompt, PromptRenderer};
+use tina_data::{Dataset, Example, Prompt, PromptRenderer};
 use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_proto::version::{hex, sha256};
 use tina_reward::{Accuracy, ReferenceAnswer, Reward, RewardKind};
@@ -49,7 +49,7 @@ pub use self::{
     advice::Advice,
     report::{AdapterReport, Change, EvaluationReport, SuiteReport},
     suites::{HELD_OUT, PromptStyle},
-    trial::{Trial, TrialOptions, TriedAnswer, TriedProblem, try_out},
+    trial::{Trial, TrialExample, TrialOptions, TriedAnswer, try_out},
 };
 
 /// The report's files, in the evaluation's folder.
@@ -94,10 +94,10 @@ pub struct EvaluationOptions {
 
 /// The problems of a suite, for asking another model.
 #[derive(Clone, Debug)]
-pub struct SuiteProblems {
+pub struct SuiteExamples {
     pub name: String,
     /// Each problem with its system message.
-    pub problems: Vec<(Problem, Option<String>)>,
+    pub problems: Vec<(Example, Option<String>)>,
     /// The right answers that the run was trained on, if it is the run's own suite.
     pub answers: Vec<ReferenceAnswer>,
 }
@@ -120,7 +120,7 @@ pub struct Evaluated {
     /// Whether it was stopped before its end. The same command continues it.
     pub stopped_early: bool,
     /// It is empty unless the options ask for it.
-    pub problems: Vec<SuiteProblems>,
+    pub problems: Vec<SuiteExamples>,
 }
 
 /// An evaluation that is known to be possible.
@@ -128,7 +128,7 @@ struct Loaded {
     prepared: PreparedRun,
     asked: report::Asked,
     notes: Vec<String>,
-    problems: Vec<SuiteProblems>,
+    problems: Vec<SuiteExamples>,
 }
 
 /// Evaluates until all is done, stopped or failed. What an earlier start did is not done again.
@@ -251,7 +251,7 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
 
     let mut problems = Vec::new();
     let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems)?;
-    let data = DataSet::to_evaluate(&prompts);
+    let data = Dataset::to_evaluate(&prompts);
     let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
     let mut notes = vec![format!(
         "{} problems ({}), {} each, for {}",
@@ -312,7 +312,7 @@ fn read_suite(
     options: &EvaluationOptions,
     suite: &suites::Suite,
     renderer: &PromptRenderer<'_>,
-) -> Result<(Vec<Prompt>, Option<SuiteProblems>), CoordinatorError> {
+) -> Result<(Vec<Prompt>, Option<SuiteExamples>), CoordinatorError> {
     let (run, name) = (&options.config, suite.name.clone());
     let limit = options.limit.unwrap_or(usize::MAX);
     if let Some(source) = &suite.source {
@@ -324,7 +324,7 @@ fn read_suite(
             .map(|one| renderer.render_as(one, system.as_deref()));
         let prompts = prompts.collect::<Result<_, _>>()?;
         let problems = problems.into_iter().map(|one| (one, system.clone()));
-        let kept = options.keeps_problems.then(|| SuiteProblems {
+        let kept = options.keeps_problems.then(|| SuiteExamples {
             name,
             problems: problems.collect(),
             answers: Vec::new(),
@@ -335,11 +335,11 @@ fn read_suite(
     // them otherwise when the run began.
     let journal = Reader::open(&run.run_dir().join(JOURNAL_FILE))?;
     let begun_with = journal.map(|journal| journal.problems()).transpose()?;
-    let data = DataSet::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
+    let data = Dataset::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
     let problems = options
         .keeps_problems
         .then(|| data.held_out_problems(run, renderer, limit));
-    let kept = problems.transpose()?.map(|problems| SuiteProblems {
+    let kept = problems.transpose()?.map(|problems| SuiteExamples {
         name,
         problems,
         answers: data
@@ -358,7 +358,7 @@ fn prompts(
     options: &EvaluationOptions,
     suites: &[suites::Suite],
     text: &mut TextModel,
-    problems: &mut Vec<SuiteProblems>,
+    problems: &mut Vec<SuiteExamples>,
 ) -> Result<(Vec<Prompt>, Vec<(String, usize)>), CoordinatorError> {
     let run = &options.config;
     let renderer = PromptRenderer::new(run, text)?;
@@ -441,7 +441,7 @@ fn config(
     max_tokens: u32,
     suites: &[(String, usize)],
     fingerprint: &str,
-    data: &DataSet,
+    data: &Dataset,
 ) -> RunConfig {
     let mut config = options.config.clone();
     let folder = match &options.out {

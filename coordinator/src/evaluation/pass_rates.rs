@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use tina_config::{ExampleSource, RunConfig};
-use tina_data::{DataSet, SftExample};
+use tina_data::{Dataset, SftExample};
 use tina_model::TextModel;
 use tina_run_state::statistics::Tally;
 use tokio::{
@@ -24,7 +24,7 @@ pub(super) const SAMPLES: u32 = 4;
 /// How well the base model solves the problems that a run is to train on.
 #[derive(Default)]
 pub(crate) struct PassRates {
-    /// The share of right completions for each prompt of [`DataSet::train`].
+    /// The share of right completions for each prompt of [`Dataset::train`].
     pub(crate) rates: Vec<f64>,
     /// An answer to each problem, by the tokens of its prompt, if a warm-up learns from these
     /// (`warmup.from`).
@@ -34,7 +34,7 @@ pub(crate) struct PassRates {
 /// Reads what was measured before, and measures the rest. If it is stopped, the answers that it has
 /// are kept. `launch` says whether to start workers on this machine.
 pub(crate) async fn measure(
-    (run, text, data): (&RunConfig, &TextModel, &DataSet),
+    (run, text, data): (&RunConfig, &TextModel, &Dataset),
     launch: bool,
     events: &mpsc::UnboundedSender<RunEvent>,
     shutdown: &mut watch::Receiver<u32>,
@@ -96,7 +96,7 @@ pub(crate) async fn measure(
 
 /// One measurement of all problems. If `tina try` has measured some of them, there is one for those
 /// and one for the rest.
-fn parts(run: &RunConfig, data: &DataSet) -> Result<Vec<Measurement>, CoordinatorError> {
+fn parts(run: &RunConfig, data: &Dataset) -> Result<Vec<Measurement>, CoordinatorError> {
     let judge = || run.reward.get(run.eval_reward()).cloned();
     let measure = |data| Measurement::new(run, data, SAMPLES, judge().into_iter().collect());
     let whole = measure(data.train_to_evaluate());

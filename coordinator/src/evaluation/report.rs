@@ -99,11 +99,11 @@ pub(super) struct Asked {
 /// The results of one adapter on a suite.
 struct Suite {
     name: String,
-    problems: Vec<Problem>,
+    problems: Vec<Example>,
 }
 
 #[derive(Clone, Default)]
-struct Problem {
+struct Example {
     reference: ReferenceAnswer,
     answers: Vec<Answer>,
 }
@@ -164,7 +164,7 @@ fn suites(
     sizes: &[(String, usize)],
 ) -> Result<Vec<Suite>, JournalError> {
     let count = sizes.iter().map(|(_, count)| count).sum();
-    let mut problems = vec![Problem::default(); count];
+    let mut problems = vec![Example::default(); count];
     for prompt in reader.prompts(RoundId::eval(step))? {
         if let Some(problem) = problems.get_mut(prompt.group.number() as usize) {
             problem.reference = ReferenceAnswer::read(&prompt.reference);
@@ -214,7 +214,7 @@ impl Suite {
 
     fn tallies(&self) -> Vec<Tally> {
         let tally =
-            |problem: &Problem| Tally::of(problem.answers.iter().map(|answer| answer.correct));
+            |problem: &Example| Tally::of(problem.answers.iter().map(|answer| answer.correct));
         self.problems.iter().map(tally).collect()
     }
 

@@ -6,7 +6,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_data::{
-    DataError, Fields, Problem, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
+    DataError, Example, Fields, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
     read_problem,
     rows::{Row, field, text},
     scores_by_program,
@@ -136,7 +136,7 @@ pub(super) fn read(
     config: &RunConfig,
     style: PromptStyle,
     limit: usize,
-) -> Result<Vec<Problem>, CoordinatorError> {
+) -> Result<Vec<Example>, CoordinatorError> {
     let bad = |message: String| of_suite(&suite.name, &message);
     let template = match style {
         PromptStyle::Paper => PromptTemplate::field("question"),
@@ -209,7 +209,7 @@ impl<'a> SuiteReader<'a> {
         own.completed(&self.sample, &self.fields)
     }
 
-    fn problem(&self, mut row: Row, line: usize) -> Result<Problem, String> {
+    fn problem(&self, mut row: Row, line: usize) -> Result<Example, String> {
         if self.has_calls {
             return read_problem(&row, None, line, &self.format);
         }
@@ -315,7 +315,7 @@ mod tests {
         text: &str,
         config: &RunConfig,
         style: PromptStyle,
-    ) -> Result<Vec<Problem>, String> {
+    ) -> Result<Vec<Example>, String> {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("own.jsonl"), text).unwrap();
         let suite = find("own", Some(folder.path()), false).unwrap();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tina_config::{RunConfig, Shares};
-use tina_data::{DataSet, Prompt, ReferenceReport, answer_kinds::AnswerKind};
+use tina_data::{Dataset, Prompt, ReferenceReport, answer_kinds::AnswerKind};
 use tina_model::{LoraConfig, TextModel};
 use tina_reward::{Judge, ReferenceAnswer};
 use tina_run_state::{
@@ -48,7 +48,7 @@ pub struct TrialOptions {
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
     #[serde(skip)]
-    pub problems: Vec<TriedProblem>,
+    pub problems: Vec<TrialExample>,
     pub samples: u32,
     pub right: Estimate,
     /// The share of answers that ran into `sampling.max_tokens`.
@@ -68,7 +68,7 @@ pub struct Trial {
 }
 
 #[derive(Clone, Debug)]
-pub struct TriedProblem {
+pub struct TrialExample {
     /// The problem in the form in which the model was asked.
     pub prompt: Arc<Prompt>,
     pub answers: Vec<TriedAnswer>,
@@ -82,7 +82,7 @@ pub struct TriedAnswer {
 }
 
 /// The measurement of the problems that `run` asks first, and the rest of its problems.
-pub(super) fn measurement(run: &RunConfig, data: &DataSet) -> (Measurement, DataSet) {
+pub(super) fn measurement(run: &RunConfig, data: &Dataset) -> (Measurement, Dataset) {
     let (first, others) = data.split_to_evaluate(PROBLEMS);
     let rewards = run.reward.clone();
     (Measurement::new(run, first, ANSWERS, rewards), others)
@@ -139,7 +139,7 @@ impl Trial {
     fn of(
         config: &RunConfig,
         text: &TextModel,
-        data: &DataSet,
+        data: &Dataset,
         prompts: &[Arc<Prompt>],
         completions: &[Arc<Completion>],
     ) -> Self {
@@ -160,12 +160,12 @@ impl Trial {
         let problem = |(prompt, number): (&Arc<Prompt>, u32)| {
             let own = completions.iter();
             let own = own.filter(|completion| completion.id().group.number() == number);
-            TriedProblem {
+            TrialExample {
                 answers: own.map(|completion| answer(prompt, completion)).collect(),
                 prompt: prompt.clone(),
             }
         };
-        let problems: Vec<TriedProblem> = prompts.iter().zip(0..).map(problem).collect();
+        let problems: Vec<TrialExample> = prompts.iter().zip(0..).map(problem).collect();
         let share = |is: &dyn Fn(&TriedAnswer) -> bool| {
             let all = problems.iter().flat_map(|problem| &problem.answers);
             all.clone().filter(|answer| is(answer)).count() as f64 / all.count().max(1) as f64
@@ -211,7 +211,7 @@ fn tally(answers: &[TriedAnswer]) -> Tally {
 /// What the answers say about the groups of the training, for the problems that `data.pass_rate`
 /// keeps. `None` means that it keeps none. Only the reward that says what is right counts: others, such as a
 /// penalty for length, differ in every group and teach no answer.
-fn forecast(config: &RunConfig, problems: &[TriedProblem]) -> Option<SignalForecast> {
+fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForecast> {
     let all = problems.iter().map(|problem| &*problem.answers);
     let asked: Vec<&[TriedAnswer]> = match config.data.pass_rate {
         None => all.collect(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::{
-    Problem, RowFormat,
+    Example, RowFormat,
     answer_kinds::{MAX_LABELS, mostly},
     decisions::{self, DECISION},
     looks::{is_address, is_date},
@@ -26,7 +26,7 @@ pub(super) struct Labels {
 }
 
 impl Labels {
-    pub(super) fn add(&mut self, problem: &Problem) {
+    pub(super) fn add(&mut self, problem: &Example) {
         self.problems += 1;
         if self.counts.len() <= MAX_LABELS {
             let label = problem.answer.text().trim().to_owned();

@@ -17,7 +17,7 @@
 //! - `sieve`: from the problems of all sources to their prompts, without repeats. `packed` keeps them in little memory,
 //!   `cache` from one command to the next.
 //! - [`examples()`]: what the first steps learn from, where a run begins with a warm-up.
-//! - [`DataSet`]: prompts, tokenized once; [`DataSet::prompts_of_step`] is a function of the seed
+//! - [`Dataset`]: prompts, tokenized once; [`Dataset::prompts_of_step`] is a function of the seed
 //!   and the step alone. `spec`: the sources of a config. `mixture`: their weights.
 //!   [`DataReport`]: what became of the rows. `migration`: the prompts of runs that an earlier release began.
 
@@ -32,6 +32,7 @@ mod csv;
 mod decisions;
 mod doubts;
 mod error;
+mod example;
 mod fields;
 mod filter;
 mod folder;
@@ -48,7 +49,6 @@ mod object;
 mod packed;
 mod parquet;
 mod parts;
-mod problem;
 mod question_template;
 mod references;
 mod render;
@@ -69,22 +69,22 @@ pub use check::check;
 pub use choices::Choices;
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
+pub use example::{Example, read_problem};
 pub use fields::{Fields, first_rows};
 pub use filter::Filter;
 pub use format::RowFormat;
 pub use migration::ReaderVersion;
 pub use object::{object, object_of_line};
 pub use parts::Parts;
-pub use problem::{Problem, read_problem};
 pub use question_template::QuestionTemplate;
 pub use references::{ReferenceKind, ReferenceReport, UnverifiableReference};
 pub use render::PromptRenderer;
 pub use report::{DataReport, SourceReport, first_names};
-pub use set::{DataSet, Prompt};
+pub use set::{Dataset, Prompt};
 pub use sft::{SftExample, SftSchedule, answer_tokens, examples};
 pub use source::{Source, SourceFile};
 pub use spec::scores_by_program;
-pub use stream::{SourceProblems, read_problems};
+pub use stream::{SourceExamples, read_problems};
 pub use template::PromptTemplate;
 pub use text::{Text, WINDOWS_NOTE, is_blank, utf8, utf8_noting};
 pub use tina_reward::literal;

@@ -3,7 +3,7 @@
 
 use tina_config::RunConfig;
 
-use super::{DataError, DataSet, PromptRenderer, sieve::Note};
+use super::{DataError, Dataset, PromptRenderer, sieve::Note};
 
 /// How a release reads rows. A release that makes other prompts of the same rows adds a version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +25,7 @@ impl ReaderVersion {
     }
 }
 
-impl DataSet {
+impl Dataset {
     /// Reads the problems of a run as the release did that began it. `begun_with` is their digest then, or `None` for a new
     /// run. If no version gives this digest, the result is that of the current one, and the caller reports the change.
     pub fn read_again(

@@ -9,7 +9,7 @@ use tina_reward::{
     calls::{names_of_gold, shown_gold},
 };
 
-use super::DataSet;
+use super::Dataset;
 use tina_config::RunConfig;
 
 /// The gold answers of a run's problems.
@@ -42,7 +42,7 @@ pub struct UnverifiableReference {
 
 impl ReferenceReport {
     /// Looks at the gold answers of the prompts to train on, and of those held out if they are asked for.
-    pub fn of(config: &RunConfig, data: &DataSet, with_held_out: bool) -> Self {
+    pub fn of(config: &RunConfig, data: &Dataset, with_held_out: bool) -> Self {
         Self::of_texts(&config.reward, data.references(with_held_out))
     }
 

@@ -16,7 +16,7 @@ use tina_grammar::Grammar;
 use tina_model_files::{ChatMessage, ChatTemplate, ModelError, TextModel, WordEncoder};
 
 use super::{
-    DataError, Problem, Prompt,
+    DataError, Example, Prompt,
     conversation::turn,
     tools::{ToolChat, ToolList},
     utf8,
@@ -105,7 +105,7 @@ impl<'a> PromptRenderer<'a> {
     }
 
     /// The prompt of a problem that is asked with this system message, if any.
-    pub fn render_as(&self, problem: &Problem, system: Option<&str>) -> Result<Prompt, DataError> {
+    pub fn render_as(&self, problem: &Example, system: Option<&str>) -> Result<Prompt, DataError> {
         let mut grammar = problem.grammar.clone();
         let (text, tokens) = match &self.model.chat {
             Some(template) if !self.are_tasks => {
@@ -200,7 +200,7 @@ impl<'a> PromptRenderer<'a> {
     }
 }
 
-fn failed(problem: &Problem, error: impl Error + Send + Sync + 'static) -> DataError {
+fn failed(problem: &Example, error: impl Error + Send + Sync + 'static) -> DataError {
     DataError::Render {
         id: problem.id.clone(),
         source: Box::new(error),
@@ -210,7 +210,7 @@ fn failed(problem: &Problem, error: impl Error + Send + Sync + 'static) -> DataE
 /// The text of a conversation that ends with the problem's prompt. Its own system message goes before `system`.
 fn render_chat(
     template: &ChatTemplate,
-    problem: &Problem,
+    problem: &Example,
     system: Option<&str>,
 ) -> Result<String, DataError> {
     let render = |turns: &[ChatMessage]| {

@@ -2,7 +2,7 @@
 //!
 //! 1. The problems of every source are read, filtered and tokenized, once: [`Prepared`].
 //! 2. Some are held out for evaluation; no training prompt is among them.
-//! 3. [`DataSet::prompts_of_step`] draws each step's prompts, by the seed and the step alone.
+//! 3. [`Dataset::prompts_of_step`] draws each step's prompts, by the seed and the step alone.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -19,7 +19,7 @@ use tina_proto::version::{Sha256, hex};
 use tina_reward::{Comma, ReferenceAnswer};
 
 use super::{
-    DataError, DataReport, Problem, PromptRenderer, ReaderVersion, SourceReport,
+    DataError, DataReport, Example, PromptRenderer, ReaderVersion, SourceReport,
     mixture::Mixture,
     packed::Packed,
     read_problems,
@@ -46,7 +46,7 @@ pub struct Prompt {
 
 /// The prompts of a run.
 #[derive(Clone, Debug, Default)]
-pub struct DataSet {
+pub struct Dataset {
     prompts: Arc<Packed>,
     /// What training draws from, by number: one list where every problem comes once an epoch, else one for each
     /// source that has a weight, or for each label (`data.balance_labels`).
@@ -63,7 +63,7 @@ pub struct DataSet {
     version: ReaderVersion,
 }
 
-impl DataSet {
+impl Dataset {
     /// Reads the problems that the config names, and tokenizes each once.
     pub fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Self, DataError> {
         Self::read(config, renderer, ReaderVersion::Current, &|_| {})
@@ -150,7 +150,7 @@ impl DataSet {
     }
 
     /// Leaves out of training what the base model solves too seldom or too often. `rates`: the share of its right
-    /// completions for each prompt of [`DataSet::train`].
+    /// completions for each prompt of [`Dataset::train`].
     /// It is an error if fewer are left than a step asks for, or none of a source that has a weight.
     pub fn keep_pass_rates(
         &mut self,
@@ -295,7 +295,7 @@ impl DataSet {
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
         count: usize,
-    ) -> Result<Vec<(Problem, Option<String>)>, DataError> {
+    ) -> Result<Vec<(Example, Option<String>)>, DataError> {
         let prompts = self.held_out(count);
         let ids: HashSet<&str> = prompts.iter().map(|prompt| &*prompt.id).collect();
         let mut by_text = HashMap::new();

@@ -9,7 +9,7 @@ use tina_config::RunConfig;
 use tina_model_files::{ChatTemplate, TextModel};
 use tina_reward::calls::{Call, WantedCall};
 
-use super::{DataError, DataSet, Prompt, conversation::turn, object, rows};
+use super::{DataError, Dataset, Prompt, conversation::turn, object, rows};
 
 /// What stands for the answer while a chat template is taken apart.
 const ANSWER: &str = "@answer@";
@@ -33,7 +33,7 @@ pub type SftSchedule = Vec<Vec<SftExample>>;
 pub fn examples(
     config: &RunConfig,
     model: &TextModel,
-    data: &DataSet,
+    data: &Dataset,
     own: &HashMap<Vec<u32>, SftExample>,
 ) -> Result<SftSchedule, DataError> {
     let steps = 1..=config.warmup.steps;

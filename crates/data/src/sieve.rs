@@ -11,7 +11,7 @@ use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DataError, Problem, Prompt, PromptRenderer, SourceReport, cache,
+    DataError, Example, Prompt, PromptRenderer, SourceReport, cache,
     packed::Packed,
     spec::{SourceSpec, Sources},
     stream::stream_problems,
@@ -146,7 +146,7 @@ impl<'a, 'm> Sieve<'a, 'm> {
     fn read(&mut self, spec: &SourceSpec, number: usize) -> Result<Usable, DataError> {
         let bad_rows = self.bad_rows;
         let (mut prompts, mut seen, mut noted) = (Vec::new(), 0, Instant::now());
-        let mut take = |problems: Vec<Problem>, report: &mut SourceReport| {
+        let mut take = |problems: Vec<Example>, report: &mut SourceReport| {
             seen += problems.len();
             prompts.extend(self.take(spec, number, &problems, report)?);
             if noted.elapsed() >= NOTE_EVERY {
@@ -167,11 +167,11 @@ impl<'a, 'm> Sieve<'a, 'm> {
         &mut self,
         spec: &SourceSpec,
         number: usize,
-        problems: &[Problem],
+        problems: &[Example],
         report: &mut SourceReport,
     ) -> Result<Vec<u32>, DataError> {
         let asked: Vec<Asked> = problems.par_iter().map(Asked::of).collect();
-        let mut distinct: Vec<&Problem> = Vec::with_capacity(problems.len());
+        let mut distinct: Vec<&Example> = Vec::with_capacity(problems.len());
         for (problem, asked) in problems.iter().zip(&asked) {
             if self.held_out.contains(&asked.prompt) || self.held_out.contains(&asked.question) {
                 report.in_held_out += 1;
@@ -187,7 +187,7 @@ impl<'a, 'm> Sieve<'a, 'm> {
         }
         let longest = *self.bounds.end();
         let (renderer, system) = (self.renderer, spec.system.as_deref());
-        let render = |problem: &&Problem| match renderer.is_beyond(&problem.prompt, longest) {
+        let render = |problem: &&Example| match renderer.is_beyond(&problem.prompt, longest) {
             true => Ok(None),
             false => renderer.render_as(problem, system).map(Some),
         };
@@ -235,7 +235,7 @@ impl<'a, 'm> Sieve<'a, 'm> {
 }
 
 impl Asked {
-    fn of(problem: &Problem) -> Self {
+    fn of(problem: &Example) -> Self {
         let key = |text: &str| {
             [0_u8, 1].map(|salt| {
                 let mut hasher = DefaultHasher::new();

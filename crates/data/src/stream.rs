@@ -6,13 +6,13 @@ use rayon::prelude::*;
 use tina_reward::{Comma, Kind, ReferenceAnswer};
 
 use super::{
-    BadRow, DataError, Fields, Parts, Problem, ReaderVersion, RowFormat, Source, SourceFile,
+    BadRow, DataError, Example, Fields, Parts, ReaderVersion, RowFormat, Source, SourceFile,
     SourceReport, arithmetic,
     choices::{are_shown, is_letter},
     doubts::{self, Labels},
     error::list_bad_rows,
+    example::read_problem,
     fields::first_rows_as,
-    problem::read_problem,
     rows::{RawRow, Row, field, numbered},
     source::FileReading,
 };
@@ -25,9 +25,9 @@ const BATCH: usize = 8192;
 
 /// The problems of a source, and what became of its other rows.
 #[derive(Clone, Debug, Default)]
-pub struct SourceProblems {
+pub struct SourceExamples {
     /// In the source's order.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Example>,
     /// Other fields that belong to the questions and are asked with them.
     pub parts: Parts,
     /// The questions are asked with their rows' choices.
@@ -44,17 +44,17 @@ pub fn read_problems(
     source: &Source,
     format: &RowFormat,
     bad_rows: BadRows,
-) -> Result<SourceProblems, DataError> {
+) -> Result<SourceExamples, DataError> {
     let mut problems = Vec::new();
     let read = stream_problems(source, format, bad_rows, &mut |some, _| {
         problems.extend(some);
         Ok(())
     })?;
-    Ok(SourceProblems { problems, ..read })
+    Ok(SourceExamples { problems, ..read })
 }
 
 /// Is given some problems at a time, in their order, and counts in the report what becomes of them.
-type Take<'a> = dyn FnMut(Vec<Problem>, &mut SourceReport) -> Result<(), DataError> + 'a;
+type Take<'a> = dyn FnMut(Vec<Example>, &mut SourceReport) -> Result<(), DataError> + 'a;
 
 /// [`read_problems`] for sources of any size: `take` gets the problems, and the result has none.
 pub(super) fn stream_problems(
@@ -62,7 +62,7 @@ pub(super) fn stream_problems(
     format: &RowFormat,
     bad_rows: BadRows,
     take: &mut Take<'_>,
-) -> Result<SourceProblems, DataError> {
+) -> Result<SourceExamples, DataError> {
     let files = source.files()?;
     let (version, sample, fields) = sample(&files, format)?;
     let format = match source {
@@ -111,7 +111,7 @@ pub(super) fn stream_problems(
             .extend(doubts::of(&report.source, &format, &sample, &labels));
         tell_fields(&mut report, &format, &sample, &fields);
     }
-    Ok(SourceProblems {
+    Ok(SourceExamples {
         problems: Vec::new(),
         parts: format.parts,
         has_choices: format.choice_answer.is_some(),
@@ -173,7 +173,7 @@ struct RowReader<'a> {
 
 /// What a row came to.
 enum Outcome {
-    Problem(Problem),
+    Example(Example),
     Filtered,
     UnfitAnswer,
     Bad(BadRow),
@@ -236,7 +236,7 @@ impl RowReader<'_> {
     }
 
     /// The problems of some rows of a file, in their order.
-    fn batch(&mut self, file: &str, prefix: Option<&str>, rows: Vec<RawRow>) -> Vec<Problem> {
+    fn batch(&mut self, file: &str, prefix: Option<&str>, rows: Vec<RawRow>) -> Vec<Example> {
         let outcome = |row| self.outcome(file, prefix, row);
         let outcomes: Vec<Outcome> = rows.into_par_iter().map(outcome).collect();
         let report = &mut self.report;
@@ -244,7 +244,7 @@ impl RowReader<'_> {
         let mut problems = Vec::with_capacity(outcomes.len());
         for outcome in outcomes {
             match outcome {
-                Outcome::Problem(problem) => {
+                Outcome::Example(problem) => {
                     let is_bare = is_letter(problem.answer.text()) && !are_shown(&problem.prompt);
                     report.without_choices += usize::from(is_bare);
                     self.labels.add(&problem);
@@ -277,7 +277,7 @@ impl RowReader<'_> {
         });
         match made {
             Ok(Some(problem)) if fits(&problem.answer, self.format.answers) => {
-                Outcome::Problem(problem)
+                Outcome::Example(problem)
             }
             Ok(Some(_)) => Outcome::UnfitAnswer,
             Ok(None) => Outcome::Filtered,

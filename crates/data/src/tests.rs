@@ -38,8 +38,8 @@ fn model() -> TextModel {
     }
 }
 
-fn build_config(config: &RunConfig) -> Result<DataSet, DataError> {
-    DataSet::load(config, &PromptRenderer::new(config, &mut model())?)
+fn build_config(config: &RunConfig) -> Result<Dataset, DataError> {
+    Dataset::load(config, &PromptRenderer::new(config, &mut model())?)
 }
 
 fn prepare(config: &RunConfig, note: &(dyn Fn(String) + Sync)) -> Prepared {
@@ -49,7 +49,7 @@ fn prepare(config: &RunConfig, note: &(dyn Fn(String) + Sync)) -> Prepared {
     Prepared::read(config, &sources, &renderer, note).expect("prompts")
 }
 
-fn build(sets: &[&str]) -> Result<DataSet, DataError> {
+fn build(sets: &[&str]) -> Result<Dataset, DataError> {
     build_config(&config(sets))
 }
 

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 use tina_reward::behind_thoughts;
 
-use crate::task::{GeneratedExample, NO_FUNCTION, ProblemKind, SHOWN, Task, calling};
+use crate::task::{ExampleKind, GeneratedExample, NO_FUNCTION, SHOWN, Task, calling};
 
 /// How many examples a batch asks for.
 pub(crate) const EXAMPLES: usize = 8;
@@ -60,7 +60,7 @@ impl Flaw {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch<'a> {
     pub(crate) task: &'a Task,
-    pub(crate) kind: &'a ProblemKind,
+    pub(crate) kind: &'a ExampleKind,
     /// Counts the batches of this kind, from 0.
     pub(crate) number: usize,
 }
@@ -104,8 +104,8 @@ impl Batch<'_> {
         let text = json!({"type": "string"});
         let mut fields = Map::from_iter([("request".to_owned(), text.clone())]);
         let prompt = match self.kind {
-            ProblemKind::Call(function) => return self.calls(function),
-            ProblemKind::NoCall => {
+            ExampleKind::Call(function) => return self.calls(function),
+            ExampleKind::NoCall => {
                 let functions = self.task.tools.functions().iter();
                 let line = |tool: &Value| {
                     let one = &tool["function"];
@@ -117,13 +117,13 @@ impl Batch<'_> {
                     functions.map(line).collect::<String>()
                 )
             }
-            ProblemKind::Label(label) => format!(
+            ExampleKind::Label(label) => format!(
                 "Texts are sorted by these labels: {}.\nWrite {EXAMPLES} new texts, here called requests, that clearly have \
                  the label {}, without naming it.",
                 self.task.labels().join(", "),
                 json!(label)
             ),
-            ProblemKind::Open => {
+            ExampleKind::Open => {
                 fields.insert("answer".to_owned(), text);
                 format!(
                     "Write {EXAMPLES} new requests like the real examples, each with its right answer in the same form."
@@ -225,7 +225,7 @@ impl Batch<'_> {
         };
         let mut messages = Vec::new();
         let answer = match self.kind {
-            ProblemKind::Call(_) => {
+            ExampleKind::Call(_) => {
                 if let Some(earlier) = user("earlier_request") {
                     let called = calling(vec![call("earlier_arguments")?]);
                     let result = json!({"role": "tool", "tool_call_id": called["tool_calls"][0]["id"], "content": "ok"});
@@ -234,12 +234,12 @@ impl Batch<'_> {
                 }
                 json!([call("arguments")?]).to_string()
             }
-            ProblemKind::NoCall => NO_FUNCTION.to_owned(),
-            ProblemKind::Label(label) => {
+            ExampleKind::NoCall => NO_FUNCTION.to_owned(),
+            ExampleKind::Label(label) => {
                 let is_other = text("answer").is_some_and(|said| !said.eq_ignore_ascii_case(label));
                 (!is_other).then(|| label.clone())?
             }
-            ProblemKind::Open => match &written["answer"] {
+            ExampleKind::Open => match &written["answer"] {
                 Value::Null | Value::String(_) => text("answer")?.to_owned(),
                 value => value.to_string(),
             },

@@ -11,7 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tina_data::Problem;
+use tina_data::Example;
 use tina_hub::{OpenAiServer, ServerError};
 use tina_proto::version::{hex, sha256};
 
@@ -54,7 +54,7 @@ pub struct Question {
 
 impl Question {
     /// A problem as a run asks it. `system` is the system message of one that has none.
-    pub fn of(problem: &Problem, system: Option<&str>) -> Self {
+    pub fn of(problem: &Example, system: Option<&str>) -> Self {
         let turn = |role: &str, content: &str| json!({"role": role, "content": content});
         let (mut messages, mut tools) = (Vec::new(), Vec::new());
         if let Some(chat) = &problem.tool_chat {

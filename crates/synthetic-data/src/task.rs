@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use tina_data::{Problem, ToolList};
+use tina_data::{Example, ToolList};
 use tina_reward::{Judge, ReferenceAnswer};
 
 use crate::Question;
@@ -39,7 +39,7 @@ pub(crate) struct GeneratedExample {
 
 /// The problems of one kind. Each kind gets its share of all problems.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum ProblemKind {
+pub(crate) enum ExampleKind {
     /// Requests for the function with this description.
     Call(Value),
     NoCall,
@@ -48,7 +48,7 @@ pub(crate) enum ProblemKind {
     Open,
 }
 
-impl ProblemKind {
+impl ExampleKind {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Call(function) => function["name"].as_str().unwrap_or_default(),
@@ -91,9 +91,9 @@ impl Task {
 
     /// More problems like these, whose question and answer are in these `fields`. `has_tools_file` says that a file lists
     /// their functions.
-    pub fn of_rows(problems: &[Problem], fields: [&str; 2], has_tools_file: bool) -> Self {
+    pub fn of_rows(problems: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
         let chat = problems.iter().find_map(|one| one.tool_chat.as_ref());
-        let example = |problem: &Problem| GeneratedExample {
+        let example = |problem: &Example| GeneratedExample {
             messages: Question::of(problem, None).messages,
             answer: problem.answer.text().to_owned(),
         };
@@ -131,22 +131,22 @@ impl Task {
     }
 
     /// The kinds of problems, each with its share of `rows`.
-    pub(crate) fn shares(&self, rows: usize) -> Vec<(ProblemKind, usize)> {
-        let call = |tool: &Value| ProblemKind::Call(tool["function"].clone());
-        let label = |label: &str| ProblemKind::Label(label.to_owned());
-        let (kinds, without_call): (Vec<ProblemKind>, _) = if self.has_tools() {
+    pub(crate) fn shares(&self, rows: usize) -> Vec<(ExampleKind, usize)> {
+        let call = |tool: &Value| ExampleKind::Call(tool["function"].clone());
+        let label = |label: &str| ExampleKind::Label(label.to_owned());
+        let (kinds, without_call): (Vec<ExampleKind>, _) = if self.has_tools() {
             let calls = self.tools.functions().iter().map(call);
             (calls.collect(), rows / WITHOUT_CALL)
         } else {
             (self.labels().into_iter().map(label).collect(), 0)
         };
         if kinds.is_empty() {
-            return vec![(ProblemKind::Open, rows)];
+            return vec![(ExampleKind::Open, rows)];
         }
         let (rest, count) = (rows - without_call, kinds.len());
         let share = |(at, kind)| (kind, rest / count + usize::from(at < rest % count));
         let shares = kinds.into_iter().enumerate().map(share);
-        let shares = shares.chain([(ProblemKind::NoCall, without_call)]);
+        let shares = shares.chain([(ExampleKind::NoCall, without_call)]);
         shares.filter(|(_, share)| *share > 0).collect()
     }
 

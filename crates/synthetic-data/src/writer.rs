@@ -17,7 +17,7 @@ use crate::{
     RemoteModel, Reply, Task,
     batch::{Batch, EXAMPLES, Flaw},
     lines::LineFile,
-    task::{GeneratedExample, ProblemKind},
+    task::{ExampleKind, GeneratedExample},
 };
 
 /// A kind is given up after this many batches in a row that brought no problem.
@@ -32,7 +32,7 @@ const ANSWER_TOKENS: usize = 40;
 /// How far the problems of one kind are.
 #[derive(Debug)]
 struct Share {
-    kind: ProblemKind,
+    kind: ExampleKind,
     wanted: usize,
     kept: usize,
     batches: usize,

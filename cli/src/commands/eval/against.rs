@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
 use serde::Serialize;
 use tina_config::RunConfig;
-use tina_coordinator::evaluation::{Evaluated, EvaluationReport, SuiteProblems};
+use tina_coordinator::evaluation::{Evaluated, EvaluationReport, SuiteExamples};
 use tina_data::answer_kinds::AnswerKind;
 use tina_hub::OpenAiServer;
 use tina_reward::Judge;
@@ -87,7 +87,7 @@ impl Rival {
     pub(super) fn ask(self, evaluated: &Evaluated) -> Result<Vec<Results>, String> {
         let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
         let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
-        let results = |suite: &SuiteProblems| {
+        let results = |suite: &SuiteExamples| {
             let requests = questions(suite).map(|one| one.request(max_tokens));
             let (replies, error) = model.ask_all(requests);
             if let Some(error) = error {
@@ -119,7 +119,7 @@ impl Rival {
 }
 
 /// A suite's problems as questions. A trained model knows labels that its prompts don't list, so the other is told them.
-fn questions(suite: &SuiteProblems) -> impl Iterator<Item = Question> {
+fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
     let problems = suite.problems.iter().map(|(problem, _)| problem);
     let references: Vec<_> = problems.map(|one| (&*one.prompt, &one.answer)).collect();
     let known = suite.answers.iter().map(|reference| ("", reference));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tina_config::RunConfig;
 use tina_coordinator::scoring::Scorer;
-use tina_data::{DataSet, Prompt, answer_tokens};
+use tina_data::{Dataset, Prompt, answer_tokens};
 use tina_model::{Adapter, Decoder, TextModel};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reward::{
@@ -85,7 +85,7 @@ impl<'a> Improver<'a> {
     pub(super) fn new(
         config: &'a RunConfig,
         format: &'a ChatFormat,
-        data: &'a DataSet,
+        data: &'a Dataset,
         corrections: &'a [TokenizedCorrection],
         decoder: Decoder,
         adapter: Adapter,

@@ -8,7 +8,7 @@ use std::{
 
 use tina_config::{BadRows, scheme};
 use tina_data::{
-    Problem, PromptTemplate, RowFormat, Source, SourceProblems, ToolChat, ToolList, ToolReader,
+    Example, PromptTemplate, RowFormat, Source, SourceExamples, ToolChat, ToolList, ToolReader,
     answer_kinds::AnswerKind,
     instruction::{asks_itself, instruction, subject},
     read_problems,
@@ -318,7 +318,7 @@ pub(super) fn read(
     args: &Args,
     source: &Source,
     columns: &Columns,
-) -> Result<SourceProblems, Failure> {
+) -> Result<SourceExamples, Failure> {
     let template = PromptTemplate::field("question");
     let format = RowFormat {
         tools: Some(tool_reader(args)?),
@@ -338,7 +338,7 @@ fn tool_reader(args: &Args) -> Result<ToolReader, Failure> {
     Ok(ToolReader::with(tools))
 }
 
-fn has_one_tool_list(problems: &[Problem]) -> bool {
+fn has_one_tool_list(problems: &[Example]) -> bool {
     let chats = problems.iter().filter_map(|one| one.tool_chat.as_ref());
     let mut lists = chats.map(|chat| chat.tools.text());
     let first = lists
@@ -348,7 +348,7 @@ fn has_one_tool_list(problems: &[Problem]) -> bool {
 }
 
 /// Tokens of the longest question, with its conversation and the functions that can be called.
-fn longest_prompt(problems: &[Problem], model: &TextModel) -> Result<usize, Failure> {
+fn longest_prompt(problems: &[Example], model: &TextModel) -> Result<usize, Failure> {
     let chats = || problems.iter().filter_map(|one| one.tool_chat.as_ref());
     let message = |message: &serde_json::Value| message.to_string();
     let messages = |chat: &ToolChat| chat.messages.iter().map(message).collect::<String>();

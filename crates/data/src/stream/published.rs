@@ -4,7 +4,7 @@ use super::*;
 use crate::PromptTemplate;
 
 /// Reads a file of this name with the default fields, but for those that are named.
-fn read(name: &str, text: &str, fields: [&str; 2], version: ReaderVersion) -> SourceProblems {
+fn read(name: &str, text: &str, fields: [&str; 2], version: ReaderVersion) -> SourceExamples {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);
     std::fs::write(&path, text).expect("written");

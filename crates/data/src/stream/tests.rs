@@ -1,7 +1,7 @@
 use super::*;
 use crate::{Filter, PromptTemplate, ReaderVersion};
 
-fn read_text(text: &str, format: &RowFormat, bad_rows: BadRows) -> Result<SourceProblems, String> {
+fn read_text(text: &str, format: &RowFormat, bad_rows: BadRows) -> Result<SourceExamples, String> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("p.jsonl");
     std::fs::write(&path, text).expect("written");
@@ -14,7 +14,7 @@ fn format(template: &str) -> RowFormat {
     RowFormat::new("problem", "answer", template)
 }
 
-fn read(text: &str, template: &str) -> Result<Vec<Problem>, String> {
+fn read(text: &str, template: &str) -> Result<Vec<Example>, String> {
     read_text(text, &format(template), BadRows::Fail).map(|read| read.problems)
 }
 
@@ -388,7 +388,7 @@ fn commas_before_decimals_are_told_by_the_files_answers() {
 }
 
 /// The only problem of a row, read with the usual names.
-fn one(row: &str) -> (Problem, SourceProblems) {
+fn one(row: &str) -> (Example, SourceExamples) {
     let mut read = read_text(row, &RowFormat::default(), BadRows::Fail).expect(row);
     (read.problems.remove(0), read)
 }

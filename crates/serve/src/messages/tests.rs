@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 use tina_chat::{Renderer, ToolDescription, template_with_tools};
 use tina_config::RunConfig;
-use tina_data::{DataSet, PromptRenderer};
+use tina_data::{Dataset, PromptRenderer};
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::ChatTemplate;
 use tina_proto::v1::FinishReason;
@@ -266,7 +266,7 @@ fn a_run_asks_as_the_same_conversation_is_served() {
         served = family.served(served);
         let mut text = served.format.text.clone();
         let renderer = PromptRenderer::new(&config, &mut text).unwrap();
-        let data = DataSet::load(&config, &renderer).unwrap();
+        let data = Dataset::load(&config, &renderer).unwrap();
         let prompt = &data.prompts_of_step(1)[0];
         let plan = request::chat(body.as_object().unwrap(), &served).unwrap();
         assert_eq!(prompt.tokens, plan.prompts[0], "{}", family.name);

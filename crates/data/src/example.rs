@@ -20,7 +20,7 @@ use super::{
 
 /// A question whose answer can be checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Problem {
+pub struct Example {
     /// Name of the problem in its source: the row's `id`, or its line.
     pub id: String,
     /// The question as the source has it; of a conversation its last turn.
@@ -44,20 +44,20 @@ pub fn read_problem(
     prefix: Option<&str>,
     line: usize,
     format: &RowFormat,
-) -> Result<Problem, String> {
+) -> Result<Example, String> {
     let problem = match &format.tools {
         _ if format.is_task => task(row),
         Some(tools) => with_tools(row, format, tools)?,
         None => without_tools(row, format)?,
     };
-    Ok(Problem {
+    Ok(Example {
         id: name(row, prefix, line),
         row: (format.keep_row || format.is_task).then(|| json(row).into()),
         ..problem
     })
 }
 
-fn without_tools(row: &Row, format: &RowFormat) -> Result<Problem, String> {
+fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     let key = "data.question_field";
     let asked = required(
         row,
@@ -94,18 +94,18 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Problem, String> {
         Some(name) => grammar(row, name)?,
         None => String::new(),
     };
-    Ok(Problem {
+    Ok(Example {
         earlier,
         question,
         grammar,
         answer: ReferenceAnswer::any_of(&references, format.comma),
         prompt,
-        ..Problem::default()
+        ..Example::default()
     })
 }
 
 /// A conversation in which functions can be called. The template is for the user's last message.
-fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Problem, String> {
+fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Example, String> {
     let fields = [&*format.question_field, &*format.answer_field];
     let ToolRow {
         mut chat, answer, ..
@@ -130,12 +130,12 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Probl
         prompt = filled.map_err(|name| missing(row, &name, "data.prompt_template"))?;
         last["content"] = prompt.as_str().into();
     }
-    Ok(Problem {
+    Ok(Example {
         question,
         answer: ReferenceAnswer::any_of(answer.as_slice(), format.comma),
         prompt,
         tool_chat: Some(chat),
-        ..Problem::default()
+        ..Example::default()
     })
 }
 
@@ -229,11 +229,11 @@ fn name(row: &Row, prefix: Option<&str>, line: usize) -> String {
 }
 
 /// The task of an environment is its whole row.
-fn task(row: &Row) -> Problem {
-    Problem {
+fn task(row: &Row) -> Example {
+    Example {
         question: json(row),
         prompt: json(row),
-        ..Problem::default()
+        ..Example::default()
     }
 }
 
