@@ -116,7 +116,7 @@ fn the_reward_and_the_instruction_suit_the_answers() {
         assert!(config.contains(words), "{config}");
         // Answers that are given are learned from examples, which end where they should. Code is learned from rewards.
         let is_given = words.starts_with("Answer with");
-        assert_eq!(config.contains("[warmup]"), is_given, "{config}");
+        assert_eq!(config.contains("[sft]"), is_given, "{config}");
         assert_eq!(config.contains("soft_overlong"), !is_given, "{config}");
     }
 }

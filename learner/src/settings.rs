@@ -133,10 +133,10 @@ impl TrainSettings {
             advantage: algorithm.advantage.unwrap_or(usual_advantage),
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,
-            warmup_steps: config.warmup.steps,
+            warmup_steps: config.sft.steps,
             warmup_lr,
-            warmup_ramp_steps: config.warmup.ramp_steps,
-            warmup_min_lr_ratio: config.warmup.min_lr_ratio,
+            warmup_ramp_steps: config.sft.ramp_steps,
+            warmup_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
                 policy_beginning: Vec::new(),

@@ -194,9 +194,9 @@ fn few_are_right(found: &Findings) -> String {
 
 /// Advice for a model that is rarely right, where the data has answers that it can learn from.
 fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
-    if config.warmup.steps > 0 {
+    if config.sft.steps > 0 {
         return Advice::fine(
-            "the run begins with right answers (warmup.steps), which teach the model how to answer",
+            "the run begins with right answers (sft.steps), which teach the model how to answer",
         );
     }
     let mut reason = format!(
@@ -218,7 +218,7 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
             &format!(". {labels} labels need about {enough} such steps: raise run.steps, too");
     }
     let value = config.suggested_warmup().max(enough.min(most));
-    Advice::change("warmup.steps", value.to_string(), reason)
+    Advice::change("sft.steps", value.to_string(), reason)
 }
 
 /// Whether the prompt tells the model how to answer. If only an answer in a box counts, it must ask
@@ -347,9 +347,9 @@ mod tests {
             (&told, boxed, "data.prompt_template", boxes),
             (&plain, found.clone(), "data.prompt_template", template),
             (&told, found.clone(), "sampling.max_tokens", "48"),
-            (&plain, of(AnswerKind::Extract), "warmup.steps", "20"),
-            (&told, of(AnswerKind::Words), "warmup.steps", "20"),
-            (&told, of(labels), "warmup.steps", "97"),
+            (&plain, of(AnswerKind::Extract), "sft.steps", "20"),
+            (&told, of(AnswerKind::Words), "sft.steps", "20"),
+            (&told, of(labels), "sft.steps", "97"),
             (
                 &told,
                 with(&|f| f.longest_gold = 30),

@@ -27,7 +27,7 @@ pub(crate) struct PassRates {
     /// The share of right completions for each prompt of [`Dataset::train`].
     pub(crate) rates: Vec<f64>,
     /// An answer to each problem, by the tokens of its prompt, if a warm-up learns from these
-    /// (`warmup.from`).
+    /// (`sft.from`).
     pub(crate) answers: HashMap<Vec<u32>, SftExample>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn measure(
                 tally.correct += u32::from(answer.correct);
             }
         }
-        if run.warmup.steps > 0 && run.warmup.from == ExampleSource::Own {
+        if run.sft.steps > 0 && run.sft.from == ExampleSource::Own {
             let best = journal.best_answers(ROUND, SAMPLES)?.into_iter();
             answers.extend(best.map(|best| {
                 let (tokens, is_right) = (best.tokens, best.correct);

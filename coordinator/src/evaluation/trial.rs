@@ -196,7 +196,7 @@ impl Trial {
             truncated_share: share(&|one| one.completion.is_truncated()),
             unreadable_share: findings.unreadable,
             completions_per_prompt: size,
-            warmup_steps: config.warmup.steps,
+            warmup_steps: config.sft.steps,
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
             advice: advise(config, &findings),
             problems,
@@ -238,9 +238,9 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
 /// Steps with examples come earlier, and count too.
 fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
     let usual = learning_rate(text.config.hidden_size, &LoraConfig::from(&config.lora));
-    let by_examples = RISE_BY_EXAMPLES * config.warmup.steps as f64 * config.warmup_lr() / usual;
+    let by_examples = RISE_BY_EXAMPLES * config.sft.steps as f64 * config.warmup_lr() / usual;
     let by_rewards = RISE_BY_REWARDS * config.learner.lr.unwrap_or(usual) / usual;
-    let steps = config.run.steps.saturating_sub(config.warmup.steps);
+    let steps = config.run.steps.saturating_sub(config.sft.steps);
     (0..steps.clamp(1, FIRST_STEPS))
         .map(|step| by_examples + by_rewards * step as f64)
         .collect()

@@ -59,17 +59,17 @@ fn check_work(config: &RunConfig, reader: &mut Reader) {
 }
 
 fn check_warmup(config: &RunConfig, reader: &mut Reader) {
-    let warmup = &config.warmup;
-    if warmup.steps > config.run.steps && config.data.epochs.is_none() {
+    let sft = &config.sft;
+    if sft.steps > config.run.steps && config.data.epochs.is_none() {
         let message = "must not be more than run.steps, of which they are the first";
-        reader.error_at("warmup.steps", message);
+        reader.error_at("sft.steps", message);
     }
-    if warmup.steps > 0 && warmup.from != ExampleSource::Own && config.has_environment() {
+    if sft.steps > 0 && sft.from != ExampleSource::Own && config.has_environment() {
         let message = "must be \"own\" with an [environment]: its episodes have no given answers";
-        reader.error_at("warmup.from", message);
+        reader.error_at("sft.from", message);
     }
-    if warmup.solution_field.is_some() && warmup.from != ExampleSource::Answers {
-        reader.error_at("warmup.solution_field", "needs warmup.from = \"answers\"");
+    if sft.solution_field.is_some() && sft.from != ExampleSource::Answers {
+        reader.error_at("sft.solution_field", "needs sft.from = \"answers\"");
     }
     if config.data.balance_labels && !config.data.sources.is_empty() {
         let message = "needs one data.source instead of data.sources";

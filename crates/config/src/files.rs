@@ -7,7 +7,7 @@ use tina_config_schema::{
     tree::{self, Node, Place, Tree},
 };
 
-use super::ConfigError;
+use super::{ConfigError, sft_alias};
 
 /// The top-level key that names the file underneath.
 pub(super) const EXTENDS: &str = "extends";
@@ -150,13 +150,15 @@ impl Files {
     /// One file alone, whatever it extends.
     pub(super) fn parse(&self, index: usize) -> Result<Node, Finding> {
         let text = self.file(index).map_or("", |file| &file.text);
-        tree::parse(text, index).map_err(|(span, message)| {
+        let mut root = tree::parse(text, index).map_err(|(span, message)| {
             let place = span.map(|span| Place::File {
                 file: index,
                 offset: span.start,
             });
             complaint("", place, &message)
-        })
+        })?;
+        sft_alias::rename_section(&mut root)?;
+        Ok(root)
     }
 
     /// The file that file `index` extends; takes the key out of `root`.

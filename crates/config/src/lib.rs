@@ -11,6 +11,7 @@
 //!   `rewards` checks.
 //! - `derived`: keys that follow from the model. `escapes`: backslashes that a text has lost. `foreign`: other trainers' names for our keys. `retired`: keys that only
 //!   stored configs have. `reference`: the documentation of all keys.
+//! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for.
 //! - `programs`: the files of programs that a config names. `release`: whether two roles are of one build.
 //! - `wire`: parts of a config in the types of other crates.
@@ -29,6 +30,7 @@ mod retired;
 mod rewards;
 mod rules;
 mod sections;
+mod sft_alias;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -45,9 +47,10 @@ pub use sections::{
     AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, BadRows, ClusterSection,
     CostSection, DataSection, EnvironmentSection, EvalSection, ExampleSource, Importance,
     ImportanceMode, KlEstimator, KlIn, LearnerSection, LoraSection, LossName, ModelSection,
-    RewardAggregation, RolloutSection, RunSection, SamplingSection, SourceSection, TeacherSection,
-    Tracker, WarmupSection, WorkerSection,
+    RewardAggregation, RolloutSection, RunSection, SamplingSection, SftSection, SourceSection,
+    TeacherSection, Tracker, WorkerSection,
 };
+pub use sft_alias::with_documented_section;
 
 use tina_config_schema::{
     Finding, FromNode as _, Section as _, SectionInfo, nearest, toml,
@@ -112,7 +115,7 @@ run_config! {
     data: DataSection,
     sampling: SamplingSection,
     environment: EnvironmentSection,
-    warmup: WarmupSection,
+    sft: SftSection,
     teacher: TeacherSection,
     algorithm: AlgorithmSection,
     learner: LearnerSection,
@@ -216,13 +219,16 @@ impl RunConfig {
     pub fn explain(path: &Path, sets: &[String], check: Check) -> Result<String, ConfigError> {
         let mut files = Files::open(path)?;
         let (config, reader) = Self::build(&mut files, sets, check)?;
-        Ok(config.write_toml(|key| match reader.place_of(key)? {
-            Place::File { file, offset } => {
-                let (name, line, _) = files.position(file, offset);
-                Some(format!("{name}:{line}"))
-            }
-            Place::Set(_) => Some("--set".to_owned()),
-        }))
+        Ok(config.write_toml(
+            |section| section,
+            |key| match reader.place_of(key)? {
+                Place::File { file, offset } => {
+                    let (name, line, _) = files.position(file, offset);
+                    Some(format!("{name}:{line}"))
+                }
+                Place::Set(_) => Some("--set".to_owned()),
+            },
+        ))
     }
 
     /// The config, and the reader that knows where each key was written.
@@ -275,7 +281,7 @@ impl RunConfig {
 
     fn read_all(mut root: Node, sets: &[String], reader: &mut Reader) -> Option<Self> {
         for (index, set) in sets.iter().enumerate() {
-            if let Err(message) = tree::apply(&mut root, index, set) {
+            if let Err(message) = tree::apply(&mut root, index, &with_documented_section(set)) {
                 reader.report_error("", Some(Place::Set(index)), message);
             }
         }
@@ -294,11 +300,15 @@ impl RunConfig {
     /// The config with every key that is set, as TOML that [`RunConfig::load`] reads back to the
     /// same config.
     pub fn to_toml(&self) -> String {
-        self.write_toml(|_| None)
+        self.write_toml(sft_alias::stored_section_name, |_| None)
     }
 
     /// [`RunConfig::to_toml`] with a comment after the keys (paths from the root) that have one.
-    fn write_toml(&self, comment: impl Fn(&str) -> Option<String>) -> String {
+    fn write_toml(
+        &self,
+        section_name: fn(&str) -> &str,
+        comment: impl Fn(&str) -> Option<String>,
+    ) -> String {
         let mut text = String::new();
         let mut table = |header: String, path: &str, entries: Vec<(&'static str, toml::Value)>| {
             let gap = if text.is_empty() { "" } else { "\n" };
@@ -324,7 +334,7 @@ impl RunConfig {
                     table("[[reward]]".to_owned(), &path, reward.entries());
                 }
             }
-            table(format!("[{name}]"), name, entries);
+            table(format!("[{}]", section_name(name)), name, entries);
         }
         text
     }
@@ -407,8 +417,8 @@ impl RunConfig {
 
     /// Whether a step, counted from 1, learns from answers that were there before it, so that nothing is sampled for it.
     pub fn learns_from_answers(&self, step: u64) -> bool {
-        let are_there = self.warmup.from == ExampleSource::Answers || self.data.pass_rate.is_some();
-        step <= self.warmup.steps && are_there
+        let are_there = self.sft.from == ExampleSource::Answers || self.data.pass_rate.is_some();
+        step <= self.sft.steps && are_there
     }
 
     /// Whether a reward compares the functions that are called.
@@ -428,16 +438,16 @@ impl RunConfig {
     /// The learning rate of the steps that learn from examples.
     pub fn warmup_lr(&self) -> f64 {
         // A rate that falls can begin higher.
-        let factor = if self.warmup.min_lr_ratio < 1.0 {
+        let factor = if self.sft.min_lr_ratio < 1.0 {
             10.0
         } else {
             2.0
         };
-        (self.warmup.lr).unwrap_or(factor * self.learner.lr.unwrap_or(0.0))
+        (self.sft.lr).unwrap_or(factor * self.learner.lr.unwrap_or(0.0))
     }
 
     fn fill_schedule(&mut self) {
-        let rest = self.run.steps.saturating_sub(self.warmup.steps).max(1);
+        let rest = self.run.steps.saturating_sub(self.sft.steps).max(1);
         let schedule = *self.learner.schedule_steps.get_or_insert(rest);
         self.learner.warmup_steps.get_or_insert(schedule / 10);
     }

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use tina_config_schema::{Reload, SectionInfo};
+use tina_config_schema::{Reload, Section as _, SectionInfo};
 use tina_reward::Reward;
 
-use super::RunConfig;
+use super::{RunConfig, SftSection, sft_alias, with_documented_section};
 
 impl RunConfig {
     /// Every section and key in Markdown: what it takes, its default, its unit, its range, what it
@@ -22,6 +22,11 @@ impl RunConfig {
                 describe(&mut text, &format!("### `kind = \"{kind}\"`"), &info);
             }
         }
+        describe(
+            &mut text,
+            &format!("## `[{}]`", sft_alias::STORED_NAME),
+            &older_sft_section(),
+        );
         text.truncate(text.trim_end().len());
         text.push('\n');
         text
@@ -34,7 +39,7 @@ impl RunConfig {
         let keys = sections
             .flat_map(|(section, info)| info.keys.into_iter().map(move |key| (section, key)));
         keys.filter(|(_, key)| key.may_change)
-            .map(|(section, key)| (section, key.name))
+            .map(|(section, key)| (sft_alias::stored_section_name(section), key.name))
             .collect()
     }
 
@@ -60,12 +65,13 @@ impl RunConfig {
         let sections = Self::sections()
             .into_iter()
             .map(|(name, info)| (name.to_owned(), info));
+        let wanted = with_documented_section(&wanted.to_lowercase());
         let mut text = String::new();
         for (section, info) in sections.chain(kinds) {
             for key in info.keys {
                 let name = format!("{section}.{}", key.name);
                 let searched = format!("{name} {}", key.doc).to_lowercase();
-                if searched.contains(&wanted.to_lowercase()) {
+                if searched.contains(&wanted) {
                     let default = key
                         .default
                         .map_or(String::new(), |value| format!(" = {value}"));
@@ -113,7 +119,11 @@ impl RunConfig {
         let tables = self.tables().into_iter().map(|(name, entries)| {
             let info = sections.iter().find(|(section, _)| *section == name);
             let keys = info.map_or_else(Vec::new, |(_, info)| info.keys.clone());
-            (name.to_owned(), entries, keys)
+            (
+                sft_alias::stored_section_name(name).to_owned(),
+                entries,
+                keys,
+            )
         });
         // What a worker has of `rollout.slots` is filled in too.
         let slots = format!(", slots = {}", self.rollout.slots);
@@ -135,6 +145,16 @@ impl RunConfig {
         }
         all
     }
+}
+
+/// The reference of `[warmup]`, which only points to `[sft]`.
+fn older_sft_section() -> SectionInfo {
+    let mut info = SftSection::info();
+    info.doc = "The older name of `[sft]`. Both names work in config files and in `--set`; stored configs and JSON use this one.".to_owned();
+    for key in &mut info.keys {
+        key.doc = format!("Same as `{}.{}`.", sft_alias::NAME, key.name);
+    }
+    info
 }
 
 fn describe(text: &mut String, header: &str, info: &SectionInfo) {
@@ -212,7 +232,7 @@ mod tests {
         };
         assert_eq!(reloads(|config| config.run.seed += 1), [true, true]);
         assert_eq!(reloads(|config| config.lora.rank += 1), [true, true]);
-        assert_eq!(reloads(|config| config.warmup.steps += 1), [true, false]);
+        assert_eq!(reloads(|config| config.sft.steps += 1), [true, false]);
         assert_eq!(
             reloads(|config| config.sampling.max_tokens = Some(9)),
             [true, false]

@@ -509,7 +509,7 @@ section! {
     /// the steps after them from rewards. Where answers are labels or extracts, this is the quickest way to the
     /// first rewards. Where they have to be worked out, it teaches to guess.
     #[reload = Learner]
-    WarmupSection {
+    SftSection {
         /// How many of the run's first steps learn from examples. 0: none. run.steps: all, which is supervised
         /// fine-tuning. Few are best: a model that has seen many examples explores less afterwards.
         #[unit = "steps"]
@@ -582,11 +582,11 @@ section! {
         /// Final learning rate of the cosine decay, as a fraction of lr.
         #[range = 0.0..=1.0]
         min_lr_ratio: f64 = 0.1;
-        /// Number of steps in which the learning rate rises to `lr`. Not related to `[warmup]`. Unset: a tenth of schedule_steps.
+        /// Number of steps in which the learning rate rises to `lr`. Not related to `[sft]`. Unset: a tenth of schedule_steps.
         #[resume = may_change]
         #[unit = "steps"]
         warmup_steps: Option<u64> = None;
-        /// Length of the learning rate schedule, linear warm-up included. It begins after the steps of `[warmup]`,
+        /// Length of the learning rate schedule, linear warm-up included. It begins after the steps of `[sft]`,
         /// which have a rate of their own. Unset: the rest of run.steps (the paper: twice that).
         #[resume = may_change]
         #[unit = "steps"]

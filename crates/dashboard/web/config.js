@@ -20,7 +20,7 @@ function config(root, runs) {
     el(
       'tr',
       {},
-      el('td', {}, el('code', {}, name)),
+      el('td', {}, el('code', {}, name.replace(/^warmup\./, 'sft.'))),
       key.values.map((value) => el('td', {}, el(differ(key) || (!onlyChanged && key.changed) ? 'b' : 'span', {}, value ?? 'unset'))),
       el('td', { class: 'soft' }, key.default ?? ''),
     );

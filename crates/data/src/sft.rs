@@ -1,4 +1,4 @@
-//! The examples that the first steps of a run learn from (`[warmup]`): what the model should have answered to each
+//! The examples that the first steps of a run learn from (`[sft]`): what the model should have answered to each
 //! prompt, as tokens.
 
 use std::collections::HashMap;
@@ -36,7 +36,7 @@ pub fn examples(
     data: &Dataset,
     own: &HashMap<Vec<u32>, SftExample>,
 ) -> Result<SftSchedule, DataError> {
-    let steps = 1..=config.warmup.steps;
+    let steps = 1..=config.sft.steps;
     let steps = steps.take_while(|step| config.learns_from_answers(*step));
     let chat = model.chat.as_ref();
     let turn = chat.and_then(Turn::of_template).unwrap_or_default();
@@ -46,11 +46,11 @@ pub fn examples(
         }
         let failed = |message: String| {
             DataError::Other(format!(
-                "warmup: the example of problem {} can't be used: {message}",
+                "sft: the example of problem {} can't be used: {message}",
                 prompt.id
             ))
         };
-        let answer = answer(prompt, config.warmup.solution_field.as_deref()).map_err(failed)?;
+        let answer = answer(prompt, config.sft.solution_field.as_deref()).map_err(failed)?;
         let tokens = turn.tokens(model, &answer, &prompt.text);
         let tokens = tokens.map_err(|error| failed(error.to_string()))?;
         let most = config.max_tokens() as usize;
@@ -93,9 +93,9 @@ fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, Strin
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
     let solution = solution.map(|text| without_marks(&text));
-    solution.filter(|text| !text.is_empty()).ok_or_else(|| {
-        format!("its row has no text in the field {field:?} (warmup.solution_field)")
-    })
+    solution
+        .filter(|text| !text.is_empty())
+        .ok_or_else(|| format!("its row has no text in the field {field:?} (sft.solution_field)"))
 }
 
 /// The calls of a right answer in the form in which the model's chat template writes them. `None`: it has none.

@@ -90,7 +90,7 @@ impl SourceSpec {
                 answers: *or(&own.answer, &data.answer),
                 keep_row: scores_by_program(config)
                     || config.has_environment()
-                    || config.warmup.solution_field.is_some(),
+                    || config.sft.solution_field.is_some(),
                 is_task: config.has_environment(),
                 ..RowFormat::default()
             },
@@ -117,7 +117,7 @@ pub fn scores_by_program(config: &RunConfig) -> bool {
 fn needs_answers(config: &RunConfig) -> bool {
     let judges = |reward: &Reward| reward.kind.rule().judge().is_some();
     config.reward.iter().any(judges)
-        || config.learns_from_answers(1) && config.warmup.solution_field.is_none()
+        || config.learns_from_answers(1) && config.sft.solution_field.is_none()
         || config.data.answer != Answers::Any
         || config.data.balance_labels
 }

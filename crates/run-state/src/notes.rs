@@ -112,11 +112,11 @@ fn no_step(steps: &[StepRecord]) -> Option<String> {
 fn collapse(seen: &Seen<'_>) -> Option<String> {
     let (answers, share) = few_answers(seen.steps)?;
     let has_labels = seen.evals.iter().any(|eval| !eval.labels.is_empty());
-    let without_warmup = seen.config.filter(|config| config.warmup.steps == 0);
+    let without_warmup = seen.config.filter(|config| config.sft.steps == 0);
     let lr = seen.config.and_then(|config| config.learner.lr);
     let help = match (lr, without_warmup) {
         (_, Some(config)) if has_labels => format!(
-            "and show it right answers first: --overwrite --set warmup.steps={}",
+            "and show it right answers first: --overwrite --set sft.steps={}",
             config.suggested_warmup()
         ),
         (Some(lr), _) => format!(
@@ -531,10 +531,7 @@ mod tests {
             with.starts_with("99 % of all completions say \"Billing\", whatever is asked."),
             "{with}"
         );
-        assert!(
-            with.ends_with("--overwrite --set warmup.steps=20"),
-            "{with}"
-        );
+        assert!(with.ends_with("--overwrite --set sft.steps=20"), "{with}");
         assert!(
             without.ends_with("--overwrite --set learner.lr=1e-4"),
             "{without}"

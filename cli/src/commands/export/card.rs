@@ -42,7 +42,7 @@ impl Card<'_> {
         let made = match self.step {
             Some(0) => format!("{base}, as it was before training.\n"),
             _ if !self.is_of_training() => format!("{base} with {adapter}.\n"),
-            _ if (1..=config.warmup.steps).contains(&config.run.steps) => {
+            _ if (1..=config.sft.steps).contains(&config.run.steps) => {
                 format!("{base}, trained with Tina: supervised fine-tuning of {adapter}.\n")
             }
             _ => {

@@ -238,7 +238,7 @@ impl Draft {
         };
         format!(
             "[algorithm]\nprompts_per_step = {prompts}\n\n\
-             [warmup]\n# All steps learn from the right answers. With more run.steps than these the others learn from rewards.\n\
+             [sft]\n# All steps learn from the right answers. With more run.steps than these the others learn from rewards.\n\
              steps = {steps}\n# The learning rate falls to this fraction, which makes the last answers better.\n\
              min_lr_ratio = 0.02\n\n{every}"
         )

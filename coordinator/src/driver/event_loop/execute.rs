@@ -277,7 +277,7 @@ impl EventLoop {
             return given.collect();
         }
         // If a warm-up learns from the model's own completions, the right ones are the examples.
-        let is_warmup = round.step() <= self.config.warmup.steps;
+        let is_warmup = round.step() <= self.config.sft.steps;
         let completion =
             |(scored, value): (&Arc<Completion>, Option<f64>)| v1::TrainingCompletion {
                 completion: Some(scored.wire().clone()),

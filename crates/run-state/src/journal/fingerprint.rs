@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use tina_config::{RunConfig, without_retired_keys};
+use tina_config::{RunConfig, with_documented_section, without_retired_keys};
 
 /// Sections that say where and how a run computes, but not what.
 const FREE_SECTIONS: [&str; 3] = ["rollout", "cluster", "cost"];
@@ -87,7 +87,8 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<String>) {
             if path.contains("command.") && is_same_file_name(was, is) => {}
         (was, is) if Some(was) != is => {
             let is = is.map_or("unset".into(), Value::to_string);
-            out.push(format!("  {path}: was {was}, is {is}"));
+            let key = with_documented_section(path);
+            out.push(format!("  {key}: was {was}, is {is}"));
         }
         _ => {}
     }
@@ -128,6 +129,6 @@ pub(super) fn additions(was: &str, config: &RunConfig) -> Vec<String> {
     let keys = config.keys().into_iter().filter(|key| key.changed);
     let added = keys.filter(|key| has(&is, &key.key) && !has(&was, &key.key));
     added
-        .map(|key| format!("{} = {}", key.key, key.value))
+        .map(|key| format!("{} = {}", with_documented_section(&key.key), key.value))
         .collect()
 }
