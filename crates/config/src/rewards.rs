@@ -71,7 +71,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
             let message = format!("two rewards are called {name:?}: give them names");
             reader.error_at(&format!("{path}.name"), message);
         }
-        if let Some((key, message)) = reward.kind.rule().misfit() {
+        if let Some((key, message)) = reward.kind.rule().validate() {
             reader.error_at(&format!("{path}.{key}"), message);
         }
     }

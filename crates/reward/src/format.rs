@@ -38,7 +38,7 @@ section! {
 }
 
 impl Rule for Format {
-    fn misfit(&self) -> Option<(&'static str, &'static str)> {
+    fn validate(&self) -> Option<(&'static str, &'static str)> {
         let odd = self.language.is_some() && self.rule != FormatRule::Code;
         odd.then_some(("language", "is for rule \"code\""))
     }

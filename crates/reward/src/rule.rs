@@ -36,7 +36,7 @@ pub trait Rule {
     fn settle(&mut self, _max_tokens: u64) {}
 
     /// A key that doesn't fit the others, and what is wrong with it.
-    fn misfit(&self) -> Option<(&'static str, &'static str)> {
+    fn validate(&self) -> Option<(&'static str, &'static str)> {
         None
     }
 

@@ -30,7 +30,7 @@ impl Rule for SoftOverlong {
         self.cache.get_or_insert(max_len / 4);
     }
 
-    fn misfit(&self) -> Option<(&'static str, &'static str)> {
+    fn validate(&self) -> Option<(&'static str, &'static str)> {
         let too_much = self.max_len.is_some() && self.cache > self.max_len;
         too_much.then_some(("cache", "must not be more than max_len"))
     }
