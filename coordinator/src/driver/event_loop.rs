@@ -35,12 +35,12 @@ use super::{
     CoordinatorError, PreparedRun, RunEvent, RunSummary,
     episodes::Episodes,
     event_files::EventFile,
-    keeper::{Keeper, Saving},
     open_adapters, plan,
     policies::Policies,
     prompts::Prompts,
     reporter::Reporter,
     roles::Roles,
+    store_uploader::{Keeper, Saving},
 };
 use crate::{
     environment::ModelCall,

@@ -17,13 +17,13 @@ mod episodes;
 mod error;
 mod event_files;
 mod event_loop;
-mod keeper;
 mod launch;
 mod plan;
 mod policies;
 mod prompts;
 mod reporter;
 mod roles;
+mod store_uploader;
 
 use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -49,11 +49,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::event_loop::{EventLoop, TaskResult, first_failure};
-pub use self::{error::CoordinatorError, keeper::restore};
+pub use self::{error::CoordinatorError, store_uploader::restore};
 pub(crate) use self::{
-    keeper::claim as claim_store,
     launch::{check_evaluation_gpus, check_training_gpus},
     policies::{FixedPolicy, Weights},
+    store_uploader::claim as claim_store,
 };
 use crate::{
     services::{Services, Shared},

@@ -5,9 +5,9 @@
 //! - [`Limits`]: what a message may hold, by the run's config; `messages`: what it means.
 
 mod adapters;
-mod ask;
 mod limits;
 mod messages;
+mod status;
 mod streams;
 
 use std::{

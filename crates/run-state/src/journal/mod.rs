@@ -14,14 +14,14 @@
 //! - `migrations`: journals of earlier releases.
 //! - `verdicts`: rewards as text. `spans`: versions as bytes.
 
+mod checksums;
 mod error;
 mod fingerprint;
 mod migrations;
 mod reader;
+mod rewards_json;
 mod spans;
 mod store;
-mod sums;
-mod verdicts;
 mod write;
 
 use std::{

@@ -18,8 +18,8 @@ use tina_model_files::Dtype;
 use tina_proto::v1;
 
 use super::{
-    Counters, JournalError, PromptRow, SCHEMA_VERSION, fingerprint, migrations, spans, sums,
-    verdicts,
+    Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, migrations,
+    rewards_json, spans,
 };
 use crate::{Completion, GroupId, RoundId, SampleId};
 
@@ -213,7 +213,7 @@ impl Reader {
         let rows = self.rows(&select, params, |row| {
             let id = (row.get("group_id")?, row.get("sample_index")?);
             let completion = completion(row, episodes.get(&id).cloned())?;
-            Ok((sums::holds(row)?, Arc::new(completion)))
+            Ok((checksums::holds(row)?, Arc::new(completion)))
         })?;
         if let Some((_, completion)) = rows.iter().find(|(sound, _)| !sound) {
             let message = format!("{:?} is not what was written", completion.id());
@@ -233,7 +233,7 @@ impl Reader {
             let bytes: Vec<u8> = row.get("episode")?;
             let episode = v1::Episode::decode(&*bytes).ok();
             let id = (row.get("group_id")?, row.get("sample_index")?);
-            Ok((id, episode.filter(|_| sums::holds(row) == Ok(true))))
+            Ok((id, episode.filter(|_| checksums::holds(row) == Ok(true))))
         })?;
         let sound = |(id, episode): ((i64, u32), Option<v1::Episode>)| {
             let message = || self.damaged("an episode is not what was written");
@@ -328,7 +328,7 @@ fn completion(row: &Row<'_>, episode: Option<v1::Episode>) -> rusqlite::Result<C
     })?;
     completion.worker = worker.into();
     completion.text = row.get("text")?;
-    completion.rewards = verdicts::from_json(&rewards);
+    completion.rewards = rewards_json::from_json(&rewards);
     completion.reward = row.get("reward")?;
     completion.judged = row.get("judged")?;
     completion.correct = row.get("correct")?;

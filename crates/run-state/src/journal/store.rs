@@ -6,7 +6,7 @@ use std::{ops::Deref, path::Path, time::Duration};
 use rusqlite::{Connection, OpenFlags, Transaction, backup::Backup};
 
 use super::{
-    JournalError, Reader, Restored, Resumed, SCHEMA_VERSION, Write, migrations, sums,
+    JournalError, Reader, Restored, Resumed, SCHEMA_VERSION, Write, checksums, migrations,
     write::{apply, set_meta},
 };
 use crate::{RoundId, Version, summary::TAIL};
@@ -136,8 +136,8 @@ impl Writer {
         if found != "ok" {
             return Err(self.damaged(found.replace('\n', " ")));
         }
-        for table in sums::TABLES {
-            let sound = self.rows(&format!("SELECT * FROM {table}"), [], sums::holds)?;
+        for table in checksums::TABLES {
+            let sound = self.rows(&format!("SELECT * FROM {table}"), [], checksums::holds)?;
             if let Some(at) = sound.iter().position(|sound| !sound) {
                 let message = format!("row {} of {table} is not what was written", at + 1);
                 return Err(self.damaged(message));

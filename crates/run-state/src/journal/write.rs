@@ -5,7 +5,7 @@ use rusqlite::{OptionalExtension as _, ToSql, Transaction, params, params_from_i
 use serde_json::json;
 use tina_proto::v1;
 
-use super::{Counters, PromptRow, Write, spans, sums, verdicts};
+use super::{Counters, PromptRow, Write, checksums, rewards_json, spans};
 use crate::{Completion, Purpose, RoundId, Version};
 
 type Result<T> = rusqlite::Result<T>;
@@ -44,7 +44,7 @@ pub(super) fn apply(db: &Transaction<'_>, write: &Write) -> Result<()> {
 
 /// Writes a row with its checksum. The values are in the table's order.
 fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ToSql]) -> Result<()> {
-    let sum = sums::of(values)?;
+    let sum = checksums::of(values)?;
     let marks = "?, ".repeat(values.len());
     let all = values.iter().copied().chain([&sum as &dyn ToSql]);
     db.prepare(&format!("{into} VALUES ({marks}?)"))?
@@ -112,7 +112,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
     let versions = spans::to_bytes(&wire.versions);
     let tokens = le_bytes(&wire.tokens, |token| token.to_le_bytes());
     let logprobs = le_bytes(&wire.logprobs, |logprob| logprob.to_le_bytes());
-    let rewards = verdicts::to_json(&completion.rewards);
+    let rewards = rewards_json::to_json(&completion.rewards);
     let row: [&dyn ToSql; 13] = [
         &group,
         &index,
@@ -147,7 +147,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
         completion.judged,
         completion.correct,
         rewards,
-        sums::of(&row)?
+        checksums::of(&row)?
     ])?;
     Ok(())
 }
