@@ -40,7 +40,7 @@ use super::{
     prompts::Prompts,
     reporter::Reporter,
     roles::Roles,
-    store_uploader::{Keeper, Saving},
+    store_uploader::{StoreUploader, UploadTask},
 };
 use crate::{
     environment::ModelCall,
@@ -96,7 +96,7 @@ pub(super) struct EventLoop {
     /// group.
     in_training: (u64, Vec<Group>),
     /// Saves the run to `run.store`. It has to outlive the learner, which writes a checkpoint when it ends.
-    pub(super) keeper: Option<Keeper>,
+    pub(super) uploader: Option<StoreUploader>,
     shared: Arc<Shared>,
     /// Background tasks send their results here.
     results: UnboundedSender<TaskResult>,
@@ -126,7 +126,7 @@ impl EventLoop {
             }
         }
         let keep = |saver| {
-            Keeper::start(Saving {
+            StoreUploader::start(UploadTask {
                 saver,
                 folder: folder.path().into(),
                 run_id: shared.spec.run_id.clone(),
@@ -150,7 +150,7 @@ impl EventLoop {
             in_training: (0, Vec::new()),
             tokenizer: Arc::new(prepared.text.tokenizer),
             unscored: Vec::new(),
-            keeper: prepared.saver.map(keep),
+            uploader: prepared.saver.map(keep),
             reporter: Reporter::new(
                 config.clone(),
                 shared.clone(),

@@ -9,7 +9,7 @@
 //! - `roles`: the streams of workers and the learner.
 //! - `reporter`: records of steps and evaluations, reports, costs. `event_files`: curves for TensorBoard.
 //! - `prompts`: the prompts of each round. `episodes`: samples that a program plays.
-//! - `policies`: the adapters. `keeper`: copies the run to `run.store`.
+//! - `policies`: the adapters. `uploader`: copies the run to `run.store`.
 //!
 //! `plan`: what follows from config and model. `launch`: the processes of this machine.
 
@@ -206,7 +206,7 @@ pub(crate) fn drive(
         let running = event_loop.run(&mut arrivals, &mut received, exits, shutdown);
         let outcome = running.await;
         supervisor.expect_end();
-        let keeper = event_loop.keeper.take();
+        let uploader = event_loop.uploader.take();
         let end = event_loop.end(outcome, &folder, &mut received);
         let summary = while_unread(&mut arrivals, end).await;
         // Not earlier, because a role that is still sending would get an error instead of the
@@ -214,7 +214,8 @@ pub(crate) fn drive(
         drop(arrivals);
         let is_interrupted = matches!(summary, Err(CoordinatorError::Interrupted(_)));
         supervisor.end(keep_workers || is_interrupted).await;
-        let unsaved = OptionFuture::from(keeper.map(|keeper| keeper.close(is_interrupted))).await;
+        let unsaved =
+            OptionFuture::from(uploader.map(|uploader| uploader.close(is_interrupted))).await;
         let summary = with_store(summary, unsaved.flatten(), first_failure(&mut received));
         stop.cancel();
         close(server).await;

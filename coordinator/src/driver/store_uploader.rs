@@ -120,19 +120,19 @@ pub(crate) async fn claim(
 
 /// Saves a run to `run.store` while it goes on.
 #[derive(Debug)]
-pub(super) struct Keeper {
+pub(super) struct StoreUploader {
     changed: Arc<Notify>,
     end: CancellationToken,
     task: JoinHandle<Option<String>>,
 }
 
-impl Keeper {
-    /// Saves the present state, and then another one after each call of [`Keeper::save`].
-    pub(super) fn start(mut saving: Saving) -> Self {
+impl StoreUploader {
+    /// Saves the present state, and then another one after each call of [`StoreUploader::save`].
+    pub(super) fn start(mut upload: UploadTask) -> Self {
         let (changed, end) = (Arc::new(Notify::new()), CancellationToken::new());
         changed.notify_one();
         let (changes, ends) = (changed.clone(), end.clone());
-        let task = tokio::spawn(async move { saving.run(&changes, &ends).await });
+        let task = tokio::spawn(async move { upload.run(&changes, &ends).await });
         Self { changed, end, task }
     }
 
@@ -153,8 +153,8 @@ impl Keeper {
     }
 }
 
-/// The run that a [`Keeper`] saves, and those whom it tells about errors.
-pub(super) struct Saving {
+/// The run that a [`StoreUploader`] saves, and those whom it tells about errors.
+pub(super) struct UploadTask {
     pub(super) saver: Saver,
     pub(super) folder: Arc<Path>,
     pub(super) run_id: String,
@@ -163,7 +163,7 @@ pub(super) struct Saving {
     pub(super) results: UnboundedSender<TaskResult>,
 }
 
-impl Saving {
+impl UploadTask {
     async fn run(&mut self, changed: &Notify, end: &CancellationToken) -> Option<String> {
         let (mut failing, mut pause) = (false, Duration::ZERO);
         loop {

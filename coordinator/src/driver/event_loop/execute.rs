@@ -194,8 +194,8 @@ impl EventLoop {
     }
 
     fn save_run(&self) {
-        if let Some(keeper) = &self.keeper {
-            keeper.save();
+        if let Some(uploader) = &self.uploader {
+            uploader.save();
         }
     }
 
