@@ -5,11 +5,11 @@ use tina_model::{ChatMessage, TextModel, open_text};
 
 /// The prompt for `2+2` with this template, and the tokens that end a completion.
 fn ask(template: &str, sets: &[&str]) -> Result<(Prompt, Vec<u32>), DataError> {
-    let problem = Example {
+    let example = Example {
         prompt: "2+2".into(),
         ..Example::default()
     };
-    let (mut prompts, text) = ask_all(template, sets, &[problem])?;
+    let (mut prompts, text) = ask_all(template, sets, &[example])?;
     Ok((prompts.remove(0), text.stop_token_ids))
 }
 
@@ -17,7 +17,7 @@ fn ask(template: &str, sets: &[&str]) -> Result<(Prompt, Vec<u32>), DataError> {
 fn ask_all(
     template: &str,
     sets: &[&str],
-    problems: &[Example],
+    examples: &[Example],
 ) -> Result<(Vec<Prompt>, TextModel), DataError> {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("chat.jinja"), template).unwrap();
@@ -35,7 +35,7 @@ fn ask_all(
     let mut text = open_text(&config.model.source.parse().unwrap()).unwrap();
     let renderer = PromptRenderer::new(&config, &mut text)?;
     let system = config.data.system_prompt.as_deref();
-    let prompts = problems.iter().map(|one| renderer.render_as(one, system));
+    let prompts = examples.iter().map(|one| renderer.render_as(one, system));
     let prompts: Result<_, DataError> = prompts.collect();
     Ok((prompts?, text))
 }
@@ -79,7 +79,7 @@ fn a_conversations_own_system_message_always_finds_a_place() {
         role: role.into(),
         content: content.into(),
     };
-    let problem = Example {
+    let example = Example {
         prompt: "and 3+3".into(),
         earlier: vec![
             turn("system", "be brief"),
@@ -90,7 +90,7 @@ fn a_conversations_own_system_message_always_finds_a_place() {
     };
     let asked = |template: &str| {
         let sets = ["data.system_prompt=be long"];
-        let (prompts, _) = ask_all(template, &sets, std::slice::from_ref(&problem)).unwrap();
+        let (prompts, _) = ask_all(template, &sets, std::slice::from_ref(&example)).unwrap();
         prompts[0].text.clone()
     };
     assert_eq!(
@@ -107,11 +107,11 @@ fn what_prompts_share_is_encoded_once_and_their_tokens_are_the_same() {
                     {{ eos_token }} x{{ eos_token }}{% endfor %}?";
     for template in [template, PLAIN] {
         let questions = ["2+2", "3+3", " 7", "", "s", "e", "x", "2 <e> 2", "1+1 1+1"];
-        let problems = questions.map(|question| Example {
+        let examples = questions.map(|question| Example {
             prompt: question.into(),
             ..Example::default()
         });
-        let (prompts, text) = ask_all(template, &[], &problems).unwrap();
+        let (prompts, text) = ask_all(template, &[], &examples).unwrap();
         for prompt in prompts {
             let whole = text.tokenizer.encode(&prompt.text).unwrap();
             assert_eq!(prompt.tokens, whole, "{}", prompt.text);

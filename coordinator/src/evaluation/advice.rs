@@ -267,9 +267,9 @@ mod tests {
     #[test]
     fn right_answers_are_told_apart_by_what_showing_them_teaches() {
         let all = |one: &dyn Fn(usize) -> (String, String)| {
-            let problems = (0..40).map(one);
-            let problems = problems.map(|(text, reference)| prompt(&text, &reference));
-            GivenAnswers::of(&problems.collect::<Vec<_>>())
+            let examples = (0..40).map(one);
+            let examples = examples.map(|(text, reference)| prompt(&text, &reference));
+            GivenAnswers::of(&examples.collect::<Vec<_>>())
         };
         let labels = |given: &GivenAnswers| match &given.kind {
             AnswerKind::Labels(labels) => labels.len(),

@@ -31,14 +31,14 @@ pub(super) struct SignalForecast {
 }
 
 impl SignalForecast {
-    pub(super) fn of(problems: &[JudgedAnswers]) -> Self {
+    pub(super) fn of(examples: &[JudgedAnswers]) -> Self {
         let right = |answers: &JudgedAnswers| answers.iter().filter(|one| one.0).count() as f64;
         let count =
             |answers: &JudgedAnswers| [right(answers), answers.len() as f64 - right(answers)];
-        let counts: Vec<[f64; 2]> = problems.iter().map(count).collect();
+        let counts: Vec<[f64; 2]> = examples.iter().map(count).collect();
         let [alpha, beta] = beta_binomial(&counts);
         let alike = |is_right: bool| {
-            let rewards = problems.iter().map(|answers| {
+            let rewards = examples.iter().map(|answers| {
                 let those = answers.iter().filter(|one| one.0 == is_right);
                 those.map(|one| one.1).collect::<Vec<_>>()
             });
@@ -100,12 +100,12 @@ fn sigmoid(log_odds: f64) -> f64 {
 
 /// Fits a beta distribution to these counts of right and wrong answers, by their mean and variance.
 fn beta_binomial(counts: &[[f64; 2]]) -> [f64; 2] {
-    let problems = counts.len().max(1) as f64;
+    let examples = counts.len().max(1) as f64;
     let sum = |of: &dyn Fn(&[f64; 2]) -> f64| counts.iter().map(of).sum::<f64>();
-    let size = sum(&|[right, wrong]| right + wrong) / problems;
+    let size = sum(&|[right, wrong]| right + wrong) / examples;
     // Counts one more answer of each kind, because an answer that never came is still possible.
-    let mean = (sum(&|[right, _]| *right) + 1.0) / (size * problems + 2.0);
-    let variance = sum(&|[right, _]| (right - size * mean).powi(2)) / problems;
+    let mean = (sum(&|[right, _]| *right) + 1.0) / (size * examples + 2.0);
+    let variance = sum(&|[right, _]| (right - size * mean).powi(2)) / examples;
     let binomial = size * mean * (1.0 - mean);
     // The correlation of two answers to the same problem.
     let correlation = (variance / binomial - 1.0) / (size - 1.0).max(1.0);
@@ -117,7 +117,7 @@ fn beta_binomial(counts: &[[f64; 2]]) -> [f64; 2] {
 mod tests {
     use super::*;
 
-    fn problem(right: usize) -> JudgedAnswers {
+    fn example(right: usize) -> JudgedAnswers {
         (0..8)
             .map(|at| (at < right, f64::from(at < right)))
             .collect()
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn where_every_likelihood_is_as_frequent_a_group_of_n_is_flat_twice_in_n_plus_1() {
-        let problems: Vec<JudgedAnswers> = (0..=8).map(problem).collect();
-        let forecast = SignalForecast::of(&problems);
+        let examples: Vec<JudgedAnswers> = (0..=8).map(example).collect();
+        let forecast = SignalForecast::of(&examples);
         for size in [2, 8, 16, 32] {
             let expected = 1.0 - 2.0 / f64::from(size + 1);
             assert!(
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn learning_brings_signal_where_little_is_solved_and_takes_it_where_much_is() {
-        let of = |right| SignalForecast::of(&vec![problem(right); 50]);
+        let of = |right| SignalForecast::of(&vec![example(right); 50]);
         let [hard, easy] = [of(0), of(7)];
         assert!(mean(&hard, 8, 0.0) < 0.05);
         assert!(mean(&hard, 8, 3.0) > mean(&hard, 8, 0.0));
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn rewards_that_differ_among_wrong_answers_teach_too() {
-        let problem: JudgedAnswers = (0..8).map(|at| (false, f64::from(at))).collect();
-        assert!(mean(&SignalForecast::of(&vec![problem; 50]), 8, 0.0) > 0.95);
+        let example: JudgedAnswers = (0..8).map(|at| (false, f64::from(at))).collect();
+        assert!(mean(&SignalForecast::of(&vec![example; 50]), 8, 0.0) > 0.95);
     }
 }

@@ -144,18 +144,18 @@ pub(super) fn read(
     };
     let files = source.parse::<Source>()?.files()?;
     let reader = SuiteReader::new(&files, config, style, template)?;
-    let mut problems = Vec::new();
+    let mut examples = Vec::new();
     for file in files {
-        for row in file.rows(&[])?.take(limit - problems.len()) {
+        for row in file.rows(&[])?.take(limit - examples.len()) {
             let (line, row) = row?.parse();
-            let problem = row.and_then(|row| reader.problem(row, line));
-            problems.push(problem.map_err(|error| bad(format!("{file}:{line}: {error}")))?);
+            let example = row.and_then(|row| reader.example(row, line));
+            examples.push(example.map_err(|error| bad(format!("{file}:{line}: {error}")))?);
         }
     }
-    if problems.is_empty() {
+    if examples.is_empty() {
         return Err(bad(format!("{source}: there are no problems in it")));
     }
-    Ok(problems)
+    Ok(examples)
 }
 
 /// Reads a suite as a source of training is read: its first rows decide the format of all.
@@ -209,7 +209,7 @@ impl<'a> SuiteReader<'a> {
         own.completed(&self.sample, &self.fields)
     }
 
-    fn problem(&self, mut row: Row, line: usize) -> Result<Example, String> {
+    fn example(&self, mut row: Row, line: usize) -> Result<Example, String> {
         if self.has_calls {
             return read_problem(&row, None, line, &self.format);
         }
@@ -227,9 +227,9 @@ impl<'a> SuiteReader<'a> {
             // The question has its choices now, so they must not be added again.
             (has_choices, format.choice_answer) = (true, None);
         }
-        let mut problem = read_problem(&row, None, line, &format)?;
+        let mut example = read_problem(&row, None, line, &format)?;
         if let Some(id) = IDS.iter().find_map(|name| value(&row, name)) {
-            problem.id = id;
+            example.id = id;
         }
         if self.style == PromptStyle::Paper {
             let header = if has_choices {
@@ -237,9 +237,9 @@ impl<'a> SuiteReader<'a> {
             } else {
                 MATH_PROMPT
             };
-            problem.prompt.insert_str(0, header);
+            example.prompt.insert_str(0, header);
         }
-        Ok(problem)
+        Ok(example)
     }
 }
 
@@ -328,11 +328,11 @@ mod tests {
         let config = config("tools = '[{\"name\": \"stop\"}]'");
         let row = r#"{"messages": [{"role": "user", "content": "Stop it"},
             {"role": "assistant", "tool_calls": [{"function": {"name": "stop", "arguments": {}}}]}]}"#;
-        let problems = read_text(&row.replace('\n', ""), &config, PromptStyle::Config).unwrap();
-        let chat = problems[0].tool_chat.as_ref().unwrap();
+        let examples = read_text(&row.replace('\n', ""), &config, PromptStyle::Config).unwrap();
+        let chat = examples[0].tool_chat.as_ref().unwrap();
         assert_eq!(chat.tools.functions()[0]["function"]["name"], "stop");
         assert_eq!(
-            problems[0].answer.text(),
+            examples[0].answer.text(),
             r#"[{"name":"stop","arguments":{}}]"#
         );
     }
@@ -343,18 +343,18 @@ mod tests {
             {\"question\": \"Eggs?\", \"answer\": \"9 - 1 = 8.\\n#### 1,008\", \"id\": \"g\"}\n\
             {\"problem\": \"Half?\", \"answer\": \"\\\\frac{1}{2}\", \"solution\": \"no\"}\n\
             {\"problem\": \"Size?\", \"solution\": \"so $\\\\boxed{1.6}$\"}\n";
-        let problems = read_text(text, &config(""), PromptStyle::Paper).unwrap();
-        let references: Vec<&str> = problems.iter().map(|p| p.answer.text()).collect();
+        let examples = read_text(text, &config(""), PromptStyle::Paper).unwrap();
+        let references: Vec<&str> = examples.iter().map(|p| p.answer.text()).collect();
         assert_eq!(references.len(), 4);
-        for (problem, answer) in problems.iter().zip(["2", "1008", "0.5", "1.6"]) {
+        for (example, answer) in examples.iter().zip(["2", "1008", "0.5", "1.6"]) {
             assert_eq!(
-                problem.answer.judge(answer, None).outcome.verdict(),
+                example.answer.judge(answer, None).outcome.verdict(),
                 Some(true),
                 "{answer}"
             );
         }
-        assert_eq!((&*problems[0].id, &*problems[1].id), ("1", "g"));
-        let prompt = &problems[0].prompt;
+        assert_eq!((&*examples[0].id, &*examples[1].id), ("1", "g"));
+        let prompt = &examples[0].prompt;
         assert!(
             prompt.starts_with("Solve the following math problem efficiently and clearly.  The")
         );
@@ -362,8 +362,8 @@ mod tests {
 
         let own = config("prompt_template = \"Say: {question}\"\nquestion_field = \"q\"");
         let text = "{\"q\": \"2?\", \"problem\": \"no\", \"answer\": 2}\n";
-        let problems = read_text(text, &own, PromptStyle::Config).unwrap();
-        assert_eq!(problems[0].prompt, "Say: 2?");
+        let examples = read_text(text, &own, PromptStyle::Config).unwrap();
+        assert_eq!(examples[0].prompt, "Say: 2?");
 
         let error = read_text("{\"x\": 1}\n", &own, PromptStyle::Paper).unwrap_err();
         assert!(
@@ -376,8 +376,8 @@ mod tests {
     fn choices_are_asked_behind_rows_with_other_fields() {
         let text = "{\"problem\": \"Size?\", \"solution\": \"2\"}\n\
             {\"question\": \"Which?\", \"choices\": [\"red\", \"blue\"], \"answer\": 1}\n";
-        let problems = read_text(text, &config(""), PromptStyle::Config).unwrap();
-        assert_eq!(problems[1].prompt, "Which?\n\nA) red\nB) blue");
+        let examples = read_text(text, &config(""), PromptStyle::Config).unwrap();
+        assert_eq!(examples[1].prompt, "Which?\n\nA) red\nB) blue");
     }
 
     #[test]
@@ -390,24 +390,24 @@ mod tests {
             )
         };
         let text: String = (0..40).map(row).collect();
-        let problems = read_text(&text, &config(""), PromptStyle::Paper).unwrap();
+        let examples = read_text(&text, &config(""), PromptStyle::Paper).unwrap();
         let again = read_text(&text, &config(""), PromptStyle::Paper).unwrap();
-        assert_eq!(problems, again);
-        for problem in &problems {
+        assert_eq!(examples, again);
+        for example in &examples {
             assert!(
-                problem
+                example
                     .prompt
                     .starts_with("Answer the following multiple choice question.")
             );
-            let right = format!("\n{}) yes", problem.answer.text());
-            assert!(problem.prompt.contains(&right), "{}", problem.prompt);
-            assert!(problem.prompt.find(") a") < problem.prompt.find(") c"));
+            let right = format!("\n{}) yes", example.answer.text());
+            assert!(example.prompt.contains(&right), "{}", example.prompt);
+            assert!(example.prompt.find(") a") < example.prompt.find(") c"));
         }
         for letter in ["A", "B", "C", "D"] {
             assert!(
-                problems
+                examples
                     .iter()
-                    .any(|problem| problem.answer.text() == letter)
+                    .any(|example| example.answer.text() == letter)
             );
         }
     }

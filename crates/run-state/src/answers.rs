@@ -84,10 +84,10 @@ fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Compl
 /// Counts the right completions for each label, in the labels' order. Calls are labelled with their functions. It returns none if too few
 /// problems share their right answers, which then aren't labels.
 pub fn labels(
-    problems: impl IntoIterator<Item = (ReferenceAnswer, Tally)>,
+    examples: impl IntoIterator<Item = (ReferenceAnswer, Tally)>,
 ) -> Vec<v1::LabelRecord> {
     let mut labels = BTreeMap::<String, v1::LabelRecord>::new();
-    let named = problems
+    let named = examples
         .into_iter()
         .map(|(reference, tally)| (names_of_gold(reference.text()), reference, tally));
     let named: Vec<(Option<String>, ReferenceAnswer, Tally)> = named.collect();
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(asked(["Tech", "Tech", "Tech", "Tech"]), 0.0);
     }
 
-    fn problems(references: &[&str]) -> Vec<v1::LabelRecord> {
+    fn examples(references: &[&str]) -> Vec<v1::LabelRecord> {
         let all = references.iter().enumerate().map(|(at, reference)| {
             let tally = Tally {
                 samples: 2,
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn labels_are_answers_that_problems_share() {
-        let told = |references: &[&str]| labels_text(&problems(references));
+        let told = |references: &[&str]| labels_text(&examples(references));
         assert_eq!(
             told(&["Sales", "Billing", "sales", "Billing"]).unwrap(),
             "Billing 0 of 4, Sales 2 of 4"
@@ -273,7 +273,7 @@ mod tests {
             call("stop", 4),
         ];
         let references: Vec<&str> = references.iter().map(String::as_str).collect();
-        let told = labels_text(&problems(&references)).unwrap();
+        let told = labels_text(&examples(&references)).unwrap();
         assert_eq!(told, "no call 1 of 4, play 2 of 4, stop 0 of 4");
     }
 

@@ -56,26 +56,26 @@ pub struct Estimate {
 /// and are many, the two nearly agree.
 ///
 /// Without problems the mean is 0, the interval 0 to 1.
-pub fn pass_at_1(problems: &[Tally]) -> Estimate {
-    let shares: Vec<f64> = problems.iter().map(|tally| tally.share()).collect();
-    estimate(&shares, fewest(problems))
+pub fn pass_at_1(examples: &[Tally]) -> Estimate {
+    let shares: Vec<f64> = examples.iter().map(|tally| tally.share()).collect();
+    estimate(&shares, fewest(examples))
 }
 
 /// pass@k: the chance that at least one of k completions is right, mean over problems, with its
 /// interval as in [`pass_at_1`]. `None` where a problem has fewer than k completions, or k is 0.
-pub fn pass_at_k(problems: &[Tally], k: u32) -> Option<Estimate> {
-    let fewest = fewest(problems);
+pub fn pass_at_k(examples: &[Tally], k: u32) -> Option<Estimate> {
+    let fewest = fewest(examples);
     if k == 0 || k > fewest {
         return None;
     }
-    let chances: Vec<f64> = problems.iter().map(|tally| chance(*tally, k)).collect();
+    let chances: Vec<f64> = examples.iter().map(|tally| chance(*tally, k)).collect();
     Some(estimate(&chances, fewest / k))
 }
 
 /// [`pass_at_k`] for k = 1, 2, 4, … up to the fewest completions that any problem has.
-pub fn pass_at_powers(problems: &[Tally]) -> Vec<v1::PassAtK> {
+pub fn pass_at_powers(examples: &[Tally]) -> Vec<v1::PassAtK> {
     let pass = |k| {
-        let Estimate { mean, low, high } = pass_at_k(problems, k)?;
+        let Estimate { mean, low, high } = pass_at_k(examples, k)?;
         let value = mean;
         Some(v1::PassAtK {
             k,
@@ -84,7 +84,7 @@ pub fn pass_at_powers(problems: &[Tally]) -> Vec<v1::PassAtK> {
             high,
         })
     };
-    powers(fewest(problems)).filter_map(pass).collect()
+    powers(fewest(examples)).filter_map(pass).collect()
 }
 
 /// The mean of rewards, one for each problem, with the percentile bootstrap's interval over
@@ -137,8 +137,8 @@ pub fn difference(new: &[Tally], old: &[Tally]) -> Option<Estimate> {
 }
 
 /// The fewest completions that any problem has.
-fn fewest(problems: &[Tally]) -> u32 {
-    let samples = problems.iter().map(|tally| tally.samples);
+fn fewest(examples: &[Tally]) -> u32 {
+    let samples = examples.iter().map(|tally| tally.samples);
     samples.min().unwrap_or(0)
 }
 
@@ -240,18 +240,18 @@ mod tests {
 
     #[test]
     fn pass_at_1_is_the_mean_of_the_problems_shares() {
-        let problems =
+        let examples =
             [(4, 4), (4, 1), (2, 0)].map(|(samples, correct)| Tally { samples, correct });
-        let estimate = pass_at_1(&problems);
+        let estimate = pass_at_1(&examples);
         close(estimate.mean, 1.25 / 3.0);
         assert!(0.0 <= estimate.low && estimate.low < estimate.mean);
         assert!(estimate.mean < estimate.high && estimate.high <= 1.0);
-        assert_eq!(estimate, pass_at_1(&problems));
+        assert_eq!(estimate, pass_at_1(&examples));
         assert_eq!(
-            pass_at_k(&problems, 2).unwrap().mean,
+            pass_at_k(&examples, 2).unwrap().mean,
             (1.0 + 0.5 + 0.0) / 3.0
         );
-        assert_eq!(pass_at_k(&problems, 3), None);
+        assert_eq!(pass_at_k(&examples, 3), None);
     }
 
     /// C(n, k), exactly.
