@@ -25,7 +25,7 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), Coordina
     let Some(source) = &config.teacher.source else {
         return Ok(());
     };
-    let failed = |problem: &str| CoordinatorError::of_key("teacher.source", problem);
+    let failed = |message: &str| CoordinatorError::of_key("teacher.source", message);
     let unopened = |error: ModelError| failed(&error.to_string());
     let source: ModelSource = source.parse().map_err(unopened)?;
     let teacher = tina_model::open_text(&source).map_err(unopened)?;
@@ -50,7 +50,7 @@ fn check_server(
     teacher: &TeacherSection,
     text: &TextModel,
 ) -> Result<(), CoordinatorError> {
-    let failed = |problem: &str| CoordinatorError::of_key("teacher.url", problem);
+    let failed = |message: &str| CoordinatorError::of_key("teacher.url", message);
     let server = OpenAiServer::new(url, teacher.model.as_deref(), teacher.key_env.as_deref());
     let server = server.map_err(|error| CoordinatorError::of_key("teacher.key_env", &error))?;
     let vocabulary = text.config.vocab_size;
@@ -76,20 +76,20 @@ fn check_server(
 
 /// How prompts begin, up to the first word of the user's message.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Beginnings {
+pub(crate) struct PromptPrefixes {
     /// As the policy reads them.
     pub(crate) policy: Vec<u32>,
     /// With `teacher.system_prompt` instead of the run's own.
     pub(crate) teacher: Vec<u32>,
 }
 
-impl Beginnings {
+impl PromptPrefixes {
     /// Both are empty if the teacher reads what the policy reads. `text` has the chat template of the run.
     pub(crate) fn new(config: &RunConfig, text: &TextModel) -> Result<Self, CoordinatorError> {
         let Some(system) = &config.teacher.system_prompt else {
             return Ok(Self::default());
         };
-        let failed = |problem: &str| CoordinatorError::of_key("teacher.system_prompt", problem);
+        let failed = |message: &str| CoordinatorError::of_key("teacher.system_prompt", message);
         let Some(template) = &text.chat else {
             return Err(failed("needs a chat template, and prompts are plain text"));
         };

@@ -58,7 +58,7 @@ pub(crate) use self::{
 use crate::{
     services::{Services, Shared},
     supervise::Supervisor,
-    teacher::Beginnings,
+    teacher::PromptPrefixes,
 };
 
 #[derive(Clone, Debug)]
@@ -291,15 +291,15 @@ fn run_spec(
     run_id: &str,
     max_sequence_tokens: u32,
 ) -> Result<v1::RunSpec, CoordinatorError> {
-    let beginnings = Beginnings::new(&prepared.config, &prepared.text)?;
+    let prefixes = PromptPrefixes::new(&prepared.config, &prepared.text)?;
     Ok(v1::RunSpec {
         run_id: run_id.to_owned(),
         config: prepared.config.to_toml(),
         probe_tokens: plan::probe(prepared),
         max_sequence_tokens,
         run_dir: folder.path().display().to_string(),
-        policy_beginning: beginnings.policy,
-        teacher_beginning: beginnings.teacher,
+        policy_beginning: prefixes.policy,
+        teacher_beginning: prefixes.teacher,
     })
 }
 
