@@ -43,13 +43,13 @@ pub fn load_run_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, Con
 }
 
 /// Like [`load_config`], but for a run that is resumed. Keys that neither the file nor the
-/// overrides set have the values with which the run in `run_dir` was begun. `tell` gets what the
+/// overrides set have the values with which the run in `run_dir` was begun. `notify` gets what the
 /// user should know.
 pub fn load_resumed_config(
     path: &Path,
     sets: &[String],
     run_dir: &Path,
-    tell: impl Fn(&str),
+    notify: impl Fn(&str),
 ) -> Result<RunConfig, CoordinatorError> {
     let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
         return Ok(load_config(path, sets)?);
@@ -62,7 +62,7 @@ pub fn load_resumed_config(
     }
     let config = RunConfig::load_resumed(path, sets, &stored.to_string(), check)?;
     for key in journal.additions(&config)? {
-        tell(&format!(
+        notify(&format!(
             "not in the config that the run began with, and used from now on: {key}"
         ));
     }
@@ -206,15 +206,15 @@ kind = "numeric"
         fs::write(run_dir.join(CONFIG_FILE), "[run]\nsteps = 7\n").unwrap();
         let resume = |sets: &[&str]| {
             let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
-            let told = std::cell::RefCell::new(Vec::new());
-            let tell = |text: &str| told.borrow_mut().push(text.to_owned());
-            let config = load_resumed_config(&file, &sets, run_dir, tell).unwrap();
-            (config, told.into_inner())
+            let notices = std::cell::RefCell::new(Vec::new());
+            let notify = |text: &str| notices.borrow_mut().push(text.to_owned());
+            let config = load_resumed_config(&file, &sets, run_dir, notify).unwrap();
+            (config, notices.into_inner())
         };
 
-        let (same, told) = resume(&[]);
+        let (same, notices) = resume(&[]);
         assert_eq!((same.learner.lr, same.reward[0].weight), (Some(0.5), 3.0));
-        assert_eq!((same.run.steps, told.len()), (7, 0));
+        assert_eq!((same.run.steps, notices.len()), (7, 0));
         open(&fingerprint(&same)).unwrap().close().await;
 
         let (changed, _) = resume(&["learner.lr=0.25", "data.epochs=2"]);
@@ -222,10 +222,10 @@ kind = "numeric"
         let error = open(&fingerprint(&changed)).unwrap_err().to_string();
         assert!(error.contains("learner.lr: was 0.5, is 0.25"), "{error}");
 
-        let (added, told) = resume(&["algorithm.mask_truncated=true"]);
+        let (added, notices) = resume(&["algorithm.mask_truncated=true"]);
         assert!(
-            told[0].contains("algorithm.mask_truncated = true"),
-            "{told:?}"
+            notices[0].contains("algorithm.mask_truncated = true"),
+            "{notices:?}"
         );
         open(&fingerprint(&added)).unwrap().close().await;
     }

@@ -38,11 +38,11 @@ fn open(config: &RunConfig) -> Result<Option<Store>, StoreError> {
 }
 
 /// Restores the run from `run.store` if the store is ahead of the run's folder, or there is no
-/// folder. An older folder is kept under another name. `tell` gets what the user should know.
+/// folder. An older folder is kept under another name. `notify` gets what the user should know.
 ///
 /// # Errors
 /// The store has another run of this name, or doesn't answer; the folder is in use.
-pub async fn restore(config: &RunConfig, tell: impl Fn(&str)) -> Result<(), CoordinatorError> {
+pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), CoordinatorError> {
     let Some(store) = open(config)? else {
         return Ok(());
     };
@@ -71,7 +71,7 @@ pub async fn restore(config: &RunConfig, tell: impl Fn(&str)) -> Result<(), Coor
     }
     let (place, step) = (store.place(), state.step);
     let megabytes = state.bytes().div_ceil(1_000_000);
-    tell(&format!(
+    notify(&format!(
         "restoring the run's state of step {step} from {place}: {megabytes} MB"
     ));
     let name = config.run.name.as_str();
@@ -83,7 +83,7 @@ pub async fn restore(config: &RunConfig, tell: impl Fn(&str)) -> Result<(), Coor
             let mut names = (1..).map(|n| folder.with_file_name(format!("{name}.older-{n}")));
             let older = names.find(|older| !older.exists()).unwrap_or_default();
             fs::rename(&folder, &older)?;
-            tell(&format!(
+            notify(&format!(
                 "the previous folder was moved to {}",
                 older.display()
             ));

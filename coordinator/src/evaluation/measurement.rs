@@ -96,12 +96,12 @@ impl Measurement {
     }
 
     /// Samples all answers that are missing, and returns the journal. If it is stopped, the answers
-    /// that it has are kept. `tell` gets messages for the user.
+    /// that it has are kept. `notify` gets messages for the user.
     pub(super) async fn complete(
         &self,
         text: &TextModel,
         workers: &WorkerSettings,
-        tell: impl Fn(RunEvent),
+        notify: impl Fn(RunEvent),
         shutdown: &mut watch::Receiver<u32>,
     ) -> Result<Reader, CoordinatorError> {
         if let Some(done) = self.done()? {
@@ -135,7 +135,7 @@ impl Measurement {
             };
             let telling = async {
                 while let Some(event) = heard.recv().await {
-                    tell(event);
+                    notify(event);
                 }
             };
             tokio::join!(stopping, telling);

@@ -41,7 +41,7 @@ pub(crate) async fn measure(
 ) -> Result<PassRates, CoordinatorError> {
     let note = |text: String| drop(events.send(RunEvent::Note(text)));
     // The run reports everything else itself when it begins.
-    let tell = |event| match event {
+    let notify = |event| match event {
         RunEvent::Bound { address, .. } if !launch => note(format!(
             "to join now: tina rollout-worker --coordinator http://{address}; the learner once the run begins"
         )),
@@ -63,7 +63,7 @@ pub(crate) async fn measure(
                 part.data.held_out_len()
             ));
         }
-        let journal = part.complete(text, &workers, tell, shutdown).await?;
+        let journal = part.complete(text, &workers, notify, shutdown).await?;
         part.keep_with_run()?;
         if is_new {
             let seconds = started.elapsed().as_secs_f64();

@@ -115,7 +115,7 @@ pub async fn try_out(
             config.model.source
         )));
     }
-    let tell = |mut event| {
+    let notify = |mut event| {
         // The report has the results of the evaluation, so the status leaves them out.
         if let RunEvent::Status(status) = &mut event {
             Arc::make_mut(status).evals.clear();
@@ -127,7 +127,7 @@ pub async fn try_out(
         run_follows: false,
     };
     let journal = measurement
-        .complete(&text, &workers, tell, &mut shutdown)
+        .complete(&text, &workers, notify, &mut shutdown)
         .await?;
     let prompts = measurement.data.held_out(PROBLEMS);
     let completions = journal.batch(RoundId::eval(ROUND))?;

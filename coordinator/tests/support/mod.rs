@@ -68,7 +68,7 @@ pub(crate) struct Coordinator {
 impl Coordinator {
     /// `address` gets the address on which it listens.
     pub(crate) fn start(config: RunConfig, address: &watch::Sender<String>) -> Self {
-        let (tell, events) = mpsc::channel();
+        let (notify, events) = mpsc::channel();
         let (shutdown, asked) = watch::channel(0);
         let address = address.clone();
         let thread = std::thread::spawn(move || {
@@ -79,7 +79,7 @@ impl Coordinator {
                         if let RunEvent::Bound { address: bound, .. } = &event {
                             address.send_replace(bound.to_string());
                         }
-                        let _ = tell.send(event);
+                        let _ = notify.send(event);
                     }
                 });
                 tina_coordinator::run(new_run(config), events, asked).await
