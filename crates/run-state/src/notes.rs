@@ -26,7 +26,7 @@ const ENOUGH: f64 = 4.0;
 /// How many characters of a common answer a note shows.
 const SHOWN: usize = 60;
 
-struct Seen<'a> {
+struct RecentHistory<'a> {
     /// The newest steps, without those that only learnt from examples.
     steps: &'a [StepRecord],
     evals: &'a [EvalRecord],
@@ -47,20 +47,20 @@ pub fn notes(
     let lately = (newest.step as usize / 5).clamp(FEWEST, LOOK_BACK);
     let steps = &steps[steps.len().saturating_sub(lately)..];
     let sampled = steps.iter().rposition(|step| !has_completions(step));
-    let seen = &Seen {
+    let history = &RecentHistory {
         steps: &steps[sampled.map_or(0, |last| last + 1)..],
         evals,
         config,
     };
     let notes = [
-        no_step(steps),
-        collapse(seen).or_else(|| no_signal(seen)),
-        pace(seen),
-        cut_off(seen),
-        not_judged(seen),
-        forgotten(seen),
-        apart(seen),
-        idle(seen),
+        skipped_steps(steps),
+        collapse(history).or_else(|| no_signal(history)),
+        policy_change_note(history),
+        truncation(history),
+        not_judged(history),
+        accuracy_drop(history),
+        logprob_mismatch(history),
+        idle(history),
     ];
     notes.into_iter().flatten().collect()
 }
@@ -83,20 +83,20 @@ pub fn percent(share: f64) -> String {
 }
 
 /// The mean over the newest steps. Returns `None` if there are too few.
-fn mean(seen: &Seen<'_>, of: impl Fn(&StepRecord) -> f64) -> Option<f64> {
-    let count = seen.steps.len();
-    (count >= FEWEST).then(|| seen.steps.iter().map(of).sum::<f64>() / count as f64)
+fn mean(history: &RecentHistory<'_>, of: impl Fn(&StepRecord) -> f64) -> Option<f64> {
+    let count = history.steps.len();
+    (count >= FEWEST).then(|| history.steps.iter().map(of).sum::<f64>() / count as f64)
 }
 
-fn lately(seen: &Seen<'_>) -> String {
-    format!("in the last {} steps", seen.steps.len())
+fn lately(history: &RecentHistory<'_>) -> String {
+    format!("in the last {} steps", history.steps.len())
 }
 
-fn has_environment(seen: &Seen<'_>) -> bool {
-    seen.config.is_some_and(RunConfig::has_environment)
+fn has_environment(history: &RecentHistory<'_>) -> bool {
+    history.config.is_some_and(RunConfig::has_environment)
 }
 
-fn no_step(steps: &[StepRecord]) -> Option<String> {
+fn skipped_steps(steps: &[StepRecord]) -> Option<String> {
     let skipped = steps.iter().filter_map(|step| step.learner.as_ref());
     let skipped = skipped.filter(|learner| learner.skipped).count();
     (skipped > 0).then(|| {
@@ -109,12 +109,12 @@ fn no_step(steps: &[StepRecord]) -> Option<String> {
 }
 
 /// Notes that the model gives one answer, or a few, to all problems.
-fn collapse(seen: &Seen<'_>) -> Option<String> {
-    let (answers, share) = few_answers(seen.steps)?;
-    let has_labels = seen.evals.iter().any(|eval| !eval.labels.is_empty());
-    let without_warmup = seen.config.filter(|config| config.sft.steps == 0);
-    let lr = seen.config.and_then(|config| config.learner.lr);
-    let help = match (lr, without_warmup) {
+fn collapse(history: &RecentHistory<'_>) -> Option<String> {
+    let (answers, share) = few_answers(history.steps)?;
+    let has_labels = history.evals.iter().any(|eval| !eval.labels.is_empty());
+    let without_sft = history.config.filter(|config| config.sft.steps == 0);
+    let lr = history.config.and_then(|config| config.learner.lr);
+    let help = match (lr, without_sft) {
         (_, Some(config)) if has_labels => format!(
             "and show it right answers first: --overwrite --set sft.steps={}",
             config.suggested_warmup()
@@ -191,7 +191,7 @@ pub fn nothing_to_learn(
     evals: &[EvalRecord],
     config: &RunConfig,
 ) -> Option<(NoSignal, String)> {
-    let seen = &Seen {
+    let history = &RecentHistory {
         steps,
         evals,
         config: Some(config),
@@ -199,12 +199,12 @@ pub fn nothing_to_learn(
     let reason = match steps.last()?.no_signal() {
         // Completions with equal rewards still differ for a teacher.
         NoSignal::Alike | NoSignal::Solved if config.has_teacher() => return None,
-        NoSignal::Alike | NoSignal::Solved if right(seen) >= Some(SOLVED) => NoSignal::Solved,
+        NoSignal::Alike | NoSignal::Solved if right(history) >= Some(SOLVED) => NoSignal::Solved,
         NoSignal::Solved => NoSignal::Alike,
         reason => reason,
     };
     let text = reason_text(reason)?;
-    Some((reason, collapse(seen).unwrap_or_else(|| text.to_owned())))
+    Some((reason, collapse(history).unwrap_or_else(|| text.to_owned())))
 }
 
 fn reason_text(reason: NoSignal) -> Option<&'static str> {
@@ -230,37 +230,37 @@ fn reason_text(reason: NoSignal) -> Option<&'static str> {
 }
 
 /// The share of right completions lately. `None` means that the rewards don't say what is right.
-fn right(seen: &Seen<'_>) -> Option<f64> {
-    let mut steps = seen.steps.iter();
+fn right(history: &RecentHistory<'_>) -> Option<f64> {
+    let mut steps = history.steps.iter();
     if steps.all(|step| step.no_signal() == NoSignal::Solved) {
         return Some(1.0);
     }
-    let config = seen.config?;
+    let config = history.config?;
     if config.has_environment() {
         // Only the record of an evaluation says how many episodes succeeded.
-        return seen.evals.last().map(|eval| eval.accuracy);
+        return history.evals.last().map(|eval| eval.accuracy);
     }
     let reward = config.reward.get(config.eval_reward())?;
     let of_step = |step: &StepRecord| reward_mean(step, &reward.name).unwrap_or(0.0);
     let says_it = reward.kind.rule().says_what_is_right();
-    mean(seen, of_step).filter(|_| says_it)
+    mean(history, of_step).filter(|_| says_it)
 }
 
-fn no_signal(seen: &Seen<'_>) -> Option<String> {
+fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     // Rewards may be alike in a single step by chance, but these reasons last.
-    if let reason @ (NoSignal::CutOff | NoSignal::NotJudged) = seen.steps.last()?.no_signal() {
+    if let reason @ (NoSignal::CutOff | NoSignal::NotJudged) = history.steps.last()?.no_signal() {
         return reason_text(reason).map(str::to_owned);
     }
-    if seen.config.is_some_and(RunConfig::has_teacher) {
+    if history.config.is_some_and(RunConfig::has_teacher) {
         return None;
     }
-    let share = mean(seen, |step| step.groups_without_signal).filter(|share| *share >= 0.6)?;
-    let what = if has_environment(seen) {
+    let share = mean(history, |step| step.groups_without_signal).filter(|share| *share >= 0.6)?;
+    let what = if has_environment(history) {
         "episodes of a task"
     } else {
         "completions of a prompt"
     };
-    let help = match right(seen) {
+    let help = match right(history) {
         Some(right) if right >= SOLVED => format!(
             "{} are right, so there is little left to learn: use harder problems, or end the run here.",
             percent(right)
@@ -274,22 +274,22 @@ fn no_signal(seen: &Seen<'_>) -> Option<String> {
               between wrong and right."
             .to_owned(),
     };
-    let (share, lately) = (percent(share), lately(seen));
+    let (share, lately) = (percent(share), lately(history));
     Some(format!(
         "{share} of groups had no learning signal {lately}: all {what} got the same reward. {help}"
     ))
 }
 
 /// Notes that the steps change the policy less, or more, than in runs that learn.
-fn pace(seen: &Seen<'_>) -> Option<String> {
-    let lr = seen.config.and_then(|config| config.learner.lr);
+fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
+    let lr = history.config.and_then(|config| config.learner.lr);
     // The schedule begins and ends with small steps.
     let is_full = |of_step: f64| lr.is_none_or(|lr| of_step == 0.0 || of_step >= lr / 2.0);
-    let learnt = |step: &&StepRecord| {
+    let was_trained = |step: &&StepRecord| {
         let learner = step.learner.unwrap_or_default();
         learner.tokens_trained > 0 && !learner.skipped && is_full(learner.lr)
     };
-    let changes = seen.steps.iter().filter(learnt);
+    let changes = history.steps.iter().filter(was_trained);
     let changes: Vec<f64> = changes.filter_map(|step| step.policy_change).collect();
     let change = changes.iter().sum::<f64>() / changes.len().max(1) as f64;
     if changes.len() < FEWEST || USUAL_CHANGE.contains(&change) {
@@ -309,30 +309,30 @@ fn pace(seen: &Seen<'_>) -> Option<String> {
         }
         None => (String::new(), ".".to_owned()),
     };
-    let lately = lately(seen);
+    let lately = lately(history);
     Some(format!(
         "The policy {how}: by {change:.4} nats per token and step {lately}. The learner.lr{lr} is {what}. Start again \
          with a {other} one{help}"
     ))
 }
 
-fn cut_off(seen: &Seen<'_>) -> Option<String> {
+fn truncation(history: &RecentHistory<'_>) -> Option<String> {
     // If a run learns, it doesn't matter that completions continue after their answer.
-    let learns = mean(seen, |step| step.groups_without_signal)? < 0.5;
-    let is_over = seen.steps.last()?.truncated_share < 0.2;
-    let share = mean(seen, |step| step.truncated_share)?;
+    let learns = mean(history, |step| step.groups_without_signal)? < 0.5;
+    let is_over = history.steps.last()?.truncated_share < 0.2;
+    let share = mean(history, |step| step.truncated_share)?;
     if learns || is_over || share < 0.2 {
         return None;
     }
-    let (share, lately) = (percent(share), lately(seen));
-    if let Some(config) = seen.config.filter(|config| config.has_environment()) {
+    let (share, lately) = (percent(share), lately(history));
+    if let Some(config) = history.config.filter(|config| config.has_environment()) {
         let (calls, tokens) = (config.environment.max_calls, config.environment.max_tokens);
         return Some(format!(
             "{share} of episodes were cut off {lately}: they reached environment.max_calls ({calls}) or \
              environment.max_tokens ({tokens})."
         ));
     }
-    let limit = seen
+    let limit = history
         .config
         .map(|config| format!(" of {} tokens", config.max_tokens()));
     let limit = limit.unwrap_or_default();
@@ -342,15 +342,15 @@ fn cut_off(seen: &Seen<'_>) -> Option<String> {
     ))
 }
 
-fn not_judged(seen: &Seen<'_>) -> Option<String> {
+fn not_judged(history: &RecentHistory<'_>) -> Option<String> {
     let share = |step: &StepRecord| {
         let completions: u32 = step.workers.iter().map(|worker| worker.completions).sum();
         let most = step.rewards.iter().map(|reward| reward.not_judged).max();
         f64::from(most.unwrap_or(0)) / f64::from(completions.max(1))
     };
-    let share = mean(seen, share).filter(|share| *share >= 0.05)?;
-    let (share, lately) = (percent(share.min(1.0)), lately(seen));
-    Some(if has_environment(seen) {
+    let share = mean(history, share).filter(|share| *share >= 0.05)?;
+    let (share, lately) = (percent(share.min(1.0)), lately(history));
+    Some(if has_environment(history) {
         format!(
             "{share} of episodes could not be judged {lately}. The reason stands with each; logs/environment.log has \
              what the program wrote."
@@ -363,10 +363,10 @@ fn not_judged(seen: &Seen<'_>) -> Option<String> {
     })
 }
 
-fn forgotten(seen: &Seen<'_>) -> Option<String> {
-    let last = seen.evals.last()?;
-    let best = best_step(seen.evals)?;
-    let best = seen.evals.iter().find(|eval| eval.step == best)?;
+fn accuracy_drop(history: &RecentHistory<'_>) -> Option<String> {
+    let last = history.evals.last()?;
+    let best = best_step(history.evals)?;
+    let best = history.evals.iter().find(|eval| eval.step == best)?;
     (last.accuracy_high < best.accuracy_low).then(|| {
         format!(
             "Accuracy fell from {} after step {} to {} after step {}. adapters/best is the better adapter; a \
@@ -379,28 +379,28 @@ fn forgotten(seen: &Seen<'_>) -> Option<String> {
     })
 }
 
-fn apart(seen: &Seen<'_>) -> Option<String> {
-    let apart = mean(seen, |step| {
+fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
+    let logprob_mismatch = mean(history, |step| {
         step.learner.unwrap_or_default().logprob_diff_mean
     });
-    let apart = apart.filter(|apart| *apart >= 0.05)?;
+    let logprob_mismatch = logprob_mismatch.filter(|logprob_mismatch| *logprob_mismatch >= 0.05)?;
     Some(format!(
-        "The log-probs of workers and learner differ by {apart:.2} nats per token {}: training is off-policy. A \
+        "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: training is off-policy. A \
          smaller algorithm.max_staleness or algorithm.importance helps.",
-        lately(seen)
+        lately(history)
     ))
 }
 
-fn idle(seen: &Seen<'_>) -> Option<String> {
+fn idle(history: &RecentHistory<'_>) -> Option<String> {
     let share = |wait: fn(&StepRecord) -> f64| {
         // The wait may include an evaluation, which is not part of the step's time.
-        mean(seen, |step| {
+        mean(history, |step| {
             (wait(step) / step.seconds_total.max(1e-9)).min(1.0)
         })
         .filter(|share| *share >= 0.8)
     };
     if let Some(share) = share(|step| step.seconds_learner_wait) {
-        let help = if has_environment(seen) {
+        let help = if has_environment(history) {
             "more workers would speed up the run, or a quicker program or more environment.processes."
         } else {
             "more workers would speed up the run."
@@ -415,7 +415,7 @@ fn idle(seen: &Seen<'_>) -> Option<String> {
         let mut workers = config.rollout.workers.iter();
         config.learner.device == "cpu" && workers.any(|worker| worker.device == "cpu")
     };
-    let help = match seen.config {
+    let help = match history.config {
         // On a shared CPU the learner uses the cores that idle workers leave.
         Some(config) if shares_cpu(config) => return None,
         Some(config) if config.algorithm.max_staleness == 0 => {
@@ -465,20 +465,24 @@ mod tests {
 
     #[test]
     fn one_answer_to_everything_is_a_collapse() {
-        let told = |steps: &[StepRecord]| few_answers(steps).map(|(answers, _)| answers.concat());
-        let is_told = |steps: &[StepRecord]| told(steps).is_some();
-        assert_eq!(told(&[step("Billing", 0.98, 0.25)]).unwrap(), "Billing");
-        assert!(is_told(&[step("12", 0.95, 0.0)]));
+        let note_for =
+            |steps: &[StepRecord]| few_answers(steps).map(|(answers, _)| answers.concat());
+        let is_reported = |steps: &[StepRecord]| note_for(steps).is_some();
+        assert_eq!(note_for(&[step("Billing", 0.98, 0.25)]).unwrap(), "Billing");
+        assert!(is_reported(&[step("12", 0.95, 0.0)]));
         // Most problems have this answer. The others are too few to be sure.
         let common = step("no", 1.0, 0.875);
-        assert!(!is_told(&vec![common.clone(); 3]));
-        assert!(is_told(&vec![common; 4]));
+        assert!(!is_reported(&vec![common.clone(); 3]));
+        assert!(is_reported(&vec![common; 4]));
         // Problems that need another answer get one.
-        assert!(!is_told(&vec![step("no", 0.92, 0.875); 9]));
+        assert!(!is_reported(&vec![step("no", 0.92, 0.875); 9]));
         // The answer changed between the steps, or it is no longer frequent.
-        assert!(!is_told(&[step("yes", 1.0, 0.5), step("no", 1.0, 0.75)]));
-        assert!(!is_told(&[step("no", 1.0, 0.5), step("no", 0.6, 0.5)]));
-        assert!(!is_told(&[]));
+        assert!(!is_reported(&[
+            step("yes", 1.0, 0.5),
+            step("no", 1.0, 0.75)
+        ]));
+        assert!(!is_reported(&[step("no", 1.0, 0.5), step("no", 0.6, 0.5)]));
+        assert!(!is_reported(&[]));
         for (answer, words) in [
             ("", "95 % of all completions say nothing, whatever"),
             (&*"word ".repeat(30), "say \"word word"),
@@ -492,26 +496,26 @@ mod tests {
     fn a_few_answers_to_everything_are_a_collapse_where_others_are_asked_for() {
         let two = |right| step("Billing|Sales", 0.99, right);
         let three = |right| step("Billing|Sales|Tech", 1.0, right);
-        let told = |steps: &[StepRecord]| notes(steps, &[], None).concat();
+        let note_for = |steps: &[StepRecord]| notes(steps, &[], None).concat();
         let words = "99 % of all completions say \"Billing\" or \"Sales\", whatever is asked.";
-        let note = told(&[two(0.5)]);
+        let note = note_for(&[two(0.5)]);
         assert!(note.starts_with(words), "{note}");
         // The newest step may have only one of these answers, or no problem that needs another one.
         for newest in [step("sales", 0.99, 0.25), two(1.0)] {
-            assert_eq!(told(&[two(0.5), newest]), note);
+            assert_eq!(note_for(&[two(0.5), newest]), note);
         }
         // Each of these answers was right for only a few problems.
-        assert_eq!(told(&[three(0.5)]), "");
-        assert_ne!(told(&[three(0.5), three(0.5)]), "");
+        assert_eq!(note_for(&[three(0.5)]), "");
+        assert_ne!(note_for(&[three(0.5), three(0.5)]), "");
         // These are all labels, or nearly all that are needed.
-        assert_eq!(told(&vec![two(1.0); 9]), "");
+        assert_eq!(note_for(&vec![two(1.0); 9]), "");
         assert_eq!(few_answers(&vec![three(0.95); 99]), None);
         // In the step before, the same answer was the most frequent, but there were others.
-        let now = told(&[step("Sales", 0.5, 0.3), step("Sales", 0.99, 0.3)]);
+        let now = note_for(&[step("Sales", 0.5, 0.3), step("Sales", 0.99, 0.3)]);
         assert!(now.contains("say \"Sales\", whatever"), "{now}");
         // The model gives other answers again.
-        assert_eq!(told(&[two(0.5), three(0.9)]), "");
-        assert_eq!(told(&[two(0.5), step("Sales", 0.5, 0.3)]), "");
+        assert_eq!(note_for(&[two(0.5), three(0.9)]), "");
+        assert_eq!(note_for(&[two(0.5), step("Sales", 0.5, 0.3)]), "");
     }
 
     #[test]
@@ -559,12 +563,12 @@ mod tests {
             step(NoSignal::Solved, 1.0),
             step(NoSignal::Unspecified, 0.53),
         );
-        let told = |steps: &[StepRecord]| notes(steps, &[], Some(&config)).concat();
-        assert_eq!(told(std::slice::from_ref(&solved)), "");
+        let note_for = |steps: &[StepRecord]| notes(steps, &[], Some(&config)).concat();
+        assert_eq!(note_for(std::slice::from_ref(&solved)), "");
         assert!(
-            told(&vec![solved.clone(); 3]).contains("100 % are right, so there is little left")
+            note_for(&vec![solved.clone(); 3]).contains("100 % are right, so there is little left")
         );
-        let some = told(&vec![half; 3]);
+        let some = note_for(&vec![half; 3]);
         assert!(
             some.contains("53 % are right, so some problems are always solved"),
             "{some}"
@@ -591,18 +595,18 @@ mod tests {
             rewards: vec![RewardRecord::default()],
             ..Default::default()
         };
-        let told = |steps: &[StepRecord]| notes(steps, &[], Some(&config(&[]))).concat();
-        let slow = told(&vec![step(Some(0.001), 9); 3]);
+        let note_for = |steps: &[StepRecord]| notes(steps, &[], Some(&config(&[]))).concat();
+        let slow = note_for(&vec![step(Some(0.001), 9); 3]);
         assert!(
             slow.contains("hardly changes") && slow.contains("learner.lr of 3e-4"),
             "{slow}"
         );
-        assert!(told(&vec![step(Some(5.0), 9); 3]).contains("too fast"));
-        assert_eq!(told(&vec![step(Some(0.1), 9); 3]), "");
+        assert!(note_for(&vec![step(Some(5.0), 9); 3]).contains("too fast"));
+        assert_eq!(note_for(&vec![step(Some(0.1), 9); 3]), "");
         // Steps without a signal don't move the policy. Older journals don't say how far steps
         // moved it.
         assert_eq!(
-            told(&[step(Some(0.001), 9), step(Some(0.0), 0), step(None, 9)]),
+            note_for(&[step(Some(0.001), 9), step(Some(0.0), 0), step(None, 9)]),
             ""
         );
         // Steps that learn from examples say nothing about the learning rate for rewards.
@@ -610,6 +614,6 @@ mod tests {
             rewards: Vec::new(),
             ..step(Some(9.0), 9)
         };
-        assert_eq!(told(&vec![examples; 3]), "");
+        assert_eq!(note_for(&vec![examples; 3]), "");
     }
 }
