@@ -4,8 +4,8 @@
 use serde_json::Value;
 use tina_model_files::Tokenizer;
 
-pub(super) fn description(tools: &[Value], by: &Tokenizer) -> String {
-    if is_token("<|/tool|>", by) {
+pub(super) fn description(tools: &[Value], tokenizer: &Tokenizer) -> String {
+    if is_token("<|/tool|>", tokenizer) {
         let functions: Value = tools.iter().map(|tool| tool["function"].clone()).collect();
         return format!("<|tool|>{}<|/tool|>", json(&functions));
     }
@@ -20,13 +20,13 @@ pub(super) fn description(tools: &[Value], by: &Tokenizer) -> String {
 }
 
 /// Writes the `tool_calls` of a message as text.
-pub(super) fn calls(calls: &[Value], by: &Tokenizer) -> String {
+pub(super) fn calls(calls: &[Value], tokenizer: &Tokenizer) -> String {
     let functions = calls.iter().map(|call| &call["function"]);
-    if is_token("<|tool_call_start|>", by) {
+    if is_token("<|tool_call_start|>", tokenizer) {
         let calls: Vec<String> = functions.map(python_call).collect();
         return format!("<|tool_call_start|>[{}]<|tool_call_end|>", calls.join(", "));
     }
-    if is_token("[ARGS]", by) {
+    if is_token("[ARGS]", tokenizer) {
         let calls = functions.map(|function| {
             let name = function["name"].as_str().unwrap_or_default();
             format!("[TOOL_CALLS]{name}[ARGS]{}", json(&function["arguments"]))
@@ -35,9 +35,13 @@ pub(super) fn calls(calls: &[Value], by: &Tokenizer) -> String {
     }
     let calls = functions
         .map(|function| serde_json::json!({"name": function["name"], "arguments": function["arguments"]}));
-    if is_token("<|tool_call|>", by) {
+    if is_token("<|tool_call|>", tokenizer) {
         let close = "<|/tool_call|>";
-        let close = if is_token(close, by) { close } else { "" };
+        let close = if is_token(close, tokenizer) {
+            close
+        } else {
+            ""
+        };
         let calls = json(&calls.collect());
         return format!("<|tool_call|>{calls}{close}");
     }
@@ -51,8 +55,8 @@ pub(super) fn result(content: &str) -> String {
 }
 
 /// Whether the model has a token for this mark. If it has, it was trained to use it.
-fn is_token(mark: &str, by: &Tokenizer) -> bool {
-    by.encode(mark).is_ok_and(|tokens| tokens.len() == 1)
+fn is_token(mark: &str, tokenizer: &Tokenizer) -> bool {
+    tokenizer.encode(mark).is_ok_and(|tokens| tokens.len() == 1)
 }
 
 fn python_call(function: &Value) -> String {

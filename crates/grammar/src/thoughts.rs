@@ -24,22 +24,22 @@ pub(crate) struct Thoughts {
 impl Thoughts {
     /// The thoughts that may follow a prompt. There are none if the model has no token that opens them, or if the prompt
     /// has closed them.
-    pub(crate) fn after(prompt: &[u32], by: &Tokenizer) -> Result<Option<Self>, ModelError> {
-        let end = by.decode(&prompt[prompt.len().saturating_sub(PROMPT_END)..], false)?;
+    pub(crate) fn after(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Option<Self>, ModelError> {
+        let end = tokenizer.decode(&prompt[prompt.len().saturating_sub(PROMPT_END)..], false)?;
         let end = end.trim_end();
         if MARKS.iter().any(|[_, close]| end.ends_with(close)) {
             return Ok(None);
         }
         let opened = MARKS.into_iter().find(|[open, _]| end.ends_with(open));
-        let is_known = |[open, _]: &[&str; 2]| token(open, by).is_some();
+        let is_known = |[open, _]: &[&str; 2]| token(open, tokenizer).is_some();
         let is_open = opened.is_some();
         let marks = opened.or_else(|| MARKS.into_iter().find(is_known));
         Ok(marks.map(|marks| Self { marks, is_open }))
     }
 }
 
-pub(crate) fn token(mark: &str, by: &Tokenizer) -> Option<u32> {
-    match by.encode(mark).ok()?[..] {
+pub(crate) fn token(mark: &str, tokenizer: &Tokenizer) -> Option<u32> {
+    match tokenizer.encode(mark).ok()?[..] {
         [token] => Some(token),
         _ => None,
     }
@@ -65,8 +65,8 @@ enum Stage {
 
 impl ThoughtReader {
     /// Reads the answer to a prompt.
-    pub fn new(prompt: &[u32], by: &Tokenizer) -> Result<Self, ModelError> {
-        let stage = match Thoughts::after(prompt, by)? {
+    pub fn new(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Self, ModelError> {
+        let stage = match Thoughts::after(prompt, tokenizer)? {
             None => Stage::Answer,
             Some(thoughts) if thoughts.is_open => Stage::Thinking(thoughts),
             Some(thoughts) => Stage::Undecided(thoughts),
@@ -83,11 +83,11 @@ impl ThoughtReader {
     pub fn take<'a>(
         &mut self,
         mut tokens: &'a [u32],
-        by: &Tokenizer,
+        tokenizer: &Tokenizer,
     ) -> Result<(String, &'a [u32]), ModelError> {
         while let Some((next, rest)) = tokens.split_first().filter(|_| self.stage != Stage::Answer)
         {
-            let text = self.stream.push(by, &[*next], false)?;
+            let text = self.stream.push(tokenizer, &[*next], false)?;
             match self.stage {
                 Stage::Undecided(thoughts) if text.trim() == thoughts.marks[0] => {
                     self.stage = Stage::Thinking(thoughts);
