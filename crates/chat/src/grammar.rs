@@ -19,7 +19,7 @@ pub enum ToolCallGrammarError {
 /// Writes the form of calls as the model's chat template writes them.
 #[derive(Clone)]
 pub struct ToolCallGrammar<'a> {
-    by: &'a Tokenizer,
+    tokenizer: &'a Tokenizer,
     /// What stands before the function's name, between the name and the arguments, and after them.
     parts: [String; 3],
 }
@@ -37,7 +37,7 @@ impl<'a> ToolCallGrammar<'a> {
             "}\n</tool_call>",
         ];
         Ok(Self {
-            by: &text.tokenizer,
+            tokenizer: &text.tokenizer,
             parts: parts.unwrap_or_else(|| usual.map(str::to_owned)),
         })
     }
@@ -77,7 +77,7 @@ impl<'a> ToolCallGrammar<'a> {
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let [before, ..] = &self.parts;
         let mark = calls::mark_of_call(before).unwrap_or(before);
-        let text_and_mark = Grammar::text_up_to(mark, self.by.special(mark));
+        let text_and_mark = Grammar::text_up_to(mark, self.tokenizer.special(mark));
         let mut rest = self.clone();
         rest.parts[0] = before[mark.len()..].to_owned();
         let call = Grammar::sequence(&[text_and_mark, rest.calls(tools)?]);
@@ -88,8 +88,8 @@ impl<'a> ToolCallGrammar<'a> {
     fn text(&self, text: &str) -> Result<Vec<Grammar>, ToolCallGrammarError> {
         let mut grammars = Vec::new();
         let mut plain = Vec::new();
-        for token in self.by.encode(text)? {
-            let is_special = self.by.decode(&[token], true)?.is_empty();
+        for token in self.tokenizer.encode(text)? {
+            let is_special = self.tokenizer.decode(&[token], true)?.is_empty();
             if is_special {
                 grammars.extend(self.plain(&mut plain)?);
                 grammars.push(Grammar::token(token));
@@ -103,7 +103,7 @@ impl<'a> ToolCallGrammar<'a> {
 
     /// The text of these tokens, which are then gone.
     fn plain(&self, tokens: &mut Vec<u32>) -> Result<Option<Grammar>, ToolCallGrammarError> {
-        let text = self.by.decode(&std::mem::take(tokens), false)?;
+        let text = self.tokenizer.decode(&std::mem::take(tokens), false)?;
         Ok((!text.is_empty()).then(|| Grammar::text(&text)))
     }
 }
