@@ -76,10 +76,10 @@ impl<'a> ToolCallGrammar<'a> {
     /// Any text, in which calls of these functions have their form.
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let [before, ..] = &self.parts;
-        let mark = calls::mark_of_call(before).unwrap_or(before);
-        let text_and_mark = Grammar::text_up_to(mark, self.tokenizer.special(mark));
+        let marker = calls::mark_of_call(before).unwrap_or(before);
+        let text_and_mark = Grammar::text_up_to(marker, self.tokenizer.special(marker));
         let mut rest = self.clone();
-        rest.parts[0] = before[mark.len()..].to_owned();
+        rest.parts[0] = before[marker.len()..].to_owned();
         let call = Grammar::sequence(&[text_and_mark, rest.calls(tools)?]);
         Ok(Grammar::sequence(&[call.repeated(), Grammar::any_text()]))
     }

@@ -93,11 +93,11 @@ impl GrammarCompiler {
     /// The rule for the whole answer: the form, and thoughts before it if the model thinks.
     fn start_rule(&self, prompt: &[u32]) -> Result<String, GrammarError> {
         let thoughts = Thoughts::after(prompt, &self.tokenizer).map_err(GrammarError::new)?;
-        let Some(Thoughts { marks, is_open }) = thoughts else {
+        let Some(Thoughts { markers, is_open }) = thoughts else {
             return Ok("start: form".to_owned());
         };
-        let [open, close] = marks.map(|mark| token(mark, &self.tokenizer));
-        let text = Grammar::text_up_to(marks[1], close);
+        let [open, close] = markers.map(|marker| token(marker, &self.tokenizer));
+        let text = Grammar::text_up_to(markers[1], close);
         let text = text.as_str();
         Ok(match open.filter(|_| !is_open) {
             Some(open) => format!("start: (<[{open}]> {text} SPACE)? form\nSPACE: /\\n{{0,2}}/"),

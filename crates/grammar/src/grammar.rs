@@ -91,13 +91,13 @@ impl Grammar {
     }
 
     /// Any text up to the first such mark, which belongs to it. `token` is the mark's own token, if the model has one.
-    pub fn text_up_to(mark: &str, token: Option<u32>) -> Self {
+    pub fn text_up_to(marker: &str, token: Option<u32>) -> Self {
         if let Some(token) = token {
             return Self::sequence(&[Self::any_text(), Self::token(token)]);
         }
-        let mark = Self::text(mark).0;
+        let marker = Self::text(marker).0;
         Self(format!(
-            "%lark {{\nstart[lazy]: ANY {mark}\nANY: /(?s:.*)/\n}}"
+            "%lark {{\nstart[lazy]: ANY {marker}\nANY: /(?s:.*)/\n}}"
         ))
     }
 

@@ -3,7 +3,7 @@
 use tina_model_files::{ModelError, TextStream, Tokenizer};
 
 /// The marks around thoughts, of all models that this crate knows.
-const MARKS: [[&str; 2]; 4] = [
+const MARKERS: [[&str; 2]; 4] = [
     ["<think>", "</think>"],
     ["[THINK]", "[/THINK]"],
     ["<seed:think>", "</seed:think>"],
@@ -16,7 +16,7 @@ const PROMPT_END: usize = 16;
 /// The thoughts with which an answer may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Thoughts {
-    pub(crate) marks: [&'static str; 2],
+    pub(crate) markers: [&'static str; 2],
     /// Whether the prompt has opened them already. Otherwise the model may do so.
     pub(crate) is_open: bool,
 }
@@ -27,19 +27,19 @@ impl Thoughts {
     pub(crate) fn after(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Option<Self>, ModelError> {
         let end = tokenizer.decode(&prompt[prompt.len().saturating_sub(PROMPT_END)..], false)?;
         let end = end.trim_end();
-        if MARKS.iter().any(|[_, close]| end.ends_with(close)) {
+        if MARKERS.iter().any(|[_, close]| end.ends_with(close)) {
             return Ok(None);
         }
-        let opened = MARKS.into_iter().find(|[open, _]| end.ends_with(open));
+        let opened = MARKERS.into_iter().find(|[open, _]| end.ends_with(open));
         let is_known = |[open, _]: &[&str; 2]| token(open, tokenizer).is_some();
         let is_open = opened.is_some();
-        let marks = opened.or_else(|| MARKS.into_iter().find(is_known));
-        Ok(marks.map(|marks| Self { marks, is_open }))
+        let markers = opened.or_else(|| MARKERS.into_iter().find(is_known));
+        Ok(markers.map(|markers| Self { markers, is_open }))
     }
 }
 
-pub(crate) fn token(mark: &str, tokenizer: &Tokenizer) -> Option<u32> {
-    match tokenizer.encode(mark).ok()?[..] {
+pub(crate) fn token(marker: &str, tokenizer: &Tokenizer) -> Option<u32> {
+    match tokenizer.encode(marker).ok()?[..] {
         [token] => Some(token),
         _ => None,
     }
@@ -89,13 +89,13 @@ impl ThoughtReader {
         {
             let text = self.stream.push(tokenizer, &[*next], false)?;
             match self.stage {
-                Stage::Undecided(thoughts) if text.trim() == thoughts.marks[0] => {
+                Stage::Undecided(thoughts) if text.trim() == thoughts.markers[0] => {
                     self.stage = Stage::Thinking(thoughts);
                 }
                 Stage::Space if text.trim().is_empty() => {}
                 Stage::Thinking(thoughts) => {
                     self.text += &text;
-                    if let Some((thoughts, answer)) = self.text.split_once(thoughts.marks[1]) {
+                    if let Some((thoughts, answer)) = self.text.split_once(thoughts.markers[1]) {
                         let answer = answer.trim_start().to_owned();
                         self.text = thoughts.trim().to_owned();
                         self.stage = Stage::Space;
