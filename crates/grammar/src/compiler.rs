@@ -15,7 +15,7 @@ use tina_model_files::{TextModel, Tokenizer};
 
 use crate::{
     Grammar, GrammarError, GrammarState,
-    thoughts::{Thoughts, token},
+    thoughts::{ReasoningBlock, token},
 };
 
 /// Compiled forms that are kept. Each problem of a run may have its own.
@@ -92,8 +92,8 @@ impl GrammarCompiler {
 
     /// The rule for the whole answer: the form, and thoughts before it if the model thinks.
     fn start_rule(&self, prompt: &[u32]) -> Result<String, GrammarError> {
-        let thoughts = Thoughts::after(prompt, &self.tokenizer).map_err(GrammarError::new)?;
-        let Some(Thoughts { markers, is_open }) = thoughts else {
+        let thoughts = ReasoningBlock::after(prompt, &self.tokenizer).map_err(GrammarError::new)?;
+        let Some(ReasoningBlock { markers, is_open }) = thoughts else {
             return Ok("start: form".to_owned());
         };
         let [open, close] = markers.map(|marker| token(marker, &self.tokenizer));

@@ -15,13 +15,13 @@ const PROMPT_END: usize = 16;
 
 /// The thoughts with which an answer may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Thoughts {
+pub(crate) struct ReasoningBlock {
     pub(crate) markers: [&'static str; 2],
     /// Whether the prompt has opened them already. Otherwise the model may do so.
     pub(crate) is_open: bool,
 }
 
-impl Thoughts {
+impl ReasoningBlock {
     /// The thoughts that may follow a prompt. There are none if the model has no token that opens them, or if the prompt
     /// has closed them.
     pub(crate) fn after(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Option<Self>, ModelError> {
@@ -56,8 +56,8 @@ pub struct ThoughtReader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The first token decides whether the model thinks.
-    Undecided(Thoughts),
-    Thinking(Thoughts),
+    Undecided(ReasoningBlock),
+    Thinking(ReasoningBlock),
     /// Line breaks may stand before the answer.
     Space,
     Answer,
@@ -66,7 +66,7 @@ enum Stage {
 impl ThoughtReader {
     /// Reads the answer to a prompt.
     pub fn new(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Self, ModelError> {
-        let stage = match Thoughts::after(prompt, tokenizer)? {
+        let stage = match ReasoningBlock::after(prompt, tokenizer)? {
             None => Stage::Answer,
             Some(thoughts) if thoughts.is_open => Stage::Thinking(thoughts),
             Some(thoughts) => Stage::Undecided(thoughts),
