@@ -11,7 +11,7 @@ use std::time::Duration;
 use ring::digest::{Context, SHA256};
 use tracing::info;
 
-use crate::{Error, Result, client::Found, environment::Environment};
+use crate::{Error, Result, client::FileMetadata, environment::Environment};
 
 /// A download that is still going on writes at least this often, even while the Hub makes it wait.
 const ABANDONED: Duration = Duration::from_secs(600);
@@ -50,7 +50,7 @@ impl Cache {
         Some(text.trim().to_owned())
     }
 
-    pub(super) fn keep_commit(&self, revision: &str, commit: &str) -> Result<()> {
+    pub(super) fn save_commit(&self, revision: &str, commit: &str) -> Result<()> {
         // There may be nothing to write, and the cache may be read-only.
         if self.commit(revision).as_deref() == Some(commit) {
             return Ok(());
@@ -65,7 +65,7 @@ impl Cache {
     }
 
     /// Remembers that a commit has no such file. Where that fails, the Hub is asked again.
-    pub(super) fn keep_absent(&self, commit: &str, name: &str) {
+    pub(super) fn mark_absent(&self, commit: &str, name: &str) {
         let path = self.at(".no_exist").join(commit).join(name);
         let _ = with_folder(&path).map(|()| fs::write(&path, ""));
     }
@@ -77,7 +77,7 @@ impl Cache {
     /// on that: each process writes a file of its own.
     pub(super) fn fill(
         &self,
-        found: &Found,
+        found: &FileMetadata,
         download: impl FnOnce(&mut File) -> Result<()>,
     ) -> Result<()> {
         let lock = self.root.join(".locks").join(&self.name);
@@ -96,7 +96,7 @@ impl Cache {
 
     fn fill_unlocked(
         &self,
-        found: &Found,
+        found: &FileMetadata,
         download: impl FnOnce(&mut File) -> Result<()>,
     ) -> Result<()> {
         let blob = self.at("blobs").join(&found.etag);
@@ -112,7 +112,7 @@ impl Cache {
             download(&mut file)?;
             // The ETag of a mirror need not be the hash of the content. If it looks like a hash, it
             // is checked only if the download continued an earlier attempt.
-            if found.is_hubs_name || is_resumed {
+            if found.is_hub_etag || is_resumed {
                 // The content of the earlier attempt may be wrong, so it is removed.
                 check(&mut file, &own, &found.etag).inspect_err(|_| remove(&unfinished))?;
             }

@@ -14,32 +14,32 @@ use ureq::{Agent, Body, Error, RequestBuilder};
 use crate::{
     environment::Environment,
     is_plain,
-    retry::{LONGEST_WAIT, pause, retried, retry_after},
+    retry::{MAX_RETRY_WAIT, pause, retried, retry_after},
 };
 
 /// How long it may take to connect.
-const CONNECT: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A server that is silent for this long is given up, unless the user's variables allow more.
-pub(super) const SILENCE: Duration = Duration::from_secs(60);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same limit where the cache has an answer, too.
-const PATIENCE_WITH_CACHE: Duration = Duration::from_secs(10);
+const TIMEOUT_WITH_CACHE: Duration = Duration::from_secs(10);
 /// Where a mirror may send on what it doesn't have.
 const HUBS: [&str; 2] = ["https://huggingface.co", "https://hf.co"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HubError {
-    #[error("{url} answers with status {status}{said}")]
+    #[error("{url} answers with status {status}{detail}")]
     Status {
         url: String,
         status: u16,
         /// The Hub's own words, behind a colon. Often there are none.
-        said: String,
+        detail: String,
         retry_after: Option<Duration>,
     },
-    /// The commit has no such file. If `is_sure` is false, a mirror didn't name the commit and may
+    /// The commit has no such file. If `is_definite` is false, a mirror didn't name the commit and may
     /// yet get the file.
     #[error("{url}: no such file")]
-    NoFile { url: String, is_sure: bool },
+    NoFile { url: String, is_definite: bool },
     #[error("{url}: {source}")]
     Request { url: String, source: Error },
     #[error("{url}: {source}")]
@@ -61,7 +61,7 @@ impl HubError {
     }
 
     /// The Hub's answer makes no sense.
-    pub(super) fn answer(url: &str, message: impl ToString) -> Self {
+    pub(super) fn response(url: &str, message: impl ToString) -> Self {
         Self::Answer {
             url: url.to_owned(),
             message: message.to_string(),
@@ -92,7 +92,7 @@ impl HubError {
     }
 
     /// Whether another try may succeed.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Network { .. } => true,
             // 501 is missing, because it means that the server doesn't know such requests.
@@ -112,32 +112,32 @@ pub(super) struct Client {
     pub(super) token: Option<String>,
     pub(super) agent: Agent,
     /// How long a server may take to answer.
-    patience: Duration,
+    timeout: Duration,
     /// For how long the Hub may put a request off.
-    longest_wait: Duration,
+    max_retry_wait: Duration,
 }
 
 /// What the Hub says about a file.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct FileMetadata {
     url: String,
     /// Names the content. For large files it is their SHA-256.
     pub(super) etag: String,
     /// Whether the ETag is the Hub's own. Those of mirrors may look like a SHA-256 without being
     /// one.
-    pub(super) is_hubs_name: bool,
+    pub(super) is_hub_etag: bool,
     /// The commit that the answer was about, if it says so.
     commit: Option<String>,
     size: Option<u64>,
 }
 
 #[cfg(test)]
-impl Found {
+impl FileMetadata {
     pub(super) fn named(etag: String) -> Self {
         Self {
             url: String::new(),
             etag,
-            is_hubs_name: true,
+            is_hub_etag: true,
             commit: None,
             size: None,
         }
@@ -147,11 +147,11 @@ impl Found {
 /// HTTP with deadlines, the cryptography that tonic uses and the system's certificates. Proxies are those that the
 /// usual environment variables name. An answer with an error's status is an answer.
 pub fn agent() -> Agent {
-    agent_with(SILENCE)
+    agent_with(READ_TIMEOUT)
 }
 
 /// As [`agent`], for servers that may take so long to answer.
-pub(super) fn agent_with(silence: Duration) -> Agent {
+pub(super) fn agent_with(read_timeout: Duration) -> Agent {
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .root_certs(RootCerts::PlatformVerifier)
@@ -159,11 +159,11 @@ pub(super) fn agent_with(silence: Duration) -> Agent {
     let config = Agent::config_builder()
         .tls_config(tls)
         .http_status_as_error(false)
-        .timeout_resolve(Some(CONNECT.min(silence)))
-        .timeout_connect(Some(CONNECT.min(silence)))
-        .timeout_recv_response(Some(silence))
-        .timeout_per_read(Some(silence))
-        .timeout_per_write(Some(silence))
+        .timeout_resolve(Some(CONNECT_TIMEOUT.min(read_timeout)))
+        .timeout_connect(Some(CONNECT_TIMEOUT.min(read_timeout)))
+        .timeout_recv_response(Some(read_timeout))
+        .timeout_per_read(Some(read_timeout))
+        .timeout_per_write(Some(read_timeout))
         .user_agent(concat!("tina/", env!("CARGO_PKG_VERSION")))
         .build();
     Agent::new_with_config(config)
@@ -176,26 +176,26 @@ impl Client {
             kind,
             repo: repo.to_owned(),
             token: environment.token.clone(),
-            agent: agent_with(environment.patience),
-            patience: environment.patience,
-            longest_wait: LONGEST_WAIT,
+            agent: agent_with(environment.timeout),
+            timeout: environment.timeout,
+            max_retry_wait: MAX_RETRY_WAIT,
         }
     }
 
     /// A client that asks once and gives up soon, for a question that the cache can answer as well.
-    pub(super) fn in_a_hurry(&self) -> Self {
+    pub(super) fn without_retries(&self) -> Self {
         Self {
-            agent: agent_with(self.patience.min(PATIENCE_WITH_CACHE)),
-            longest_wait: Duration::ZERO,
+            agent: agent_with(self.timeout.min(TIMEOUT_WITH_CACHE)),
+            max_retry_wait: Duration::ZERO,
             ..self.clone()
         }
     }
 
     /// The commit that a revision stands for. `file` is one that the commit should have.
     pub(super) fn commit(&self, revision: &str, file: &str) -> Result<String, HubError> {
-        let error = match self.commit_of_api(revision) {
+        let error = match self.commit_from_api(revision) {
             Err(error @ (HubError::Status { .. } | HubError::Answer { .. }))
-                if !error.is_passing() =>
+                if !error.is_transient() =>
             {
                 error
             }
@@ -207,48 +207,48 @@ impl Client {
     }
 
     /// Like [`Client::commit`], but asks only the Hub's API.
-    pub(super) fn commit_of_api(&self, revision: &str) -> Result<String, HubError> {
+    pub(super) fn commit_from_api(&self, revision: &str) -> Result<String, HubError> {
         #[derive(Deserialize)]
         struct Info {
             sha: String,
         }
         let (kind, repo, revision) = (self.kind, &self.repo, revision.replace('/', "%2F"));
         let mut url = format!("{}/api/{kind}/{repo}/revision/{revision}", self.endpoint);
-        let answer = self.ask(&Method::GET, &mut url)?;
-        check(&url, &answer)?;
-        if answer.status().is_redirection() {
-            let to = text(answer.headers(), "location").unwrap_or("nowhere");
+        let response = self.ask(&Method::GET, &mut url)?;
+        check(&url, &response)?;
+        if response.status().is_redirection() {
+            let to = text(response.headers(), "location").unwrap_or("nowhere");
             let message = format!("it redirects to {to}, which isn't the Hub");
-            return Err(HubError::answer(&url, message));
+            return Err(HubError::response(&url, message));
         }
-        let body = io::BufReader::new(answer.into_body().into_reader());
+        let body = io::BufReader::new(response.into_body().into_reader());
         let info = serde_json::from_reader::<_, Info>(body);
         info.map(|info| info.sha)
-            .map_err(|error| HubError::answer(&url, error))
+            .map_err(|error| HubError::response(&url, error))
     }
 
     /// Looks a file up, by its path in the repository, at a commit or another revision.
-    pub(super) fn find(&self, revision: &str, name: &str) -> Result<Found, HubError> {
+    pub(super) fn find(&self, revision: &str, name: &str) -> Result<FileMetadata, HubError> {
         let repo = match self.kind {
             "models" => self.repo.clone(),
             kind => format!("{kind}/{}", self.repo),
         };
         let revision = revision.replace('/', "%2F");
         let mut url = format!("{}/{repo}/resolve/{revision}/{name}", self.endpoint);
-        let mut answer = self.ask(&Method::HEAD, &mut url)?;
+        let mut response = self.ask(&Method::HEAD, &mut url)?;
         // Some mirrors only answer GET. If the Hub itself refuses, it says why.
-        let is_refused = answer.status().is_client_error() || answer.status().is_server_error();
-        let says_why = |name| answer.headers().contains_key(name);
+        let is_refused = response.status().is_client_error() || response.status().is_server_error();
+        let says_why = |name| response.headers().contains_key(name);
         if is_refused && !says_why("x-error-code") && !says_why("x-repo-commit") {
-            answer = self.ask(&Method::GET, &mut url)?;
+            response = self.ask(&Method::GET, &mut url)?;
         }
-        let headers = answer.headers();
+        let headers = response.headers();
         let lacks = text(headers, "x-error-code").unwrap_or("EntryNotFound");
-        if answer.status() == 404 && lacks == "EntryNotFound" {
-            let is_sure = headers.contains_key("x-repo-commit");
-            return Err(HubError::NoFile { url, is_sure });
+        if response.status() == 404 && lacks == "EntryNotFound" {
+            let is_definite = headers.contains_key("x-repo-commit");
+            return Err(HubError::NoFile { url, is_definite });
         }
-        check(&url, &answer)?;
+        check(&url, &response)?;
         // Large files are stored elsewhere. The Hub's own answer has their ETag and size.
         let linked = text(headers, "x-linked-etag");
         let etag = linked.or_else(|| text(headers, "etag"));
@@ -256,11 +256,11 @@ impl Client {
         let size = text(headers, "x-linked-size").or_else(|| text(headers, "content-length"));
         let Some(etag) = etag.filter(|tag| is_plain(tag, "-_.")) else {
             let message = "the answer has no ETag that could name a file";
-            return Err(HubError::answer(&url, message));
+            return Err(HubError::response(&url, message));
         };
-        Ok(Found {
+        Ok(FileMetadata {
             etag: etag.to_owned(),
-            is_hubs_name: linked.is_some(),
+            is_hub_etag: linked.is_some(),
             commit: text(headers, "x-repo-commit").map(str::to_owned),
             // Some servers say 0 if they don't know the length.
             size: size.and_then(|size| size.parse().ok().filter(|size| *size > 0)),
@@ -272,19 +272,19 @@ impl Client {
     /// points. One that leads elsewhere is returned as the answer, so that the token stays with the Hub.
     fn ask(&self, method: &Method, url: &mut String) -> Result<Response<Body>, HubError> {
         for _ in 0..10 {
-            let answer = retried(self.longest_wait, || self.send(method, url))?;
+            let response = retried(self.max_retry_wait, || self.send(method, url))?;
             // If the answer describes the file, the redirect isn't followed: its address may be
             // signed for GET alone.
-            let is_known = answer.headers().contains_key("x-linked-etag");
-            let to = text(answer.headers(), "location")
-                .filter(|_| answer.status().is_redirection() && !is_known)
+            let is_known = response.headers().contains_key("x-linked-etag");
+            let to = text(response.headers(), "location")
+                .filter(|_| response.status().is_redirection() && !is_known)
                 .and_then(|to| self.redirected(url, to));
             match to {
                 Some(to) => *url = to,
-                None => return Ok(answer),
+                None => return Ok(response),
             }
         }
-        Err(HubError::answer(url, "redirected again and again"))
+        Err(HubError::response(url, "redirected again and again"))
     }
 
     fn send(&self, method: &Method, url: &str) -> Result<Response<Body>, HubError> {
@@ -293,11 +293,11 @@ impl Client {
             _ => self.agent.get(url),
         };
         let request = self.with_token(request).config().max_redirects(0).build();
-        let answer = request.call().map_err(|error| HubError::new(url, error))?;
+        let response = request.call().map_err(|error| HubError::new(url, error))?;
         // The caller handles all other errors.
-        match check(url, &answer) {
-            Err(error) if error.is_passing() => Err(error),
-            _ => Ok(answer),
+        match check(url, &response) {
+            Err(error) if error.is_transient() => Err(error),
+            _ => Ok(response),
         }
     }
 
@@ -324,7 +324,7 @@ impl Client {
     /// it.
     pub(super) fn download(
         &self,
-        found: &Found,
+        found: &FileMetadata,
         name: &str,
         file: &mut File,
     ) -> Result<(), HubError> {
@@ -339,12 +339,12 @@ impl Client {
             let have_now = file.metadata().map_err(&disk)?.len();
             let error = match result {
                 Ok(()) if found.size.is_none_or(|size| size == have_now) => return Ok(()),
-                Err(error) if !error.is_passing() => return Err(error),
+                Err(error) if !error.is_transient() => return Err(error),
                 Err(error) => error,
                 Ok(()) => HubError::new(&found.url, Error::Io(io::ErrorKind::UnexpectedEof.into())),
             };
             failures = if have_now > have { 1 } else { failures + 1 };
-            let Some(pause) = pause(&error, failures, self.longest_wait) else {
+            let Some(pause) = pause(&error, failures, self.max_retry_wait) else {
                 return Err(error);
             };
             warn!(
@@ -359,7 +359,7 @@ impl Client {
     /// One request for what follows the first `have` bytes.
     fn attempt(
         &self,
-        found: &Found,
+        found: &FileMetadata,
         name: &str,
         have: u64,
         file: &mut File,
@@ -370,16 +370,16 @@ impl Client {
         if have > 0 && found.size.is_some_and(|size| have < size) {
             request = request.header("range", format!("bytes={have}-"));
         }
-        let answer = request.call().map_err(|error| HubError::new(url, error))?;
-        check(url, &answer)?;
+        let response = request.call().map_err(|error| HubError::new(url, error))?;
+        check(url, &response)?;
         let mut done = have;
-        if answer.status() != 206 {
+        if response.status() != 206 {
             file.set_len(0).map_err(&disk)?;
             done = 0;
         }
-        let mut body = answer.into_body().into_reader();
+        let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; 1 << 17];
-        let mut said = Instant::now();
+        let mut detail = Instant::now();
         loop {
             let count = match body.read(&mut buffer) {
                 Ok(0) => return Ok(()),
@@ -389,8 +389,8 @@ impl Client {
             };
             file.write_all(&buffer[..count]).map_err(&disk)?;
             done += count as u64;
-            if said.elapsed() > Duration::from_secs(10) {
-                said = Instant::now();
+            if detail.elapsed() > Duration::from_secs(10) {
+                detail = Instant::now();
                 let of = found.size.unwrap_or(0) >> 20;
                 info!(file = name, megabytes = done >> 20, of, "fetching");
             }
@@ -403,20 +403,20 @@ pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 /// Reads the whole body of an answer.
-pub(super) fn body_text(url: &str, answer: Response<Body>) -> Result<String, HubError> {
-    let text = io::read_to_string(answer.into_body().into_reader());
+pub(super) fn body_text(url: &str, response: Response<Body>) -> Result<String, HubError> {
+    let text = io::read_to_string(response.into_body().into_reader());
     text.map_err(|error| HubError::new(url, Error::Io(error)))
 }
 
-pub(super) fn check(url: &str, answer: &Response<Body>) -> Result<(), HubError> {
-    let status = answer.status();
+pub(super) fn check(url: &str, response: &Response<Body>) -> Result<(), HubError> {
+    let status = response.status();
     if status.is_client_error() || status.is_server_error() {
-        let said = text(answer.headers(), "x-error-message");
+        let detail = text(response.headers(), "x-error-message");
         return Err(HubError::Status {
             url: url.to_owned(),
             status: status.as_u16(),
-            said: said.map_or_else(String::new, |said| format!(": {said}")),
-            retry_after: retry_after(answer.headers()),
+            detail: detail.map_or_else(String::new, |detail| format!(": {detail}")),
+            retry_after: retry_after(response.headers()),
         });
     }
     Ok(())

@@ -17,7 +17,7 @@ pub struct DatasetFile {
 impl DatasetFile {
     /// Gives the file's path on this machine. It is fetched if it is not in the cache.
     pub fn fetch(&self) -> Result<PathBuf> {
-        let (environment, path) = (Environment::of_process(), &self.path);
+        let (environment, path) = (Environment::from_process(), &self.path);
         let revision = self.revision.as_deref();
         Repository::open(&environment, "datasets", &self.repo, revision, Some(path))?.need(path)
     }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::client::SILENCE;
+use crate::client::READ_TIMEOUT;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Environment {
@@ -17,11 +17,11 @@ pub(super) struct Environment {
     pub(super) cache: Option<PathBuf>,
     pub(super) offline: bool,
     /// How long a server may take to answer. Caches that fetch a large file before they answer need minutes.
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl Environment {
-    pub(super) fn of_process() -> Self {
+    pub(super) fn from_process() -> Self {
         Self::read(&|name| std::env::var_os(name))
     }
 
@@ -63,7 +63,7 @@ impl Environment {
         };
         let seconds =
             |name: &str| Some(Duration::from_secs(text(name)?.parse::<u32>().ok()?.into()));
-        let patience = seconds("HF_HUB_ETAG_TIMEOUT").max(seconds("HF_HUB_DOWNLOAD_TIMEOUT"));
+        let timeout = seconds("HF_HUB_ETAG_TIMEOUT").max(seconds("HF_HUB_DOWNLOAD_TIMEOUT"));
         Self {
             endpoint: text("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".to_owned()),
             token: token().filter(|_| !is_set("HF_HUB_DISABLE_IMPLICIT_TOKEN")),
@@ -71,7 +71,7 @@ impl Environment {
                 .or_else(|| folder("HUGGINGFACE_HUB_CACHE"))
                 .or_else(|| in_home("hub")),
             offline: is_set("HF_HUB_OFFLINE") || is_set("TRANSFORMERS_OFFLINE"),
-            patience: patience.unwrap_or(SILENCE).max(SILENCE),
+            timeout: timeout.unwrap_or(READ_TIMEOUT).max(READ_TIMEOUT),
         }
     }
 }
@@ -140,8 +140,8 @@ mod tests {
         }
         for name in ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"] {
             for (seconds, expected) in [("100", 100), ("10", 60), ("none", 60)] {
-                let patience = read(&[(name, seconds)]).patience;
-                assert_eq!(patience, Duration::from_secs(expected), "{name}={seconds}");
+                let timeout = read(&[(name, seconds)]).timeout;
+                assert_eq!(timeout, Duration::from_secs(expected), "{name}={seconds}");
             }
         }
     }

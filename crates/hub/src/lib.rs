@@ -61,14 +61,14 @@ pub struct Repository {
     cache: Cache,
     offline: bool,
     /// Whether the Hub didn't answer, so that the commit is the one that the cache has.
-    is_hub_silent: bool,
+    is_hub_unreachable: bool,
     commit: String,
 }
 
 impl Repository {
     /// Opens the model `ORG/NAME` at a branch, a tag or a commit. `None` is the main branch.
     pub fn model(repo: &str, revision: Option<&str>) -> Result<Self> {
-        Self::open(&Environment::of_process(), "models", repo, revision, None)
+        Self::open(&Environment::from_process(), "models", repo, revision, None)
     }
 
     /// `file` is set where only one file is wanted.
@@ -86,7 +86,7 @@ impl Repository {
             client: Client::new(environment, kind, repo),
             cache: Cache::new(environment, kind, repo)?,
             offline: environment.offline,
-            is_hub_silent: false,
+            is_hub_unreachable: false,
             commit: String::new(),
         };
         repository.commit = repository.resolve(revision, file.unwrap_or("config.json"))?;
@@ -114,11 +114,11 @@ impl Repository {
             });
         }
         let ask = |client: &Client| match cached {
-            Some(_) => client.in_a_hurry().commit(revision, file),
+            Some(_) => client.without_retries().commit(revision, file),
             None => client.commit(revision, file),
         };
-        let mut answer = ask(&self.client);
-        if matches!(answer, Err(HubError::Status { status: 401, .. }))
+        let mut response = ask(&self.client);
+        if matches!(response, Err(HubError::Status { status: 401, .. }))
             && self.client.token.is_some()
         {
             // The Hub refuses an expired token even for public repositories.
@@ -126,12 +126,12 @@ impl Repository {
                 "the Hub doesn't accept the token (HF_TOKEN, or that of `hf auth login`), asking without it"
             );
             self.client.token = None;
-            answer = ask(&self.client);
+            response = ask(&self.client);
         }
-        let error = match answer {
+        let error = match response {
             Ok(commit) if is_commit(&commit) => {
                 // Hugging Face's tools do the same, so that the revision is found offline.
-                if let Err(error) = self.cache.keep_commit(revision, &commit) {
+                if let Err(error) = self.cache.save_commit(revision, &commit) {
                     warn!(%error, "revision not kept in the cache");
                 }
                 return Ok(commit);
@@ -144,7 +144,7 @@ impl Repository {
         match cached.filter(|_| !is_mistake) {
             Some(commit) => {
                 warn!(source = self.place, %error, "no answer from the Hub, using the cache");
-                self.is_hub_silent = true;
+                self.is_hub_unreachable = true;
                 Ok(commit)
             }
             None => Err(self.explain(&error)),
@@ -165,9 +165,9 @@ impl Repository {
         info!(file = name, source = self.place, "fetching");
         let found = match self.client.find(&self.commit, name) {
             Ok(found) => found,
-            Err(HubError::NoFile { is_sure, .. }) => {
-                if is_sure {
-                    self.cache.keep_absent(&self.commit, name);
+            Err(HubError::NoFile { is_definite, .. }) => {
+                if is_definite {
+                    self.cache.mark_absent(&self.commit, name);
                 }
                 return Ok(None);
             }
@@ -188,7 +188,7 @@ impl Repository {
 
     /// Fetches a file that the repository may lack. Where the Hub has just given no answer, what the cache has is enough.
     pub fn fetch_if_there(&self, name: &str) -> Result<()> {
-        if !self.is_hub_silent {
+        if !self.is_hub_unreachable {
             self.file(name)?;
         }
         Ok(())
@@ -223,7 +223,7 @@ impl Repository {
             HubError::Disk { .. } => {
                 "it can't be written to the cache: make room, or set HF_HOME to a folder on another disk"
             }
-            _ if error.is_passing() => {
+            _ if error.is_transient() => {
                 "the Hub is out of reach, and the cache does not have it: check the network, or \
                  HF_ENDPOINT, and try again; what has been fetched is kept"
             }

@@ -13,15 +13,15 @@ use tracing::warn;
 use ureq::{Agent, http::Uri};
 
 use crate::{
-    client::{HubError, SILENCE, agent_with, body_text},
+    client::{HubError, READ_TIMEOUT, agent_with, body_text},
     retry::retry_after,
 };
 
 /// How long a server may take, retries included. It can be started anew meanwhile.
-const PATIENCE: Duration = Duration::from_secs(300);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause before another try, if an error may pass. Each further one is twice as long, up to the longest.
-const PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The status of an answer that has to be paid for first.
 const NO_CREDIT: u16 = 402;
@@ -67,7 +67,7 @@ pub struct OpenAiServer {
     model: Option<String>,
     key: Option<String>,
     agent: Agent,
-    patience: Duration,
+    timeout: Duration,
     pause: Duration,
     /// Which of [`OPTIONAL_FIELDS`] the server has refused.
     refuses: [AtomicBool; OPTIONAL_FIELDS.len()],
@@ -111,24 +111,24 @@ impl OpenAiServer {
             base: format!("{url}{}", if has_path { "" } else { "/v1" }),
             model: model.map(str::to_owned),
             key: key.transpose()?,
-            agent: agent_with(PATIENCE),
-            patience: PATIENCE,
-            pause: PAUSE,
+            agent: agent_with(DEFAULT_TIMEOUT),
+            timeout: DEFAULT_TIMEOUT,
+            pause: INITIAL_BACKOFF,
             refuses: Default::default(),
         })
     }
 
     /// The same server, for whose answer this is the time, retries included. `Duration::ZERO` means that there are
     /// none.
-    pub fn with_patience(self, patience: Duration) -> Self {
-        let silence = if patience.is_zero() {
-            SILENCE
+    pub fn with_patience(self, timeout: Duration) -> Self {
+        let read_timeout = if timeout.is_zero() {
+            READ_TIMEOUT
         } else {
-            patience
+            timeout
         };
         Self {
-            agent: agent_with(silence),
-            patience,
+            agent: agent_with(read_timeout),
+            timeout,
             ..self
         }
     }
@@ -145,11 +145,11 @@ impl OpenAiServer {
             }
             let error = match self.ask("chat/completions", body.clone()) {
                 Err(error) if matches!(error.status(), Some(400 | 422)) => error,
-                answer => return answer,
+                response => return response,
             };
-            let said = error.to_string();
+            let detail = error.to_string();
             let refused = fields()
-                .find(|((field, word), _)| said.contains(word) && body.get(field).is_some());
+                .find(|((field, word), _)| detail.contains(word) && body.get(field).is_some());
             refused.ok_or(error)?.1.store(true, Relaxed);
         }
     }
@@ -164,16 +164,16 @@ impl OpenAiServer {
         let (began, mut pause) = (Instant::now(), self.pause);
         loop {
             let error = match self.post(&url, &body) {
-                Err(error) if error.is_passing() => error,
+                Err(error) if error.is_transient() => error,
                 outcome => return Ok(outcome?),
             };
             let wait = error.retry_after().unwrap_or_default().max(pause);
-            if began.elapsed() + wait >= self.patience {
+            if began.elapsed() + wait >= self.timeout {
                 return Err(error.into());
             }
             warn!(%error, "asking again in {wait:?}");
             thread::sleep(wait);
-            pause = LONGEST_PAUSE.min(2 * pause);
+            pause = MAX_BACKOFF.min(2 * pause);
         }
     }
 
@@ -183,24 +183,24 @@ impl OpenAiServer {
         if let Some(key) = &self.key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
-        let answer = request.send(body);
-        let answer = answer.map_err(|error| HubError::new(url, error))?;
-        let (status, retry_after) = (answer.status(), retry_after(answer.headers()));
-        let value: Result<Value, _> = serde_json::from_str(&body_text(url, answer)?);
+        let response = request.send(body);
+        let response = response.map_err(|error| HubError::new(url, error))?;
+        let (status, retry_after) = (response.status(), retry_after(response.headers()));
+        let value: Result<Value, _> = serde_json::from_str(&body_text(url, response)?);
         if status.is_success() {
-            return value.map_err(|error| HubError::answer(url, error));
+            return value.map_err(|error| HubError::response(url, error));
         }
         let value = value.unwrap_or_default();
         let mut places = ["/error/message", "/message", "/detail", "/error"].iter();
-        let said = places.find_map(|place| value.pointer(place)?.as_str());
+        let detail = places.find_map(|place| value.pointer(place)?.as_str());
         // Without credit OpenAI answers 429, as it does to too many requests, and Anthropic 400. Others have a status for it.
         let error = &value["error"];
         let is_spent = [&error["type"], &error["code"]].contains(&&json!("insufficient_quota"))
-            || said.is_some_and(|said| said.contains("credit balance is too low"));
+            || detail.is_some_and(|detail| detail.contains("credit balance is too low"));
         Err(HubError::Status {
             url: url.to_owned(),
             status: if is_spent { NO_CREDIT } else { status.as_u16() },
-            said: said.map_or_else(String::new, |said| format!(": {said}")),
+            detail: detail.map_or_else(String::new, |detail| format!(": {detail}")),
             retry_after,
         })
     }
@@ -219,8 +219,8 @@ impl OpenAiServer {
         let request = json!({
             "prompt": texts, "echo": true, "logprobs": 1, "max_tokens": 1, "temperature": 0,
         });
-        let mut answer = self.ask("completions", request)?;
-        let choices: Result<Vec<Choice>, _> = serde_json::from_value(answer["choices"].take());
+        let mut response = self.ask("completions", request)?;
+        let choices: Result<Vec<Choice>, _> = serde_json::from_value(response["choices"].take());
         let mut choices = choices.unwrap_or_default();
         choices.sort_by_key(|choice| choice.index);
         let is_whole = |(choice, text): (&Choice, &Vec<u32>)| {
@@ -228,7 +228,7 @@ impl OpenAiServer {
             logprobs.is_some_and(|all| all.iter().all(Option::is_some))
         };
         if choices.len() != texts.len() || !choices.iter().zip(texts).all(is_whole) {
-            return Err(ServerError(HubError::answer(
+            return Err(ServerError(HubError::response(
                 &self.base,
                 "the server gives no log-probs of a prompt (`echo` with `logprobs`); vLLM, SGLang and `tina serve` do",
             )));
@@ -248,7 +248,7 @@ mod tests {
     fn serve(answers: Vec<(u16, Value)>) -> (String, thread::JoinHandle<Vec<Request>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let answer = move |(status, body): (u16, Value)| {
+        let response = move |(status, body): (u16, Value)| {
             let (mut stream, _) = listener.accept().unwrap();
             let request = read(&stream).unwrap();
             let (size, body) = (body.to_string().len(), body.to_string());
@@ -258,7 +258,7 @@ mod tests {
             stream.write_all((head + &body).as_bytes()).unwrap();
             request
         };
-        let served = thread::spawn(|| answers.into_iter().map(answer).collect());
+        let served = thread::spawn(|| answers.into_iter().map(response).collect());
         (url, served)
     }
 

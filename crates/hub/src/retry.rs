@@ -9,23 +9,23 @@ use crate::client::{HubError, text};
 
 const RETRIES: u32 = 2;
 /// How often it is tried again where the Hub itself says how long to wait.
-const RETRIES_AS_TOLD: u32 = 5;
+const RETRIES_WITH_RETRY_AFTER: u32 = 5;
 /// The longest wait that the Hub may ask for. Its rate limits are counted over five minutes.
-pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(300);
+pub(super) const MAX_RETRY_WAIT: Duration = Duration::from_secs(300);
 
 /// Sends a request again while it fails for a reason that may pass, unless the Hub wants a longer wait than this.
 pub(super) fn retried<T>(
-    longest_wait: Duration,
+    max_retry_wait: Duration,
     mut request: impl FnMut() -> Result<T, HubError>,
 ) -> Result<T, HubError> {
     let mut failures = 0;
     loop {
         let error = match request() {
-            Err(error) if error.is_passing() => error,
+            Err(error) if error.is_transient() => error,
             outcome => return outcome,
         };
         failures += 1;
-        match pause(&error, failures, longest_wait) {
+        match pause(&error, failures, max_retry_wait) {
             Some(pause) => thread::sleep(pause),
             None => return Err(error),
         }
@@ -33,17 +33,17 @@ pub(super) fn retried<T>(
 }
 
 /// How long to wait after so many failures in a row. `None` means that another try isn't worth it,
-/// or that the Hub wants a longer wait than `longest_wait`.
-pub(super) fn pause(error: &HubError, failures: u32, longest_wait: Duration) -> Option<Duration> {
-    let Some(told) = error.retry_after() else {
+/// or that the Hub wants a longer wait than `max_retry_wait`.
+pub(super) fn pause(error: &HubError, failures: u32, max_retry_wait: Duration) -> Option<Duration> {
+    let Some(requested) = error.retry_after() else {
         let pause = Duration::from_millis(300) * failures;
-        return (failures <= RETRIES && pause <= longest_wait).then_some(pause);
+        return (failures <= RETRIES && pause <= max_retry_wait).then_some(pause);
     };
-    if failures > RETRIES_AS_TOLD || told > longest_wait {
+    if failures > RETRIES_WITH_RETRY_AFTER || requested > max_retry_wait {
         return None;
     }
-    warn!(%error, seconds = told.as_secs(), "the Hub asks for a pause");
-    Some(told)
+    warn!(%error, seconds = requested.as_secs(), "the Hub asks for a pause");
+    Some(requested)
 }
 
 /// How long the Hub wants to be left alone: `Retry-After: 55`, or `RateLimit: "api";r=0;t=55`.
@@ -65,10 +65,10 @@ mod tests {
         let busy = |seconds| HubError::Status {
             url: String::new(),
             status: 429,
-            said: String::new(),
+            detail: String::new(),
             retry_after: Some(Duration::from_secs(seconds)),
         };
-        let waited = |seconds| pause(&busy(seconds), 1, LONGEST_WAIT);
+        let waited = |seconds| pause(&busy(seconds), 1, MAX_RETRY_WAIT);
         assert_eq!(waited(55), Some(Duration::from_secs(55)));
         assert_eq!(waited(86_400), None);
     }

@@ -24,8 +24,8 @@ struct Hub {
 }
 
 impl Hub {
-    /// `answer` gets `METHOD PATH` and how many requests before were the same.
-    fn start(answer: impl Fn(&str, usize) -> Answer + Send + 'static) -> Self {
+    /// `response` gets `METHOD PATH` and how many requests before were the same.
+    fn start(response: impl Fn(&str, usize) -> Answer + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
@@ -47,7 +47,7 @@ impl Hub {
                     .iter()
                     .filter(|one| **one == line)
                     .count();
-                let (status, headers, body) = answer(&line, before);
+                let (status, headers, body) = response(&line, before);
                 seen.lock().unwrap().push(line.clone());
                 let (size, sent) = (
                     body.len(),
@@ -65,7 +65,7 @@ impl Hub {
             token: None,
             cache: Some(cache.path().to_owned()),
             offline: false,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
         };
         Self {
             environment,
@@ -200,16 +200,16 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
         thread::sleep(Duration::from_millis(400));
         commit(SHA1)
     });
-    let (short, long) = (Duration::from_millis(100), hub.environment.patience);
-    hub.environment.patience = short;
+    let (short, long) = (Duration::from_millis(100), hub.environment.timeout);
+    hub.environment.timeout = short;
     let error = hub.open().err().unwrap().to_string();
     assert!(error.contains("the Hub is out of reach"), "{error}");
-    hub.environment.patience = long;
-    assert!(!hub.open().unwrap().is_hub_silent);
+    hub.environment.timeout = long;
+    assert!(!hub.open().unwrap().is_hub_unreachable);
     // Now the cache has the commit, and nobody waits for what a model may lack.
-    hub.environment.patience = short;
+    hub.environment.timeout = short;
     let repository = hub.open().unwrap();
-    assert!(repository.is_hub_silent);
+    assert!(repository.is_hub_unreachable);
     repository.fetch_if_there("chat_template.jinja").unwrap();
 }
 
@@ -220,8 +220,8 @@ fn a_full_disk_is_not_taken_for_an_answer_of_the_hub() {
         url: String::new(),
         source: std::io::ErrorKind::StorageFull.into(),
     };
-    let said = hub.open().unwrap().explain(&error).to_string();
-    assert!(said.contains("make room, or set HF_HOME"), "{said}");
+    let detail = hub.open().unwrap().explain(&error).to_string();
+    assert!(detail.contains("make room, or set HF_HOME"), "{detail}");
 }
 
 #[test]

@@ -24,7 +24,7 @@ use crate::{
     cache::sha256,
     client::{Client, HubError, body_text, check, text},
     environment::Environment,
-    retry::{LONGEST_WAIT, retried},
+    retry::{MAX_RETRY_WAIT, retried},
 };
 
 const JSON: &str = "application/json";
@@ -43,7 +43,7 @@ pub fn upload(
     private: bool,
     summary: &str,
 ) -> Result<String> {
-    let client = Client::new(&Environment::of_process(), "models", repo);
+    let client = Client::new(&Environment::from_process(), "models", repo);
     upload_by(&client, files, private, summary)
 }
 
@@ -62,7 +62,7 @@ fn upload_by(
     let explain = |error: HubError| {
         let advice = match error.status() {
             Some(401 | 403) => "the token may not write there: set HF_TOKEN to one that may",
-            _ if error.is_passing() => "the Hub is out of reach: try again later",
+            _ if error.is_transient() => "the Hub is out of reach: try again later",
             _ => "the Hub's answer is not what was expected",
         };
         failed(&format!("{advice}: {error}"))
@@ -168,7 +168,7 @@ impl Client {
             Some(409) => Ok(()),
             // A token for this repository alone may not create one, and neither may an organisation
             // without a plan.
-            Some(401..=403) if self.commit_of_api("main").is_ok() => Ok(()),
+            Some(401..=403) if self.commit_from_api("main").is_ok() => Ok(()),
             _ => Err(error),
         }
     }
@@ -189,9 +189,9 @@ impl Client {
             .map(|file| json!({"path": file.name, "sample": file.sample, "size": file.size}));
         let question = json!({"files": all.collect::<Vec<_>>()}).to_string();
         let url = format!("{}/api/models/{}/preupload/main", self.endpoint, self.repo);
-        let answer: Answer = self.post(&url, JSON, question.as_bytes())?;
+        let response: Answer = self.post(&url, JSON, question.as_bytes())?;
         for file in files {
-            let mode = answer.files.iter().find(|mode| mode.path == file.name);
+            let mode = response.files.iter().find(|mode| mode.path == file.name);
             // The store refuses empty files.
             file.large = file.size > 0 && mode.is_some_and(|mode| mode.upload_mode == "lfs");
         }
@@ -221,7 +221,7 @@ impl Client {
             let is_its = |object: &&Object| object.oid == file.sha256;
             let object = batch.objects.iter().find(is_its);
             let refused =
-                |message: &str| HubError::answer(&url, format!("{}: {message}", file.name));
+                |message: &str| HubError::response(&url, format!("{}: {message}", file.name));
             let object = object.ok_or_else(|| refused("the store's answer leaves it out"))?;
             if let Some(error) = &object.error {
                 return Err(refused(&error.to_string()));
@@ -254,7 +254,7 @@ impl Client {
             chunk.filter(|chunk| *chunk > 0 && file.size.div_ceil(*chunk) == parts.len() as u64);
         let Some(chunk) = chunk else {
             let message = format!("{} parts don't make up {}", parts.len(), file.name);
-            return Err(HubError::answer(&upload.href, message));
+            return Err(HubError::response(&upload.href, message));
         };
         let mut done = Vec::with_capacity(parts.len());
         for (at, url) in parts.values().enumerate() {
@@ -278,17 +278,17 @@ impl Client {
     ) -> Result<String, HubError> {
         let disk = HubError::disk(url);
         // The address itself gives access, so the store must not see the token.
-        let answer = retried(LONGEST_WAIT, || {
+        let response = retried(MAX_RETRY_WAIT, || {
             let contents = &mut file.contents;
             contents.seek(SeekFrom::Start(from)).map_err(&disk)?;
             let mut part = contents.take(size);
             let request = self.agent.put(url).header("content-length", size);
-            let answer = request.send(SendBody::from_reader(&mut part));
-            let answer = answer.map_err(|error| HubError::new(url, error))?;
-            check(url, &answer)?;
-            Ok(answer)
+            let response = request.send(SendBody::from_reader(&mut part));
+            let response = response.map_err(|error| HubError::new(url, error))?;
+            check(url, &response)?;
+            Ok(response)
         })?;
-        let etag = text(answer.headers(), "etag");
+        let etag = text(response.headers(), "etag");
         Ok(etag.unwrap_or_default().to_owned())
     }
 
@@ -300,7 +300,7 @@ impl Client {
     /// Posts a body and reads the answer. The token goes along only where the address is the Hub's.
     /// An empty answer is read as null.
     fn post<T: DeserializeOwned>(&self, url: &str, kind: &str, body: &[u8]) -> Result<T, HubError> {
-        retried(LONGEST_WAIT, || {
+        retried(MAX_RETRY_WAIT, || {
             let mut request = self.agent.post(url).header("content-type", kind);
             if kind == LFS {
                 request = request.header("accept", LFS);
@@ -308,13 +308,13 @@ impl Client {
             if url.starts_with(&format!("{}/", self.endpoint)) {
                 request = self.with_token(request);
             }
-            let answer = request.send(body);
-            let answer = answer.map_err(|error| HubError::new(url, error))?;
-            check(url, &answer)?;
-            let text = body_text(url, answer)?;
+            let response = request.send(body);
+            let response = response.map_err(|error| HubError::new(url, error))?;
+            check(url, &response)?;
+            let text = body_text(url, response)?;
             let is_empty = text.trim().is_empty();
             let text = if is_empty { "null" } else { &text };
-            serde_json::from_str(text).map_err(|error| HubError::answer(url, error))
+            serde_json::from_str(text).map_err(|error| HubError::response(url, error))
         })
     }
 }

@@ -10,10 +10,10 @@ fn cache(folder: &Path) -> Cache {
 }
 
 /// The Hub's answer for a file with these contents.
-fn found(contents: &[u8]) -> Found {
+fn found(contents: &[u8]) -> FileMetadata {
     let digest = ring::digest::digest(&SHA256, contents);
     let etag = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));
-    Found::named(etag.collect())
+    FileMetadata::named(etag.collect())
 }
 
 /// Some file systems don't tell the other machines that share the cache of a lock.
@@ -95,7 +95,7 @@ fn a_small_file_may_have_gits_name() {
     let cache = cache(folder.path());
     let name = "9c79e2278c6532ea58c1bc4f620a86d824a495da0658f2e45f2a041ec22c4b48";
     let fill = |contents: &'static [u8]| {
-        let found = Found::named(name.to_owned());
+        let found = FileMetadata::named(name.to_owned());
         cache.fill(&found, |file| {
             file.write_all(contents).map_err(Error::io(Path::new("")))
         })

@@ -37,7 +37,7 @@ fn hub(known: bool) -> (String, Log) {
             let stream = stream.unwrap();
             if let Some(request) = read(&stream) {
                 let earlier = seen.lock().unwrap().len();
-                let (status, headers, body) = answer(&hub, known, &request, earlier);
+                let (status, headers, body) = response(&hub, known, &request, earlier);
                 seen.lock().unwrap().push(request);
                 let head = format!(
                     "HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n",
@@ -84,7 +84,7 @@ pub(crate) fn read(stream: &TcpStream) -> Option<Request> {
     })
 }
 
-fn answer(
+fn response(
     hub: &str,
     known: bool,
     request: &Request,
@@ -176,7 +176,7 @@ fn client(endpoint: &str, repo: &str, token: Option<&str>) -> Client {
         token: token.map(str::to_owned),
         cache: None,
         offline: false,
-        patience: crate::client::SILENCE,
+        timeout: crate::client::READ_TIMEOUT,
     };
     Client::new(&environment, "models", repo)
 }
