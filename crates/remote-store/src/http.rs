@@ -14,7 +14,7 @@ use ureq::{
 };
 
 /// The largest answer that is read. S3 takes no larger object in one piece.
-const MAX_ANSWER: u64 = 5 << 30;
+const MAX_RESPONSE_BYTES: u64 = 5 << 30;
 
 #[derive(Debug)]
 pub(crate) struct Http;
@@ -34,8 +34,8 @@ impl HttpService for Client {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let agent = self.0.clone();
-        let answer = tokio::task::spawn_blocking(move || send(&agent, parts, &body)).await;
-        answer.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?
+        let response = tokio::task::spawn_blocking(move || send(&agent, parts, &body)).await;
+        response.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?
     }
 }
 
@@ -44,15 +44,18 @@ fn send(agent: &Agent, parts: Parts, body: &[u8]) -> Result<HttpResponse, HttpEr
     let bare = [Method::GET, Method::HEAD, Method::DELETE].contains(&parts.method);
     // Redirects aren't followed, because a signature is valid for one host alone. `object_store`
     // knows what a redirect means, which is mostly a wrong region.
-    let answer = if bare && body.is_empty() {
+    let response = if bare && body.is_empty() {
         let request = agent.configure_request(Request::from_parts(parts, ()));
         agent.run(request.max_redirects(0).build())
     } else {
         let request = agent.configure_request(Request::from_parts(parts, body));
         agent.run(request.max_redirects(0).build())
     };
-    let (parts, body) = answer.map_err(failed)?.into_parts();
-    let body = body.into_with_config().limit(MAX_ANSWER).read_to_vec();
+    let (parts, body) = response.map_err(failed)?.into_parts();
+    let body = body
+        .into_with_config()
+        .limit(MAX_RESPONSE_BYTES)
+        .read_to_vec();
     let body = body.map_err(failed)?;
     Ok(HttpResponse::from_parts(parts, body.into()))
 }
@@ -94,8 +97,8 @@ mod tests {
                 let mut stream = stream.unwrap();
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 lines.take_while(|line| !line.is_empty()).for_each(drop);
-                let answer = "HTTP/1.1 301 Moved Permanently\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-                let _ = stream.write_all(answer.as_bytes());
+                let response = "HTTP/1.1 301 Moved Permanently\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+                let _ = stream.write_all(response.as_bytes());
             }
         });
         let store = AmazonS3Builder::new()

@@ -194,32 +194,32 @@ impl Store {
 
     /// Waits for an answer. `bytes` is the size of the content, in either direction. `None` means
     /// that there is no such object.
-    async fn ask<T>(
+    async fn with_deadline<T>(
         &self,
         bytes: usize,
-        answer: impl Future<Output = object_store::Result<T>>,
+        response: impl Future<Output = object_store::Result<T>>,
     ) -> Result<Option<T>> {
         let deadline = DEADLINE + Duration::from_secs(bytes as u64 >> 20);
-        let answer = match timeout(deadline, answer).await {
-            Ok(Ok(answer)) => Ok(Some(answer)),
+        let response = match timeout(deadline, response).await {
+            Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(object_store::Error::NotFound { .. })) => Ok(None),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("no answer within {} s", deadline.as_secs())),
         };
-        self.is_down.store(answer.is_err(), Ordering::Relaxed);
-        answer.map_err(|message| self.failed(message))
+        self.is_down.store(response.is_err(), Ordering::Relaxed);
+        response.map_err(|message| self.failed(message))
     }
 
     async fn put(&self, name: &Name, bytes: Vec<u8>) -> Result<()> {
         let size = bytes.len();
         let put = self.objects.put(name, bytes.into());
-        let put = self.ask(size, put).await?;
+        let put = self.with_deadline(size, put).await?;
         put.map(drop).ok_or_else(|| self.no_bucket())
     }
 
     async fn get(&self, name: &Name, size: usize) -> Result<Option<Vec<u8>>> {
         let get = async { self.objects.get(name).await?.bytes().await };
-        Ok(self.ask(size, get).await?.map(Vec::from))
+        Ok(self.with_deadline(size, get).await?.map(Vec::from))
     }
 
     /// Fetches a blob of at most `size` bytes and checks its digest.
@@ -259,7 +259,7 @@ impl Store {
         let folder = self.folder.clone().join("blobs");
         let all = self.objects.list(Some(&folder));
         let names = all.map_ok(|blob| blob.location.filename().unwrap_or_default().to_owned());
-        let names = self.ask(0, names.try_collect()).await?;
+        let names = self.with_deadline(0, names.try_collect()).await?;
         names.ok_or_else(|| self.no_bucket())
     }
 
@@ -271,7 +271,7 @@ impl Store {
         let stale = blobs.filter(|digest| !recent.contains(digest));
         let stale: Vec<_> = stale.map(|digest| Ok(self.blob(digest))).collect();
         let removed = self.objects.delete_stream(stream::iter(stale).boxed());
-        if let Err(error) = self.ask(0, removed.try_collect::<Vec<_>>()).await {
+        if let Err(error) = self.with_deadline(0, removed.try_collect::<Vec<_>>()).await {
             tracing::info!("old blobs stay: {error}");
         }
     }

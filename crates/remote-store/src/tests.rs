@@ -14,22 +14,22 @@ use super::*;
 
 /// A store in memory that counts writes, and fails for good after a set number of them.
 #[derive(Debug, Default)]
-struct Mortal {
+struct FailingStore {
     objects: InMemory,
     written: AtomicUsize,
-    dies_after: AtomicUsize,
+    fail_after: AtomicUsize,
 }
 
-impl fmt::Display for Mortal {
+impl fmt::Display for FailingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Mortal")
     }
 }
 
-impl Mortal {
+impl FailingStore {
     /// Counts a write, or fails if the set number is reached.
     fn write(&self) -> object_store::Result<()> {
-        if self.written.fetch_add(1, Ordering::SeqCst) < self.dies_after.load(Ordering::SeqCst) {
+        if self.written.fetch_add(1, Ordering::SeqCst) < self.fail_after.load(Ordering::SeqCst) {
             return Ok(());
         }
         Err(object_store::Error::Generic {
@@ -40,7 +40,7 @@ impl Mortal {
 }
 
 #[async_trait]
-impl ObjectStore for Mortal {
+impl ObjectStore for FailingStore {
     async fn put_opts(
         &self,
         location: &Name,
@@ -96,25 +96,25 @@ impl ObjectStore for Mortal {
 }
 
 /// A run's folder and a store.
-struct Bench {
+struct Fixture {
     folder: tempfile::TempDir,
-    objects: Arc<Mortal>,
+    objects: Arc<FailingStore>,
     store: Arc<Store>,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let objects = Arc::new(Mortal::default());
+        let objects = Arc::new(FailingStore::default());
         let name = Name::from("prefix/mine");
         let store = Store::over(objects.clone(), name, "memory/mine".to_owned());
-        let bench = Self {
+        let fixture = Self {
             folder: tempfile::tempdir().unwrap(),
             objects,
             store: Arc::new(store),
         };
-        bench.dies_after(usize::MAX);
-        fs::create_dir_all(bench.run().join("adapters/000001")).unwrap();
-        bench
+        fixture.fail_after(usize::MAX);
+        fs::create_dir_all(fixture.run().join("adapters/000001")).unwrap();
+        fixture
     }
 
     fn run(&self) -> PathBuf {
@@ -130,8 +130,8 @@ impl Bench {
 
     /// Lets the store fail after this many more writes, and returns how many there were since the
     /// last call.
-    fn dies_after(&self, writes: usize) -> usize {
-        self.objects.dies_after.store(writes, Ordering::SeqCst);
+    fn fail_after(&self, writes: usize) -> usize {
+        self.objects.fail_after.store(writes, Ordering::SeqCst);
         self.objects.written.swap(0, Ordering::SeqCst)
     }
 
@@ -173,65 +173,65 @@ fn database(changed: u8) -> Vec<u8> {
 
 #[tokio::test]
 async fn an_upload_that_dies_at_any_write_leaves_the_state_before() {
-    let bench = Bench::new();
-    let mut saver = bench.saver("a", &None);
+    let fixture = Fixture::new();
+    let mut saver = fixture.saver("a", &None);
     let adapter = "adapters/000001/adapter_model.safetensors";
-    bench.write("run.db", &database(100));
-    bench.write(adapter, b"one");
-    bench.write("empty", b"");
-    std::os::unix::fs::symlink("000001", bench.run().join("adapters/latest")).unwrap();
-    saver.save(&bench.run(), "id", 1).await.unwrap();
-    let first = contents(&bench.run());
+    fixture.write("run.db", &database(100));
+    fixture.write(adapter, b"one");
+    fixture.write("empty", b"");
+    std::os::unix::fs::symlink("000001", fixture.run().join("adapters/latest")).unwrap();
+    saver.save(&fixture.run(), "id", 1).await.unwrap();
+    let first = contents(&fixture.run());
     assert_eq!(
-        bench.dies_after(usize::MAX),
+        fixture.fail_after(usize::MAX),
         4 + 1 + 1 + 1,
         "blocks, adapter, state, removal"
     );
-    assert_eq!(bench.restored().await, (1, first.clone()));
+    assert_eq!(fixture.restored().await, (1, first.clone()));
 
     // One block and the adapter are new; then come the state and the removal of two blobs.
-    bench.write("run.db", &database(101));
-    bench.write(adapter, b"two");
+    fixture.write("run.db", &database(101));
+    fixture.write(adapter, b"two");
     for writes in [0, 1, 1] {
         // What came stays for the next attempt.
-        bench.dies_after(writes);
-        saver.save(&bench.run(), "id", 2).await.unwrap_err();
-        bench.dies_after(usize::MAX);
+        fixture.fail_after(writes);
+        saver.save(&fixture.run(), "id", 2).await.unwrap_err();
+        fixture.fail_after(usize::MAX);
         assert_eq!(
-            bench.restored().await,
+            fixture.restored().await,
             (1, first.clone()),
             "{writes} writes"
         );
         // As another process would, which knows of nothing.
-        let state = bench.store.latest().await.unwrap();
-        saver = bench.saver("b", &state);
+        let state = fixture.store.latest().await.unwrap();
+        saver = fixture.saver("b", &state);
     }
-    bench.dies_after(usize::MAX);
-    saver.save(&bench.run(), "id", 2).await.unwrap();
+    fixture.fail_after(usize::MAX);
+    saver.save(&fixture.run(), "id", 2).await.unwrap();
     assert_eq!(
-        bench.dies_after(usize::MAX),
+        fixture.fail_after(usize::MAX),
         2,
         "both blobs had come: the state, the removal"
     );
-    assert_eq!(bench.restored().await, (2, contents(&bench.run())));
-    assert_eq!(bench.store.blobs().await.unwrap().len(), 5);
+    assert_eq!(fixture.restored().await, (2, contents(&fixture.run())));
+    assert_eq!(fixture.store.blobs().await.unwrap().len(), 5);
 }
 
 #[tokio::test]
 async fn adapters_go_by_their_digest_and_the_newest_outlive_states_that_lack_them() {
-    let bench = Bench::new();
-    let mut saver = bench.saver("a", &None);
+    let fixture = Fixture::new();
+    let mut saver = fixture.saver("a", &None);
     let adapters: Vec<Vec<u8>> = (0..6).map(|step| vec![step; 100]).collect();
     for adapter in &adapters {
-        bench
+        fixture
             .store
             .publish(&sha256(adapter), adapter)
             .await
             .unwrap();
     }
-    saver.save(&bench.run(), "id", 6).await.unwrap();
+    saver.save(&fixture.run(), "id", 6).await.unwrap();
     for (step, adapter) in adapters.iter().enumerate() {
-        let found = bench.store.fetch(&hex(&sha256(adapter)), 100).await;
+        let found = fixture.store.fetch(&hex(&sha256(adapter)), 100).await;
         assert_eq!(found.is_ok(), step >= 2, "{step}");
         assert!(found.is_err() || found.is_ok_and(|found| found == *adapter));
     }
@@ -239,78 +239,78 @@ async fn adapters_go_by_their_digest_and_the_newest_outlive_states_that_lack_the
 
 #[tokio::test]
 async fn what_is_damaged_or_leads_elsewhere_is_not_restored() {
-    let bench = Bench::new();
-    bench.write("run.db", &database(100));
-    let mut saver = bench.saver("a", &None);
-    saver.save(&bench.run(), "id", 1).await.unwrap();
-    let state = bench.store.latest().await.unwrap().unwrap();
-    let blob = bench.store.blob(&state.files[0].parts[2]);
-    let bytes = bench.store.get(&blob, 0).await.unwrap().unwrap();
-    let back = bench.folder.path().join("back");
+    let fixture = Fixture::new();
+    fixture.write("run.db", &database(100));
+    let mut saver = fixture.saver("a", &None);
+    saver.save(&fixture.run(), "id", 1).await.unwrap();
+    let state = fixture.store.latest().await.unwrap().unwrap();
+    let blob = fixture.store.blob(&state.files[0].parts[2]);
+    let bytes = fixture.store.get(&blob, 0).await.unwrap().unwrap();
+    let back = fixture.folder.path().join("back");
     for (damage, says) in [(Some(vec![1; bytes.len()]), "damaged"), (None, "missing")] {
         match damage {
-            Some(bytes) => bench.store.put(&blob, bytes).await.unwrap(),
-            None => bench.objects.delete(&blob).await.unwrap(),
+            Some(bytes) => fixture.store.put(&blob, bytes).await.unwrap(),
+            None => fixture.objects.delete(&blob).await.unwrap(),
         }
-        let error = bench.store.restore(&state, &back).await.unwrap_err();
+        let error = fixture.store.restore(&state, &back).await.unwrap_err();
         assert!(error.to_string().contains(says), "{error}");
     }
 
     let json = serde_json::to_string(&state).unwrap();
     for outside in ["../run.db", "/run.db", ""] {
         let moved = json.replace("run.db", outside);
-        bench
+        fixture
             .store
-            .put(&bench.store.manifest(), moved.into())
+            .put(&fixture.store.manifest(), moved.into())
             .await
             .unwrap();
-        let error = bench.store.latest().await.unwrap_err();
+        let error = fixture.store.latest().await.unwrap_err();
         assert!(error.to_string().contains("leads out"), "{error}");
     }
 }
 
 #[tokio::test]
 async fn of_two_coordinators_with_one_run_the_one_that_was_there_first_ends() {
-    let bench = Bench::new();
-    let mut first = bench.saver("first", &None);
-    first.save(&bench.run(), "id", 1).await.unwrap();
-    let state = bench.store.latest().await.unwrap();
-    let mut second = bench.saver("second", &state);
-    first.save(&bench.run(), "id", 2).await.unwrap();
-    second.save(&bench.run(), "id", 1).await.unwrap();
+    let fixture = Fixture::new();
+    let mut first = fixture.saver("first", &None);
+    first.save(&fixture.run(), "id", 1).await.unwrap();
+    let state = fixture.store.latest().await.unwrap();
+    let mut second = fixture.saver("second", &state);
+    first.save(&fixture.run(), "id", 2).await.unwrap();
+    second.save(&fixture.run(), "id", 1).await.unwrap();
     for _ in 0..2 {
-        let error = first.save(&bench.run(), "id", 3).await.unwrap_err();
+        let error = first.save(&fixture.run(), "id", 3).await.unwrap_err();
         assert!(matches!(&error, StoreError::Taken { writer, .. } if writer == "second"));
     }
-    second.save(&bench.run(), "id", 2).await.unwrap();
-    assert_eq!(bench.restored().await.0, 2);
+    second.save(&fixture.run(), "id", 2).await.unwrap();
+    assert_eq!(fixture.restored().await.0, 2);
 
     // The store didn't answer when these began.
     for (run, step, is_ours) in [("other", 3, false), ("id", 1, false), ("id", 2, true)] {
-        let mut late = bench.saver("late", &None);
+        let mut late = fixture.saver("late", &None);
         late.before = Before::Unknown;
-        let saved = late.save(&bench.run(), run, step).await;
+        let saved = late.save(&fixture.run(), run, step).await;
         assert_eq!(saved.is_ok(), is_ours, "{run} {step}");
     }
 }
 
 #[tokio::test]
 async fn a_shared_folder_is_a_store_too() {
-    let bench = Bench::new();
-    let root = bench.folder.path().join("shared/runs");
+    let fixture = Fixture::new();
+    let root = fixture.folder.path().join("shared/runs");
     assert!(Store::open(root.to_str().unwrap(), "mine").is_err());
     fs::create_dir_all(&root).unwrap();
     let store = Store::open(root.to_str().unwrap(), "mine").unwrap();
     assert!(store.latest().await.unwrap().is_none());
-    bench.write("run.db", &database(1));
+    fixture.write("run.db", &database(1));
     let mut saver = Saver::new(Arc::new(store), "a".to_owned(), Before::Nothing);
-    saver.save(&bench.run(), "id", 1).await.unwrap();
-    bench.write("run.db", &database(2));
-    saver.save(&bench.run(), "id", 2).await.unwrap();
+    saver.save(&fixture.run(), "id", 1).await.unwrap();
+    fixture.write("run.db", &database(2));
+    saver.save(&fixture.run(), "id", 2).await.unwrap();
     let store = Store::open(root.to_str().unwrap(), "mine").unwrap();
     let state = store.latest().await.unwrap().unwrap();
-    let back = bench.folder.path().join("back");
+    let back = fixture.folder.path().join("back");
     store.restore(&state, &back).await.unwrap();
-    assert_eq!(contents(&back), contents(&bench.run()));
+    assert_eq!(contents(&back), contents(&fixture.run()));
     assert_eq!(fs::read_dir(root.join("mine/blobs")).unwrap().count(), 4);
 }
