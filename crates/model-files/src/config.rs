@@ -97,13 +97,13 @@ impl ModelConfig {
 
     /// Name and shape of every weight. The names are Llama's, whatever the model's own files say.
     pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
-        let mut tensors = self.tensors_beside_layers();
+        let mut tensors = self.non_layer_tensors();
         tensors.extend((0..self.layers).flat_map(|layer| self.tensors_of(layer)));
         tensors
     }
 
     /// The tensors of [`ModelConfig::tensors`] that belong to no layer.
-    fn tensors_beside_layers(&self) -> Vec<(String, Vec<usize>)> {
+    fn non_layer_tensors(&self) -> Vec<(String, Vec<usize>)> {
         let embedding = vec![self.vocab_size, self.hidden_size];
         let mut tensors = vec![
             ("model.embed_tokens.weight".to_owned(), embedding.clone()),

@@ -49,7 +49,7 @@ impl ModelConfig {
             }
             json = inner.into();
         }
-        mixers::split_rotations(&mut json);
+        mixers::flatten_rope_parameters(&mut json);
         let raw: HfConfig = serde_json::from_value(json)
             .map_err(|error| ModelError::Config(format!("config.json: {error}")))?;
         raw.resolve(architecture)
@@ -211,7 +211,7 @@ fn given<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Option<usize>>, D
 
 impl HfConfig {
     fn resolve(self, architecture: Architecture) -> Result<ModelConfig> {
-        self.refuse_what_is_not_served(architecture)?;
+        self.check_supported(architecture)?;
 
         let head_dim = self.head_width(architecture)?;
         let family = architecture.family();
@@ -239,7 +239,7 @@ impl HfConfig {
             heads: self.num_attention_heads,
             kv_heads: self.num_key_value_heads.unwrap_or(self.num_attention_heads),
             head_dim,
-            rotary_dim: (head_dim as f32 * self.rotated_share(architecture)) as usize,
+            rotary_dim: (head_dim as f32 * self.rotary_fraction(architecture)) as usize,
             max_positions,
             rms_eps: (self.rms_norm_eps.or(self.norm_eps)).unwrap_or(family.rms_eps),
             rope_theta: rope
@@ -330,7 +330,7 @@ impl HfConfig {
     }
 
     /// The share of a head's values that is rotated.
-    fn rotated_share(&self, architecture: Architecture) -> f32 {
+    fn rotary_fraction(&self, architecture: Architecture) -> f32 {
         let default = if architecture.is_qwen35() { 0.25 } else { 1.0 };
         let share = |rope: &Option<Rope>| rope.as_ref()?.partial_rotary_factor;
         share(&self.rope_parameters)
@@ -339,7 +339,7 @@ impl HfConfig {
             .unwrap_or(default)
     }
 
-    fn refuse_what_is_not_served(&self, architecture: Architecture) -> Result<()> {
+    fn check_supported(&self, architecture: Architecture) -> Result<()> {
         if let Some(classes) = &self.architectures
             && !classes
                 .iter()
@@ -381,7 +381,7 @@ impl HfConfig {
         if self.rope_interleaved == Some(true) {
             return unsupported("rope_interleaved; only half-split rotary embeddings are served");
         }
-        let factor = self.rotated_share(architecture);
+        let factor = self.rotary_fraction(architecture);
         if factor != 1.0 && architecture != Architecture::Phi3 && !architecture.is_qwen35() {
             return unsupported(format!(
                 "partial_rotary_factor is {factor}; only 1 is served"

@@ -246,7 +246,7 @@ impl Names {
 impl ModelConfig {
     pub fn stored_tensors(&self) -> Vec<StoredTensor> {
         let names = self.architecture.family().names;
-        let outside = self.tensors_beside_layers().into_iter();
+        let outside = self.non_layer_tensors().into_iter();
         let outside = outside.map(|tensor| (LayerKind::Attention, tensor));
         let layers = (0..self.layers).flat_map(|layer| {
             let kind = self.kind_of(layer);

@@ -127,7 +127,7 @@ impl ShapeMetadata<'_> {
 
     fn config(&self) -> Result<ModelConfig> {
         let (gguf, architecture) = (self.gguf, self.architecture);
-        self.refuse_what_is_not_served()?;
+        self.check_supported()?;
         let embedding = gguf.tensors.get("token_embd.weight");
         let Some(&vocab_size) = embedding.and_then(|info| info.shape.first()) else {
             return Err(gguf.bad("tensor `token_embd.weight` is missing"));
@@ -177,7 +177,7 @@ impl ShapeMetadata<'_> {
         .check()
     }
 
-    fn refuse_what_is_not_served(&self) -> Result<()> {
+    fn check_supported(&self) -> Result<()> {
         if self.size("expert_count")?.unwrap_or(0) > 0 {
             let key = self.key("expert_count");
             return unsupported(format!("{key}: mixtures of experts"));

@@ -109,7 +109,7 @@ impl GgufWeights {
     fn bytes(&self, name: &str, info: &TensorInfo) -> Cow<'_, [u8]> {
         let (bytes, rows) = (self.gguf.bytes(info), info.shape[0]);
         let interleaved = self.interleaved.filter(|head| rows.is_multiple_of(*head));
-        let Some(head) = interleaved.filter(|_| is_rotated(name)) else {
+        let Some(head) = interleaved.filter(|_| has_rope(name)) else {
             return Cow::Borrowed(bytes);
         };
         let row = bytes.len() / rows;
@@ -255,7 +255,7 @@ fn dequantise(bytes: &[u8], dtype: GgmlDType) -> Result<Vec<f32>> {
 }
 
 /// Whether positions rotate the rows of a tensor.
-pub(super) fn is_rotated(name: &str) -> bool {
+pub(super) fn has_rope(name: &str) -> bool {
     name.contains("q_proj") || name.contains("k_proj")
 }
 

@@ -12,7 +12,7 @@ use super::{
     file::GgufFile,
     names::{gguf_name, is_convolution},
     vocabulary,
-    weights::{ROPE_FACTORS, interleaved, is_rotated, separate},
+    weights::{ROPE_FACTORS, has_rope, interleaved, separate},
     yarn_log_multiplier,
 };
 use crate::{
@@ -142,7 +142,7 @@ fn matrix(
     let part = |(part, shape): &(String, Vec<usize>)| Ok(in_f32(&weights.load(part, shape)?)?);
     let parts: Vec<Tensor> = tensor.parts.iter().map(part).collect::<Result<_>>()?;
     let mut weight = Tensor::cat(&parts, 0)?;
-    if config.architecture.family().interleaved && is_rotated(name) {
+    if config.architecture.family().interleaved && has_rope(name) {
         weight = interleaved(&weight, config.head_dim)?;
     }
     if let Some(heads) = config.delta_heads() {

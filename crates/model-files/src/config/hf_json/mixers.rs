@@ -16,7 +16,7 @@ const DELTA_NET: &str = "linear_attention";
 const CONVOLUTION: &str = "conv";
 
 /// Newer files of Gemma 3 have a rotation for each kind of layer. This rewrites them to the keys of older files.
-pub(super) fn split_rotations(json: &mut Value) {
+pub(super) fn flatten_rope_parameters(json: &mut Value) {
     let rotations = &json["rope_parameters"];
     if !rotations[FULL].is_object() {
         return;
