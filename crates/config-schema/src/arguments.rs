@@ -1,4 +1,4 @@
-//! A key that takes a table of anything.
+//! A key whose value is an arbitrary table.
 
 use serde_json::Value;
 
@@ -7,7 +7,8 @@ use crate::{
     tree::{Node, Tree},
 };
 
-/// A table of any keys and values, for others to read.
+/// A table with arbitrary keys and values, which is passed on unchecked, for example to a chat
+/// template.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Arguments(pub serde_json::Map<String, Value>);
 

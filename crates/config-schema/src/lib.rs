@@ -1,10 +1,11 @@
-//! Keys of a TOML file, each declared once: its type, default, unit, range and text.
+//! Declares each key of a TOML config once, with its type, default, unit, range and description.
 //!
-//! - [`section!`] declares a table as a struct ([`Section`]), [`choices!`] a key's choices as an enum.
-//! - [`Reader`] reads them out of a [`tree`], which knows where each value was written, and collects
-//!   everything that is wrong.
-//! - `values`: the types that a key can have ([`FromNode`]). `arguments`: a table of anything. `ranges`: what
-//!   a number may be.
+//! - [`section!`] declares a table as a struct ([`Section`]), and [`choices!`] declares a key's
+//!   allowed values as an enum.
+//! - [`ConfigReader`] reads them from a [`tree`], which records where each value was written, and
+//!   collects all errors.
+//! - `values` has the types that a key can have ([`FromNode`]), `arguments` arbitrary tables, and
+//!   `ranges` the range checks.
 
 mod arguments;
 mod ranges;
@@ -17,6 +18,6 @@ pub use arguments::Arguments;
 pub use ranges::{POSITIVE, Ranged, Rule, in_words, outside, positive_to};
 pub use reader::{Finding, Reader, nearest};
 pub use section::{KeyInfo, Reload, Section, SectionInfo, join_doc};
-/// What the macros write values with.
+/// Re-exported because the macros' expansions use it.
 pub use toml;
 pub use values::{FromNode, mistyped};

@@ -1,18 +1,18 @@
-//! What a number may be.
+//! Range checks for numeric keys.
 
 use std::{
     fmt::Display,
     ops::{Bound, RangeBounds},
 };
 
-/// Says what is wrong with a value.
+/// Validates a value, and returns an error message if it is invalid.
 pub type Rule<'a, T> = &'a dyn Fn(&T) -> Option<String>;
 
-/// The value of a key with a range.
+/// A type whose keys can have a range.
 pub trait Ranged {
-    /// Without `Option`.
+    /// The numeric type, without any `Option` around it.
     type Number: PartialOrd + Display;
-    /// The number; `None`: it is unset.
+    /// Returns the number, or `None` if the key is unset.
     fn number(&self) -> Option<Self::Number>;
 }
 
@@ -43,7 +43,7 @@ pub fn positive_to(high: f64) -> (Bound<f64>, Bound<f64>) {
     (Bound::Excluded(0.0), Bound::Included(high))
 }
 
-/// The range in words: what a value must be.
+/// Describes the range for error messages and documentation, such as "between 1 and 256".
 pub fn in_words<T: Ranged>(range: &impl RangeBounds<T::Number>) -> String {
     let low = match range.start_bound() {
         Bound::Included(low) => format!("{low} or more"),
@@ -62,7 +62,7 @@ pub fn in_words<T: Ranged>(range: &impl RangeBounds<T::Number>) -> String {
     both.collect::<Vec<_>>().join(", and ")
 }
 
-/// Refuses a number outside of the range; `why` may say more.
+/// Returns an error message if the number is outside the range. `why` is an optional explanation.
 pub fn outside<T: Ranged>(
     value: &T,
     range: &impl RangeBounds<T::Number>,

@@ -1,4 +1,4 @@
-//! Reads values out of the tree, and collects everything that is wrong with them.
+//! Reads values from the parsed tree, and collects all errors instead of stopping at the first.
 
 use std::{collections::HashMap, iter::successors};
 
@@ -7,23 +7,23 @@ use crate::{
     tree::{Entry, Node, Place, Tree},
 };
 
-/// One thing that is wrong with a config.
+/// One error in a config.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finding {
-    /// Where it was written, if anywhere.
+    /// Where the key was written, or `None` if it wasn't.
     pub place: Option<Place>,
     /// The key, as a path from the root.
     pub key: String,
-    /// What is wrong, and what would be right.
+    /// What is wrong, and how to fix it.
     pub message: String,
 }
 
 pub struct Reader {
     pub findings: Vec<Finding>,
     places: HashMap<String, Place>,
-    /// Every section's keys, to point at a key that stands in the wrong section.
+    /// The keys of every section, for the hint that a key belongs in another section.
     known: Vec<(&'static str, Vec<&'static str>)>,
-    /// Our key for what another program calls so.
+    /// Translates another trainer's name for a key into ours.
     ours: fn(&str) -> Option<&'static str>,
 }
 
@@ -40,7 +40,7 @@ impl Reader {
         }
     }
 
-    /// Complains about a key by its path, at a place.
+    /// Reports an error for the key with this dotted path, at the given place.
     pub fn report_error(&mut self, key: &str, place: Option<Place>, message: impl Into<String>) {
         self.findings.push(Finding {
             place,
@@ -49,25 +49,26 @@ impl Reader {
         });
     }
 
-    /// Complains about a key by its path, at the place where it was written; a key that was not
-    /// written is looked for in what surrounds it.
+    /// Reports an error at the place where the key was written. If it wasn't written, the place of
+    /// its enclosing table is used.
     pub fn error_at(&mut self, path: &str, message: impl Into<String>) {
         let mut scopes = successors(Some(path), |scope| Some(scope.rsplit_once('.')?.0));
         let place = scopes.find_map(|scope| self.place_of(scope));
         self.report_error(path, place, message);
     }
 
-    /// Where a key was written, by its path from the root; none: nowhere.
+    /// Returns where the key with this dotted path was written, if it was.
     pub fn place_of(&self, path: &str) -> Option<Place> {
         self.places.get(path).copied()
     }
 
-    /// Keeps where a key was written, by its path from the root.
+    /// Records where the key with this dotted path was written.
     pub fn remember(&mut self, path: &str, place: Place) {
         self.places.insert(path.to_owned(), place);
     }
 
-    /// The entries of a table; none where there is no table, which is complained about.
+    /// Returns the entries of a table. If the node isn't a table, this reports an error and returns
+    /// no entries.
     pub fn open<'a>(&mut self, node: &'a Node, path: &str) -> &'a [Entry] {
         self.remember(path, node.place);
         let Tree::Table(entries) = &node.tree else {
@@ -81,7 +82,7 @@ impl Reader {
         entries
     }
 
-    /// Complains about a key that the table at `path` doesn't take; it takes `keys`.
+    /// Reports an unknown key in the table at `path`, whose valid keys are `keys`.
     pub fn refuse(&mut self, entry: &Entry, path: &str, keys: &[&'static str]) {
         let hint = self.hint(path, &entry.key, keys);
         let full = format!("{path}.{}", entry.key);
@@ -108,7 +109,7 @@ impl Reader {
         }
     }
 
-    /// One key of a section: what was written, or the default.
+    /// Reads and validates one key of a section, or returns its default.
     pub fn field<T: FromNode + Clone>(
         &mut self,
         entries: &[Entry],
@@ -120,12 +121,12 @@ impl Reader {
         let full = format!("{path}.{name}");
         let Some(entry) = entries.iter().find(|entry| entry.key == name) else {
             if default.is_none() {
-                self.error_at(&full, format!("missing; it takes {}", T::kind()));
+                self.error_at(&full, format!("missing; expected {}", T::expected()));
             }
             return default;
         };
         let Some(value) = T::read(&entry.node, &full, self) else {
-            // It was reported, and the default stands in so that the rest is checked too.
+            // The error is already reported. Using the default lets the other keys be checked too.
             return default;
         };
         for message in rules.iter().filter_map(|rule| rule(&value)) {
@@ -135,7 +136,7 @@ impl Reader {
     }
 }
 
-/// The known word that is most like `word`.
+/// Returns the known word that is most similar to `word`, if its similarity is at least `least`.
 pub fn nearest<'a>(
     word: &str,
     known: impl Iterator<Item = &'a str>,

@@ -6,28 +6,28 @@ use crate::{
     tree::{Entry, Node},
 };
 
-/// What is known of one key, for documentation and error messages.
+/// The metadata of one key, for documentation and error messages.
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
     pub name: &'static str,
-    /// What it holds, in words.
+    /// The key's type, in words.
     pub kind: String,
-    /// Its default as TOML; none where the key is required or unset by default.
+    /// The default as TOML, or `None` if the key is required or unset by default.
     pub default: Option<String>,
-    /// The config is refused without it.
+    /// Whether a config without this key is invalid.
     pub required: bool,
-    /// Unit of the value; empty where it has none.
+    /// The value's unit, or empty if it has none.
     pub unit: &'static str,
-    /// What a number must be, in words; empty: any goes.
+    /// The allowed range in words, or empty if any value is allowed.
     pub range: String,
     /// Whether a run may be resumed with another value.
     pub may_change: bool,
-    /// Who has to load anew when the key changes.
+    /// Which processes must reload when the key changes.
     pub reload: Reload,
     pub doc: String,
 }
 
-/// The processes that have to load their model anew when a key changes.
+/// The processes that must reload their model when a key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reload {
     Nobody,
@@ -39,23 +39,24 @@ pub enum Reload {
 #[derive(Clone, Debug)]
 pub struct SectionInfo {
     pub doc: String,
-    /// Its keys, in order.
+    /// The section's keys, in declaration order.
     pub keys: Vec<KeyInfo>,
 }
 
-/// A table that is a struct here; [`section!`](crate::section) declares one.
+/// A config table that is represented by a struct. [`section!`](crate::section) implements this.
 pub trait Section: Sized {
     const KEYS: &'static [&'static str];
 
     fn info() -> SectionInfo;
 
-    /// Reads its own keys among a table's; `None`: one is missing, which the reader was told.
+    /// Reads this section's keys from a table. Returns `None`, after reporting an error, if a
+    /// required key is missing.
     fn from_entries(entries: &[Entry], path: &str, reader: &mut Reader) -> Option<Self>;
 
-    /// Set keys in order.
+    /// Returns the keys that are set, in declaration order.
     fn entries(&self) -> Vec<(&'static str, toml::Value)>;
 
-    /// Reads a table that has these keys and no others; without a node all keys have their defaults.
+    /// Reads a table and reports any unknown keys. Without a node, all keys get their defaults.
     fn from_node(node: Option<&Node>, path: &str, reader: &mut Reader) -> Option<Self> {
         let entries = node.map_or(&[][..], |node| reader.open(node, path));
         for entry in entries {
@@ -67,7 +68,7 @@ pub trait Section: Sized {
     }
 }
 
-/// The lines of a docstring as one.
+/// Joins the lines of a doc comment into one line.
 pub fn join_doc(lines: &[&str]) -> String {
     let lines: Vec<&str> = lines.iter().map(|line| line.trim()).collect();
     lines.join(" ")
@@ -75,14 +76,15 @@ pub fn join_doc(lines: &[&str]) -> String {
 
 /// Declares a section: `/// doc`, then `name: Type = default;`. A key without a default is required.
 ///
-/// Between them may stand, in this order:
-/// - `#[resume = may_change]`: a run may be resumed with another value, because the key doesn't decide what it computes
-/// - `#[reload = Learner]`: who has to load anew when it changes ([`Reload`]). Before the section's name, this is the default
-///   of its keys. Without either, nobody has to.
+/// These attributes may come between the doc comment and the key, in this order:
+/// - `#[resume = may_change]`: a run may be resumed with another value, because the key doesn't
+///   affect its results
+/// - `#[reload = Learner]`: which processes must reload when the key changes ([`Reload`]). Before
+///   the section's name, it sets the default for all its keys. Otherwise no process reloads.
 /// - `#[unit = "..."]`
 /// - `#[range = 1..=9]`, or any other range, for a number; `#[range = 2.., "why"]` gives the reason with
 ///   the error
-/// - `#[check = name]`: a function that says what is wrong with a value
+/// - `#[check = name]`: a function that returns an error message for an invalid value
 #[macro_export]
 macro_rules! section {
     (
@@ -175,7 +177,7 @@ macro_rules! choices {
         impl $name {
             pub const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
 
-            /// As the config writes it.
+            /// Returns the value's name in a config file.
             pub fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
             }
@@ -185,7 +187,7 @@ macro_rules! choices {
     };
 }
 
-/// Lets a key take one of these values, by its name.
+/// Implements [`FromNode`](crate::FromNode) for a type whose values are written by name.
 #[macro_export]
 macro_rules! by_name {
     ($type:ty, $all:expr, $name:expr) => {

@@ -11,12 +11,13 @@ use toml::{
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Place {
     File {
-        /// Index of the file: 0 is the one that was named, 1 the one that it extends, and so on.
+        /// The file's index: 0 is the config on the command line, 1 the file that it extends, and
+        /// so on.
         file: usize,
         /// The offset into the file, in bytes.
         offset: usize,
     },
-    /// The override of this index.
+    /// The `--set` override with this index.
     Set(usize),
 }
 
@@ -40,7 +41,8 @@ pub enum Tree {
     Integer(i64),
     Float(f64),
     Bool(bool),
-    /// TOML that no key takes (dates), or numbers out of range.
+    /// A value that no key accepts, such as a date or an out-of-range number. The text describes
+    /// it.
     Other(&'static str),
     Array(Vec<Node>),
     /// A table, in no particular order.
@@ -51,17 +53,17 @@ pub enum Tree {
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub key: String,
-    /// Where the key stands.
+    /// Where the key was written.
     pub place: Place,
     pub node: Node,
 }
 
 impl Tree {
-    /// What a person calls this kind of value.
+    /// Names the value's type for error messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Tree::Text(_) => "text",
-            Tree::Integer(_) => "a whole number",
+            Tree::Integer(_) => "an integer",
             Tree::Float(_) => "a number",
             Tree::Bool(_) => "true or false",
             Tree::Other(kind) => kind,
@@ -74,7 +76,7 @@ impl Tree {
 /// Parses the text of the file with index `file`.
 ///
 /// # Errors
-/// It is no TOML: `(byte range, message)`.
+/// Returns the byte range and the message of a TOML syntax error.
 pub fn parse(text: &str, file: usize) -> Result<Node, (Option<Range<usize>>, String)> {
     let table = DeTable::parse(text).map_err(|e| (e.span(), e.message().to_owned()))?;
     let place = |offset| Place::File { file, offset };
@@ -84,7 +86,8 @@ pub fn parse(text: &str, file: usize) -> Result<Node, (Option<Range<usize>>, Str
     })
 }
 
-/// Lays `over` on `base`: tables are merged key by key, all else (lists too) is replaced as a whole.
+/// Merges `over` into `base`. Tables are merged key by key; all other values, including lists, are
+/// replaced.
 pub fn merge(base: Node, over: Node) -> Node {
     let (mut merged, entries) = match (base.tree, over.tree) {
         (Tree::Table(base), Tree::Table(over)) => (base, over),
@@ -104,8 +107,9 @@ pub fn merge(base: Node, over: Node) -> Node {
     }
 }
 
-/// Adds what `written` leaves out and `stored` has: keys of tables, and keys of a list's tables where both lists
-/// have as many. Tables of another `kind` are left alone, since they have other keys.
+/// Fills the keys that `written` lacks from `stored`. This also applies to the tables in a list if
+/// both lists have the same length. Tables with different `kind` values are not merged, because
+/// their keys differ.
 pub fn fill(written: Node, stored: Node) -> Node {
     let tree = match (written.tree, stored.tree) {
         (Tree::Table(mut entries), Tree::Table(stored)) if same_kind(&entries, &stored) => {
@@ -170,9 +174,9 @@ fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Place) -> N
     Node { tree, place }
 }
 
-/// Lays `section.key=value` over the tree. The value is TOML; what is not (a bare word, a path)
-/// is text. Steps of the path that are numbers index a list (`reward.0.weight=2`), and the index
-/// just after its end appends.
+/// Applies the override `section.key=value`. The value is parsed as TOML, or else taken as a
+/// string. A number in the path indexes a list (`reward.0.weight=2`), and the index just past the
+/// end appends an item.
 pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
     let place = Place::Set(index);
     let (path, text) = set

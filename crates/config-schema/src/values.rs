@@ -7,15 +7,19 @@ use crate::{
 
 /// A type that a key can have.
 pub trait FromNode: Sized {
-    /// What the key takes, in words: "a whole number", "a list of text".
+    /// Describes the type for the key reference. tests/compatibility records this wording.
     fn kind() -> String;
-    /// The value that was written; `None`: it is none, which the reader was told.
+    /// Describes the type for error messages.
+    fn expected() -> String {
+        Self::kind()
+    }
+    /// Reads the value. Returns `None`, after reporting an error, if it has the wrong type.
     fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self>;
-    /// As TOML; `None`: unset.
+    /// Returns the value as TOML, or `None` if it is unset.
     fn to_toml(&self) -> Option<toml::Value>;
 }
 
-/// Tells the reader that a value is of another type than its key takes.
+/// Reports that a value has the wrong type for its key.
 pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut Reader) -> Option<T> {
     let found = match &node.tree {
         Tree::Text(text) if text.chars().count() <= 60 => format!("text ({text:?})"),
@@ -23,7 +27,7 @@ pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut Reader) -> Op
         Tree::Float(number) => number.to_string(),
         other => other.kind().to_owned(),
     };
-    let message = format!("expected {}, found {found}", T::kind());
+    let message = format!("expected {}, found {found}", T::expected());
     reader.report_error(path, Some(node.place), message);
     None
 }
@@ -76,11 +80,14 @@ impl FromNode for f64 {
     }
 }
 
-macro_rules! whole_numbers {
+macro_rules! integers {
     ($($type:ty),*) => {$(
         impl FromNode for $type {
             fn kind() -> String {
                 "a whole number, 0 or more".to_owned()
+            }
+            fn expected() -> String {
+                "a non-negative integer".to_owned()
             }
             fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
                 match node.tree {
@@ -96,11 +103,14 @@ macro_rules! whole_numbers {
         }
     )*};
 }
-whole_numbers!(u32, u64, usize);
+integers!(u32, u64, usize);
 
 impl<T: FromNode> FromNode for Option<T> {
     fn kind() -> String {
         T::kind()
+    }
+    fn expected() -> String {
+        T::expected()
     }
     fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
         T::read(node, path, reader).map(Some)

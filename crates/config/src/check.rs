@@ -1,4 +1,4 @@
-//! Checks that span several keys: which must fit together.
+//! Checks that involve several keys.
 
 use std::net::SocketAddr;
 
@@ -8,10 +8,10 @@ use tina_reward::{Reward, RewardKind};
 
 use super::{ExampleSource, RunConfig, rewards, rules::MAX_PROMPTS};
 
-/// Completions of one step.
+/// The maximum number of completions in one step.
 const MAX_COMPLETIONS: u64 = 1 << 24;
 
-/// Complains to the reader about everything impossible in `config`.
+/// Reports every combination of keys in `config` that is invalid.
 pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     check_work(config, reader);
     check_evaluation(config, reader);
@@ -24,23 +24,26 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
 fn check_work(config: &RunConfig, reader: &mut Reader) {
     let (learner, algorithm) = (&config.learner, &config.algorithm);
     if config.run.steps == 0 && config.data.epochs.is_none() {
-        let message = "must be 1 or more, or data.epochs must say how long the run goes";
+        let message = "must be 1 or more, unless data.epochs is set";
         reader.error_at("run.steps", message);
     }
     let prompts = u64::from(algorithm.prompts_per_step);
     if prompts * u64::from(algorithm.completions_per_prompt) > MAX_COMPLETIONS {
-        let message = format!("times algorithm.prompts_per_step must be {MAX_COMPLETIONS} at most");
+        let message = format!(
+            "multiplied by algorithm.prompts_per_step, it must be {MAX_COMPLETIONS} at most"
+        );
         reader.error_at("algorithm.completions_per_prompt", message);
     }
     if learner.rank_devices.as_ref().map_or(0, Vec::len) >= learner.ranks.max(1) as usize {
-        let message = "must be fewer than learner.ranks: the learner itself is one of these";
+        let message =
+            "must list fewer devices than learner.ranks, because the learner itself is rank 0";
         reader.error_at("learner.rank_devices", message);
     }
     if learner.schedule_steps.is_some() && learner.warmup_steps > learner.schedule_steps {
         let message = "must not be more than learner.schedule_steps";
         reader.error_at("learner.warmup_steps", message);
     }
-    check_warmup(config, reader);
+    check_sft(config, reader);
     check_teacher(config, reader);
     let is_paid = |reward: &Reward| match &reward.kind {
         RewardKind::LlmJudge(judge) => judge.input_price > 0.0 || judge.output_price > 0.0,
@@ -48,7 +51,8 @@ fn check_work(config: &RunConfig, reader: &mut Reader) {
     };
     let has_price = config.cost.usd_per_hour > 0.0 || config.reward.iter().any(is_paid);
     if config.cost.budget_usd.is_some() && !has_price {
-        let message = "needs a price: cost.usd_per_hour, or that of a judge";
+        let message =
+            "needs a price: set cost.usd_per_hour, or an LLM judge's input_price and output_price";
         reader.error_at("cost.budget_usd", message);
     }
     let beat = f64::from(config.cluster.heartbeat_ms) / 1000.0;
@@ -58,14 +62,15 @@ fn check_work(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_warmup(config: &RunConfig, reader: &mut Reader) {
+fn check_sft(config: &RunConfig, reader: &mut Reader) {
     let sft = &config.sft;
     if sft.steps > config.run.steps && config.data.epochs.is_none() {
-        let message = "must not be more than run.steps, of which they are the first";
+        let message = "must not be more than run.steps, which includes the SFT steps";
         reader.error_at("sft.steps", message);
     }
     if sft.steps > 0 && sft.from != ExampleSource::Own && config.has_environment() {
-        let message = "must be \"own\" with an [environment]: its episodes have no given answers";
+        let message =
+            "must be \"own\" with an [environment]: its episodes have no reference answers";
         reader.error_at("sft.from", message);
     }
     if sft.solution_field.is_some() && sft.from != ExampleSource::Answers {
@@ -82,20 +87,20 @@ fn check_teacher(config: &RunConfig, reader: &mut Reader) {
     let has_server = teacher.url.is_some();
     for (key, value) in [("source", &teacher.source), ("adapter", &teacher.adapter)] {
         if value.is_some() && has_server {
-            let message = "there is teacher.url too: write one of them";
+            let message = "teacher.url is also set; keep only one of them";
             reader.error_at(&format!("teacher.{key}"), message);
         }
     }
     for (key, value) in [("model", &teacher.model), ("key_env", &teacher.key_env)] {
         if value.is_some() && !has_server {
-            let message = "needs teacher.url, the server that it is for";
+            let message = "applies to a teacher server, so it needs teacher.url";
             reader.error_at(&format!("teacher.{key}"), message);
         }
     }
     let has_grammar = !config.grammar().is_empty() || config.data.form_field.is_some();
     if has_server && has_grammar {
-        let message = "isn't possible where completions have a form: the server doesn't know which \
-                       tokens it allows. Name the teacher by teacher.source";
+        let message = "can't be used with constrained decoding, because the server doesn't know which \
+                       tokens are allowed; use teacher.source instead";
         reader.error_at("teacher.url", message);
     }
 }
@@ -108,15 +113,14 @@ fn check_evaluation(config: &RunConfig, reader: &mut Reader) {
         reader.error_at("eval.samples", message);
     }
     if problems as u64 * u64::from(eval.samples) > MAX_COMPLETIONS {
-        let message = format!("times eval.problems must be {MAX_COMPLETIONS} at most");
+        let message = format!("multiplied by eval.problems, it must be {MAX_COMPLETIONS} at most");
         reader.error_at("eval.samples", message);
     }
     if problems > MAX_PROMPTS as usize {
         reader.error_at("eval.problems", format!("must be {MAX_PROMPTS} at most"));
     }
     if problems > config.data.held_out {
-        let message =
-            "must not be more than data.held_out: these are the problems that training never sees";
+        let message = "must not be more than data.held_out, the number of held-out examples";
         reader.error_at("eval.problems", message);
     }
 }
@@ -124,11 +128,12 @@ fn check_evaluation(config: &RunConfig, reader: &mut Reader) {
 fn check_data(config: &RunConfig, reader: &mut Reader) {
     let data = &config.data;
     if data.source.is_none() && data.sources.is_empty() {
-        let message = "missing; it takes text, or write a [[data.sources]] for each of several";
+        let message =
+            "missing; set it to the dataset's path, or list several datasets as [[data.sources]]";
         reader.error_at("data.source", message);
     }
     if data.source.is_some() && !data.sources.is_empty() {
-        let message = "there is data.sources too: write one of them";
+        let message = "data.sources is also set; keep only one of them";
         reader.error_at("data.source", message);
     }
     let weighted = data.sources.iter().any(|source| source.weight.is_some());
@@ -156,28 +161,28 @@ fn check_grammar(config: &RunConfig, reader: &mut Reader) {
         return;
     };
     if grammars.into_iter().filter(|is_set| *is_set).count() > 1 {
-        let problem = "one of sampling.choices, sampling.regex, sampling.schema and sampling.tool_schemas is possible";
+        let problem = "set only one of sampling.choices, sampling.regex, sampling.schema and sampling.tool_schemas";
         reader.error_at(key, problem);
     } else if let Err(error) = grammar {
         reader.error_at(key, error.to_string());
     }
 }
 
-/// Loopback is the default; beyond it a token, and TLS, are demanded.
+/// Checks the TLS keys, and requires a token and TLS for any address other than loopback.
 fn check_ports(config: &RunConfig, reader: &mut Reader) {
     let cluster = &config.cluster;
     if cluster.tls_cert.is_some() && cluster.tls_key.is_none() {
-        reader.error_at("cluster.tls_cert", "needs cluster.tls_key beside it");
+        reader.error_at("cluster.tls_cert", "needs cluster.tls_key too");
     }
     if cluster.tls_key.is_some() && cluster.tls_cert.is_none() {
-        reader.error_at("cluster.tls_key", "needs cluster.tls_cert beside it");
+        reader.error_at("cluster.tls_key", "needs cluster.tls_cert too");
     }
     if cluster.tls_client_ca.is_some() && cluster.tls_cert.is_none() {
-        let message = "needs cluster.tls_cert and cluster.tls_key beside it";
+        let message = "needs cluster.tls_cert and cluster.tls_key too";
         reader.error_at("cluster.tls_client_ca", message);
     }
     if cluster.tls_client_dir.is_some() && cluster.tls_client_ca.is_none() {
-        let message = "needs cluster.tls_client_ca beside it";
+        let message = "needs cluster.tls_client_ca too";
         reader.error_at("cluster.tls_client_dir", message);
     }
     check_address(config, "cluster.listen", &cluster.listen, reader);

@@ -1,25 +1,25 @@
-//! Keys that follow from the model where the config leaves them unset. This crate opens no model: the coordinator
-//! does, and says the values.
+//! Keys whose defaults depend on the model. This crate never opens a model, so the coordinator
+//! computes the values and passes them in.
 
 use super::RunConfig;
 
-/// Longest completion where the model isn't known, in tokens.
+/// The completion token limit that applies until the model is known.
 const MAX_TOKENS: u32 = 512;
-/// The tokens of a learning pass on a CPU, and the fewest on a GPU.
+/// The micro-batch size in tokens on a CPU, and the minimum on a GPU.
 pub const MICRO_BATCH_TOKENS: u32 = 1024;
 
-/// The values for a model.
+/// The defaults that were derived from a model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Derived {
-    /// `learner.lr`
+    /// The default of `learner.lr`.
     pub lr: f64,
-    /// `sampling.max_tokens`
+    /// The default of `sampling.max_tokens`.
     pub max_tokens: u32,
 }
 
 impl RunConfig {
-    /// Sets those of the keys that the config leaves unset, and what follows from them in turn. Returns each as
-    /// `key = value`.
+    /// Applies the derived defaults to unset keys, and to the keys that depend on those. Returns
+    /// each applied default as `key = value`.
     pub fn fill_unset(&mut self, derived: Derived) -> Vec<String> {
         let mut filled = Vec::new();
         if self.learner.lr.is_none() {
@@ -34,7 +34,7 @@ impl RunConfig {
         filled
     }
 
-    /// Fills in `eval.max_tokens` and the lengths that rewards compare with: they follow from `sampling.max_tokens`.
+    /// Derives `eval.max_tokens` and the length limits of rewards from `sampling.max_tokens`.
     pub fn fill_token_limits(&mut self) {
         let limit = self.max_tokens();
         self.eval.max_tokens.get_or_insert(limit);
@@ -48,7 +48,8 @@ impl RunConfig {
         self.sampling.max_tokens.unwrap_or(MAX_TOKENS)
     }
 
-    /// The tokens of a learning pass. Unless the config sets them, a GPU with enough memory takes more.
+    /// The micro-batch size in tokens. If the config leaves it unset, a GPU with enough memory uses
+    /// more.
     pub fn micro_batch_tokens(&self) -> u32 {
         self.learner
             .micro_batch_tokens

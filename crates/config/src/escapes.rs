@@ -1,12 +1,12 @@
-//! Texts that have lost a backslash: in double quotes TOML reads `\b` as a backspace and `\f` as a form feed. No prompt and
-//! no pattern needs either.
+//! Detects unintended TOML escapes. In double quotes, `\b` is a backspace and `\f` a form feed, so
+//! `"\boxed"` loses its backslash. No prompt or pattern needs either character.
 
 use tina_config_schema::{
     Reader,
     tree::{Node, Tree},
 };
 
-/// Complains of each such text below `path`.
+/// Reports every string below `path` that contains one of these characters.
 pub(super) fn report_error(node: &Node, path: &str, reader: &mut Reader) {
     let mut within = |key: &str, node: &Node| {
         let path = format!("{path}.{key}");
@@ -29,15 +29,17 @@ pub(super) fn report_error(node: &Node, path: &str, reader: &mut Reader) {
 }
 
 fn message(text: &str) -> String {
-    let (letter, name) = match text.contains('\u{8}') {
-        true => ('b', "a backspace"),
-        false => ('f', "a form feed"),
+    let (letter, name) = if text.contains('\u{8}') {
+        ('b', "a backspace")
+    } else {
+        ('f', "a form feed")
     };
     let meant = text.replace('\u{8}', "\\b").replace('\u{c}', "\\f");
-    // Single quotes hold a text as it stands, but neither the end of a line nor themselves.
-    let whole = match meant.contains(['\n', '\'']) {
-        true => String::new(),
-        false => format!(", or in single quotes '{meant}'"),
+    // A single-quoted TOML string needs no escapes, but can't contain a newline or a single quote.
+    let whole = if meant.contains(['\n', '\'']) {
+        String::new()
+    } else {
+        format!(", or in single quotes '{meant}'")
     };
     format!("\"\\{letter}\" is {name} in TOML; write \"\\\\{letter}\"{whole}")
 }

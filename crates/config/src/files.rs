@@ -9,24 +9,26 @@ use tina_config_schema::{
 
 use super::{ConfigError, sft_alias};
 
-/// The top-level key that names the file underneath.
+/// The top-level key that names the base config.
 pub(super) const EXTENDS: &str = "extends";
-/// What `quickstart` stands for where no file has that name: who installed the binary has no `deploy/`.
+/// The built-in `quickstart` config. It is embedded because an installed binary has no `deploy/`
+/// folder.
 const QUICKSTART: &str = include_str!("../../../deploy/quickstart.toml");
-/// Extensions of files with problems.
+/// File extensions of datasets, which users sometimes pass in place of a config.
 const PROBLEMS: [&str; 6] = ["jsonl", "ndjson", "json", "csv", "tsv", "parquet"];
-/// Files that one config may be made of.
+/// The maximum length of an `extends` chain.
 const MAX_FILES: usize = 16;
 
 /// One file of a config.
 #[derive(Clone, Debug)]
 pub(super) struct SourceFile {
-    /// What errors call it.
+    /// The file's name in error messages.
     pub(super) name: String,
-    /// Where relative paths in it start from; absolute.
+    /// The absolute folder that relative paths in this file are resolved against.
     pub(super) folder: PathBuf,
     text: String,
-    /// Names the file, so that a loop of `extends` is noticed; none for a text without a file.
+    /// The canonical path, for detecting `extends` cycles. It is `None` if the text isn't from a
+    /// file.
     identity: Option<PathBuf>,
 }
 
@@ -40,7 +42,7 @@ impl SourceFile {
         }
     }
 
-    /// The file at `path`, which errors will call `name`.
+    /// Reads the file at `path`. Error messages call it `name`.
     fn read(path: &Path, name: String) -> std::io::Result<Self> {
         let text = std::fs::read_to_string(path)?;
         let absolute = std::path::absolute(path)?;
@@ -57,7 +59,7 @@ impl SourceFile {
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     files: Vec<SourceFile>,
-    /// The config that a resumed run was begun with: it gives the keys that no file sets.
+    /// The stored config of a resumed run, which supplies the keys that no file sets.
     stored: Option<SourceFile>,
     /// A resumed run may no longer need an input file, such as the adapter that it started from.
     pub(super) allow_missing_inputs: bool,
@@ -72,7 +74,7 @@ impl Files {
         if PROBLEMS.contains(&&*extension.to_lowercase()) && path.is_file() {
             let name = path.display();
             return Err(ConfigError::Problems(vec![format!(
-                "{name}: this is a file of problems, not a config: `tina init {name}` writes a config for it"
+                "{name}: this is a dataset, not a config: `tina init {name}` writes a config for it"
             )]));
         }
         let file = SourceFile::read(path, path.display().to_string());
@@ -87,7 +89,7 @@ impl Files {
         })
     }
 
-    /// Starts with a text; `folder` is where its relative paths start from.
+    /// Creates a config from text. Relative paths in it are resolved against `folder`.
     pub(super) fn of_text(text: &str, name: &str, folder: &Path) -> Self {
         Self {
             files: vec![SourceFile::of_text(text, name, folder)],
@@ -96,7 +98,7 @@ impl Files {
         }
     }
 
-    /// Lets `text`, the config that a run was begun with, give the keys that no file sets.
+    /// Adds the stored config of a resumed run, which supplies the keys that no file sets.
     pub(super) fn resume(&mut self, text: &str) {
         let name = "the run's stored config";
         self.stored = Some(SourceFile::of_text(text, name, Path::new("")));
@@ -116,20 +118,21 @@ impl Files {
         self.stored.is_some()
     }
 
-    /// Whether what was written at `place` comes from the config that a resumed run was begun with.
+    /// Whether `place` is in the stored config of a resumed run.
     pub(super) fn is_stored(&self, place: Place) -> bool {
         matches!(place, Place::File { file, .. } if file == self.files.len())
     }
 
     /// The file with this index; the stored config comes after all others.
     fn file(&self, index: usize) -> Option<&SourceFile> {
-        let stored = self.stored.as_ref().filter(|_| index == self.files.len());
-        self.files.get(index).or(stored)
+        if index == self.files.len() {
+            return self.stored.as_ref();
+        }
+        self.files.get(index)
     }
 
-    /// Parses the first file, reads and parses those underneath, and merges them: what a file says
-    /// goes before what the file says that it extends ([`tree::merge`]). Where a run is resumed, its
-    /// stored config fills in the rest.
+    /// Parses the config and all files that it extends, and merges them so that each file overrides
+    /// its base ([`tree::merge`]). For a resumed run, the stored config fills in the rest.
     pub(super) fn merged(&mut self) -> Result<Node, Finding> {
         let mut layers = Vec::new();
         while layers.len() < self.files.len() {
@@ -147,7 +150,7 @@ impl Files {
         }
     }
 
-    /// One file alone, whatever it extends.
+    /// Parses one file without following its `extends`.
     pub(super) fn parse(&self, index: usize) -> Result<Node, Finding> {
         let text = self.file(index).map_or("", |file| &file.text);
         let mut root = tree::parse(text, index).map_err(|(span, message)| {
@@ -161,7 +164,7 @@ impl Files {
         Ok(root)
     }
 
-    /// The file that file `index` extends; takes the key out of `root`.
+    /// Removes the `extends` key from `root`, and reads the file that it names.
     fn below(&self, index: usize, root: &mut Node) -> Result<Option<SourceFile>, Finding> {
         let Tree::Table(entries) = &mut root.tree else {
             return Ok(None);
@@ -186,16 +189,18 @@ impl Files {
             let mut names: Vec<&str> = self.files[first..].iter().map(|f| &*f.name).collect();
             names.push(&file.name);
             let circle = names.join(" -> ");
-            return Err(refuse(&format!("goes in a circle: {circle}")));
+            return Err(refuse(&format!("the files form a cycle: {circle}")));
         }
         if self.files.len() == MAX_FILES {
-            return Err(refuse(&format!("a config is {MAX_FILES} files at most")));
+            return Err(refuse(&format!(
+                "a chain of configs may have at most {MAX_FILES} files"
+            )));
         }
         Ok(Some(file))
     }
 
-    /// Where relative paths start from that were written at `place`; those of the command line and
-    /// of defaults start from the first file.
+    /// The folder against which a relative path written at `place` is resolved. Overrides and
+    /// defaults use the first file's folder.
     pub(super) fn folder(&self, place: Option<Place>) -> &Path {
         let file = match place {
             Some(Place::File { file, .. }) => file,
@@ -204,7 +209,7 @@ impl Files {
         self.file(file).map_or(Path::new(""), |file| &file.folder)
     }
 
-    /// Name, line and column (from 1) of a byte of a file.
+    /// Converts a byte offset to the file's name and a 1-based line and column.
     pub(super) fn position(&self, file: usize, offset: usize) -> (&str, usize, usize) {
         let Some(file) = self.file(file) else {
             return ("", 0, 0);
@@ -215,7 +220,7 @@ impl Files {
         (&file.name, line, column)
     }
 
-    /// What errors call the first file.
+    /// The first file's name in error messages.
     pub(super) fn name(&self) -> &str {
         self.files.first().map_or("", |file| &file.name)
     }

@@ -1,4 +1,4 @@
-//! Other trainers' names for our keys, so that an error can suggest the right one.
+//! Other trainers' names for our keys, so that an error can suggest the correct one.
 
 /// `(their name, our key)`: TRL's `GRPOConfig`, `ScriptArguments` and `ModelConfig`, Open-R1, verl and
 /// LLaMA-Factory. Names that a section of ours has too are not among them.
@@ -78,7 +78,7 @@ const NAMES: [(&str, &str); 73] = [
     ("warmup_ratio", "learner.warmup_steps"),
 ];
 
-/// Our key for what another trainer calls so.
+/// Translates another trainer's name for a setting into our key.
 pub(super) fn ours(name: &str) -> Option<&'static str> {
     let name = name.to_lowercase().replace('-', "_");
     NAMES

@@ -1,4 +1,4 @@
-//! The form that a run's completions must have.
+//! The grammar for constrained decoding that `[sampling]` configures.
 
 use std::fs;
 
@@ -8,7 +8,8 @@ use tina_grammar::{Grammar, GrammarError};
 use super::{RunConfig, SamplingSection, files::Files, paths};
 
 impl SamplingSection {
-    /// The form, and the key that says so. `None` if completions may be any text.
+    /// Returns the key that sets a constraint and its grammar, or `None` if completions are
+    /// unconstrained.
     pub(crate) fn grammar(&self) -> Option<(&'static str, Result<Grammar, GrammarError>)> {
         if !self.choices.is_empty() {
             return Some(("sampling.choices", Grammar::choices(&self.choices)));
@@ -26,8 +27,8 @@ impl SamplingSection {
     }
 }
 
-/// Puts the content of a JSON file in place of its path, because workers and learner may run on other machines. A path
-/// that can't be read stays.
+/// Replaces the path of a JSON file by its content, because workers and the learner may run on
+/// other machines. An unreadable path is left unchanged.
 pub(crate) fn read_json(key: &str, value: &mut Option<String>, files: &Files, reader: &mut Reader) {
     if let Some(value) = value
         && !value.trim_start().starts_with(['{', '['])
@@ -38,7 +39,8 @@ pub(crate) fn read_json(key: &str, value: &mut Option<String>, files: &Files, re
 }
 
 impl RunConfig {
-    /// The form that completions of training must have, as it is sent to workers. It is empty if they may be any text.
+    /// The grammar of training completions, as it is sent to workers. It is empty if they are
+    /// unconstrained.
     pub fn grammar(&self) -> String {
         let grammar = self.sampling.grammar();
         Grammar::to_wire(grammar.and_then(|(_, grammar)| grammar.ok()))

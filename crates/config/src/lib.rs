@@ -9,12 +9,15 @@
 //!
 //! - `sections`: every key, its default, unit and range; `tina-reward` has those of `[[reward]]`, which
 //!   `rewards` checks.
-//! - `derived`: keys that follow from the model. `escapes`: backslashes that a text has lost. `foreign`: other trainers' names for our keys. `retired`: keys that only
-//!   stored configs have. `reference`: the documentation of all keys.
+//! - `derived`: keys whose defaults depend on the model. `escapes`: unintended TOML escapes.
+//!   `foreign`: other trainers' names for our keys. `retired`: keys that only older stored configs
+//!   have. `reference`: the documentation of all keys.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for.
-//! - `programs`: the files of programs that a config names. `release`: whether two roles are of one build.
-//! - `wire`: parts of a config in the types of other crates.
+//! - `programs`: the files of reward programs and environments. `release`: whether two roles run
+//!   the same build.
+//! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
+//!   decoding.
 
 mod check;
 mod derived;
@@ -75,8 +78,8 @@ macro_rules! run_config {
         const SECTIONS: &[&str] = &[$(stringify!($field),)* "reward"];
 
         impl RunConfig {
-            /// Every section in the order of [`RunConfig::to_toml`], with all that is known of its
-            /// keys; of `[[reward]]` those that all kinds have.
+            /// Returns the metadata of every section, in the order of [`RunConfig::to_toml`]. For
+            /// `[[reward]]` it has only the keys that all kinds share.
             fn sections() -> Vec<(&'static str, SectionInfo)> {
                 let mut sections = vec![$((stringify!($field), <$section>::info())),*];
                 let at = sections.iter().position(|(name, _)| *name == "algorithm");
@@ -125,10 +128,10 @@ run_config! {
     cost: CostSection,
 }
 
-/// Checks what this crate can't, and reports problems to the reader.
+/// Validates what this crate can't, and reports errors to the reader.
 pub type Check = fn(&RunConfig, &mut Reader);
 
-/// The path with the home folder in place of a `~` at its beginning: a config has no shell that would do it.
+/// Expands a leading `~` to the home folder, because no shell does that in a config.
 fn in_home(path: &str) -> String {
     let below = path
         .strip_prefix('~')
@@ -139,13 +142,13 @@ fn in_home(path: &str) -> String {
     }
 }
 
-/// What stands before the colon of `hf:...`; a file's path has none.
+/// Returns the scheme of a source, such as `hf` in `hf:org/name`, or `None` for a file path.
 pub fn scheme(text: &str) -> Option<&str> {
     let (scheme, _) = text.split_once(':')?;
     (scheme.len() > 1 && scheme.chars().all(|c| c.is_ascii_alphanumeric())).then_some(scheme)
 }
 
-/// Why a config was refused: everything that is wrong with it, a line each.
+/// Why a config is invalid. It lists all errors, one per line.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("{path}: can't be read")]
@@ -153,25 +156,23 @@ pub enum ConfigError {
         path: PathBuf,
         source: std::io::Error,
     },
-    /// Each line is `PLACE: KEY: MESSAGE`, without the key if it is about none. The place is `FILE:LINE:COLUMN`,
-    /// `--set OVERRIDE`, or the file alone.
+    /// Each line is `PLACE: KEY: MESSAGE`; the key is omitted if the error concerns none. The place
+    /// is `FILE:LINE:COLUMN`, `--set OVERRIDE`, or just the file.
     #[error("{}", .0.join("\n"))]
     Problems(Vec<String>),
 }
 
 impl RunConfig {
-    /// Reads a config file, lays it over the one that it extends (`extends = "base.toml"`, a path
-    /// relative to the file; that one may extend another), and lays the overrides
-    /// (`section.key=value`) over both, in order. Tables are merged key by key; lists, `[[reward]]`
-    /// among them, are replaced as a whole.
+    /// Reads a config file, merges it over the file that it extends (`extends = "base.toml"`, which
+    /// may extend another), and applies the overrides (`section.key=value`) in order. Tables are
+    /// merged key by key; lists, including `[[reward]]`, are replaced as a whole.
     ///
-    /// Paths to files in it (data, model, chat template, token, certificates) are made absolute, from
-    /// the folder of the file that they stand in. A path of an override that doesn't exist beside the
-    /// config is looked for in the current folder. What is unset and follows from other keys
-    /// (`learner.warmup_steps`) is filled in.
+    /// Relative paths are resolved against the folder of the file that contains them. A path in an
+    /// override that doesn't exist there is looked for in the current folder. Unset keys that
+    /// depend on other keys, such as `learner.warmup_steps`, are filled in.
     ///
     /// # Errors
-    /// The file can't be read, or everything that is wrong with it.
+    /// Fails if the file can't be read, or with a list of all invalid keys.
     pub fn load(path: &Path, sets: &[String], check: Check) -> Result<Self, ConfigError> {
         Self::build(&mut Files::open(path)?, sets, check).map(|(config, _)| config)
     }
@@ -188,9 +189,9 @@ impl RunConfig {
         Self::build(&mut files, sets, check).map(|(config, _)| config)
     }
 
-    /// [`RunConfig::load`] for a run that is resumed. Keys that neither the files nor the overrides set have
-    /// their values in `stored`, the config that the run was begun with, so that a default that has changed
-    /// since doesn't change the run.
+    /// [`RunConfig::load`] for a resumed run. Keys that neither the files nor the overrides set
+    /// come from `stored`, the run's original config, so that a changed default doesn't change the
+    /// run.
     pub fn load_resumed(
         path: &Path,
         sets: &[String],
@@ -202,8 +203,8 @@ impl RunConfig {
         Self::build(&mut files, sets, check).map(|(config, _)| config)
     }
 
-    /// [`RunConfig::load`] on text: `name` is what errors call the file, `folder` what relative
-    /// paths start from.
+    /// [`RunConfig::load`] for a string. `name` appears in errors, and relative paths are resolved
+    /// against `folder`.
     pub fn parse(
         text: &str,
         name: &str,
@@ -214,8 +215,8 @@ impl RunConfig {
         Self::build(&mut Files::of_text(text, name, folder), sets, check).map(|(config, _)| config)
     }
 
-    /// [`RunConfig::load`], as TOML with a comment after each key that was written: in which file
-    /// and line, or that it came from the command line.
+    /// Loads a config and returns it as TOML, with a comment after each explicitly set key that
+    /// names its file and line, or `--set`.
     pub fn explain(path: &Path, sets: &[String], check: Check) -> Result<String, ConfigError> {
         let mut files = Files::open(path)?;
         let (config, reader) = Self::build(&mut files, sets, check)?;
@@ -231,7 +232,7 @@ impl RunConfig {
         ))
     }
 
-    /// The config, and the reader that knows where each key was written.
+    /// Returns the config, and the reader that knows where each key was written.
     fn build(
         files: &mut Files,
         sets: &[String],
@@ -255,7 +256,7 @@ impl RunConfig {
         }
     }
 
-    /// A reader that knows every section's keys, a `[[reward]]`'s by each kind.
+    /// Creates a reader that knows the keys of every section and of every kind of reward.
     fn reader() -> Reader {
         let rewards = Reward::kinds().map(|(_, info)| ("reward", info));
         let known = Self::sections().into_iter().chain(rewards);
@@ -264,9 +265,9 @@ impl RunConfig {
         Reader::new(known.collect(), foreign::ours)
     }
 
-    /// Reads a config that another role, or an earlier release, wrote by [`RunConfig::to_toml`]: with all that follows from
-    /// other keys filled in, to the same bits. Keys, their types and their ranges are checked; what
-    /// lies beyond a key was, where the config's files are.
+    /// Reads a complete config that another role or an earlier release wrote with
+    /// [`RunConfig::to_toml`]; floats round-trip exactly. Only names, types and ranges are checked,
+    /// because the other checks need the files of the machine that wrote it.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let text = without_retired_keys(text);
         let files = Files::of_text(&text, "the run's config", Path::new(""));
@@ -303,7 +304,8 @@ impl RunConfig {
         self.write_toml(sft_alias::stored_section_name, |_| None)
     }
 
-    /// [`RunConfig::to_toml`] with a comment after the keys (paths from the root) that have one.
+    /// Writes the config as TOML. `section_name` maps the sections' names, and `comment` returns
+    /// the comment, if any, for a key's dotted path.
     fn write_toml(
         &self,
         section_name: fn(&str) -> &str,
@@ -326,7 +328,7 @@ impl RunConfig {
                 _ => false,
             };
             if is_off {
-                continue; // The section would be there, and say nothing.
+                continue; // A disabled section is omitted.
             }
             if name == "algorithm" {
                 for (at, reward) in self.reward.iter().enumerate() {
@@ -344,8 +346,8 @@ impl RunConfig {
         read_token(self.cluster.token_file.as_deref().map(Path::new))
     }
 
-    /// The files of the certificate and of the private key that a role shows to this run's coordinator;
-    /// `None`: it asks for none.
+    /// The certificate and private key files that a role presents for mutual TLS, or `None` if the
+    /// coordinator doesn't require client certificates.
     pub fn client_files(&self, role: Role) -> Option<(PathBuf, PathBuf)> {
         let authority = Path::new(self.cluster.tls_client_ca.as_ref()?);
         let folder = match &self.cluster.tls_client_dir {
@@ -364,9 +366,11 @@ impl RunConfig {
             && self.learner.ranks <= 1
             && self.client_files(Role::Worker).is_none()
             && self.cluster.adapter_transport == AdapterTransport::Grpc;
+        if !is_possible {
+            return None;
+        }
         let mut workers = self.rollout.workers.iter();
-        let sharing = workers.position(|worker| worker.device == self.learner.device);
-        sharing.filter(|_| is_possible)
+        workers.position(|worker| worker.device == self.learner.device)
     }
 
     /// When a worker takes a new adapter.
@@ -378,17 +382,17 @@ impl RunConfig {
         self.rollout.adapter_swap.unwrap_or(own)
     }
 
-    /// Whether workers end what they sample before they take a new adapter.
+    /// Whether workers finish their running samples before they load a new adapter.
     pub fn drains(&self) -> bool {
         self.adapter_swap() == AdapterSwap::Drain
     }
 
-    /// Whether samples are episodes that a program plays, instead of completions of prompts.
+    /// Whether rollouts are episodes in an environment instead of single completions.
     pub fn has_environment(&self) -> bool {
         !self.environment.command.is_empty()
     }
 
-    /// Whether the policy also learns from a teacher's log-probs.
+    /// Whether on-policy distillation is enabled.
     pub fn has_teacher(&self) -> bool {
         let teacher = &self.teacher;
         let names_a_model = teacher.source.is_some() || teacher.url.is_some();
@@ -399,15 +403,15 @@ impl RunConfig {
         Path::new(&self.run.dir).join(&self.run.name)
     }
 
-    /// Turns `data.epochs` into steps, now that the number of problems to train on is known: from
-    /// here on `run.steps` alone says when the run ends. Without `data.epochs` nothing changes.
-    pub fn settle_steps(&mut self, problems: usize) {
+    /// Converts `data.epochs` into `run.steps`, once the size of the training set is known. Without
+    /// `data.epochs` nothing changes.
+    pub fn settle_steps(&mut self, examples: usize) {
         let Some(epochs) = self.data.epochs.take() else {
             return;
         };
         let per_step = f64::from(self.algorithm.prompts_per_step.max(1));
-        // 0.1 x 170 prompts are 17, whatever floats make of it.
-        let steps = (epochs * problems as f64 / per_step - 1e-9).ceil().max(1.0) as u64;
+        // The small subtraction keeps rounding errors from adding a step: 0.1 x 170 must give 17.
+        let steps = (epochs * examples as f64 / per_step - 1e-9).ceil().max(1.0) as u64;
         self.run.steps = match self.run.steps {
             0 => steps,
             limit => limit.min(steps),
@@ -415,29 +419,30 @@ impl RunConfig {
         self.fill_schedule();
     }
 
-    /// Whether a step, counted from 1, learns from answers that were there before it, so that nothing is sampled for it.
+    /// Whether this step (counted from 1) is SFT on targets that already exist, so that it needs no
+    /// sampling.
     pub fn learns_from_answers(&self, step: u64) -> bool {
         let are_there = self.sft.from == ExampleSource::Answers || self.data.pass_rate.is_some();
         step <= self.sft.steps && are_there
     }
 
-    /// Whether a reward compares the functions that are called.
+    /// Whether any reward scores tool calls.
     pub fn rewards_calls(&self) -> bool {
         let mut kinds = self.reward.iter().map(|reward| &reward.kind);
         kinds.any(|kind| matches!(kind, tina_reward::RewardKind::ToolCall(_)))
     }
 
-    /// How many steps of a warm-up suit a run of this length whose answers are labels or extracts.
+    /// The recommended number of SFT steps for a classification or extraction run of this length.
     pub fn suggested_warmup(&self) -> u64 {
         match self.run.steps {
-            0 => 20, // data.epochs says how long the run is.
+            0 => 20, // The run's length depends on data.epochs and isn't known yet.
             steps => (2 * steps / 3).clamp(1, 20),
         }
     }
 
-    /// The learning rate of the steps that learn from examples.
+    /// The peak learning rate of the SFT steps.
     pub fn warmup_lr(&self) -> f64 {
-        // A rate that falls can begin higher.
+        // A decaying rate can start higher than a constant one.
         let factor = if self.sft.min_lr_ratio < 1.0 {
             10.0
         } else {
@@ -506,12 +511,12 @@ impl RunConfig {
         }
     }
 
-    /// Makes paths absolute, and fills in what follows from other keys.
+    /// Makes paths absolute, and fills in the keys that depend on other keys.
     fn resolve(&mut self, files: &Files, reader: &mut Reader) {
         self.resolve_paths(files, reader);
         let steps = reader.place_of("run.steps");
         match self.data.epochs {
-            // Known when the problems are.
+            // The number of steps is known only after the dataset is loaded.
             Some(_) if steps.is_none_or(|place| files.is_stored(place)) => self.run.steps = 0,
             Some(_) => {}
             None => self.fill_schedule(),
@@ -529,15 +534,15 @@ impl RunConfig {
     }
 }
 
-/// Says what is wrong with an entry at the top of a config that is none of its sections.
+/// Returns the error message for a top-level entry that isn't a known section.
 fn why_no_section(entry: &tree::Entry) -> String {
     if entry.key == files::EXTENDS {
-        return "stands in the file; --set can't change it".to_owned();
+        return "must be written in the config file; --set can't change it".to_owned();
     }
     if !matches!(entry.node.tree, Tree::Table(_) | Tree::Array(_)) {
         return match foreign::ours(&entry.key) {
             Some(ours) => format!("unknown key; Tina calls it `{ours}`"),
-            None => "a key outside every section; sections are [run], [model], ...".to_owned(),
+            None => "this key must be inside a section, such as [run], [model], ...".to_owned(),
         };
     }
     match nearest(&entry.key, SECTIONS.iter().copied(), 0.75) {
@@ -546,7 +551,8 @@ fn why_no_section(entry: &tree::Entry) -> String {
     }
 }
 
-/// The error that lists findings in the order they were written, each with its file, line and column (from 1).
+/// Formats the errors in the order in which their keys were written, each with its file, line and
+/// column.
 fn refusal(mut findings: Vec<Finding>, files: &Files, sets: &[String]) -> ConfigError {
     findings.sort_by_key(|finding| match finding.place {
         Some(Place::File { file, offset }) => (0, file, offset),

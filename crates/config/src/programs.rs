@@ -1,7 +1,7 @@
 //! The files of programs that a config names: `environment.command` and a reward's `command`.
 //!
-//! Programs run in the folder where tina is started, and relative paths in their commands start there. A file that isn't
-//! there is looked for beside the config, as data is.
+//! Programs run in the current folder, so relative paths in their commands are resolved there. A
+//! file that doesn't exist there is looked for next to the config, like a dataset.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use tina_reward::RewardKind;
 
 use super::{RunConfig, in_home};
 
-/// Endings of scripts, which are the first argument of what runs them.
+/// File extensions that identify a command's first argument as a script.
 const SCRIPTS: [&str; 9] = ["py", "js", "mjs", "ts", "sh", "rb", "pl", "lua", "jl"];
 
 /// The commands of a config, each with its key.
@@ -25,7 +25,7 @@ pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, 
     rewards.chain([("environment.command".to_owned(), own)])
 }
 
-/// Writes the whole path of each file in a command that is in `folder`, and not where tina is started.
+/// Makes absolute each path in a command that exists in `folder` but not in the current folder.
 pub(super) fn find_files(command: &mut [String], folder: &Path) {
     for word in command {
         let is_path = word.contains('/') || Path::new(word).extension().is_some();
@@ -36,7 +36,7 @@ pub(super) fn find_files(command: &mut [String], folder: &Path) {
     }
 }
 
-/// The program or script of a command, if it is certain that it is nowhere.
+/// Returns the command's program or script if it certainly doesn't exist.
 fn missing(command: &[String]) -> Option<&str> {
     let (program, arguments) = command.split_first()?;
     let is_script = |word: &&String| {
@@ -50,8 +50,9 @@ fn missing(command: &[String]) -> Option<&str> {
 }
 
 impl RunConfig {
-    /// Says what rewards and environment need and this process lacks: a program's file that is neither where tina is
-    /// started nor beside `config_file`, this config's, or the API key of a judge. For those who are about to use them.
+    /// Checks that the programs of rewards and environments exist, in the current folder or next to
+    /// `config_file`, and that the API keys of LLM judges are set. Call this only before they are
+    /// used.
     pub fn check_programs_and_keys(&self, config_file: &Path) -> Result<(), String> {
         for (at, reward) in self.reward.iter().enumerate() {
             if let RewardKind::LlmJudge(judge) = &reward.kind

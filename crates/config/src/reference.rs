@@ -32,7 +32,7 @@ impl RunConfig {
         text
     }
 
-    /// The keys with whose other values a run may be resumed, each with its section.
+    /// The section and name of every key that may change when a run is resumed.
     pub fn keys_that_may_change() -> Vec<(&'static str, &'static str)> {
         let kinds = Reward::kinds().map(|(_, info)| ("reward", info));
         let sections = Self::sections().into_iter().chain(kinds);
@@ -43,7 +43,7 @@ impl RunConfig {
             .collect()
     }
 
-    /// The keys that make this role load anew when they change, each with its value.
+    /// Returns `key = value` for every key whose change makes this role reload.
     pub fn loaded_with(&self, role: Reload) -> Vec<String> {
         let sections = Self::sections();
         let reloads = |section: &str, name: &str| {
@@ -59,7 +59,8 @@ impl RunConfig {
         found
     }
 
-    /// The keys whose name or description has this text, in any case: each with its default, and its description below.
+    /// Lists the keys whose name or description contains this text, ignoring case, each with its
+    /// default and description.
     pub fn find_keys(wanted: &str) -> String {
         let kinds = Reward::kinds().map(|(kind, info)| (format!("reward ({kind})"), info));
         let sections = Self::sections()
@@ -83,20 +84,20 @@ impl RunConfig {
     }
 }
 
-/// A key that a config has.
+/// A key that is set in a config.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SetKey {
-    /// Its section, and its name there: `run.steps`, `reward.0.weight`.
+    /// The dotted path, such as `run.steps` or `reward.0.weight`.
     pub key: String,
-    /// Its value, as TOML.
+    /// The value, as TOML.
     pub value: String,
-    /// Its default, as TOML; none where it is unset by default, or required.
+    /// The default as TOML, or `None` if the key is required or unset by default.
     pub default: Option<String>,
-    /// It is otherwise than in a config that says only what is required.
+    /// Whether the value differs from that in a minimal config.
     pub changed: bool,
 }
 
-/// Keys that are filled in from others where they are unset.
+/// Keys that are derived from other keys when they are unset.
 const FOLLOWING: [&str; 6] = [
     "learner.schedule_steps",
     "learner.warmup_steps",
@@ -107,7 +108,7 @@ const FOLLOWING: [&str; 6] = [
 ];
 
 impl RunConfig {
-    /// Every key that is set, section by section, the rewards' last.
+    /// Returns every key that is set, section by section, with the rewards last.
     pub fn keys(&self) -> Vec<SetKey> {
         let rewards = self.reward.iter().enumerate().map(|(at, reward)| {
             let kinds = Reward::kinds().filter(|(kind, _)| *kind == reward.kind.as_str());
@@ -125,7 +126,7 @@ impl RunConfig {
                 keys,
             )
         });
-        // What a worker has of `rollout.slots` is filled in too.
+        // Each worker's `slots` is filled in from `rollout.slots`, which doesn't count as a change.
         let slots = format!(", slots = {}", self.rollout.slots);
         let mut all = Vec::new();
         for (section, entries, known) in tables.chain(rewards) {
@@ -205,7 +206,7 @@ mod tests {
         assert_eq!(steps.and_then(|key| key.default.as_deref()), Some("100"));
     }
 
-    /// A key that is lost from this list keeps runs from being resumed.
+    /// If a key drops out of this list, runs that changed it can no longer be resumed.
     #[test]
     fn these_keys_may_change() {
         let expected = "algorithm.max_staleness eval.patience learner.checkpoint_every learner.device learner.memory_mb \
@@ -259,6 +260,25 @@ mod tests {
             page("keys.md").ends_with(&RunConfig::reference()),
             "docs/keys.md does not say what the config does; replace all from `## [run]` on by what `tina check --keys` prints"
         );
+    }
+
+    #[test]
+    fn keys_are_found_by_the_usual_terms() {
+        for (term, key) in [
+            ("sft", "sft.steps"),
+            ("warmup.steps", "sft.steps"),
+            ("constrained", "sampling.regex"),
+            ("tool call", "sampling.tool_schemas"),
+            ("function calling", "data.tools"),
+            ("early stopping", "eval.patience"),
+            ("gradient accumulation", "learner.micro_batch_tokens"),
+        ] {
+            let found = RunConfig::find_keys(term);
+            assert!(
+                found.lines().any(|line| line.starts_with(key)),
+                "{term}: {found}"
+            );
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Which build of Tina this is. All roles of a run have to be of the same one.
+//! Identifies this build of Tina. All roles of a run must use the same build.
 
 use std::sync::LazyLock;
 
@@ -9,8 +9,8 @@ use tina_proto::{
 
 use crate::RunConfig;
 
-/// The release, and a digest of what roles tell each other: the messages of `proto/` and the keys of the config. So builds
-/// between two releases are told apart as soon as they can't work together.
+/// The version, plus a digest of the gRPC messages and the config keys. The digest distinguishes
+/// incompatible builds that have the same version.
 static NAME: LazyLock<String> = LazyLock::new(|| {
     let said = [FILE_DESCRIPTOR_SET, RunConfig::reference().as_bytes()].concat();
     let digest = hex(&sha256(&said)[..4]);
@@ -21,7 +21,7 @@ pub fn release() -> String {
     NAME.clone()
 }
 
-/// Refuses another role that is of another build.
+/// Returns an error if another role runs a different build.
 pub fn check_release(theirs: &str) -> Result<(), String> {
     let ours = &*NAME;
     if theirs == ours {

@@ -2,13 +2,13 @@
 
 use tina_config_schema::toml::{Table, Value};
 
-/// Sections and their keys. Workers no longer hand adapters on to each other.
+/// The section and name of each retired key. They configured relaying adapters between workers.
 const KEYS: [(&str, &str); 2] = [("cluster", "adapter_relay"), ("cluster", "adapter_fan_out")];
 
-/// What `judge` of a reward could be; today's judge takes their place.
+/// Retired values of a reward's `judge` key. The default verifier replaces them.
 const JUDGES: [&str; 3] = ["tina", "default", "evaluation"];
 
-/// A stored config in the keys of this release.
+/// Removes retired keys and values from a stored config, so that this release can read it.
 pub fn without_retired_keys(text: &str) -> String {
     let Ok(mut config) = text.parse::<Table>() else {
         return text.to_owned();
@@ -27,8 +27,9 @@ pub fn without_retired_keys(text: &str) -> String {
             changed |= reward.remove("judge").is_some();
         }
     }
-    match changed {
-        true => config.to_string(),
-        false => text.to_owned(),
+    if changed {
+        config.to_string()
+    } else {
+        text.to_owned()
     }
 }

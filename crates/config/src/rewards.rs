@@ -1,15 +1,16 @@
-//! `[[reward]]`: what follows from other sections, and what must fit together.
+//! Defaults and checks of `[[reward]]` that depend on other sections.
 
 use tina_config_schema::Reader;
 use tina_reward::{Accuracy, Judge, Reward, RewardKind};
 
 use super::{RewardAggregation, RunConfig};
 
-/// What the reward of an environment's program is called among those of `[[reward]]`.
+/// The name of the reward that an environment returns.
 pub const ENVIRONMENT_REWARD: &str = "environment";
 
 impl RunConfig {
-    /// With a teacher a run needs no reward to learn from. Evaluations then still say how many answers are right.
+    /// Distillation needs no reward, but evaluations need one to measure accuracy. This adds one
+    /// with weight 0.
     pub(super) fn add_eval_reward(&mut self) {
         if self.has_teacher() && self.reward.is_empty() && !self.has_environment() {
             let accuracy = Accuracy {
@@ -36,7 +37,7 @@ impl RunConfig {
         }
     }
 
-    /// Index of the reward that says what is right in an evaluation.
+    /// The index of the reward that decides whether an evaluation's completion is correct.
     pub fn eval_reward(&self) -> usize {
         let wanted = self.eval.reward.as_deref();
         self.reward
@@ -45,13 +46,13 @@ impl RunConfig {
             .unwrap_or(0)
     }
 
-    /// How the reward of evaluations compares an answer with the right one, if it does.
+    /// The verifier of the evaluation's reward, if that reward compares with a reference answer.
     pub fn eval_judge(&self) -> Option<Judge> {
         self.reward.get(self.eval_reward())?.kind.rule().judge()
     }
 }
 
-/// Complains about everything impossible in `[[reward]]`, and in `eval.reward`.
+/// Reports invalid combinations in `[[reward]]` and `eval.reward`.
 pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     let rewards = &config.reward;
     if config.has_environment() {
@@ -60,7 +61,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     if rewards.is_empty() {
         reader.error_at(
             "reward",
-            "missing: without a reward or a [teacher] nothing is learnt; add [[reward]] with kind = \"accuracy\", \
+            "missing: training needs a reward or a [teacher]; add [[reward]] with kind = \"accuracy\", \
              \"numeric\", \"boxed\", ...",
         );
         return;
@@ -76,12 +77,12 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
         }
     }
     if !config.has_teacher() && rewards.iter().all(|reward| reward.weight == 0.0) {
-        let message = "all weights are 0: nothing is learnt without a [teacher]";
+        let message = "all weights are 0, so there is no learning signal; give a reward a weight, or add a [teacher]";
         reader.error_at("reward.0.weight", message);
     }
     let has_spread = |reward: &Reward| reward.weight != 0.0 && !reward.kind.rule().is_relative();
     if config.algorithm.max_resamples > 0 && !rewards.iter().any(has_spread) {
-        let message = "needs a reward that judges each completion by itself: before the group is complete, all others are equal";
+        let message = "needs a reward that scores each completion on its own; group-relative rewards are computed too late for resampling";
         reader.error_at("algorithm.max_resamples", message);
     }
     let Some(name) = &config.eval.reward else {
@@ -96,7 +97,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
         }
         Some(reward) if reward.kind.rule().is_relative() => {
             let message = format!(
-                "{name:?} compares the completions of a group, and says nothing of one alone; \
+                "{name:?} compares the completions of a group, so it can't score a single one; \
                  name another reward, or add one of kind \"accuracy\" or \"judge\" with weight = 0"
             );
             reader.error_at("eval.reward", message);
@@ -105,10 +106,11 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-/// An environment's program gives the reward itself, and its tasks are no problems with an answer.
+/// An environment returns its own reward, and its tasks have no reference answers.
 fn check_environment(config: &RunConfig, reader: &mut Reader) {
     if !config.reward.is_empty() {
-        let message = "the program of [environment] gives the reward: leave one of them out";
+        let message =
+            "the [environment] returns its own reward; remove either [[reward]] or [environment]";
         reader.error_at("reward", message);
     }
     if config.eval.reward.as_deref() != Some(ENVIRONMENT_REWARD) {
@@ -116,8 +118,7 @@ fn check_environment(config: &RunConfig, reader: &mut Reader) {
         reader.error_at("eval.reward", message);
     }
     if config.algorithm.multi_objective_aggregation != RewardAggregation::SumThenNormalize {
-        let message =
-            "needs several [[reward]], and the program of [environment] gives a single one";
+        let message = "needs several rewards, but an [environment] returns only one";
         reader.error_at("algorithm.multi_objective_aggregation", message);
     }
     if config.data.pass_rate.is_some() {

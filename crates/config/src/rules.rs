@@ -1,4 +1,4 @@
-//! Rules for a single key's text or list. A key names its rule where it is declared.
+//! Validators for single string and list keys. A key names its validator in its declaration.
 
 use tina_config_schema::{
     FromNode, Reader, mistyped, toml,
@@ -6,21 +6,21 @@ use tina_config_schema::{
 };
 use tina_model_files::{LoraModule, ModelSource};
 
-/// Where a coordinator listens unless its config says otherwise; commands that name no run ask there.
+/// The coordinator's default address. Commands that name no run connect to it.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7461";
 
-/// Sequences that a worker can decode at a time.
+/// The maximum number of sequences that a worker decodes at a time.
 pub const MAX_SLOTS: u32 = 4096;
-/// Stop tokens, and stop strings.
+/// The maximum number of stop tokens, and also of stop strings.
 pub const MAX_STOPS: usize = 64;
-/// Bytes of a stop string.
+/// The maximum length of a stop string, in bytes.
 pub const MAX_STOP_BYTES: usize = 1024;
-/// Prompts of one round.
+/// The maximum number of prompts in one step or evaluation.
 pub(super) const MAX_PROMPTS: u32 = 1 << 20;
-/// Tokens of a completion; the model's positions are fewer, but not known here.
+/// The maximum completion length. The model's context is shorter, but isn't known here.
 pub(super) const MAX_TOKENS: u32 = 1 << 20;
 
-/// From a share to one that is no smaller, both included.
+/// An inclusive range of fractions between 0 and 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Shares(pub [f64; 2]);
 
@@ -51,7 +51,7 @@ pub(super) fn folder_name(name: &str) -> Option<String> {
     let plain = |c: char| c.is_alphanumeric() || "-_.+=".contains(c);
     demand(
         !name.is_empty() && !name.starts_with('.') && name.chars().all(plain),
-        "must be a folder's name: letters, digits, '-', '_', '.', not '.' first",
+        "must be a folder name of letters, digits, '-', '_' and '.', and must not start with '.'",
     )
 }
 
@@ -89,25 +89,25 @@ pub(super) fn server_url(url: &Option<String>) -> Option<String> {
 pub(super) fn modules(modules: &[LoraModule]) -> Option<String> {
     let mut seen = modules.iter().enumerate();
     match seen.find(|(at, module)| modules[..*at].contains(module)) {
-        Some((_, twice)) => Some(format!("\"{twice}\" stands there twice")),
+        Some((_, twice)) => Some(format!("\"{twice}\" is listed twice")),
         None => demand(!modules.is_empty(), "must not be empty"),
     }
 }
 
 pub(super) fn stop_strings(stops: &[String]) -> Option<String> {
     if stops.iter().any(String::is_empty) {
-        return Some("an empty stop string stops everything".to_owned());
+        return Some("an empty stop string would end every completion at once".to_owned());
     }
     demand(
         stops.len() <= MAX_STOPS && stops.iter().all(|stop| stop.len() <= MAX_STOP_BYTES),
-        &format!("must be {MAX_STOPS} strings at most, of {MAX_STOP_BYTES} bytes at most"),
+        &format!("must have at most {MAX_STOPS} strings of at most {MAX_STOP_BYTES} bytes each"),
     )
 }
 
 pub(super) fn stop_tokens(tokens: &[u32]) -> Option<String> {
     demand(
         tokens.len() <= MAX_STOPS,
-        &format!("must be {MAX_STOPS} at most"),
+        &format!("must have at most {MAX_STOPS} tokens"),
     )
 }
 

@@ -11,7 +11,7 @@ use super::rules::{
 };
 
 choices! {
-    /// A program that shows training curves.
+    /// An experiment tracker that displays training curves.
     Tracker {
         /// TensorBoard, and programs that read its event files (trackio, Weights & Biases).
         TensorBoard = "tensorboard",
@@ -19,13 +19,13 @@ choices! {
 }
 
 section! {
-    /// The run: its name, its length and what it keeps.
+    /// The run's name, length and retention.
     RunSection {
         /// Name of the run. Its folder is `dir/name`.
         #[resume = may_change]
         #[check = folder_name]
         name: String;
-        /// Folder for all runs, relative to the folder where the command is started.
+        /// Parent folder of all runs, relative to the current folder.
         #[resume = may_change]
         dir: String = String::from("runs");
         /// Random seed of the whole run: adapter initialisation, prompts, sampling, dropout.
@@ -44,24 +44,25 @@ section! {
         #[unit = "steps"]
         #[range = 1..]
         keep_last: u64 = 2;
-        /// End the run after this many consecutive steps without a learning signal, and report the cause: all
-        /// completions truncated, none judged, or equal rewards within every group. 0: never.
+        /// End the run after this many consecutive steps without a learning signal, and report the
+        /// cause: all completions were truncated, none could be scored, or every group had zero
+        /// advantage. 0: never.
         #[resume = may_change]
         #[unit = "steps"]
         max_steps_without_signal: u64 = 20;
-        /// Time limit of the run, summed over all its starts. The run ends before the limit, with the current
-        /// step finished, evaluated and saved; `--resume` with a higher limit continues it.
+        /// Wall-time limit of the run, summed over all restarts. Before the limit is reached, the
+        /// run finishes its step, evaluates and saves; `--resume` with a higher limit continues it.
         #[resume = may_change]
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
-        /// Also write training curves for these programs, each to a folder of that name in the run's folder.
+        /// Experiment trackers to write metrics for. Each gets a subfolder of the run's folder.
         #[resume = may_change]
         trackers: Vec<Tracker> = Vec::new();
-        /// Second place for everything that must survive the loss of this machine: `s3://BUCKET/PREFIX`,
-        /// `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or the absolute path of a folder that the machines
-        /// share. With it, `--resume` works on any machine, and workers on other machines fetch adapters from
-        /// there (docs/clusters.md).
+        /// Remote storage for checkpoints, adapters and the journal, so that the run survives the
+        /// loss of this machine: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
+        /// `az://CONTAINER/PREFIX`, or the absolute path of a shared folder. With it, `--resume`
+        /// works on any machine, and remote workers fetch adapters from there (docs/clusters.md).
         #[resume = may_change]
         #[check = store]
         store: Option<String> = None;
@@ -76,10 +77,12 @@ section! {
         /// folder in Hugging Face layout, or a `.gguf` file. Paths are relative to the config file.
         #[check = model_source]
         source: String;
-        /// Data type of the base weights, in memory and in matrix products (sums are f32). `auto`: bf16, but f32
-        /// on a CPU if the model is stored in f32 or f16. A CPU without bf16 instructions uses integers of at
-        /// least as many bits instead, and keeps a quantised model quantised. `q8_0`, `q4_1` and `q4_0` are GGUF's
-        /// blocks of 8, 5 and 4.5 bits a weight, for a GPU with little memory. Other models are rounded to them.
+        /// Data type of the base weights, in memory and in matmuls (accumulation is in f32).
+        /// `auto`: bf16, or f32 on a CPU if the model is stored in f32 or f16. A CPU without bf16
+        /// instructions uses integers of at least as many bits instead, and keeps a quantized model
+        /// quantized. `q8_0`, `q4_1` and `q4_0` are GGUF's quantization formats, with 8, 5 and 4.5
+        /// bits per weight, for GPUs with little memory; the weights are quantized when they are
+        /// loaded.
         dtype: Dtype = Dtype::Auto;
     }
 }
@@ -94,8 +97,8 @@ section! {
         /// The adapter's update is scaled by alpha / rank.
         #[range = positive_to(1e6)]
         alpha: f64 = 128.0;
-        /// Dropout probability of the adapter's inputs during training (the paper: 0.05). Above 0, the learner's
-        /// log-probs differ from those at sampling.
+        /// Dropout probability of the adapter's inputs during training (the paper: 0.05). Above 0,
+        /// the learner's log-probs differ from the sampler's.
         #[range = 0.0..=0.999]
         dropout: f64 = 0.0;
         /// Scale by alpha / sqrt(rank) instead (rank-stabilised LoRA).
@@ -113,85 +116,87 @@ section! {
 choices! {
     /// What to do with invalid rows.
     BadRows {
-        /// They are an error.
+        /// An invalid row is an error.
         Fail = "fail",
-        /// They are skipped and counted.
+        /// Invalid rows are skipped and counted.
         Skip = "skip",
     }
 }
 
 choices! {
-    /// Which gold answers are accepted.
+    /// Which reference answers are accepted.
     Answers {
-        /// All.
+        /// Every answer is accepted.
         Any = "any",
-        /// Mathematical expressions that can be parsed, and letters.
+        /// Only parseable mathematical expressions and multiple-choice letters are accepted.
         Parseable = "parseable",
-        /// Plain numbers.
+        /// Only plain numbers are accepted.
         Number = "number",
     }
 }
 
 section! {
-    /// One of several sources of problems. A key that is unset here has its value from `[data]`.
+    /// One dataset of a mixture. Unset keys take their values from `[data]`.
     SourceSection {
-        /// As data.source.
+        /// The dataset's location, written like data.source.
         source: String;
-        /// Share of the prompts drawn from this source, relative to the other sources. Unset in all sources: an
-        /// epoch has every problem of every source once.
+        /// Sampling weight of this source, relative to the others. If no source has a weight, an
+        /// epoch contains every example of every source once.
         #[range = 1e-6..=1e6, "to leave a source out, remove it"]
         weight: Option<f64> = None;
         /// Field with the question.
         question_field: Option<String> = None;
-        /// Field with the gold answer.
+        /// Field with the reference answer.
         answer_field: Option<String> = None;
-        /// Fields with texts that the question is about.
+        /// Fields with context for the question.
         context_fields: Option<Vec<String>> = None;
         /// Template of the user message.
         prompt_template: Option<String> = None;
-        /// Template of the gold answer.
+        /// Template of the reference answer.
         answer_template: Option<String> = None;
         /// System message.
         system_prompt: Option<String> = None;
         /// Conditions that a row must meet.
         filter: Option<Vec<String>> = None;
-        /// Which gold answers are accepted.
+        /// Which reference answers are accepted.
         answer: Option<Answers> = None;
-        /// Maximum number of problems to train on.
+        /// Maximum number of training examples.
         #[unit = "problems"]
         limit: Option<usize> = None;
     }
 }
 
 section! {
-    /// The problems to train and evaluate on.
+    /// The dataset for training and evaluation.
     DataSection {
         /// `arithmetic:TASK` (built in; tasks: add1, add2, addmix, sub2, mul21, add3); a file (JSON, CSV, TSV,
         /// Parquet), a folder, or a pattern such as `part-*.jsonl`, relative to the config file; or a file of a
         /// dataset on the Hugging Face hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a name stands for a range of
         /// files.
         source: Option<String> = None;
-        /// Several sources instead of one, each a `[[data.sources]]` table with `source` and, optionally,
-        /// `weight` (its share of the prompts drawn; unset in all sources: every problem once per epoch).
-        /// `question_field`, `answer_field`, `context_fields`, `prompt_template`, `answer_template`,
-        /// `system_prompt`, `filter`, `answer` and `limit` override the keys of `[data]` for this source.
+        /// A mixture of datasets instead of data.source. Each is a `[[data.sources]]` table with
+        /// `source` and an optional sampling `weight` (without weights, an epoch contains every
+        /// example once). `question_field`, `answer_field`, `context_fields`, `prompt_template`,
+        /// `answer_template`, `system_prompt`, `filter`, `answer` and `limit` override the keys of
+        /// `[data]` for that source.
         sources: Vec<SourceSection> = Vec::new();
         /// Field with the question. `a.b` is a field of a nested object, `a.0` an item of a list. If no row has a
         /// field `question`, common names are tried; `docs/data.md` lists them.
         question_field: String = String::from("question");
-        /// Field with the gold answer, found in the same way.
+        /// Field with the reference answer (the target). It is looked up like question_field.
         answer_field: String = String::from("answer");
-        /// Fields with texts that the question is about, such as a passage: they are asked before it. Unset: fields
-        /// that are usually called so (`docs/data.md`); `[]`: none.
+        /// Fields with context, such as a passage, which is placed before the question in the
+        /// prompt. Unset: fields with the common names that `docs/data.md` lists; `[]`: none.
         context_fields: Option<Vec<String>> = None;
-        /// Template of the user message: `{question}` stands for the question, `{field}` for any field of the
-        /// row, `{{` and `}}` for braces.
+        /// Template of the user message. `{question}` is replaced by the question and `{field}` by
+        /// any field of the row; write `{{` and `}}` for literal braces.
         prompt_template: String = String::from("{question}");
-        /// Template of the gold answer that rewards compare with, written like prompt_template: `{answer} {unit}`
-        /// joins two fields.
+        /// Template of the reference answer, written like prompt_template. For example, `{answer}
+        /// {unit}` joins two fields.
         answer_template: String = String::from("{answer}");
-        /// Field with the form of a row's completions, instead of sampling.choices, regex or schema: a list of choices, a
-        /// regular expression, or a JSON schema.
+        /// Field with a per-row constraint for constrained decoding: a list of choices, a regular
+        /// expression or a JSON schema. It replaces sampling.choices, sampling.regex and
+        /// sampling.schema.
         form_field: Option<String> = None;
         /// System message. Unset: the chat template's default.
         system_prompt: Option<String> = None;
@@ -203,39 +208,43 @@ section! {
         /// Additional variables for the chat template, as in `transformers`: `{ enable_thinking = false }` turns
         /// off Qwen3's thinking.
         chat_template_kwargs: Arguments = Arguments::default();
-        /// Functions that the model may call, for rows that name none of their own: a JSON file with a list as requests to
-        /// OpenAI's API have it, or an MCP server's answer to `tools/list`. They are part of each prompt.
+        /// Tools for function calling, for rows that have no tools of their own: a JSON file with a
+        /// list in OpenAI's `tools` format, or an MCP server's response to `tools/list`. They are
+        /// included in every prompt, so that the model can make tool calls.
         tools: Option<String> = None;
-        /// Describes functions by their signatures instead of their JSON schemas, in a fraction of the tokens. It suits
-        /// a model that is trained on one list of functions. No effect if the model's chat template describes functions itself.
+        /// Describe tools by their function signatures instead of their JSON schemas, which takes
+        /// far fewer tokens. This suits a model that is fine-tuned on a fixed list of tools. It has
+        /// no effect if the model's chat template renders tools itself.
         tool_signatures: bool = false;
         /// Conditions that a row must meet, such as `level <= 2`, `subject == "Algebra"` or `source in ["amc",
         /// "aime"]`; also `!=`, `<`, `>=`, `>`. Other rows are skipped and counted.
         filter: Vec<String> = Vec::new();
-        /// Which gold answers are accepted. `any`: all; `parseable`: mathematical expressions that can be parsed,
-        /// and letters; `number`: plain numbers. Other problems are skipped and counted; `tina data` shows how
-        /// answers are classified.
+        /// Which reference answers are accepted. `any`: all; `parseable`: parseable mathematical
+        /// expressions and multiple-choice letters; `number`: plain numbers. Other examples are
+        /// skipped and counted; `tina data` shows how answers are classified.
         answer: Answers = Answers::Any;
         /// What to do with invalid rows. `fail`: report the first five with file and line, and stop; `skip`: skip
         /// and count them.
         bad_rows: BadRows = BadRows::Fail;
-        /// Maximum number of problems to train on from each source, drawn at random by `run.seed` (the first ones
-        /// if `shuffle` is false). 0: all.
+        /// Maximum number of training examples from each source, sampled with `run.seed` (the first
+        /// ones if `shuffle` is false). 0: all.
         #[unit = "problems"]
         limit: usize = 0;
-        /// Number of problems reserved for evaluation and never trained on, drawn at random by `run.seed`.
+        /// Number of examples held out for evaluation and never trained on, sampled with
+        /// `run.seed`.
         #[unit = "problems"]
         held_out: usize = 100;
-        /// Separate source of the held-out problems. Its questions are removed from the training data. `filter`
-        /// and `limit` don't apply to it.
+        /// A separate evaluation dataset to take the held-out examples from. Its questions are
+        /// removed from the training data. `filter` and `limit` don't apply to it.
         held_out_source: Option<String> = None;
-        /// Shuffle the problems anew in every epoch. false: keep the order of the file.
+        /// Shuffle the examples in every epoch. false: keep the order of the file.
         shuffle: bool = true;
-        /// Draw the prompts so that all right answers come equally often in every step, for problems that are answered
-        /// with few labels. With unequal shares a model learns to give the commonest label to every problem.
+        /// Class-balanced sampling: every label occurs equally often in each step. It is for
+        /// classification with few labels, where an imbalanced dataset teaches the model to always
+        /// predict the majority class.
         balance_labels: bool = false;
-        /// Number of passes over the training problems. The run ends after them, or after run.steps if that comes
-        /// first. Unset: run.steps alone decides.
+        /// Number of passes over the training set. The run ends after them, or after run.steps if
+        /// that comes first. Unset: only run.steps applies.
         #[unit = "epochs"]
         #[range = 1e-6..=1e6]
         epochs: Option<f64> = None;
@@ -245,11 +254,12 @@ section! {
         /// Maximum length of a prompt. Longer ones are skipped and counted. 0: no limit.
         #[unit = "tokens"]
         max_prompt_tokens: u32 = 512;
-        /// Keep only problems whose pass rate under the base model is in this range, such as `[0.1, 0.9]`: there
-        /// is nothing to learn from those that it always or never solves. The others are skipped and counted. The
-        /// rate is measured before step 1 with 4 completions of each training problem, judged by eval.reward, and
-        /// stored in `pass-rates` beside the runs, for every run with the same model, problems and sampling.
-        /// Unset: keep all.
+        /// Difficulty filtering: keep only examples whose pass rate under the base model is in this
+        /// range, such as `[0.1, 0.9]`. Examples that are always or never solved give zero
+        /// advantage; they are skipped and counted. The pass rate is measured before step 1 with 4
+        /// completions per example, scored by eval.reward. It is cached in `pass-rates` next to the
+        /// runs, and reused by runs with the same model, dataset and sampling settings. Unset: keep
+        /// all.
         pass_rate: Option<Shares> = None;
     }
 }
@@ -257,9 +267,9 @@ section! {
 section! {
     /// How completions are sampled for training.
     SamplingSection {
-        /// Sampling temperature; training needs one above 0. At 1 a small model rarely answers correctly, so it
-        /// has little to learn from.
-        #[range = POSITIVE, "greedy completions of one prompt are all the same, and nothing is learnt"]
+        /// Sampling temperature; training needs a value above 0. At 1 a small model rarely answers
+        /// correctly, so it gets little learning signal.
+        #[range = POSITIVE, "greedy completions of one prompt are identical, so all advantages would be zero"]
         temperature: f64 = 0.7;
         /// Sample from the smallest set of most likely tokens whose probabilities add up to this. 1: off.
         #[range = positive_to(1.0)]
@@ -270,7 +280,8 @@ section! {
         /// Sample only from tokens with at least this probability, relative to the most likely token. 0: off.
         #[range = 0.0..1.0]
         min_p: f64 = 0.0;
-        /// Maximum length of a completion (the paper: 3584). Unset: derived from the model and the problems.
+        /// Maximum length of a completion (the paper: 3584). Unset: derived from the model and the
+        /// dataset.
         #[reload = Learner]
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
@@ -282,43 +293,48 @@ section! {
         #[unit = "token ids"]
         #[check = stop_tokens]
         stop_token_ids: Vec<u32> = Vec::new();
-        /// Every completion is one of these texts, such as `["yes", "no"]`. A model that thinks does so freely first.
+        /// Constrained decoding: every completion is one of these strings, such as `["yes", "no"]`.
+        /// A reasoning model's thinking is not constrained.
         choices: Vec<String> = Vec::new();
-        /// Every completion matches this regular expression as a whole.
+        /// Constrained decoding: the whole completion matches this regular expression.
         regex: Option<String> = None;
-        /// Every completion is JSON that fits this JSON schema: a file, or the schema itself.
+        /// Constrained decoding (structured output): every completion is JSON that conforms to this
+        /// JSON schema, given as a file or inline.
         schema: Option<String> = None;
-        /// Calls of functions fit the functions' schemas; what stands around them may be any text.
+        /// Constrained decoding of tool calls: each call conforms to its function's schema. Text
+        /// outside the calls is not constrained.
         tool_schemas: bool = false;
     }
 }
 
 section! {
-    /// A program that talks to the model, with tools, in games or as an agent, and rewards what came of it
-    /// (docs/environments.md). Without a command there is none.
+    /// A multi-turn environment: a program that interacts with the model, as an agent with tools or
+    /// in a game, and returns a reward for each episode (docs/environments.md). It is enabled by
+    /// setting `command`.
     EnvironmentSection {
-        /// The program and its arguments. It runs in the folder where tina is started, and gets each row of `[data]`
-        /// as its task. A file that isn't in that folder is looked for beside the config.
+        /// The program and its arguments. It runs in the current folder, and gets each row of
+        /// `[data]` as a task. A file that isn't in the current folder is looked for next to the
+        /// config.
         command: Vec<String> = Vec::new();
-        /// Number of processes, each of which plays one episode at a time.
+        /// Number of environment processes. Each runs one episode at a time.
         #[unit = "processes"]
         #[range = 1..=4096]
         processes: u32 = 16;
-        /// Time limit for an episode, waiting for the model included. A process that exceeds it is killed and
-        /// restarted, and the episode is not judged.
+        /// Time limit of an episode, including the time spent waiting for the model. A process that
+        /// exceeds it is killed and restarted, and the episode is unscored.
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 600.0;
-        /// Additional time for a process to start, up to its first answer.
+        /// Additional time for a process to start and send its first response.
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         start_timeout_s: f64 = 60.0;
-        /// Maximum number of calls of the model in an episode. Further ones are refused.
+        /// Maximum number of model calls (turns) in an episode. Further calls are refused.
         #[unit = "calls"]
         #[range = 1..=65_536]
         max_calls: u32 = 32;
-        /// Maximum length of a conversation, everything that the model reads and writes in it. The learner's memory
-        /// follows from it.
+        /// Maximum length of a conversation, counting both prompts and completions. It determines
+        /// how much memory the learner needs.
         #[unit = "tokens"]
         #[range = 2..=MAX_TOKENS]
         max_tokens: u32 = 2048;
@@ -328,21 +344,23 @@ section! {
 choices! {
     /// The loss, by name: `docs/algorithms.md` has the formulas.
     LossName {
-        /// Clipped ratio of each token; mean over a completion's tokens, then over completions.
+        /// GRPO: a clipped ratio per token, averaged over each completion's tokens and then over
+        /// completions.
         Grpo = "grpo",
-        /// The same, summed over all tokens and divided by what they can be at most.
+        /// Dr. GRPO: token losses are summed and divided by the maximum possible number of tokens.
         DrGrpo = "dr_grpo",
-        /// The same as a mean over a group's tokens, then over groups.
+        /// BNPO: token losses are averaged over each group's tokens and then over groups.
         Bnpo = "bnpo",
-        /// The same as a mean over all tokens of the batch, clipped higher above.
+        /// DAPO: token losses are averaged over the whole batch, with a higher upper clipping
+        /// bound.
         Dapo = "dapo",
-        /// Clipped ratio of each completion.
+        /// GSPO: a clipped ratio per sequence.
         Gspo = "gspo",
-        /// Log-probs with a clipped weight.
+        /// CISPO: log-probs weighted by a clipped importance weight.
         Cispo = "cispo",
-        /// Log-probs against the mean of the group's others.
+        /// RLOO: REINFORCE with a leave-one-out baseline.
         Rloo = "rloo",
-        /// Clipped ratio of each token, advantages normalised over the batch.
+        /// REINFORCE++: a clipped ratio per token, with advantages normalised over the batch.
         ReinforcePp = "reinforce_pp",
     }
 }
@@ -350,56 +368,56 @@ choices! {
 choices! {
     /// How rewards become advantages.
     Advantage {
-        /// Relative to the group's mean, in units of its standard deviation.
+        /// The reward minus the group's mean, divided by the group's standard deviation.
         Group = "group",
-        /// Relative to the group's mean.
+        /// The reward minus the group's mean.
         Unscaled = "unscaled",
-        /// Relative to the group's mean, in units of the standard deviation of the batch's rewards.
+        /// The reward minus the group's mean, divided by the standard deviation of the batch's
+        /// rewards.
         Batch = "batch",
-        /// Relative to the mean of the group's others.
+        /// The reward minus the mean of the other completions in the group.
         LeaveOneOut = "leave_one_out",
-        /// Relative to the group's mean, in units of the standard deviation of these differences
-        /// over the batch.
+        /// The reward minus the group's mean, normalised over the batch.
         Whitened = "whitened",
     }
 }
 
 choices! {
-    /// How several rewards are put together.
+    /// How several rewards are combined.
     RewardAggregation {
-        /// Their sum is compared within a group.
+        /// The weighted sum of the rewards is normalised within each group.
         SumThenNormalize = "sum_then_normalize",
-        /// Each is compared within a group, and the results are added.
+        /// Each reward is normalised within each group, and the results are added.
         NormalizeThenSum = "normalize_then_sum",
     }
 }
 
 choices! {
-    /// How the divergence from the base model is estimated.
+    /// The estimator of the KL divergence from the reference model.
     KlEstimator {
-        /// The difference of log-probs.
+        /// The difference of the log-probs.
         K1 = "k1",
-        /// Half its square.
+        /// Half the squared difference of the log-probs.
         K2 = "k2",
-        /// Never negative, and unbiased.
+        /// An unbiased estimator that is never negative.
         K3 = "k3",
     }
 }
 
 choices! {
-    /// Where the KL divergence from the base model enters.
+    /// Where the KL penalty is applied.
     KlIn {
-        /// As a term of the loss.
+        /// The penalty is a term of the loss.
         Loss = "loss",
-        /// Subtracted from the reward.
+        /// The penalty is subtracted from the reward.
         Reward = "reward",
     }
 }
 
 choices! {
-    /// How to correct for tokens that were sampled by another policy.
+    /// The importance sampling correction for off-policy tokens.
     Importance {
-        /// Only by the clipping of the loss.
+        /// There is no correction other than the clipping of the loss.
         None = "none",
         /// One weight per token.
         Token = "token",
@@ -411,9 +429,9 @@ choices! {
 choices! {
     /// What to do with importance weights beyond the limit.
     ImportanceMode {
-        /// They are lowered to the limit.
+        /// Larger weights are truncated to the limit.
         Truncate = "truncate",
-        /// Their tokens are masked out.
+        /// Tokens whose weights exceed the limit are masked out.
         Mask = "mask",
     }
 }
@@ -430,13 +448,13 @@ section! {
         /// step; `leave_one_out`: reward - mean of the prompt's other completions; `whitened`: reward - mean,
         /// normalised over the step. Unset: the loss's default.
         advantage: Option<Advantage> = None;
-        /// How several rewards are put together. `sum_then_normalize`: the completions of a prompt are compared by
-        /// the weighted sum of their rewards, in which one with large differences drowns the others.
-        /// `normalize_then_sum`: they are compared by each reward alone, in units of its standard deviation, and the
-        /// results are added with the weights (GDPO); advantage is then applied to that, and its default is
-        /// `whitened`.
+        /// How several rewards are combined. `sum_then_normalize`: advantages come from the
+        /// weighted sum of the rewards, so a reward with high variance dominates.
+        /// `normalize_then_sum` (GDPO): each reward is first normalised within the group, and the
+        /// results are added with their weights; advantage is then applied to that sum, and
+        /// defaults to `whitened`.
         multi_objective_aggregation: RewardAggregation = RewardAggregation::SumThenNormalize;
-        /// Prompts per step. The completions of one prompt form a group.
+        /// Prompts per step (the batch size). The completions of one prompt form a group.
         #[reload = Nobody]
         #[unit = "prompts"]
         #[range = 1..=MAX_PROMPTS]
@@ -444,7 +462,7 @@ section! {
         /// Completions per prompt, i.e. the group size (the paper: 4).
         #[reload = Nobody]
         #[unit = "completions"]
-        #[range = 2.., "an advantage is relative to the group's others"]
+        #[range = 2.., "advantages compare the completions of a group"]
         completions_per_prompt: u32 = 8;
         /// The ratio of new to old probability is clipped below at 1 - clip_low. Unset: the loss's default.
         #[range = 0.0..=1.0]
@@ -452,20 +470,20 @@ section! {
         /// The ratio is clipped above at 1 + clip_high. Unset: the loss's default.
         #[range = 0.0..]
         clip_high: Option<f64> = None;
-        /// Weight of the KL divergence from the base model (the paper: 0.04). 0: off, which saves the base
-        /// model's forward pass.
+        /// Weight of the KL penalty against the reference model, which is the base model (the
+        /// paper: 0.04). 0: off, which saves the reference model's forward pass.
         #[range = 0.0..]
         kl_beta: f64 = 0.0;
         /// Estimator of the KL divergence. `k1`: difference of the log-probs; `k2`: half its square; `k3`:
         /// unbiased and never negative.
         kl_estimator: KlEstimator = KlEstimator::K3;
-        /// Where the KL divergence enters. `loss`: as a term of the loss; `reward`: summed over a completion and
-        /// subtracted from its reward.
+        /// Where the KL penalty is applied. `loss`: as a term of the loss; `reward`: summed over a
+        /// completion and subtracted from its reward.
         kl_in: KlIn = KlIn::Loss;
-        /// Importance weights that correct for tokens sampled by an older policy (max_staleness). The clipped
-        /// ratio is then relative to the learner's policy at the start of the step, and the ratio of that policy
-        /// to the one that sampled is the weight: per token (`token`) or per completion (`sequence`). `none`: no
-        /// weights.
+        /// Importance sampling correction for off-policy tokens (see max_staleness). The clipped
+        /// ratio is then relative to the learner's policy at the start of the step, and the weight
+        /// is the ratio of that policy to the behaviour policy, per token (`token`) or per
+        /// completion (`sequence`). `none`: no weights.
         importance: Importance = Importance::None;
         /// Upper limit of an importance weight.
         #[range = 1.0..=1e6]
@@ -476,17 +494,19 @@ section! {
         /// Optimiser updates per batch.
         #[range = 1..]
         iterations: u32 = 1;
-        /// How many steps old the policy that sampled a token may be when the token is trained on. 0: sampling
-        /// and training alternate, and the run is reproducible byte for byte. Above 0: workers sample up to this
-        /// many steps ahead while the learner trains (docs/algorithms.md describes the corrections).
+        /// Asynchronous, off-policy training: how many steps old the policy that sampled a token
+        /// may be when the token is trained on. 0: sampling and training alternate, and the run is
+        /// reproducible byte for byte. Above 0: workers sample up to this many steps ahead while
+        /// the learner trains (docs/algorithms.md describes the corrections).
         #[resume = may_change]
         #[reload = Workers]
         #[unit = "steps"]
         #[range = ..=64]
         max_staleness: u64 = 0;
-        /// If all completions of a prompt get the same reward, there is nothing to learn from them: replace the
-        /// prompt by another one, up to this many times (DAPO's dynamic sampling, arXiv 2503.14476, section 3.2).
-        /// Rewards that are given to a group as a whole don't count here. 0: never.
+        /// DAPO's dynamic sampling (arXiv 2503.14476, section 3.2): if all completions of a prompt
+        /// get the same reward, their advantages are zero, so the prompt is replaced by another, up
+        /// to this many times. Rewards that are computed from the whole group are not considered.
+        /// 0: never.
         #[reload = Nobody]
         max_resamples: u32 = 0;
         /// Leave completions that were truncated by the token limit out of the loss.
@@ -495,73 +515,84 @@ section! {
 }
 
 choices! {
-    /// Where the examples of a warm-up come from.
+    /// Where SFT targets come from.
     ExampleSource {
-        /// The right answers of the problems.
+        /// The targets are the dataset's reference answers.
         Answers = "answers",
-        /// Completions of the model that were right.
+        /// The targets are the model's own correct completions (rejection sampling).
         Own = "own",
     }
 }
 
 section! {
-    /// Examples before rewards: the first steps of a run learn from right answers by the usual supervised loss, and
-    /// the steps after them from rewards. Where answers are labels or extracts, this is the quickest way to the
-    /// first rewards. Where they have to be worked out, it teaches to guess.
+    /// Supervised fine-tuning (SFT): the first steps of the run are trained on targets with the
+    /// cross-entropy loss, and the remaining steps with GRPO. For classification and extraction,
+    /// SFT is the quickest way to the first rewards. For tasks that need reasoning, SFT on bare
+    /// answers teaches the model to guess.
     #[reload = Learner]
     SftSection {
-        /// How many of the run's first steps learn from examples. 0: none. run.steps: all, which is supervised
-        /// fine-tuning. Few are best: a model that has seen many examples explores less afterwards.
+        /// Number of supervised fine-tuning steps at the start of the run. 0: none. Set it to
+        /// run.steps for SFT only. Before GRPO, keep it small: a model that has had much SFT
+        /// explores less.
         #[unit = "steps"]
         steps: u64 = 0;
-        /// `answers`: the example for each prompt of a step is its right answer (data.answer_field). `own`: it is an
-        /// answer of the model itself that eval.reward finds right. With data.pass_rate these were sampled before the
-        /// run; without it each step samples its prompts as always, and all right completions are examples. A prompt
-        /// that the model has no right answer to teaches nothing in its step.
+        /// Source of the SFT targets. `answers`: each prompt's reference answer
+        /// (data.answer_field). `own`: rejection sampling, in which the targets are the model's own
+        /// completions that eval.reward scores as correct. With data.pass_rate these are sampled
+        /// before the run; without it, each step samples as usual. A prompt without a correct
+        /// completion contributes nothing to its step.
         from: ExampleSource = ExampleSource::Answers;
-        /// Field with worked solutions that are the examples instead of the bare answers. Calculator marks such as
-        /// `<<48/2=24>>` are left out, and a last line `#### 72` becomes `The answer is 72.`
+        /// Field with worked solutions (chain of thought) to use as targets instead of the bare
+        /// answers. Calculator annotations such as `<<48/2=24>>` are removed, and a last line `####
+        /// 72` becomes `The answer is 72.`
         solution_field: Option<String> = None;
-        /// Learning rate of the first of these steps. Unset: twice learner.lr, or ten times if it falls.
+        /// Peak learning rate of SFT. Unset: twice learner.lr, or ten times learner.lr if
+        /// min_lr_ratio is below 1.
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
-        /// The rate rises to its value during so many first steps. A trained adapter (lora.init_from) needs some, or the
-        /// first step undoes much of what it has learned.
+        /// Steps of learning-rate warm-up at the start of SFT. Use some when starting from a
+        /// trained adapter (lora.init_from), or the first step undoes much of its training.
         #[unit = "steps"]
         ramp_steps: u64 = 0;
-        /// Final learning rate of these steps, as a fraction of `lr`: it falls in a straight line. 1: it stays the same.
+        /// Final learning rate of SFT's linear decay, as a fraction of `lr`. 1: the rate is
+        /// constant.
         #[range = 0.0..=1.0]
         min_lr_ratio: f64 = 1.0;
     }
 }
 
 section! {
-    /// A model that teaches: the policy samples, the teacher reads it, and tokens that the teacher finds likelier become
-    /// likelier (on-policy distillation). It helps where rewards are rare, beside them or without any. There is a
-    /// teacher as soon as `source`, `url`, `adapter` or `system_prompt` is set.
+    /// On-policy distillation: a teacher model scores the policy's completions, and the policy
+    /// moves towards tokens to which the teacher gives higher probability. It helps when rewards
+    /// are sparse, and works with or without them. Setting `source`, `url`, `adapter` or
+    /// `system_prompt` enables it.
     #[reload = Learner]
     TeacherSection {
-        /// A larger model with the same vocabulary, written like model.source. Unset: the run's own model, which takes no
-        /// more memory.
+        /// The teacher for distillation: a larger model with the same vocabulary, written like
+        /// model.source. Unset: the run's base model, which needs no extra memory.
         #[check = teacher_source]
         source: Option<String> = None;
-        /// Folder of an adapter that the teacher has, in Tina's or PEFT's format, relative to the config file.
+        /// Folder of a LoRA adapter to apply to the teacher, in Tina's or PEFT's format, relative
+        /// to the config file.
         adapter: Option<String> = None;
-        /// URL of a server that computes the teacher's log-probs, such as `http://127.0.0.1:8000/v1`, instead of source
-        /// and adapter. It needs OpenAI's API, with log-probs of prompts: vLLM, SGLang and `tina serve` have them. The
-        /// coordinator and the learner ask it.
+        /// URL of an inference server that computes the teacher's log-probs, such as
+        /// `http://127.0.0.1:8000/v1`, instead of source and adapter. It must offer the OpenAI API
+        /// with prompt log-probs, as vLLM, SGLang and `tina serve` do. Both the coordinator and the
+        /// learner connect to it.
         #[resume = may_change]
         #[check = server_url]
         url: Option<String> = None;
-        /// Name of the teacher at that server. Unset: the server's only model.
+        /// The teacher's model name on that server. Unset: the server's only model.
         model: Option<String> = None;
-        /// Environment variable with the server's key. Unset: it needs none.
+        /// Environment variable that holds the server's API key. Unset: no key is sent.
         #[resume = may_change]
         key_env: Option<String> = None;
-        /// System message that only the teacher reads, in place of data.system_prompt: instructions, hints or examples that
-        /// the policy is to learn to do without. A prompt with a system message of its own keeps it.
+        /// Context distillation: a system message that only the teacher sees, in place of
+        /// data.system_prompt. The policy learns to follow its instructions, hints or examples
+        /// without seeing them. A prompt that has its own system message keeps it.
         system_prompt: Option<String> = None;
-        /// Each token's advantage gets this times the difference of the log-probs of teacher and policy.
+        /// Weight of distillation. The teacher's log-prob minus the policy's, times this weight, is
+        /// added to each token's advantage.
         #[range = positive_to(1e3)]
         weight: f64 = 1.0;
     }
@@ -582,12 +613,14 @@ section! {
         /// Final learning rate of the cosine decay, as a fraction of lr.
         #[range = 0.0..=1.0]
         min_lr_ratio: f64 = 0.1;
-        /// Number of steps in which the learning rate rises to `lr`. Not related to `[sft]`. Unset: a tenth of schedule_steps.
+        /// Steps of learning-rate warm-up, during which the rate rises to `lr`. Unset: a tenth of
+        /// schedule_steps.
         #[resume = may_change]
         #[unit = "steps"]
         warmup_steps: Option<u64> = None;
-        /// Length of the learning rate schedule, linear warm-up included. It begins after the steps of `[sft]`,
-        /// which have a rate of their own. Unset: the rest of run.steps (the paper: twice that).
+        /// Length of the learning-rate schedule, including the warm-up. It starts after the SFT
+        /// steps, which have their own schedule. Unset: the rest of run.steps (the paper: twice
+        /// that).
         #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
@@ -604,31 +637,36 @@ section! {
         /// AdamW's decoupled weight decay.
         #[range = 0.0..=1e3]
         weight_decay: f64 = 0.0;
-        /// Clip gradients to this global norm. 0: off.
+        /// Gradient clipping: the maximum global norm. 0: off.
         #[range = 0.0..]
         max_grad_norm: f64 = 1.0;
-        /// Maximum number of tokens per forward and backward pass; a longer sequence gets a pass of its own. On a CPU,
-        /// prompts with a long common beginning may take four times its length. Changes the gradient only by rounding.
-        /// Unset: 1024, and on a GPU up to 16384, as far as the activations fit into half of its memory beside the model.
+        /// Micro-batch size for gradient accumulation: the maximum number of tokens per forward and
+        /// backward pass. A longer sequence gets a pass of its own. On a CPU, a pass whose prompts
+        /// share a long prefix may hold four times the prefix's length. It changes the gradient
+        /// only by rounding. Unset: 1024; on a GPU up to 16384, as long as the activations fit into
+        /// half of the memory that the model leaves.
         #[resume = may_change]
         #[unit = "tokens"]
         #[range = 1..]
         micro_batch_tokens: Option<u32> = None;
-        /// Target for the learner's total memory on its device. As many layers as fit keep their activations for
-        /// the backward pass; the others recompute them (less memory, more time, the same gradient). 0: all
-        /// layers recompute. Unset: at most half of the available memory, and on a GPU all that workers leave. On a
-        /// CPU, half of the rest holds activations of a worker in the same process, which the learner then reuses.
+        /// Target for the learner's total memory on its device. It controls activation
+        /// checkpointing (gradient checkpointing): as many layers as fit keep their activations,
+        /// and the others recompute them in the backward pass, which is slower but gives the same
+        /// gradient. 0: all layers recompute. Unset: at most half of the available memory, or on a
+        /// GPU whatever the workers leave. On a CPU, half of the remainder caches the activations
+        /// of a worker in the same process, which the learner reuses.
         #[resume = may_change]
         #[unit = "MB"]
         memory_mb: Option<u32> = None;
-        /// Save a checkpoint every n steps. In a warm-up, whose steps are quickly repeated, n is at least 10.
+        /// Save a checkpoint every n steps. During SFT, whose steps are cheap to repeat, the
+        /// interval is at least 10.
         #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
         checkpoint_every: u64 = 1;
-        /// Processes that compute the gradient of a step together, including the learner (rank 0). The result has
-        /// the same bits as with one process, if all ranks run the same arithmetic. A missing rank only costs
-        /// time.
+        /// Number of data-parallel learner processes, including the learner itself (rank 0). The
+        /// result is bit-identical to that of one process if all ranks use the same arithmetic. If
+        /// a rank is lost, the others compute its share.
         #[resume = may_change]
         #[unit = "processes"]
         #[range = 1..=256]
@@ -673,11 +711,12 @@ section! {
 choices! {
     /// When a worker switches to a new adapter, and what happens to running samples.
     AdapterSwap {
-        /// After they have finished.
+        /// The worker switches after its running samples have finished.
         Drain = "drain",
-        /// Between two decoding steps; they keep their KV cache.
+        /// The worker switches between two decoding steps, and running samples keep their KV cache.
         Keep = "keep",
-        /// Between two decoding steps; their KV cache is recomputed.
+        /// The worker switches between two decoding steps, and recomputes the KV cache of running
+        /// samples.
         Recompute = "recompute",
     }
 }
@@ -689,12 +728,12 @@ section! {
         /// workers by hand (`tina rollout-worker`).
         workers: Vec<WorkerSection> =
             vec![WorkerSection { device: String::from("cpu"), slots: None }];
-        /// Run the learner and the first worker on its device in one process, with one copy of the model. They compute in
-        /// turns. Doesn't apply with algorithm.max_staleness above 0, several learner.ranks, client certificates, or
-        /// adapter_transport = "nccl".
+        /// Colocate the learner and the first worker on its device in one process, with one copy of
+        /// the model. They take turns to compute. It doesn't apply with algorithm.max_staleness
+        /// above 0, several learner.ranks, client certificates, or adapter_transport = "nccl".
         share_model: bool = true;
-        /// Sequences that a worker decodes at the same time. If a worker that is started by hand sets `--slots`, the
-        /// smaller value applies.
+        /// Sequences that a worker decodes at the same time with continuous batching (like vLLM's
+        /// max_num_seqs). If a worker is started by hand with `--slots`, the smaller value applies.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
         slots: u32 = 64;
@@ -722,9 +761,10 @@ section! {
 }
 
 section! {
-    /// Evaluation on the held-out problems.
+    /// Evaluation on the held-out examples.
     EvalSection {
-        /// Number of held-out problems to evaluate on. Unset: all of data.held_out. 0: no evaluation.
+        /// Number of held-out examples to evaluate on. Unset: all of data.held_out. 0: no
+        /// evaluation.
         #[unit = "problems"]
         problems: Option<usize> = None;
         /// Evaluate before the first step.
@@ -734,20 +774,20 @@ section! {
         /// Also evaluate every n steps. 0: never.
         #[unit = "steps"]
         every: u64 = 0;
-        /// End the run when this many evaluations in a row were no better than the best one before, or when all
-        /// answers are right. 0: never.
+        /// Early stopping: end the run after this many consecutive evaluations without improvement,
+        /// or when accuracy reaches 100 %. 0: never.
         #[resume = may_change]
         #[unit = "evaluations"]
         patience: u32 = 0;
-        /// Completions per problem. Accuracy is the mean over completions and problems. Greedy completions are
-        /// all the same, so more than 1 needs a temperature above 0.
+        /// Completions per example. Accuracy is the mean over all completions and examples. Greedy
+        /// completions are identical, so more than 1 needs a temperature above 0.
         #[unit = "completions"]
         #[range = 1..]
         samples: u32 = 1;
         /// Sampling temperature. 0: greedy.
         #[range = 0.0..]
         temperature: f64 = 0.0;
-        /// As sampling.top_p. Unset: its value.
+        /// Nucleus sampling threshold for evaluation. Unset: sampling.top_p.
         #[range = positive_to(1.0)]
         top_p: Option<f64> = None;
         /// Maximum length of a completion. Unset: sampling.max_tokens.
@@ -763,9 +803,9 @@ section! {
 choices! {
     /// How a new adapter reaches workers on other GPUs of the learner's machine.
     AdapterTransport {
-        /// Over gRPC, as for all other workers.
+        /// Adapters are sent over gRPC, as to all other workers.
         Grpc = "grpc",
-        /// By a broadcast from the learner.
+        /// The learner sends adapters with NCCL.
         Nccl = "nccl",
     }
 }
@@ -780,14 +820,14 @@ section! {
         /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run DIR`
         /// finds it.
         advertise: Option<String> = None;
-        /// Port of the run's web page (`docs/reports.md`), on the address of `listen` and with the same security
-        /// rules. If it is taken: any free port. 0: no page.
+        /// Port of the dashboard and of `/metrics` (`docs/reports.md`), on the address of `listen`
+        /// and with the same security rules. If it is taken: any free port. 0: no dashboard.
         #[range = 0..=65535]
         page_port: u32 = 7460;
         /// Start the learner and rollout.workers on this machine. false: start all roles by hand.
         launch: bool = true;
-        /// File with the cluster's secret, relative to the config file. Unset: the environment variable
-        /// TINA_TOKEN. The tokens of single roles are derived from it (`tina token`).
+        /// File with the cluster's secret, relative to the config file. Unset: the environment
+        /// variable TINA_TOKEN. Each role's token is derived from the secret (`tina token`).
         token_file: Option<String> = None;
         /// The coordinator's certificate chain (PEM), relative to the config file.
         tls_cert: Option<String> = None;
@@ -830,10 +870,10 @@ section! {
         #[unit = "s"]
         #[range = POSITIVE]
         progress_timeout_s: f64 = 600.0;
-        /// How workers get a new adapter. `grpc`: from the coordinator; over loopback, a large one (74 MB) takes
-        /// a fraction of a second. `nccl`: by a broadcast from the learner to workers on other GPUs of its
-        /// machine, and over gRPC for all others or if NCCL fails. Worth trying with larger adapters or busy
-        /// CPUs.
+        /// Transport for weight sync, which sends each new adapter to the workers. `grpc`: workers
+        /// fetch it from the coordinator. `nccl`: the learner sends it with NCCL, through host
+        /// memory, to workers on other GPUs of its machine; all other workers use gRPC, which is
+        /// also the fallback if NCCL fails.
         adapter_transport: AdapterTransport = AdapterTransport::Grpc;
     }
 }
@@ -841,7 +881,7 @@ section! {
 section! {
     /// Price and budget of the run.
     CostSection {
-        /// Price of all machines of the run together.
+        /// Combined hourly price of all the run's machines.
         #[unit = "USD per hour"]
         #[range = 0.0..]
         usd_per_hour: f64 = 0.0;

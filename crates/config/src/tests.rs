@@ -71,7 +71,8 @@ fn printed_and_read_again_it_is_the_same() {
     assert_eq!(config, again);
 }
 
-/// What goes over the wire: all keys, floats to the last bit, and nothing is looked up.
+/// The config that is sent to other roles has all keys and exact floats, and reading it opens no
+/// files.
 #[test]
 fn another_role_reads_the_same_config() {
     let sets = [
@@ -169,8 +170,8 @@ fn all_problems_are_told_at_once_and_in_order() {
     );
     let errors = errors.expect_err("bad");
     let starts = [
-        "c.toml:4:9: run.steps: expected a whole number, 0 or more, found text (\"30\")",
-        "c.toml:5:8: run.seed: expected a whole number, 0 or more, found -1",
+        "c.toml:4:9: run.steps: expected a non-negative integer, found text (\"30\")",
+        "c.toml:5:8: run.seed: expected a non-negative integer, found -1",
         "c.toml:17:1: algorithm.completions_per_prompt: must be 2 or more",
         "c.toml:18:1: algorithm.prompts_per_step: must be between 1 and 1048576",
         "--set learner.lr=fast: learner.lr: expected a number, found text (\"fast\")",
@@ -204,7 +205,7 @@ fn toml_that_is_no_toml_names_line_and_column() {
     assert!(errors[0].starts_with("c.toml:2:"), "{errors:?}");
 }
 
-/// Checks that each list of settings is refused by an error with these words.
+/// Checks that each list of overrides is refused with an error that contains the given text.
 fn assert_refused(cases: &[(Vec<&str>, &str)]) {
     for (sets, word) in cases {
         let errors = parse(SMALL, sets).expect_err(word);

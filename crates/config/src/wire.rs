@@ -19,9 +19,10 @@ impl From<&LoraSection> for LoraConfig {
 }
 
 impl RunConfig {
-    /// What is known of an adapter by itself: its model, `source`, and its shape. Nothing is planned.
+    /// Builds a minimal config for a standalone adapter, from its base model (`source`) and its
+    /// LoRA settings.
     pub fn of_adapter(name: &str, source: &str, lora: &LoraConfig) -> Result<Self, ConfigError> {
-        // What a run may be called.
+        // Replace the characters that a run's name may not contain.
         let name = name.replace(|c: char| !c.is_alphanumeric() && !"-_.".contains(c), "-");
         let modules = lora.target_modules.iter().map(|module| module.name());
         Self::from_toml(&format!(
@@ -34,7 +35,7 @@ impl RunConfig {
         ))
     }
 
-    /// How training samples; `model_stop_ids` are the stop tokens that the model itself has.
+    /// The sampling parameters for training. `model_stop_ids` are the model's own stop tokens.
     pub fn sampling_params(&self, model_stop_ids: &[u32]) -> v1::SamplingParams {
         let sampling = &self.sampling;
         let mut stop_token_ids = model_stop_ids.to_vec();
@@ -53,7 +54,7 @@ impl RunConfig {
         }
     }
 
-    /// How evaluation samples: as training, but for temperature, top-p and token limit.
+    /// The sampling parameters for evaluation, which differ in temperature, top-p and token limit.
     pub fn eval_sampling_params(&self, model_stop_ids: &[u32]) -> v1::SamplingParams {
         v1::SamplingParams {
             temperature: self.eval.temperature as f32,
@@ -63,13 +64,13 @@ impl RunConfig {
         }
     }
 
-    /// Problems that evaluation asks.
+    /// The number of examples in an evaluation.
     pub fn eval_problems(&self) -> usize {
         self.eval.problems.unwrap_or(self.data.held_out)
     }
 
-    /// Seconds that the run may go, all its starts together, and the key that says so. `judges` is
-    /// what language models that judge cost, in USD per hour.
+    /// The run's time limit in seconds, summed over restarts, and the key that imposes it. `judges`
+    /// is the cost of LLM judges in USD per hour.
     pub fn time_limit(&self, judges: f64) -> Option<(f64, &'static str)> {
         let hours = self.run.max_hours.map(|hours| (hours, "run.max_hours"));
         let paid = self

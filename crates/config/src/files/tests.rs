@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use crate::{ConfigError, RunConfig};
 
-/// A folder with these files.
+/// Creates a temporary folder with these files.
 fn folder(files: &[(&str, &str)]) -> TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     for (name, text) in files {
@@ -23,7 +23,7 @@ fn load(path: &Path, sets: &[&str]) -> Result<RunConfig, Vec<String>> {
     })
 }
 
-/// What a refused config says, with the folder's path left out.
+/// Returns the errors of an invalid config, without the temporary folder's path.
 fn errors(folder: &TempDir, name: &str, sets: &[&str]) -> Vec<String> {
     let errors = load(&folder.path().join(name), sets).expect_err("refused");
     let path = format!("{}/", folder.path().display());
@@ -91,7 +91,7 @@ fn tables_are_merged_and_lists_replaced() {
     );
     assert_eq!(config.reward.len(), 1);
     assert_eq!(config.reward[0].weight, 1.0);
-    // The files that it was made of are still configs by themselves.
+    // Each file of the chain is also a valid config by itself.
     let middle = load(&folder.path().join("middle.toml"), &[]).expect("valid");
     assert_eq!(
         (middle.run.name.as_str(), middle.reward.len()),
@@ -118,7 +118,7 @@ fn a_path_starts_from_the_file_that_it_stands_in() {
         config.data.chat_template,
         Some(at("mine/../shared/chat.jinja"))
     );
-    // The command line's start from the file that was named.
+    // Paths in overrides are relative to the config on the command line.
     assert_eq!(config.cluster.token_file, Some(at("mine/token")));
 }
 
@@ -170,15 +170,17 @@ fn what_cannot_be_extended_is_refused_at_the_key() {
     assert!(number[0].contains("number.toml:1:11: extends: expected a config file"));
     assert_eq!(
         errors(&folder, "itself.toml", &[]),
-        ["itself.toml:2:11: extends: goes in a circle: itself.toml -> ./itself.toml"]
+        ["itself.toml:2:11: extends: the files form a cycle: itself.toml -> ./itself.toml"]
     );
     assert_eq!(
         errors(&folder, "a.toml", &[]),
-        ["c.toml:1:11: extends: goes in a circle: b.toml -> c.toml -> b.toml"]
+        ["c.toml:1:11: extends: the files form a cycle: b.toml -> c.toml -> b.toml"]
     );
     assert_eq!(
         errors(&folder, "base.toml", &["extends=a.toml"]),
-        ["--set extends=a.toml: extends: stands in the file; --set can't change it"]
+        [
+            "--set extends=a.toml: extends: must be written in the config file; --set can't change it"
+        ]
     );
 }
 
@@ -194,7 +196,7 @@ fn a_tower_of_files_is_refused() {
     let tower = folder(&files);
     assert_eq!(
         errors(&tower, "0.toml", &[]),
-        ["15.toml:1:11: extends: a config is 16 files at most"]
+        ["15.toml:1:11: extends: a chain of configs may have at most 16 files"]
     );
 }
 
@@ -229,7 +231,7 @@ fn what_is_explained_says_where_it_was_written_and_can_be_read_again() {
     assert_eq!(again, config);
 }
 
-/// Tests run in this crate's folder, so its files stand in for a user's.
+/// Tests run in this crate's folder, so the crate's files serve as files in the current folder.
 fn in_current_folder(path: &str) -> String {
     let folder = std::env::current_dir().expect("a current folder");
     folder.join(path).display().to_string()
