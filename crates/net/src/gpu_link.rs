@@ -48,7 +48,7 @@ pub enum Side {
 }
 
 /// What moves the bytes. Every call may block for ever; an error says what is wrong, for a person.
-pub trait Mover {
+pub trait NcclBackend {
     /// A new link's name: [`NAME_BYTES`].
     fn name(&mut self) -> Result<Vec<u8>, String>;
 
@@ -56,9 +56,9 @@ pub trait Mover {
     fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, String>;
 }
 
-type Opened = Result<Box<dyn Mover>, String>;
+type Opened = Result<Box<dyn NcclBackend>, String>;
 type Open = Box<dyn FnOnce() -> Opened + Send>;
-type Job = Box<dyn FnOnce(&mut dyn Mover) + Send>;
+type Job = Box<dyn FnOnce(&mut dyn NcclBackend) + Send>;
 
 /// This process's ends of links. Nothing of the GPU is touched before the first use.
 #[derive(Clone)]
@@ -92,7 +92,7 @@ impl GpuLinks {
 
     /// A new link's name; empty where there can be no links.
     pub async fn name(&self) -> Vec<u8> {
-        self.run(|mover| mover.name()).await.unwrap_or_default()
+        self.run(|backend| backend.name()).await.unwrap_or_default()
     }
 
     /// Sends a file.
@@ -102,7 +102,7 @@ impl GpuLinks {
     pub async fn send(&self, link: &[u8], bytes: Vec<u8>) -> Result<(), String> {
         let link = link.to_vec();
         check(&link, bytes.len() as u64)?;
-        self.run(move |mover| mover.transfer(&link, Side::Sends, bytes).map(drop))
+        self.run(move |backend| backend.transfer(&link, Side::Sends, bytes).map(drop))
             .await
     }
 
@@ -114,8 +114,8 @@ impl GpuLinks {
         check(link, bytes)?;
         let (link, digest) = (link.to_vec(), digest.to_vec());
         let length = usize::try_from(bytes).map_err(|error| error.to_string())?;
-        self.run(move |mover| {
-            let bytes = mover.transfer(&link, Side::Receives, vec![0; length])?;
+        self.run(move |backend| {
+            let bytes = backend.transfer(&link, Side::Receives, vec![0; length])?;
             let found = sha256(&bytes);
             if found[..] == digest[..] {
                 Ok(bytes)
@@ -130,7 +130,7 @@ impl GpuLinks {
     /// where the caller stopped waiting: the thread may be stuck.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut dyn Mover) -> Result<T, String> + Send + 'static,
+        work: impl FnOnce(&mut dyn NcclBackend) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let mut thread = self.thread.lock().await;
         let jobs = match replace(&mut *thread, Thread::Off) {
@@ -142,7 +142,7 @@ impl GpuLinks {
         };
         let (answer, answered) = oneshot::channel();
         // Where the thread has ended, the answer is dropped with the job.
-        let _ = jobs.send(Box::new(move |mover| drop(answer.send(work(mover)))));
+        let _ = jobs.send(Box::new(move |backend| drop(answer.send(work(backend)))));
         let outcome = match timeout(self.deadline, answered).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err("its thread ended".to_owned()),
@@ -165,7 +165,7 @@ fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
     std::thread::Builder::new()
         .name("gpu links".to_owned())
         .spawn(move || match open() {
-            Ok(mut mover) => inbox.iter().for_each(|job| job(&mut *mover)),
+            Ok(mut backend) => inbox.iter().for_each(|job| job(&mut *backend)),
             Err(why) => warn!(why, "no links between GPUs"),
         })
         .map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! [`Mover`] by NCCL: a communicator of two for each link, and a broadcast for each file. No GPU has run it yet.
+//! [`NcclBackend`] by NCCL: a communicator of two for each link, and a broadcast for each file. No GPU has run it yet.
 
 use std::{collections::VecDeque, ffi::c_void, fmt::Debug, sync::Arc};
 
@@ -7,7 +7,7 @@ use cudarc::{
     nccl::sys::{ncclComm_t, ncclDataType_t, ncclUniqueId},
 };
 
-use super::{Mover, NAME_BYTES, Side, nccl_library::Library};
+use super::{NAME_BYTES, NcclBackend, Side, nccl_library::Library};
 
 /// The most links at a time. Each holds memory of the GPU, and the link of a process that has gone
 /// is never used again.
@@ -72,7 +72,7 @@ impl Nccl {
     }
 }
 
-impl Mover for Nccl {
+impl NcclBackend for Nccl {
     fn name(&mut self) -> Result<Vec<u8>, String> {
         let mut id = ncclUniqueId {
             internal: [0; NAME_BYTES],

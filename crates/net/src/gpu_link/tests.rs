@@ -21,7 +21,7 @@ struct End {
     noisy: bool,
 }
 
-impl Mover for End {
+impl NcclBackend for End {
     fn name(&mut self) -> Result<Vec<u8>, String> {
         let name = self.wire.names.fetch_add(1, Ordering::SeqCst) as u8;
         Ok(vec![name; NAME_BYTES])
