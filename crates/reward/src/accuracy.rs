@@ -6,14 +6,14 @@
 use tina_config_schema::section;
 use tina_verifier::{Difference, Outcome};
 
-use crate::{AnswerJudge, Compat, CompletionView, Finding, Judge, Rule};
+use crate::{Compat, CompletionView, Finding, Judge, Rule, VerifierName};
 
 section! {
     /// 1 if the answer equals the gold answer, else 0.
     Accuracy {
         /// How the answer is compared. Unset: both answers are interpreted as a person would (with `compat`, as
         /// the published code does); `boxed`, `numeric`: as the rewards of that name do.
-        judge: Option<AnswerJudge> = None;
+        judge: Option<VerifierName> = None;
         /// Judge only the text after a marker such as `</think>`: the first of these that occurs in the
         /// completion, at its last occurrence. If none occurs, the answer is wrong. Empty: judge the whole text.
         #[check = no_empty_text]

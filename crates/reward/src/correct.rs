@@ -7,7 +7,7 @@ use crate::{Compat, ReferenceAnswer, calls};
 
 choices! {
     /// A judge that a config can ask for.
-    AnswerJudge {
+    VerifierName {
         Boxed = "boxed",
         Numeric = "numeric",
     }
@@ -35,10 +35,10 @@ pub enum Judge {
 
 impl Judge {
     /// The judge that is asked for, or that published code has.
-    pub(crate) fn of(asked: Option<AnswerJudge>, compat: Option<Compat>, reversed: bool) -> Self {
+    pub(crate) fn of(asked: Option<VerifierName>, compat: Option<Compat>, reversed: bool) -> Self {
         match (asked, compat) {
-            (Some(AnswerJudge::Boxed), _) => Self::Boxed,
-            (Some(AnswerJudge::Numeric), _) => Self::Numeric,
+            (Some(VerifierName::Boxed), _) => Self::Boxed,
+            (Some(VerifierName::Numeric), _) => Self::Numeric,
             (None, None) => Self::Answer,
             (None, Some(Compat::MathVerify)) => Self::MathVerify,
             (None, Some(_)) if reversed => Self::Reversed,
@@ -47,7 +47,7 @@ impl Judge {
     }
 
     /// [`Judge::of`] a reward that weighs lengths too.
-    pub(crate) fn beside_length(asked: Option<AnswerJudge>, compat: Option<Compat>) -> Self {
+    pub(crate) fn beside_length(asked: Option<VerifierName>, compat: Option<Compat>) -> Self {
         Self::of(asked, compat, Compat::is_early(compat))
     }
 

@@ -8,7 +8,7 @@
 
 use tina_config_schema::section;
 
-use crate::{AnswerJudge, Compat, CompletionView, Finding, Judge, Rule, Verdict};
+use crate::{Compat, CompletionView, Finding, Judge, Rule, Verdict, VerifierName};
 
 /// Characters at which the curve of early code ends, where the config doesn't say.
 const EARLY_MAX_LEN: u64 = 1000;
@@ -17,7 +17,7 @@ section! {
     /// Longer correct answers earn less, and longer wrong answers are penalised less.
     Cosine {
         /// How the answer is compared, as for `accuracy`.
-        judge: Option<AnswerJudge> = None;
+        judge: Option<VerifierName> = None;
         /// Length at which the curve ends. Unset: sampling.max_tokens. With the `compat` values `tina`, `open-r1`
         /// and `open-r1-base` it is in characters, and 1000 if unset.
         #[unit = "tokens"]

@@ -12,7 +12,8 @@ use regex::{Regex, regex};
 use tina_config_schema::section;
 
 use crate::{
-    AnswerJudge, Compat, CompletionView, Finding, Judge, Rule, Share, pattern::Pattern, rule::range,
+    Compat, CompletionView, Finding, Judge, Rule, Share, VerifierName, pattern::Pattern,
+    rule::range,
 };
 
 /// Declares a kind: the keys that both have, its own, and its value.
@@ -22,7 +23,7 @@ macro_rules! l1 {
             $(#[doc = $doc])*
             $kind {
                 /// How the answer is compared, as for `accuracy`.
-                judge: Option<AnswerJudge> = None;
+                judge: Option<VerifierName> = None;
                 /// The requested length. Unset: read from the prompt.
                 #[unit = "tokens"]
                 target: Option<u64> = None;

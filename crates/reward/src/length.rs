@@ -9,13 +9,13 @@
 
 use tina_config_schema::section;
 
-use crate::{AnswerJudge, Compat, CompletionView, Finding, Judge, Rule, Share, rule::range};
+use crate::{Compat, CompletionView, Finding, Judge, Rule, Share, VerifierName, rule::range};
 
 section! {
     /// Completions that are shorter than the others of their group earn more.
     Length {
         /// How the answer is compared, as for `accuracy`.
-        judge: Option<AnswerJudge> = None;
+        judge: Option<VerifierName> = None;
         /// Reproduce the results of this published code: `tina`, `open-r1`, `open-r1-base`.
         #[check = Compat::one_of(&Compat::EARLY)]
         compat: Option<Compat> = None;

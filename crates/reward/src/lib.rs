@@ -35,7 +35,7 @@ mod tool_call;
 pub use accuracy::{Accuracy, Numeric};
 pub use compat::Compat;
 pub use completion::{CompletionView, OutcomeCache, Tokens};
-pub use correct::{AnswerJudge, Judge};
+pub use correct::{Judge, VerifierName};
 pub use external::External;
 pub use reward::{NotJudged, Reward, RewardKind};
 pub use rule::{Finding, Needs, Rule, Share};
