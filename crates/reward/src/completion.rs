@@ -60,22 +60,26 @@ impl CompletionView<'_> {
         }
     }
 
-    pub(crate) fn outcome(&self, by: Judge) -> Outcome {
-        self.judgement(by).outcome
+    pub(crate) fn outcome(&self, verifier: Judge) -> Outcome {
+        self.judgement(verifier).outcome
     }
 
     /// What the judge takes for the completion's answer.
-    pub fn answer(&self, by: Judge) -> Option<String> {
-        self.judgement(by).answer
+    pub fn answer(&self, verifier: Judge) -> Option<String> {
+        self.judgement(verifier).answer
     }
 
-    fn judgement(&self, by: Judge) -> Judgement {
+    fn judgement(&self, verifier: Judge) -> Judgement {
         let OutcomeCache(outcomes) = &self.outcomes;
-        if let Some((_, known)) = outcomes.borrow().iter().find(|(judge, _)| *judge == by) {
+        if let Some((_, known)) = outcomes
+            .borrow()
+            .iter()
+            .find(|(judge, _)| *judge == verifier)
+        {
             return known.clone();
         }
-        let judgement = by.explain(self.reference, self.text, self.prompt);
-        outcomes.borrow_mut().push((by, judgement.clone()));
+        let judgement = verifier.explain(self.reference, self.text, self.prompt);
+        outcomes.borrow_mut().push((verifier, judgement.clone()));
         judgement
     }
 
@@ -87,8 +91,12 @@ impl CompletionView<'_> {
     /// Its length in tokens, and whether its answer is right; or why one of them is not known. Early
     /// published code has the length in characters (as Python counts them, Unicode scalar values), and
     /// every answer right where there is no gold answer.
-    pub(crate) fn measure(&self, by: Judge, compat: Option<Compat>) -> Result<(u64, bool), String> {
-        let outcome = self.outcome(by);
+    pub(crate) fn measure(
+        &self,
+        verifier: Judge,
+        compat: Option<Compat>,
+    ) -> Result<(u64, bool), String> {
+        let outcome = self.outcome(verifier);
         if Compat::is_early(compat) {
             let characters = self.text.chars().count() as u64;
             return Ok((characters, outcome.published()));

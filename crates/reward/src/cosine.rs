@@ -51,12 +51,12 @@ impl Rule for Cosine {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let by = Judge::beside_length(self.judge, self.compat);
-        if Compat::is_early(self.compat) && completion.outcome(by).lacks_gold() {
+        let verifier = Judge::beside_length(self.judge, self.compat);
+        if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_gold() {
             return Verdict::Scored(1.0).into();
         }
         let value = |(length, right)| self.value(length, right);
-        completion.measure(by, self.compat).map(value).into()
+        completion.measure(verifier, self.compat).map(value).into()
     }
 }
 

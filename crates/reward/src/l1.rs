@@ -44,7 +44,7 @@ macro_rules! l1 {
             fn keys(&self) -> Keys<'_> {
                 let usual = regex!(r"Think for (?:a maximum of |maximum )?(\d+) tokens");
                 Keys {
-                    by: Judge::beside_length(self.judge, self.compat),
+                    verifier: Judge::beside_length(self.judge, self.compat),
                     target: self.target,
                     pattern: self.target_pattern.as_ref().map_or(usual, |pattern| &pattern.0),
                     compat: self.compat,
@@ -80,7 +80,7 @@ l1! {
 
 /// What both kinds are asked alike.
 struct Keys<'a> {
-    by: Judge,
+    verifier: Judge,
     target: Option<u64>,
     pattern: &'a Regex,
     compat: Option<Compat>,
@@ -108,7 +108,7 @@ trait L1 {
 impl<T: L1> Rule for T {
     fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
         let keys = self.keys();
-        Some((keys.by, keys.compat))
+        Some((keys.verifier, keys.compat))
     }
 
     /// As published.
@@ -118,7 +118,7 @@ impl<T: L1> Rule for T {
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
         let keys = self.keys();
-        let share = completion.measure(keys.by, keys.compat);
+        let share = completion.measure(keys.verifier, keys.compat);
         let share = share.and_then(|(length, right)| {
             let target = keys.target(completion.prompt)? as f64;
             let value = self.value(length as f64, target, right);

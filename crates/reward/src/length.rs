@@ -34,8 +34,8 @@ impl Rule for Length {
 
     /// The share's value is 1 for a right answer, 0 for a wrong one.
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let by = Judge::beside_length(self.judge, self.compat);
-        let measured = completion.measure(by, self.compat);
+        let verifier = Judge::beside_length(self.judge, self.compat);
+        let measured = completion.measure(verifier, self.compat);
         match measured.map(|(length, right)| (length, f64::from(right))) {
             Ok((length, value)) => Finding::Share(Share { length, value }),
             Err(reason) => Err(reason).into(),
