@@ -39,7 +39,7 @@ fn no_empty_text(texts: &[String]) -> Option<String> {
 }
 
 impl Accuracy {
-    fn by(&self) -> Judge {
+    fn selected_verifier(&self) -> Judge {
         let reversed = self.compat == Some(Compat::OpenR1Base);
         Judge::of(self.judge, self.compat, reversed)
     }
@@ -47,11 +47,15 @@ impl Accuracy {
 
 impl Rule for Accuracy {
     fn judge(&self) -> Option<Judge> {
-        Some(self.by())
+        Some(self.selected_verifier())
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let (judge, reference, prompt) = (self.by(), completion.reference, completion.prompt);
+        let (judge, reference, prompt) = (
+            self.selected_verifier(),
+            completion.reference,
+            completion.prompt,
+        );
         let after = |end: &String| completion.text.rsplit_once(end.as_str());
         let outcome = match self.after.iter().find_map(after) {
             _ if self.after.is_empty() => completion.outcome(judge),
@@ -69,7 +73,7 @@ impl Rule for Accuracy {
 }
 
 /// Kinds that say what the judge of the same name does.
-macro_rules! judged {
+macro_rules! verifier_rewards {
     ($($rule:ident),*) => {$(
         impl Rule for $rule {
             fn judge(&self) -> Option<Judge> {
@@ -82,4 +86,4 @@ macro_rules! judged {
         }
     )*};
 }
-judged!(Boxed, Numeric);
+verifier_rewards!(Boxed, Numeric);
