@@ -61,15 +61,15 @@ impl CompletionView<'_> {
     }
 
     pub(crate) fn outcome(&self, verifier: Judge) -> Outcome {
-        self.judgement(verifier).outcome
+        self.verification(verifier).outcome
     }
 
     /// What the judge takes for the completion's answer.
     pub fn answer(&self, verifier: Judge) -> Option<String> {
-        self.judgement(verifier).answer
+        self.verification(verifier).answer
     }
 
-    fn judgement(&self, verifier: Judge) -> Judgement {
+    fn verification(&self, verifier: Judge) -> Judgement {
         let OutcomeCache(outcomes) = &self.outcomes;
         if let Some((_, known)) = outcomes
             .borrow()
@@ -78,9 +78,9 @@ impl CompletionView<'_> {
         {
             return known.clone();
         }
-        let judgement = verifier.explain(self.reference, self.text, self.prompt);
-        outcomes.borrow_mut().push((verifier, judgement.clone()));
-        judgement
+        let verification = verifier.explain(self.reference, self.text, self.prompt);
+        outcomes.borrow_mut().push((verifier, verification.clone()));
+        verification
     }
 
     pub(crate) fn length(&self) -> Result<u64, String> {

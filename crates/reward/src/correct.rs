@@ -59,10 +59,10 @@ impl Judge {
     /// Whether a completion's text has the gold answer, why not, and what was taken for its answer. `prompt`:
     /// what the model was to continue; empty: not known. Of several gold answers any is right.
     pub fn explain(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
-        let rank = |judgement: &Judgement| match judgement.outcome {
+        let rank = |verification: &Judgement| match verification.outcome {
             Outcome::Equal => 0,
             // The one that can't be judged might have been right, unless this judge has no use for it.
-            Outcome::NotJudged(_) if judgement.outcome.lacks_gold() => 3,
+            Outcome::NotJudged(_) if verification.outcome.lacks_gold() => 3,
             Outcome::NotJudged(_) => 1,
             Outcome::Different(_) => 2,
         };

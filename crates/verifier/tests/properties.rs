@@ -105,16 +105,16 @@ proptest! {
     ) {
         for reference in [known, &any] {
             for completion in [prose.clone(), format!("\\boxed{{{prose}}}"), format!("Answer: {prose}")] {
-                let judgement = ReferenceAnswer::read(reference).judge(&completion, question.as_deref());
-                prop_assert_ne!(judgement.outcome, Outcome::Equal, "{} {}", reference, completion);
+                let verification = ReferenceAnswer::read(reference).judge(&completion, question.as_deref());
+                prop_assert_ne!(verification.outcome, Outcome::Equal, "{} {}", reference, completion);
             }
         }
     }
 
     #[test]
     fn a_value_equals_itself(a in value()) {
-        let judgement = MathConfig::reference().verify(&format!("${a}$"), &format!("\\boxed{{{a} + 0}}"));
-        prop_assert_eq!(judgement.outcome, Outcome::Equal);
+        let verification = MathConfig::reference().verify(&format!("${a}$"), &format!("\\boxed{{{a} + 0}}"));
+        prop_assert_eq!(verification.outcome, Outcome::Equal);
     }
 
     #[test]

@@ -133,9 +133,9 @@ fn golds_of_a_folder() {
             let solution = row["solution"].as_str().unwrap_or_default();
             let start = Instant::now();
             let text = format!("{solution}\n\nThe final answer is $\\boxed{{{answer}}}$.");
-            let judgement = reference.judge(&text, row["problem"].as_str());
+            let verification = reference.judge(&text, row["problem"].as_str());
             seconds += start.elapsed().as_secs_f64();
-            repeated.count(&reference, answer, &judgement, true);
+            repeated.count(&reference, answer, &verification, true);
             for text in written_otherwise(answer, reference.kind()) {
                 otherwise.judge(&reference, &text, true);
             }
@@ -174,20 +174,20 @@ struct Tally {
 
 impl Tally {
     fn judge(&mut self, reference: &ReferenceAnswer, answer: &str, right: bool) {
-        let judgement = reference.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
-        self.count(reference, answer, &judgement, right);
+        let verification = reference.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
+        self.count(reference, answer, &verification, right);
     }
 
     fn count(
         &mut self,
         reference: &ReferenceAnswer,
         answer: &str,
-        judgement: &Judgement,
+        verification: &Judgement,
         right: bool,
     ) {
         self.all += 1;
-        if judgement.outcome.verdict() != Some(right) {
-            let reason = judgement.outcome.reason().unwrap_or_default();
+        if verification.outcome.verdict() != Some(right) {
+            let reason = verification.outcome.reason().unwrap_or_default();
             self.wrong.push(format!(
                 "{} ({}) | {answer} | {reason}",
                 reference.text(),

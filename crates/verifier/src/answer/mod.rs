@@ -161,7 +161,7 @@ impl ReferenceAnswer {
     pub fn judge(&self, completion: &str, question: Option<&str>) -> Judgement {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
-        let judgement = self.judge_found(question, |reference, fuel| {
+        let verification = self.judge_found(question, |reference, fuel| {
             find::Search {
                 reference,
                 question,
@@ -170,14 +170,14 @@ impl ReferenceAnswer {
             .answer(&text)
         });
         // A grid of numbers reads as mathematics, which has no lines.
-        let is_open = judgement.outcome != Outcome::Equal && !text.contains('[');
+        let is_open = verification.outcome != Outcome::Equal && !text.contains('[');
         let lines = is_open
             .then(|| layout::grid_in_lines(self.text()))
             .flatten();
         let in_lines = lines.map(|lines| Self::read(&lines).judge(completion, question));
         in_lines
             .filter(|other| other.outcome == Outcome::Equal)
-            .unwrap_or(judgement)
+            .unwrap_or(verification)
     }
 
     /// Judges what the last box of a completion holds, and nothing else.

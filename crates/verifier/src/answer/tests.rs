@@ -20,12 +20,12 @@ fn pairs_are_judged_as_a_person_would() {
             let case: serde_json::Value = serde_json::from_str(line).unwrap();
             let field = |name: &str| case[name].as_str();
             let reference = ReferenceAnswer::read(field("gold").unwrap());
-            let judgement = reference.judge(field("completion").unwrap(), field("question"));
+            let verification = reference.judge(field("completion").unwrap(), field("question"));
             count += 1;
-            if judgement.outcome.verdict() != case["expected"].as_bool() {
+            if verification.outcome.verdict() != case["expected"].as_bool() {
                 let name = path.file_name().unwrap().display();
                 wrong.push(format!(
-                    "{name}:{} {line}\n   {} {judgement:?}",
+                    "{name}:{} {line}\n   {} {verification:?}",
                     at + 1,
                     reference.kind()
                 ));
@@ -53,8 +53,8 @@ fn pairs_of_each_category_get_the_expected_reward() {
         let case: serde_json::Value = serde_json::from_str(line).unwrap();
         let field = |name: &str| case[name].as_str();
         let reference = ReferenceAnswer::read(field("gold").unwrap());
-        let judgement = reference.judge(field("completion").unwrap(), field("question"));
-        let right = judgement.outcome == Outcome::Equal;
+        let verification = reference.judge(field("completion").unwrap(), field("question"));
+        let right = verification.outcome == Outcome::Equal;
         let [all, agree] = kinds
             .entry(field("why").unwrap_or_default().to_owned())
             .or_default();
@@ -62,7 +62,7 @@ fn pairs_of_each_category_get_the_expected_reward() {
         if case["expected"].as_bool() == Some(right) {
             *agree += 1;
         } else {
-            println!("{line}\n   {} {judgement:?}", reference.kind());
+            println!("{line}\n   {} {verification:?}", reference.kind());
         }
     }
     let mut total = [0; 2];

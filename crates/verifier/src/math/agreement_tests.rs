@@ -29,11 +29,11 @@ fn own_cases() {
         let path = entry.unwrap().path();
         for (line, case) in lines(&path) {
             for (name, verifier) in [("default", &default), ("tina", &tina)] {
-                let judgement = verifier.verify(text(&case, "gold"), text(&case, "completion"));
-                let right = judgement.outcome.verdict() == case[name].as_bool();
+                let verification = verifier.verify(text(&case, "gold"), text(&case, "completion"));
+                let right = verification.outcome.verdict() == case[name].as_bool();
                 tally.count(right, || {
                     let path = path.file_name().unwrap().display();
-                    let told = told(&case, &judgement, "completion");
+                    let told = told(&case, &verification, "completion");
                     format!("{path}:{line} {name}: wanted {}, {told}", case[name])
                 });
             }
@@ -71,11 +71,14 @@ fn math_verify_suite(path: &Path) -> f64 {
         let config = suite_config(&case["config"]);
         match text(&case, "kind") {
             "verify" => {
-                let judgement = config.verify(text(&case, "gold"), text(&case, "pred"));
+                let verification = config.verify(text(&case, "gold"), text(&case, "pred"));
                 let wanted = case["expected"].as_bool().unwrap();
-                let right = judgement.outcome.verdict().unwrap_or(false) == wanted;
+                let right = verification.outcome.verdict().unwrap_or(false) == wanted;
                 tally.count(right, || {
-                    format!("{id}: wanted {wanted}, {}", told(&case, &judgement, "pred"))
+                    format!(
+                        "{id}: wanted {wanted}, {}",
+                        told(&case, &verification, "pred")
+                    )
                 });
             }
             "parse" => {
@@ -91,13 +94,13 @@ fn math_verify_suite(path: &Path) -> f64 {
                     typed: true,
                     ..config.answer
                 };
-                let judgement = MathConfig {
+                let verification = MathConfig {
                     reference,
                     ..config
                 }
                 .verify(wanted.last().unwrap_or(&"0"), text(&case, "pred"));
                 let unread = matches!(
-                    judgement.outcome,
+                    verification.outcome,
                     Outcome::Different(Difference::NoAnswer | Difference::NotUnderstood(_))
                 );
                 let right = if wanted.is_empty() {
@@ -106,12 +109,12 @@ fn math_verify_suite(path: &Path) -> f64 {
                     // Read at all: plain text has no such function.
                     !unread
                 } else {
-                    judgement.outcome == Outcome::Equal
+                    verification.outcome == Outcome::Equal
                 };
                 tally.count(right, || {
                     format!(
                         "{id}: wanted {wanted:?}, {}",
-                        told(&case, &judgement, "pred")
+                        told(&case, &verification, "pred")
                     )
                 });
             }
@@ -140,16 +143,16 @@ fn generated(path: &Path) -> [f64; 2] {
         let mut certain = Tally::default();
         let mut debatable = Tally::default();
         for (_, case) in lines(path) {
-            let judgement = config.verify(text(&case, "gold_input"), text(&case, "pred"));
+            let verification = config.verify(text(&case, "gold_input"), text(&case, "pred"));
             let wanted = case[key].as_bool().unwrap();
-            let right = judgement.outcome.verdict().unwrap_or(false) == wanted;
+            let right = verification.outcome.verdict().unwrap_or(false) == wanted;
             let tally = match text(&case, "label_confidence") {
                 "certain" => &mut certain,
                 _ => &mut debatable,
             };
             tally.count(right, || {
                 let (id, category) = (text(&case, "id"), text(&case, "category"));
-                let told = told(&case, &judgement, "pred");
+                let told = told(&case, &verification, "pred");
                 format!("{id} ({category}): wanted {wanted}, {told}")
             });
         }
@@ -232,10 +235,10 @@ fn suite_config(config: &Value) -> MathConfig {
     }
 }
 
-fn told(case: &Value, judgement: &Judgement, completion: &str) -> String {
+fn told(case: &Value, verification: &Judgement, completion: &str) -> String {
     format!(
         "got {:?}\n    gold {}\n    completion {}: {:?}",
-        judgement.outcome, case["gold"], case[completion], judgement.answer
+        verification.outcome, case["gold"], case[completion], verification.answer
     )
 }
 
