@@ -62,13 +62,13 @@ impl Rule for Accuracy {
             Some((_, rest)) => judge.explain(reference, rest, prompt).outcome,
             None => Outcome::Different(Difference::NoAnswer),
         };
-        let right = match self.compat {
+        let correct = match self.compat {
             Some(Compat::OpenR1Base) => Ok(outcome.published()),
             // As published, what can't be judged though there is a gold answer is wrong.
             Some(_) if !outcome.lacks_gold() => Ok(outcome == Outcome::Equal),
             _ => outcome.decided(),
         };
-        right.map(f64::from).into()
+        correct.map(f64::from).into()
     }
 }
 

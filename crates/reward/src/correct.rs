@@ -94,13 +94,13 @@ mod tests {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
         let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
-            let right =
+            let correct =
                 |judge: Judge, text: &str| judge.explain(&reference, text, "").outcome.verdict();
-            assert_eq!(right(Judge::Answer, "It is NYC."), Some(true));
-            assert_eq!(right(Judge::Answer, "New York"), Some(true));
-            assert_eq!(right(Judge::Answer, "Boston"), Some(false));
-            assert_eq!(right(Judge::Boxed, "\\boxed{NYC}"), Some(true));
-            assert_eq!(right(Judge::Numeric, "so 7"), Some(true));
+            assert_eq!(correct(Judge::Answer, "It is NYC."), Some(true));
+            assert_eq!(correct(Judge::Answer, "New York"), Some(true));
+            assert_eq!(correct(Judge::Answer, "Boston"), Some(false));
+            assert_eq!(correct(Judge::Boxed, "\\boxed{NYC}"), Some(true));
+            assert_eq!(correct(Judge::Numeric, "so 7"), Some(true));
             assert_eq!(Judge::Numeric.unjudged(&reference), None);
         }
     }

@@ -55,19 +55,19 @@ impl Rule for Cosine {
         if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_gold() {
             return Verdict::Scored(1.0).into();
         }
-        let value = |(length, right)| self.value(length, right);
+        let value = |(length, correct)| self.value(length, correct);
         completion.measure(verifier, self.compat).map(value).into()
     }
 }
 
 impl Cosine {
-    fn value(&self, length: u64, right: bool) -> f64 {
+    fn value(&self, length: u64, correct: bool) -> f64 {
         let early = Compat::is_early(self.compat);
         let mut progress = length as f64 / self.max_len.unwrap_or(EARLY_MAX_LEN) as f64;
         if !early {
             progress = progress.min(1.0);
         }
-        let (end, start) = if right {
+        let (end, start) = if correct {
             (self.min_correct, self.max_correct)
         } else {
             let start = if early { 0.0 } else { -1.0 };

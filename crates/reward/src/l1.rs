@@ -1,8 +1,8 @@
 //! `l1_exact` and `l1_max`: right, and as long as asked for ("L1: Controlling How Long A Reasoning
 //! Model Thinks", arXiv 2503.04697, equations 1 and 2).
 //!
-//! - exact: `right - alpha * |target - len|`
-//! - max: `right * clip(alpha * (target - len) + delta, 0, 1)`
+//! - exact: `correct - alpha * |target - len|`
+//! - max: `correct * clip(alpha * (target - len) + delta, 0, 1)`
 //!
 //! with `alpha` 0.0003 and `delta` 0.5, lengths in tokens. The target is a number of the config, or
 //! stands in the prompt ("Think for 1024 tokens."). Published as `len_reward_l1_exact` and
@@ -60,8 +60,8 @@ l1! {
     /// 1 for a correct answer, minus a penalty for any difference from the requested length.
     L1Exact {}
 
-    fn value(&self, length: f64, target: f64, right: bool) -> f64 {
-        f64::from(right) - self.alpha * (target - length).abs()
+    fn value(&self, length: f64, target: f64, correct: bool) -> f64 {
+        f64::from(correct) - self.alpha * (target - length).abs()
     }
 }
 
@@ -72,9 +72,9 @@ l1! {
         delta: f64 = 0.5;
     }
 
-    fn value(&self, length: f64, target: f64, right: bool) -> f64 {
+    fn value(&self, length: f64, target: f64, correct: bool) -> f64 {
         let room = (self.alpha * (target - length) + self.delta).clamp(0.0, 1.0);
-        if right { room } else { 0.0 }
+        if correct { room } else { 0.0 }
     }
 }
 
@@ -102,7 +102,7 @@ impl Keys<'_> {
 trait L1 {
     fn keys(&self) -> Keys<'_>;
 
-    fn value(&self, length: f64, target: f64, right: bool) -> f64;
+    fn value(&self, length: f64, target: f64, correct: bool) -> f64;
 }
 
 impl<T: L1> Rule for T {
@@ -119,9 +119,9 @@ impl<T: L1> Rule for T {
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
         let keys = self.keys();
         let share = completion.measure(keys.verifier, keys.compat);
-        let share = share.and_then(|(length, right)| {
+        let share = share.and_then(|(length, correct)| {
             let target = keys.target(completion.prompt)? as f64;
-            let value = self.value(length as f64, target, right);
+            let value = self.value(length as f64, target, correct);
             Ok(Share { length, value })
         });
         match share {

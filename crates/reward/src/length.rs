@@ -36,7 +36,7 @@ impl Rule for Length {
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
         let verifier = Judge::beside_length(self.judge, self.compat);
         let measured = completion.measure(verifier, self.compat);
-        match measured.map(|(length, right)| (length, f64::from(right))) {
+        match measured.map(|(length, correct)| (length, f64::from(correct))) {
             Ok((length, value)) => Finding::Share(Share { length, value }),
             Err(reason) => Err(reason).into(),
         }

@@ -83,7 +83,7 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
         for (at, text) in references.iter().enumerate() {
             let reference = ReferenceAnswer::read(text);
             let other = &references[(at + references.len() / 2) % references.len()];
-            for (said, right) in [(text, true), (other, false)] {
+            for (said, correct) in [(text, true), (other, false)] {
                 for frame in [
                     "_",
                     "The answer is _.",
@@ -92,7 +92,12 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
                     "\\boxed{_}",
                 ] {
                     let answer = frame.replacen('_', said, 1);
-                    tally.count(&reference, &answer, &reference.judge(&answer, None), right);
+                    tally.count(
+                        &reference,
+                        &answer,
+                        &reference.judge(&answer, None),
+                        correct,
+                    );
                 }
             }
         }
@@ -173,9 +178,9 @@ struct Tally {
 }
 
 impl Tally {
-    fn judge(&mut self, reference: &ReferenceAnswer, answer: &str, right: bool) {
+    fn judge(&mut self, reference: &ReferenceAnswer, answer: &str, correct: bool) {
         let verification = reference.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
-        self.count(reference, answer, &verification, right);
+        self.count(reference, answer, &verification, correct);
     }
 
     fn count(
@@ -183,10 +188,10 @@ impl Tally {
         reference: &ReferenceAnswer,
         answer: &str,
         verification: &Judgement,
-        right: bool,
+        correct: bool,
     ) {
         self.all += 1;
-        if verification.outcome.verdict() != Some(right) {
+        if verification.outcome.verdict() != Some(correct) {
             let reason = verification.outcome.reason().unwrap_or_default();
             self.wrong.push(format!(
                 "{} ({}) | {answer} | {reason}",

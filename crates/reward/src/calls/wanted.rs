@@ -87,15 +87,15 @@ impl WantedCall {
         let unknown = given.keys().filter(|name| !is_known(name)).count();
         let wanted = self.arguments.iter();
         let counted = wanted.filter(|one| !one.may_be_missing || given.contains_key(&one.name));
-        let (mut right, mut all) = (0, unknown);
+        let (mut correct, mut all) = (0, unknown);
         for argument in counted {
             let value = given.get(&argument.name);
             all += 1;
-            right += usize::from(value.is_some_and(|value| argument.is(value)));
+            correct += usize::from(value.is_some_and(|value| argument.is(value)));
         }
         match all {
             0 => 1.0,
-            all => 0.5 + 0.5 * right as f64 / all as f64,
+            all => 0.5 + 0.5 * correct as f64 / all as f64,
         }
     }
 }

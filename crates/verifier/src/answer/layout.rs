@@ -88,8 +88,8 @@ impl Search<'_> {
         let block = at.and_then(|at| Some(lines.get(at..at + wanted.len())?.join("\n")));
         let found = [Some(text), said, listed.last(), block.as_deref()];
         let mut found = found.into_iter().flatten();
-        let right = found.clone().find(|found| same_parts(reference, found));
-        let answer = right.or_else(|| found.next_back())?;
+        let correct = found.clone().find(|found| same_parts(reference, found));
+        let answer = correct.or_else(|| found.next_back())?;
         Some(Answer::read(answer, false, self.fuel))
     }
 }

@@ -54,12 +54,12 @@ fn pairs_of_each_category_get_the_expected_reward() {
         let field = |name: &str| case[name].as_str();
         let reference = ReferenceAnswer::read(field("gold").unwrap());
         let verification = reference.judge(field("completion").unwrap(), field("question"));
-        let right = verification.outcome == Outcome::Equal;
+        let correct = verification.outcome == Outcome::Equal;
         let [all, agree] = kinds
             .entry(field("why").unwrap_or_default().to_owned())
             .or_default();
         *all += 1;
-        if case["expected"].as_bool() == Some(right) {
+        if case["expected"].as_bool() == Some(correct) {
             *agree += 1;
         } else {
             println!("{line}\n   {} {verification:?}", reference.kind());

@@ -30,8 +30,8 @@ fn own_cases() {
         for (line, case) in lines(&path) {
             for (name, verifier) in [("default", &default), ("tina", &tina)] {
                 let verification = verifier.verify(text(&case, "gold"), text(&case, "completion"));
-                let right = verification.outcome.verdict() == case[name].as_bool();
-                tally.count(right, || {
+                let correct = verification.outcome.verdict() == case[name].as_bool();
+                tally.count(correct, || {
                     let path = path.file_name().unwrap().display();
                     let told = told(&case, &verification, "completion");
                     format!("{path}:{line} {name}: wanted {}, {told}", case[name])
@@ -73,8 +73,8 @@ fn math_verify_suite(path: &Path) -> f64 {
             "verify" => {
                 let verification = config.verify(text(&case, "gold"), text(&case, "pred"));
                 let wanted = case["expected"].as_bool().unwrap();
-                let right = verification.outcome.verdict().unwrap_or(false) == wanted;
-                tally.count(right, || {
+                let correct = verification.outcome.verdict().unwrap_or(false) == wanted;
+                tally.count(correct, || {
                     format!(
                         "{id}: wanted {wanted}, {}",
                         told(&case, &verification, "pred")
@@ -103,7 +103,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                     verification.outcome,
                     Outcome::Different(Difference::NoAnswer | Difference::NotUnderstood(_))
                 );
-                let right = if wanted.is_empty() {
+                let correct = if wanted.is_empty() {
                     unread
                 } else if text(&case, "nodeid").contains("gamma") {
                     // Read at all: plain text has no such function.
@@ -111,7 +111,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                 } else {
                     verification.outcome == Outcome::Equal
                 };
-                tally.count(right, || {
+                tally.count(correct, || {
                     format!(
                         "{id}: wanted {wanted:?}, {}",
                         told(&case, &verification, "pred")
@@ -123,9 +123,9 @@ fn math_verify_suite(path: &Path) -> f64 {
                 let [reference, answer] = ["gold", "pred"].map(|key| {
                     parse(text(&case, key), Syntax::Plain, NO_REPAIRS, &mut fuel).unwrap()
                 });
-                let right = equal(&reference, &answer, config.comparison, &mut fuel).unwrap()
+                let correct = equal(&reference, &answer, config.comparison, &mut fuel).unwrap()
                     == case["expected"].as_bool().unwrap();
-                tally.count(right, || format!("{id}: {case}"));
+                tally.count(correct, || format!("{id}: {case}"));
             }
         }
     }
@@ -145,12 +145,12 @@ fn generated(path: &Path) -> [f64; 2] {
         for (_, case) in lines(path) {
             let verification = config.verify(text(&case, "gold_input"), text(&case, "pred"));
             let wanted = case[key].as_bool().unwrap();
-            let right = verification.outcome.verdict().unwrap_or(false) == wanted;
+            let correct = verification.outcome.verdict().unwrap_or(false) == wanted;
             let tally = match text(&case, "label_confidence") {
                 "certain" => &mut certain,
                 _ => &mut debatable,
             };
-            tally.count(right, || {
+            tally.count(correct, || {
                 let (id, category) = (text(&case, "id"), text(&case, "category"));
                 let told = told(&case, &verification, "pred");
                 format!("{id} ({category}): wanted {wanted}, {told}")
@@ -163,14 +163,14 @@ fn generated(path: &Path) -> [f64; 2] {
 
 #[derive(Default)]
 struct Tally {
-    right: usize,
+    correct: usize,
     wrong: Vec<String>,
 }
 
 impl Tally {
-    fn count(&mut self, right: bool, case: impl FnOnce() -> String) {
-        if right {
-            self.right += 1;
+    fn count(&mut self, correct: bool, case: impl FnOnce() -> String) {
+        if correct {
+            self.correct += 1;
         } else {
             self.wrong.push(case());
         }
@@ -178,9 +178,9 @@ impl Tally {
 
     /// Prints the share that agrees and what does not.
     fn report(&self, name: &str) -> f64 {
-        let all = self.right + self.wrong.len();
-        let share = self.right as f64 / all.max(1) as f64;
-        println!("{name}: {} of {all}, {:.2} %", self.right, 100.0 * share);
+        let all = self.correct + self.wrong.len();
+        let share = self.correct as f64 / all.max(1) as f64;
+        println!("{name}: {} of {all}, {:.2} %", self.correct, 100.0 * share);
         for wrong in &self.wrong {
             println!("  {wrong}");
         }
