@@ -151,8 +151,8 @@ pub fn begin_of_call(text: &str) -> Option<usize> {
 
 /// The mark with which a call begins, if it has one.
 pub fn mark_of_call(call: &str) -> Option<&str> {
-    let behind = skip_any(call, &OPEN)?;
-    Some(&call[..call.len() - behind.len()])
+    let remainder = skip_any(call, &OPEN)?;
+    Some(&call[..call.len() - remainder.len()])
 }
 
 fn first_mark(text: &str) -> Option<usize> {

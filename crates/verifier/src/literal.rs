@@ -88,9 +88,9 @@ impl<'a> Reader<'a> {
     /// Skips white space, and this character if it comes next.
     pub fn skip(&mut self, character: char) -> bool {
         self.rest = self.rest.trim_start();
-        let behind = self.rest.strip_prefix(character);
-        self.rest = behind.unwrap_or(self.rest);
-        behind.is_some()
+        let remainder = self.rest.strip_prefix(character);
+        self.rest = remainder.unwrap_or(self.rest);
+        remainder.is_some()
     }
 
     /// Reads items up to the bracket that closes them. A comma may stand behind the last one.
@@ -113,10 +113,10 @@ impl<'a> Reader<'a> {
 
     /// Reads a name without quotation marks, and the sign behind it.
     pub fn name(&mut self, sign: char) -> Option<String> {
-        let (name, behind) = self.rest.split_once(sign)?;
+        let (name, remainder) = self.rest.split_once(sign)?;
         let name = name.trim();
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
-        self.rest = behind;
+        self.rest = remainder;
         (!name.is_empty() && name.chars().all(is_name)).then(|| name.to_owned())
     }
 
@@ -141,9 +141,9 @@ impl<'a> Reader<'a> {
                     'f' => '\u{c}',
                     kind @ ('u' | 'x') => {
                         let length = if kind == 'u' { 4 } else { 2 };
-                        let (digits, behind) = characters.as_str().split_at_checked(length)?;
+                        let (digits, remainder) = characters.as_str().split_at_checked(length)?;
                         units.push(u16::from_str_radix(digits, 16).ok()?);
-                        characters = behind.chars();
+                        characters = remainder.chars();
                         continue;
                     }
                     escaped @ ('"' | '\'' | '\\' | '/') => escaped,

@@ -35,7 +35,9 @@ pub(super) fn keywords(text: &str) -> Option<(Map<String, Value>, &str)> {
 }
 
 /// Whether a quotation mark in front of this text ends a string. LFM2.5's template writes `text='it's'`, and its models do.
-fn is_end_of_string(behind: &str) -> bool {
-    let behind = behind.trim_start();
-    behind.is_empty() || behind.starts_with([',', ':', ')', ']', '}']) || begins_with_close(behind)
+fn is_end_of_string(remainder: &str) -> bool {
+    let remainder = remainder.trim_start();
+    remainder.is_empty()
+        || remainder.starts_with([',', ':', ')', ']', '}'])
+        || begins_with_close(remainder)
 }

@@ -28,23 +28,23 @@ impl Reader<'_> {
             if text.is_empty() {
                 return (!is_open).then_some(calls);
             }
-            if let Some(behind) = skip_any(text, &OPEN) {
+            if let Some(remainder) = skip_any(text, &OPEN) {
                 // An opening mark may also follow a call, because small models close calls with it.
-                text = behind;
-            } else if let Some(behind) = skip_any(text, &CLOSE) {
+                text = remainder;
+            } else if let Some(remainder) = skip_any(text, &CLOSE) {
                 if is_open {
                     return None;
                 }
-                let next = first_mark(behind);
+                let next = first_mark(remainder);
                 is_open = next.is_some();
-                text = next.map_or("", |next| &behind[next..]);
-            } else if let Some(behind) = text.strip_prefix("```") {
+                text = next.map_or("", |next| &remainder[next..]);
+            } else if let Some(remainder) = text.strip_prefix("```") {
                 // This is a code fence, with the name of a language.
-                text = behind.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_');
-            } else if let Some(behind) = text.strip_prefix(['[', ']', ',', ';', '}']) {
+                text = remainder.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_');
+            } else if let Some(remainder) = text.strip_prefix(['[', ']', ',', ';', '}']) {
                 // A list of calls is read like calls in a row, because small models miscount
                 // brackets.
-                text = behind;
+                text = remainder;
             } else {
                 text = self.next(text, &mut calls)?;
                 is_open = calls.is_empty();
@@ -55,41 +55,42 @@ impl Reader<'_> {
     /// Reads what the text begins with, which is usually a call. Returns the text after it.
     fn next<'a>(&self, text: &'a str, calls: &mut Vec<Call>) -> Option<&'a str> {
         if text.starts_with('{') {
-            let (value, behind) = literal::value(text)?;
+            let (value, remainder) = literal::value(text)?;
             // Some models write a whole message.
             let list = value["tool_calls"].as_array();
             for call in list.map_or(std::slice::from_ref(&value), Vec::as_slice) {
                 calls.push(self.json_call(call)?);
             }
-            return Some(behind);
+            return Some(remainder);
         }
-        let (call, behind) = match skip_any(text, &FUNCTION) {
+        let (call, remainder) = match skip_any(text, &FUNCTION) {
             Some(tag) => self.tagged_call(tag)?,
             None => self.named_call(text)?,
         };
         calls.push(call);
-        Some(behind)
+        Some(remainder)
     }
 
     /// Reads `add(a=1)`, `add[ARGS]{"a": 1}`, or a name and an object in a code fence.
     fn named_call<'a>(&self, text: &'a str) -> Option<(Call, &'a str)> {
-        let text = text.strip_prefix("function").map_or(text, |behind| {
-            behind.strip_prefix(SEPARATOR).unwrap_or(text)
+        let text = text.strip_prefix("function").map_or(text, |remainder| {
+            remainder.strip_prefix(SEPARATOR).unwrap_or(text)
         });
         let end = text.find(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))?;
-        let (name, behind) = text.split_at(end);
-        let (arguments, behind) = if let Some(arguments) = behind.strip_prefix('(') {
+        let (name, remainder) = text.split_at(end);
+        let (arguments, remainder) = if let Some(arguments) = remainder.strip_prefix('(') {
             literal::keywords(arguments)?
         } else {
-            let id = behind.strip_prefix(CALL_ID);
-            let behind = id.map_or(Some(behind), |id| id.find(ARGUMENTS).map(|at| &id[at..]))?;
-            let behind = behind.strip_prefix(ARGUMENTS).unwrap_or(behind);
-            let behind = behind.trim_start().trim_start_matches("```json");
-            let (value, behind) = literal::value(behind)?;
-            (value.as_object()?.clone(), behind)
+            let id = remainder.strip_prefix(CALL_ID);
+            let remainder =
+                id.map_or(Some(remainder), |id| id.find(ARGUMENTS).map(|at| &id[at..]))?;
+            let remainder = remainder.strip_prefix(ARGUMENTS).unwrap_or(remainder);
+            let remainder = remainder.trim_start().trim_start_matches("```json");
+            let (value, remainder) = literal::value(remainder)?;
+            (value.as_object()?.clone(), remainder)
         };
         let is_named = !name.is_empty();
-        is_named.then(|| (self.call(name, arguments), behind))
+        is_named.then(|| (self.call(name, arguments), remainder))
     }
 
     /// Reads `{"name": "add", "arguments": {"a": 1}}`, as it is or in the shape in which requests describe functions.
@@ -135,42 +136,42 @@ impl Reader<'_> {
         let mut arguments = Map::new();
         // Llama 3 writes an object instead of parameters.
         if text.trim_start().starts_with('{') {
-            let (value, behind) = literal::value(text)?;
-            (arguments, text) = (value.as_object()?.clone(), behind);
+            let (value, remainder) = literal::value(text)?;
+            (arguments, text) = (value.as_object()?.clone(), remainder);
         }
         loop {
             text = text.trim_start();
             if begins_with_close(text) {
                 return Some((self.call(name, arguments), text));
             }
-            let (parameter, behind) = tag(skip_any(text, &PARAMETER)?)?;
-            let (written, behind) = content(behind)?;
+            let (parameter, remainder) = tag(skip_any(text, &PARAMETER)?)?;
+            let (written, remainder) = content(remainder)?;
             let schema = types.map(|types| &types[parameter]);
             arguments.insert(parameter.to_owned(), typed(written, schema));
-            text = behind;
+            text = remainder;
         }
     }
 }
 
 /// The name in a tag, with quotation marks or without, and the text after the tag.
 fn tag(text: &str) -> Option<(&str, &str)> {
-    let (name, behind) = text.split_once('>')?;
+    let (name, remainder) = text.split_once('>')?;
     let name = name.trim_matches(|c: char| c.is_whitespace() || "\"'".contains(c));
-    (!name.is_empty()).then_some((name, behind))
+    (!name.is_empty()).then_some((name, remainder))
 }
 
 /// The content of a parameter, and the text after its end.
 fn content(text: &str) -> Option<(&str, &str)> {
     const END: [&str; 2] = ["</parameter>", "</param>"];
     if let Some(data) = text.trim_start().strip_prefix("<![CDATA[") {
-        let (content, behind) = data.split_once("]]>")?;
-        return Some((content, skip_any(behind.trim_start(), &END)?));
+        let (content, remainder) = data.split_once("]]>")?;
+        return Some((content, skip_any(remainder.trim_start(), &END)?));
     }
     let end = END.iter().filter_map(|end| text.find(end)).min()?;
-    let (content, behind) = text.split_at(end);
+    let (content, remainder) = text.split_at(end);
     let content = content.strip_prefix('\n').unwrap_or(content);
     let content = content.strip_suffix('\n').unwrap_or(content);
-    Some((content, skip_any(behind, &END)?))
+    Some((content, skip_any(remainder, &END)?))
 }
 
 /// The value of a parameter's text. The schema says whether `1` is a number or a text.

@@ -154,10 +154,10 @@ fn choice_text(letter: char, question: Option<&str>) -> Option<&str> {
     let question = question?;
     let choices = regex!(r"(?:^|[\s({~])\(?([A-J])[).:](?:\s|\}|\\|~)*").captures_iter(question);
     let mut choices = choices.skip_while(|found| !found[1].starts_with(letter));
-    let (_, behind) = question.split_at(choices.next()?.get(0)?.end());
+    let (_, remainder) = question.split_at(choices.next()?.get(0)?.end());
     let next = choices.next();
-    let text = next.and_then(|next| behind.split(&next[0]).next());
-    Some(text.unwrap_or(behind).trim())
+    let text = next.and_then(|next| remainder.split(&next[0]).next());
+    Some(text.unwrap_or(remainder).trim())
 }
 
 /// A row, a column or a list as a point, whose order counts.

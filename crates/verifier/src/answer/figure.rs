@@ -125,8 +125,8 @@ fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
         let says = text::has_digit(taken) || regex!(r"\\(?:infty|emptyset)").is_match(taken);
         if (says || formula::environment(taken).is_some()) && !is_denied(line, at) {
             let is_known = !taken.contains('=') && number::are_among(taken, &known);
-            let behind = new.and_then(|new| line.get(new..at));
-            if !is_known || behind.is_none_or(|behind| CONCLUDES.is_match(behind)) {
+            let remainder = new.and_then(|new| line.get(new..at));
+            if !is_known || remainder.is_none_or(|remainder| CONCLUDES.is_match(remainder)) {
                 last = Some(at);
                 new = (!is_known).then_some(at + length);
             }

@@ -90,10 +90,10 @@ fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
     let spaced = before.ends_with(char::is_whitespace);
     let last = before.trim_end().chars().next_back();
     // The point of `.5` ends nothing.
-    let behind = after.trim_start();
-    let decimal = behind.trim_start_matches('.').chars().next();
+    let remainder = after.trim_start();
+    let decimal = remainder.trim_start_matches('.').chars().next();
     let digit = decimal.filter(char::is_ascii_digit);
-    let next = digit.or(behind.chars().next());
+    let next = digit.or(remainder.chars().next());
     let operator = |c: Option<char>| c.is_some_and(|c| "+-*/=^_<>≤≥≈·×÷|([,&".contains(c));
     // `is -50`: a minus that stands close to its number joins nothing.
     let signed = regex!(r"^ -(?:[^ ]|$)").is_match(after);
@@ -101,13 +101,13 @@ fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
     let starts = |c: char| c.is_ascii_digit() || "-$\\([√±".contains(c);
     match word.to_lowercase().as_str() {
         "and" | "or" => {
-            let names_variable = regex!(r"^[A-Za-z]\s*(?:[=<>,]|$)").is_match(behind);
-            !before.trim().is_empty() && (behind.starts_with(starts) || names_variable)
+            let names_variable = regex!(r"^[A-Za-z]\s*(?:[=<>,]|$)").is_match(remainder);
+            !before.trim().is_empty() && (remainder.starts_with(starts) || names_variable)
         }
         "percent" | "percentage" | "degrees" | "degree" => last.is_some(),
         "pi" | "sqrt" | "infinity" | "mod" | "theta" | "alpha" | "beta" => true,
         _ if is_function(word) => {
-            let variable = behind.strip_prefix(|c| matches!(c, 'b'..='z'));
+            let variable = remainder.strip_prefix(|c| matches!(c, 'b'..='z'));
             let has_variable = variable.is_some_and(|rest| !rest.starts_with(char::is_alphabetic));
             next.is_some_and(|c| c.is_ascii_digit() || "({\\^_|".contains(c)) || has_variable
         }

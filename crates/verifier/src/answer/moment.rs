@@ -46,9 +46,9 @@ impl Date {
         let found = DATE.captures_iter(text).last();
         let found = found.filter(|_| !text.contains(" or "))?;
         let (start, end) = (found.get_match().start(), found.get_match().end());
-        let behind = text[end..].trim_end();
-        let time = captured(time, behind);
-        let whole = start == 0 && (time.is_some() || behind.trim_matches('.').is_empty());
+        let remainder = text[end..].trim_end();
+        let time = captured(time, remainder);
+        let whole = start == 0 && (time.is_some() || remainder.trim_matches('.').is_empty());
         let before = regex!(r"(?i)\b(\d\d?(?::\d\d)*(?:\s?[ap]\.?m\.?)?),? on (?:\w+,? )?$");
         let time = time.or_else(|| captured(before, &text[..start]));
         let time = time.and_then(Clock::read).filter(|time| time.seconds > 0);

@@ -135,15 +135,15 @@ pub(super) fn spelled(text: &str) -> String {
 fn counted(text: &str, before: &str) -> Option<(String, usize)> {
     let (number, length) = leading(text)?;
     let after = text.get(length..)?;
-    let behind = after.trim_start_matches([' ', '-']);
-    if let Some((count, part)) = part(behind).filter(|(count, _)| number < *count) {
-        let length = text.len() - behind.len() + part;
+    let remainder = after.trim_start_matches([' ', '-']);
+    if let Some((count, part)) = part(remainder).filter(|(count, _)| number < *count) {
+        let length = text.len() - remainder.len() + part;
         return Some((format!("{number}/{count}"), length));
     }
     let counted = regex!(r"(?i)\b(?:minus|negative|only|just|exactly) $");
     let alone = number == 1 && !counted.is_match(text::tail(before, 10)) && !before.is_empty();
     let counts = !alone || after.starts_with(" and a ");
-    (counts && !behind.starts_with(char::is_uppercase)).then(|| (number.to_string(), length))
+    (counts && !remainder.starts_with(char::is_uppercase)).then(|| (number.to_string(), length))
 }
 
 /// `half`, `half a dozen`, `a quarter`: what a text begins with that is one, without the word, in digits, and
@@ -151,9 +151,9 @@ fn counted(text: &str, before: &str) -> Option<(String, usize)> {
 fn one(text: &str) -> Option<(String, usize)> {
     let found = regex!(r"^((?:[Aa] )?[Hh]alf (?:an? )?|[Aa] )?(\pL+)").captures(text)?;
     let (length, name) = (found[0].len(), found[2].to_lowercase());
-    let behind = text.get(length..)?.trim_start();
+    let remainder = text.get(length..)?.trim_start();
     let digits = match (name.as_str(), found.get(1)) {
-        _ if behind.starts_with(char::is_uppercase) => return None,
+        _ if remainder.starts_with(char::is_uppercase) => return None,
         ("half", _) => "1/2".to_owned(),
         (name, Some(half)) if half.len() > 2 => {
             scale(name).map_or(format!("1/2 {}", &found[2]), |all| (all / 2).to_string())
@@ -174,9 +174,9 @@ pub(super) fn in_english(text: &str) -> Option<String> {
     let found = number.captures(text)?;
     let (whole, fraction) = (found.get(2).or(found.get(4))?, found.get(3));
     let digits = whole.as_str().replace(|c: char| !c.is_ascii_digit(), "");
-    let behind = &text[fraction.unwrap_or(whole).end()..];
+    let remainder = &text[fraction.unwrap_or(whole).end()..];
     let fraction = fraction.map_or(String::new(), |part| format!(".{}", part.as_str()));
-    Some(format!("{}{digits}{fraction}{behind}", &found[1]))
+    Some(format!("{}{digits}{fraction}{remainder}", &found[1]))
 }
 
 /// A text that ends with an amount of money, without its currency unless that is a unit of measure: `30.00` for

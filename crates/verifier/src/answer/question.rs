@@ -35,11 +35,11 @@ enum How {
 impl<'a> Labels<'a> {
     pub(super) fn of(question: &'a str, reference: &str) -> Option<Self> {
         let plain = rules::TAGS.replace_all(question, "\n");
-        let behind = plain.get(rules::OFFERS.find(&plain)?.start()..)?;
+        let remainder = plain.get(rules::OFFERS.find(&plain)?.start()..)?;
         let wanted = text::words(reference, false).concat();
-        let bullets = rules::BULLET.captures_iter(behind);
+        let bullets = rules::BULLET.captures_iter(remainder);
         let listed = bullets.filter_map(|found| Some(found.get(1)?.as_str()));
-        let sentences = regex!(r"[:?!()\n]|\.(?:\s|$)").split(behind).map(items);
+        let sentences = regex!(r"[:?!()\n]|\.(?:\s|$)").split(remainder).map(items);
         let lists: Vec<Vec<&str>> = std::iter::once(listed.collect()).chain(sentences).collect();
         let mut lists = lists.into_iter().rev().map(|items| {
             let named = |item: &&str| (item.trim().to_owned(), text::words(item, false).concat());

@@ -170,8 +170,8 @@ pub(super) fn plain(text: &str) -> String {
             // Bold type, unless it raises to a power: `x**2`.
             '*' if rest.starts_with("**") => {
                 length = 2;
-                let behind = rest.get(2..).unwrap_or_default();
-                if behind.starts_with(|c: char| c.is_ascii_alphanumeric() || "(-".contains(c))
+                let remainder = rest.get(2..).unwrap_or_default();
+                if remainder.starts_with(|c: char| c.is_ascii_alphanumeric() || "(-".contains(c))
                     && plain.ends_with(|c: char| c.is_ascii_alphanumeric() || c == ')')
                 {
                     plain.push_str("**");

@@ -62,8 +62,8 @@ fn environment(text: &str, start: usize, last: [usize; 3]) -> Option<(Range<usiz
     if rest.starts_with('[') {
         let length = rest.get(1..)?.find(['\n', '[', ']'])?;
         let close = start + 1 + length;
-        let behind = text.get(close..)?.strip_prefix(']')?.chars().next()?;
-        let stands = before?.is_whitespace() && behind.is_whitespace() && length > 0;
+        let remainder = text.get(close..)?.strip_prefix(']')?.chars().next()?;
+        let stands = before?.is_whitespace() && remainder.is_whitespace() && length > 0;
         return stands.then_some((start + 1..close, close + 1));
     }
     if before == Some('\\') {

@@ -115,8 +115,8 @@ impl Parser<'_> {
         use Token::{BraceClose, BraceOpen, Caret, Digits, Minus, RoundOpen};
         let letter = name.trim_end_matches('\'').split('_').next();
         let usual = matches!(letter, Some("f" | "g" | "h" | "phi" | "psi"));
-        if let [Caret, BraceOpen, Minus, Digits(one), behind @ ..] = self.rest()
-            && (usual && one == "1" && behind.starts_with(&[BraceClose, RoundOpen]))
+        if let [Caret, BraceOpen, Minus, Digits(one), remainder @ ..] = self.rest()
+            && (usual && one == "1" && remainder.starts_with(&[BraceClose, RoundOpen]))
         {
             self.pos += 5;
             return self.named(format!("{name}^-1"));

@@ -66,9 +66,9 @@ impl<'a> Lexer<'a> {
     }
 
     /// What follows behind space, and how much space that is.
-    pub(super) fn behind_space(&self) -> (usize, &'a str) {
-        let behind = self.rest().trim_start();
-        (self.rest().len() - behind.len(), behind)
+    pub(super) fn after_space(&self) -> (usize, &'a str) {
+        let remainder = self.rest().trim_start();
+        (self.rest().len() - remainder.len(), remainder)
     }
 
     pub(super) fn error(&self, message: impl Into<String>) -> ParseError {

@@ -13,13 +13,13 @@ impl<'a> Lexer<'a> {
         let rest = self.rest();
         let letters = rest.bytes().take(LONGEST + 1);
         let length = letters.take_while(u8::is_ascii_alphabetic).count();
-        let (word, behind) = rest.split_at(length);
+        let (word, remainder) = rest.split_at(length);
         // A long run is no word that is known.
         if length <= LONGEST
-            && let Some(token) = self.word(word, behind)
+            && let Some(token) = self.word(word, remainder)
         {
             // `a.m.`, `sq. ft.`: the point belongs to the word.
-            let stop = matches!(token, Token::Text(_)) && behind.starts_with('.');
+            let stop = matches!(token, Token::Text(_)) && remainder.starts_with('.');
             self.push(token);
             self.at += length + usize::from(stop);
             return;
@@ -43,11 +43,11 @@ impl<'a> Lexer<'a> {
     }
 
     pub(super) fn subscript_follows(&self) -> bool {
-        self.behind_space().1.starts_with('_')
+        self.after_space().1.starts_with('_')
     }
 
     /// What a word means that has this behind it.
-    fn word(&self, word: &str, behind: &str) -> Option<Token> {
+    fn word(&self, word: &str, remainder: &str) -> Option<Token> {
         if word.len() < 2 {
             return None;
         }
@@ -61,7 +61,7 @@ impl<'a> Lexer<'a> {
             _ => {}
         }
         let calls = |c: char| c.is_ascii_alphanumeric() || "({\\^_|[".contains(c);
-        let called = behind.trim_start().starts_with(calls);
+        let called = remainder.trim_start().starts_with(calls);
         if let Some(token) = commands::function(word)
             && (called || !words::is_unit(word))
             && !matches!(token, Token::Operator(_))
@@ -93,7 +93,7 @@ impl<'a> Lexer<'a> {
     /// The inside of the group that follows, without its braces; one character or command where none is
     /// opened. And where it ends.
     pub(super) fn ahead_group(&mut self) -> (&'a str, usize) {
-        let (spaces, rest) = self.behind_space();
+        let (spaces, rest) = self.after_space();
         let (inside, length) = match rest.as_bytes() {
             [b'{', ..] => match closing_brace(rest) {
                 Some(end) => (&rest[1..end], end + 1),
@@ -122,14 +122,14 @@ impl<'a> Lexer<'a> {
     /// Subscript and primes behind a name go into the name.
     pub(super) fn scripts(&mut self) {
         loop {
-            let (spaces, rest) = self.behind_space();
+            let (spaces, rest) = self.after_space();
             let primes = ["^\\prime", "^{\\prime}", "^{'}", "^{\\prime }"];
             if rest.starts_with('_') {
                 self.at += spaces + 1;
                 let inner = normal_name(self.group());
                 self.attach_subscript(&inner);
-            } else if let Some(behind) = self.rest().strip_prefix(['\'', '’', '′']) {
-                self.at = self.text.len() - behind.len();
+            } else if let Some(remainder) = self.rest().strip_prefix(['\'', '’', '′']) {
+                self.at = self.text.len() - remainder.len();
                 self.attach_subscript("'");
             } else if let Some(prime) = primes.iter().find(|prime| rest.starts_with(**prime)) {
                 self.at += spaces + prime.len();

@@ -19,18 +19,18 @@ pub(super) fn number(text: &str, bare: char) -> Result<Option<(Token, usize)>, P
     let mut digits = first.to_owned();
     if (1..=3).contains(&digits.len()) && !digits.starts_with('0') {
         while let Some(group) = thousands(rest, bare) {
-            let (group, behind) = leading_digits(group);
+            let (group, remainder) = leading_digits(group);
             digits += group;
-            rest = behind;
+            rest = remainder;
         }
     }
-    let point = behind_point(rest);
-    let (fraction, behind) = leading_digits(point.unwrap_or_default());
+    let point = after_point(rest);
+    let (fraction, remainder) = leading_digits(point.unwrap_or_default());
     if digits.len() + fraction.len() > MAX_DIGITS {
         return Err(ParseError::TooLarge);
     }
-    let end = text.len() - point.map_or(rest, |_| behind).len();
-    let (token, length) = if let Some((period, length)) = point.and_then(|_| period(behind)) {
+    let end = text.len() - point.map_or(rest, |_| remainder).len();
+    let (token, length) = if let Some((period, length)) = point.and_then(|_| period(remainder)) {
         (Token::Exact(repeating(&digits, fraction, period)), length)
     } else if digits.is_empty() && fraction.is_empty() {
         return Ok(None);
@@ -88,7 +88,7 @@ fn thousands(text: &str, bare: char) -> Option<&str> {
 }
 
 /// What is behind a decimal point, or a comma in braces that separates no thousands. `1...` has none, but dots.
-fn behind_point(text: &str) -> Option<&str> {
+fn after_point(text: &str) -> Option<&str> {
     if let Some(rest) = text.strip_prefix('.') {
         return Some(rest).filter(|rest| !rest.starts_with('.'));
     }

@@ -119,7 +119,7 @@ impl Lexer<'_> {
     }
 
     fn negated(&mut self) -> Result<(), ParseError> {
-        let (spaces, rest) = self.behind_space();
+        let (spaces, rest) = self.after_space();
         let found = NEGATED.iter().find(|(sign, _)| rest.starts_with(sign));
         let (sign, token) = found.ok_or_else(|| self.error("what \\not negates is not known"))?;
         self.push(token.clone());
