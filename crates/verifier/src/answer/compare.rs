@@ -33,7 +33,7 @@ pub(super) fn same(
         return Ok(true);
     }
     let listed = reference.written.contains(',') || reference.written.contains(" and ");
-    let ordered = listed && question.is_some_and(|asked| rules::ORDER.is_match(asked));
+    let ordered = listed && question.is_some_and(|queried| rules::ORDER.is_match(queried));
     let sequence = ordered.then(|| Answer {
         tree: reference.tree.as_ref().map(point),
         others: reference.others.iter().map(point).collect(),
@@ -92,11 +92,11 @@ fn fits_initial(reference: &Answer, letter: char, answer: &Answer, question: Opt
     if !reference.has_initial() || choice_text(letter, question).is_some() {
         return true;
     }
-    let [said, wanted] = [answer, reference].map(|side| text::words(&side.text, false).concat());
-    if said.is_empty() {
+    let [stated, wanted] = [answer, reference].map(|side| text::words(&side.text, false).concat());
+    if stated.is_empty() {
         return question.is_none();
     }
-    said.contains(&wanted)
+    stated.contains(&wanted)
 }
 
 /// Whether two answers have the same value, by their trees and units.
@@ -206,7 +206,7 @@ fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
     if is_plain(tree) {
         return false;
     }
-    let copies = |asked: &str| answer.key.len() > 1 && text::key(asked).contains(&answer.key);
+    let copies = |queried: &str| answer.key.len() > 1 && text::key(queried).contains(&answer.key);
     if question.is_some_and(copies) {
         return true;
     }

@@ -43,9 +43,9 @@ impl Search<'_> {
         let text = captured(&EXPLAINED, text).unwrap_or(text);
         let line = text.lines().rev().map(without_number).find(written)?;
         let line = text::plain(text::tail(line, LONGEST));
-        let asked = self.question.map(text::key).unwrap_or_default();
+        let queried = self.question.map(text::key).unwrap_or_default();
         let copied =
-            |part: &str| text::words(part, false).len() > 3 && asked.contains(&text::key(part));
+            |part: &str| text::words(part, false).len() > 3 && queried.contains(&text::key(part));
         let parts = STOP.split(&line).filter(written);
         let line = parts.filter(|part| !copied(part)).last()?;
         let line = &numerals::in_digits(&without_asides(line, self.reference));
@@ -87,10 +87,10 @@ pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a st
     // `$18,000/year` is 18,000.
     let per = regex!(r"^/\pL").is_match(after);
     let end = if per { 0 } else { until_end(after, 0).len() };
-    let said =
+    let stated =
         text::has_digit(&work) && !VARIABLE.is_match(&work) && !concludes && !LATER.is_match(after);
     let answer = result.get(value.start()..value.end() + end);
-    answer.filter(|_| said)
+    answer.filter(|_| stated)
 }
 
 /// A line without its number in a list: `2. Add them`, `Step 2: add them`.

@@ -79,8 +79,12 @@ fn announced_clauses(text: &str) -> Vec<&str> {
 fn final_part(text: &str) -> &str {
     let end = TURN.find(text).map_or(text.len(), |turn| turn.start());
     let text = text.get(..end).unwrap_or(text);
-    let said = behind_thoughts(text);
-    if said.trim().is_empty() { text } else { said }
+    let stated = behind_thoughts(text);
+    if stated.trim().is_empty() {
+        text
+    } else {
+        stated
+    }
 }
 
 /// What stands between the last marks of an answer: `<answer>…</answer>`, `[ANSWER]…[/ANSWER]`, `{"answer": …}`. None
@@ -142,12 +146,14 @@ impl Search<'_> {
         let is_label =
             reference.is_text() && reference.truth.is_none() && reference.letter.is_none();
         if is_label && let Some(labels) = Labels::of(question, &reference.text) {
-            let said = clauses.iter().filter_map(|one| STOP.split(one).next());
-            let chosen = said.chain([rest]).find_map(|said| labels.chosen(said));
+            let stated = clauses.iter().filter_map(|one| STOP.split(one).next());
+            let chosen = stated
+                .chain([rest])
+                .find_map(|stated| labels.chosen(stated));
             let chosen = chosen.unwrap_or(text::tail(rest, LONGEST));
             return Some(Answer::read(chosen, true, self.fuel));
         }
-        if self.says_gold(whole) || self.says_gold(rest) {
+        if self.states_reference(whole) || self.states_reference(rest) {
             return Some(reference.clone());
         }
         if reference.is_laid_out() {
@@ -167,15 +173,15 @@ impl Search<'_> {
     }
 
     /// Whether a text is the gold, word for word, or ends with "is" and the gold, if that is no plain number.
-    fn says_gold(&self, text: &str) -> bool {
+    fn states_reference(&self, text: &str) -> bool {
         let ends = |c: char| c.is_whitespace() || ".!*`$".contains(c);
         let reference = self.reference.written.trim_end_matches(ends).to_lowercase();
         let text = text::parted(text::tail(text, reference.len() + 40)).to_lowercase();
         let text = text.trim_start().trim_end_matches(ends);
         let before = text.strip_suffix(&*reference);
         let may_follow = reference.len() > 1 && !self.reference.is_plain_number();
-        let stands = |before: &str| before.is_empty() || may_follow && IS.is_match(before);
-        !reference.is_empty() && before.is_some_and(stands)
+        let is_delimited = |before: &str| before.is_empty() || may_follow && IS.is_match(before);
+        !reference.is_empty() && before.is_some_and(is_delimited)
     }
 
     /// The answer that a clause begins with; else the last of its line.
@@ -186,9 +192,9 @@ impl Search<'_> {
         let first = short.split(',').next().unwrap_or_default();
         let ends = |_: &[String], after: &[String]| after.is_empty();
         if reference.is_text()
-            && let Some(said) = self.stated_in(&[short, first], ends)
+            && let Some(stated) = self.stated_in(&[short, first], ends)
         {
-            return Some(said);
+            return Some(stated);
         }
         let answer = Answer::read(
             calculated(short, reference).unwrap_or(short),
@@ -213,13 +219,13 @@ impl Search<'_> {
             let mut sentences = STOP.split(&text).filter(|part| !part.trim().is_empty());
             let first = sentences.next()?;
             let last = sentences.last().unwrap_or(first);
-            let said = self.last_statement(first, last, &text);
+            let stated = self.last_statement(first, last, &text);
             let dates = |clause: &str| usize::from(Date::find(clause).is_some());
-            let asked = self.question.filter(|_| reference.date.is_some());
+            let queried = self.question.filter(|_| reference.date.is_some());
             let last = &regex!(r",( \d{4})\b").replace_all(last, "$1");
-            let last = asked.map_or(&**last, |question| answering(last, question, dates));
-            if said.is_some() || reference.is_text() {
-                return said.or_else(|| Some(Answer::read(last, true, self.fuel)));
+            let last = queried.map_or(&**last, |question| answering(last, question, dates));
+            if stated.is_some() || reference.is_text() {
+                return stated.or_else(|| Some(Answer::read(last, true, self.fuel)));
             }
         }
         self.last_number(text)
@@ -228,11 +234,11 @@ impl Search<'_> {
 
 /// Asked for `17 + 25`, a text that has `17 + 25 = 42` says 42, whatever it talks about afterwards.
 fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
-    let asked = WORK.find(question)?;
-    let others = question.replacen(asked.as_str(), "", 1);
-    let asked = text::key(asked.as_str());
-    let is_asked = |work: &regex::Match<'_>| text::key(work.as_str()) == asked;
-    let works = WORK.find_iter(text).filter(is_asked);
+    let queried = WORK.find(question)?;
+    let others = question.replacen(queried.as_str(), "", 1);
+    let queried = text::key(queried.as_str());
+    let is_queried = |work: &regex::Match<'_>| text::key(work.as_str()) == queried;
+    let works = WORK.find_iter(text).filter(is_queried);
     let after = text.get(works.last()?.end()..)?;
     let counts = !text::has_digit(&others) && !CORRECTS.is_match(after);
     captured(&RESULT, after).filter(|_| counts)

@@ -66,10 +66,10 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
 /// angle's degrees may belong to a function.
 pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
     let number = before.trim_end();
-    let stands =
+    let is_delimited =
         number.len() < before.len() || !rest.starts_with(|c: char| c.is_ascii_alphabetic());
     let is_unit = |words: &str| Unit::read(words).is_some_and(|unit| Some(unit) != Unit::read("°"));
-    stands
+    is_delimited
         && rest.starts_with(|c: char| c.is_alphabetic() || "\\°^€£¥₹".contains(c))
         && regex!(r"(?:[0-9}]|\^\(-?\d+\))$").is_match(tail(number, 8))
         && rest.len() < 40

@@ -71,9 +71,9 @@ pub(super) fn same_parts(reference: &str, answer: &str) -> bool {
 }
 
 impl Search<'_> {
-    /// The gold, where a text says it as a whole or behind `said`, in brackets, or in as many lines; else
+    /// The gold, where a text says it as a whole or behind `stated`, in brackets, or in as many lines; else
     /// what looks like it.
-    pub(super) fn laid_out(&mut self, text: &str, said: Option<&str>) -> Option<Answer> {
+    pub(super) fn laid_out(&mut self, text: &str, stated: Option<&str>) -> Option<Answer> {
         let reference = self.reference.written.as_str();
         let (open, close) = (reference.chars().next()?, reference.chars().next_back()?);
         let end = text.rfind(close).map_or(0, |at| at + close.len_utf8());
@@ -86,7 +86,7 @@ impl Search<'_> {
         let mut blocks = all.windows(wanted.len().max(1));
         let at = blocks.rposition(|block| block == wanted);
         let block = at.and_then(|at| Some(lines.get(at..at + wanted.len())?.join("\n")));
-        let found = [Some(text), said, listed.last(), block.as_deref()];
+        let found = [Some(text), stated, listed.last(), block.as_deref()];
         let mut found = found.into_iter().flatten();
         let correct = found.clone().find(|found| same_parts(reference, found));
         let answer = correct.or_else(|| found.next_back())?;

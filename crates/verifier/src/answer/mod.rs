@@ -241,7 +241,7 @@ impl ReferenceMeaning {
         let answer = Answer::read(&comma.in_english(&written), false, &mut fuel);
         let tree = answer.tree.as_ref();
         let number = tree.and_then(|tree| rational(tree, &mut fuel).ok()?);
-        let answer = answer.into_gold();
+        let answer = answer.into_reference();
         Self {
             kind: kind(&answer, number.is_some()),
             answer,

@@ -14,16 +14,16 @@ pub(super) struct Labels<'a> {
     /// Each label as the question writes it, and its words in one piece.
     all: Vec<(String, String)>,
     /// The name of what is asked for: `What is the intent?`
-    asked: Vec<String>,
+    queried: Vec<String>,
     question: &'a str,
 }
 
 /// The place of a label that a part of a sentence names, and doesn't deny.
-type Said = (usize, How);
+type LabelMention = (usize, MentionKind);
 
 /// How a label is named. What comes later here counts more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum How {
+enum MentionKind {
     /// Somewhere in a sentence about the text or its writer: `the user wants to know their balance`.
     Mentioned,
     /// With no other words, as in a list.
@@ -52,11 +52,11 @@ impl<'a> Labels<'a> {
         });
         let all =
             lists.find(|all| all.len() > 1 && all.iter().any(|(_, words)| *words == wanted))?;
-        let asked = rules::ASKED.captures_iter(&plain).last();
-        let asked = asked.map_or(Vec::new(), |found| text::words(&found[1], false));
+        let queried = rules::ASKED.captures_iter(&plain).last();
+        let queried = queried.map_or(Vec::new(), |found| text::words(&found[1], false));
         Some(Self {
             all,
-            asked,
+            queried,
             question,
         })
     }
@@ -64,36 +64,38 @@ impl<'a> Labels<'a> {
     /// The label that a text decides for: one that stands alone, which later sentences may explain, or else what the
     /// last sentence says that assigns one. `None` where a text names several, or only talks about one.
     pub(super) fn chosen(&self, text: &str) -> Option<&str> {
-        let mut named: Vec<Said> = Vec::new();
+        let mut named: Vec<LabelMention> = Vec::new();
         for sentence in rules::STOP.split(text) {
-            let sentence = answering(sentence, self.question, |clause| self.said(clause).len());
+            let sentence = answering(sentence, self.question, |clause| self.stated(clause).len());
             let mut corrections = sentence.rsplit(" but ");
-            let last = corrections.find(|part| !self.said(part).is_empty());
+            let last = corrections.find(|part| !self.stated(part).is_empty());
             let sentence = rules::NO_LABELS.replace_all(last.unwrap_or(sentence), " ");
             let parts = rules::PARTS.split(&sentence);
-            let mut said: Vec<Said> = parts.flat_map(|part| self.said(part)).collect();
-            let strongest = |all: &[Said]| all.iter().map(|said| said.1).max();
-            let (known, new) = (strongest(&named), strongest(&said));
-            said.retain(|said| said.1 != How::Mentioned || new == Some(How::Mentioned));
-            let is_explained = known == Some(How::Alone) && self.agreed(&named).is_some();
-            if new == known && new != Some(How::Assigned) {
-                named.extend(said);
+            let mut stated: Vec<LabelMention> = parts.flat_map(|part| self.stated(part)).collect();
+            let strongest = |all: &[LabelMention]| all.iter().map(|stated| stated.1).max();
+            let (known, new) = (strongest(&named), strongest(&stated));
+            stated.retain(|stated| {
+                stated.1 != MentionKind::Mentioned || new == Some(MentionKind::Mentioned)
+            });
+            let is_explained = known == Some(MentionKind::Alone) && self.agreed(&named).is_some();
+            if new == known && new != Some(MentionKind::Assigned) {
+                named.extend(stated);
             } else if new >= known && !is_explained {
-                named = said;
+                named = stated;
             }
         }
         self.agreed(&named)
     }
 
     /// The label that all of these are.
-    fn agreed(&self, named: &[Said]) -> Option<&str> {
+    fn agreed(&self, named: &[LabelMention]) -> Option<&str> {
         let (first, _) = named.first()?;
         let is_one = named.iter().all(|(label, _)| label == first);
         Some(self.all.get(*first).filter(|_| is_one)?.0.as_str())
     }
 
     /// The labels that a part of a sentence says.
-    fn said(&self, part: &str) -> Vec<Said> {
+    fn stated(&self, part: &str) -> Vec<LabelMention> {
         let mut words = text::words(part, false);
         // A zero and its index stand for each label.
         for (label, (_, phrase)) in self.all.iter().enumerate() {
@@ -108,9 +110,9 @@ impl<'a> Labels<'a> {
         let says_nothing = regex!(r"ly$|^(?:very|and|or|would|should)$");
         words.retain(|word| !says_nothing.is_match(word));
         let is_list = words.iter().all(|word| word.starts_with('\0'));
-        let mut said = Vec::new();
+        let mut stated = Vec::new();
         // A label that stands right behind another is named as that one is.
-        let mut last = is_list.then_some(How::Alone);
+        let mut last = is_list.then_some(MentionKind::Alone);
         for (at, word) in words.iter().enumerate() {
             let (before, after) = words.split_at(at);
             let is_open = |word: &String| denies(word) || rules::OPEN.is_match(word);
@@ -118,28 +120,31 @@ impl<'a> Labels<'a> {
             let how = how.filter(|_| !before.iter().any(is_open));
             let label = word.strip_prefix('\0').and_then(|label| label.parse().ok());
             last = how.filter(|_| label.is_some());
-            said.extend(label.zip(how));
+            stated.extend(label.zip(how));
         }
-        said
+        stated
     }
 
     /// How a label is named that has these words around it: `the intent is _`, `this is about _`, `_ is the right thread_pool`.
-    fn how(&self, before: &[String], after: &[String]) -> Option<How> {
+    fn how(&self, before: &[String], after: &[String]) -> Option<MentionKind> {
         let is = |word: &String| rules::IS_LABEL.is_match(word);
-        let is_asked = |word: &String| self.asked.contains(word);
-        let chooses = |word: &String| is_asked(word) || rules::CHOOSES.is_match(word);
+        let is_queried = |word: &String| self.queried.contains(word);
+        let chooses = |word: &String| is_queried(word) || rules::CHOOSES.is_match(word);
         let starts = |fits: &dyn Fn(&String) -> bool| after.first().is_some_and(fits);
-        let is_topic = |word: &String| is_asked(word) || rules::TEXT.is_match(word);
+        let is_topic = |word: &String| is_queried(word) || rules::TEXT.is_match(word);
         match before {
             [.., last] if last == "your" || before.len() == 1 && last == "as" => None,
-            _ if starts(&chooses) => Some(How::Assigned),
-            [] if after.len() == 1 => Some(How::Alone),
-            [] => (starts(&is) && after.iter().any(chooses)).then_some(How::Assigned),
-            [.., last] if is(last) => Some(How::Assigned),
-            [.., is_before, _] if is(is_before) => Some(How::Assigned),
-            _ if after.is_empty() && before.iter().any(chooses) => Some(How::Assigned),
+            _ if starts(&chooses) => Some(MentionKind::Assigned),
+            [] if after.len() == 1 => Some(MentionKind::Alone),
+            [] => (starts(&is) && after.iter().any(chooses)).then_some(MentionKind::Assigned),
+            [.., last] if is(last) => Some(MentionKind::Assigned),
+            [.., is_before, _] if is(is_before) => Some(MentionKind::Assigned),
+            _ if after.is_empty() && before.iter().any(chooses) => Some(MentionKind::Assigned),
             _ if starts(&is) || before.iter().any(|word| word == "you") => None,
-            _ => before.iter().any(is_topic).then_some(How::Mentioned),
+            _ => before
+                .iter()
+                .any(is_topic)
+                .then_some(MentionKind::Mentioned),
         }
     }
 }
@@ -184,24 +189,25 @@ pub(super) fn answering<'t>(
 ) -> &'t str {
     let clauses = rules::CLAUSES.split(sentence);
     let clauses: Vec<&str> = clauses.filter(|clause| values(clause) > 0).collect();
-    let asked = rules::ASKS.captures_iter(question).last();
-    let asked = asked.and_then(|asked| Some(asked.get(1).or(asked.get(2))?.as_str()));
-    let (Some(asked), [_, .., last]) = (asked, &*clauses) else {
+    let queried = rules::ASKS.captures_iter(question).last();
+    let queried = queried.and_then(|queried| Some(queried.get(1).or(queried.get(2))?.as_str()));
+    let (Some(queried), [_, .., last]) = (queried, &*clauses) else {
         return sentence;
     };
     // `Nora had 16 marbles and kept 11` has one subject.
     let has_name = regex!(r"[A-Z]|^(?:his|her|their|the)\s").is_match(last);
-    let asked = asked.split_whitespace();
-    let asked = asked.filter(|word| has_name || !word.starts_with(char::is_uppercase));
-    let asked = text::words(&asked.collect::<Vec<_>>().join(" "), false);
+    let queried = queried.split_whitespace();
+    let queried = queried.filter(|word| has_name || !word.starts_with(char::is_uppercase));
+    let queried = text::words(&queried.collect::<Vec<_>>().join(" "), false);
     let repeated = |clause: &str| {
         let words = text::words(clause, false);
-        let is_said = |asked: &&String| words.iter().any(|word| text::is_same_verb(asked, word));
-        if is_negative(&words) != is_negative(&asked) {
+        let is_stated =
+            |queried: &&String| words.iter().any(|word| text::is_same_verb(queried, word));
+        if is_negative(&words) != is_negative(&queried) {
             return 0;
         }
-        let topics = asked.iter().filter(|word| !rules::FILLS.is_match(word));
-        topics.filter(is_said).count()
+        let topics = queried.iter().filter(|word| !rules::FILLS.is_match(word));
+        topics.filter(is_stated).count()
     };
     let known = number::all(question);
     let best = clauses.iter().max_by_key(|clause| repeated(clause));

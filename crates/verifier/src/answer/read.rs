@@ -180,7 +180,7 @@ impl Answer {
     }
 
     /// Takes a gold that looks like a number, and is none, for the text that it is.
-    pub(super) fn into_gold(mut self) -> Self {
+    pub(super) fn into_reference(mut self) -> Self {
         if let Some(language) = Language::of(&self.written) {
             return Self {
                 written: self.written,
@@ -191,8 +191,8 @@ impl Answer {
             };
         }
         // A gold `right` may be a side.
-        let asked = ["yes", "no", "true", "false"].contains(&self.key.as_str());
-        self.truth = self.truth.filter(|_| asked);
+        let queried = ["yes", "no", "true", "false"].contains(&self.key.as_str());
+        self.truth = self.truth.filter(|_| queried);
         // `5 Hours` and `3 Million` are numbers.
         let is_name = |name: &str| {
             let first = name.split(' ').next().unwrap_or_default().to_lowercase();

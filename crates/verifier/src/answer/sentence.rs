@@ -76,11 +76,11 @@ impl Search<'_> {
             return None;
         }
         if reference.truth.is_some() {
-            let mut said = parts.iter().rev().map(|part| text::words(part, false));
-            let says = said
+            let mut stated = parts.iter().rev().map(|part| text::words(part, false));
+            let says = stated
                 .find_map(|words| yes_or_no(&words).or_else(|| repeats(&words, self.question?)))?;
-            let said = if says { "yes" } else { "no" };
-            return Some(Answer::read(said, true, self.fuel));
+            let stated = if says { "yes" } else { "no" };
+            return Some(Answer::read(stated, true, self.fuel));
         }
         let mut wanted = text::words(&reference.text, reference.signs);
         let several = wanted.len() > 1 || reference.has_choices();
@@ -106,16 +106,17 @@ impl Search<'_> {
 
 /// What words say that repeat the question: `51 is not a prime number`.
 fn repeats(words: &[String], question: &str) -> Option<bool> {
-    let asked =
+    let queried =
         regex!(r"(?i)(?:^|[\n.!:]\s*)((?:is|are|was|were|do|does|did|can|has|have)\s[^?\n]+)\?");
     let asks = regex!(r"^(?:is|are|was|were|do|does|did|can|has|have|number)$");
-    let mut asked = text::words(&asked.captures_iter(question).last()?[1], false);
-    let mut said = words.to_vec();
-    for words in [&mut asked, &mut said] {
+    let mut queried = text::words(&queried.captures_iter(question).last()?[1], false);
+    let mut stated = words.to_vec();
+    for words in [&mut queried, &mut stated] {
         words.retain(|word| !denies(word) && !asks.is_match(word));
     }
-    let repeats = said.len() <= asked.len() + 1 && asked.len() > 1 && said.len() < words.len();
-    (repeats && said.ends_with(&asked[1..])).then_some(!is_negative(words))
+    let repeats =
+        stated.len() <= queried.len() + 1 && queried.len() > 1 && stated.len() < words.len();
+    (repeats && stated.ends_with(&queried[1..])).then_some(!is_negative(words))
 }
 
 /// What words say to a question of yes or no: `yes it is`, `the claim is not true`; but `there is no …` says nothing.

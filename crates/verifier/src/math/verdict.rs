@@ -108,14 +108,14 @@ impl MathConfig {
     }
 
     fn compare(&self, reference: &Extracted, answer: &Extracted, fuel: &mut Fuel) -> Outcome {
-        let (Some(_), Some(gold_tree)) = (&reference.extracted, &reference.tree) else {
+        let (Some(_), Some(reference_tree)) = (&reference.extracted, &reference.tree) else {
             return Outcome::NotJudged(Unjudged::NoReference);
         };
         // Text is compared with text alone, as written.
         if reference.text == answer.text {
             return Outcome::Equal;
         }
-        let same = match (gold_tree, &answer.tree) {
+        let same = match (reference_tree, &answer.tree) {
             (Ok(reference), Some(Ok(answer))) if self.swapped => {
                 equal(answer, reference, self.comparison, fuel)
             }

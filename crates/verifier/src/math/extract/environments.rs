@@ -63,8 +63,8 @@ fn environment(text: &str, start: usize, last: [usize; 3]) -> Option<(Range<usiz
         let length = rest.get(1..)?.find(['\n', '[', ']'])?;
         let close = start + 1 + length;
         let remainder = text.get(close..)?.strip_prefix(']')?.chars().next()?;
-        let stands = before?.is_whitespace() && remainder.is_whitespace() && length > 0;
-        return stands.then_some((start + 1..close, close + 1));
+        let is_delimited = before?.is_whitespace() && remainder.is_whitespace() && length > 0;
+        return is_delimited.then_some((start + 1..close, close + 1));
     }
     if before == Some('\\') {
         return None;
