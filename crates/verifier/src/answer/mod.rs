@@ -211,8 +211,8 @@ impl ReferenceAnswer {
         let outcome = match &found {
             None => Outcome::Different(Difference::NoAnswer),
             Some(answer) => {
-                let problem = answer.problem.clone().filter(|_| answer.tree.is_none());
-                let why = problem.map_or(Difference::Unequal, Difference::NotUnderstood);
+                let parse_error = answer.parse_error.clone().filter(|_| answer.tree.is_none());
+                let why = parse_error.map_or(Difference::Unequal, Difference::NotUnderstood);
                 Outcome::of(compare::same(reference, answer, question, &mut fuel), why)
             }
         };
@@ -255,15 +255,15 @@ fn kind(answer: &Answer, number: bool) -> Kind {
         // Other scripts set no spaces between words.
         let spaced = answer.text.split_whitespace().count();
         let words = spaced.max(answer.text.chars().count() / 12);
-        return match &answer.problem {
+        return match &answer.parse_error {
             _ if answer.letter.is_some() => Kind::Letter,
             _ if answer.language.is_some() => Kind::Text,
             _ if words == 0 => Kind::NotUnderstood("it is empty".to_owned()),
             _ if words > MAX_WORDS && !answer.is_data() => {
                 Kind::NotUnderstood(format!("it is a text of {words} words"))
             }
-            Some(problem) if is_cut_off(&answer.text) && !answer.is_data() => {
-                Kind::NotUnderstood(problem.to_string())
+            Some(parse_error) if is_cut_off(&answer.text) && !answer.is_data() => {
+                Kind::NotUnderstood(parse_error.to_string())
             }
             _ => Kind::Text,
         };

@@ -53,7 +53,7 @@ pub(super) struct Answer {
     /// The language of a gold that is code.
     pub(super) language: Option<Language>,
     /// Why it is no mathematics.
-    pub(super) problem: Option<ParseError>,
+    pub(super) parse_error: Option<ParseError>,
 }
 
 /// Bytes of the longest answer.
@@ -68,7 +68,7 @@ impl Answer {
             ..Self::default()
         };
         if written.len() > LONGEST || fuel.spend(written.len() as u64).is_err() {
-            answer.problem = Some(ParseError::TooLarge);
+            answer.parse_error = Some(ParseError::TooLarge);
             return answer;
         }
         let amount = numerals::money(&answer.written);
@@ -169,8 +169,8 @@ impl Answer {
                 Some(Expr::Number(value * BigInt::from(scale)))
             }
             (Ok(tree), _) => Some(tree),
-            (Err(problem), _) => {
-                self.problem = Some(problem);
+            (Err(parse_error), _) => {
+                self.parse_error = Some(parse_error);
                 None
             }
         };

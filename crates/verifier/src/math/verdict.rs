@@ -121,11 +121,11 @@ impl MathConfig {
             }
             (Ok(reference), Some(Ok(answer))) => equal(reference, answer, self.comparison, fuel),
             (Err(OutOfFuel(why)), _) | (Ok(_), Some(Err(OutOfFuel(why)))) => Err((*why).into()),
-            (Err(problem), _) => {
-                return Outcome::NotJudged(Unjudged::ReferenceAnswer(problem.to_string()));
+            (Err(parse_error), _) => {
+                return Outcome::NotJudged(Unjudged::ReferenceAnswer(parse_error.to_string()));
             }
-            (Ok(_), Some(Err(problem))) if answer.extracted.is_some() => {
-                return Outcome::Different(Difference::NotUnderstood(problem.clone()));
+            (Ok(_), Some(Err(parse_error))) if answer.extracted.is_some() => {
+                return Outcome::Different(Difference::NotUnderstood(parse_error.clone()));
             }
             _ => return Outcome::Different(Difference::NoAnswer),
         };

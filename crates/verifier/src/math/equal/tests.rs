@@ -221,7 +221,7 @@ fn parsed(text: &str) -> std::result::Result<Expr, ParseError> {
 }
 
 fn read(text: &str) -> Expr {
-    parsed(text).unwrap_or_else(|problem| panic!("{text}: {problem}"))
+    parsed(text).unwrap_or_else(|parse_error| panic!("{text}: {parse_error}"))
 }
 
 fn judge(reference: &str, answer: &str, fuel: u64) -> Result<bool> {

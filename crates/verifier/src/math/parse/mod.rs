@@ -132,7 +132,7 @@ pub(crate) fn parse(
         return Ok(decimal);
     }
     let mut read = |part: &str| {
-        read(part, repairs, fuel).map_err(|problem| match problem {
+        read(part, repairs, fuel).map_err(|parse_error| match parse_error {
             ParseError::Malformed { at, message } => {
                 // The character of the whole text, for a byte of its part.
                 let at = part.as_ptr() as usize - text.as_ptr() as usize + at;
@@ -148,8 +148,8 @@ pub(crate) fn parse(
     }
     match (read(inside), last) {
         // As the reference does: what can't be read is not needed when only the last side counts.
-        (Err(problem @ ParseError::Malformed { .. }), Some(last)) => {
-            read(last).map_err(|_| problem)
+        (Err(parse_error @ ParseError::Malformed { .. }), Some(last)) => {
+            read(last).map_err(|_| parse_error)
         }
         (read, _) => read,
     }
