@@ -224,7 +224,7 @@ fn read(text: &str) -> Expr {
     parsed(text).unwrap_or_else(|parse_error| panic!("{text}: {parse_error}"))
 }
 
-fn judge(reference: &str, answer: &str, fuel: u64) -> Result<bool> {
+fn compare(reference: &str, answer: &str, fuel: u64) -> Result<bool> {
     equal(
         &read(reference),
         &read(answer),
@@ -234,7 +234,7 @@ fn judge(reference: &str, answer: &str, fuel: u64) -> Result<bool> {
 }
 
 fn same(reference: &str, answer: &str) -> bool {
-    judge(reference, answer, 1_000_000).unwrap()
+    compare(reference, answer, 1_000_000).unwrap()
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn pairs_are_told_apart() {
 
 #[test]
 fn a_comparison_says_how_strict_it_is() {
-    let judge = |reference, answer, comparison| {
+    let compare = |reference, answer, comparison| {
         equal(
             &read(reference),
             &read(answer),
@@ -268,29 +268,32 @@ fn a_comparison_says_how_strict_it_is() {
         float_rounding: 4,
         ..DEFAULT
     };
-    assert!(judge("\\frac13", "0.3333", four) && !judge("\\frac13", "0.3333", DEFAULT));
+    assert!(compare("\\frac13", "0.3333", four) && !compare("\\frac13", "0.3333", DEFAULT));
     let sets = Comparison {
         set_relation: true,
         ..DEFAULT
     };
-    assert!(judge("(1,\\infty)", "x>1", sets) && !judge("(1,\\infty)", "x>1", DEFAULT));
+    assert!(compare("(1,\\infty)", "x>1", sets) && !compare("(1,\\infty)", "x>1", DEFAULT));
 }
 
 #[test]
 fn what_is_too_large_costs_little() {
     let tower = "9^{9^{9^9}}";
-    assert_eq!(judge(tower, "7", 10_000), Ok(false));
-    assert_eq!(judge("\\sqrt7", tower, 10_000), Ok(false));
+    assert_eq!(compare(tower, "7", 10_000), Ok(false));
+    assert_eq!(compare("\\sqrt7", tower, 10_000), Ok(false));
     // This one is 1 to more digits than are looked at.
     let tiny = "2^{2^{-1000000000}}";
-    assert!(judge(tiny, "1", 100_000).is_ok());
-    assert_eq!(judge(tiny, "\\sin x", 100_000), Ok(false));
-    assert_eq!(judge(&format!("x^{{{tiny}}}"), "x^3", 100_000), Ok(false));
+    assert!(compare(tiny, "1", 100_000).is_ok());
+    assert_eq!(compare(tiny, "\\sin x", 100_000), Ok(false));
+    assert_eq!(compare(&format!("x^{{{tiny}}}"), "x^3", 100_000), Ok(false));
     for large in ["\\lfloor\\sqrt2^{3000000}\\rfloor", "\\sin 10^{5000}"] {
-        let judged = judge(large, "0", 100_000);
-        assert_eq!(judged, Err(Stop::TooLarge), "{large}");
+        let compared = compare(large, "0", 100_000);
+        assert_eq!(compared, Err(Stop::TooLarge), "{large}");
     }
-    assert!(matches!(judge("(x+1)^7", "x", 5), Err(Stop::OutOfFuel(_))));
+    assert!(matches!(
+        compare("(x+1)^7", "x", 5),
+        Err(Stop::OutOfFuel(_))
+    ));
 }
 
 #[test]
@@ -305,11 +308,11 @@ fn trees_deeper_than_the_parser_makes_them_fit_a_small_stack() {
         })
     };
     let (one, other) = (nested("x"), nested("y"));
-    let judged = std::thread::Builder::new()
+    let compared = std::thread::Builder::new()
         .stack_size(2 << 20)
         .spawn(move || equal(&one, &other, DEFAULT, &mut Fuel::new(10_000_000)))
         .unwrap()
         .join()
         .unwrap();
-    assert_eq!(judged, Ok(false));
+    assert_eq!(compared, Ok(false));
 }

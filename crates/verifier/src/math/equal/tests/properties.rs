@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{super::shape, judge, parsed, read, same};
+use super::{super::shape, compare, parsed, read, same};
 
 /// A polynomial in x and y from its coefficients and exponents.
 fn polynomial(terms: &[(i64, i64, i64)]) -> String {
@@ -105,11 +105,11 @@ proptest! {
     #[test]
     fn the_verdict_is_the_same_both_ways_and_never_panics(a in value(), b in value()) {
         prop_assume!(parsed(&a).is_ok() && parsed(&b).is_ok());
-        let (one, other) = (judge(&a, &b, 300_000), judge(&b, &a, 300_000));
+        let (one, other) = (compare(&a, &b, 300_000), compare(&b, &a, 300_000));
         let scalars = [&a, &b].into_iter().all(|text| shape::is_scalar(&read(text)));
         if scalars && one.is_ok() && other.is_ok() {
             prop_assert_eq!(one, other);
         }
-        prop_assert_eq!(judge(&a, &a, 300_000), Ok(true));
+        prop_assert_eq!(compare(&a, &a, 300_000), Ok(true));
     }
 }
