@@ -33,8 +33,8 @@ fn own_cases() {
                 let correct = verification.outcome.verdict() == case[name].as_bool();
                 tally.count(correct, || {
                     let path = path.file_name().unwrap().display();
-                    let told = told(&case, &verification, "completion");
-                    format!("{path}:{line} {name}: wanted {}, {told}", case[name])
+                    let description = description(&case, &verification, "completion");
+                    format!("{path}:{line} {name}: wanted {}, {description}", case[name])
                 });
             }
         }
@@ -77,7 +77,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                 tally.count(correct, || {
                     format!(
                         "{id}: wanted {wanted}, {}",
-                        told(&case, &verification, "pred")
+                        description(&case, &verification, "pred")
                     )
                 });
             }
@@ -114,7 +114,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                 tally.count(correct, || {
                     format!(
                         "{id}: wanted {wanted:?}, {}",
-                        told(&case, &verification, "pred")
+                        description(&case, &verification, "pred")
                     )
                 });
             }
@@ -152,8 +152,8 @@ fn generated(path: &Path) -> [f64; 2] {
             };
             tally.count(correct, || {
                 let (id, category) = (text(&case, "id"), text(&case, "category"));
-                let told = told(&case, &verification, "pred");
-                format!("{id} ({category}): wanted {wanted}, {told}")
+                let description = description(&case, &verification, "pred");
+                format!("{id} ({category}): wanted {wanted}, {description}")
             });
         }
         debatable.report(&format!("generated_cases, {key}, debatable"));
@@ -235,7 +235,7 @@ fn suite_config(config: &Value) -> MathConfig {
     }
 }
 
-fn told(case: &Value, verification: &Judgement, completion: &str) -> String {
+fn description(case: &Value, verification: &Judgement, completion: &str) -> String {
     format!(
         "got {:?}\n    gold {}\n    completion {}: {:?}",
         verification.outcome, case["gold"], case[completion], verification.answer

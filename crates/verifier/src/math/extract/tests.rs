@@ -7,12 +7,12 @@ fn found(text: &str, how: Extraction) -> Vec<(i32, String)> {
     let source = Source::new(text);
     let at = |priority| {
         let finds = source.finds(&how, priority).into_iter();
-        finds.map(move |find| (priority, told(&find)))
+        finds.map(move |find| (priority, description(&find)))
     };
     how.priorities().into_iter().flat_map(at).collect()
 }
 
-fn told(find: &Find<'_>) -> String {
+fn description(find: &Find<'_>) -> String {
     let sign = |percent: bool| if percent { "%" } else { "" };
     let parts = find.parts.iter();
     let parts = parts.map(|(text, percent)| format!("{text}{}", sign(*percent)));
@@ -33,7 +33,10 @@ fn latex(boxed_priority: Option<i32>, anywhere: bool) -> Extraction {
 }
 
 fn first(text: &str, how: Extraction) -> Option<String> {
-    found(text, how).into_iter().next().map(|(_, told)| told)
+    found(text, how)
+        .into_iter()
+        .next()
+        .map(|(_, description)| description)
 }
 
 #[test]
