@@ -57,8 +57,11 @@ pub(crate) fn deeper_than(
 }
 
 /// Whether any node is as asked.
-pub(crate) fn any(expression: &Expr, asked: &dyn Fn(&Expr) -> bool) -> bool {
-    asked(expression) || children(expression).iter().any(|child| any(child, asked))
+pub(crate) fn any(expression: &Expr, predicate: &dyn Fn(&Expr) -> bool) -> bool {
+    predicate(expression)
+        || children(expression)
+            .iter()
+            .any(|child| any(child, predicate))
 }
 
 /// Nothing in it varies: no variable, no named function, no words.
