@@ -26,9 +26,9 @@ impl Rule for ToolCall {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let wanted = WantedCall::of_gold(completion.reference.text());
-        let given = calls_of_answer(completion.text, &wanted, completion.prompt);
-        let share = share_of_calls(&wanted, &given);
+        let expected = WantedCall::of_gold(completion.reference.text());
+        let given = calls_of_answer(completion.text, &expected, completion.prompt);
+        let share = share_of_calls(&expected, &given);
         let counts = self.partial || share >= 1.0;
         Verdict::Scored(if counts { share } else { 0.0 }).into()
     }

@@ -242,12 +242,12 @@ fn nothing_that_a_model_writes_is_too_much_and_streams_never_tell_a_call() {
             continue;
         };
         count += 1;
-        let mut told = 0;
+        let mut streamed = 0;
         for (end, _) in answer.char_indices() {
-            told += certainly_text(&answer[told..end], told == 0, &[add()]);
+            streamed += certainly_text(&answer[streamed..end], streamed == 0, &[add()]);
         }
-        let text = &answer[..told];
-        assert!(told <= before.len(), "{answer:?}: {text:?} was told");
+        let text = &answer[..streamed];
+        assert!(streamed <= before.len(), "{answer:?}: {text:?} was told");
     }
     assert!(count > 100, "{count}");
     for deep in [
