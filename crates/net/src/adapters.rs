@@ -54,8 +54,8 @@ pub enum TransportError {
         found: String,
     },
     /// A chunk doesn't fit what came before it.
-    #[error("adapter {version}: {problem}")]
-    BadChunk { version: String, problem: String },
+    #[error("adapter {version}: {reason}")]
+    BadChunk { version: String, reason: String },
     /// The other side refuses, and would refuse again.
     #[error("adapter {version}: refused: {status}")]
     Refused {

@@ -46,9 +46,9 @@ impl Assembly {
     pub(super) fn push(&mut self, chunk: AdapterChunk) -> Result<(), TransportError> {
         let total = self
             .fits(&chunk)
-            .map_err(|problem| TransportError::BadChunk {
+            .map_err(|reason| TransportError::BadChunk {
                 version: self.version.short().to_string(),
-                problem,
+                reason,
             })?;
         self.total = Some(total);
         self.hash.update(&chunk.data);

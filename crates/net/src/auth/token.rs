@@ -128,9 +128,9 @@ pub struct TokenError(String);
 /// space around it is dropped.
 pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
     let origin = file.map_or(TOKEN_VARIABLE.to_owned(), |path| path.display().to_string());
-    let bad = |problem: &str| {
+    let bad = |reason: &str| {
         Err(TokenError(format!(
-            "the token from {origin} {problem}; write one line of letters, digits or signs"
+            "the token from {origin} {reason}; write one line of letters, digits or signs"
         )))
     };
     let text = match file {
