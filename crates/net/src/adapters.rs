@@ -205,14 +205,14 @@ impl GrpcTransport {
         bytes: &Arc<[u8]>,
     ) -> Result<u64, Broken> {
         let total = bytes.len() as u64;
-        let question = AdapterChunk {
+        let probe = AdapterChunk {
             version: Some(version.clone()),
             offset: 0,
             total,
             data: Vec::new(),
         };
         let held = self
-            .send(version, stream::iter([question]), CALL_DEADLINE)
+            .send(version, stream::iter([probe]), CALL_DEADLINE)
             .await?;
         if held >= total {
             return Ok(held);

@@ -111,17 +111,17 @@ impl Inbox {
             return Ok(Publication::Held { version, held });
         }
         let fresh = Assembly::new(version.clone(), self.limit).map_err(TransportError::from)?;
-        let question = first.data.is_empty();
+        let probe = first.data.is_empty();
         // If the first chunk has data for offset 0, the sender starts over, and the held bytes are
         // dropped.
         let kept = self
             .take(&version.digest)
-            .filter(|_| question || first.offset > 0);
+            .filter(|_| probe || first.offset > 0);
         let mut receiving = Receiving {
             inbox: self,
             assembly: Some(kept.unwrap_or(fresh)),
         };
-        let mut upcoming = if question {
+        let mut upcoming = if probe {
             next(&mut stream).await?
         } else {
             Some(first)

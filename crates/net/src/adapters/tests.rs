@@ -85,11 +85,11 @@ impl Adapters for Service {
             }
         });
         let mut peeked = Box::pin(counted.peekable());
-        let question = match peeked.as_mut().peek().await {
+        let probe = match peeked.as_mut().peek().await {
             Some(Ok(chunk)) => chunk.data.is_empty(),
             _ => false,
         };
-        let stream = if !question && self.0.breaks() {
+        let stream = if !probe && self.0.breaks() {
             peeked
                 .take(2)
                 .chain(stream::iter([Err(Status::unavailable("cut"))]))
@@ -330,9 +330,9 @@ async fn the_inbox_refuses_a_publication_that_names_no_version_or_lies() {
         .unwrap_err();
     assert_eq!(status.code(), Code::DataLoss);
     // Nothing of the lie is kept.
-    let question = chunk(&version, 0, 100, b"");
+    let probe = chunk(&version, 0, 100, b"");
     let answer = inbox
-        .receive(stream::iter([Ok(question)]), |_| None)
+        .receive(stream::iter([Ok(probe)]), |_| None)
         .await
         .unwrap();
     assert_eq!(answer, Publication::Held { version, held: 0 });
