@@ -11,7 +11,7 @@ use crate::{
     decoder::Body,
     kernels::matmul::{Format, fastest_format},
     mixers::CpuMixer,
-    rotary::Rotary,
+    rotary::RotaryEmbedding,
 };
 use tina_model_files::{
     Dtype, ModelError, Result,
@@ -203,7 +203,7 @@ impl<'a> Loader<'a> {
             head,
             layers,
             norm: self.last_norm()?,
-            rotary: Rotary::new(config),
+            rotary: RotaryEmbedding::new(config),
             embedding_scale: config.embedding_scale(),
             activation: config.activation,
             pool: Arc::default(),

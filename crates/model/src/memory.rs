@@ -201,7 +201,7 @@ fn cpu_memory(
     let layer = q + k + v + result + widths.raw + widths.gates + rest;
     // The buffers have eight rows of the hidden width, four for the MLP's products and their gradients, the mixed rows,
     // q, k, v, angles, and a row for LoRA.
-    let turned = match (config.qk_norm, config.result_norms) {
+    let temp = match (config.qk_norm, config.result_norms) {
         (_, true) => q.max(hidden),
         (true, _) => q.max(v),
         _ => 0,
@@ -213,7 +213,7 @@ fn cpu_memory(
     };
     let rank = lora.map_or(0, |lora| lora.rank);
     let (weights, packed_again) = model.weight_bytes();
-    let floats = 8 * hidden + 4 * widest_product + q + result + k + v + turned + heads.width + rank;
+    let floats = 8 * hidden + 4 * widest_product + q + result + k + v + temp + heads.width + rank;
     let mut working = packed_again + rows * F32 * floats;
     let widest = hidden.max(inner).max(q).max(v);
     let (vocab, targets) = (config.vocab_size, shape.targets);

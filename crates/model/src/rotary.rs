@@ -4,12 +4,12 @@ use tina_model_files::config::{ModelConfig, QueryScaling, Rotation};
 
 /// The rotary embedding of a model.
 #[derive(Debug)]
-pub(crate) struct Rotary {
+pub(crate) struct RotaryEmbedding {
     rotations: Vec<Rotation>,
     query_scaling: Option<QueryScaling>,
 }
 
-impl Rotary {
+impl RotaryEmbedding {
     pub(crate) fn new(config: &ModelConfig) -> Self {
         Self {
             rotations: config.rotations(),
@@ -18,26 +18,26 @@ impl Rotary {
     }
 
     /// The angles by which rows at `positions` are rotated, for each of [`ModelConfig::rotations`].
-    pub(crate) fn turns(&self, positions: &[u32]) -> Vec<Turns> {
-        let turns = self.rotations.iter().map(|rotation| {
-            let keys = Angles::new(rotation, positions, |_| 1.0);
+    pub(crate) fn angles(&self, positions: &[u32]) -> Vec<RopeAngles> {
+        let rope = self.rotations.iter().map(|rotation| {
+            let keys = CosSin::new(rotation, positions, |_| 1.0);
             let scaling = self.query_scaling.as_ref();
-            let queries = scaling.map(|s| Angles::new(rotation, positions, |p| s.at(p)));
-            Turns { keys, queries }
+            let queries = scaling.map(|s| CosSin::new(rotation, positions, |p| s.at(p)));
+            RopeAngles { keys, queries }
         });
-        turns.collect()
+        rope.collect()
     }
 }
 
 /// The cosines and sines of a pass's rows, `[rows, rotary_dim / 2]`.
 #[derive(Debug)]
-pub(crate) struct Angles {
+pub(crate) struct CosSin {
     pub(crate) rows: usize,
     pub(crate) cos: Vec<f32>,
     pub(crate) sin: Vec<f32>,
 }
 
-impl Angles {
+impl CosSin {
     /// The angles of rows at `positions`. `scale` is an additional factor for each position.
     fn new(rotation: &Rotation, positions: &[u32], scale: impl Fn(u32) -> f32) -> Self {
         let (mut cos, mut sin) = (Vec::new(), Vec::new());
@@ -60,14 +60,14 @@ impl Angles {
 
 /// The angles by which a pass rotates queries and keys, in layers with the same rotation.
 #[derive(Debug)]
-pub(crate) struct Turns {
-    pub(crate) keys: Angles,
+pub(crate) struct RopeAngles {
+    pub(crate) keys: CosSin,
     /// The angles of queries, if they differ from those of keys.
-    pub(crate) queries: Option<Angles>,
+    pub(crate) queries: Option<CosSin>,
 }
 
-impl Turns {
-    pub(crate) fn queries(&self) -> &Angles {
+impl RopeAngles {
+    pub(crate) fn queries(&self) -> &CosSin {
         self.queries.as_ref().unwrap_or(&self.keys)
     }
 }

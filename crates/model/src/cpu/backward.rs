@@ -4,7 +4,8 @@
 //! Those of LoRA pairs are summed over passes.
 
 use super::{
-    Activations, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora, Scratch, Turns, Workspace, sized,
+    Activations, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora, RopeAngles, Scratch, Workspace,
+    sized,
 };
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
@@ -97,7 +98,7 @@ pub(crate) struct LayerBackward<'a> {
     /// The gradients of the layer's LoRA pairs are added to these.
     pub(super) sums: &'a mut LayerGradients,
     /// The angles for each rotation of the model.
-    pub(crate) turns: &'a [Turns],
+    pub(crate) rope: &'a [RopeAngles],
     pub(crate) segments: &'a [Segment],
 }
 
@@ -135,8 +136,8 @@ impl LayerBackward<'_> {
         rows::gate_mul(activation, &a.gate, &a.up, &mut w.inner, None);
         let mut d_result = d;
         if let Some(norm) = &norms.results[1] {
-            norm.run_backward(&a.results[1], d, &mut back.turned);
-            d_result = &back.turned;
+            norm.run_backward(&a.results[1], d, &mut back.temp);
+            d_result = &back.temp;
         }
         let d_inner = &mut back.inner;
         self.linear(Down, &w.inner, d_result, Add::Nothing, d_inner, scratch)?;
@@ -158,8 +159,8 @@ impl LayerBackward<'_> {
         let (a, back) = (self.activations, &mut w.back);
         let mut d = &back.middle;
         if let Some(norm) = &self.layer.norms.results[0] {
-            norm.run_backward(&a.results[0], d, &mut back.turned);
-            d = &back.turned;
+            norm.run_backward(&a.results[0], d, &mut back.temp);
+            d = &back.temp;
         }
         let (d_x, scratch) = (&mut back.mixed, &mut w.scratch);
         self.linear(LoraModule::O, &a.mixed, d, Add::Nothing, d_x, scratch)

@@ -111,7 +111,7 @@ pub(crate) struct Back {
     /// The gradients of a delta net's decays and rates.
     pub(crate) gates: Vec<f32>,
     /// The gradient of a value before it was rotated or normed.
-    pub(crate) turned: Vec<f32>,
+    pub(crate) temp: Vec<f32>,
 }
 
 /// The buffers that all linear layers share.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::{
     Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora,
-    Operand, Turns, Workspace, sized,
+    Operand, RopeAngles, Workspace, sized,
 };
 use crate::kernels::{
     delta_net::DeltaRows,
@@ -33,7 +33,7 @@ pub(crate) struct LayerForward<'a> {
     pub(crate) model: &'a CpuModel,
     pub(crate) layer: &'a CpuLayer,
     /// The angles for each rotation of the model.
-    pub(crate) turns: &'a [Turns],
+    pub(crate) rope: &'a [RopeAngles],
     lora: Option<LayerLora<'a>>,
 }
 
@@ -49,13 +49,13 @@ impl CpuModel {
     pub(super) fn layer<'a>(
         &'a self,
         index: usize,
-        turns: &'a [Turns],
+        rope: &'a [RopeAngles],
         lora: Option<LayerLora<'a>>,
     ) -> LayerForward<'a> {
         LayerForward {
             model: self,
             layer: &self.layers[index],
-            turns,
+            rope,
             lora,
         }
     }

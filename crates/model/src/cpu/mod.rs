@@ -35,7 +35,7 @@ use crate::{
         rows,
     },
     mixers::{CpuMixer, attention::Attention, recurrent::CpuConvolution},
-    rotary::{Angles, Rotary, Turns},
+    rotary::{CosSin, RopeAngles, RotaryEmbedding},
 };
 use tina_model_files::{Result, config::Activation, lora::LoraModule, weights::blocks::Blocks};
 
@@ -54,7 +54,7 @@ pub(crate) struct CpuModel {
     pub(crate) head: Option<CpuLinear>,
     pub(crate) layers: Vec<CpuLayer>,
     pub(crate) norm: CpuNorm,
-    pub(crate) rotary: Rotary,
+    pub(crate) rotary: RotaryEmbedding,
     /// The factor on the embedding of a token.
     pub(crate) embedding_scale: f32,
     pub(crate) activation: Activation,
@@ -285,7 +285,7 @@ impl CpuModel {
     }
 
     /// Rotates all heads of x `[rows, heads * width]` by the angles of their rows, or back if `sign` is −1.
-    pub(crate) fn turn(&self, x: &mut [f32], angles: &Angles, sign: f32) {
+    pub(crate) fn apply_rope(&self, x: &mut [f32], angles: &CosSin, sign: f32) {
         let stride = x.len().checked_div(angles.rows).unwrap_or(0);
         let (cos, sin) = (&angles.cos, &angles.sin);
         rows::rotate_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);

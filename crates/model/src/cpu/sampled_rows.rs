@@ -177,12 +177,12 @@ impl CpuModel {
         w: &mut Workspace,
     ) -> Result<()> {
         let of_missing = |all: &[u32]| Vec::from_iter(found.missing.iter().map(|row| all[*row]));
-        let turns = &self.rotary.turns(&of_missing(&rows.positions));
+        let rope = &self.rotary.angles(&of_missing(&rows.positions));
         let mut new = Activations::default();
         self.embed(&of_missing(&rows.tokens), &mut new.input);
         for layer in 0..self.layers.len() {
             let (mut all, mut next) = (mem::take(&mut w.layer), Vec::new());
-            let forward = self.layer(layer, turns, Some(tape.lora(adapter, layer)));
+            let forward = self.layer(layer, rope, Some(tape.lora(adapter, layer)));
             let mut attend = AllRows {
                 found,
                 layer,

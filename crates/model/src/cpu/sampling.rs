@@ -104,7 +104,7 @@ impl CpuModel {
         mut stored: Option<&mut Vec<Activations>>,
         logits: &mut Vec<f32>,
     ) -> Result<()> {
-        let turns = self.rotary.turns(&pass.positions);
+        let rope = self.rotary.angles(&pass.positions);
         self.with_workspace(|w| {
             // What is stored must have no buffers of other passes.
             let mut layer = match stored {
@@ -115,7 +115,7 @@ impl CpuModel {
             self.embed(&pass.tokens, &mut layer.input);
             for index in 0..self.layers.len() {
                 let lora = pass.adapter.map(|a| LayerLora::new(a, index, None));
-                let forward = self.layer(index, &turns, lora);
+                let forward = self.layer(index, &rope, lora);
                 forward.run(&mut layer, &mut next, attend, w)?;
                 if let Some(stored) = &mut stored {
                     // Learning computes attention again, because it also needs the statistics.

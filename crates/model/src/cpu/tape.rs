@@ -5,7 +5,7 @@ use std::{mem, ops::Range, sync::Arc};
 use half::bf16;
 
 use super::{
-    Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, Turns, Workspace,
+    Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, RopeAngles, Workspace,
     backward::{LayerBackward, LayerGradients},
     buffers::{Kept, KeptLayers},
     sized,
@@ -27,7 +27,7 @@ use tina_model_files::{ModelError, Result};
 /// A forward pass, with everything that its backward pass needs.
 #[derive(Debug)]
 pub(crate) struct CpuTape {
-    turns: Vec<Turns>,
+    rope: Vec<RopeAngles>,
     pub(super) segments: Vec<Segment>,
     keys: Vec<u64>,
     dropout: Option<Dropout>,
@@ -110,7 +110,7 @@ impl CpuModel {
     ) -> Result<CpuTape> {
         let _hot = thread_pool::stay_hot();
         let mut tape = CpuTape {
-            turns: self.rotary.turns(&rows.positions),
+            rope: self.rotary.angles(&rows.positions),
             segments: rows.segments.clone(),
             keys: rows.keys.clone(),
             dropout: dropout.filter(|d| d.p > 0.0),
@@ -147,7 +147,7 @@ impl CpuModel {
                 mem::swap(&mut a.input, &mut x);
                 let mut own = self.own_rows(&tape.segments, whole);
                 let lora = adapter.map(|a| tape.lora(a, index));
-                let layer = self.layer(index, &tape.turns, lora);
+                let layer = self.layer(index, &tape.rope, lora);
                 let done = layer.run(&mut a, &mut x, &mut own, w);
                 if whole {
                     tape.layers.layers.push(Kept::Whole(Box::new(a)));
@@ -200,7 +200,7 @@ impl CpuModel {
                         activations,
                         lora: tape.lora(adapter, index),
                         sums: &mut gradients[index],
-                        turns: &tape.turns,
+                        rope: &tape.rope,
                         segments: &tape.segments,
                     };
                     layer.run(&mut d, w)
@@ -230,7 +230,7 @@ impl CpuModel {
                 // The input is not needed later.
                 shared.input = mem::take(input);
                 let mut out = mem::take(&mut w.next);
-                let layer = self.layer(index, &tape.turns, Some(tape.lora(adapter, index)));
+                let layer = self.layer(index, &tape.rope, Some(tape.lora(adapter, index)));
                 let done = layer.run(shared, &mut out, &mut own, w);
                 w.next = out;
                 done?;

@@ -44,7 +44,7 @@ impl CudaModel {
         let state = &mut *lock(&self.state);
         state.enter(gpu, &on_gpu)?;
         // Another pass may have replaced the tables of angles.
-        tape.plan.step.at.turns = state.work.turns(self, tape.plan.longest)?;
+        tape.plan.step.at.rope = state.work.rope_tables(self, tape.plan.longest)?;
         let weights = &state.weights;
         let mut back = Backward {
             pass: self.pass(&tape, Some(&on_gpu), &mut state.products),
@@ -220,7 +220,7 @@ impl Backward<'_, '_> {
             inner,
             outer,
             pitches,
-            turned: [true, false],
+            transposed: [true, false],
             out,
         };
         let factors = Factors::new(w, x, y);
@@ -240,7 +240,7 @@ impl Backward<'_, '_> {
             inner: self.pass.step.rows,
             outer,
             pitches: [of_w, of_t, outer],
-            turned: [true, true],
+            transposed: [true, true],
             out: Out::F32,
         };
         let factors = Factors {

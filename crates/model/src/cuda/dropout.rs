@@ -120,7 +120,7 @@ impl CudaPass<'_> {
             inner,
             outer: pair.rank,
             pitches: [inner, inner, inner + low],
-            turned: [false; 2],
+            transposed: [false; 2],
             out: Out::Bf16,
         };
         let a = bf16_at(a, pair.column * inner);

@@ -63,7 +63,7 @@ use tape::Spare;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 use workspace::Workspace;
 
-use crate::{mixers::recurrent::gpu::CudaRecurrent, rotary::Rotary};
+use crate::{mixers::recurrent::gpu::CudaRecurrent, rotary::RotaryEmbedding};
 use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 
 /// A model's frozen weights on a GPU.
@@ -71,7 +71,7 @@ use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 pub(crate) struct CudaModel {
     pub(crate) gpu: Arc<Gpu>,
     config: ModelConfig,
-    rotary: Rotary,
+    rotary: RotaryEmbedding,
     /// The type in which the weights are stored.
     pub(crate) dtype: Dtype,
     /// Only one pass runs at a time.
@@ -125,7 +125,7 @@ impl CudaModel {
         Ok(Self {
             gpu: Arc::clone(gpu),
             config: config.clone(),
-            rotary: Rotary::new(config),
+            rotary: RotaryEmbedding::new(config),
             dtype,
             state: Mutex::new(State {
                 weights: Weights {

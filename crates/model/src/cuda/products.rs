@@ -49,7 +49,7 @@ pub(super) struct Shape {
     /// The distances from one row to the next in W, x and y.
     pub(super) pitches: [usize; 3],
     /// Whether W is stored as `[inner, outer]`, and x as `[inner, rows]`.
-    pub(super) turned: [bool; 2],
+    pub(super) transposed: [bool; 2],
     pub(super) out: Out,
 }
 
@@ -191,7 +191,7 @@ impl Products {
     /// of almost as many rows, also where the rows are what is summed.
     fn plan(&mut self, shape: Shape) -> Result<Plan> {
         let mut plan = Plan::lay_out(shape)?;
-        let of_weights = shape.turned == [false; 2];
+        let of_weights = shape.transposed == [false; 2];
         let rows = if of_weights && !self.one_order {
             TYPICAL_ROWS
         } else if shape.rows > TYPICAL_ROWS {
@@ -199,7 +199,7 @@ impl Products {
         } else {
             shape.rows
         };
-        let alike = if shape.turned[1] {
+        let alike = if shape.transposed[1] {
             let inner = shape.inner.next_multiple_of(ALIKE_ROWS);
             Shape { inner, ..shape }
         } else {
@@ -232,7 +232,7 @@ impl Plan {
         let Shape {
             rows, inner, outer, ..
         } = shape;
-        let (pitches, turned) = (shape.pitches, shape.turned);
+        let (pitches, transposed) = (shape.pitches, shape.transposed);
         let layout = |kind, rows: usize, columns: usize, pitch: usize| {
             result::create_matrix_layout(kind, rows as u64, columns as u64, pitch as i64)
         };
@@ -240,8 +240,12 @@ impl Plan {
             Out::Bf16 | Out::HalfSum => CUDA_R_16BF,
             Out::F32 | Out::Sum => CUDA_R_32F,
         };
-        let factor = |rows: usize, turned: bool, pitch: usize| {
-            let [rows, columns] = if turned { [rows, inner] } else { [inner, rows] };
+        let factor = |rows: usize, transposed: bool, pitch: usize| {
+            let [rows, columns] = if transposed {
+                [rows, inner]
+            } else {
+                [inner, rows]
+            };
             layout(CUDA_R_16BF, rows, columns, pitch)
         };
         let product =
@@ -249,15 +253,15 @@ impl Plan {
         let plan = Self {
             product,
             layouts: [
-                factor(outer, turned[0], pitches[0])?,
-                factor(rows, turned[1], pitches[1])?,
+                factor(outer, transposed[0], pitches[0])?,
+                factor(rows, transposed[1], pitches[1])?,
                 layout(of_y, outer, rows, pitches[2])?,
             ],
             algorithm: Algorithm::from(&no_answer()),
         };
         for (attribute, value) in [
-            (CUBLASLT_MATMUL_DESC_TRANSA, &u32::from(!turned[0])),
-            (CUBLASLT_MATMUL_DESC_TRANSB, &u32::from(turned[1])),
+            (CUBLASLT_MATMUL_DESC_TRANSA, &u32::from(!transposed[0])),
+            (CUBLASLT_MATMUL_DESC_TRANSB, &u32::from(transposed[1])),
         ] {
             let value = std::ptr::from_ref(value).cast::<c_void>();
             // SAFETY: both attributes are numbers of four bytes.

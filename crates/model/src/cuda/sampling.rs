@@ -320,7 +320,7 @@ impl CudaPass<'_> {
                 inner,
                 outer: count,
                 pitches: [pitch, inner, outer],
-                turned: [false; 2],
+                transposed: [false; 2],
                 out,
             };
             let [before, y] = [before, y].map(|start| start + (first * out.size()) as u64);

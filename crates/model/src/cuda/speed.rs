@@ -44,7 +44,7 @@ impl Gpu {
             inner: size,
             outer: size,
             pitches: [size; 3],
-            turned: [false; 2],
+            transposed: [false; 2],
             out: Out::Bf16,
         };
         let factors = Factors::new(memory.at(0), memory.at(values), memory.at(2 * values));

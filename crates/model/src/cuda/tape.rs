@@ -323,7 +323,7 @@ impl CudaModel {
         if let Some(adapter) = &on_gpu {
             state.enter(gpu, adapter)?;
         }
-        tape.plan.step.at.turns = state.work.turns(self, tape.plan.longest)?;
+        tape.plan.step.at.rope = state.work.rope_tables(self, tape.plan.longest)?;
         let weights = &state.weights;
         let mut pass = self.pass(&tape, on_gpu.as_deref(), &mut state.products);
         pass.embed(&weights.embedding)?;
@@ -371,8 +371,8 @@ impl CudaModel {
             let stream: Vec<u64> = if keep.is_some() {
                 (0..=layers).map(stream).collect()
             } else {
-                let turns = [0, 1].map(&mut stream);
-                (0..=layers).map(|layer| turns[layer % 2]).collect()
+                let alternating = [0, 1].map(&mut stream);
+                (0..=layers).map(|layer| alternating[layer % 2]).collect()
             };
             let mut all = Vec::with_capacity(layers);
             for index in 0..layers {

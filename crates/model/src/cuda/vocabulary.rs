@@ -203,7 +203,7 @@ fn multiply_gradients(
             inner: count,
             outer: hidden,
             pitches: [of_w, pitch(vocab), hidden],
-            turned: [true, false],
+            transposed: [true, false],
             out: if first == 0 { Out::F32 } else { Out::Sum },
         };
         let factors = Factors::new(w, bf16_at(gradients, first), directions);

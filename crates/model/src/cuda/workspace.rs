@@ -12,7 +12,7 @@ use super::{
 use crate::{
     kernels::attention::{Heads, PAGE, Span},
     mixers::recurrent::gpu::{RecurrentRows, run_words},
-    rotary::Angles,
+    rotary::CosSin,
 };
 use tina_model_files::{ModelError, Result};
 
@@ -26,8 +26,8 @@ pub(super) struct Workspace {
     inputs: Option<Buffer<i32>>,
     /// Cosine and sine by position, `[tables, positions, rotary_dim / 2, 2]`. First come those of keys for each
     /// rotation, then those of queries if they differ.
-    turns: Option<Buffer<f32>>,
-    turns_at: TurnTables,
+    rope: Option<Buffer<f32>>,
+    rope_at: RopeTables,
     /// The residual stream, `[rows, hidden]`.
     h: Option<Buffer<f32>>,
     /// The rows of a product, `[rows, inner + low]`.
@@ -84,7 +84,7 @@ pub(crate) struct Addresses {
     pub(super) tokens: u64,
     pub(crate) tables: u64,
     pub(super) wanted: u64,
-    pub(crate) turns: TurnTables,
+    pub(crate) rope: RopeTables,
     /// The residual stream before a layer, after its attention, and after the layer.
     pub(super) h: u64,
     pub(super) middle: u64,
@@ -115,7 +115,7 @@ pub(crate) struct Addresses {
 
 /// The addresses of cosines and sines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct TurnTables {
+pub(crate) struct RopeTables {
     /// The tables of keys and of queries for the first rotation.
     first: [u64; 2],
     /// The distance from one rotation's table to the next in bytes.
@@ -125,7 +125,7 @@ pub(crate) struct TurnTables {
     pub(crate) half: usize,
 }
 
-impl TurnTables {
+impl RopeTables {
     pub(crate) fn keys(&self, rotation: usize) -> u64 {
         self.first[0] + rotation as u64 * self.pitch
     }
@@ -279,7 +279,7 @@ impl Workspace {
                 tokens,
                 tables,
                 wanted: which,
-                turns: self.turns(model, longest(spans))?,
+                rope: self.rope_tables(model, longest(spans))?,
                 ..at
             },
         })
@@ -341,14 +341,14 @@ impl Workspace {
     }
 
     /// Computes cosines and sines of all positions up to `longest`, if they don't exist yet.
-    pub(super) fn turns(&mut self, model: &CudaModel, longest: usize) -> Result<TurnTables> {
-        if self.turns_at.positions >= longest {
-            return Ok(self.turns_at);
+    pub(super) fn rope_tables(&mut self, model: &CudaModel, longest: usize) -> Result<RopeTables> {
+        if self.rope_at.positions >= longest {
+            return Ok(self.rope_at);
         }
         let positions: Vec<u32> = (0..longest.next_power_of_two() as u32).collect();
-        let turns = model.rotary.turns(&positions);
-        let queries = turns.iter().filter_map(|turns| turns.queries.as_ref());
-        let tables: Vec<&Angles> = turns.iter().map(|t| &t.keys).chain(queries).collect();
+        let rope = model.rotary.angles(&positions);
+        let queries = rope.iter().filter_map(|rope| rope.queries.as_ref());
+        let tables: Vec<&CosSin> = rope.iter().map(|t| &t.keys).chain(queries).collect();
         let values = tables.iter().flat_map(|table| {
             let both = table.cos.iter().zip(&table.sin);
             both.flat_map(|(cos, sin)| [*cos, *sin])
@@ -357,14 +357,14 @@ impl Workspace {
         let pitch = values.len() / tables.len();
         let buffer = Buffer::of(&model.gpu, &values)?;
         // Queries have a table for each rotation behind those of keys, or else use those of keys.
-        let behind = tables.len() - turns.len();
-        self.turns_at = TurnTables {
+        let behind = tables.len() - rope.len();
+        self.rope_at = RopeTables {
             first: [buffer.at(0), buffer.at(behind * pitch)],
             pitch: (pitch * size_of::<f32>()) as u64,
             positions: positions.len(),
             half: pitch / 2 / positions.len(),
         };
-        self.turns = Some(buffer);
-        Ok(self.turns_at)
+        self.rope = Some(buffer);
+        Ok(self.rope_at)
     }
 }

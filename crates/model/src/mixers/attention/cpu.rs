@@ -25,7 +25,7 @@ impl LayerForward<'_> {
         attend: &mut dyn Attend,
         joined: &mut Vec<f32>,
     ) -> Result<()> {
-        let (layer, turns) = (self.layer, &self.turns[attention.rotation]);
+        let (layer, rope) = (self.layer, &self.rope[attention.rotation]);
 
         let projected = match layer.norms.q {
             Some(_) => &mut a.raw_q,
@@ -43,7 +43,7 @@ impl LayerForward<'_> {
         if let Some(norm) = &layer.norms.q {
             norm.run(&a.raw_q, &mut a.q);
         }
-        self.model.turn(&mut a.q, turns.queries(), 1.0);
+        self.model.apply_rope(&mut a.q, rope.queries(), 1.0);
 
         match &layer.norms.k {
             None => self.linear(K, x, &mut a.low, Add::Nothing, &mut a.k)?,
@@ -52,7 +52,7 @@ impl LayerForward<'_> {
                 norm.run(&a.raw_k, &mut a.k);
             }
         }
-        self.model.turn(&mut a.k, &turns.keys, 1.0);
+        self.model.apply_rope(&mut a.k, &rope.keys, 1.0);
         self.linear(V, x, &mut a.low, Add::Nothing, &mut a.v)?;
 
         sized(&mut a.mixed, a.q.len());
@@ -73,10 +73,10 @@ impl LayerBackward<'_> {
         let mut result = &a.mixed;
         if attention.gated {
             result = &a.ungated;
-            std::mem::swap(&mut back.mixed, &mut back.turned);
+            std::mem::swap(&mut back.mixed, &mut back.temp);
             sized(&mut back.mixed, result.len());
             sized(&mut back.gate, result.len());
-            let (gate, d) = (&a.output_gate, &back.turned);
+            let (gate, d) = (&a.output_gate, &back.temp);
             rows::sigmoid_mul_backward(gate, result, d, &mut back.gate, &mut back.mixed);
         }
         sized(&mut back.q, a.q.len());
@@ -99,11 +99,11 @@ impl LayerBackward<'_> {
     fn projections(&mut self, attention: &Attention, w: &mut Workspace) -> Result<()> {
         let (layer, a, back) = (self.layer, self.activations, &mut w.back);
         layer.norms.input.run(&a.input, &mut w.normed);
-        let turns = &self.turns[attention.rotation];
-        self.model.turn(&mut back.q, turns.queries(), -1.0);
+        let rope = &self.rope[attention.rotation];
+        self.model.apply_rope(&mut back.q, rope.queries(), -1.0);
         if let Some(norm) = &layer.norms.q {
-            norm.run_backward(&a.raw_q, &back.q, &mut back.turned);
-            std::mem::swap(&mut back.q, &mut back.turned);
+            norm.run_backward(&a.raw_q, &back.q, &mut back.temp);
+            std::mem::swap(&mut back.q, &mut back.temp);
         }
         let mut d = &back.q;
         if attention.gated {
@@ -114,10 +114,10 @@ impl LayerBackward<'_> {
         let (x, d_x, scratch) = (&w.normed, &mut back.normed, &mut w.scratch);
         self.linear(Q, x, d, Add::Nothing, d_x, scratch)?;
 
-        self.model.turn(&mut back.k, &turns.keys, -1.0);
+        self.model.apply_rope(&mut back.k, &rope.keys, -1.0);
         if let Some(norm) = &layer.norms.k {
-            norm.run_backward(&a.raw_k, &back.k, &mut back.turned);
-            std::mem::swap(&mut back.k, &mut back.turned);
+            norm.run_backward(&a.raw_k, &back.k, &mut back.temp);
+            std::mem::swap(&mut back.k, &mut back.temp);
         }
         self.linear(K, x, &back.k, Add::Out, d_x, scratch)?;
         self.linear(V, x, &back.v, Add::Out, d_x, scratch)

@@ -25,12 +25,12 @@ struct Packed {
 
 /// `Turned` of `rotate_back.cu`.
 #[repr(C)]
-struct Turned([u64; 3]);
+struct RotatedGradients([u64; 3]);
 
 // SAFETY: these are the fields of the C struct, in the same order.
 unsafe impl Argument for Packed {}
 // SAFETY: as above.
-unsafe impl Argument for Turned {}
+unsafe impl Argument for RotatedGradients {}
 
 impl Backward<'_, '_> {
     /// Replaces the gradient of gated rows in `dx` by that of attention's result, and computes that of the gates.
@@ -96,9 +96,9 @@ impl Backward<'_, '_> {
 
         let at = &self.pass.step.at;
         let model = self.pass.heads_of(layer, attention);
-        let turned = Turned(heads);
+        let rotated = RotatedGradients(heads);
         let arguments: [&dyn Argument; 7] = [
-            &turned, &at.qkv, &model, &at.places, &qkv, &queries_i, &keys_i,
+            &rotated, &at.qkv, &model, &at.places, &qkv, &queries_i, &keys_i,
         ];
         let grid = [(rows * (queries + 2 * keys)).div_ceil(4), 1, 1];
         gpu.launch(&format!("rotate_back_{width}"), grid, 128, &arguments)

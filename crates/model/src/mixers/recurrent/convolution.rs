@@ -55,15 +55,15 @@ impl LayerBackward<'_> {
         w: &mut Workspace,
     ) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
-        for buffer in [&mut back.q, &mut back.k, &mut back.v, &mut back.turned] {
+        for buffer in [&mut back.q, &mut back.k, &mut back.v, &mut back.temp] {
             sized(buffer, a.v.len());
         }
         multiply(&back.mixed, &a.ungated, &mut back.k);
         multiply(&back.mixed, &a.raw_k, &mut back.q);
         let (kernel, previous) = (&convolution.kernel, previous_rows(self.segments));
-        kernel.backward(&a.v, &previous, &mut back.q, &mut back.turned);
-        multiply(&back.turned, &a.raw_v, &mut back.q);
-        multiply(&back.turned, &a.raw_q, &mut back.v);
+        kernel.backward(&a.v, &previous, &mut back.q, &mut back.temp);
+        multiply(&back.temp, &a.raw_v, &mut back.q);
+        multiply(&back.temp, &a.raw_q, &mut back.v);
 
         self.layer.norms.input.run(&a.input, &mut w.normed);
         let (x, d_x, scratch) = (&w.normed, &mut back.normed, &mut w.scratch);

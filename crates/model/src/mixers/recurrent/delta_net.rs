@@ -123,7 +123,7 @@ impl LayerBackward<'_> {
         delta_net::backward(net.rows(a), self.segments, d_result, d_rows);
 
         // These two projections have no LoRA.
-        let d_inputs = &mut back.turned;
+        let d_inputs = &mut back.temp;
         sized(d_inputs, a.gates.len());
         gates_backward(&net.decay, &a.gate_inputs, &a.gates, &back.gates, d_inputs);
         sized(&mut back.normed, a.input.len());
@@ -158,13 +158,13 @@ impl LayerBackward<'_> {
             if let Some(norm) = norm {
                 sized(&mut w.inner, raw.len());
                 kernel.forward(raw, &previous, &mut w.inner);
-                norm.run_backward(&w.inner, d, &mut back.turned);
-                std::mem::swap(d, &mut back.turned);
+                norm.run_backward(&w.inner, d, &mut back.temp);
+                std::mem::swap(d, &mut back.temp);
             }
-            sized(&mut back.turned, raw.len());
-            kernel.backward(raw, &previous, d, &mut back.turned);
+            sized(&mut back.temp, raw.len());
+            kernel.backward(raw, &previous, d, &mut back.temp);
             let (x, d_x) = (&w.normed, &mut back.normed);
-            self.linear(module, x, &back.turned, Add::Out, d_x, &mut w.scratch)?;
+            self.linear(module, x, &back.temp, Add::Out, d_x, &mut w.scratch)?;
         }
         Ok(())
     }

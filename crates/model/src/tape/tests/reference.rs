@@ -137,8 +137,8 @@ impl Layer<'_> {
             let part = |which| pairs.narrow(2, which, 1)?.flatten_from(1);
             (q, gate) = (part(0)?, Some(part(1)?));
         }
-        let q = self.turned("self_attn.q_norm", &q)?;
-        let k = self.turned("self_attn.k_norm", &self.linear(K, normed)?)?;
+        let q = self.norm_and_rope("self_attn.q_norm", &q)?;
+        let k = self.norm_and_rope("self_attn.k_norm", &self.linear(K, normed)?)?;
         let v = self.linear(V, normed)?;
         let segments = self.rows.segments.iter();
         let mixed = segments.map(|segment| self.attend(segment, &q, &k, &v));
@@ -223,7 +223,7 @@ impl Layer<'_> {
     }
 
     /// Heads, normed where the model does that, and turned by their rows' angles.
-    fn turned(&self, norm: &str, x: &Tensor) -> Result<Tensor> {
+    fn norm_and_rope(&self, norm: &str, x: &Tensor) -> Result<Tensor> {
         let (config, (rows, columns)) = (self.policy.config, x.dims2()?);
         let (half, rotary) = (config.rotary_dim / 2, config.rotary_dim);
         let mut heads = x.reshape((rows, columns / config.head_dim, config.head_dim))?;
