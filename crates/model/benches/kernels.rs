@@ -101,7 +101,7 @@ fn products(c: &mut Criterion) {
         let (m, k, n) = (512, HIDDEN, HIDDEN);
         let x = values(m * k, 1);
         let w = frozen(k, n, format);
-        let low = values(m * RANK, 3);
+        let lora_hidden = values(m * RANK, 3);
         let b = Packed::direct(&values(RANK * n, 4), RANK, n);
         let residual = values(m * n, 5);
         let mut out = vec![0f32; m * n];
@@ -111,7 +111,7 @@ fn products(c: &mut Criterion) {
                 let then = Then {
                     bias: None,
                     lora: Some(Thin {
-                        low: &low,
+                        low: &lora_hidden,
                         stride: RANK,
                         b: &b,
                     }),
@@ -134,10 +134,10 @@ fn thin_products(c: &mut Criterion) {
     ] {
         let x = values(m * k, 1);
         let a = Packed::transposed(&values(rank * k, 2), rank, k);
-        let mut low = vec![0f32; m * rank];
+        let mut lora_hidden = vec![0f32; m * rank];
         group.throughput(Throughput::Elements((2 * m * k * rank) as u64));
         group.bench_function(format!("x·Aᵀ {m}x{k}x{rank}"), |b| {
-            b.iter(|| matmul(black_box(&x), &a, &mut low, 2.0));
+            b.iter(|| matmul(black_box(&x), &a, &mut lora_hidden, 2.0));
         });
     }
     for (m, n) in [(512, HIDDEN), (512, WIDE), (4096, HIDDEN)] {

@@ -180,7 +180,7 @@ pub(crate) fn check_room(config: &ModelConfig, options: &LoadOptions) -> Result<
 }
 
 /// The number of floats in a row of x Aᵀ for all modules of a layer.
-fn low_floats(lora: Option<&LoraConfig>) -> usize {
+fn lora_hidden_floats(lora: Option<&LoraConfig>) -> usize {
     lora.map_or(0, |lora| lora.rank * lora.target_modules.len())
 }
 
@@ -197,7 +197,7 @@ fn cpu_memory(
     } = widths;
     let (hidden, inner) = (config.hidden_size, config.intermediate_size);
     // The tape has input, middle, softmax statistics, gate, up, and the low-rank rows of LoRA.
-    let rest = 2 * hidden + heads.stats_row() + 2 * inner + low_floats(lora);
+    let rest = 2 * hidden + heads.stats_row() + 2 * inner + lora_hidden_floats(lora);
     let layer = q + k + v + result + widths.raw + widths.gates + rest;
     // The buffers have eight rows of the hidden width, four for the MLP's products and their gradients, the mixed rows,
     // q, k, v, angles, and a row for LoRA.

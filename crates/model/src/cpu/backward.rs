@@ -180,7 +180,11 @@ impl LayerBackward<'_> {
         scratch: &mut Scratch,
     ) -> Result<()> {
         let (lora, index) = (&self.lora, module as usize);
-        let Scratch { half, low, weight } = scratch;
+        let Scratch {
+            half,
+            lora_hidden_grad,
+            weight,
+        } = scratch;
         let linear = &self.layer.linears[index];
         sized(d_x, x.len());
         let w = linear.for_gradients(weight);
@@ -195,15 +199,15 @@ impl LayerBackward<'_> {
             return Ok(());
         };
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
-        sized(low, x.len() / linear.forward.inner() * rank);
-        matmul(d, &packed.b, low, lora.scale);
-        let forward_low = &self.activations.low[index];
-        thin_gradient(forward_low, rank, d, 1.0, &mut sums.b);
+        sized(lora_hidden_grad, x.len() / linear.forward.inner() * rank);
+        matmul(d, &packed.b, lora_hidden_grad, lora.scale);
+        let lora_hidden = &self.activations.lora_hidden[index];
+        thin_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
         match lora.mask(module) {
             None => {
-                thin_gradient(low, rank, x, 1.0, &mut sums.a);
+                thin_gradient(lora_hidden_grad, rank, x, 1.0, &mut sums.a);
                 let thin = Thin {
-                    low,
+                    low: lora_hidden_grad,
                     stride: rank,
                     b: &packed.a,
                 };
@@ -212,10 +216,16 @@ impl LayerBackward<'_> {
             }
             Some(mask) => {
                 let inner = linear.forward.inner();
-                thin_gradient(low, rank, &mask.apply(x, inner), 1.0, &mut sums.a);
+                thin_gradient(
+                    lora_hidden_grad,
+                    rank,
+                    &mask.apply(x, inner),
+                    1.0,
+                    &mut sums.a,
+                );
                 product(operand.rows, w, d_x, then);
                 let mut through = vec![0f32; d_x.len()];
-                matmul(low, &packed.a, &mut through, 1.0);
+                matmul(lora_hidden_grad, &packed.a, &mut through, 1.0);
                 elementwise::add(d_x, &mask.apply(&through, inner));
             }
         }

@@ -45,7 +45,7 @@ pub(crate) struct Activations {
     /// `[rows, intermediate]`
     pub(crate) up: Vec<f32>,
     /// s x Aᵀ of each module, `[rows, rank]`.
-    pub(crate) low: [Vec<f32>; 7],
+    pub(crate) lora_hidden: [Vec<f32>; 7],
 }
 
 /// Lists all buffers of `&Activations` or `&mut Activations`, in the same order.
@@ -57,8 +57,8 @@ macro_rules! buffers {
         )
     };
     ($activations:expr, $($buffer:ident)+) => {{
-        let Activations { $($buffer,)+ results, low } = $activations;
-        [$($buffer),+].into_iter().chain(results).chain(low).collect()
+        let Activations { $($buffer,)+ results, lora_hidden } = $activations;
+        [$($buffer),+].into_iter().chain(results).chain(lora_hidden).collect()
     }};
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct Scratch {
     /// The rows of a product, rounded to bf16.
     pub(crate) half: Vec<bf16>,
     /// s dY B, `[rows, rank]`.
-    pub(crate) low: Vec<f32>,
+    pub(crate) lora_hidden_grad: Vec<f32>,
     /// The weight that is packed again for gradients, if the model doesn't have it in that form.
     pub(crate) weight: Option<Frozen>,
 }

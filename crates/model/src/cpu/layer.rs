@@ -79,18 +79,18 @@ impl LayerForward<'_> {
             CpuMixer::DeltaNet(net) => self.delta_net(net, x, a, attend, heads)?,
             CpuMixer::Convolution(kernel) => self.gated_convolution(kernel, x, a, attend)?,
         }
-        let (low, [mixer_result, mlp_result]) = (&mut a.low, &mut a.results);
+        let (lora_hidden, [mixer_result, mlp_result]) = (&mut a.lora_hidden, &mut a.results);
         let x = model.operand(&a.mixed, half);
-        self.linear_onto(O, x, low, &a.input, mixer_result, &mut a.middle)?;
+        self.linear_onto(O, x, lora_hidden, &a.input, mixer_result, &mut a.middle)?;
 
         let x = model.normed(&norms.post, &a.middle, &mut w.normed, half);
-        self.linear(Gate, x, low, Add::Nothing, &mut a.gate)?;
-        self.linear(Up, x, low, Add::Nothing, &mut a.up)?;
+        self.linear(Gate, x, lora_hidden, Add::Nothing, &mut a.gate)?;
+        self.linear(Up, x, lora_hidden, Add::Nothing, &mut a.up)?;
         sized(&mut w.inner, a.gate.len());
         let rounded = model.rounded(a.gate.len(), half);
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
         let x = model.as_operand(&w.inner, half);
-        self.linear_onto(Down, x, low, &a.middle, mlp_result, out)
+        self.linear_onto(Down, x, lora_hidden, &a.middle, mlp_result, out)
     }
 
     /// out = residual + the result of O or Down. If that goes through a norm, `result` stores it before the norm.
@@ -98,15 +98,15 @@ impl LayerForward<'_> {
         &self,
         module: LoraModule,
         x: Operand<'_>,
-        low: &mut [Vec<f32>; 7],
+        lora_hidden: &mut [Vec<f32>; 7],
         residual: &[f32],
         result: &mut Vec<f32>,
         out: &mut Vec<f32>,
     ) -> Result<()> {
         let Some(norm) = &self.layer.norms.results[usize::from(module == LoraModule::Down)] else {
-            return self.linear(module, x, low, Add::Rows(residual), out);
+            return self.linear(module, x, lora_hidden, Add::Rows(residual), out);
         };
-        self.linear(module, x, low, Add::Nothing, result)?;
+        self.linear(module, x, lora_hidden, Add::Nothing, result)?;
         norm.run(result, out);
         elementwise::add(out, residual);
         Ok(())
@@ -117,7 +117,7 @@ impl LayerForward<'_> {
         &self,
         module: LoraModule,
         x: Operand<'_>,
-        low: &mut [Vec<f32>; 7],
+        lora_hidden: &mut [Vec<f32>; 7],
         add: Add<'_>,
         out: &mut Vec<f32>,
     ) -> Result<()> {
@@ -130,10 +130,14 @@ impl LayerForward<'_> {
         if let Some(lora) = &self.lora
             && let Some(pair) = lora.pair(module)
         {
-            let low = &mut low[module as usize];
-            lora.low(module, pair, x.wide, low)?;
+            let hidden = &mut lora_hidden[module as usize];
+            lora.project_down(module, pair, x.wide, hidden)?;
             let (stride, b) = (pair.rank(), &pair.packed()?.b);
-            then.lora = Some(Thin { low, stride, b });
+            then.lora = Some(Thin {
+                low: hidden,
+                stride,
+                b,
+            });
         }
         linear.apply(x, then, out);
         Ok(())

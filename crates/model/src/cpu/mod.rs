@@ -187,18 +187,18 @@ impl<'a> LayerLora<'a> {
     }
 
     /// low = s · dropout(x) · Aᵀ, `[rows, rank]`.
-    fn low(
+    fn project_down(
         &self,
         module: LoraModule,
         pair: &LoraPair,
         x: &[f32],
-        low: &mut Vec<f32>,
+        lora_hidden: &mut Vec<f32>,
     ) -> Result<()> {
         let a = &pair.packed()?.a;
-        sized(low, x.len() / a.inner() * a.columns());
+        sized(lora_hidden, x.len() / a.inner() * a.columns());
         match self.mask(module) {
-            None => matmul(x, a, low, self.scale),
-            Some(mask) => matmul(&mask.apply(x, a.inner()), a, low, self.scale),
+            None => matmul(x, a, lora_hidden, self.scale),
+            Some(mask) => matmul(&mask.apply(x, a.inner()), a, lora_hidden, self.scale),
         }
         Ok(())
     }

@@ -79,8 +79,8 @@ impl Backward<'_, '_> {
         let out = self.pass.rows_for(layer, DOWN);
         self.pass.activate(out, gate_up)?;
         self.result_norm(layer, DOWN)?;
-        let low = self.linear(layer, DOWN, at.x, half)?;
-        let arguments: [&dyn Argument; 4] = [&gate_up, &dx, &(inner as i32), &(low as i32)];
+        let lora_cols = self.linear(layer, DOWN, at.x, half)?;
+        let arguments: [&dyn Argument; 4] = [&gate_up, &dx, &(inner as i32), &(lora_cols as i32)];
         let grid = [rows, inner.div_ceil(1024), 1];
         let kernel = match self.pass.config.activation {
             Activation::Silu => "silu_back",
@@ -90,23 +90,23 @@ impl Backward<'_, '_> {
 
         let out = self.pass.rows_for(layer, GATE_UP);
         self.pass.norm((own.middle, 0), &layer.post_norm, out)?;
-        let low = self.linear(layer, GATE_UP, at.x, gate_up)?;
-        self.norm(own.middle, &layer.post_norm, low, false)?;
+        let lora_cols = self.linear(layer, GATE_UP, at.x, gate_up)?;
+        self.norm(own.middle, &layer.post_norm, lora_cols, false)?;
 
         self.result_norm(layer, OUT)?;
-        let low = self.linear(layer, OUT, own.mixed_rows, half)?;
+        let lora_cols = self.linear(layer, OUT, own.mixed_rows, half)?;
         match &layer.mixer {
-            CudaMixer::Attention(attention) => self.attention(attention, layer, own, low)?,
+            CudaMixer::Attention(attention) => self.attention(attention, layer, own, lora_cols)?,
             CudaMixer::Recurrent(recurrent) => {
                 let [first, second, ..] = &layer.products;
-                self.recurrent(recurrent, first.outer, second.inner + low)?;
+                self.recurrent(recurrent, first.outer, second.inner + lora_cols)?;
             }
         }
 
         let out = self.pass.rows_for(layer, QKV);
         self.pass.norm((at.h, 0), &layer.input_norm, out)?;
-        let low = self.linear(layer, QKV, at.x, qkv)?;
-        self.norm(at.h, &layer.input_norm, low, false)
+        let lora_cols = self.linear(layer, QKV, at.x, qkv)?;
+        self.norm(at.h, &layer.input_norm, lora_cols, false)
     }
 
     /// If a product's result goes through a norm, replaces `half` by the gradient before that norm.
@@ -131,7 +131,7 @@ impl Backward<'_, '_> {
     }
 
     /// Computes the gradient of a norm of h, and adds it to that of the residual stream.
-    fn norm(&self, h: u64, weight: &Buffer<f32>, low: usize, begins: bool) -> Result<()> {
+    fn norm(&self, h: u64, weight: &Buffer<f32>, lora_cols: usize, begins: bool) -> Result<()> {
         let (rows, hidden) = (self.pass.step.rows, weight.len());
         let Back { d, half, dx, .. } = self.at;
         let arguments: [&dyn Argument; 10] = [
@@ -139,7 +139,7 @@ impl Backward<'_, '_> {
             &weight.at(0),
             &self.pass.config.stream_eps(),
             &dx,
-            &(low as i32),
+            &(lora_cols as i32),
             &d,
             &half,
             &(rows as i32),
@@ -155,21 +155,22 @@ impl Backward<'_, '_> {
     fn linear(&mut self, layer: &CudaLayer, which: usize, x: u64, d: u64) -> Result<usize> {
         let linear = &layer.products[which];
         let (inner, outer, dx) = (linear.inner, linear.outer, self.at.dx);
-        let (a, low) = self.pass.low(layer, which);
-        let both = inner + low;
-        let (w, pitch) = (self.pass.products).rows_of(self.pass.gpu, linear, (0, outer), low)?;
+        let (a, lora_cols) = self.pass.lora_a(layer, which);
+        let both = inner + lora_cols;
+        let (w, pitch) =
+            (self.pass.products).rows_of(self.pass.gpu, linear, (0, outer), lora_cols)?;
         let sizes = [self.pass.step.rows, outer, both];
         self.multiply(sizes, [pitch, outer, both], [w, d, dx], Out::Bf16)?;
         let adapter = self.pass.adapter;
         for pair in adapter.map_or(&[][..], |a| a.pairs(layer.index, which)) {
             self.pair(layer, which, pair, [x, d, a])?;
         }
-        if low > 0 && self.pass.dropout.is_none() {
-            let sizes = [self.pass.step.rows, low, inner];
+        if lora_cols > 0 && self.pass.dropout.is_none() {
+            let sizes = [self.pass.step.rows, lora_cols, inner];
             let u = bf16_at(dx, inner);
             self.multiply(sizes, [inner, both, both], [a, u, dx], Out::HalfSum)?;
         }
-        Ok(low)
+        Ok(lora_cols)
     }
 
     /// Computes the gradients of a pair from x, the gradient of the product's result, and A. With dropout it also adds
@@ -183,12 +184,12 @@ impl Backward<'_, '_> {
     ) -> Result<()> {
         let (linear, rows) = (&layer.products[which], self.pass.step.rows);
         let (inner, rank, dx) = (linear.inner, pair.rank, self.at.dx);
-        let both = inner + self.pass.low(layer, which).1;
+        let both = inner + self.pass.lora_a(layer, which).1;
         let [t, u] = [x, dx].map(|rows| bf16_at(rows, inner + pair.column));
         let dropout = self.pass.dropout;
         let (mut from, mut pitch) = (x, both);
         if let Some(drops) = dropout {
-            self.pass.drop_low_of(drops, layer, which, pair, x)?;
+            self.pass.apply_pair_dropout(drops, layer, which, pair, x)?;
             (from, pitch) = (drops.rows, inner);
         }
         let of_a = self.gradients.at(pair.parameter);
@@ -230,13 +231,13 @@ impl Backward<'_, '_> {
     /// Computes y `[low, outer]` = `scale` · tᵀ w, with t `[rows, low]` and w `[rows, outer]`.
     fn sum_rows(
         &mut self,
-        [low, outer]: [usize; 2],
+        [lora_cols, outer]: [usize; 2],
         [of_w, of_t]: [usize; 2],
         [w, t, y]: [u64; 3],
         scale: f32,
     ) -> Result<()> {
         let shape = Shape {
-            rows: low,
+            rows: lora_cols,
             inner: self.pass.step.rows,
             outer,
             pitches: [of_w, of_t, outer],

@@ -57,7 +57,7 @@ struct Thin {
     before: u64,
     y: u64,
     rows: i32,
-    low: i32,
+    lora_cols: i32,
     is_wide: i32,
     sharing: i32,
 }
@@ -112,7 +112,7 @@ impl CudaBlocks {
     pub(super) fn multiply(
         &self,
         gpu: &Gpu,
-        (rows, low): (usize, usize),
+        (rows, lora_cols): (usize, usize),
         [x, before, y]: [u64; 3],
         out: Out,
     ) -> Result<()> {
@@ -126,7 +126,7 @@ impl CudaBlocks {
             before: if out == Out::Sum { before } else { 0 },
             y,
             rows: rows as i32,
-            low: low as i32,
+            lora_cols: lora_cols as i32,
             is_wide: i32::from(out != Out::Bf16),
             sharing: sharing as i32,
         };
@@ -140,10 +140,10 @@ impl CudaBlocks {
         &self,
         gpu: &Gpu,
         (first, rows): (usize, usize),
-        low: usize,
+        lora_cols: usize,
         to: u64,
     ) -> Result<()> {
-        let pitch = self.inner + low;
+        let pitch = self.inner + lora_cols;
         let arguments: [&dyn Argument; 4] = [
             &self.stored(),
             &to,
@@ -152,11 +152,11 @@ impl CudaBlocks {
         ];
         let grid = [self.inner.div_ceil(8 * BLOCK), rows.div_ceil(TILE), 1];
         gpu.launch(&self.kernel("widen"), grid, 256, &arguments)?;
-        if low > 0 {
+        if lora_cols > 0 {
             let size = size_of::<bf16>() as u64;
-            let from = self.b + (first * low) as u64 * size;
+            let from = self.b + (first * lora_cols) as u64 * size;
             let to = to + self.inner as u64 * size;
-            gpu.copy_columns((from, low), (to, pitch), low, rows)?;
+            gpu.copy_columns((from, lora_cols), (to, pitch), lora_cols, rows)?;
         }
         Ok(())
     }
@@ -178,19 +178,24 @@ impl CudaBlocks {
 impl Products {
     /// Allocates memory for the largest matrix of `layers` in bf16, if they are stored in blocks. `low` is the most columns of
     /// x Aᵀ. Recorded decoding steps have the address, so this must not be called while they exist.
-    pub(super) fn reserve(&mut self, gpu: &Gpu, layers: &[CudaLayer], low: usize) -> Result<()> {
+    pub(super) fn reserve(
+        &mut self,
+        gpu: &Gpu,
+        layers: &[CudaLayer],
+        lora_cols: usize,
+    ) -> Result<()> {
         let all = layers.iter().flat_map(|layer| &layer.products);
         let blocks = all.filter(|linear| matches!(linear.weights, CudaWeights::Blocks(_)));
         let largest = blocks
-            .map(|linear| linear.outer * (linear.inner + low))
+            .map(|linear| linear.outer * (linear.inner + lora_cols))
             .max();
         sized(gpu, &mut self.widened, largest.unwrap_or(0))?;
         Ok(())
     }
 
     /// How many rows of `[W, s B]` can be in bf16 at once: all of a layer's, and a part of the vocabulary's.
-    pub(super) fn rows_at_once(&self, linear: &CudaLinear, low: usize) -> usize {
-        let room = self.widened.as_ref().map_or(0, Buffer::len) / (linear.inner + low);
+    pub(super) fn rows_at_once(&self, linear: &CudaLinear, lora_cols: usize) -> usize {
+        let room = self.widened.as_ref().map_or(0, Buffer::len) / (linear.inner + lora_cols);
         match linear.weights {
             CudaWeights::Blocks(_) if room < linear.outer => room / TILE * TILE,
             _ => linear.outer,
@@ -203,7 +208,7 @@ impl Products {
         gpu: &Gpu,
         linear: &CudaLinear,
         (first, count): (usize, usize),
-        low: usize,
+        lora_cols: usize,
     ) -> Result<(u64, usize)> {
         match &linear.weights {
             CudaWeights::Bf16 { values, room } => {
@@ -212,8 +217,8 @@ impl Products {
             }
             CudaWeights::Blocks(blocks) => {
                 let at = address(&self.widened);
-                blocks.widen(gpu, (first, count), low, at)?;
-                Ok((at, linear.inner + low))
+                blocks.widen(gpu, (first, count), lora_cols, at)?;
+                Ok((at, linear.inner + lora_cols))
             }
         }
     }

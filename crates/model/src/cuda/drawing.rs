@@ -48,8 +48,17 @@ impl Ask {
         let [temperature, top_p, min_p, uniform] =
             [temperature, top_p, min_p, uniform].map(|x| x.to_bits() as i32);
         let top_k = i32::try_from(top_k).unwrap_or(i32::MAX);
-        let [low, high] = [logits as i32, (logits >> 32) as i32];
-        [temperature, top_p, min_p, uniform, top_k, token, low, high]
+        let [low_bits, high_bits] = [logits as i32, (logits >> 32) as i32];
+        [
+            temperature,
+            top_p,
+            min_p,
+            uniform,
+            top_k,
+            token,
+            low_bits,
+            high_bits,
+        ]
     }
 }
 

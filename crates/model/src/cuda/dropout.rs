@@ -15,7 +15,7 @@ use tina_model_files::Result;
 const COLUMNS: usize = 1024;
 
 #[derive(Debug)]
-pub(super) struct Drops {
+pub(super) struct CudaDropout {
     dropout: Dropout,
     keys: Buffer<u64>,
     /// A buffer for rows `[rows, inner]`.
@@ -47,7 +47,7 @@ impl Rows {
     }
 }
 
-impl Drops {
+impl CudaDropout {
     pub(super) fn new(gpu: &Gpu, dropout: Dropout, keys: &[u64], rows: u64) -> Result<Self> {
         let keys = Buffer::of(gpu, keys)?;
         Ok(Self {
@@ -92,34 +92,42 @@ impl Drops {
 
 impl CudaPass<'_> {
     /// If the pass has dropout, replaces the `x Aᵀ` after x by that of the dropped rows.
-    pub(super) fn drop_low(&mut self, layer: &CudaLayer, which: usize, x: u64) -> Result<()> {
+    pub(super) fn apply_lora_dropout(
+        &mut self,
+        layer: &CudaLayer,
+        which: usize,
+        x: u64,
+    ) -> Result<()> {
         let Some((drops, adapter)) = self.dropout.zip(self.adapter) else {
             return Ok(());
         };
         for pair in adapter.pairs(layer.index, which) {
-            self.drop_low_of(drops, layer, which, pair, x)?;
+            self.apply_pair_dropout(drops, layer, which, pair, x)?;
         }
         Ok(())
     }
 
     /// Does the same for one pair. Its dropped rows are then in `drops.rows`.
-    pub(super) fn drop_low_of(
+    pub(super) fn apply_pair_dropout(
         &mut self,
-        drops: &Drops,
+        drops: &CudaDropout,
         layer: &CudaLayer,
         which: usize,
         pair: &PairPlace,
         x: u64,
     ) -> Result<()> {
         let inner = layer.products[which].inner;
-        let (a, low) = self.low(layer, which);
-        let rows = [Rows::new(x, inner + low), Rows::new(drops.rows, inner)];
+        let (a, lora_cols) = self.lora_a(layer, which);
+        let rows = [
+            Rows::new(x, inner + lora_cols),
+            Rows::new(drops.rows, inner),
+        ];
         drops.run(self.gpu, layer.index, pair, rows, inner, false)?;
         let shape = Shape {
             rows: self.step.rows,
             inner,
             outer: pair.rank,
-            pitches: [inner, inner, inner + low],
+            pitches: [inner, inner, inner + lora_cols],
             transposed: [false; 2],
             out: Out::Bf16,
         };

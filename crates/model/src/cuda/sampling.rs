@@ -12,7 +12,7 @@ use super::{
     Ask, CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, State, Weights,
     backward::bf16_at,
     drawing::{self, Found},
-    dropout::Drops,
+    dropout::CudaDropout,
     gpu::{Argument, Buffer, Gpu},
     products::{Factors, Out, Products, Shape},
     weights::{CudaWeights, DOWN, GATE_UP, OUT, QKV},
@@ -39,13 +39,13 @@ pub(crate) struct Operand {
     arrived: u64,
     pub(crate) rows: i32,
     pub(crate) inner: i32,
-    pub(crate) low: i32,
+    pub(crate) lora_cols: i32,
 }
 
 impl Operand {
     /// The place for some of the rows.
     pub(crate) fn part(&self, rows: Range<usize>) -> Self {
-        let pitch = (self.inner + self.low) as usize;
+        let pitch = (self.inner + self.lora_cols) as usize;
         Self {
             x: bf16_at(self.x, rows.start * pitch),
             rows: rows.len() as i32,
@@ -75,7 +75,7 @@ pub(crate) struct CudaPass<'a> {
     pub(crate) pages: [u64; 2],
     pub(super) adapter: Option<&'a CudaAdapter>,
     pub(crate) step: Step,
-    pub(super) dropout: Option<&'a Drops>,
+    pub(super) dropout: Option<&'a CudaDropout>,
     pub(super) products: &'a mut Products,
     /// The most rows for which weights in blocks are widened in registers.
     pub(super) few_rows: usize,
@@ -99,9 +99,9 @@ impl CudaModel {
         if let Some(adapter) = &adapter {
             state.enter(gpu, adapter)?;
         }
-        let low = adapter.as_ref().map_or(0, |adapter| adapter.widest());
+        let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
         state.products.forget_when_full();
-        let step = state.work.step(self, pages, spans, rows, low)?;
+        let step = state.work.step(self, pages, spans, rows, lora_cols)?;
         let mut pass = CudaPass {
             gpu,
             config: &self.config,
@@ -240,26 +240,32 @@ impl CudaPass<'_> {
     }
 
     /// The address of the A of a layer's product, and its number of rows. Without an adapter both are 0.
-    pub(super) fn low(&self, layer: &CudaLayer, which: usize) -> (u64, usize) {
-        self.adapter.map_or((0, 0), |a| a.low(layer.index, which))
+    pub(super) fn lora_a(&self, layer: &CudaLayer, which: usize) -> (u64, usize) {
+        self.adapter
+            .map_or((0, 0), |a| a.lora_a(layer.index, which))
     }
 
     /// The place for the rows of a layer's product.
     pub(super) fn rows_for(&self, layer: &CudaLayer, which: usize) -> Operand {
-        let low = self.low(layer, which);
-        self.operand(self.step.rows, layer.products[which].inner, low)
+        let lora_cols = self.lora_a(layer, which);
+        self.operand(self.step.rows, layer.products[which].inner, lora_cols)
     }
 
     /// Computes a product of a layer, whose rows are already written. `at` has the addresses of x, of the values that
     /// are added, and of y.
     fn linear(&mut self, layer: &CudaLayer, which: usize, at: [u64; 3], out: Out) -> Result<()> {
-        self.drop_low(layer, which, at[0])?;
-        let low = self.low(layer, which).1;
-        self.product(&layer.products[which], self.step.rows, low, at, out)
+        self.apply_lora_dropout(layer, which, at[0])?;
+        let lora_cols = self.lora_a(layer, which).1;
+        self.product(&layer.products[which], self.step.rows, lora_cols, at, out)
     }
 
     /// Rows x `[rows, inner]`, followed by `low` columns of x Aᵀ.
-    pub(super) fn operand(&self, rows: usize, inner: usize, (a, low): (u64, usize)) -> Operand {
+    pub(super) fn operand(
+        &self,
+        rows: usize,
+        inner: usize,
+        (a, lora_cols): (u64, usize),
+    ) -> Operand {
         let at = &self.step.at;
         Operand {
             x: at.x,
@@ -268,7 +274,7 @@ impl CudaPass<'_> {
             arrived: at.arrived,
             rows: rows as i32,
             inner: inner as i32,
-            low: low as i32,
+            lora_cols: lora_cols as i32,
         }
     }
 
@@ -301,20 +307,21 @@ impl CudaPass<'_> {
         &mut self,
         linear: &CudaLinear,
         rows: usize,
-        low: usize,
+        lora_cols: usize,
         [x, before, y]: [u64; 3],
         out: Out,
     ) -> Result<()> {
         if let CudaWeights::Blocks(blocks) = &linear.weights
             && rows <= self.few_rows
         {
-            return blocks.multiply(self.gpu, (rows, low), [x, before, y], out);
+            return blocks.multiply(self.gpu, (rows, lora_cols), [x, before, y], out);
         }
-        let (inner, outer) = (linear.inner + low, linear.outer);
-        let at_once = self.products.rows_at_once(linear, low);
+        let (inner, outer) = (linear.inner + lora_cols, linear.outer);
+        let at_once = self.products.rows_at_once(linear, lora_cols);
         for first in (0..outer).step_by(at_once) {
             let count = at_once.min(outer - first);
-            let (w, pitch) = (self.products).rows_of(self.gpu, linear, (first, count), low)?;
+            let (w, pitch) =
+                (self.products).rows_of(self.gpu, linear, (first, count), lora_cols)?;
             let shape = Shape {
                 rows,
                 inner,

@@ -23,11 +23,15 @@ pub fn gpu_sampling_bytes(
 ) -> usize {
     let widths = Widths::new(config, Some(lora));
     let (hidden, recurrent) = (widths.hidden, widths.recurrent);
-    let (q, widest, low) = (widths.heads.query_row(), widths.widest(), widths.most_low());
+    let (q, widest, lora_cols) = (
+        widths.heads.query_row(),
+        widths.widest(),
+        widths.max_lora_cols(),
+    );
     let norms = if config.result_norms { hidden } else { 0 };
     let floats = hidden + widths.product + recurrent.convolved + recurrent.results + norms;
-    let sums = widest.div_ceil(SLICE) * low;
-    let row = F32 * (floats + sums) + BF16 * (widest + low + q + 2 * widths.inner);
+    let sums = widest.div_ceil(SLICE) * lora_cols;
+    let row = F32 * (floats + sums) + BF16 * (widest + lora_cols + q + 2 * widths.inner);
     // Only decoding sequences have partial results of attention.
     let splits = longest.next_power_of_two().div_ceil(SPLIT);
     let slot = F32 * (splits * (q + 2 * config.heads) + config.vocab_size);

@@ -9,13 +9,13 @@ use half::bf16;
 
 use super::{
     CudaAdapter, CudaModel, State,
-    dropout::Drops,
+    dropout::CudaDropout,
     gpu::{Buffer, Gpu, address},
     packed::Plan,
     products::Products,
     sampling::{CudaPass, SLICE, TILE},
     vocabulary::Scored,
-    weights::{OUT, PRODUCTS, low_columns, mixer_columns, product_columns},
+    weights::{OUT, PRODUCTS, lora_columns, mixer_columns, product_columns},
     workspace::{Addresses, Step},
 };
 use crate::{
@@ -44,7 +44,7 @@ pub(crate) struct CudaTape {
     pub(super) layers: Vec<Activations>,
     pub(super) whole_from: usize,
     pub(super) work: Work,
-    pub(super) drops: Option<Drops>,
+    pub(super) drops: Option<CudaDropout>,
     _memory: Lease,
 }
 
@@ -82,7 +82,7 @@ pub(super) struct Widths {
     gated: bool,
     result_norms: bool,
     /// The number of columns of x Aᵀ in each product.
-    low: [usize; 4],
+    lora_cols: [usize; 4],
 }
 
 impl Widths {
@@ -98,13 +98,13 @@ impl Widths {
             keeps_product: config.qk_norm || config.recurrent.is_some(),
             gated: config.attention_gate,
             result_norms: config.result_norms,
-            low: low_columns(lora),
+            lora_cols: lora_columns(lora),
         }
     }
 
     /// The largest number of columns of x Aᵀ.
-    pub(super) fn most_low(&self) -> usize {
-        self.low.into_iter().max().unwrap_or(0)
+    pub(super) fn max_lora_cols(&self) -> usize {
+        self.lora_cols.into_iter().max().unwrap_or(0)
     }
 
     /// The width of the widest rows that a product reads, without the columns of x Aᵀ.
@@ -136,7 +136,7 @@ impl Activations {
     fn new(places: &mut Arena, widths: &Widths, rows: usize) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
-        let mixed = rows * (widths.mixed + widths.low[OUT]);
+        let mixed = rows * (widths.mixed + widths.lora_cols[OUT]);
         let mixed_rows = places.take::<bf16>(mixed);
         Self {
             middle: places.take::<f32>(rows * widths.hidden),
@@ -196,7 +196,7 @@ impl Work {
     fn new(places: &mut Arena, widths: &Widths, [rows, runs, pages]: [usize; 3]) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
-        let widest = widths.widest() + widths.most_low();
+        let widest = widths.widest() + widths.max_lora_cols();
         let start = places.0;
         let pages = places.take::<bf16>(pages * 2 * PAGE * k);
         let arrived = places.take::<u32>(rows.div_ceil(TILE));
@@ -206,7 +206,7 @@ impl Work {
             arrived,
             x: places.take::<bf16>(rows * widest),
             qkv: places.take::<f32>(rows * widths.product),
-            sums: places.take::<f32>(widest.div_ceil(SLICE) * rows * widths.most_low()),
+            sums: places.take::<f32>(widest.div_ceil(SLICE) * rows * widths.max_lora_cols()),
             dropped: places.take::<bf16>(rows * widest),
             recurrent: RecurrentRows {
                 convolved: places.take::<f32>(rows * widths.recurrent.convolved),
@@ -279,8 +279,10 @@ impl CudaModel {
             places.take::<f32>(runs.div_ceil(8) * state);
         });
         let behind = (0..config.layers).flat_map(|layer| {
-            let products = widths.low.iter().zip(PRODUCTS);
-            products.map(move |(low, modules)| low * product_columns(config, layer, modules))
+            let products = widths.lora_cols.iter().zip(PRODUCTS);
+            products.map(move |(lora_cols, modules)| {
+                lora_cols * product_columns(config, layer, modules)
+            })
         });
         let columns = behind.sum::<usize>();
         PassMemory {
@@ -318,7 +320,12 @@ impl CudaModel {
         let plan = Plan::new(gpu, &self.config, rows)?;
         let mut tape = self.tape(state, plan, lora, keep)?;
         if let Some(dropout) = dropout.filter(|d| d.p > 0.0 && adapter.is_some()) {
-            tape.drops = Some(Drops::new(gpu, dropout, &rows.keys, tape.work.dropped)?);
+            tape.drops = Some(CudaDropout::new(
+                gpu,
+                dropout,
+                &rows.keys,
+                tape.work.dropped,
+            )?);
         }
         if let Some(adapter) = &on_gpu {
             state.enter(gpu, adapter)?;

@@ -37,9 +37,9 @@ pub(super) const OUT: usize = 1;
 pub(super) const GATE_UP: usize = 2;
 pub(super) const DOWN: usize = 3;
 /// The number of columns in `x Aᵀ` is a multiple of this, which is a whole sector of memory.
-const LOW: usize = 16;
+const LORA_ALIGNMENT: usize = 16;
 /// The first column of each module is a multiple of this, which is 16 bytes.
-const PAIR: usize = 8;
+const PAIR_ALIGNMENT: usize = 8;
 
 /// The frozen weights of one layer.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ impl CudaLinear {
     }
 
     /// Puts `b` `[outer, low]` behind the weights.
-    fn adapt(&mut self, gpu: &Gpu, b: u64, low: usize) -> Result<()> {
+    fn adapt(&mut self, gpu: &Gpu, b: u64, lora_cols: usize) -> Result<()> {
         let (outer, inner) = (self.outer, self.inner);
         let (values, room) = match &mut self.weights {
             CudaWeights::Bf16 { values, room } => (values, room),
@@ -177,14 +177,17 @@ impl CudaLinear {
                 return Ok(());
             }
         };
-        if low > *room {
-            let wider = Buffer::new(gpu, outer * (inner + low))?;
-            let (from, to) = ((values.at(0), inner + *room), (wider.at(0), inner + low));
+        if lora_cols > *room {
+            let wider = Buffer::new(gpu, outer * (inner + lora_cols))?;
+            let (from, to) = (
+                (values.at(0), inner + *room),
+                (wider.at(0), inner + lora_cols),
+            );
             gpu.copy_columns(from, to, inner, outer)?;
-            (*values, *room) = (wider, low);
+            (*values, *room) = (wider, lora_cols);
         }
         let to = (values.at(inner), inner + *room);
-        gpu.copy_columns((b, low), to, low, outer)
+        gpu.copy_columns((b, lora_cols), to, lora_cols, outer)
     }
 }
 
@@ -202,7 +205,7 @@ pub(crate) struct CudaAdapter {
 struct ProductPlace {
     a: usize,
     b: usize,
-    low: usize,
+    lora_cols: usize,
     pairs: Vec<PairPlace>,
 }
 
@@ -250,13 +253,16 @@ impl CudaModel {
 }
 
 /// The number of columns of x Aᵀ in each product, for an adapter of this shape.
-pub(super) fn low_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
+pub(super) fn lora_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
     PRODUCTS.map(|modules| {
         let has = |lora: &&LoraConfig| {
             let named = |module: &&LoraModule| lora.target_modules.contains(module);
-            modules.iter().filter(named).count() * lora.rank.next_multiple_of(PAIR)
+            modules.iter().filter(named).count() * lora.rank.next_multiple_of(PAIR_ALIGNMENT)
         };
-        lora.iter().map(has).sum::<usize>().next_multiple_of(LOW)
+        lora.iter()
+            .map(has)
+            .sum::<usize>()
+            .next_multiple_of(LORA_ALIGNMENT)
     })
 }
 
@@ -264,11 +270,11 @@ impl CudaAdapter {
     pub(crate) fn new(gpu: &Gpu, adapter: &Adapter, model: &ModelConfig) -> Result<Self> {
         let (mut values, scale) = (Vec::new(), adapter.config.scale());
         let mut places = Vec::with_capacity(adapter.layers.len());
-        let (lows, mut parameter) = (low_columns(Some(&adapter.config)), 0);
+        let (all_lora_cols, mut parameter) = (lora_columns(Some(&adapter.config)), 0);
         for (index, pairs) in adapter.layers.iter().enumerate() {
             let mut layer: [ProductPlace; 4] = Default::default();
-            for ((place, modules), low) in layer.iter_mut().zip(PRODUCTS).zip(lows) {
-                place.low = low;
+            for ((place, modules), lora_cols) in layer.iter_mut().zip(PRODUCTS).zip(all_lora_cols) {
+                place.lora_cols = lora_cols;
                 place.stack(pairs, modules, scale, (model, index), &mut values)?;
                 for pair in &mut place.pairs {
                     pair.parameter = parameter;
@@ -287,8 +293,8 @@ impl CudaAdapter {
     pub(super) fn enter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
         for (layer, places) in layers.iter_mut().zip(&self.places) {
             for (linear, place) in layer.products.iter_mut().zip(places) {
-                if place.low > 0 {
-                    linear.adapt(gpu, self.weights.at(place.b), place.low)?;
+                if place.lora_cols > 0 {
+                    linear.adapt(gpu, self.weights.at(place.b), place.lora_cols)?;
                 }
             }
         }
@@ -296,9 +302,9 @@ impl CudaAdapter {
     }
 
     /// The address of a product's A, and its number of rows.
-    pub(super) fn low(&self, layer: usize, product: usize) -> (u64, usize) {
+    pub(super) fn lora_a(&self, layer: usize, product: usize) -> (u64, usize) {
         let place = &self.places[layer][product];
-        (self.weights.at(place.a), place.low)
+        (self.weights.at(place.a), place.lora_cols)
     }
 
     pub(super) fn pairs(&self, layer: usize, product: usize) -> &[PairPlace] {
@@ -308,7 +314,7 @@ impl CudaAdapter {
     /// The largest number of columns of `x Aᵀ`.
     pub(super) fn widest(&self) -> usize {
         let all = self.places.iter().flatten();
-        all.map(|place| place.low).max().unwrap_or(0)
+        all.map(|place| place.lora_cols).max().unwrap_or(0)
     }
 }
 
@@ -322,12 +328,12 @@ impl ProductPlace {
         (model, layer): (&ModelConfig, usize),
         values: &mut Vec<bf16>,
     ) -> Result<()> {
-        let low = self.low;
+        let lora_cols = self.lora_cols;
         let inner = model.widths(layer, modules[0]).0;
         let all = product_columns(model, layer, modules);
         self.a = values.len();
-        self.b = self.a + low * inner;
-        values.resize(self.b + all * low, bf16::ZERO);
+        self.b = self.a + lora_cols * inner;
+        values.resize(self.b + all * lora_cols, bf16::ZERO);
         let (mut column, mut first) = (0, 0);
         for module in modules {
             let outer = model.widths(layer, *module).1;
@@ -336,7 +342,7 @@ impl ProductPlace {
                 with_slices(&[&pair.a, &pair.b], |s| {
                     let a = &mut values[self.a + column * inner..][..rank * inner];
                     to_bf16(s[0], a);
-                    let rows = values[self.b + first * low..].chunks_exact_mut(low);
+                    let rows = values[self.b + first * lora_cols..].chunks_exact_mut(lora_cols);
                     for (to, from) in rows.zip(s[1].chunks_exact(rank)) {
                         let to = to[column..].iter_mut().zip(from);
                         to.for_each(|(to, from)| *to = round(scale * from));
@@ -350,7 +356,7 @@ impl ProductPlace {
                     outer,
                     parameter: 0,
                 });
-                column += rank.next_multiple_of(PAIR);
+                column += rank.next_multiple_of(PAIR_ALIGNMENT);
             }
             first += outer;
         }

@@ -222,7 +222,7 @@ impl Workspace {
         pages: &CudaPages,
         spans: &[Span<'_>],
         rows_asked: &PassRows<'_>,
-        low: usize,
+        lora_cols: usize,
     ) -> Result<Step> {
         let (gpu, config) = (&*model.gpu, &model.config);
         let PassRows { tokens, wanted, .. } = rows_asked;
@@ -249,7 +249,7 @@ impl Workspace {
         ids.resize(rows, -1);
         let mut which: Vec<i32> = wanted.iter().map(|row| *row as i32).collect();
         which.resize(count, 0);
-        let at = self.addresses(model, rows, count, decoding * splits, low)?;
+        let at = self.addresses(model, rows, count, decoding * splits, lora_cols)?;
         let draws = drawing::words(rows_asked, count, at.logits, config.vocab_size);
         // Draws contain addresses, so the number of words before them must be even.
         let runs = sequences(spans, rows_asked.states);
@@ -302,7 +302,7 @@ impl Workspace {
         rows: usize,
         wanted: usize,
         parts: usize,
-        low: usize,
+        lora_cols: usize,
     ) -> Result<Addresses> {
         let (gpu, config) = (&*model.gpu, &model.config);
         let widths = Widths::new(config, None);
@@ -313,7 +313,7 @@ impl Workspace {
             self.arrived = Some(Buffer::zeros(gpu, tiles)?);
         }
         let h = sized(gpu, &mut self.h, rows * hidden)?;
-        let x = sized(gpu, &mut self.x, rows.max(wanted) * (widest + low))?;
+        let x = sized(gpu, &mut self.x, rows.max(wanted) * (widest + lora_cols))?;
         let results = if config.result_norms { hidden } else { 0 };
         Ok(Addresses {
             h,
@@ -332,7 +332,7 @@ impl Workspace {
             weights: sized(gpu, &mut self.weights, parts * config.heads * 2)?,
             gate_up: sized(gpu, &mut self.gate_up, rows * 2 * widths.inner)?,
             results: [sized(gpu, &mut self.result, rows * results)?; 2],
-            sums: sized(gpu, &mut self.sums, slices * rows * low)?,
+            sums: sized(gpu, &mut self.sums, slices * rows * lora_cols)?,
             arrived: address(&self.arrived),
             logits: sized(gpu, &mut self.logits, wanted * config.vocab_size)?,
             drawn: sized(gpu, &mut self.drawn, 2 * wanted)?,

@@ -32,13 +32,13 @@ impl LayerForward<'_> {
             None => &mut a.q,
         };
         if attention.gated {
-            self.linear(Q, x, &mut a.low, Add::Nothing, joined)?;
+            self.linear(Q, x, &mut a.lora_hidden, Add::Nothing, joined)?;
             sized(projected, joined.len() / 2);
             sized(&mut a.output_gate, joined.len() / 2);
             let width = self.model.heads.width;
             rows::split_pairs(joined, width, projected, &mut a.output_gate);
         } else {
-            self.linear(Q, x, &mut a.low, Add::Nothing, projected)?;
+            self.linear(Q, x, &mut a.lora_hidden, Add::Nothing, projected)?;
         }
         if let Some(norm) = &layer.norms.q {
             norm.run(&a.raw_q, &mut a.q);
@@ -46,14 +46,14 @@ impl LayerForward<'_> {
         self.model.apply_rope(&mut a.q, rope.queries(), 1.0);
 
         match &layer.norms.k {
-            None => self.linear(K, x, &mut a.low, Add::Nothing, &mut a.k)?,
+            None => self.linear(K, x, &mut a.lora_hidden, Add::Nothing, &mut a.k)?,
             Some(norm) => {
-                self.linear(K, x, &mut a.low, Add::Nothing, &mut a.raw_k)?;
+                self.linear(K, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_k)?;
                 norm.run(&a.raw_k, &mut a.k);
             }
         }
         self.model.apply_rope(&mut a.k, &rope.keys, 1.0);
-        self.linear(V, x, &mut a.low, Add::Nothing, &mut a.v)?;
+        self.linear(V, x, &mut a.lora_hidden, Add::Nothing, &mut a.v)?;
 
         sized(&mut a.mixed, a.q.len());
         attend.attend(attention, a)?;

@@ -134,7 +134,7 @@ impl CudaPass<'_> {
             tiles: at.tiles,
             x: at.ungated,
             totals: at.totals,
-            pitch: out.inner + out.low,
+            pitch: out.inner + out.lora_cols,
         };
         let grid = [self.config.kv_heads, self.step.tiles, 1];
         let kernel = format!("prefill_{width}");

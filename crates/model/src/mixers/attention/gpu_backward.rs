@@ -48,14 +48,14 @@ impl Backward<'_, '_> {
         attention: &Attention,
         layer: &CudaLayer,
         own: &Activations,
-        low: usize,
+        lora_cols: usize,
     ) -> Result<()> {
         let config = self.pass.config;
         let (queries, keys, width) = (config.heads, config.kv_heads, config.head_dim);
         let (Back { dx, sums, qkv, .. }, heads) = (self.at, self.at.heads);
         let (gpu, rows) = (self.pass.gpu, self.pass.step.rows);
         let [queries_i, keys_i, width_i] = [queries, keys, width].map(|n| n as i32);
-        let pitch = (queries * width + low) as i32;
+        let pitch = (queries * width + lora_cols) as i32;
         if attention.gated {
             let gate = self.pass.gate(layer, attention);
             self.gates(&gate, own, queries * width, pitch)?;

@@ -35,9 +35,9 @@ impl LayerForward<'_> {
         a: &mut Activations,
         attend: &mut dyn Attend,
     ) -> Result<()> {
-        self.linear(Q, x, &mut a.low, Add::Nothing, &mut a.raw_q)?;
-        self.linear(K, x, &mut a.low, Add::Nothing, &mut a.raw_k)?;
-        self.linear(V, x, &mut a.low, Add::Nothing, &mut a.raw_v)?;
+        self.linear(Q, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_q)?;
+        self.linear(K, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_k)?;
+        self.linear(V, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_v)?;
         sized(&mut a.v, a.raw_v.len());
         multiply(&a.raw_q, &a.raw_v, &mut a.v);
         attend.convolve(convolution, &a.v, &mut a.ungated);

@@ -66,7 +66,7 @@ impl LayerForward<'_> {
             (V, &None, &mut a.raw_v, &mut a.v),
         ];
         for (convolution, (module, norm, raw, out)) in net.convolutions.iter().zip(parts) {
-            self.linear(module, x, &mut a.low, Add::Nothing, raw)?;
+            self.linear(module, x, &mut a.lora_hidden, Add::Nothing, raw)?;
             match norm {
                 None => attend.convolve(convolution, raw, out),
                 Some(norm) => {

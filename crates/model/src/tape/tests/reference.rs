@@ -218,8 +218,8 @@ impl Layer<'_> {
             let factors = mask.apply(&ones, x.dim(1)?);
             x = (Tensor::from_vec(factors, x.dims(), &Device::Cpu)?.to_dtype(DType::F64)? * x)?;
         }
-        let low = x.matmul(&pair.a.t()?)?.matmul(&pair.b.t()?)?;
-        y + (low * f64::from(self.adapter.config.scale()))?
+        let lora_output = x.matmul(&pair.a.t()?)?.matmul(&pair.b.t()?)?;
+        y + (lora_output * f64::from(self.adapter.config.scale()))?
     }
 
     /// Heads, normed where the model does that, and turned by their rows' angles.
