@@ -70,10 +70,10 @@ fn frozen(k: usize, n: usize, format: Format) -> Frozen {
     })
 }
 
-fn products(c: &mut Criterion) {
+fn matmuls(c: &mut Criterion) {
     let _hot = thread_pool::stay_hot();
     for format in [Format::F32, kernels::matmul::fastest_format()] {
-        let mut group = group(c, &format!("product/{}", kernels::numerics(format)));
+        let mut group = group(c, &format!("matmul/{}", kernels::numerics(format)));
         for (m, k, n) in [
             (1, HIDDEN, WIDE),
             (4, HIDDEN, WIDE),
@@ -123,7 +123,7 @@ fn products(c: &mut Criterion) {
     }
 }
 
-fn thin_products(c: &mut Criterion) {
+fn thin_matmuls(c: &mut Criterion) {
     let _hot = thread_pool::stay_hot();
     let mut group = group(c, "thin");
     for (m, k, rank) in [
@@ -238,7 +238,7 @@ fn distributions(c: &mut Criterion) {
 
 fn calls(c: &mut Criterion) {
     let _hot = thread_pool::stay_hot();
-    let mut group = group(c, "team");
+    let mut group = group(c, "thread_pool");
     group.bench_function("for_each", |b| {
         b.iter(|| {
             thread_pool::for_each(black_box(2 * thread_pool::threads()), |i| {
@@ -251,8 +251,8 @@ fn calls(c: &mut Criterion) {
 criterion_group!(
     benches,
     calls,
-    products,
-    thin_products,
+    matmuls,
+    thin_matmuls,
     row_kernels,
     distributions
 );

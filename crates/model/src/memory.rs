@@ -206,14 +206,14 @@ fn cpu_memory(
         (true, _) => q.max(v),
         _ => 0,
     };
-    let widest_product = if config.attention_gate {
+    let widest_matmul = if config.attention_gate {
         inner.max(2 * q).max(v)
     } else {
         inner
     };
     let rank = lora.map_or(0, |lora| lora.rank);
     let (weights, packed_again) = model.weight_bytes();
-    let floats = 8 * hidden + 4 * widest_product + q + result + k + v + temp + heads.width + rank;
+    let floats = 8 * hidden + 4 * widest_matmul + q + result + k + v + temp + heads.width + rank;
     let mut working = packed_again + rows * F32 * floats;
     let widest = hidden.max(inner).max(q).max(v);
     let (vocab, targets) = (config.vocab_size, shape.targets);

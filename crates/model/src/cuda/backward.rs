@@ -9,11 +9,11 @@ use super::{
     CudaGradients, CudaLayer, CudaModel,
     dropout::Rows,
     gpu::{Argument, Buffer},
-    products::{Factors, Out, Shape},
+    matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
     tape::{Activations, Back, CudaTape},
     vocabulary::Scored,
-    weights::{DOWN, GATE_UP, OUT, PairPlace, QKV},
+    weights::{DOWN, GATE_UP, OUT, PairLayout, QKV},
 };
 use crate::{adapter::Adapter, cpu::lock, mixers::CudaMixer};
 use tina_model_files::{Result, config::Activation};
@@ -47,7 +47,7 @@ impl CudaModel {
         tape.plan.step.at.rope = state.work.rope_tables(self, tape.plan.longest)?;
         let weights = &state.weights;
         let mut back = Backward {
-            pass: self.pass(&tape, Some(&on_gpu), &mut state.products),
+            pass: self.pass(&tape, Some(&on_gpu), &mut state.matmuls),
             tape: &tape,
             at: tape.work.back,
             gradients: &gradients.values,
@@ -72,7 +72,7 @@ impl CudaModel {
 impl Backward<'_, '_> {
     /// Computes the gradient of a layer's input from that of its result. Both are in `d` and `half`.
     fn layer(&mut self, layer: &CudaLayer, own: &Activations) -> Result<()> {
-        let (at, inner) = (self.pass.step.at, layer.products[DOWN].inner);
+        let (at, inner) = (self.pass.step.at, layer.linears[DOWN].inner);
         let (Back { half, dx, qkv, .. }, rows) = (self.at, self.pass.step.rows);
 
         let gate_up = own.gate_up;
@@ -98,7 +98,7 @@ impl Backward<'_, '_> {
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, own, lora_cols)?,
             CudaMixer::Recurrent(recurrent) => {
-                let [first, second, ..] = &layer.products;
+                let [first, second, ..] = &layer.linears;
                 self.recurrent(recurrent, first.outer, second.inner + lora_cols)?;
             }
         }
@@ -153,14 +153,14 @@ impl Backward<'_, '_> {
     /// Computes the gradient of a product's input x in `dx` from `d`, that of its result, and the gradients of its
     /// pairs. Returns the number of columns after those of x.
     fn linear(&mut self, layer: &CudaLayer, which: usize, x: u64, d: u64) -> Result<usize> {
-        let linear = &layer.products[which];
+        let linear = &layer.linears[which];
         let (inner, outer, dx) = (linear.inner, linear.outer, self.at.dx);
         let (a, lora_cols) = self.pass.lora_a(layer, which);
         let both = inner + lora_cols;
         let (w, pitch) =
-            (self.pass.products).rows_of(self.pass.gpu, linear, (0, outer), lora_cols)?;
+            (self.pass.matmuls).rows_of(self.pass.gpu, linear, (0, outer), lora_cols)?;
         let sizes = [self.pass.step.rows, outer, both];
-        self.multiply(sizes, [pitch, outer, both], [w, d, dx], Out::Bf16)?;
+        self.multiply(sizes, [pitch, outer, both], [w, d, dx], OutputMode::Bf16)?;
         let adapter = self.pass.adapter;
         for pair in adapter.map_or(&[][..], |a| a.pairs(layer.index, which)) {
             self.pair(layer, which, pair, [x, d, a])?;
@@ -168,7 +168,7 @@ impl Backward<'_, '_> {
         if lora_cols > 0 && self.pass.dropout.is_none() {
             let sizes = [self.pass.step.rows, lora_cols, inner];
             let u = bf16_at(dx, inner);
-            self.multiply(sizes, [inner, both, both], [a, u, dx], Out::HalfSum)?;
+            self.multiply(sizes, [inner, both, both], [a, u, dx], OutputMode::HalfSum)?;
         }
         Ok(lora_cols)
     }
@@ -179,10 +179,10 @@ impl Backward<'_, '_> {
         &mut self,
         layer: &CudaLayer,
         which: usize,
-        pair: &PairPlace,
+        pair: &PairLayout,
         [x, d, a]: [u64; 3],
     ) -> Result<()> {
-        let (linear, rows) = (&layer.products[which], self.pass.step.rows);
+        let (linear, rows) = (&layer.linears[which], self.pass.step.rows);
         let (inner, rank, dx) = (linear.inner, pair.rank, self.at.dx);
         let both = inner + self.pass.lora_a(layer, which).1;
         let [t, u] = [x, dx].map(|rows| bf16_at(rows, inner + pair.column));
@@ -192,16 +192,21 @@ impl Backward<'_, '_> {
             self.pass.apply_pair_dropout(drops, layer, which, pair, x)?;
             (from, pitch) = (drops.rows, inner);
         }
-        let of_a = self.gradients.at(pair.parameter);
-        let of_b = self.gradients.at(pair.parameter + rank * inner);
-        self.sum_rows([rank, inner], [pitch, both], [from, u, of_a], 1.0)?;
+        let grad_a = self.gradients.at(pair.parameter);
+        let grad_b = self.gradients.at(pair.parameter + rank * inner);
+        self.sum_rows([rank, inner], [pitch, both], [from, u, grad_a], 1.0)?;
         let own = bf16_at(d, pair.first);
         let pitches = [linear.outer, both];
-        self.sum_rows([rank, pair.outer], pitches, [own, t, of_b], self.scale)?;
+        self.sum_rows([rank, pair.outer], pitches, [own, t, grad_b], self.scale)?;
         if let Some(drops) = dropout {
             let a = bf16_at(a, pair.column * inner);
             let sizes = [rows, rank, inner];
-            self.multiply(sizes, [inner, both, inner], [a, u, drops.rows], Out::Bf16)?;
+            self.multiply(
+                sizes,
+                [inner, both, inner],
+                [a, u, drops.rows],
+                OutputMode::Bf16,
+            )?;
             let rows = [Rows::new(drops.rows, inner), Rows::new(dx, both)];
             drops.run(self.pass.gpu, layer.index, pair, rows, inner, true)?;
         }
@@ -214,9 +219,9 @@ impl Backward<'_, '_> {
         [rows, inner, outer]: [usize; 3],
         pitches: [usize; 3],
         [w, x, y]: [u64; 3],
-        out: Out,
+        out: OutputMode,
     ) -> Result<()> {
-        let shape = Shape {
+        let shape = MatmulShape {
             rows,
             inner,
             outer,
@@ -224,31 +229,31 @@ impl Backward<'_, '_> {
             transposed: [true, false],
             out,
         };
-        let factors = Factors::new(w, x, y);
-        self.pass.products.run(self.pass.gpu, shape, factors)
+        let operands = MatmulOperands::new(w, x, y);
+        self.pass.matmuls.run(self.pass.gpu, shape, operands)
     }
 
     /// Computes y `[low, outer]` = `scale` · tᵀ w, with t `[rows, low]` and w `[rows, outer]`.
     fn sum_rows(
         &mut self,
         [lora_cols, outer]: [usize; 2],
-        [of_w, of_t]: [usize; 2],
+        [w_pitch, t_pitch]: [usize; 2],
         [w, t, y]: [u64; 3],
         scale: f32,
     ) -> Result<()> {
-        let shape = Shape {
+        let shape = MatmulShape {
             rows: lora_cols,
             inner: self.pass.step.rows,
             outer,
-            pitches: [of_w, of_t, outer],
+            pitches: [w_pitch, t_pitch, outer],
             transposed: [true, true],
-            out: Out::F32,
+            out: OutputMode::F32,
         };
-        let factors = Factors {
+        let operands = MatmulOperands {
             scale,
-            ..Factors::new(w, t, y)
+            ..MatmulOperands::new(w, t, y)
         };
-        self.pass.products.run(self.pass.gpu, shape, factors)
+        self.pass.matmuls.run(self.pass.gpu, shape, operands)
     }
 }
 

@@ -8,7 +8,7 @@ use half::{bf16, f16};
 use super::{
     CudaLayer, CudaLinear,
     gpu::{Argument, Buffer, Gpu, address, sized},
-    products::{Out, Products},
+    matmul::{Matmuls, OutputMode},
     weights::CudaWeights,
 };
 use crate::kernels::{
@@ -114,7 +114,7 @@ impl CudaBlocks {
         gpu: &Gpu,
         (rows, lora_cols): (usize, usize),
         [x, before, y]: [u64; 3],
-        out: Out,
+        out: OutputMode,
     ) -> Result<()> {
         let at_once = if rows <= 32 { 16 } else { 64 };
         let groups = rows.div_ceil(at_once);
@@ -123,11 +123,11 @@ impl CudaBlocks {
         let thin = Thin {
             x,
             b: self.b,
-            before: if out == Out::Sum { before } else { 0 },
+            before: if out == OutputMode::Sum { before } else { 0 },
             y,
             rows: rows as i32,
             lora_cols: lora_cols as i32,
-            is_wide: i32::from(out != Out::Bf16),
+            is_wide: i32::from(out != OutputMode::Bf16),
             sharing: sharing as i32,
         };
         let grid = [groups, self.outer.div_ceil(4 * TILE / sharing), 1];
@@ -175,7 +175,7 @@ impl CudaBlocks {
 }
 
 /// Matrices in bf16 for cuBLASLt.
-impl Products {
+impl Matmuls {
     /// Allocates memory for the largest matrix of `layers` in bf16, if they are stored in blocks. `low` is the most columns of
     /// x Aᵀ. Recorded decoding steps have the address, so this must not be called while they exist.
     pub(super) fn reserve(
@@ -184,7 +184,7 @@ impl Products {
         layers: &[CudaLayer],
         lora_cols: usize,
     ) -> Result<()> {
-        let all = layers.iter().flat_map(|layer| &layer.products);
+        let all = layers.iter().flat_map(|layer| &layer.linears);
         let blocks = all.filter(|linear| matches!(linear.weights, CudaWeights::Blocks(_)));
         let largest = blocks
             .map(|linear| linear.outer * (linear.inner + lora_cols))

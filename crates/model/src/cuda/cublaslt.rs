@@ -53,16 +53,16 @@ macro_rules! constructors {
 }
 
 type Handle = cublasLtHandle_t;
-type Product = cublasLtMatmulDesc_t;
+type MatmulDesc = cublasLtMatmulDesc_t;
 type Layout = cublasLtMatrixLayout_t;
 type Preference = cublasLtMatmulPreference_t;
 type Algorithm = *const cublasLtMatmulAlgo_t;
-type Answers = *mut cublasLtMatmulHeuristicResult_t;
+type HeuristicResults = *mut cublasLtMatmulHeuristicResult_t;
 type Value = *const c_void;
 
 constructors! {
     create_handle = cublasLtCreate() -> Handle;
-    create_matmul_desc = cublasLtMatmulDescCreate(compute: cublasComputeType_t, scale: cudaDataType_t) -> Product;
+    create_matmul_desc = cublasLtMatmulDescCreate(compute: cublasComputeType_t, scale: cudaDataType_t) -> MatmulDesc;
     create_matrix_layout = cublasLtMatrixLayoutCreate(
         kind: cudaDataType, rows: u64, columns: u64, pitch: i64
     ) -> Layout;
@@ -71,26 +71,26 @@ constructors! {
 
 functions! {
     destroy_handle = cublasLtDestroy(handle: Handle);
-    destroy_matmul_desc = cublasLtMatmulDescDestroy(product: Product);
+    destroy_matmul_desc = cublasLtMatmulDescDestroy(descriptor: MatmulDesc);
     destroy_matrix_layout = cublasLtMatrixLayoutDestroy(layout: Layout);
     destroy_matmul_pref = cublasLtMatmulPreferenceDestroy(preference: Preference);
     set_matmul_desc_attribute = cublasLtMatmulDescSetAttribute(
-        product: Product, attribute: cublasLtMatmulDescAttributes_t, value: Value, size: usize
+        descriptor: MatmulDesc, attribute: cublasLtMatmulDescAttributes_t, value: Value, size: usize
     );
     set_matmul_pref_attribute = cublasLtMatmulPreferenceSetAttribute(
         preference: Preference, attribute: cublasLtMatmulPreferenceAttributes_t, value: Value, size: usize
     );
     find_algorithms = cublasLtMatmulAlgoGetHeuristic(
-        handle: Handle, product: Product, a: Layout, b: Layout, c: Layout, d: Layout, preference: Preference,
-        wanted: i32, answers: Answers, found: *mut i32
+        handle: Handle, descriptor: MatmulDesc, a: Layout, b: Layout, c: Layout, d: Layout, preference: Preference,
+        wanted: i32, results: HeuristicResults, found: *mut i32
     );
     check_algorithm = cublasLtMatmulAlgoCheck(
-        handle: Handle, product: Product, a: Layout, b: Layout, c: Layout, d: Layout, algorithm: Algorithm,
-        answer: Answers
+        handle: Handle, descriptor: MatmulDesc, a: Layout, b: Layout, c: Layout, d: Layout, algorithm: Algorithm,
+        heuristic: HeuristicResults
     );
     matmul = cublasLtMatmul(
-        handle: Handle, product: Product, alpha: Value, a: Value, of_a: Layout, b: Value, of_b: Layout, beta: Value,
-        c: Value, of_c: Layout, d: *mut c_void, of_d: Layout, algorithm: Algorithm, workspace: *mut c_void,
+        handle: Handle, descriptor: MatmulDesc, alpha: Value, a: Value, a_layout: Layout, b: Value, b_layout: Layout, beta: Value,
+        c: Value, c_layout: Layout, d: *mut c_void, d_layout: Layout, algorithm: Algorithm, workspace: *mut c_void,
         workspace_size: usize, stream: cudaStream_t
     );
 }

@@ -4,9 +4,9 @@ use super::{
     CudaLayer,
     backward::bf16_at,
     gpu::{Argument, Buffer, Gpu},
-    products::{Factors, Out, Shape},
+    matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
-    weights::PairPlace,
+    weights::PairLayout,
 };
 use crate::dropout::{DropMask, Dropout};
 use tina_model_files::Result;
@@ -63,7 +63,7 @@ impl CudaDropout {
         &self,
         gpu: &Gpu,
         layer: usize,
-        pair: &PairPlace,
+        pair: &PairLayout,
         [from, to]: [Rows; 2],
         inner: usize,
         adds: bool,
@@ -113,26 +113,26 @@ impl CudaPass<'_> {
         drops: &CudaDropout,
         layer: &CudaLayer,
         which: usize,
-        pair: &PairPlace,
+        pair: &PairLayout,
         x: u64,
     ) -> Result<()> {
-        let inner = layer.products[which].inner;
+        let inner = layer.linears[which].inner;
         let (a, lora_cols) = self.lora_a(layer, which);
         let rows = [
             Rows::new(x, inner + lora_cols),
             Rows::new(drops.rows, inner),
         ];
         drops.run(self.gpu, layer.index, pair, rows, inner, false)?;
-        let shape = Shape {
+        let shape = MatmulShape {
             rows: self.step.rows,
             inner,
             outer: pair.rank,
             pitches: [inner, inner, inner + lora_cols],
             transposed: [false; 2],
-            out: Out::Bf16,
+            out: OutputMode::Bf16,
         };
         let a = bf16_at(a, pair.column * inner);
-        let factors = Factors::new(a, drops.rows, bf16_at(x, inner + pair.column));
-        self.products.run(self.gpu, shape, factors)
+        let operands = MatmulOperands::new(a, drops.rows, bf16_at(x, inner + pair.column));
+        self.matmuls.run(self.gpu, shape, operands)
     }
 }

@@ -33,10 +33,10 @@ mod growing;
 #[allow(unsafe_code, reason = "the driver and cuBLASLt are C")]
 mod libraries;
 mod machine_code;
+#[allow(unsafe_code, reason = "cuBLASLt is C")]
+mod matmul;
 mod packed;
 mod pages;
-#[allow(unsafe_code, reason = "cuBLASLt is C")]
-mod products;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 pub(crate) mod sampling;
 mod sampling_memory;
@@ -53,8 +53,8 @@ pub(crate) use gpu::Buffer;
 pub use gpu::{Gpu, GpuMemory};
 pub(crate) use gradients::CudaGradients;
 use graphs::Graphs;
+use matmul::Matmuls;
 pub(crate) use pages::CudaPages;
-use products::Products;
 pub(crate) use sampling::PassRows;
 pub use sampling_memory::gpu_sampling_bytes;
 pub use speed::GpuSpeed;
@@ -102,7 +102,7 @@ struct State {
     graphs: Graphs,
     /// The same GPU with a stream that only records.
     recorder: Gpu,
-    products: Products,
+    matmuls: Matmuls,
     work: Workspace,
     /// The buffers for the logits of a slice of targets.
     vocabulary: Option<Buffer<u8>>,
@@ -120,8 +120,8 @@ impl CudaModel {
         layers: Vec<CudaLayer>,
         norm: &[f32],
     ) -> Result<Self> {
-        let mut products = Products::new(gpu)?;
-        products.reserve(gpu, &layers, 0)?;
+        let mut matmuls = Matmuls::new(gpu)?;
+        matmuls.reserve(gpu, &layers, 0)?;
         Ok(Self {
             gpu: Arc::clone(gpu),
             config: config.clone(),
@@ -137,7 +137,7 @@ impl CudaModel {
                 adapter: Weak::new(),
                 graphs: Graphs::default(),
                 recorder: gpu.recorder()?,
-                products,
+                matmuls,
                 work: Workspace::default(),
                 vocabulary: None,
                 spare: Spare::default(),

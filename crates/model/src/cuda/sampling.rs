@@ -14,7 +14,7 @@ use super::{
     drawing::{self, Found},
     dropout::CudaDropout,
     gpu::{Argument, Buffer, Gpu},
-    products::{Factors, Out, Products, Shape},
+    matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
     weights::{CudaWeights, DOWN, GATE_UP, OUT, QKV},
     workspace::Step,
 };
@@ -76,7 +76,7 @@ pub(crate) struct CudaPass<'a> {
     pub(super) adapter: Option<&'a CudaAdapter>,
     pub(crate) step: Step,
     pub(super) dropout: Option<&'a CudaDropout>,
-    pub(super) products: &'a mut Products,
+    pub(super) matmuls: &'a mut Matmuls,
     /// The most rows for which weights in blocks are widened in registers.
     pub(super) few_rows: usize,
 }
@@ -100,7 +100,7 @@ impl CudaModel {
             state.enter(gpu, adapter)?;
         }
         let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
-        state.products.forget_when_full();
+        state.matmuls.forget_when_full();
         let step = state.work.step(self, pages, spans, rows, lora_cols)?;
         let mut pass = CudaPass {
             gpu,
@@ -109,7 +109,7 @@ impl CudaModel {
             adapter: adapter.as_deref(),
             step,
             dropout: None,
-            products: &mut state.products,
+            matmuls: &mut state.matmuls,
             // One kernel for any number of rows keeps the bits of a row independent of its batch.
             few_rows: usize::MAX,
         };
@@ -137,7 +137,7 @@ impl State {
             self.graphs.clear();
             adapter.enter(gpu, &mut self.weights.layers)?;
             let layers = &self.weights.layers;
-            self.products.reserve(gpu, layers, adapter.widest())?;
+            self.matmuls.reserve(gpu, layers, adapter.widest())?;
             self.adapter = Arc::downgrade(adapter);
         }
         Ok(())
@@ -154,7 +154,7 @@ impl CudaPass<'_> {
         }
         let rows = self.operand(wanted, weights.embedding.inner, (0, 0));
         self.norm((at.h, at.wanted), &weights.norm, rows)?;
-        self.product(output, wanted, 0, [at.x, 0, at.logits], Out::F32)?;
+        self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
         drawing::launch(self.gpu, wanted, [at.asked, at.drawn], output.outer)
     }
 
@@ -177,7 +177,7 @@ impl CudaPass<'_> {
     pub(super) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
         self.norm((at.h, 0), &layer.input_norm, self.rows_for(layer, QKV))?;
-        self.linear(layer, QKV, [at.x, 0, at.qkv], Out::F32)?;
+        self.linear(layer, QKV, [at.x, 0, at.qkv], OutputMode::F32)?;
 
         let mixed = Operand {
             x: at.mixed_rows,
@@ -186,14 +186,14 @@ impl CudaPass<'_> {
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, mixed)?,
             CudaMixer::Recurrent(recurrent) => {
-                self.recurrent(recurrent, layer.products[QKV].outer, mixed)?;
+                self.recurrent(recurrent, layer.linears[QKV].outer, mixed)?;
             }
         }
         self.add(layer, OUT, [at.mixed_rows, at.h, at.middle])?;
 
         let normed = self.rows_for(layer, GATE_UP);
         self.norm((at.middle, 0), &layer.post_norm, normed)?;
-        self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], Out::Bf16)?;
+        self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], OutputMode::Bf16)?;
         self.activate(self.rows_for(layer, DOWN), at.gate_up)?;
         self.add(layer, DOWN, [at.x, at.middle, at.next])
     }
@@ -211,9 +211,9 @@ impl CudaPass<'_> {
     /// the stream before and after.
     fn add(&mut self, layer: &CudaLayer, which: usize, [x, before, next]: [u64; 3]) -> Result<()> {
         let Some((norm, result)) = self.result_norm(layer, which) else {
-            return self.linear(layer, which, [x, before, next], Out::Sum);
+            return self.linear(layer, which, [x, before, next], OutputMode::Sum);
         };
-        self.linear(layer, which, [x, 0, result], Out::F32)?;
+        self.linear(layer, which, [x, 0, result], OutputMode::F32)?;
         let (rows, hidden) = (self.step.rows, norm.len());
         let arguments: [&dyn Argument; 7] = [
             &result,
@@ -248,15 +248,21 @@ impl CudaPass<'_> {
     /// The place for the rows of a layer's product.
     pub(super) fn rows_for(&self, layer: &CudaLayer, which: usize) -> Operand {
         let lora_cols = self.lora_a(layer, which);
-        self.operand(self.step.rows, layer.products[which].inner, lora_cols)
+        self.operand(self.step.rows, layer.linears[which].inner, lora_cols)
     }
 
     /// Computes a product of a layer, whose rows are already written. `at` has the addresses of x, of the values that
     /// are added, and of y.
-    fn linear(&mut self, layer: &CudaLayer, which: usize, at: [u64; 3], out: Out) -> Result<()> {
+    fn linear(
+        &mut self,
+        layer: &CudaLayer,
+        which: usize,
+        at: [u64; 3],
+        out: OutputMode,
+    ) -> Result<()> {
         self.apply_lora_dropout(layer, which, at[0])?;
         let lora_cols = self.lora_a(layer, which).1;
-        self.product(&layer.products[which], self.step.rows, lora_cols, at, out)
+        self.matmul(&layer.linears[which], self.step.rows, lora_cols, at, out)
     }
 
     /// Rows x `[rows, inner]`, followed by `low` columns of x Aᵀ.
@@ -303,13 +309,13 @@ impl CudaPass<'_> {
     }
 
     /// Computes y = x Wᵀ. The addresses are those of x, of the values that are added, and of y.
-    pub(super) fn product(
+    pub(super) fn matmul(
         &mut self,
         linear: &CudaLinear,
         rows: usize,
         lora_cols: usize,
         [x, before, y]: [u64; 3],
-        out: Out,
+        out: OutputMode,
     ) -> Result<()> {
         if let CudaWeights::Blocks(blocks) = &linear.weights
             && rows <= self.few_rows
@@ -317,12 +323,11 @@ impl CudaPass<'_> {
             return blocks.multiply(self.gpu, (rows, lora_cols), [x, before, y], out);
         }
         let (inner, outer) = (linear.inner + lora_cols, linear.outer);
-        let at_once = self.products.rows_at_once(linear, lora_cols);
+        let at_once = self.matmuls.rows_at_once(linear, lora_cols);
         for first in (0..outer).step_by(at_once) {
             let count = at_once.min(outer - first);
-            let (w, pitch) =
-                (self.products).rows_of(self.gpu, linear, (first, count), lora_cols)?;
-            let shape = Shape {
+            let (w, pitch) = (self.matmuls).rows_of(self.gpu, linear, (first, count), lora_cols)?;
+            let shape = MatmulShape {
                 rows,
                 inner,
                 outer: count,
@@ -331,11 +336,11 @@ impl CudaPass<'_> {
                 out,
             };
             let [before, y] = [before, y].map(|start| start + (first * out.size()) as u64);
-            let factors = Factors {
+            let operands = MatmulOperands {
                 before,
-                ..Factors::new(w, x, y)
+                ..MatmulOperands::new(w, x, y)
             };
-            self.products.run(self.gpu, shape, factors)?;
+            self.matmuls.run(self.gpu, shape, operands)?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use half::bf16;
 
 use super::{
     gpu::{Buffer, Gpu},
-    products::{Factors, Out, Products, Shape},
+    matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
 };
 use crate::kernels::scatter::mix;
 use tina_model_files::Result;
@@ -39,17 +39,17 @@ impl Gpu {
         let copying = seconds(self, || {
             self.copy_columns(half, (memory.at(4 * values), 4 * size), 4 * size, size)
         })?;
-        let shape = Shape {
+        let shape = MatmulShape {
             rows: size,
             inner: size,
             outer: size,
             pitches: [size; 3],
             transposed: [false; 2],
-            out: Out::Bf16,
+            out: OutputMode::Bf16,
         };
-        let factors = Factors::new(memory.at(0), memory.at(values), memory.at(2 * values));
-        let mut products = Products::new(self)?;
-        let multiplying = seconds(self, || products.run(self, shape, factors))?;
+        let operands = MatmulOperands::new(memory.at(0), memory.at(values), memory.at(2 * values));
+        let mut matmuls = Matmuls::new(self)?;
+        let multiplying = seconds(self, || matmuls.run(self, shape, operands))?;
         Ok(GpuSpeed {
             // Each value is read and written, two bytes each time.
             bandwidth: (16 * values) as f64 / copying,

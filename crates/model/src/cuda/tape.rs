@@ -11,11 +11,11 @@ use super::{
     CudaAdapter, CudaModel, State,
     dropout::CudaDropout,
     gpu::{Buffer, Gpu, address},
+    matmul::Matmuls,
     packed::Plan,
-    products::Products,
     sampling::{CudaPass, SLICE, TILE},
     vocabulary::Scored,
-    weights::{OUT, PRODUCTS, lora_columns, mixer_columns, product_columns},
+    weights::{FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
     workspace::{Addresses, Step},
 };
 use crate::{
@@ -73,11 +73,11 @@ pub(super) struct Widths {
     pub(super) inner: usize,
     pub(super) heads: Heads,
     /// The width of the product before attention, and of its result.
-    pub(super) product: usize,
+    pub(super) qkv: usize,
     mixed: usize,
     pub(super) recurrent: RecurrentWidths,
     /// Whether a backward pass needs that product.
-    keeps_product: bool,
+    saves_qkv: bool,
     /// Whether attention's result has gates, and a backward pass also needs it without them.
     gated: bool,
     result_norms: bool,
@@ -87,15 +87,15 @@ pub(super) struct Widths {
 
 impl Widths {
     pub(super) fn new(config: &ModelConfig, lora: Option<&LoraConfig>) -> Self {
-        let [product, mixed] = mixer_columns(config);
+        let [qkv, mixed] = mixer_columns(config);
         Self {
             hidden: config.hidden_size,
             inner: config.intermediate_size,
             heads: config.shape_of_heads(),
-            product,
+            qkv,
             mixed,
             recurrent: RecurrentWidths::of(config),
-            keeps_product: config.qk_norm || config.recurrent.is_some(),
+            saves_qkv: config.qk_norm || config.recurrent.is_some(),
             gated: config.attention_gate,
             result_norms: config.result_norms,
             lora_cols: lora_columns(lora),
@@ -140,7 +140,7 @@ impl Activations {
         let mixed_rows = places.take::<bf16>(mixed);
         Self {
             middle: places.take::<f32>(rows * widths.hidden),
-            qkv: (widths.keeps_product).then(|| places.take::<f32>(rows * widths.product)),
+            qkv: (widths.saves_qkv).then(|| places.take::<f32>(rows * widths.qkv)),
             q: places.take::<bf16>(rows * q),
             kv: places.take::<bf16>(rows * 2 * k),
             totals: places.take::<f32>(rows * queries),
@@ -205,7 +205,7 @@ impl Work {
             pages,
             arrived,
             x: places.take::<bf16>(rows * widest),
-            qkv: places.take::<f32>(rows * widths.product),
+            qkv: places.take::<f32>(rows * widths.qkv),
             sums: places.take::<f32>(widest.div_ceil(SLICE) * rows * widths.max_lora_cols()),
             dropped: places.take::<bf16>(rows * widest),
             recurrent: RecurrentRows {
@@ -218,7 +218,7 @@ impl Work {
                 dx: places.take::<bf16>(rows * widest),
                 heads: [(); 3].map(|()| places.take::<f32>(rows * q)),
                 sums: places.take::<f32>(2 * rows * queries),
-                qkv: places.take::<bf16>(rows * widths.product),
+                qkv: places.take::<bf16>(rows * widths.qkv),
                 recurrent: RecurrentBack::new(places, &widths.recurrent, rows, runs),
             },
         }
@@ -279,10 +279,9 @@ impl CudaModel {
             places.take::<f32>(runs.div_ceil(8) * state);
         });
         let behind = (0..config.layers).flat_map(|layer| {
-            let products = widths.lora_cols.iter().zip(PRODUCTS);
-            products.map(move |(lora_cols, modules)| {
-                lora_cols * product_columns(config, layer, modules)
-            })
+            let matmuls = widths.lora_cols.iter().zip(FUSED_MODULES);
+            matmuls
+                .map(move |(lora_cols, modules)| lora_cols * matmul_columns(config, layer, modules))
         });
         let columns = behind.sum::<usize>();
         PassMemory {
@@ -332,7 +331,7 @@ impl CudaModel {
         }
         tape.plan.step.at.rope = state.work.rope_tables(self, tape.plan.longest)?;
         let weights = &state.weights;
-        let mut pass = self.pass(&tape, on_gpu.as_deref(), &mut state.products);
+        let mut pass = self.pass(&tape, on_gpu.as_deref(), &mut state.matmuls);
         pass.embed(&weights.embedding)?;
         for (index, layer) in weights.layers.iter().enumerate() {
             pass.step = tape.step(index);
@@ -346,9 +345,9 @@ impl CudaModel {
         &'a self,
         tape: &'a CudaTape,
         adapter: Option<&'a CudaAdapter>,
-        products: &'a mut Products,
+        matmuls: &'a mut Matmuls,
     ) -> CudaPass<'a> {
-        products.forget_when_full();
+        matmuls.forget_when_full();
         CudaPass {
             gpu: &self.gpu,
             config: &self.config,
@@ -356,7 +355,7 @@ impl CudaModel {
             adapter,
             step: tape.step(0),
             dropout: tape.drops.as_ref(),
-            products,
+            matmuls,
             few_rows: super::blocks::FEW_ROWS,
         }
     }

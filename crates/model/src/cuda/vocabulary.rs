@@ -11,7 +11,7 @@ use super::{
     backward::bf16_at,
     drawing::forbid,
     gpu::{Argument, Buffer, sized},
-    products::{Factors, Out, Shape},
+    matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
     tape::{Arena, CudaTape},
 };
@@ -108,13 +108,13 @@ impl CudaModel {
         let at = Slices::new(&mut Arena(start), all, hidden, vocab);
         let weights = &state.weights;
         let output = weights.output();
-        let mut pass = self.pass(tape, None, &mut state.products);
+        let mut pass = self.pass(tape, None, &mut state.matmuls);
         pass.step.at.x = at.x;
         for first in (0..all).step_by(SLICE) {
             let n = SLICE.min(all - first);
             let rows = pass.operand(n, hidden, (0, 0));
             pass.norm((tape.last(), inputs.at(first)), &weights.norm, rows)?;
-            pass.product(output, n, 0, [at.x, 0, at.logits], Out::F32)?;
+            pass.matmul(output, n, 0, [at.x, 0, at.logits], OutputMode::F32)?;
             if !allowed.is_empty() {
                 let own = order[first..first + n]
                     .iter()
@@ -194,20 +194,24 @@ fn multiply_gradients(
     directions: u64,
 ) -> Result<()> {
     let (vocab, hidden) = (output.outer, output.inner);
-    let at_once = pass.products.rows_at_once(output, 0);
+    let at_once = pass.matmuls.rows_at_once(output, 0);
     for first in (0..vocab).step_by(at_once) {
         let count = at_once.min(vocab - first);
-        let (w, of_w) = (pass.products).rows_of(pass.gpu, output, (first, count), 0)?;
-        let shape = Shape {
+        let (w, w_pitch) = (pass.matmuls).rows_of(pass.gpu, output, (first, count), 0)?;
+        let shape = MatmulShape {
             rows,
             inner: count,
             outer: hidden,
-            pitches: [of_w, pitch(vocab), hidden],
+            pitches: [w_pitch, pitch(vocab), hidden],
             transposed: [true, false],
-            out: if first == 0 { Out::F32 } else { Out::Sum },
+            out: if first == 0 {
+                OutputMode::F32
+            } else {
+                OutputMode::Sum
+            },
         };
-        let factors = Factors::new(w, bf16_at(gradients, first), directions);
-        pass.products.run(pass.gpu, shape, factors)?;
+        let operands = MatmulOperands::new(w, bf16_at(gradients, first), directions);
+        pass.matmuls.run(pass.gpu, shape, operands)?;
     }
     Ok(())
 }

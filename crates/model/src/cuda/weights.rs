@@ -31,7 +31,7 @@ use tina_model_files::{
 };
 
 /// The products of a layer, each with the modules that it computes. The four constants below are their indices.
-pub(super) const PRODUCTS: [&[LoraModule]; 4] = [&[Q, K, V], &[O], &[Gate, Up], &[Down]];
+pub(super) const FUSED_MODULES: [&[LoraModule]; 4] = [&[Q, K, V], &[O], &[Gate, Up], &[Down]];
 pub(crate) const QKV: usize = 0;
 pub(super) const OUT: usize = 1;
 pub(super) const GATE_UP: usize = 2;
@@ -54,7 +54,7 @@ pub(crate) struct CudaLayer {
     /// The biases of q, k and v.
     pub(crate) bias: Option<Buffer<bf16>>,
     /// The products in the order of [`PRODUCTS`].
-    pub(crate) products: [CudaLinear; 4],
+    pub(crate) linears: [CudaLinear; 4],
     /// The norms on the results of attention and MLP, if the model has them.
     pub(super) result_norms: [Option<Buffer<f32>>; 2],
     pub(super) mixer: CudaMixer,
@@ -90,7 +90,7 @@ impl CudaLayer {
         let has_bias = !bias.is_empty();
         let norm = |norm: &CpuNorm| Buffer::of(gpu, &norm.weight);
         let optional = |own: &Option<CpuNorm>| own.as_ref().map(norm).transpose();
-        let [qkv, o, gate_up, down] = PRODUCTS.map(|modules| {
+        let [qkv, o, gate_up, down] = FUSED_MODULES.map(|modules| {
             let mut parts: Vec<&HostLinear> =
                 modules.iter().map(|m| &linears[*m as usize]).collect();
             if modules.contains(&Q) {
@@ -106,7 +106,7 @@ impl CudaLayer {
             q_norm: optional(&norms.q)?,
             k_norm: optional(&norms.k)?,
             bias: has_bias.then(|| Buffer::of(gpu, &bias)).transpose()?,
-            products: [qkv?, o?, gate_up?, down?],
+            linears: [qkv?, o?, gate_up?, down?],
             result_norms: [optional(&norms.results[0])?, optional(&norms.results[1])?],
             mixer: match recurrent {
                 Some(layer) => CudaMixer::Recurrent(CudaRecurrent::new(gpu, layer)?),
@@ -196,22 +196,22 @@ impl CudaLinear {
 pub(crate) struct CudaAdapter {
     weights: Buffer<bf16>,
     /// The places in `weights`, by layer and product.
-    places: Vec<[ProductPlace; 4]>,
+    places: Vec<[FusedLoraLayout; 4]>,
 }
 
 /// The places of a product's A `[low, inner]` and s B `[outer, low]`. The A of its modules are one below the other, so
 /// their B are side by side, each in the rows of its module.
 #[derive(Debug, Default)]
-struct ProductPlace {
+struct FusedLoraLayout {
     a: usize,
     b: usize,
     lora_cols: usize,
-    pairs: Vec<PairPlace>,
+    pairs: Vec<PairLayout>,
 }
 
 /// The place of a module's pair in its product.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PairPlace {
+pub(super) struct PairLayout {
     pub(super) module: LoraModule,
     pub(super) rank: usize,
     /// The first column of the module in x Aᵀ, which is a multiple of [`PAIR`].
@@ -224,7 +224,7 @@ pub(super) struct PairPlace {
 }
 
 /// The number of columns in the result of a product. Modules come first, then the columns without an adapter.
-pub(super) fn product_columns(model: &ModelConfig, layer: usize, modules: &[LoraModule]) -> usize {
+pub(super) fn matmul_columns(model: &ModelConfig, layer: usize, modules: &[LoraModule]) -> usize {
     let net = model.recurrent_of(layer).and_then(|net| net.heads);
     let gates = net.filter(|_| modules.contains(&Q));
     let gates = gates.map_or(0, |heads| heads.value_row() + 2 * heads.values);
@@ -234,7 +234,7 @@ pub(super) fn product_columns(model: &ModelConfig, layer: usize, modules: &[Lora
 
 /// The number of columns in the largest first product of a layer, and in the widest input of a second one.
 pub(super) fn mixer_columns(model: &ModelConfig) -> [usize; 2] {
-    let first = (0..model.layers).map(|l| product_columns(model, l, PRODUCTS[QKV]));
+    let first = (0..model.layers).map(|l| matmul_columns(model, l, FUSED_MODULES[QKV]));
     let second = (0..model.layers).map(|l| model.widths(l, O).0);
     [first.max().unwrap_or(0), second.max().unwrap_or(0)]
 }
@@ -244,9 +244,9 @@ impl CudaModel {
     pub(crate) fn largest_matrix(config: &ModelConfig) -> usize {
         let of_layer = |layer| {
             let size = |modules: &[LoraModule]| {
-                config.widths(layer, modules[0]).0 * product_columns(config, layer, modules)
+                config.widths(layer, modules[0]).0 * matmul_columns(config, layer, modules)
             };
-            PRODUCTS.map(size).into_iter().max()
+            FUSED_MODULES.map(size).into_iter().max()
         };
         (0..config.layers).filter_map(of_layer).max().unwrap_or(0)
     }
@@ -254,7 +254,7 @@ impl CudaModel {
 
 /// The number of columns of x Aᵀ in each product, for an adapter of this shape.
 pub(super) fn lora_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
-    PRODUCTS.map(|modules| {
+    FUSED_MODULES.map(|modules| {
         let has = |lora: &&LoraConfig| {
             let named = |module: &&LoraModule| lora.target_modules.contains(module);
             modules.iter().filter(named).count() * lora.rank.next_multiple_of(PAIR_ALIGNMENT)
@@ -272,8 +272,10 @@ impl CudaAdapter {
         let mut places = Vec::with_capacity(adapter.layers.len());
         let (all_lora_cols, mut parameter) = (lora_columns(Some(&adapter.config)), 0);
         for (index, pairs) in adapter.layers.iter().enumerate() {
-            let mut layer: [ProductPlace; 4] = Default::default();
-            for ((place, modules), lora_cols) in layer.iter_mut().zip(PRODUCTS).zip(all_lora_cols) {
+            let mut layer: [FusedLoraLayout; 4] = Default::default();
+            for ((place, modules), lora_cols) in
+                layer.iter_mut().zip(FUSED_MODULES).zip(all_lora_cols)
+            {
                 place.lora_cols = lora_cols;
                 place.stack(pairs, modules, scale, (model, index), &mut values)?;
                 for pair in &mut place.pairs {
@@ -292,7 +294,7 @@ impl CudaAdapter {
     /// Copies all B of the adapter into the weights of `layers`.
     pub(super) fn enter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
         for (layer, places) in layers.iter_mut().zip(&self.places) {
-            for (linear, place) in layer.products.iter_mut().zip(places) {
+            for (linear, place) in layer.linears.iter_mut().zip(places) {
                 if place.lora_cols > 0 {
                     linear.adapt(gpu, self.weights.at(place.b), place.lora_cols)?;
                 }
@@ -302,13 +304,13 @@ impl CudaAdapter {
     }
 
     /// The address of a product's A, and its number of rows.
-    pub(super) fn lora_a(&self, layer: usize, product: usize) -> (u64, usize) {
-        let place = &self.places[layer][product];
+    pub(super) fn lora_a(&self, layer: usize, matmul: usize) -> (u64, usize) {
+        let place = &self.places[layer][matmul];
         (self.weights.at(place.a), place.lora_cols)
     }
 
-    pub(super) fn pairs(&self, layer: usize, product: usize) -> &[PairPlace] {
-        &self.places[layer][product].pairs
+    pub(super) fn pairs(&self, layer: usize, matmul: usize) -> &[PairLayout] {
+        &self.places[layer][matmul].pairs
     }
 
     /// The largest number of columns of `x Aᵀ`.
@@ -318,7 +320,7 @@ impl CudaAdapter {
     }
 }
 
-impl ProductPlace {
+impl FusedLoraLayout {
     /// Appends the pairs of `modules` to `values`.
     fn stack(
         &mut self,
@@ -330,7 +332,7 @@ impl ProductPlace {
     ) -> Result<()> {
         let lora_cols = self.lora_cols;
         let inner = model.widths(layer, modules[0]).0;
-        let all = product_columns(model, layer, modules);
+        let all = matmul_columns(model, layer, modules);
         self.a = values.len();
         self.b = self.a + lora_cols * inner;
         values.resize(self.b + all * lora_cols, bf16::ZERO);
@@ -348,7 +350,7 @@ impl ProductPlace {
                         to.for_each(|(to, from)| *to = round(scale * from));
                     }
                 })?;
-                self.pairs.push(PairPlace {
+                self.pairs.push(PairLayout {
                     module: *module,
                     rank,
                     column,

@@ -322,7 +322,7 @@ impl Workspace {
             x,
             mixed_rows: x,
             ungated: x,
-            qkv: sized(gpu, &mut self.qkv, rows * widths.product)?,
+            qkv: sized(gpu, &mut self.qkv, rows * widths.qkv)?,
             recurrent: RecurrentRows {
                 convolved: sized(gpu, &mut self.convolved, rows * recurrent.convolved)?,
                 results: sized(gpu, &mut self.head_results, rows * recurrent.results)?,

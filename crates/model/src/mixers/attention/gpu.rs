@@ -170,7 +170,7 @@ impl CudaPass<'_> {
     pub(crate) fn gate(&self, layer: &CudaLayer, attention: &Attention) -> Gate {
         Gate {
             x: if attention.gated { self.step.at.qkv } else { 0 },
-            pitch: layer.products[QKV].outer as i32,
+            pitch: layer.linears[QKV].outer as i32,
             width: self.config.head_dim as i32,
         }
     }

@@ -75,15 +75,15 @@ impl Backward<'_, '_> {
         }
         let (pass, sums) = (&self.pass, self.at.recurrent.sums);
         let (rows, dx_pitch) = (pass.step.rows, dx_pitch as i32);
-        let (product, d) = (pass.step.at.qkv, self.at.qkv);
+        let (projected, d) = (pass.step.at.qkv, self.at.qkv);
         pass.gate_inputs(layer)?;
         let convolution = pass.convolution(layer, pitch);
         let grid = [rows, layer.channels.div_ceil(CHANNELS), 1];
         let arguments: [&dyn Argument; 6] =
-            [&convolution, &product, &self.at.dx, &dx_pitch, &d, &sums];
+            [&convolution, &projected, &self.at.dx, &dx_pitch, &d, &sums];
         pass.gpu
             .launch("gated_convolution_back", grid, 128, &arguments)?;
-        let arguments: [&dyn Argument; 4] = [&convolution, &product, &sums, &d];
+        let arguments: [&dyn Argument; 4] = [&convolution, &projected, &sums, &d];
         pass.gpu.launch("gate_inputs_back", grid, 128, &arguments)
     }
 
@@ -130,14 +130,14 @@ impl Backward<'_, '_> {
         dx_pitch: usize,
     ) -> Result<()> {
         let (pass, heads) = (&self.pass, net.heads);
-        let (rows, product) = (pass.step.rows, pass.step.at.qkv);
+        let (rows, projected) = (pass.step.rows, pass.step.at.qkv);
         let [pitch, dx_pitch, rows_i, values] =
             [pitch, dx_pitch, rows, heads.values].map(|n| n as i32);
         let arguments: [&dyn Argument; 11] = [
             &pass.step.at.recurrent.results,
             &net.norm.at(0),
             &pass.config.rms_eps,
-            &(product + (channels * size_of::<f32>()) as u64),
+            &(projected + (channels * size_of::<f32>()) as u64),
             &pitch,
             &self.at.dx,
             &dx_pitch,
