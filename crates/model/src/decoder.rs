@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use crate::{
     adapter::Adapter,
     cpu::CpuModel,
-    cuda::{Ask, CudaModel, Found, PassRows},
+    cuda::{CudaModel, PassOutput, PassRows, RowRequest},
     kernels::distribution::{Distribution, Draw, Next, Sampled},
     kernels::matmul,
     kv::{Floats, KvCache, OpenPrompt, PromptKv, SlotPlan},
@@ -41,13 +41,13 @@ pub(crate) enum Body {
 }
 
 /// The rows of a sampling pass: first those of prompts, then the tokens of slots.
-pub(crate) struct Pass<'a> {
+pub(crate) struct SamplingPass<'a> {
     /// The prompts, each with its number of rows in this pass.
     pub(crate) prompts: &'a [(&'a OpenPrompt, usize)],
     pub(crate) slots: &'a SlotPlan,
     pub(crate) adapter: Option<&'a Adapter>,
     /// How the next token of each slot is drawn, or `None` if the caller wants logits.
-    pub(crate) draws: Option<&'a [Draw]>,
+    pub(crate) sampling_params: Option<&'a [Draw]>,
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
     /// The text key of each row that learning needs.
@@ -58,19 +58,19 @@ pub(crate) struct Pass<'a> {
 
 /// The result of a pass, except for logits. A GPU that draws tokens returns no logits of slots.
 #[derive(Default)]
-pub(crate) struct Passed {
+pub(crate) struct PassResult {
     /// The logits of the last row of each prompt that ended in the pass.
     pub(crate) prompts: Vec<Floats>,
     /// The next token of each slot, if a GPU draws it.
     pub(crate) slots: Vec<Sampled>,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> SamplingPass<'a> {
     fn new(
         prompts: &'a [(&'a OpenPrompt, usize)],
         plan: &'a SlotPlan,
         slots: &[(usize, &[u32])],
-        draws: Option<&'a [Draw]>,
+        sampling_params: Option<&'a [Draw]>,
         adapter: Option<&'a Adapter>,
     ) -> Self {
         let (mut tokens, mut positions, mut keys) = (Vec::new(), Vec::new(), Vec::new());
@@ -92,7 +92,7 @@ impl<'a> Pass<'a> {
             prompts,
             slots: plan,
             adapter,
-            draws,
+            sampling_params,
             tokens,
             positions,
             keys,
@@ -223,13 +223,20 @@ impl Decoder {
         cache: &mut KvCache,
         prompts: &mut [(&mut OpenPrompt, usize)],
         slots: &[(usize, &[u32])],
-        draws: &[Draw],
+        sampling_params: &[Draw],
         adapter: Option<&Adapter>,
         logits: &'a mut Vec<f32>,
     ) -> Result<Vec<Next<'a>>> {
-        let drawn = self.pass(cache, prompts, slots, Some(draws), adapter, logits)?;
+        let sampled = self.pass(
+            cache,
+            prompts,
+            slots,
+            Some(sampling_params),
+            adapter,
+            logits,
+        )?;
         if let Body::Cuda(_) = self.body {
-            return Ok(drawn.into_iter().map(Next::Drawn).collect());
+            return Ok(sampled.into_iter().map(Next::Drawn).collect());
         }
         let vocab = self.config.vocab_size;
         let of_slots = logits[prompts.len() * vocab..].chunks_exact(vocab);
@@ -244,14 +251,14 @@ impl Decoder {
         let another = || ModelError::OutOfRange("a prompt of another decoder".into());
         let mut on_gpu = Vec::new();
         let mut found = Vec::with_capacity(prompts.len());
-        for (prompt, draw) in prompts {
+        for (prompt, params) in prompts {
             match prompt.last_row().ok_or_else(another)? {
                 Floats::Cpu(logits) => found.push(Next::Logits(logits)),
-                Floats::Gpu(logits) => on_gpu.push((logits, draw.clone())),
+                Floats::Gpu(logits) => on_gpu.push((logits, params.clone())),
             }
         }
         if let Body::Cuda(model) = &self.body {
-            found.extend(model.draw(&on_gpu)?.into_iter().map(Next::Drawn));
+            found.extend(model.sample(&on_gpu)?.into_iter().map(Next::Drawn));
         }
         if found.len() != prompts.len() {
             return Err(another());
@@ -266,7 +273,7 @@ impl Decoder {
         cache: &mut KvCache,
         prompts: &mut [(&mut OpenPrompt, usize)],
         slots: &[(usize, &[u32])],
-        draws: Option<&[Draw]>,
+        sampling_params: Option<&[Draw]>,
         adapter: Option<&Adapter>,
         logits: &mut Vec<f32>,
     ) -> Result<Vec<Sampled>> {
@@ -276,7 +283,7 @@ impl Decoder {
         let taken = cache.take_states(prompts, &counts);
         let mut states = taken.inspect_err(|_| cache.undo(&plan))?;
         let next: Vec<(&OpenPrompt, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
-        let pass = Pass::new(&next, &plan, slots, draws, adapter);
+        let pass = SamplingPass::new(&next, &plan, slots, sampling_params, adapter);
         let ended: Vec<usize> = pass.ended().collect();
         let done = match &self.body {
             Body::Cpu(model) => model.pass(cache, &pass, &mut states, logits),
@@ -326,10 +333,13 @@ impl Decoder {
         dist: &Distribution,
     ) -> Result<Vec<f32>> {
         let (rows, next) = (&tokens[..tokens.len() - 1], &tokens[1..]);
-        let asked: Vec<Ask> = next.iter().map(|token| Ask::Score(*dist, *token)).collect();
+        let requests: Vec<RowRequest> = next
+            .iter()
+            .map(|token| RowRequest::Score(*dist, *token))
+            .collect();
         let mut found = Vec::with_capacity(next.len());
-        self.sampling_rows(model, rows, adapter, &asked, |pass, n| {
-            found.extend(pass.drawn(0, n)?.iter().map(|token| token.logprob));
+        self.sampling_rows(model, rows, adapter, &requests, |pass, n| {
+            found.extend(pass.sampled(0, n)?.iter().map(|token| token.logprob));
             Ok(())
         })?;
         Ok(found)
@@ -342,8 +352,8 @@ impl Decoder {
         model: &CudaModel,
         tokens: &[u32],
         adapter: Option<&Adapter>,
-        asked: &[Ask],
-        mut take: impl FnMut(&Found<'_>, usize) -> Result<()>,
+        requests: &[RowRequest],
+        mut take: impl FnMut(&PassOutput<'_>, usize) -> Result<()>,
     ) -> Result<()> {
         let mut cache = self.new_cache(1, tokens.len())?;
         let mut prompt = self.open_prompt(&mut cache, tokens)?;
@@ -355,7 +365,7 @@ impl Decoder {
             let rows = PassRows {
                 tokens,
                 wanted: &every,
-                asked: asked.get(first..first + n).unwrap_or_default(),
+                requests: requests.get(first..first + n).unwrap_or_default(),
                 states: &states.addresses(),
             };
             let (pages, spans) = cache.gpu_pages(&[(&prompt, n)], &SlotPlan::default())?;

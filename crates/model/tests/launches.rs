@@ -51,7 +51,7 @@ fn bytes_read(dtype: Dtype) -> f64 {
     cache.attach(0, &prompts.unwrap()[0].0).unwrap();
 
     let before = launched().unwrap().len();
-    let draw = Draw {
+    let params = Draw {
         distribution: Distribution::FULL,
         allowed: AllowedTokens::ALL,
         uniform: 0.5,
@@ -59,7 +59,14 @@ fn bytes_read(dtype: Dtype) -> f64 {
     let slots: [(usize, &[u32]); 1] = [(0, &[7])];
     let logits = &mut Vec::new();
     decoder
-        .next_tokens(&mut cache, &mut [], &slots, &[draw], Some(&adapter), logits)
+        .next_tokens(
+            &mut cache,
+            &mut [],
+            &slots,
+            &[params],
+            Some(&adapter),
+            logits,
+        )
         .unwrap();
     let step = launched().unwrap().split_off(before);
 

@@ -89,9 +89,9 @@ fn sample(
         for ((slot, _), logits) in step.iter().zip(logits.chunks_exact(vocab)) {
             let (p, c) = active[*slot].unwrap();
             let place = &mut out[p][c];
-            let drawn = dist.sample(logits, uniform(p, c, place.0.len()), &mut scratch);
-            place.0.push(drawn.token);
-            place.1.push(drawn.logprob);
+            let sampled = dist.sample(logits, uniform(p, c, place.0.len()), &mut scratch);
+            place.0.push(sampled.token);
+            place.1.push(sampled.logprob);
             if place.0.len() >= lengths[c] {
                 cache.release(*slot);
                 active[*slot] = None;

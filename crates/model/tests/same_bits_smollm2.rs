@@ -110,7 +110,7 @@ impl Policy {
                 {
                     let (kv, logits) = &known[job.0];
                     let mut completion = Completion::default();
-                    self.draw(job, &mut completion, logits, &mut scratch);
+                    self.sample_token(job, &mut completion, logits, &mut scratch);
                     cache.attach(slot, kv).unwrap();
                     *place = Some((job, completion));
                 }
@@ -129,7 +129,7 @@ impl Policy {
             let rows = logits.chunks_exact(decoder.config().vocab_size);
             let mut rows: Vec<_> = running.iter_mut().flatten().zip(rows).collect();
             each_row(&mut rows, |((job, completion), logits), scratch| {
-                self.draw(*job, completion, logits, scratch);
+                self.sample_token(*job, completion, logits, scratch);
             });
             for (slot, place) in running.iter_mut().enumerate() {
                 let ended = |(job, c): &mut (Job, Completion)| c.0.len() >= self.length(*job);
@@ -141,12 +141,18 @@ impl Policy {
         }
     }
 
-    fn draw(&self, job: Job, completion: &mut Completion, logits: &[f32], scratch: &mut Scratch) {
+    fn sample_token(
+        &self,
+        job: Job,
+        completion: &mut Completion,
+        logits: &[f32],
+        scratch: &mut Scratch,
+    ) {
         let place = [job.0, job.1, completion.0.len()];
         let dist = self.distribution(job.0);
-        let drawn = dist.sample(logits, uniform(place), scratch);
-        completion.0.push(drawn.token);
-        completion.1.push(drawn.logprob.to_bits());
+        let sampled = dist.sample(logits, uniform(place), scratch);
+        completion.0.push(sampled.token);
+        completion.1.push(sampled.logprob.to_bits());
     }
 
     /// Log-prob bits of these completions in one learning pass, their groups' prompts shared.

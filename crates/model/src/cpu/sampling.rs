@@ -4,7 +4,7 @@ use std::{mem, ops::Range};
 
 use super::{Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, lock, sized};
 use crate::{
-    decoder::{Pass, Passed},
+    decoder::{PassResult, SamplingPass},
     kernels::{
         delta_net::{self, DeltaRows, DeltaRun},
         thread_pool,
@@ -16,7 +16,7 @@ use tina_model_files::Result;
 /// Finds earlier tokens in the cache, for the rows of prompts and then those of slots.
 struct Sampling<'a> {
     cache: &'a mut KvCache,
-    pass: &'a Pass<'a>,
+    pass: &'a SamplingPass<'a>,
     states: &'a mut PassStates,
 }
 
@@ -71,10 +71,10 @@ impl CpuModel {
     pub(crate) fn pass(
         &self,
         cache: &mut KvCache,
-        pass: &Pass<'_>,
+        pass: &SamplingPass<'_>,
         states: &mut PassStates,
         logits: &mut Vec<f32>,
-    ) -> Result<Passed> {
+    ) -> Result<PassResult> {
         let _hot = thread_pool::stay_hot();
         let mut attend = Sampling {
             cache,
@@ -89,7 +89,7 @@ impl CpuModel {
         }
         let vocab = self.output().forward.columns();
         let row = |which| Floats::Cpu(logits[which * vocab..][..vocab].to_vec());
-        Ok(Passed {
+        Ok(PassResult {
             prompts: pass.ended().map(row).collect(),
             slots: Vec::new(),
         })
@@ -99,7 +99,7 @@ impl CpuModel {
     /// `stored` gets the activations of all layers, and then the last one's result as an input.
     fn run(
         &self,
-        pass: &Pass<'_>,
+        pass: &SamplingPass<'_>,
         attend: &mut dyn Attend,
         mut stored: Option<&mut Vec<Activations>>,
         logits: &mut Vec<f32>,

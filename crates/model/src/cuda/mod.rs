@@ -21,7 +21,6 @@ pub(crate) mod backward;
 mod blocks;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
-mod drawing;
 #[allow(unsafe_code, reason = "as above")]
 mod dropout;
 #[allow(unsafe_code, reason = "the driver is C")]
@@ -42,13 +41,13 @@ pub(crate) mod sampling;
 mod sampling_memory;
 mod speed;
 pub(crate) mod tape;
+mod token_sampling;
 mod vocabulary;
 pub(crate) mod weights;
 mod workspace;
 
 use std::sync::{Arc, Mutex, Weak};
 
-pub(crate) use drawing::{Ask, Found};
 pub(crate) use gpu::Buffer;
 pub use gpu::{Gpu, GpuMemory};
 pub(crate) use gradients::CudaGradients;
@@ -60,6 +59,7 @@ pub use sampling_memory::gpu_sampling_bytes;
 pub use speed::GpuSpeed;
 pub(crate) use tape::CudaTape;
 use tape::Spare;
+pub(crate) use token_sampling::{PassOutput, RowRequest};
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 use workspace::Workspace;
 

@@ -9,12 +9,12 @@ use std::{
 };
 
 use super::{
-    Ask, CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, State, Weights,
+    CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, RowRequest, State, Weights,
     backward::bf16_at,
-    drawing::{self, Found},
     dropout::CudaDropout,
     gpu::{Argument, Buffer, Gpu},
     matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
+    token_sampling::{self, PassOutput},
     weights::{CudaWeights, DOWN, GATE_UP, OUT, QKV},
     workspace::Step,
 };
@@ -62,7 +62,7 @@ pub(crate) struct PassRows<'a> {
     /// The rows whose logits are wanted.
     pub(crate) wanted: &'a [usize],
     /// The questions about the last of these rows.
-    pub(crate) asked: &'a [Ask],
+    pub(crate) requests: &'a [RowRequest],
     /// The address of each sequence's state, if the model has recurrent layers.
     pub(crate) states: &'a [u64],
 }
@@ -89,7 +89,7 @@ impl CudaModel {
         spans: &[Span<'_>],
         rows: &PassRows<'_>,
         adapter: Option<&Adapter>,
-        take: impl FnOnce(&Found<'_>) -> Result<T>,
+        take: impl FnOnce(&PassOutput<'_>) -> Result<T>,
     ) -> Result<T> {
         let adapter = adapter
             .map(|a| a.on_gpu(&self.gpu, &self.config))
@@ -123,9 +123,9 @@ impl CudaModel {
         } else {
             pass.run(weights)?;
         }
-        let at = [step.at.asked, step.at.logits, step.at.drawn];
-        drawing::draw_among(gpu, rows, at, self.config.vocab_size)?;
-        take(&state.work.found(self.config.vocab_size)?)
+        let at = [step.at.requests, step.at.logits, step.at.sampled];
+        token_sampling::resample_constrained(gpu, rows, at, self.config.vocab_size)?;
+        take(&state.work.output(self.config.vocab_size)?)
     }
 }
 
@@ -155,7 +155,7 @@ impl CudaPass<'_> {
         let rows = self.operand(wanted, weights.embedding.inner, (0, 0));
         self.norm((at.h, at.wanted), &weights.norm, rows)?;
         self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
-        drawing::launch(self.gpu, wanted, [at.asked, at.drawn], output.outer)
+        token_sampling::launch(self.gpu, wanted, [at.requests, at.sampled], output.outer)
     }
 
     /// Computes h from the tokens.

@@ -9,11 +9,11 @@ use half::bf16;
 use super::{
     CudaLinear, CudaModel,
     backward::bf16_at,
-    drawing::forbid,
     gpu::{Argument, Buffer, sized},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
     tape::{Arena, CudaTape},
+    token_sampling::mask_logits,
 };
 use crate::{
     cpu::lock,
@@ -119,7 +119,7 @@ impl CudaModel {
                 let own = order[first..first + n]
                     .iter()
                     .map(|target| &allowed[*target]);
-                forbid(gpu, at.logits, &own.collect::<Vec<_>>(), vocab)?;
+                mask_logits(gpu, at.logits, &own.collect::<Vec<_>>(), vocab)?;
             }
             let gradients = if tape.kept { at.gradients } else { 0 };
             let arguments: [&dyn Argument; 10] = [

@@ -4,10 +4,10 @@ use half::bf16;
 
 use super::{
     CudaModel, CudaPages, PassRows,
-    drawing::{self, Found},
     gpu::{Buffer, address, sized},
     sampling::{SLICE, SPLIT, TILE},
     tape::Widths,
+    token_sampling::{self, PassOutput},
 };
 use crate::{
     kernels::attention::{Heads, PAGE, Span},
@@ -50,7 +50,7 @@ pub(super) struct Workspace {
     arrived: Option<Buffer<u32>>,
     /// The logits of the wanted rows, `[rows, vocab]`, and the results of drawing, `[rows, 2]`.
     logits: Option<Buffer<f32>>,
-    drawn: Option<Buffer<i32>>,
+    sampled: Option<Buffer<i32>>,
 }
 
 /// Everything that launches of a pass depend on, except for weights and pages. Equal steps have the same launches.
@@ -80,7 +80,7 @@ pub(crate) struct Step {
 pub(crate) struct Addresses {
     pub(crate) places: u64,
     pub(crate) tiles: u64,
-    pub(super) asked: u64,
+    pub(super) requests: u64,
     pub(super) tokens: u64,
     pub(crate) tables: u64,
     pub(super) wanted: u64,
@@ -103,7 +103,7 @@ pub(crate) struct Addresses {
     pub(super) sums: u64,
     pub(super) arrived: u64,
     pub(super) logits: u64,
-    pub(super) drawn: u64,
+    pub(super) sampled: u64,
     /// For a backward pass, and else 0. See `rotate.cu`, `prefill.cu` and `fork.cu`.
     pub(crate) kv: u64,
     pub(crate) totals: u64,
@@ -221,11 +221,11 @@ impl Workspace {
         model: &CudaModel,
         pages: &CudaPages,
         spans: &[Span<'_>],
-        rows_asked: &PassRows<'_>,
+        pass_rows: &PassRows<'_>,
         lora_cols: usize,
     ) -> Result<Step> {
         let (gpu, config) = (&*model.gpu, &model.config);
-        let PassRows { tokens, wanted, .. } = rows_asked;
+        let PassRows { tokens, wanted, .. } = pass_rows;
         let (rows, count) = (padded(tokens.len()), padded(wanted.len()));
         let single = spans.iter().rev().take_while(|span| span.len == 1).count();
         let (several, single) = spans.split_at(spans.len() - single);
@@ -250,16 +250,16 @@ impl Workspace {
         let mut which: Vec<i32> = wanted.iter().map(|row| *row as i32).collect();
         which.resize(count, 0);
         let at = self.addresses(model, rows, count, decoding * splits, lora_cols)?;
-        let draws = drawing::words(rows_asked, count, at.logits, config.vocab_size);
+        let sampling_params = token_sampling::words(pass_rows, count, at.logits, config.vocab_size);
         // Draws contain addresses, so the number of words before them must be even.
-        let runs = sequences(spans, rows_asked.states);
+        let runs = sequences(spans, pass_rows.states);
         let run_count = runs.len() / RUN_WORDS;
-        let starts = [tiles, runs, draws, ids, which, tables].map(&mut add);
+        let starts = [tiles, runs, sampling_params, ids, which, tables].map(&mut add);
         let inputs_at = sized(gpu, &mut self.inputs, inputs.len().next_power_of_two())?;
         if let Some(buffer) = &mut self.inputs {
             buffer.write(&inputs)?;
         }
-        let [tiles, runs, asked, tokens, which, tables] =
+        let [tiles, runs, requests, tokens, which, tables] =
             starts.map(|start| inputs_at + (start * size_of::<i32>()) as u64);
         Ok(Step {
             rows,
@@ -275,7 +275,7 @@ impl Workspace {
                 places: inputs_at,
                 tiles,
                 runs,
-                asked,
+                requests,
                 tokens,
                 tables,
                 wanted: which,
@@ -286,11 +286,11 @@ impl Workspace {
     }
 
     /// The results of the last pass.
-    pub(super) fn found(&self, vocab: usize) -> Result<Found<'_>> {
+    pub(super) fn output(&self, vocab: usize) -> Result<PassOutput<'_>> {
         let none = || ModelError::OutOfRange("no pass was made".into());
-        Ok(Found {
+        Ok(PassOutput {
             logits: self.logits.as_ref().ok_or_else(none)?,
-            drawn: self.drawn.as_ref().ok_or_else(none)?,
+            sampled: self.sampled.as_ref().ok_or_else(none)?,
             vocab,
         })
     }
@@ -335,7 +335,7 @@ impl Workspace {
             sums: sized(gpu, &mut self.sums, slices * rows * lora_cols)?,
             arrived: address(&self.arrived),
             logits: sized(gpu, &mut self.logits, wanted * config.vocab_size)?,
-            drawn: sized(gpu, &mut self.drawn, 2 * wanted)?,
+            sampled: sized(gpu, &mut self.sampled, 2 * wanted)?,
             ..Addresses::default()
         })
     }

@@ -5,7 +5,7 @@ use super::{
     gpu::{Buffer, Gpu},
 };
 use crate::{
-    decoder::{Pass, Passed},
+    decoder::{PassResult, SamplingPass},
     kernels::distribution::{AllowedTokens, Distribution, Draw, Sampled},
     kv::{Floats, KvCache, PassStates},
 };
@@ -16,17 +16,17 @@ const WORDS: usize = 8;
 
 /// The question about a row.
 #[derive(Clone, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum RowRequest {
     /// Draws the next token.
-    Draw(Draw),
+    Sample(Draw),
     /// Computes the log-prob of a token.
     Score(Distribution, u32),
 }
 
-impl Ask {
+impl RowRequest {
     fn allowed(&self) -> &AllowedTokens {
         match self {
-            Self::Draw(draw) => &draw.allowed,
+            Self::Sample(params) => &params.allowed,
             Self::Score(..) => &AllowedTokens::ALL,
         }
     }
@@ -34,7 +34,7 @@ impl Ask {
     /// The `Distribution` of `draw.cu` for logits at this address.
     fn words(&self, logits: u64) -> [i32; WORDS] {
         let (distribution, uniform, token) = match self {
-            Self::Draw(draw) => (draw.distribution, draw.uniform, -1),
+            Self::Sample(params) => (params.distribution, params.uniform, -1),
             Self::Score(distribution, token) => (*distribution, 0.0, *token as i32),
         };
         // The number must stay below 1 when it is rounded.
@@ -64,25 +64,25 @@ impl Ask {
 
 /// The inputs of `draw` for `count` rows with `vocab` logits each, which begin at this address.
 pub(super) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize) -> Vec<i32> {
-    let silent = rows.wanted.len() - rows.asked.len();
-    let mut words = vec![0; WORDS * silent];
-    for (row, ask) in (silent..).zip(rows.asked) {
-        words.extend(ask.words(logits + (row * vocab * size_of::<f32>()) as u64));
+    let unrequested = rows.wanted.len() - rows.requests.len();
+    let mut words = vec![0; WORDS * unrequested];
+    for (row, request) in (unrequested..).zip(rows.requests) {
+        words.extend(request.words(logits + (row * vocab * size_of::<f32>()) as u64));
     }
     words.resize(WORDS * count, 0);
     words
 }
 
 /// The results of a pass for the wanted rows. No other pass uses this memory at the same time.
-pub(crate) struct Found<'a> {
+pub(crate) struct PassOutput<'a> {
     /// `[rows, vocab]`
     pub(super) logits: &'a Buffer<f32>,
     /// `[rows, 2]`
-    pub(super) drawn: &'a Buffer<i32>,
+    pub(super) sampled: &'a Buffer<i32>,
     pub(super) vocab: usize,
 }
 
-impl Found<'_> {
+impl PassOutput<'_> {
     /// The logits of the first rows, `[rows, vocab]`.
     pub(crate) fn logits(&self, rows: usize, to: &mut Vec<f32>) -> Result<()> {
         to.resize(rows * self.vocab, 0.0);
@@ -95,8 +95,8 @@ impl Found<'_> {
     }
 
     /// The answers about the rows from `first` on.
-    pub(crate) fn drawn(&self, first: usize, rows: usize) -> Result<Vec<Sampled>> {
-        read(self.drawn, first, rows)
+    pub(crate) fn sampled(&self, first: usize, rows: usize) -> Result<Vec<Sampled>> {
+        read(self.sampled, first, rows)
     }
 }
 
@@ -105,72 +105,79 @@ impl CudaModel {
     pub(crate) fn advance(
         &self,
         cache: &KvCache,
-        pass: &Pass<'_>,
+        pass: &SamplingPass<'_>,
         states: &PassStates,
         logits: &mut Vec<f32>,
-    ) -> Result<Passed> {
+    ) -> Result<PassResult> {
         let (pages, spans) = cache.gpu_pages(pass.prompts, pass.slots)?;
-        let draws = pass.draws.unwrap_or_default();
-        let asked: Vec<Ask> = draws.iter().cloned().map(Ask::Draw).collect();
+        let sampling_params = pass.sampling_params.unwrap_or_default();
+        let requests: Vec<RowRequest> = sampling_params
+            .iter()
+            .cloned()
+            .map(RowRequest::Sample)
+            .collect();
         let rows = PassRows {
             tokens: &pass.tokens,
             wanted: &pass.ends,
-            asked: &asked,
+            requests: &requests,
             states: &states.addresses(),
         };
         self.run(pages, &spans, &rows, pass.adapter, |found| {
-            if pass.draws.is_none() {
+            if pass.sampling_params.is_none() {
                 found.logits(pass.ends.len(), logits)?;
             }
             let prompts = pass.ended().map(|which| found.row(which).map(Floats::Gpu));
-            Ok(Passed {
+            Ok(PassResult {
                 prompts: prompts.collect::<Result<_>>()?,
-                slots: found.drawn(pass.prompts.len(), asked.len())?,
+                slots: found.sampled(pass.prompts.len(), requests.len())?,
             })
         })
     }
 
     /// Draws tokens from stored rows of logits.
-    pub(crate) fn draw(&self, rows: &[(&Buffer<f32>, Draw)]) -> Result<Vec<Sampled>> {
+    pub(crate) fn sample(&self, rows: &[(&Buffer<f32>, Draw)]) -> Result<Vec<Sampled>> {
         let (gpu, vocab) = (&*self.gpu, self.config.vocab_size);
-        let (mut asked, mut copies) = (Vec::new(), Vec::new());
-        for (logits, draw) in rows {
+        let (mut requests, mut copies) = (Vec::new(), Vec::new());
+        for (logits, params) in rows {
             let mut at = logits.at(0);
-            if draw.allowed != AllowedTokens::ALL {
+            if params.allowed != AllowedTokens::ALL {
                 // The completions of a prompt share its logits.
                 let copy = logits.part(0..vocab)?;
                 at = copy.at(0);
-                forbid(gpu, at, &[&draw.allowed], vocab)?;
+                mask_logits(gpu, at, &[&params.allowed], vocab)?;
                 copies.push(copy);
             }
-            asked.extend(Ask::Draw(draw.clone()).words(at));
+            requests.extend(RowRequest::Sample(params.clone()).words(at));
         }
-        let (asked, drawn) = (Buffer::of(gpu, &asked)?, Buffer::new(gpu, 2 * rows.len())?);
-        launch(gpu, rows.len(), [asked.at(0), drawn.at(0)], vocab)?;
-        read(&drawn, 0, rows.len())
+        let (requests, sampled) = (
+            Buffer::of(gpu, &requests)?,
+            Buffer::new(gpu, 2 * rows.len())?,
+        );
+        launch(gpu, rows.len(), [requests.at(0), sampled.at(0)], vocab)?;
+        read(&sampled, 0, rows.len())
     }
 }
 
 /// Draws the tokens of a pass again if some of them are chosen among a few. The launches of a pass are always the same, so
 /// they don't know of that. `asked` and `logits` are the addresses of the pass.
-pub(super) fn draw_among(
+pub(super) fn resample_constrained(
     gpu: &Gpu,
     rows: &PassRows<'_>,
-    [asked, logits, drawn]: [u64; 3],
+    [requests, logits, sampled]: [u64; 3],
     vocab: usize,
 ) -> Result<()> {
-    let allowed: Vec<&AllowedTokens> = rows.asked.iter().map(Ask::allowed).collect();
+    let allowed: Vec<&AllowedTokens> = rows.requests.iter().map(RowRequest::allowed).collect();
     if allowed.iter().all(|one| **one == AllowedTokens::ALL) {
         return Ok(());
     }
-    let silent = rows.wanted.len() - rows.asked.len();
-    let first = logits + (silent * vocab * size_of::<f32>()) as u64;
-    forbid(gpu, first, &allowed, vocab)?;
-    launch(gpu, rows.wanted.len(), [asked, drawn], vocab)
+    let unrequested = rows.wanted.len() - rows.requests.len();
+    let first = logits + (unrequested * vocab * size_of::<f32>()) as u64;
+    mask_logits(gpu, first, &allowed, vocab)?;
+    launch(gpu, rows.wanted.len(), [requests, sampled], vocab)
 }
 
 /// Leaves only the allowed tokens of each row of logits, which begin at this address.
-pub(super) fn forbid(
+pub(super) fn mask_logits(
     gpu: &Gpu,
     logits: u64,
     allowed: &[&AllowedTokens],
@@ -188,20 +195,25 @@ pub(super) fn forbid(
 }
 
 /// Launches `draw`. `asked` `[rows, 8]` and `drawn` `[rows, 2]` are addresses.
-pub(super) fn launch(gpu: &Gpu, rows: usize, [asked, drawn]: [u64; 2], vocab: usize) -> Result<()> {
+pub(super) fn launch(
+    gpu: &Gpu,
+    rows: usize,
+    [requests, sampled]: [u64; 2],
+    vocab: usize,
+) -> Result<()> {
     let vocab = vocab as i32;
-    gpu.launch("draw", [rows, 1, 1], 1024, &[&asked, &drawn, &vocab])
+    gpu.launch("draw", [rows, 1, 1], 1024, &[&requests, &sampled, &vocab])
 }
 
-fn read(drawn: &Buffer<i32>, first: usize, rows: usize) -> Result<Vec<Sampled>> {
+fn read(sampled: &Buffer<i32>, first: usize, rows: usize) -> Result<Vec<Sampled>> {
     if rows == 0 {
         return Ok(Vec::new());
     }
     let mut words = vec![0; 2 * rows];
-    drawn.read(2 * first, &mut words)?;
-    let sampled = |drawn: &[i32]| Sampled {
-        token: drawn[0] as u32,
-        logprob: f32::from_bits(drawn[1] as u32),
+    sampled.read(2 * first, &mut words)?;
+    let decode = |pair: &[i32]| Sampled {
+        token: pair[0] as u32,
+        logprob: f32::from_bits(pair[1] as u32),
     };
-    Ok(words.chunks_exact(2).map(sampled).collect())
+    Ok(words.chunks_exact(2).map(decode).collect())
 }
