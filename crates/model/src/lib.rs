@@ -24,7 +24,7 @@ mod packed_rows;
 mod ranked;
 mod rotary;
 mod shared;
-mod tape;
+mod training;
 
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
@@ -37,7 +37,6 @@ pub use load::{Device, LoadOptions, check_gpu, gpu_memory, parse_device};
 pub use memory::{PassMemory, PassShape};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::Ranked;
-pub use tape::{ForwardOptions, Gradients, Keep, Tape};
 pub use tina_kernels as kernels;
 pub use tina_kernels::distribution::{
     AllowedTokens, Distribution, Draw, Next, Sampled, Scratch, TokenLogProb, each_row,
@@ -57,3 +56,4 @@ pub use tina_model_files::{
         blocks::{Bits, BlockFormat, Blocks},
     },
 };
+pub use training::{ForwardOptions, Gradients, Keep, Tape};

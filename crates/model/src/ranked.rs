@@ -6,7 +6,7 @@ use crate::{
     decoder::{Body, Decoder},
     kernels::distribution::{Distribution, Scratch, each_row},
     packed_rows::PackedRows,
-    tape::{ForwardOptions, TapeBody},
+    training::{DeviceActivations, ForwardOptions},
 };
 use tina_model_files::{ModelError, Result};
 
@@ -72,9 +72,9 @@ impl Decoder {
             Body::Cpu(model) => {
                 let mut rows = PackedRows::new();
                 rows.push_sequence(tokens);
-                let tape = self.forward(&rows, adapter, &ForwardOptions::default())?;
-                if let TapeBody::Cpu(tape) = &tape.body {
-                    model.each_logits(tape, first, take);
+                let saved = self.forward(&rows, adapter, &ForwardOptions::default())?;
+                if let DeviceActivations::Cpu(saved) = &saved.body {
+                    model.each_logits(saved, first, take);
                 }
             }
             Body::Cuda(model) => {

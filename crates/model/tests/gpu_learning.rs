@@ -25,8 +25,8 @@ fn rows() -> (PackedRows, Vec<Target>, Vec<f32>) {
         let completions: Vec<&[u32]> = completions.iter().map(Vec::as_slice).collect();
         targets.extend(rows.push_group(&prompt, &completions).concat());
     }
-    let slopes = (0..targets.len()).map(|i| ((i * 5) as f32).cos()).collect();
-    (rows, targets, slopes)
+    let logprob_grads = (0..targets.len()).map(|i| ((i * 5) as f32).cos()).collect();
+    (rows, targets, logprob_grads)
 }
 
 /// Every second target was chosen among half of the tokens, as the form of an answer does it.
@@ -50,14 +50,16 @@ fn learn(
     adapter: &Adapter,
     options: &ForwardOptions,
 ) -> (Vec<f32>, Vec<Vec<f32>>) {
-    let (rows, targets, slopes) = rows();
-    let mut tape = decoder.forward(&rows, Some(adapter), options).unwrap();
+    let (rows, targets, logprob_grads) = rows();
+    let mut saved = decoder.forward(&rows, Some(adapter), options).unwrap();
     let scored = decoder
-        .log_probs_among(&mut tape, &targets, &allowed(&targets), &DISTRIBUTION)
+        .log_probs_among(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
         .unwrap();
     assert!(scored.iter().all(|token| token.entropy > 0.0));
     let mut sums = decoder.gradients();
-    decoder.backward(tape, &slopes, adapter, &mut sums).unwrap();
+    decoder
+        .backward(saved, &logprob_grads, adapter, &mut sums)
+        .unwrap();
     let tensors = sums.into_tensors(adapter).unwrap().unwrap();
     let flat = |t: &candle_core::Tensor| t.flatten_all().unwrap().to_vec1().unwrap();
     (
@@ -88,14 +90,14 @@ fn loss(
     let by = candle_core::Tensor::new(by, &candle_core::Device::Cpu).unwrap();
     parameters[which] = (&parameters[which] + by.reshape(shape).unwrap()).unwrap();
     let adapter = adapter.with_parameters(parameters).unwrap();
-    let (rows, targets, slopes) = rows();
+    let (rows, targets, logprob_grads) = rows();
     let options = options(Keep::Nothing, dropout);
-    let mut tape = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+    let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
     let scored = decoder
-        .log_probs_among(&mut tape, &targets, &allowed(&targets), &DISTRIBUTION)
+        .log_probs_among(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
         .unwrap();
     let logprobs: Vec<f32> = scored.iter().map(|token| token.logprob).collect();
-    dot(&slopes, &logprobs)
+    dot(&logprob_grads, &logprobs)
 }
 
 fn compare(config: &ModelConfig, dropout: Option<Dropout>) {
@@ -266,13 +268,13 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
         let targets = rows.push_group(&[1, 2], &[&tokens(300, 1)]).concat();
         let learn = |decoder: &Decoder| {
             let options = options(Keep::ALL, None);
-            let mut tape = decoder.forward(&rows, Some(&adapter), &options).unwrap();
-            let scored = decoder.log_probs(&mut tape, &targets, &DISTRIBUTION);
+            let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+            let scored = decoder.log_probs(&mut saved, &targets, &DISTRIBUTION);
             let logprobs: Vec<f32> = scored.unwrap().iter().map(|s| s.logprob).collect();
             let mut sums = decoder.gradients();
-            let slopes = vec![1.0; targets.len()];
+            let logprob_grads = vec![1.0; targets.len()];
             decoder
-                .backward(tape, &slopes, &adapter, &mut sums)
+                .backward(saved, &logprob_grads, &adapter, &mut sums)
                 .unwrap();
             let tensors = sums.into_tensors(&adapter).unwrap().unwrap();
             let flat = |t: &candle_core::Tensor| t.flatten_all().unwrap().to_vec1().unwrap();
@@ -328,9 +330,9 @@ fn learned_as_sampled(config: &ModelConfig) {
     let targets = rows.push_group(&prompt, &[&completions[0], &completions[1]]);
     let options = options(Keep::Nothing, None);
     for adapter in [Some(&adapter), None] {
-        let mut tape = gpu.forward(&rows, adapter, &options).unwrap();
+        let mut saved = gpu.forward(&rows, adapter, &options).unwrap();
         for (targets, completion) in targets.iter().zip(&completions) {
-            let learned = gpu.log_probs(&mut tape, targets, &DISTRIBUTION).unwrap();
+            let learned = gpu.log_probs(&mut saved, targets, &DISTRIBUTION).unwrap();
             let all = [&prompt[..], completion].concat();
             let sampled = gpu
                 .sequence_log_probs(&all, adapter, &DISTRIBUTION)

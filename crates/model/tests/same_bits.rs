@@ -158,12 +158,12 @@ fn recorded_and_recomputed_log_probs_are_equal_to_the_last_bit() {
                 let tokens: Vec<&[u32]> = group.iter().map(|c| c.0.as_slice()).collect();
                 targets.extend(rows.push_group(prompt, &tokens));
             }
-            let mut tape = decoder
+            let mut saved = decoder
                 .forward(&rows, Some(&adapter), &ForwardOptions::default())
                 .unwrap();
             let recorded = batched.iter().flatten().map(|c| &c.1);
             for (targets, recorded) in targets.iter().zip(recorded) {
-                let again = decoder.log_probs(&mut tape, targets, &dist).unwrap();
+                let again = decoder.log_probs(&mut saved, targets, &dist).unwrap();
                 let again: Vec<u32> = again.iter().map(|t| t.logprob.to_bits()).collect();
                 let recorded: Vec<u32> = recorded.iter().map(|x| x.to_bits()).collect();
                 assert_eq!(

@@ -171,7 +171,7 @@ impl Policy {
             keep,
             ..ForwardOptions::default()
         };
-        let mut tape = self
+        let mut saved = self
             .decoder
             .forward(&rows, Some(&self.adapter), &options)
             .unwrap();
@@ -179,7 +179,7 @@ impl Policy {
             .into_iter()
             .map(|(job, targets)| {
                 let dist = self.distribution(job.0);
-                let found = self.decoder.log_probs(&mut tape, &targets, &dist).unwrap();
+                let found = self.decoder.log_probs(&mut saved, &targets, &dist).unwrap();
                 (job, found.iter().map(|t| t.logprob.to_bits()).collect())
             })
             .collect()

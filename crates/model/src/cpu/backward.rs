@@ -15,7 +15,7 @@ use crate::{
         matmul::{Add, Then, Thin, matmul, product, thin_gradient},
         rows,
     },
-    tape::another_adapter,
+    training::another_adapter,
 };
 use tina_model_files::{Result, lora::LoraModule};
 

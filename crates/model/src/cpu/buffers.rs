@@ -127,10 +127,10 @@ pub(crate) struct Scratch {
 
 /// The part of a layer that a tape stores.
 #[derive(Debug)]
-pub(crate) enum Kept {
-    Whole(Box<Activations>),
+pub(crate) enum SavedLayer {
+    Full(Box<Activations>),
     /// Only the input, `[rows, hidden]`. The rest is computed again.
-    Input(Vec<f32>),
+    Checkpoint(Vec<f32>),
     /// The rows that sampling has computed, and the activations of the others.
     Sampled(Arc<FoundRows>, Box<Activations>),
 }
@@ -198,12 +198,12 @@ impl Pool {
 
 /// The layers of a tape. Dropping them returns their memory to the pool, even if the pass has failed.
 #[derive(Debug, Default)]
-pub(crate) struct KeptLayers {
-    pub(crate) layers: Vec<Kept>,
+pub(crate) struct SavedLayers {
+    pub(crate) layers: Vec<SavedLayer>,
     pool: Arc<Pool>,
 }
 
-impl KeptLayers {
+impl SavedLayers {
     pub(crate) fn new(pool: &Arc<Pool>) -> Self {
         Self {
             layers: Vec::new(),
@@ -213,21 +213,21 @@ impl KeptLayers {
 
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
-        let bytes = |kept: &Kept| match kept {
-            Kept::Whole(a) | Kept::Sampled(_, a) => a.bytes(),
-            Kept::Input(input) => size_of::<f32>() * input.capacity(),
+        let bytes = |saved_layer: &SavedLayer| match saved_layer {
+            SavedLayer::Full(a) | SavedLayer::Sampled(_, a) => a.bytes(),
+            SavedLayer::Checkpoint(input) => size_of::<f32>() * input.capacity(),
         };
         self.layers.iter().map(bytes).sum()
     }
 }
 
-impl Drop for KeptLayers {
+impl Drop for SavedLayers {
     fn drop(&mut self) {
-        let whole = |kept| match kept {
-            Kept::Whole(activations) => Some(*activations),
-            Kept::Input(_) | Kept::Sampled(..) => None,
+        let full = |saved_layer| match saved_layer {
+            SavedLayer::Full(activations) => Some(*activations),
+            SavedLayer::Checkpoint(_) | SavedLayer::Sampled(..) => None,
         };
-        self.pool.give_back(self.layers.drain(..).filter_map(whole));
+        self.pool.give_back(self.layers.drain(..).filter_map(full));
     }
 }
 

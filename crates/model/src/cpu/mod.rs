@@ -17,7 +17,7 @@ mod buffers;
 pub(crate) mod layer;
 mod sampled_rows;
 mod sampling;
-mod tape;
+mod training;
 mod vocabulary;
 
 use std::sync::{Arc, Mutex};
@@ -43,7 +43,7 @@ pub(crate) use backward::LayerGradients;
 pub(crate) use buffers::{Activations, Pool, Scratch, Workspace, lock};
 pub(crate) use layer::Attend;
 pub(crate) use sampled_rows::SampledRows;
-pub(crate) use tape::CpuTape;
+pub(crate) use training::CpuActivations;
 
 /// A model's frozen weights, packed for the CPU's kernels.
 #[derive(Debug)]

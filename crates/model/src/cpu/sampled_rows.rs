@@ -5,10 +5,10 @@
 use std::{collections::HashMap, mem, ops::Range, sync::Arc};
 
 use super::{
-    Activations, Attend, Attention, CpuConvolution, CpuMixer, CpuModel, CpuTape,
-    buffers::{Kept, Workspace},
+    Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuMixer, CpuModel,
+    buffers::{SavedLayer, Workspace},
     lock, sized,
-    tape::OwnRows,
+    training::OwnRows,
 };
 use crate::{
     adapter::Adapter,
@@ -170,7 +170,7 @@ impl CpuModel {
     /// Computes the missing rows of a learning pass, and stores their activations and the last layer's result.
     pub(super) fn complete(
         &self,
-        tape: &mut CpuTape,
+        saved: &mut CpuActivations,
         found: &Arc<FoundRows>,
         rows: &PackedRows,
         adapter: &Adapter,
@@ -182,25 +182,25 @@ impl CpuModel {
         self.embed(&of_missing(&rows.tokens), &mut new.input);
         for layer in 0..self.layers.len() {
             let (mut all, mut next) = (mem::take(&mut w.layer), Vec::new());
-            let forward = self.layer(layer, rope, Some(tape.lora(adapter, layer)));
+            let forward = self.layer(layer, rope, Some(saved.lora(adapter, layer)));
             let mut attend = AllRows {
                 found,
                 layer,
                 all: &mut all,
-                own: self.own_rows(&tape.segments, false),
+                own: self.own_rows(&saved.segments, false),
             };
             let done = forward.run(&mut new, &mut next, &mut attend, w);
             w.layer = all;
             done?;
             new.mixed = Vec::new();
-            let kept = Kept::Sampled(Arc::clone(found), Box::new(new));
-            tape.layers.layers.push(kept);
+            let saved_layer = SavedLayer::Sampled(Arc::clone(found), Box::new(new));
+            saved.layers.layers.push(saved_layer);
             new = Activations {
                 input: next,
                 ..Activations::default()
             };
         }
-        let last = vec![&mut tape.last];
+        let last = vec![&mut saved.last];
         found.fill(self.layers.len(), &new, last, |a| vec![&a.input]);
         Ok(())
     }

@@ -4,8 +4,8 @@
 use half::bf16;
 
 use super::{
-    CpuModel, CpuTape, sized,
-    tape::{Probabilities, Scored},
+    CpuActivations, CpuModel, sized,
+    training::{Probabilities, Scored},
 };
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
@@ -19,7 +19,7 @@ use crate::{
 use tina_model_files::Result;
 
 /// The most bytes of probabilities that a pass stores. If there would be more, they are computed again.
-const KEPT_BYTES: usize = 256 << 20;
+const MAX_SAVED_BYTES: usize = 256 << 20;
 
 /// The logits and results of one target.
 struct Row<'a> {
@@ -38,12 +38,17 @@ impl CpuModel {
     /// The size in bytes of the probabilities that a pass stores, or `None` if they are computed again.
     pub(crate) fn probability_bytes(format: Format, targets: usize, vocab: usize) -> Option<usize> {
         let bytes = targets * vocab * size_of::<bf16>();
-        (format != Format::F32 && bytes <= KEPT_BYTES).then_some(bytes)
+        (format != Format::F32 && bytes <= MAX_SAVED_BYTES).then_some(bytes)
     }
 
     /// Computes the logits `[rows, vocab]` of the rows from `first` on, some rows at a time.
-    pub(crate) fn each_logits(&self, tape: &CpuTape, first: usize, mut take: impl FnMut(&[f32])) {
-        let rows = &tape.hidden[first * self.hidden()..];
+    pub(crate) fn each_logits(
+        &self,
+        saved: &CpuActivations,
+        first: usize,
+        mut take: impl FnMut(&[f32]),
+    ) {
+        let rows = &saved.hidden[first * self.hidden()..];
         self.with_workspace(|w| {
             for slice in rows.chunks(Self::SLICE * self.hidden()) {
                 self.logits(slice, &mut w.scratch.half, &mut w.logits);
@@ -56,32 +61,34 @@ impl CpuModel {
     /// pass.
     pub(crate) fn log_probs(
         &self,
-        tape: &mut CpuTape,
+        saved: &mut CpuActivations,
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
         let vocab = self.output().forward.columns();
-        let keep =
-            tape.kept && Self::probability_bytes(self.format, targets.len(), vocab).is_some();
+        let should_save = saved.requires_grad
+            && Self::probability_bytes(self.format, targets.len(), vocab).is_some();
         let mut found = Vec::with_capacity(targets.len());
-        let kept = self.with_workspace(|w| {
+        let saved_probs = self.with_workspace(|w| {
             let _hot = thread_pool::stay_hot();
-            let mut kept = keep.then(|| std::mem::take(&mut w.probabilities));
-            if let Some(kept) = &mut kept {
-                sized(kept, targets.len() * vocab);
+            let mut saved_probs = should_save.then(|| std::mem::take(&mut w.probabilities));
+            if let Some(saved_probs) = &mut saved_probs {
+                sized(saved_probs, targets.len() * vocab);
             }
-            let mut kept_rows = kept.iter_mut().flat_map(|all| all.chunks_exact_mut(vocab));
+            let mut saved_rows = saved_probs
+                .iter_mut()
+                .flat_map(|all| all.chunks_exact_mut(vocab));
             let mut next_allowed = allowed.iter();
             for slice in targets.chunks(Self::SLICE) {
-                self.gather(&tape.hidden, rows_of(slice), &mut w.normed);
+                self.gather(&saved.hidden, rows_of(slice), &mut w.normed);
                 self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
                 let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
                 let rows = rows.map(|(logits, target)| Row {
                     target: *target,
                     allowed: next_allowed.next(),
                     logits,
-                    probabilities: kept_rows.next(),
+                    probabilities: saved_rows.next(),
                     found: TokenLogProb::default(),
                 });
                 let mut rows: Vec<Row<'_>> = rows.collect();
@@ -98,19 +105,19 @@ impl CpuModel {
                 });
                 found.extend(rows.iter().map(|row| row.found));
             }
-            kept
+            saved_probs
         });
         let complement = |token: &TokenLogProb| -f64::from(token.logprob).exp_m1() as f32;
-        let kept = kept.map(|others| Probabilities {
+        let saved_probs = saved_probs.map(|others| Probabilities {
             others,
             complements: found.iter().map(complement).collect(),
         });
-        if tape.kept {
-            tape.scored = Some(Scored {
+        if saved.requires_grad {
+            saved.scored = Some(Scored {
                 targets: targets.to_vec(),
                 allowed: allowed.to_vec(),
                 dist: *dist,
-                kept,
+                saved_probs,
             });
         }
         Ok(found)
@@ -125,7 +132,7 @@ impl CpuModel {
         &self,
         hidden: &[f32],
         scored: Scored,
-        slopes: &[f32],
+        logprob_grads: &[f32],
     ) -> Vec<f32> {
         let width = self.hidden();
         let vocab = self.output().forward.columns();
@@ -134,27 +141,30 @@ impl CpuModel {
             targets,
             allowed,
             dist,
-            kept,
+            saved_probs,
         } = scored;
         let inverse_temperature = 1.0 / dist.scored().temperature;
         self.with_workspace(|w| {
             let _hot = thread_pool::stay_hot();
             let w_out = self.output().for_gradients(&mut w.scratch.weight);
             for (i, slice) in targets.chunks(Self::SLICE).enumerate() {
-                let slopes = &slopes[i * Self::SLICE..][..slice.len()];
+                let logprob_grads = &logprob_grads[i * Self::SLICE..][..slice.len()];
                 sized(&mut w.next, slice.len() * width);
-                if let Some(kept) = &kept {
-                    let others = &kept.others[i * Self::SLICE * vocab..][..slice.len() * vocab];
-                    let complements = &kept.complements[i * Self::SLICE..][..slice.len()];
+                if let Some(saved_probs) = &saved_probs {
+                    let others =
+                        &saved_probs.others[i * Self::SLICE * vocab..][..slice.len() * vocab];
+                    let complements = &saved_probs.complements[i * Self::SLICE..][..slice.len()];
                     product(Rows::Bf16(others), w_out, &mut w.next, Then::default());
                     let own: Vec<u32> = slice.iter().map(|t| t.token).collect();
                     self.output().gather(&own, &mut w.normed);
                     let means = w.next.chunks_exact_mut(width);
                     let rows = means.zip(w.normed.chunks_exact(width));
-                    for (((mean, own), slope), complement) in rows.zip(slopes).zip(complements) {
-                        let slope = slope * inverse_temperature;
+                    for (((mean, own), grad), complement) in
+                        rows.zip(logprob_grads).zip(complements)
+                    {
+                        let grad = grad * inverse_temperature;
                         for (mean, own) in mean.iter_mut().zip(own) {
-                            *mean = slope * (complement * own - *mean);
+                            *mean = grad * (complement * own - *mean);
                         }
                     }
                 } else {
@@ -165,9 +175,9 @@ impl CpuModel {
                         allowed.cut(logits);
                     }
                     let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
-                    let mut rows: Vec<_> = rows.zip(slopes).collect();
-                    each_row(&mut rows, |((logits, target), slope), scratch| {
-                        dist.log_prob_gradient(logits, target.token, **slope, scratch);
+                    let mut rows: Vec<_> = rows.zip(logprob_grads).collect();
+                    each_row(&mut rows, |((logits, target), grad), scratch| {
+                        dist.log_prob_gradient(logits, target.token, **grad, scratch);
                     });
                     let d = self.operand(&w.logits, &mut w.scratch.half);
                     product(d.rows, w_out, &mut w.next, Then::default());
@@ -177,8 +187,8 @@ impl CpuModel {
                     elementwise::add(&mut sum[at..at + width], d);
                 }
             }
-            if let Some(kept) = kept {
-                w.probabilities = kept.others;
+            if let Some(saved_probs) = saved_probs {
+                w.probabilities = saved_probs.others;
             }
         });
         sum

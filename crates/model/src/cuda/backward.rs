@@ -11,7 +11,7 @@ use super::{
     gpu::{Argument, Buffer},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
-    tape::{Activations, Back, CudaTape},
+    training::{Activations, Back, CudaActivations},
     vocabulary::Scored,
     weights::{DOWN, GATE_UP, OUT, PairLayout, QKV},
 };
@@ -20,7 +20,7 @@ use tina_model_files::{Result, config::Activation};
 
 pub(crate) struct Backward<'a, 'p> {
     pub(crate) pass: CudaPass<'p>,
-    pub(crate) tape: &'a CudaTape,
+    pub(crate) saved: &'a CudaActivations,
     pub(crate) at: Back,
     /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and then Bᵀ.
     gradients: &'a Buffer<f32>,
@@ -32,9 +32,9 @@ impl CudaModel {
     /// Computes the gradients of Σ slopes\[i\] · log_prob(targets\[i\]).
     pub(crate) fn backward(
         &self,
-        mut tape: CudaTape,
+        mut saved: CudaActivations,
         scored: &Scored,
-        slopes: &[f32],
+        logprob_grads: &[f32],
         adapter: &Adapter,
     ) -> Result<CudaGradients> {
         let gpu = &*self.gpu;
@@ -44,24 +44,24 @@ impl CudaModel {
         let state = &mut *lock(&self.state);
         state.enter(gpu, &on_gpu)?;
         // Another pass may have replaced the tables of angles.
-        tape.plan.step.at.rope = state.work.rope_tables(self, tape.plan.longest)?;
+        saved.plan.step.at.rope = state.work.rope_tables(self, saved.plan.longest)?;
         let weights = &state.weights;
         let mut back = Backward {
-            pass: self.pass(&tape, Some(&on_gpu), &mut state.matmuls),
-            tape: &tape,
-            at: tape.work.back,
+            pass: self.pass(&saved, Some(&on_gpu), &mut state.matmuls),
+            saved: &saved,
+            at: saved.work.back,
             gradients: &gradients.values,
             scale: adapter.config().scale(),
         };
-        let d = (back.at.dx, tape.plan.step.rows);
-        self.log_probs_backward(scored, slopes, d)?;
-        back.norm(tape.last(), &weights.norm, 0, true)?;
+        let d = (back.at.dx, saved.plan.step.rows);
+        self.log_probs_backward(scored, logprob_grads, d)?;
+        back.norm(saved.last(), &weights.norm, 0, true)?;
         for (index, layer) in weights.layers.iter().enumerate().rev() {
-            back.pass.step = tape.step(index);
-            if index < tape.whole_from {
+            back.pass.step = saved.step(index);
+            if index < saved.first_saved_layer {
                 back.pass.layer(layer)?;
             }
-            back.layer(layer, &tape.layers[index])?;
+            back.layer(layer, &saved.layers[index])?;
         }
         // Without this, the time of a backward pass would count for the next forward pass.
         gpu.wait()?;

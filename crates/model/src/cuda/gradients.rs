@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::gpu::{Argument, Buffer, Gpu};
-use crate::tape::another_adapter;
+use crate::training::another_adapter;
 use tina_model_files::Result;
 
 /// The number of values in a block of the kernel `add`.

@@ -4,7 +4,7 @@ use half::bf16;
 
 use super::{
     sampling::{SLICE, SPLIT},
-    tape::Widths,
+    training::Widths,
     workspace::padded,
 };
 use crate::decoder::PREFILL_ROWS;

@@ -12,8 +12,8 @@ use super::{
     gpu::{Argument, Buffer, sized},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
-    tape::{Arena, CudaTape},
     token_sampling::mask_logits,
+    training::{Arena, CudaActivations},
 };
 use crate::{
     cpu::lock,
@@ -87,7 +87,7 @@ impl CudaModel {
     /// pass.
     pub(crate) fn log_probs(
         &self,
-        tape: &mut CudaTape,
+        saved: &mut CudaActivations,
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
@@ -99,7 +99,7 @@ impl CudaModel {
         let word = |of: fn(&Target) -> u32| order.iter().map(move |i| of(&targets[*i]) as i32);
         let inputs: Vec<i32> = word(|t| t.row).chain(word(|t| t.token)).collect();
         let (inputs, found) = (Buffer::of(gpu, &inputs)?, Buffer::<f32>::new(gpu, 2 * all)?);
-        let directions = if tape.kept { all * hidden } else { 0 };
+        let directions = if saved.requires_grad { all * hidden } else { 0 };
         let directions = Buffer::<f32>::new(gpu, directions)?;
 
         let state = &mut *lock(&self.state);
@@ -108,12 +108,12 @@ impl CudaModel {
         let at = Slices::new(&mut Arena(start), all, hidden, vocab);
         let weights = &state.weights;
         let output = weights.output();
-        let mut pass = self.pass(tape, None, &mut state.matmuls);
+        let mut pass = self.pass(saved, None, &mut state.matmuls);
         pass.step.at.x = at.x;
         for first in (0..all).step_by(SLICE) {
             let n = SLICE.min(all - first);
             let rows = pass.operand(n, hidden, (0, 0));
-            pass.norm((tape.last(), inputs.at(first)), &weights.norm, rows)?;
+            pass.norm((saved.last(), inputs.at(first)), &weights.norm, rows)?;
             pass.matmul(output, n, 0, [at.x, 0, at.logits], OutputMode::F32)?;
             if !allowed.is_empty() {
                 let own = order[first..first + n]
@@ -121,7 +121,7 @@ impl CudaModel {
                     .map(|target| &allowed[*target]);
                 mask_logits(gpu, at.logits, &own.collect::<Vec<_>>(), vocab)?;
             }
-            let gradients = if tape.kept { at.gradients } else { 0 };
+            let gradients = if saved.requires_grad { at.gradients } else { 0 };
             let arguments: [&dyn Argument; 10] = [
                 &at.logits,
                 &dist.temperature,
@@ -135,14 +135,14 @@ impl CudaModel {
                 &(pitch(vocab) as i32),
             ];
             gpu.launch("score", [n, 1, 1], 1024, &arguments)?;
-            if tape.kept {
+            if saved.requires_grad {
                 let directions = directions.at(first * hidden);
                 multiply_gradients(&mut pass, output, n, gradients, directions)?;
             }
         }
         let in_order = in_order(&found, &order)?;
-        if tape.kept {
-            tape.scored = Some(Scored {
+        if saved.requires_grad {
+            saved.scored = Some(Scored {
                 targets: targets.to_vec(),
                 order,
                 directions,
@@ -157,14 +157,14 @@ impl CudaModel {
     pub(super) fn log_probs_backward(
         &self,
         scored: &Scored,
-        slopes: &[f32],
+        logprob_grads: &[f32],
         (d, rows): (u64, usize),
     ) -> Result<()> {
         let gpu = &*self.gpu;
-        let slopes = scored
+        let logprob_grads = scored
             .order
             .iter()
-            .map(|target| slopes[*target] / scored.temperature);
+            .map(|target| logprob_grads[*target] / scored.temperature);
         let mut starts = vec![0; rows + 1];
         for target in &scored.targets {
             starts[target.row as usize + 1] += 1;
@@ -172,11 +172,11 @@ impl CudaModel {
         for row in 0..rows {
             starts[row + 1] += starts[row];
         }
-        let slopes = Buffer::of(gpu, &slopes.collect::<Vec<f32>>())?;
+        let logprob_grads = Buffer::of(gpu, &logprob_grads.collect::<Vec<f32>>())?;
         let (starts, hidden) = (Buffer::<i32>::of(gpu, &starts)?, self.config.hidden_size);
         let arguments: [&dyn Argument; 5] = [
             &scored.directions.at(0),
-            &slopes.at(0),
+            &logprob_grads.at(0),
             &starts.at(0),
             &d,
             &(hidden as i32),

@@ -6,8 +6,8 @@ use super::{
     CudaModel, CudaPages, PassRows,
     gpu::{Buffer, address, sized},
     sampling::{SLICE, SPLIT, TILE},
-    tape::Widths,
     token_sampling::{self, PassOutput},
+    training::Widths,
 };
 use crate::{
     kernels::attention::{Heads, PAGE, Span},

@@ -5,7 +5,7 @@ use crate::cuda::{
     CudaLayer,
     backward::Backward,
     gpu::Argument,
-    tape::{Activations, Back},
+    training::{Activations, Back},
 };
 use tina_model_files::Result;
 
@@ -85,7 +85,7 @@ impl Backward<'_, '_> {
             window: i32::try_from(attention.window).unwrap_or(0),
         };
         let parts = width.div_ceil(128);
-        let [(key_tiles, key_count), (query_tiles, query_count)] = self.tape.plan.back;
+        let [(key_tiles, key_count), (query_tiles, query_count)] = self.saved.plan.back;
         let [dq, dk, dv] = heads;
         let arguments: [&dyn Argument; 4] = [&packed, &key_tiles, &dk, &dv];
         let kernel = format!("attend_keys_back_{width}");

@@ -4,7 +4,7 @@ use super::gpu::{CHANNELS, CudaDeltaNet, CudaRecurrent, HEAD, PARTS, RecurrentWi
 use crate::cuda::{
     backward::{Backward, bf16_at},
     gpu::Argument,
-    tape::Arena,
+    training::Arena,
 };
 use tina_model_files::Result;
 

@@ -7,7 +7,7 @@ use half::bf16;
 use super::{
     Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, RopeAngles, Workspace,
     backward::{LayerBackward, LayerGradients},
-    buffers::{Kept, KeptLayers},
+    buffers::{SavedLayer, SavedLayers},
     sized,
 };
 use crate::{
@@ -20,21 +20,21 @@ use crate::{
         thread_pool,
     },
     packed_rows::{PackedRows, Target},
-    tape::KeptLast,
+    training::LayersToSave,
 };
 use tina_model_files::{ModelError, Result};
 
 /// A forward pass, with everything that its backward pass needs.
 #[derive(Debug)]
-pub(crate) struct CpuTape {
+pub(crate) struct CpuActivations {
     rope: Vec<RopeAngles>,
     pub(super) segments: Vec<Segment>,
     keys: Vec<u64>,
     dropout: Option<Dropout>,
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
-    pub(crate) kept: bool,
+    pub(crate) requires_grad: bool,
     /// The stored layers. There are none if the pass stores nothing.
-    pub(crate) layers: KeptLayers,
+    pub(crate) layers: SavedLayers,
     /// The last layer's result, `[rows, hidden]`.
     pub(super) last: Vec<f32>,
     /// The normed rows of `last`.
@@ -50,7 +50,7 @@ pub(crate) struct Scored {
     /// The tokens among which each target was chosen. An empty list allows all.
     pub(super) allowed: Vec<AllowedTokens>,
     pub(super) dist: Distribution,
-    pub(super) kept: Option<Probabilities>,
+    pub(super) saved_probs: Option<Probabilities>,
 }
 
 /// The probabilities of the vocabulary, which the backward pass multiplies with W.
@@ -106,65 +106,65 @@ impl CpuModel {
         rows: &PackedRows,
         adapter: Option<&Adapter>,
         dropout: Option<Dropout>,
-        keep: Option<KeptLast>,
-    ) -> Result<CpuTape> {
+        keep: Option<LayersToSave>,
+    ) -> Result<CpuActivations> {
         let _hot = thread_pool::stay_hot();
-        let mut tape = CpuTape {
+        let mut saved = CpuActivations {
             rope: self.rotary.angles(&rows.positions),
             segments: rows.segments.clone(),
             keys: rows.keys.clone(),
             dropout: dropout.filter(|d| d.p > 0.0),
-            kept: keep.is_some() && adapter.is_some(),
-            layers: KeptLayers::new(&self.pool),
+            requires_grad: keep.is_some() && adapter.is_some(),
+            layers: SavedLayers::new(&self.pool),
             last: Vec::new(),
             hidden: Vec::new(),
             scored: None,
         };
         let found = self.find_rows(rows, adapter);
-        let found = found.filter(|_| tape.kept && tape.dropout.is_none());
+        let found = found.filter(|_| saved.requires_grad && saved.dropout.is_none());
         if let (Some(found), Some(adapter)) = (found, adapter) {
             let found = Arc::new(found);
-            self.with_workspace(|w| self.complete(&mut tape, &found, rows, adapter, w))?;
-            self.norm.run(&tape.last, &mut tape.hidden);
-            return Ok(tape);
+            self.with_workspace(|w| self.complete(&mut saved, &found, rows, adapter, w))?;
+            self.norm.run(&saved.last, &mut saved.hidden);
+            return Ok(saved);
         }
         // From this layer on all layers store their activations.
-        let mut whole_from = self.layers.len();
-        if let Some(KeptLast { layers, bytes }) = keep {
-            whole_from = whole_from.saturating_sub(layers);
+        let mut first_saved_layer = self.layers.len();
+        if let Some(LayersToSave { layers, bytes }) = keep {
+            first_saved_layer = first_saved_layer.saturating_sub(layers);
             self.pool.prepare(layers, bytes);
         }
         self.with_workspace(|w| {
             let mut x = mem::take(&mut w.next);
             self.embed(&rows.tokens, &mut x);
             for index in 0..self.layers.len() {
-                let whole = index >= whole_from;
-                let mut a = if whole {
+                let full = index >= first_saved_layer;
+                let mut a = if full {
                     self.pool.take()
                 } else {
                     mem::take(&mut w.layer)
                 };
                 mem::swap(&mut a.input, &mut x);
-                let mut own = self.own_rows(&tape.segments, whole);
-                let lora = adapter.map(|a| tape.lora(a, index));
-                let layer = self.layer(index, &tape.rope, lora);
+                let mut own = self.own_rows(&saved.segments, full);
+                let lora = adapter.map(|a| saved.lora(a, index));
+                let layer = self.layer(index, &saved.rope, lora);
                 let done = layer.run(&mut a, &mut x, &mut own, w);
-                if whole {
-                    tape.layers.layers.push(Kept::Whole(Box::new(a)));
+                if full {
+                    saved.layers.layers.push(SavedLayer::Full(Box::new(a)));
                 } else {
-                    if tape.kept {
+                    if saved.requires_grad {
                         let input = mem::take(&mut a.input);
-                        tape.layers.layers.push(Kept::Input(input));
+                        saved.layers.layers.push(SavedLayer::Checkpoint(input));
                     }
                     w.layer = a;
                 }
                 done?;
             }
-            self.norm.run(&x, &mut tape.hidden);
-            tape.last = x;
+            self.norm.run(&x, &mut saved.hidden);
+            saved.last = x;
             Ok::<_, ModelError>(())
         })?;
-        Ok(tape)
+        Ok(saved)
     }
 
     pub(super) fn own_rows<'a>(&self, segments: &'a [Segment], stats: bool) -> OwnRows<'a> {
@@ -178,30 +178,30 @@ impl CpuModel {
     /// Adds the gradients of a scalar to `gradients`, from its gradient with respect to `tape.hidden`.
     pub(crate) fn backward(
         &self,
-        mut tape: CpuTape,
+        mut saved: CpuActivations,
         d_hidden: &[f32],
         adapter: &Adapter,
         gradients: &mut [LayerGradients],
     ) -> Result<()> {
         let _hot = thread_pool::stay_hot();
         let mut d = Vec::new();
-        self.norm.run_backward(&tape.last, d_hidden, &mut d);
+        self.norm.run_backward(&saved.last, d_hidden, &mut d);
         // Dropping these layers returns their memory to the pool, even after an error.
-        let mut kept = mem::take(&mut tape.layers);
+        let mut saved_layers = mem::take(&mut saved.layers);
         self.with_workspace(|w| {
-            for (index, layer) in kept.layers.iter_mut().enumerate().rev() {
+            for (index, layer) in saved_layers.layers.iter_mut().enumerate().rev() {
                 // Layers that have not stored all of their activations use these buffers in turn.
                 let mut shared = mem::take(&mut w.layer);
-                let restored = self.restore(index, layer, &mut shared, adapter, &tape, w);
+                let restored = self.restore(index, layer, &mut shared, adapter, &saved, w);
                 let done = restored.and_then(|activations| {
                     let mut layer = LayerBackward {
                         model: self,
                         layer: &self.layers[index],
                         activations,
-                        lora: tape.lora(adapter, index),
+                        lora: saved.lora(adapter, index),
                         sums: &mut gradients[index],
-                        rope: &tape.rope,
-                        segments: &tape.segments,
+                        rope: &saved.rope,
+                        segments: &saved.segments,
                     };
                     layer.run(&mut d, w)
                 });
@@ -216,21 +216,23 @@ impl CpuModel {
     fn restore<'a>(
         &self,
         index: usize,
-        kept: &'a mut Kept,
+        saved_layer: &'a mut SavedLayer,
         shared: &'a mut Activations,
         adapter: &Adapter,
-        tape: &CpuTape,
+        saved: &CpuActivations,
         w: &mut Workspace,
     ) -> Result<&'a Activations> {
-        let mut own = self.own_rows(&tape.segments, true);
-        match kept {
-            Kept::Whole(activations) => return Ok(activations),
-            Kept::Sampled(found, missing) => self.join_rows(index, found, missing, own, shared)?,
-            Kept::Input(input) => {
+        let mut own = self.own_rows(&saved.segments, true);
+        match saved_layer {
+            SavedLayer::Full(activations) => return Ok(activations),
+            SavedLayer::Sampled(found, missing) => {
+                self.join_rows(index, found, missing, own, shared)?
+            }
+            SavedLayer::Checkpoint(input) => {
                 // The input is not needed later.
                 shared.input = mem::take(input);
                 let mut out = mem::take(&mut w.next);
-                let layer = self.layer(index, &tape.rope, Some(tape.lora(adapter, index)));
+                let layer = self.layer(index, &saved.rope, Some(saved.lora(adapter, index)));
                 let done = layer.run(shared, &mut out, &mut own, w);
                 w.next = out;
                 done?;
@@ -240,7 +242,7 @@ impl CpuModel {
     }
 }
 
-impl CpuTape {
+impl CpuActivations {
     pub(super) fn lora<'a>(&'a self, adapter: &'a Adapter, layer: usize) -> LayerLora<'a> {
         LayerLora::new(adapter, layer, self.dropout.map(|d| (d, &self.keys[..])))
     }

@@ -5,8 +5,8 @@ use candle_core::Tensor;
 
 use crate::{
     adapter::Adapter,
-    cpu::{CpuTape, LayerGradients},
-    cuda::{CudaGradients, CudaTape},
+    cpu::{CpuActivations, LayerGradients},
+    cuda::{CudaActivations, CudaGradients},
     decoder::{Body, Decoder},
     dropout::Dropout,
     kernels::{
@@ -44,7 +44,7 @@ impl Keep {
 
 /// The layers that store their activations in a pass.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct KeptLast {
+pub(crate) struct LayersToSave {
     /// The number of these layers, counted from the last.
     pub(crate) layers: usize,
     /// The size of one layer's activations in bytes, without its input.
@@ -62,14 +62,14 @@ pub struct ForwardOptions {
 #[derive(Debug)]
 pub struct Tape {
     rows: usize,
-    pub(crate) body: TapeBody,
+    pub(crate) body: DeviceActivations,
 }
 
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a learner has few")]
-pub(crate) enum TapeBody {
-    Cpu(CpuTape),
-    Cuda(CudaTape),
+pub(crate) enum DeviceActivations {
+    Cpu(CpuActivations),
+    Cuda(CudaActivations),
 }
 
 /// The gradients of an adapter's parameters in f32, summed over passes.
@@ -209,7 +209,7 @@ impl Decoder {
             Keep::Activations { bytes } => {
                 let lora = adapter.map(Adapter::config);
                 let memory = self.pass_memory(&PassShape::of(rows, 0), lora);
-                Some(KeptLast {
+                Some(LayersToSave {
                     layers: memory.layers_kept(bytes),
                     bytes: memory.layer - memory.input,
                 })
@@ -217,8 +217,12 @@ impl Decoder {
         };
         let dropout = options.dropout;
         let body = match &self.body {
-            Body::Cpu(model) => TapeBody::Cpu(model.forward(rows, adapter, dropout, keep)?),
-            Body::Cuda(model) => TapeBody::Cuda(model.forward(rows, adapter, dropout, keep)?),
+            Body::Cpu(model) => {
+                DeviceActivations::Cpu(model.forward(rows, adapter, dropout, keep)?)
+            }
+            Body::Cuda(model) => {
+                DeviceActivations::Cuda(model.forward(rows, adapter, dropout, keep)?)
+            }
         };
         Ok(Tape {
             rows: rows.len(),
@@ -233,35 +237,35 @@ impl Decoder {
     /// When a target's row or token does not exist.
     pub fn log_probs(
         &self,
-        tape: &mut Tape,
+        saved: &mut Tape,
         targets: &[Target],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        self.log_probs_among(tape, targets, &[], dist)
+        self.log_probs_among(saved, targets, &[], dist)
     }
 
     /// Like [`Decoder::log_probs`], where each target was chosen among these tokens. An empty list allows all.
     pub fn log_probs_among(
         &self,
-        tape: &mut Tape,
+        saved: &mut Tape,
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        if let Some(target) = targets.iter().find(|t| t.row as usize >= tape.rows) {
+        if let Some(target) = targets.iter().find(|t| t.row as usize >= saved.rows) {
             return Err(ModelError::OutOfRange(format!(
                 "row {} of a pass of {} rows",
-                target.row, tape.rows
+                target.row, saved.rows
             )));
         }
         let tokens: Vec<u32> = targets.iter().map(|t| t.token).collect();
         self.check_tokens(&tokens, &[])?;
-        match (&self.body, &mut tape.body) {
-            (Body::Cpu(model), TapeBody::Cpu(tape)) => {
-                model.log_probs(tape, targets, allowed, dist)
+        match (&self.body, &mut saved.body) {
+            (Body::Cpu(model), DeviceActivations::Cpu(saved)) => {
+                model.log_probs(saved, targets, allowed, dist)
             }
-            (Body::Cuda(model), TapeBody::Cuda(tape)) => {
-                model.log_probs(tape, targets, allowed, dist)
+            (Body::Cuda(model), DeviceActivations::Cuda(saved)) => {
+                model.log_probs(saved, targets, allowed, dist)
             }
             _ => Err(another_decoder()),
         }
@@ -295,24 +299,34 @@ impl Decoder {
     /// from that of the targets.
     pub fn backward(
         &self,
-        tape: Tape,
-        slopes: &[f32],
+        saved: Tape,
+        logprob_grads: &[f32],
         adapter: &Adapter,
         gradients: &mut Gradients,
     ) -> Result<()> {
-        match (&self.body, tape.body) {
-            (Body::Cpu(model), TapeBody::Cpu(mut tape)) => {
-                let scored = check_scored(tape.kept, tape.scored.take(), |s| &s.targets, slopes)?;
-                let d = model.log_probs_backward(&tape.hidden, scored, slopes);
+        match (&self.body, saved.body) {
+            (Body::Cpu(model), DeviceActivations::Cpu(mut saved)) => {
+                let scored = check_scored(
+                    saved.requires_grad,
+                    saved.scored.take(),
+                    |s| &s.targets,
+                    logprob_grads,
+                )?;
+                let d = model.log_probs_backward(&saved.hidden, scored, logprob_grads);
                 let zeros = || Sums::Cpu(LayerGradients::zeros(adapter));
                 match gradients.0.get_or_insert_with(zeros) {
-                    Sums::Cpu(sums) => model.backward(tape, &d, adapter, sums),
+                    Sums::Cpu(sums) => model.backward(saved, &d, adapter, sums),
                     Sums::Cuda(_) => Err(another_decoder()),
                 }
             }
-            (Body::Cuda(model), TapeBody::Cuda(mut tape)) => {
-                let scored = check_scored(tape.kept, tape.scored.take(), |s| &s.targets, slopes)?;
-                let found = model.backward(tape, &scored, slopes, adapter)?;
+            (Body::Cuda(model), DeviceActivations::Cuda(mut saved)) => {
+                let scored = check_scored(
+                    saved.requires_grad,
+                    saved.scored.take(),
+                    |s| &s.targets,
+                    logprob_grads,
+                )?;
+                let found = model.backward(saved, &scored, logprob_grads, adapter)?;
                 gradients.add(Gradients(Some(Sums::Cuda(found))))
             }
             _ => Err(another_decoder()),
@@ -337,21 +351,21 @@ impl Decoder {
         }
         let mut rows = PackedRows::new();
         rows.push_sequence(&tokens[..tokens.len() - 1]);
-        let mut tape = self.forward(&rows, adapter, &ForwardOptions::default())?;
+        let mut saved = self.forward(&rows, adapter, &ForwardOptions::default())?;
         let target = |(row, &token)| Target { row, token };
         let targets: Vec<Target> = (0..).zip(&tokens[1..]).map(target).collect();
-        let found = self.log_probs(&mut tape, &targets, dist)?;
+        let found = self.log_probs(&mut saved, &targets, dist)?;
         Ok(found.into_iter().map(|t| t.logprob).collect())
     }
 }
 
 fn check_scored<S>(
-    kept: bool,
+    requires_grad: bool,
     scored: Option<S>,
     targets: fn(&S) -> &Vec<Target>,
-    slopes: &[f32],
+    logprob_grads: &[f32],
 ) -> Result<S> {
-    if !kept {
+    if !requires_grad {
         return Err(ModelError::OutOfRange(
             "a backward pass of a tape that kept nothing".into(),
         ));
@@ -362,10 +376,10 @@ fn check_scored<S>(
         )
     })?;
     let count = targets(&scored).len();
-    if count != slopes.len() {
+    if count != logprob_grads.len() {
         return Err(ModelError::OutOfRange(format!(
             "{} slopes for {count} targets",
-            slopes.len()
+            logprob_grads.len()
         )));
     }
     Ok(scored)

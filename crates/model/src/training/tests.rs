@@ -80,12 +80,12 @@ fn loss(policy: &Reference<'_>, adapter: &Adapter) -> f64 {
 
 fn gradients(decoder: &Decoder, adapter: &Adapter, options: ForwardOptions) -> Vec<Vec<f32>> {
     let (rows, targets, d) = rows();
-    let mut tape = decoder.forward(&rows, Some(adapter), &options).unwrap();
+    let mut saved = decoder.forward(&rows, Some(adapter), &options).unwrap();
     decoder
-        .log_probs(&mut tape, &targets, &Distribution::FULL)
+        .log_probs(&mut saved, &targets, &Distribution::FULL)
         .unwrap();
     let mut sums = decoder.gradients();
-    decoder.backward(tape, &d, adapter, &mut sums).unwrap();
+    decoder.backward(saved, &d, adapter, &mut sums).unwrap();
     let found = sums.into_tensors(adapter).unwrap().unwrap();
     found
         .iter()
@@ -329,13 +329,13 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
                 keep: Keep::Activations { bytes },
                 dropout: None,
             };
-            let mut tape = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+            let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
             let own = kept * (memory.layer - memory.input);
             largest = own.max(largest);
-            let TapeBody::Cpu(own_tape) = &tape.body else {
+            let DeviceActivations::Cpu(cpu_saved) = &saved.body else {
                 panic!("a tape of a CPU");
             };
-            let held = own_tape.layers.bytes();
+            let held = cpu_saved.layers.bytes();
             let formula = own + 5 * memory.input;
             // Of a model with several kinds of layers the formula is an upper bound.
             let exact = config.recurrent.is_none();
@@ -352,12 +352,12 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
                 "{model_type}, {kept} of {n}: {all} > {most}"
             );
             decoder
-                .log_probs(&mut tape, &targets, &Distribution::FULL)
+                .log_probs(&mut saved, &targets, &Distribution::FULL)
                 .unwrap();
             let mut sums = decoder.gradients();
-            let slopes = vec![1.0; targets.len()];
+            let logprob_grads = vec![1.0; targets.len()];
             decoder
-                .backward(tape, &slopes, &adapter, &mut sums)
+                .backward(saved, &logprob_grads, &adapter, &mut sums)
                 .unwrap();
             let pool = model.pool.bytes();
             assert!(
@@ -386,12 +386,12 @@ fn a_pass_that_ends_early_gives_its_memory_back() {
     drop(pass());
     let pool = model.pool.bytes();
     assert!(pool > 0);
-    let mut tape = pass();
+    let mut saved = pass();
     assert_eq!(model.pool.bytes(), 0);
     decoder
-        .log_probs(&mut tape, &targets, &Distribution::FULL)
+        .log_probs(&mut saved, &targets, &Distribution::FULL)
         .unwrap();
-    let refused = decoder.backward(tape, &[1.0], &adapter, &mut decoder.gradients());
+    let refused = decoder.backward(saved, &[1.0], &adapter, &mut decoder.gradients());
     assert!(refused.is_err());
     assert_eq!(model.pool.bytes(), pool);
 }
@@ -409,12 +409,12 @@ fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
             keep: Keep::ALL,
             dropout: None,
         };
-        let mut tape = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+        let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
         decoder
-            .log_probs(&mut tape, &targets, &Distribution::FULL)
+            .log_probs(&mut saved, &targets, &Distribution::FULL)
             .unwrap();
         let d: Vec<f32> = d.iter().map(|d| d * scale).collect();
-        decoder.backward(tape, &d, &adapter, gradients).unwrap();
+        decoder.backward(saved, &d, &adapter, gradients).unwrap();
     };
     let alone = |scale: f32| {
         let mut gradients = decoder.gradients();
@@ -480,7 +480,7 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
         let adapter = Adapter::random(3, &config, 2).unwrap();
         let likeliest = |decoder: &Decoder, targets: &mut Vec<Target>, rows: &PackedRows| {
             // Each row's target becomes the token that the model would choose there.
-            let mut tape = decoder
+            let mut saved = decoder
                 .forward(rows, Some(&adapter), &ForwardOptions::default())
                 .unwrap();
             for target in targets.iter_mut() {
@@ -491,7 +491,7 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
                     })
                     .collect();
                 let found = decoder
-                    .log_probs(&mut tape, &all, &Distribution::FULL)
+                    .log_probs(&mut saved, &all, &Distribution::FULL)
                     .unwrap();
                 let best = (0..40)
                     .max_by(|a, b| found[*a].logprob.total_cmp(&found[*b].logprob))
@@ -506,12 +506,12 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
                 keep: Keep::ALL,
                 dropout: None,
             };
-            let mut tape = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+            let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
             let found = decoder
-                .log_probs(&mut tape, &targets, &Distribution::FULL)
+                .log_probs(&mut saved, &targets, &Distribution::FULL)
                 .unwrap();
             let mut sums = decoder.gradients();
-            decoder.backward(tape, &d, &adapter, &mut sums).unwrap();
+            decoder.backward(saved, &d, &adapter, &mut sums).unwrap();
             let tensors = sums.into_tensors(&adapter).unwrap().unwrap();
             let flat = |t: &Tensor| t.flatten_all().unwrap().to_vec1::<f32>().unwrap();
             (
@@ -547,14 +547,14 @@ fn a_tape_that_kept_nothing_has_no_backward() {
     let decoder = load(&config, &weights, Dtype::Auto);
     let (rows, targets, d) = rows();
     let adapter = Adapter::random(3, &config, 2).unwrap();
-    let mut tape = decoder
+    let mut saved = decoder
         .forward(&rows, Some(&adapter), &ForwardOptions::default())
         .unwrap();
     decoder
-        .log_probs(&mut tape, &targets, &Distribution::FULL)
+        .log_probs(&mut saved, &targets, &Distribution::FULL)
         .unwrap();
     assert!(matches!(
-        decoder.backward(tape, &d, &adapter, &mut decoder.gradients()),
+        decoder.backward(saved, &d, &adapter, &mut decoder.gradients()),
         Err(ModelError::OutOfRange(_))
     ));
 }

@@ -27,22 +27,22 @@ use crate::{
     mixers::recurrent::gpu::{RecurrentRows, RecurrentWidths},
     mixers::recurrent::gpu_backward::RecurrentBack,
     packed_rows::PackedRows,
-    tape::KeptLast,
+    training::LayersToSave,
 };
 use tina_model_files::{Dtype, Result, config::ModelConfig, lora::LoraConfig};
 
 /// A forward pass, with everything that its backward pass needs.
 #[derive(Debug)]
-pub(crate) struct CudaTape {
+pub(crate) struct CudaActivations {
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
-    pub(crate) kept: bool,
+    pub(crate) requires_grad: bool,
     pub(crate) scored: Option<Scored>,
     pub(crate) plan: Plan,
     /// The input of each layer, `[rows, hidden]` in f32, and the result of the last one.
     pub(super) stream: Vec<u64>,
     /// The activations of each layer. Layers from `whole_from` on have their own memory.
     pub(super) layers: Vec<Activations>,
-    pub(super) whole_from: usize,
+    pub(super) first_saved_layer: usize,
     pub(super) work: Work,
     pub(super) drops: Option<CudaDropout>,
     _memory: Lease,
@@ -309,41 +309,41 @@ impl CudaModel {
         rows: &PackedRows,
         adapter: Option<&Adapter>,
         dropout: Option<Dropout>,
-        keep: Option<KeptLast>,
-    ) -> Result<CudaTape> {
+        keep: Option<LayersToSave>,
+    ) -> Result<CudaActivations> {
         let gpu = &*self.gpu;
         let on_gpu = adapter.map(|a| a.on_gpu(gpu, &self.config)).transpose()?;
         let lora = adapter.map(Adapter::config);
         let state = &mut *lock(&self.state);
         let keep = keep.filter(|_| adapter.is_some());
         let plan = Plan::new(gpu, &self.config, rows)?;
-        let mut tape = self.tape(state, plan, lora, keep)?;
+        let mut saved = self.allocate_saved(state, plan, lora, keep)?;
         if let Some(dropout) = dropout.filter(|d| d.p > 0.0 && adapter.is_some()) {
-            tape.drops = Some(CudaDropout::new(
+            saved.drops = Some(CudaDropout::new(
                 gpu,
                 dropout,
                 &rows.keys,
-                tape.work.dropped,
+                saved.work.dropped,
             )?);
         }
         if let Some(adapter) = &on_gpu {
             state.enter(gpu, adapter)?;
         }
-        tape.plan.step.at.rope = state.work.rope_tables(self, tape.plan.longest)?;
+        saved.plan.step.at.rope = state.work.rope_tables(self, saved.plan.longest)?;
         let weights = &state.weights;
-        let mut pass = self.pass(&tape, on_gpu.as_deref(), &mut state.matmuls);
+        let mut pass = self.pass(&saved, on_gpu.as_deref(), &mut state.matmuls);
         pass.embed(&weights.embedding)?;
         for (index, layer) in weights.layers.iter().enumerate() {
-            pass.step = tape.step(index);
+            pass.step = saved.step(index);
             pass.layer(layer)?;
         }
-        Ok(tape)
+        Ok(saved)
     }
 
     /// Prepares the launches of a pass.
     pub(super) fn pass<'a>(
         &'a self,
-        tape: &'a CudaTape,
+        saved: &'a CudaActivations,
         adapter: Option<&'a CudaAdapter>,
         matmuls: &'a mut Matmuls,
     ) -> CudaPass<'a> {
@@ -351,26 +351,26 @@ impl CudaModel {
         CudaPass {
             gpu: &self.gpu,
             config: &self.config,
-            pages: [tape.work.pages, 0],
+            pages: [saved.work.pages, 0],
             adapter,
-            step: tape.step(0),
-            dropout: tape.drops.as_ref(),
+            step: saved.step(0),
+            dropout: saved.drops.as_ref(),
             matmuls,
             few_rows: super::blocks::FEW_ROWS,
         }
     }
 
     /// Creates a tape with its memory.
-    fn tape(
+    fn allocate_saved(
         &self,
         state: &State,
         plan: Plan,
         lora: Option<&LoraConfig>,
-        keep: Option<KeptLast>,
-    ) -> Result<CudaTape> {
+        keep: Option<LayersToSave>,
+    ) -> Result<CudaActivations> {
         let (widths, layers) = (Widths::new(&self.config, lora), self.config.layers);
         let rows = plan.step.rows;
-        let whole_from = layers - keep.map_or(0, |keep| keep.layers.min(layers));
+        let first_saved_layer = layers - keep.map_or(0, |keep| keep.layers.min(layers));
         let lay_out = |places: &mut Arena| {
             let work = Work::new(places, &widths, [rows, plan.step.runs, plan.pages]);
             let mut stream = |_| places.take::<f32>(rows * widths.hidden);
@@ -382,7 +382,7 @@ impl CudaModel {
             };
             let mut all = Vec::with_capacity(layers);
             for index in 0..layers {
-                let shared = all.first().filter(|_| index < whole_from).copied();
+                let shared = all.first().filter(|_| index < first_saved_layer).copied();
                 all.push(shared.unwrap_or_else(|| Activations::new(places, &widths, rows)));
             }
             (work, stream, all)
@@ -391,13 +391,13 @@ impl CudaModel {
         let start = address(&memory.memory);
         let (work, stream, all) = lay_out(&mut Arena(start));
         self.gpu.zero(work.zeroed.0, work.zeroed.1)?;
-        Ok(CudaTape {
-            kept: keep.is_some(),
+        Ok(CudaActivations {
+            requires_grad: keep.is_some(),
             scored: None,
             plan,
             stream,
             layers: all,
-            whole_from,
+            first_saved_layer,
             work,
             drops: None,
             _memory: memory,
@@ -405,7 +405,7 @@ impl CudaModel {
     }
 }
 
-impl CudaTape {
+impl CudaActivations {
     /// The inputs for the launches of a layer.
     pub(super) fn step(&self, index: usize) -> Step {
         let (step, own, work) = (self.plan.step, &self.layers[index], &self.work);
