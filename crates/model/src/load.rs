@@ -179,7 +179,7 @@ impl<'a> Loader<'a> {
         let config = self.config;
         let linear = |spec: LinearSpec| self.packed(&spec, format);
         let embedding = linear(self.embedding())?;
-        let head = self.head().map(linear).transpose()?;
+        let lm_head = self.lm_head().map(linear).transpose()?;
         let mut layers = Vec::with_capacity(config.layers);
         for index in 0..config.layers {
             let (mut norms, linears) = self.layer(index, linear)?;
@@ -200,9 +200,9 @@ impl<'a> Loader<'a> {
             heads: config.shape_of_heads(),
             format,
             embedding,
-            head,
+            lm_head,
             layers,
-            norm: self.last_norm()?,
+            norm: self.final_norm()?,
             rotary: RotaryEmbedding::new(config),
             embedding_scale: config.embedding_scale(),
             activation: config.activation,
@@ -246,10 +246,18 @@ impl<'a> Loader<'a> {
             let layer = CudaLayer::new(gpu, config, index, &norms, &linears, recurrent.as_ref());
             layers.push(layer?);
         }
-        let head = self.head().map(linear).transpose()?;
-        let norm = self.last_norm()?.weight;
+        let lm_head = self.lm_head().map(linear).transpose()?;
+        let norm = self.final_norm()?.weight;
         let embedding = linear(self.embedding())?;
-        CudaModel::new(gpu, config, dtype, &embedding, head.as_ref(), layers, &norm)
+        CudaModel::new(
+            gpu,
+            config,
+            dtype,
+            &embedding,
+            lm_head.as_ref(),
+            layers,
+            &norm,
+        )
     }
 
     /// The embedding. If it is tied, it is also the output projection, and gradients go through it.
@@ -264,7 +272,7 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn head(&self) -> Option<LinearSpec> {
+    fn lm_head(&self) -> Option<LinearSpec> {
         (!self.config.tied_embeddings).then(|| LinearSpec {
             path: "lm_head".into(),
             pack_twice: self.pack_twice,
@@ -278,7 +286,7 @@ impl<'a> Loader<'a> {
     }
 
     /// The norm before the output projection.
-    fn last_norm(&self) -> Result<CpuNorm> {
+    fn final_norm(&self) -> Result<CpuNorm> {
         let config = self.config;
         let mut norm = self.norm("model.norm.weight", config.hidden_size, config.stream_eps())?;
         // Dividing the last norm has the same effect as dividing the logits.
@@ -310,7 +318,7 @@ impl<'a> Loader<'a> {
         };
         let mut norms = LayerNorms {
             input: stream_norm("input_layernorm")?,
-            post: stream_norm("post_attention_layernorm")?,
+            post_attention: stream_norm("post_attention_layernorm")?,
             q: None,
             k: None,
             results: [None, None],

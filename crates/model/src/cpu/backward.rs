@@ -122,7 +122,7 @@ impl LayerBackward<'_> {
             CpuMixer::Convolution(convolution) => self.gated_convolution(convolution, w)?,
         }
         layer.norms.input.run_backward(&a.input, &w.back.normed, d);
-        elementwise::add(d, &w.back.middle);
+        elementwise::add(d, &w.back.post_attn_residual);
         Ok(())
     }
 
@@ -145,11 +145,15 @@ impl LayerBackward<'_> {
         sized(&mut back.up, a.up.len());
         let (d_gate, d_up, d_normed) = (&mut back.gate, &mut back.up, &mut back.normed);
         rows::gate_mul_backward(activation, &a.gate, &a.up, d_inner, d_gate, d_up);
-        norms.post.run(&a.middle, &mut w.normed);
+        norms
+            .post_attention
+            .run(&a.post_attn_residual, &mut w.normed);
         self.linear(Gate, &w.normed, d_gate, Add::Nothing, d_normed, scratch)?;
         self.linear(Up, &w.normed, d_up, Add::Out, d_normed, scratch)?;
-        let d_middle = &mut back.middle;
-        norms.post.run_backward(&a.middle, d_normed, d_middle);
+        let d_middle = &mut back.post_attn_residual;
+        norms
+            .post_attention
+            .run_backward(&a.post_attn_residual, d_normed, d_middle);
         elementwise::add(d_middle, d);
         Ok(())
     }
@@ -157,13 +161,13 @@ impl LayerBackward<'_> {
     /// Computes the gradient of the result of attention or of a recurrent part, `back.mixed`, from `back.middle`.
     fn output(&mut self, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
-        let mut d = &back.middle;
+        let mut d = &back.post_attn_residual;
         if let Some(norm) = &self.layer.norms.results[0] {
             norm.run_backward(&a.results[0], d, &mut back.temp);
             d = &back.temp;
         }
-        let (d_x, scratch) = (&mut back.mixed, &mut w.scratch);
-        self.linear(LoraModule::O, &a.mixed, d, Add::Nothing, d_x, scratch)
+        let (d_x, scratch) = (&mut back.attn_output, &mut w.scratch);
+        self.linear(LoraModule::O, &a.attn_output, d, Add::Nothing, d_x, scratch)
     }
 
     /// Computes the gradient of a linear layer's input x, `[rows, inner]`, from `d`, that of its result. `d_x` gets the

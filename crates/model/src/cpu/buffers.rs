@@ -25,7 +25,7 @@ pub(crate) struct Activations {
     /// `[rows, keys * width]`
     pub(crate) v: Vec<f32>,
     /// The result of attention or a delta net, `[rows, queries * width]`.
-    pub(crate) mixed: Vec<f32>,
+    pub(crate) attn_output: Vec<f32>,
     /// The same result before its gate, if it has one.
     pub(crate) ungated: Vec<f32>,
     /// The input of that gate's activation.
@@ -39,7 +39,7 @@ pub(crate) struct Activations {
     /// The results of attention and MLP before a norm, if they have one: `[rows, hidden]`.
     pub(crate) results: [Vec<f32>; 2],
     /// The residual stream after attention, `[rows, hidden]`.
-    pub(crate) middle: Vec<f32>,
+    pub(crate) post_attn_residual: Vec<f32>,
     /// `[rows, intermediate]`
     pub(crate) gate: Vec<f32>,
     /// `[rows, intermediate]`
@@ -53,7 +53,7 @@ macro_rules! buffers {
     ($activations:expr) => {
         buffers!(
             $activations,
-            input raw_q raw_k raw_v q k v mixed ungated output_gate gate_inputs gates stats middle gate up
+            input raw_q raw_k raw_v q k v attn_output ungated output_gate gate_inputs gates stats post_attn_residual gate up
         )
     };
     ($activations:expr, $($buffer:ident)+) => {{
@@ -99,12 +99,12 @@ pub(crate) struct Workspace {
 /// The gradients inside of a layer. Each has the name of the activation that it belongs to.
 #[derive(Debug, Default)]
 pub(crate) struct Back {
-    pub(crate) middle: Vec<f32>,
+    pub(crate) post_attn_residual: Vec<f32>,
     pub(crate) inner: Vec<f32>,
     pub(crate) gate: Vec<f32>,
     pub(crate) up: Vec<f32>,
     pub(crate) normed: Vec<f32>,
-    pub(crate) mixed: Vec<f32>,
+    pub(crate) attn_output: Vec<f32>,
     pub(crate) q: Vec<f32>,
     pub(crate) k: Vec<f32>,
     pub(crate) v: Vec<f32>,

@@ -80,17 +80,29 @@ impl LayerForward<'_> {
             CpuMixer::Convolution(kernel) => self.gated_convolution(kernel, x, a, attend)?,
         }
         let (lora_hidden, [mixer_result, mlp_result]) = (&mut a.lora_hidden, &mut a.results);
-        let x = model.operand(&a.mixed, half);
-        self.linear_onto(O, x, lora_hidden, &a.input, mixer_result, &mut a.middle)?;
+        let x = model.operand(&a.attn_output, half);
+        self.linear_onto(
+            O,
+            x,
+            lora_hidden,
+            &a.input,
+            mixer_result,
+            &mut a.post_attn_residual,
+        )?;
 
-        let x = model.normed(&norms.post, &a.middle, &mut w.normed, half);
+        let x = model.normed(
+            &norms.post_attention,
+            &a.post_attn_residual,
+            &mut w.normed,
+            half,
+        );
         self.linear(Gate, x, lora_hidden, Add::Nothing, &mut a.gate)?;
         self.linear(Up, x, lora_hidden, Add::Nothing, &mut a.up)?;
         sized(&mut w.inner, a.gate.len());
         let rounded = model.rounded(a.gate.len(), half);
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
         let x = model.as_operand(&w.inner, half);
-        self.linear_onto(Down, x, lora_hidden, &a.middle, mlp_result, out)
+        self.linear_onto(Down, x, lora_hidden, &a.post_attn_residual, mlp_result, out)
     }
 
     /// out = residual + the result of O or Down. If that goes through a norm, `result` stores it before the norm.

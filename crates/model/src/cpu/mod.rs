@@ -51,7 +51,7 @@ pub(crate) struct CpuModel {
     pub(crate) heads: Heads,
     pub(crate) format: Format,
     pub(crate) embedding: CpuLinear,
-    pub(crate) head: Option<CpuLinear>,
+    pub(crate) lm_head: Option<CpuLinear>,
     pub(crate) layers: Vec<CpuLayer>,
     pub(crate) norm: CpuNorm,
     pub(crate) rotary: RotaryEmbedding,
@@ -75,7 +75,7 @@ pub(crate) struct CpuLayer {
 #[derive(Debug)]
 pub(crate) struct LayerNorms {
     pub(crate) input: CpuNorm,
-    pub(crate) post: CpuNorm,
+    pub(crate) post_attention: CpuNorm,
     pub(crate) q: Option<CpuNorm>,
     pub(crate) k: Option<CpuNorm>,
     /// The norms on the results of attention and MLP, if the model has them.
@@ -222,7 +222,10 @@ impl CpuModel {
             layer.linears.iter().chain(gates.into_iter().flatten())
         });
         // If there is an output projection, the embedding is only used for look-ups.
-        let look_up = self.head.as_ref().map(|_| self.embedding.forward.bytes());
+        let look_up = self
+            .lm_head
+            .as_ref()
+            .map(|_| self.embedding.forward.bytes());
         let (mut all, mut packed_again) = (look_up.unwrap_or(0), 0);
         for linear in layers.chain([self.output()]) {
             all += linear.forward.bytes();
@@ -236,7 +239,7 @@ impl CpuModel {
 
     /// The output projection, `[vocab, hidden]`.
     pub(crate) fn output(&self) -> &CpuLinear {
-        self.head.as_ref().unwrap_or(&self.embedding)
+        self.lm_head.as_ref().unwrap_or(&self.embedding)
     }
 
     pub(crate) fn embed(&self, tokens: &[u32], out: &mut Vec<f32>) {

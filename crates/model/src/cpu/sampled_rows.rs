@@ -122,11 +122,11 @@ impl Attend for AllRows<'_> {
         let to = vec![&mut all.q, &mut all.k, &mut all.v];
         self.found
             .fill(self.layer, a, to, |a| vec![&a.q, &a.k, &a.v]);
-        sized(&mut all.mixed, all.q.len());
+        sized(&mut all.attn_output, all.q.len());
         self.own.attend(layer, all)?;
-        let width = a.mixed.len() / missing.len();
-        for (to, row) in a.mixed.chunks_exact_mut(width).zip(missing) {
-            to.copy_from_slice(&all.mixed[row * width..][..width]);
+        let width = a.attn_output.len() / missing.len();
+        for (to, row) in a.attn_output.chunks_exact_mut(width).zip(missing) {
+            to.copy_from_slice(&all.attn_output[row * width..][..width]);
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl CpuModel {
             let done = forward.run(&mut new, &mut next, &mut attend, w);
             w.layer = all;
             done?;
-            new.mixed = Vec::new();
+            new.attn_output = Vec::new();
             let saved_layer = SavedLayer::Sampled(Arc::clone(found), Box::new(new));
             saved.layers.layers.push(saved_layer);
             new = Activations {
@@ -217,7 +217,7 @@ impl CpuModel {
     ) -> Result<()> {
         found.fill(layer, missing, all.buffers_mut(), Activations::buffers);
         if let CpuMixer::Attention(attention) = &self.layers[layer].mixer {
-            sized(&mut all.mixed, all.q.len());
+            sized(&mut all.attn_output, all.q.len());
             own.attend(attention, all)?;
         }
         Ok(())

@@ -25,7 +25,14 @@ impl Attend for Sampling<'_> {
         let rows = [&a.q[..], &a.k[..], &a.v[..]];
         let (cache, pass) = (&mut self.cache, self.pass);
         let (index, window) = (layer.index, layer.window);
-        cache.attend_rows(pass.prompts, pass.slots, index, window, rows, &mut a.mixed)
+        cache.attend_rows(
+            pass.prompts,
+            pass.slots,
+            index,
+            window,
+            rows,
+            &mut a.attn_output,
+        )
     }
 
     fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
@@ -119,9 +126,9 @@ impl CpuModel {
                 forward.run(&mut layer, &mut next, attend, w)?;
                 if let Some(stored) = &mut stored {
                     // Learning computes attention again, because it also needs the statistics.
-                    let mixed = mem::take(&mut layer.mixed);
+                    let attn_output = mem::take(&mut layer.attn_output);
                     stored.push(mem::take(&mut layer));
-                    layer.mixed = mixed;
+                    layer.attn_output = attn_output;
                 }
                 mem::swap(&mut layer.input, &mut next);
             }

@@ -94,7 +94,7 @@ impl Attend for OwnRows<'_> {
             segments: self.segments,
             window: layer.window,
         };
-        attention::forward(rows, &mut a.mixed, stats);
+        attention::forward(rows, &mut a.attn_output, stats);
         Ok(())
     }
 }

@@ -89,12 +89,13 @@ impl Backward<'_, '_> {
         self.pass.gpu.launch(kernel, grid, 128, &arguments)?;
 
         let out = self.pass.rows_for(layer, GATE_UP);
-        self.pass.norm((own.middle, 0), &layer.post_norm, out)?;
+        self.pass
+            .norm((own.post_attn_residual, 0), &layer.post_norm, out)?;
         let lora_cols = self.linear(layer, GATE_UP, at.x, gate_up)?;
-        self.norm(own.middle, &layer.post_norm, lora_cols, false)?;
+        self.norm(own.post_attn_residual, &layer.post_norm, lora_cols, false)?;
 
         self.result_norm(layer, OUT)?;
-        let lora_cols = self.linear(layer, OUT, own.mixed_rows, half)?;
+        let lora_cols = self.linear(layer, OUT, own.attn_output, half)?;
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, own, lora_cols)?,
             CudaMixer::Recurrent(recurrent) => {

@@ -82,7 +82,7 @@ pub(crate) struct CudaModel {
 struct Weights {
     /// `[vocab, hidden]`
     embedding: CudaLinear,
-    head: Option<CudaLinear>,
+    lm_head: Option<CudaLinear>,
     layers: Vec<CudaLayer>,
     norm: Buffer<f32>,
 }
@@ -90,7 +90,7 @@ struct Weights {
 impl Weights {
     /// The output projection, `[vocab, hidden]`.
     fn output(&self) -> &CudaLinear {
-        self.head.as_ref().unwrap_or(&self.embedding)
+        self.lm_head.as_ref().unwrap_or(&self.embedding)
     }
 }
 
@@ -116,7 +116,7 @@ impl CudaModel {
         config: &ModelConfig,
         dtype: Dtype,
         embedding: &HostLinear,
-        head: Option<&HostLinear>,
+        lm_head: Option<&HostLinear>,
         layers: Vec<CudaLayer>,
         norm: &[f32],
     ) -> Result<Self> {
@@ -130,7 +130,9 @@ impl CudaModel {
             state: Mutex::new(State {
                 weights: Weights {
                     embedding: CudaLinear::new(gpu, &[embedding])?,
-                    head: head.map(|head| CudaLinear::new(gpu, &[head])).transpose()?,
+                    lm_head: lm_head
+                        .map(|lm_head| CudaLinear::new(gpu, &[lm_head]))
+                        .transpose()?,
                     layers,
                     norm: Buffer::of(gpu, norm)?,
                 },

@@ -180,7 +180,7 @@ impl CudaPass<'_> {
         self.linear(layer, QKV, [at.x, 0, at.qkv], OutputMode::F32)?;
 
         let mixed = Operand {
-            x: at.mixed_rows,
+            x: at.attn_output,
             ..self.rows_for(layer, OUT)
         };
         match &layer.mixer {
@@ -189,13 +189,13 @@ impl CudaPass<'_> {
                 self.recurrent(recurrent, layer.linears[QKV].outer, mixed)?;
             }
         }
-        self.add(layer, OUT, [at.mixed_rows, at.h, at.middle])?;
+        self.add(layer, OUT, [at.attn_output, at.h, at.post_attn_residual])?;
 
         let normed = self.rows_for(layer, GATE_UP);
-        self.norm((at.middle, 0), &layer.post_norm, normed)?;
+        self.norm((at.post_attn_residual, 0), &layer.post_norm, normed)?;
         self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], OutputMode::Bf16)?;
         self.activate(self.rows_for(layer, DOWN), at.gate_up)?;
-        self.add(layer, DOWN, [at.x, at.middle, at.next])
+        self.add(layer, DOWN, [at.x, at.post_attn_residual, at.next])
     }
 
     /// Computes the input of the MLP's last product from gate and up.

@@ -117,13 +117,13 @@ impl Widths {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Activations {
     /// The residual stream after attention.
-    pub(super) middle: u64,
+    pub(super) post_attn_residual: u64,
     /// The product before attention or a recurrent layer, if a backward pass needs it.
     pub(super) qkv: Option<u64>,
     pub(crate) q: u64,
     pub(crate) kv: u64,
     pub(crate) totals: u64,
-    pub(super) mixed_rows: u64,
+    pub(super) attn_output: u64,
     /// `mixed_rows` without attention's gates.
     pub(crate) ungated: u64,
     pub(super) gate_up: u64,
@@ -137,18 +137,18 @@ impl Activations {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
         let mixed = rows * (widths.mixed + widths.lora_cols[OUT]);
-        let mixed_rows = places.take::<bf16>(mixed);
+        let attn_output = places.take::<bf16>(mixed);
         Self {
-            middle: places.take::<f32>(rows * widths.hidden),
+            post_attn_residual: places.take::<f32>(rows * widths.hidden),
             qkv: (widths.saves_qkv).then(|| places.take::<f32>(rows * widths.qkv)),
             q: places.take::<bf16>(rows * q),
             kv: places.take::<bf16>(rows * 2 * k),
             totals: places.take::<f32>(rows * queries),
-            mixed_rows,
+            attn_output,
             ungated: if widths.gated {
                 places.take::<bf16>(mixed)
             } else {
-                mixed_rows
+                attn_output
             },
             gate_up: places.take::<bf16>(rows * 2 * widths.inner),
             results: if widths.result_norms {
@@ -412,10 +412,10 @@ impl CudaActivations {
         Step {
             at: Addresses {
                 h: self.stream[index],
-                middle: own.middle,
+                post_attn_residual: own.post_attn_residual,
                 next: self.stream[index + 1],
                 x: work.x,
-                mixed_rows: own.mixed_rows,
+                attn_output: own.attn_output,
                 ungated: own.ungated,
                 recurrent: work.recurrent,
                 qkv: own.qkv.unwrap_or(work.qkv),

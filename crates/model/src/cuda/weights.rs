@@ -102,7 +102,7 @@ impl CudaLayer {
         Ok(Self {
             index,
             input_norm: norm(&norms.input)?,
-            post_norm: norm(&norms.post)?,
+            post_norm: norm(&norms.post_attention)?,
             q_norm: optional(&norms.q)?,
             k_norm: optional(&norms.k)?,
             bias: has_bias.then(|| Buffer::of(gpu, &bias)).transpose()?,

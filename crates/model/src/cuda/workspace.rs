@@ -87,11 +87,11 @@ pub(crate) struct Addresses {
     pub(crate) rope: RopeTables,
     /// The residual stream before a layer, after its attention, and after the layer.
     pub(super) h: u64,
-    pub(super) middle: u64,
+    pub(super) post_attn_residual: u64,
     pub(super) next: u64,
     pub(super) x: u64,
     /// The result of attention, after and before its gates. Both may have the same address.
-    pub(super) mixed_rows: u64,
+    pub(super) attn_output: u64,
     pub(crate) ungated: u64,
     pub(crate) qkv: u64,
     pub(crate) q: u64,
@@ -317,10 +317,10 @@ impl Workspace {
         let results = if config.result_norms { hidden } else { 0 };
         Ok(Addresses {
             h,
-            middle: h,
+            post_attn_residual: h,
             next: h,
             x,
-            mixed_rows: x,
+            attn_output: x,
             ungated: x,
             qkv: sized(gpu, &mut self.qkv, rows * widths.qkv)?,
             recurrent: RecurrentRows {

@@ -55,12 +55,12 @@ impl LayerForward<'_> {
         self.model.apply_rope(&mut a.k, &rope.keys, 1.0);
         self.linear(V, x, &mut a.lora_hidden, Add::Nothing, &mut a.v)?;
 
-        sized(&mut a.mixed, a.q.len());
+        sized(&mut a.attn_output, a.q.len());
         attend.attend(attention, a)?;
         if attention.gated {
-            std::mem::swap(&mut a.mixed, &mut a.ungated);
-            sized(&mut a.mixed, a.q.len());
-            rows::sigmoid_mul(&a.output_gate, &a.ungated, &mut a.mixed);
+            std::mem::swap(&mut a.attn_output, &mut a.ungated);
+            sized(&mut a.attn_output, a.q.len());
+            rows::sigmoid_mul(&a.output_gate, &a.ungated, &mut a.attn_output);
         }
         Ok(())
     }
@@ -70,14 +70,14 @@ impl LayerBackward<'_> {
     /// Computes the gradient of the layer's normed input, `back.normed`, from that of attention's result, `back.mixed`.
     pub(crate) fn attention(&mut self, attention: &Attention, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
-        let mut result = &a.mixed;
+        let mut result = &a.attn_output;
         if attention.gated {
             result = &a.ungated;
-            std::mem::swap(&mut back.mixed, &mut back.temp);
-            sized(&mut back.mixed, result.len());
+            std::mem::swap(&mut back.attn_output, &mut back.temp);
+            sized(&mut back.attn_output, result.len());
             sized(&mut back.gate, result.len());
             let (gate, d) = (&a.output_gate, &back.temp);
-            rows::sigmoid_mul_backward(gate, result, d, &mut back.gate, &mut back.mixed);
+            rows::sigmoid_mul_backward(gate, result, d, &mut back.gate, &mut back.attn_output);
         }
         sized(&mut back.q, a.q.len());
         sized(&mut back.k, a.k.len());
@@ -91,7 +91,7 @@ impl LayerBackward<'_> {
             window: attention.window,
         };
         let gradients = [&mut back.q, &mut back.k, &mut back.v].map(|d| &mut d[..]);
-        attention::backward(rows, result, &a.stats, &back.mixed, gradients);
+        attention::backward(rows, result, &a.stats, &back.attn_output, gradients);
         self.projections(attention, w)
     }
 

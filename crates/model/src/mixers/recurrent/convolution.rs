@@ -41,8 +41,8 @@ impl LayerForward<'_> {
         sized(&mut a.v, a.raw_v.len());
         multiply(&a.raw_q, &a.raw_v, &mut a.v);
         attend.convolve(convolution, &a.v, &mut a.ungated);
-        sized(&mut a.mixed, a.v.len());
-        multiply(&a.raw_k, &a.ungated, &mut a.mixed);
+        sized(&mut a.attn_output, a.v.len());
+        multiply(&a.raw_k, &a.ungated, &mut a.attn_output);
         Ok(())
     }
 }
@@ -58,8 +58,8 @@ impl LayerBackward<'_> {
         for buffer in [&mut back.q, &mut back.k, &mut back.v, &mut back.temp] {
             sized(buffer, a.v.len());
         }
-        multiply(&back.mixed, &a.ungated, &mut back.k);
-        multiply(&back.mixed, &a.raw_k, &mut back.q);
+        multiply(&back.attn_output, &a.ungated, &mut back.k);
+        multiply(&back.attn_output, &a.raw_k, &mut back.q);
         let (kernel, previous) = (&convolution.kernel, previous_rows(self.segments));
         kernel.backward(&a.v, &previous, &mut back.q, &mut back.temp);
         multiply(&back.temp, &a.raw_v, &mut back.q);

@@ -85,8 +85,8 @@ impl LayerForward<'_> {
         attend.run_delta_net(&net.states, net.rows(a), &mut result);
         a.ungated = result;
         net.norm.run(&a.ungated, heads);
-        sized(&mut a.mixed, a.v.len());
-        rows::gate_mul(Silu, &a.output_gate, heads, &mut a.mixed, None);
+        sized(&mut a.attn_output, a.v.len());
+        rows::gate_mul(Silu, &a.output_gate, heads, &mut a.attn_output, None);
         Ok(())
     }
 }
@@ -108,10 +108,10 @@ impl LayerBackward<'_> {
     pub(crate) fn delta_net(&mut self, net: &CpuDeltaNet, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         net.norm.run(&a.ungated, &mut w.inner);
-        sized(&mut back.gate, a.mixed.len());
-        sized(&mut back.up, a.mixed.len());
+        sized(&mut back.gate, a.attn_output.len());
+        sized(&mut back.up, a.attn_output.len());
         let (d_gate, d_normed) = (&mut back.gate, &mut back.up);
-        let (gate, d_result) = (&a.output_gate, &mut back.mixed);
+        let (gate, d_result) = (&a.output_gate, &mut back.attn_output);
         rows::gate_mul_backward(Silu, gate, &w.inner, d_result, d_gate, d_normed);
         net.norm.run_backward(&a.ungated, d_normed, d_result);
 
