@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The names of a group's files about memory.
-struct Files {
+struct MemoryFiles {
     limit: &'static str,
     used: &'static str,
     /// The line of `memory.stat` with the part of the page cache that is freed first.
@@ -18,14 +18,14 @@ struct Files {
     kills: &'static str,
 }
 
-const VERSION_1: Files = Files {
+const VERSION_1: MemoryFiles = MemoryFiles {
     limit: "memory.limit_in_bytes",
     used: "memory.usage_in_bytes",
     cache: "total_inactive_file",
     kills: "memory.oom_control",
 };
 
-const VERSION_2: Files = Files {
+const VERSION_2: MemoryFiles = MemoryFiles {
     limit: "memory.max",
     used: "memory.current",
     cache: "inactive_file",
@@ -33,9 +33,9 @@ const VERSION_2: Files = Files {
 };
 
 /// The groups of a process, as folders.
-struct Groups(Vec<(PathBuf, &'static Files)>);
+struct ControlGroups(Vec<(PathBuf, &'static MemoryFiles)>);
 
-impl Groups {
+impl ControlGroups {
     fn own() -> Self {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self::of(&own, Path::new("/sys/fs/cgroup"))
@@ -67,7 +67,7 @@ impl Groups {
 
     /// The free memory of the tightest group in bytes, or `None` without a limit.
     fn available(&self) -> Option<usize> {
-        let room = |(group, files): &(PathBuf, &Files)| {
+        let room = |(group, files): &(PathBuf, &MemoryFiles)| {
             let number = |file: &str| {
                 let text = fs::read_to_string(group.join(file)).ok()?;
                 text.trim().parse().ok()
@@ -83,8 +83,9 @@ impl Groups {
 
     /// The number of processes that were killed because memory ran out.
     fn kills(&self) -> usize {
-        let kills =
-            |(group, files): &(PathBuf, &Files)| counter(&group.join(files.kills), "oom_kill");
+        let kills = |(group, files): &(PathBuf, &MemoryFiles)| {
+            counter(&group.join(files.kills), "oom_kill")
+        };
         self.0.iter().filter_map(kills).max().unwrap_or(0)
     }
 }
@@ -97,28 +98,28 @@ fn counter(file: &Path, name: &str) -> Option<usize> {
 
 /// The number of bytes that the control groups still allow this process, or `None` without a limit.
 pub(crate) fn available() -> Option<usize> {
-    Groups::own().available()
+    ControlGroups::own().available()
 }
 
 /// How many processes the kernel has killed because memory ran out, in this process's control groups or on the whole
 /// machine.
 pub fn memory_kills() -> usize {
     let machine = counter(Path::new("/proc/vmstat"), "oom_kill");
-    Groups::own().kills() + machine.unwrap_or(0)
+    ControlGroups::own().kills() + machine.unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn groups(own: &str, files: &[(&str, &str)]) -> (tempfile::TempDir, Groups) {
+    fn groups(own: &str, files: &[(&str, &str)]) -> (tempfile::TempDir, ControlGroups) {
         let root = tempfile::tempdir().unwrap();
         for (file, text) in files {
             let file = root.path().join(file);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
         }
-        let groups = Groups::of(own, root.path());
+        let groups = ControlGroups::of(own, root.path());
         (root, groups)
     }
 

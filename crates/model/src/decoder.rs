@@ -27,7 +27,7 @@ const SCORED_ROWS: usize = 64;
 pub struct Decoder {
     config: ModelConfig,
     device: Device,
-    pub(crate) body: Body,
+    pub(crate) backend: Backend,
     /// See [`Decoder::share_adapter`].
     pub(crate) newest_adapter: Mutex<Option<(Vec<u8>, Adapter)>>,
 }
@@ -35,7 +35,7 @@ pub struct Decoder {
 /// The weights in the form of the device that computes them.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
-pub(crate) enum Body {
+pub(crate) enum Backend {
     Cpu(CpuModel),
     Cuda(CudaModel),
 }
@@ -120,11 +120,11 @@ impl Decoder {
         options: &LoadOptions,
     ) -> Result<Self> {
         check_room(config, options)?;
-        let body = Loader::new(config, weights, options).body()?;
+        let backend = Loader::new(config, weights, options).backend()?;
         Ok(Self {
             config: config.clone(),
             device: options.device.clone(),
-            body,
+            backend,
             newest_adapter: Mutex::default(),
         })
     }
@@ -140,16 +140,16 @@ impl Decoder {
 
     /// A name for the arithmetic. Two decoders of the same model with the same name give the same bits.
     pub fn numerics(&self) -> String {
-        match &self.body {
-            Body::Cpu(model) => format!("cpu-{}-fused", matmul::numerics(model.format)),
-            Body::Cuda(model) => format!("cuda-{}", model.dtype.as_str()),
+        match &self.backend {
+            Backend::Cpu(model) => format!("cpu-{}-fused", matmul::numerics(model.format)),
+            Backend::Cuda(model) => format!("cuda-{}", model.dtype.as_str()),
         }
     }
 
     /// Whether texts of a learning pass may share their beginnings with any others. Else only the completions of a prompt share
     /// it: recurrent layers and GPUs have one state and one run of keys for them.
     pub fn supports_branches(&self) -> bool {
-        matches!(self.body, Body::Cpu(_)) && self.config.recurrent.is_none()
+        matches!(self.backend, Backend::Cpu(_)) && self.config.recurrent.is_none()
     }
 
     /// Creates a cache for `slots` sequences of at most `max_tokens` tokens.
@@ -161,9 +161,9 @@ impl Decoder {
         let states = self.config.recurrent.as_ref();
         let hidden = self.config.hidden_size;
         let states = states.map_or(0, |net| net.layers.len() * net.state_floats(hidden));
-        let gpu = match &self.body {
-            Body::Cpu(_) => None,
-            Body::Cuda(model) => Some(&model.gpu),
+        let gpu = match &self.backend {
+            Backend::Cpu(_) => None,
+            Backend::Cuda(model) => Some(&model.gpu),
         };
         Ok(KvCache::new(heads, layers, slots, max_tokens, gpu)?.with_states(states))
     }
@@ -235,7 +235,7 @@ impl Decoder {
             adapter,
             logits,
         )?;
-        if let Body::Cuda(_) = self.body {
+        if let Backend::Cuda(_) = self.backend {
             return Ok(sampled.into_iter().map(Next::Drawn).collect());
         }
         let vocab = self.config.vocab_size;
@@ -257,7 +257,7 @@ impl Decoder {
                 Floats::Gpu(logits) => on_gpu.push((logits, params.clone())),
             }
         }
-        if let Body::Cuda(model) = &self.body {
+        if let Backend::Cuda(model) = &self.backend {
             found.extend(model.sample(&on_gpu)?.into_iter().map(Next::Drawn));
         }
         if found.len() != prompts.len() {
@@ -285,9 +285,9 @@ impl Decoder {
         let next: Vec<(&OpenPrompt, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
         let pass = SamplingPass::new(&next, &plan, slots, sampling_params, adapter);
         let ended: Vec<usize> = pass.ended().collect();
-        let done = match &self.body {
-            Body::Cpu(model) => model.pass(cache, &pass, &mut states, logits),
-            Body::Cuda(model) => model.advance(cache, &pass, &states, logits),
+        let done = match &self.backend {
+            Backend::Cpu(model) => model.pass(cache, &pass, &mut states, logits),
+            Backend::Cuda(model) => model.advance(cache, &pass, &states, logits),
         };
         let passed = done.inspect_err(|_| cache.undo(&plan))?;
         cache.keep_states(states, prompts, &counts);

@@ -8,7 +8,7 @@ use half::bf16;
 use crate::{
     cpu::{CpuLayer, CpuLinear, CpuModel, CpuNorm, LayerNorms, Matrix},
     cuda::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight},
-    decoder::Body,
+    decoder::Backend,
     kernels::matmul::{Format, fastest_format},
     mixers::CpuMixer,
     rotary::RotaryEmbedding,
@@ -156,10 +156,10 @@ impl<'a> Loader<'a> {
         }
     }
 
-    pub(crate) fn body(&self) -> Result<Body> {
+    pub(crate) fn backend(&self) -> Result<Backend> {
         Ok(match &self.options.device {
-            Device::Cpu => Body::Cpu(self.cpu_model(self.format())?),
-            Device::Cuda(gpu) => Body::Cuda(self.cuda_model(gpu)?),
+            Device::Cpu => Backend::Cpu(self.cpu_model(self.format())?),
+            Device::Cuda(gpu) => Backend::Cuda(self.cuda_model(gpu)?),
         })
     }
 
@@ -216,8 +216,8 @@ impl<'a> Loader<'a> {
         let config = self.config;
         let dtype = match self.options.dtype {
             Dtype::F32 => {
-                let problem = "a GPU computes in bf16, not in f32: leave `model.dtype` at \"auto\"";
-                return Err(ModelError::Unsupported(problem.into()));
+                let message = "a GPU computes in bf16, not in f32: leave `model.dtype` at \"auto\"";
+                return Err(ModelError::Unsupported(message.into()));
             }
             Dtype::Auto | Dtype::Bf16 => Dtype::Bf16,
             blocks @ Dtype::Blocks(_) => blocks,

@@ -5,7 +5,7 @@ use crate::{
     control_groups,
     cpu::CpuModel,
     cuda::CudaModel,
-    decoder::{Body, Decoder},
+    decoder::{Backend, Decoder},
     kernels::{
         attention::{CHUNK, PAGE},
         matmul::Format,
@@ -122,15 +122,15 @@ impl PassMemory {
 impl Decoder {
     /// Computes the memory for a pass of this shape, with an adapter of `lora`.
     pub fn pass_memory(&self, shape: &PassShape, lora: Option<&LoraConfig>) -> PassMemory {
-        match &self.body {
-            Body::Cpu(model) => cpu_memory(self.config(), model, lora, shape),
-            Body::Cuda(model) => CudaModel::pass_memory(self.config(), model.dtype, lora, shape),
+        match &self.backend {
+            Backend::Cpu(model) => cpu_memory(self.config(), model, lora, shape),
+            Backend::Cuda(model) => CudaModel::pass_memory(self.config(), model.dtype, lora, shape),
         }
     }
 
     /// Gives the buffers of learning passes back to a GPU, so that sampling can use the memory.
     pub fn free_learning_memory(&self) {
-        if let Body::Cuda(model) = &self.body {
+        if let Backend::Cuda(model) = &self.backend {
             model.free_learning_memory();
         }
     }

@@ -70,15 +70,19 @@ impl PackedRows {
 
     /// Adds texts whose first `shared` tokens are the same, and returns the row of each of their tokens.
     pub fn push_alike(&mut self, texts: &[Vec<u32>], shared: usize) -> Vec<Vec<u32>> {
-        let beginning = texts.first().map_or(&[][..], |text| &text[..shared]);
-        let beginning = self.push_sequence(beginning);
+        let prefix = texts.first().map_or(&[][..], |text| &text[..shared]);
+        let prefix_rows = self.push_sequence(prefix);
         let runs: Vec<(usize, usize)> = (shared > 0)
-            .then_some((beginning.start, shared))
+            .then_some((prefix_rows.start, shared))
             .into_iter()
             .collect();
         let mut push = |text: &Vec<u32>| {
             let own = self.push(text, shared, runs.clone());
-            beginning.clone().chain(own).map(|row| row as u32).collect()
+            prefix_rows
+                .clone()
+                .chain(own)
+                .map(|row| row as u32)
+                .collect()
         };
         texts.iter().map(&mut push).collect()
     }

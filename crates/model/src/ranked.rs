@@ -3,7 +3,7 @@
 
 use crate::{
     adapter::Adapter,
-    decoder::{Body, Decoder},
+    decoder::{Backend, Decoder},
     kernels::distribution::{Distribution, Scratch, each_row},
     packed_rows::PackedRows,
     training::{DeviceActivations, ForwardOptions},
@@ -68,16 +68,16 @@ impl Decoder {
             });
             ranked.extend(rows.into_iter().map(|(_, found)| found));
         };
-        match &self.body {
-            Body::Cpu(model) => {
+        match &self.backend {
+            Backend::Cpu(model) => {
                 let mut rows = PackedRows::new();
                 rows.push_sequence(tokens);
                 let saved = self.forward(&rows, adapter, &ForwardOptions::default())?;
-                if let DeviceActivations::Cpu(saved) = &saved.body {
+                if let DeviceActivations::Cpu(saved) = &saved.backend {
                     model.each_logits(saved, first, take);
                 }
             }
-            Body::Cuda(model) => {
+            Backend::Cuda(model) => {
                 let (mut logits, mut from) = (Vec::new(), 0);
                 self.sampling_rows(model, tokens, adapter, &[], |pass, n| {
                     pass.logits(n, &mut logits)?;

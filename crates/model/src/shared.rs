@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tina_model_files::{Dtype, Model, Result};
 
-use crate::{Adapter, Decoder, LoadOptions, PassShape, cpu::lock, decoder::Body, parse_device};
+use crate::{Adapter, Decoder, LoadOptions, PassShape, cpu::lock, decoder::Backend, parse_device};
 
 /// The models that this process has loaded, each by its digest, device and type.
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
@@ -39,7 +39,7 @@ impl Decoder {
     /// quicker. Only prompts [`for_learning`](crate::OpenPrompt::for_learning) and their completions count.
     pub fn share_adapter(&self, digest: &[u8], adapter: &Adapter, bytes: usize) {
         *lock(&self.newest_adapter) = Some((digest.to_vec(), adapter.clone()));
-        if let Body::Cpu(model) = &self.body {
+        if let Backend::Cpu(model) = &self.backend {
             let row = PassShape::at_most(1, 1);
             let row = self.pass_memory(&row, Some(adapter.config()));
             let rows = bytes / row.activations(row.layers).max(1);

@@ -7,7 +7,7 @@ use crate::{
     adapter::Adapter,
     cpu::{CpuActivations, LayerGradients},
     cuda::{CudaActivations, CudaGradients},
-    decoder::{Body, Decoder},
+    decoder::{Backend, Decoder},
     dropout::Dropout,
     kernels::{
         distribution::{AllowedTokens, Distribution, TokenLogProb},
@@ -62,7 +62,7 @@ pub struct ForwardOptions {
 #[derive(Debug)]
 pub struct Tape {
     rows: usize,
-    pub(crate) body: DeviceActivations,
+    pub(crate) backend: DeviceActivations,
 }
 
 #[derive(Debug)]
@@ -216,17 +216,17 @@ impl Decoder {
             }
         };
         let dropout = options.dropout;
-        let body = match &self.body {
-            Body::Cpu(model) => {
+        let backend = match &self.backend {
+            Backend::Cpu(model) => {
                 DeviceActivations::Cpu(model.forward(rows, adapter, dropout, keep)?)
             }
-            Body::Cuda(model) => {
+            Backend::Cuda(model) => {
                 DeviceActivations::Cuda(model.forward(rows, adapter, dropout, keep)?)
             }
         };
         Ok(Tape {
             rows: rows.len(),
-            body,
+            backend,
         })
     }
 
@@ -260,11 +260,11 @@ impl Decoder {
         }
         let tokens: Vec<u32> = targets.iter().map(|t| t.token).collect();
         self.check_tokens(&tokens, &[])?;
-        match (&self.body, &mut saved.body) {
-            (Body::Cpu(model), DeviceActivations::Cpu(saved)) => {
+        match (&self.backend, &mut saved.backend) {
+            (Backend::Cpu(model), DeviceActivations::Cpu(saved)) => {
                 model.log_probs(saved, targets, allowed, dist)
             }
-            (Body::Cuda(model), DeviceActivations::Cuda(saved)) => {
+            (Backend::Cuda(model), DeviceActivations::Cuda(saved)) => {
                 model.log_probs(saved, targets, allowed, dist)
             }
             _ => Err(another_decoder()),
@@ -281,9 +281,9 @@ impl Decoder {
     /// # Errors
     /// When the number of values doesn't fit `adapter`.
     pub fn gradients_of(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients> {
-        let sums = match &self.body {
-            Body::Cpu(_) => Sums::Cpu(layers_of(adapter, values)?),
-            Body::Cuda(model) => {
+        let sums = match &self.backend {
+            Backend::Cpu(_) => Sums::Cpu(layers_of(adapter, values)?),
+            Backend::Cuda(model) => {
                 check_count(adapter, values)?;
                 Sums::Cuda(CudaGradients::of(&model.gpu, values)?)
             }
@@ -304,8 +304,8 @@ impl Decoder {
         adapter: &Adapter,
         gradients: &mut Gradients,
     ) -> Result<()> {
-        match (&self.body, saved.body) {
-            (Body::Cpu(model), DeviceActivations::Cpu(mut saved)) => {
+        match (&self.backend, saved.backend) {
+            (Backend::Cpu(model), DeviceActivations::Cpu(mut saved)) => {
                 let scored = check_scored(
                     saved.requires_grad,
                     saved.scored.take(),
@@ -319,7 +319,7 @@ impl Decoder {
                     Sums::Cuda(_) => Err(another_decoder()),
                 }
             }
-            (Body::Cuda(model), DeviceActivations::Cuda(mut saved)) => {
+            (Backend::Cuda(model), DeviceActivations::Cuda(mut saved)) => {
                 let scored = check_scored(
                     saved.requires_grad,
                     saved.scored.take(),
@@ -346,7 +346,7 @@ impl Decoder {
         if tokens.len() < 2 {
             return Ok(Vec::new());
         }
-        if let Body::Cuda(model) = &self.body {
+        if let Backend::Cuda(model) = &self.backend {
             return self.sampling_log_probs(model, tokens, adapter, dist);
         }
         let mut rows = PackedRows::new();

@@ -36,7 +36,12 @@ impl Bench {
     }
 
     /// What the model says with these tensors and this key of the config changed, or why they don't load.
-    fn said(&self, tensors: &Tensors, key: &str, value: Value) -> Result<Vec<f32>, String> {
+    fn log_probs_with(
+        &self,
+        tensors: &Tensors,
+        key: &str,
+        value: Value,
+    ) -> Result<Vec<f32>, String> {
         let folder = self.folder.path().join("other");
         std::fs::create_dir_all(&folder).unwrap();
         let mut config = self.config.clone();
@@ -58,20 +63,22 @@ fn load(path: &Path) -> Tensors {
 #[test]
 fn names_and_patterns_of_other_programs_are_understood() {
     let bench = Bench::new();
-    let plain = bench.said(&bench.tensors, "revision", json!(null)).unwrap();
+    let plain = bench
+        .log_probs_with(&bench.tensors, "revision", json!(null))
+        .unwrap();
     let named = bench.tensors.iter();
     let named =
         named.map(|(name, tensor)| (name.replace(".weight", ".default.weight"), tensor.clone()));
     assert_eq!(
         bench
-            .said(&named.collect(), "revision", json!(null))
+            .log_probs_with(&named.collect(), "revision", json!(null))
             .unwrap(),
         plain
     );
     let pattern = json!("(?:.*?(?:language|text).*?(?:self_attn|mlp).*?(?:q_proj|k_proj))");
     assert_eq!(
         bench
-            .said(&bench.tensors, "target_modules", pattern)
+            .log_probs_with(&bench.tensors, "target_modules", pattern)
             .unwrap(),
         plain
     );
@@ -93,15 +100,17 @@ fn some_layers_may_have_no_adapter() {
         };
         zeroed.insert(name.clone(), own);
     }
-    let expected = bench.said(&zeroed, "revision", json!(null)).unwrap();
+    let expected = bench
+        .log_probs_with(&zeroed, "revision", json!(null))
+        .unwrap();
     assert_eq!(
         bench
-            .said(&second, "layers_to_transform", json!([1]))
+            .log_probs_with(&second, "layers_to_transform", json!([1]))
             .unwrap(),
         expected
     );
     let error = bench
-        .said(&second, "layers_to_transform", json!(null))
+        .log_probs_with(&second, "layers_to_transform", json!(null))
         .unwrap_err();
     assert!(
         error.contains("layers.0.") && error.contains("is missing"),
@@ -112,7 +121,9 @@ fn some_layers_may_have_no_adapter() {
 #[test]
 fn embeddings_beside_an_adapter_must_be_the_base_models() {
     let bench = Bench::new();
-    let plain = bench.said(&bench.tensors, "revision", json!(null)).unwrap();
+    let plain = bench
+        .log_probs_with(&bench.tensors, "revision", json!(null))
+        .unwrap();
     let model = load(&bench.folder.path().join("model/model.safetensors"));
     let embedding = &model["model.embed_tokens.weight"];
     let with = |embedding: Tensor| {
@@ -121,7 +132,7 @@ fn embeddings_beside_an_adapter_must_be_the_base_models() {
             "base_model.model.model.embed_tokens.weight".to_owned(),
             embedding,
         );
-        bench.said(&tensors, "revision", json!(null))
+        bench.log_probs_with(&tensors, "revision", json!(null))
     };
     assert_eq!(with(embedding.clone()).unwrap(), plain);
     assert_eq!(

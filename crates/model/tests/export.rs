@@ -92,7 +92,7 @@ pub(super) fn log_probs(source: &ModelSource, adapter: Option<&AdapterFolder>) -
 }
 
 /// How far log-probs are apart, relative to the largest.
-fn apart(one: &[f32], other: &[f32]) -> f32 {
+fn relative_error(one: &[f32], other: &[f32]) -> f32 {
     let largest = one
         .iter()
         .fold(0.0, |most: f32, value| most.max(value.abs()));
@@ -127,13 +127,19 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
         let adapter = write_adapter(&at("adapter"), &source);
         let expected = log_probs(&source, Some(&adapter));
         let base = log_probs(&source, None);
-        assert!(apart(&base, &expected) > 0.04, "the adapter does something");
+        assert!(
+            relative_error(&base, &expected) > 0.04,
+            "the adapter does something"
+        );
 
         for stored in [StoredAs::F32, StoredAs::F16, StoredAs::Bf16, StoredAs::Q8_0] {
             let export = Export::open(&source, Some(&adapter), Some(stored)).unwrap();
             let check = |written: ModelSource| {
-                let apart = apart(&log_probs(&written, None), &expected);
-                assert!(apart < bound(stored), "{family} {stored}: {apart}");
+                let relative_error = relative_error(&log_probs(&written, None), &expected);
+                assert!(
+                    relative_error < bound(stored),
+                    "{family} {stored}: {relative_error}"
+                );
                 let (own, text) = (open(&source).unwrap().text, open(&written).unwrap().text);
                 let words = "ab ba 12<|im_end|>";
                 let ids = own.tokenizer.encode(words).unwrap();
@@ -189,7 +195,7 @@ fn a_gguf_file_keeps_what_no_adapter_touches() {
     export.write_gguf(&at("merged.gguf"), "other").unwrap();
     let merged = ModelSource::Gguf(at("merged.gguf"));
     let (expected, found) = (log_probs(&source, Some(&adapter)), log_probs(&merged, None));
-    assert!(apart(&expected, &found) < bound(StoredAs::F16));
+    assert!(relative_error(&expected, &found) < bound(StoredAs::F16));
     let (before, after) = (open(&source).unwrap(), open(&merged).unwrap());
     for (name, quantised) in [
         ("model.embed_tokens.weight", true),

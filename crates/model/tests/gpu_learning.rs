@@ -212,8 +212,8 @@ fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String
         for config in without {
             let [_, gpu] = load(&config, &weights, false);
             let found = log_probs(&gpu);
-            let apart = expected.iter().zip(&found).map(|(a, b)| (a - b).abs());
-            assert!(apart.fold(0.0, f32::max) > 0.05, "{config:?}");
+            let errors = expected.iter().zip(&found).map(|(a, b)| (a - b).abs());
+            assert!(errors.fold(0.0, f32::max) > 0.05, "{config:?}");
         }
     })
 }
@@ -285,8 +285,8 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
         };
         let [(expected, of_bf16), (found, of_blocks)] = [&bf16, &blocks].map(learn);
         // Only logits are summed in another order.
-        let apart = expected.iter().zip(&found).map(|(a, b)| (a - b).abs());
-        assert!(apart.fold(0.0, f32::max) < 1e-5);
+        let errors = expected.iter().zip(&found).map(|(a, b)| (a - b).abs());
+        assert!(errors.fold(0.0, f32::max) < 1e-5);
         let length = |a: &[f32]| dot(a, a).sqrt();
         let cosine = dot(&of_bf16, &of_blocks) / length(&of_bf16) / length(&of_blocks);
         assert!(cosine > 0.9999, "{cosine}");

@@ -302,8 +302,8 @@ fn with_one_thread(recorded: &Completions) -> usize {
         .env("RAYON_NUM_THREADS", "1")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&child.stderr);
-    assert!(child.status.success(), "one thread: {said}");
+    let stderr = String::from_utf8_lossy(&child.stderr);
+    assert!(child.status.success(), "one thread: {stderr}");
     let read = |name: &str| fs::read(folder.path().join(name)).unwrap();
     let sampled: Vec<(Job, Completion)> = serde_json::from_slice(&read("sampled")).unwrap();
     assert_eq!(sampled.len(), FEW.len());

@@ -44,13 +44,13 @@ fn tensors_are_found_whatever_stands_before_their_names() {
     let text = config(false);
     let outer = json!({"model_type": "mistral3", "text_config": text});
     let expected = tensors(&text);
-    let beginnings = [
+    let prefixes = [
         ("model.", "lm_head."),
         ("language_model.model.", "language_model.lm_head."),
         ("model.language_model.", "lm_head."),
     ];
     for config in [&text, &outer] {
-        for (body, head) in beginnings {
+        for (body, head) in prefixes {
             let renamed = expected.iter().map(|(name, tensor)| {
                 let name = match name.strip_prefix("model.") {
                     Some(rest) => format!("{body}{rest}"),

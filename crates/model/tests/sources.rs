@@ -326,7 +326,7 @@ impl Hub {
             for stream in listener.incoming() {
                 let log = Arc::clone(&log);
                 let Ok(stream) = stream else { continue };
-                let stop = std::thread::spawn(move || answer(&stream, &log));
+                let stop = std::thread::spawn(move || respond(&stream, &log));
                 if stop.join().unwrap_or(true) {
                     return;
                 }
@@ -355,7 +355,7 @@ impl Hub {
 }
 
 /// Answers one request and closes; true when it was to stop.
-fn answer(mut stream: &TcpStream, log: &Mutex<Vec<String>>) -> bool {
+fn respond(mut stream: &TcpStream, log: &Mutex<Vec<String>>) -> bool {
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
     let Some(request) = lines.next() else {
         return false;
@@ -567,18 +567,18 @@ fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
         open_elsewhere("text hf:toy/model", &hub, cache, &[]).unwrap(),
         "2"
     );
-    let asked = hub.requests();
+    let requests = hub.requests();
     assert!(
-        asked
+        requests
             .iter()
             .all(|request| !request.contains(".safetensors")),
-        "{asked:?}"
+        "{requests:?}"
     );
 
     let digest = open_elsewhere("hf:toy/model", &hub, cache, &[]).unwrap();
     assert_eq!(digest, digest_of(&model(false)));
-    let asked = hub.requests();
-    let fetched: Vec<_> = asked
+    let requests = hub.requests();
+    let fetched: Vec<_> = requests
         .iter()
         .filter_map(|request| request.strip_prefix("GET "))
         .filter(|path| !path.starts_with("/api/"))
@@ -671,9 +671,9 @@ fn processes_that_want_the_same_fetch_it_once() {
         threads.map(|thread| thread.join().unwrap())
     });
     assert_eq!(digests, [(); 3].map(|()| digest_of(&model(false))));
-    let asked = hub.requests();
-    let stored = asked.iter().filter(|r| r.starts_with("GET /store/"));
-    assert_eq!(stored.count(), 2, "two halves: {asked:?}");
+    let requests = hub.requests();
+    let stored = requests.iter().filter(|r| r.starts_with("GET /store/"));
+    assert_eq!(stored.count(), 2, "two halves: {requests:?}");
 }
 
 #[test]

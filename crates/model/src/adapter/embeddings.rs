@@ -55,12 +55,12 @@ pub(super) fn check(
             let different = own.ne(&base)?.to_dtype(DType::U32)?.sum_all()?;
             Ok(different.to_scalar::<u32>()? > 0)
         };
-        let problem = match differs() {
+        let message = match differs() {
             Ok(false) => continue,
             Ok(true) => format!("`{name}` was trained too: it differs from the base model's"),
             Err(error) => error.to_string(),
         };
-        return Err(ModelError::Adapter(format!("{problem}. {HELP}")));
+        return Err(ModelError::Adapter(format!("{message}. {HELP}")));
     }
     Ok(())
 }

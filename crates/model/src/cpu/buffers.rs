@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use half::bf16;
 
-use super::sampled_rows::FoundRows;
+use super::sampled_rows::ReusedRows;
 use crate::kernels::matmul::Frozen;
 
 /// The results of a layer's forward pass that its backward pass reads, in row-major f32.
@@ -93,12 +93,12 @@ pub(crate) struct Workspace {
     pub(crate) logits: Vec<f32>,
     /// The probabilities of a pass's targets, `[targets, vocab]`.
     pub(crate) probabilities: Vec<bf16>,
-    pub(crate) back: Back,
+    pub(crate) back: BackwardBuffers,
 }
 
 /// The gradients inside of a layer. Each has the name of the activation that it belongs to.
 #[derive(Debug, Default)]
-pub(crate) struct Back {
+pub(crate) struct BackwardBuffers {
     pub(crate) post_attn_residual: Vec<f32>,
     pub(crate) inner: Vec<f32>,
     pub(crate) gate: Vec<f32>,
@@ -132,28 +132,28 @@ pub(crate) enum SavedLayer {
     /// Only the input, `[rows, hidden]`. The rest is computed again.
     Checkpoint(Vec<f32>),
     /// The rows that sampling has computed, and the activations of the others.
-    Sampled(Arc<FoundRows>, Box<Activations>),
+    Sampled(Arc<ReusedRows>, Box<Activations>),
 }
 
 /// Activations that no tape uses at present, without their inputs. Later passes use this memory again.
 ///
 /// The pool never holds more than the largest pass so far has needed, whatever the order of small and large passes.
 #[derive(Debug, Default)]
-pub(crate) struct Pool(Mutex<FreeLayers>);
+pub(crate) struct ActivationPool(Mutex<FreeLayers>);
 
 #[derive(Debug, Default)]
 struct FreeLayers {
     free: Vec<Activations>,
     /// The size of the largest pass so far in bytes.
-    most: usize,
+    limit: usize,
 }
 
-impl Pool {
+impl ActivationPool {
     /// Prepares for a pass with `count` layers of `need` bytes. Memory is freed until the pool and the pass together
     /// take no more than the largest pass so far.
     pub(crate) fn prepare(&self, count: usize, need: usize) {
         let mut store = lock(&self.0);
-        store.most = store.most.max(count * need);
+        store.limit = store.limit.max(count * need);
         // The largest activations are taken first, from the end.
         store.free.sort_by_key(Activations::bytes);
         while !store.free.is_empty() {
@@ -163,7 +163,7 @@ impl Pool {
                 .map(|(i, size)| if i < taken { size } else { size.max(need) })
                 .sum();
             let fresh = count.saturating_sub(store.free.len()) * need;
-            if held + fresh <= store.most {
+            if held + fresh <= store.limit {
                 break;
             }
             // Removes activations that the pass doesn't need, or the largest ones.
@@ -184,7 +184,7 @@ impl Pool {
             // Layers pass their inputs on, so inputs have different sizes.
             layer.input = Vec::new();
             held += layer.bytes();
-            if held <= store.most {
+            if held <= store.limit {
                 store.free.push(layer);
             }
         }
@@ -200,11 +200,11 @@ impl Pool {
 #[derive(Debug, Default)]
 pub(crate) struct SavedLayers {
     pub(crate) layers: Vec<SavedLayer>,
-    pool: Arc<Pool>,
+    pool: Arc<ActivationPool>,
 }
 
 impl SavedLayers {
-    pub(crate) fn new(pool: &Arc<Pool>) -> Self {
+    pub(crate) fn new(pool: &Arc<ActivationPool>) -> Self {
         Self {
             layers: Vec::new(),
             pool: pool.clone(),

@@ -40,7 +40,7 @@ use crate::{
 use tina_model_files::{Result, config::Activation, lora::LoraModule, weights::blocks::Blocks};
 
 pub(crate) use backward::LayerGradients;
-pub(crate) use buffers::{Activations, Pool, Scratch, Workspace, lock};
+pub(crate) use buffers::{ActivationPool, Activations, Scratch, Workspace, lock};
 pub(crate) use layer::Attend;
 pub(crate) use sampled_rows::SampledRows;
 pub(crate) use training::CpuActivations;
@@ -58,7 +58,7 @@ pub(crate) struct CpuModel {
     /// The factor on the embedding of a token.
     pub(crate) embedding_scale: f32,
     pub(crate) activation: Activation,
-    pub(crate) pool: Arc<Pool>,
+    pub(crate) pool: Arc<ActivationPool>,
     pub(crate) sampled: Mutex<SampledRows>,
     pub(crate) work: Mutex<Vec<Workspace>>,
 }

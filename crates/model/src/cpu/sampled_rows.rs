@@ -68,7 +68,7 @@ impl SampledRows {
 
 /// The rows of a learning pass, some of which sampling has computed.
 #[derive(Debug)]
-pub(crate) struct FoundRows {
+pub(crate) struct ReusedRows {
     passes: Vec<Arc<SampledPass>>,
     /// The pass of each row, and its row there. Missing rows have a pass of their own, behind the others.
     rows: Vec<(usize, usize)>,
@@ -76,7 +76,7 @@ pub(crate) struct FoundRows {
     pub(crate) missing: Vec<usize>,
 }
 
-impl FoundRows {
+impl ReusedRows {
     /// Fills the buffers `to` with all rows of a layer. `missing` has those that sampling has not computed, and `buffers`
     /// returns the same buffers of other activations.
     fn fill(
@@ -105,7 +105,7 @@ impl FoundRows {
 /// Gives the missing rows of a layer access to all rows of their pass. Of models with recurrent layers nothing is stored, so
 /// only attention comes here.
 struct AllRows<'a> {
-    found: &'a FoundRows,
+    found: &'a ReusedRows,
     layer: usize,
     /// The activations of all rows, of which only attention's are used.
     all: &'a mut Activations,
@@ -146,7 +146,7 @@ impl CpuModel {
         &self,
         rows: &PackedRows,
         adapter: Option<&Adapter>,
-    ) -> Option<FoundRows> {
+    ) -> Option<ReusedRows> {
         let sampled = lock(&self.sampled);
         if !sampled.is_of(adapter) {
             return None;
@@ -159,7 +159,7 @@ impl CpuModel {
                 (passes.len(), missing.len() - 1)
             })
         });
-        let found = FoundRows {
+        let found = ReusedRows {
             rows: places.collect(),
             missing,
             passes,
@@ -171,7 +171,7 @@ impl CpuModel {
     pub(super) fn complete(
         &self,
         saved: &mut CpuActivations,
-        found: &Arc<FoundRows>,
+        found: &Arc<ReusedRows>,
         rows: &PackedRows,
         adapter: &Adapter,
         w: &mut Workspace,
@@ -210,7 +210,7 @@ impl CpuModel {
     pub(super) fn join_rows(
         &self,
         layer: usize,
-        found: &FoundRows,
+        found: &ReusedRows,
         missing: &Activations,
         mut own: OwnRows<'_>,
         all: &mut Activations,

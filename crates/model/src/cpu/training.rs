@@ -40,12 +40,12 @@ pub(crate) struct CpuActivations {
     /// The normed rows of `last`.
     pub(crate) hidden: Vec<f32>,
     /// The targets of the last call of [`CpuModel::log_probs`].
-    pub(crate) scored: Option<Scored>,
+    pub(crate) scored: Option<ScoredTargets>,
 }
 
 /// Targets whose log-probs were computed, and their probabilities if the pass stores them.
 #[derive(Debug)]
-pub(crate) struct Scored {
+pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
     /// The tokens among which each target was chosen. An empty list allows all.
     pub(super) allowed: Vec<AllowedTokens>,

@@ -5,7 +5,7 @@ use half::bf16;
 
 use super::{
     CpuActivations, CpuModel, sized,
-    training::{Probabilities, Scored},
+    training::{Probabilities, ScoredTargets},
 };
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
@@ -22,7 +22,7 @@ use tina_model_files::Result;
 const MAX_SAVED_BYTES: usize = 256 << 20;
 
 /// The logits and results of one target.
-struct Row<'a> {
+struct TargetRow<'a> {
     target: Target,
     allowed: Option<&'a AllowedTokens>,
     logits: &'a mut [f32],
@@ -84,14 +84,14 @@ impl CpuModel {
                 self.gather(&saved.hidden, rows_of(slice), &mut w.normed);
                 self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
                 let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
-                let rows = rows.map(|(logits, target)| Row {
+                let rows = rows.map(|(logits, target)| TargetRow {
                     target: *target,
                     allowed: next_allowed.next(),
                     logits,
                     probabilities: saved_rows.next(),
                     found: TokenLogProb::default(),
                 });
-                let mut rows: Vec<Row<'_>> = rows.collect();
+                let mut rows: Vec<TargetRow<'_>> = rows.collect();
                 each_row(&mut rows, |row, scratch| {
                     let token = row.target.token;
                     if let Some(allowed) = row.allowed {
@@ -113,7 +113,7 @@ impl CpuModel {
             complements: found.iter().map(complement).collect(),
         });
         if saved.requires_grad {
-            saved.scored = Some(Scored {
+            saved.scored = Some(ScoredTargets {
                 targets: targets.to_vec(),
                 allowed: allowed.to_vec(),
                 dist: *dist,
@@ -131,13 +131,13 @@ impl CpuModel {
     pub(crate) fn log_probs_backward(
         &self,
         hidden: &[f32],
-        scored: Scored,
+        scored: ScoredTargets,
         logprob_grads: &[f32],
     ) -> Vec<f32> {
         let width = self.hidden();
         let vocab = self.output().forward.columns();
         let mut sum = vec![0f32; hidden.len()];
-        let Scored {
+        let ScoredTargets {
             targets,
             allowed,
             dist,

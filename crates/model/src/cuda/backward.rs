@@ -7,12 +7,12 @@ use half::bf16;
 
 use super::{
     CudaGradients, CudaLayer, CudaModel,
-    dropout::Rows,
+    dropout::StridedRows,
     gpu::{Argument, Buffer},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
-    training::{Activations, Back, CudaActivations},
-    vocabulary::Scored,
+    training::{Activations, BackwardBuffers, CudaActivations},
+    vocabulary::ScoredTargets,
     weights::{DOWN, GATE_UP, OUT, PairLayout, QKV},
 };
 use crate::{adapter::Adapter, cpu::lock, mixers::CudaMixer};
@@ -21,7 +21,7 @@ use tina_model_files::{Result, config::Activation};
 pub(crate) struct Backward<'a, 'p> {
     pub(crate) pass: CudaPass<'p>,
     pub(crate) saved: &'a CudaActivations,
-    pub(crate) at: Back,
+    pub(crate) at: BackwardBuffers,
     /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and then Bᵀ.
     gradients: &'a Buffer<f32>,
     /// The s in s B.
@@ -33,7 +33,7 @@ impl CudaModel {
     pub(crate) fn backward(
         &self,
         mut saved: CudaActivations,
-        scored: &Scored,
+        scored: &ScoredTargets,
         logprob_grads: &[f32],
         adapter: &Adapter,
     ) -> Result<CudaGradients> {
@@ -42,7 +42,7 @@ impl CudaModel {
         let gradients = CudaGradients::new(&self.gpu, parameters)?;
         let on_gpu = adapter.on_gpu(gpu, &self.config)?;
         let state = &mut *lock(&self.state);
-        state.enter(gpu, &on_gpu)?;
+        state.load_adapter(gpu, &on_gpu)?;
         // Another pass may have replaced the tables of angles.
         saved.plan.step.at.rope = state.work.rope_tables(self, saved.plan.longest)?;
         let weights = &state.weights;
@@ -73,7 +73,7 @@ impl Backward<'_, '_> {
     /// Computes the gradient of a layer's input from that of its result. Both are in `d` and `half`.
     fn layer(&mut self, layer: &CudaLayer, own: &Activations) -> Result<()> {
         let (at, inner) = (self.pass.step.at, layer.linears[DOWN].inner);
-        let (Back { half, dx, qkv, .. }, rows) = (self.at, self.pass.step.rows);
+        let (BackwardBuffers { half, dx, qkv, .. }, rows) = (self.at, self.pass.step.rows);
 
         let gate_up = own.gate_up;
         let out = self.pass.rows_for(layer, DOWN);
@@ -134,7 +134,7 @@ impl Backward<'_, '_> {
     /// Computes the gradient of a norm of h, and adds it to that of the residual stream.
     fn norm(&self, h: u64, weight: &Buffer<f32>, lora_cols: usize, begins: bool) -> Result<()> {
         let (rows, hidden) = (self.pass.step.rows, weight.len());
-        let Back { d, half, dx, .. } = self.at;
+        let BackwardBuffers { d, half, dx, .. } = self.at;
         let arguments: [&dyn Argument; 10] = [
             &h,
             &weight.at(0),
@@ -208,7 +208,10 @@ impl Backward<'_, '_> {
                 [a, u, drops.rows],
                 OutputMode::Bf16,
             )?;
-            let rows = [Rows::new(drops.rows, inner), Rows::new(dx, both)];
+            let rows = [
+                StridedRows::new(drops.rows, inner),
+                StridedRows::new(dx, both),
+            ];
             drops.run(self.pass.gpu, layer.index, pair, rows, inner, true)?;
         }
         Ok(())

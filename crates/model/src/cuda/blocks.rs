@@ -7,7 +7,7 @@ use half::{bf16, f16};
 
 use super::{
     CudaLayer, CudaLinear,
-    gpu::{Argument, Buffer, Gpu, address, sized},
+    gpu::{Argument, Buffer, Gpu, address, resize_buffer},
     matmul::{Matmuls, OutputMode},
     weights::CudaWeights,
 };
@@ -42,7 +42,7 @@ pub(super) struct CudaBlocks {
 
 /// `Blocks` of `blocks.cuh`.
 #[repr(C)]
-struct Stored {
+struct QuantizedMatrix {
     levels: u64,
     scales: u64,
     outer: i32,
@@ -51,7 +51,7 @@ struct Stored {
 
 /// `Thin` of `blocks.cu`.
 #[repr(C)]
-struct Thin {
+struct QuantizedMatmul {
     x: u64,
     b: u64,
     before: u64,
@@ -63,9 +63,9 @@ struct Thin {
 }
 
 // SAFETY: these are the fields of the C struct, in the same order.
-unsafe impl Argument for Stored {}
+unsafe impl Argument for QuantizedMatrix {}
 // SAFETY: as above.
-unsafe impl Argument for Thin {}
+unsafe impl Argument for QuantizedMatmul {}
 
 impl CudaBlocks {
     /// Copies matrices with the same input to the GPU, one below the other.
@@ -90,8 +90,8 @@ impl CudaBlocks {
         })
     }
 
-    fn stored(&self) -> Stored {
-        Stored {
+    fn stored(&self) -> QuantizedMatrix {
+        QuantizedMatrix {
             levels: self.levels.at(0),
             scales: self.scales.at(0),
             outer: self.outer as i32,
@@ -120,7 +120,7 @@ impl CudaBlocks {
         let groups = rows.div_ceil(at_once);
         let has_enough = groups * self.outer.div_ceil(4 * TILE) >= ENOUGH_BLOCKS;
         let sharing = if has_enough { 1 } else { 4 };
-        let thin = Thin {
+        let thin = QuantizedMatmul {
             x,
             b: self.b,
             before: if out == OutputMode::Sum { before } else { 0 },
@@ -136,7 +136,7 @@ impl CudaBlocks {
     }
 
     /// Writes `rows` rows of `[W, s B]` to `to` in bf16. `first` is a multiple of [`TILE`].
-    pub(super) fn widen(
+    pub(super) fn dequantize(
         &self,
         gpu: &Gpu,
         (first, rows): (usize, usize),
@@ -189,13 +189,13 @@ impl Matmuls {
         let largest = blocks
             .map(|linear| linear.outer * (linear.inner + lora_cols))
             .max();
-        sized(gpu, &mut self.widened, largest.unwrap_or(0))?;
+        resize_buffer(gpu, &mut self.dequantized, largest.unwrap_or(0))?;
         Ok(())
     }
 
     /// How many rows of `[W, s B]` can be in bf16 at once: all of a layer's, and a part of the vocabulary's.
     pub(super) fn rows_at_once(&self, linear: &CudaLinear, lora_cols: usize) -> usize {
-        let room = self.widened.as_ref().map_or(0, Buffer::len) / (linear.inner + lora_cols);
+        let room = self.dequantized.as_ref().map_or(0, Buffer::len) / (linear.inner + lora_cols);
         match linear.weights {
             CudaWeights::Blocks(_) if room < linear.outer => room / TILE * TILE,
             _ => linear.outer,
@@ -216,8 +216,8 @@ impl Matmuls {
                 Ok((values.at(first * pitch), pitch))
             }
             CudaWeights::Blocks(blocks) => {
-                let at = address(&self.widened);
-                blocks.widen(gpu, (first, count), lora_cols, at)?;
+                let at = address(&self.dequantized);
+                blocks.dequantize(gpu, (first, count), lora_cols, at)?;
                 Ok((at, linear.inner + lora_cols))
             }
         }

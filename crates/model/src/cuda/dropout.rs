@@ -36,12 +36,12 @@ unsafe impl Argument for Mask {}
 
 /// The address of some rows, and the distance from one to the next.
 #[derive(Clone, Copy)]
-pub(super) struct Rows {
+pub(super) struct StridedRows {
     at: u64,
     pitch: usize,
 }
 
-impl Rows {
+impl StridedRows {
     pub(super) fn new(at: u64, pitch: usize) -> Self {
         Self { at, pitch }
     }
@@ -64,7 +64,7 @@ impl CudaDropout {
         gpu: &Gpu,
         layer: usize,
         pair: &PairLayout,
-        [from, to]: [Rows; 2],
+        [from, to]: [StridedRows; 2],
         inner: usize,
         adds: bool,
     ) -> Result<()> {
@@ -119,8 +119,8 @@ impl CudaPass<'_> {
         let inner = layer.linears[which].inner;
         let (a, lora_cols) = self.lora_a(layer, which);
         let rows = [
-            Rows::new(x, inner + lora_cols),
-            Rows::new(drops.rows, inner),
+            StridedRows::new(x, inner + lora_cols),
+            StridedRows::new(drops.rows, inner),
         ];
         drops.run(self.gpu, layer.index, pair, rows, inner, false)?;
         let shape = MatmulShape {

@@ -19,7 +19,7 @@ use tina_model_files::{ModelError, Result};
 
 /// The most bytes of freed memory that the driver keeps for this process, or less on small GPUs. With its default of 0 it
 /// returns all memory to the system at each synchronisation, and maps it again for the next allocation.
-const KEPT: usize = 1 << 30;
+const MAX_CACHED_BYTES: usize = 1 << 30;
 /// The lowest compute capability (major) that the kernels support.
 const CAPABILITY: i32 = 8;
 /// The bytes that stay free on WSL2, or a quarter of a small GPU. Allocations fail there while so many seem free.
@@ -118,7 +118,7 @@ impl Gpu {
         if context.has_async_alloc() {
             let pool = memory_pool(&context)?;
             let threshold = sys::CUmemPool_attribute::CU_MEMPOOL_ATTR_RELEASE_THRESHOLD;
-            let mut kept = KEPT.min(context.total_mem()? / 32) as u64;
+            let mut kept = MAX_CACHED_BYTES.min(context.total_mem()? / 32) as u64;
             // SAFETY: the attribute is a number of eight bytes.
             unsafe { sys::cuMemPoolSetAttribute(pool, threshold, (&raw mut kept).cast()) }
                 .result()?;
@@ -243,7 +243,7 @@ impl Gpu {
     }
 
     /// The same GPU with another stream, for [`Gpu::record`].
-    pub(super) fn recorder(&self) -> Result<Self> {
+    pub(super) fn capture_gpu(&self) -> Result<Self> {
         Ok(Self {
             stream: self.stream.context().new_stream()?,
             kernels: self.kernels.clone(),
@@ -251,7 +251,7 @@ impl Gpu {
     }
 
     /// Records the launches of `work`, which can then be launched again.
-    pub(super) fn record(&self, work: impl FnOnce() -> Result<()>) -> Result<Graph> {
+    pub(super) fn capture(&self, work: impl FnOnce() -> Result<()>) -> Result<Graph> {
         let of_thread = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
         self.stream.begin_capture(of_thread)?;
         let done = work();
@@ -402,7 +402,7 @@ impl<T> Drop for Buffer<T> {
 }
 
 /// Gives `buffer` space for `n` values, and returns its address. The values are undefined.
-pub(super) fn sized<T: DeviceRepr>(
+pub(super) fn resize_buffer<T: DeviceRepr>(
     gpu: &Gpu,
     buffer: &mut Option<Buffer<T>>,
     n: usize,

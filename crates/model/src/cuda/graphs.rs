@@ -12,46 +12,46 @@ use super::{
 use tina_model_files::Result;
 
 /// The most graphs that are stored.
-const MOST: usize = 64;
+const MAX_GRAPHS: usize = 64;
 
 /// The step's arguments, the address of the first page, and whether the step uses an adapter.
 pub(super) type Key = (Step, u64, bool);
 
 /// The graphs of the steps that were recorded.
 #[derive(Debug, Default)]
-pub(super) struct Graphs {
-    recorded: HashMap<Key, Graph>,
+pub(super) struct CudaGraphCache {
+    captured: HashMap<Key, Graph>,
     /// Whether a recording has failed. From then on every step runs without a graph.
     failed: bool,
 }
 
-impl Graphs {
+impl CudaGraphCache {
     /// Forgets all graphs, because addresses in them are no longer valid.
     pub(super) fn clear(&mut self) {
-        self.recorded.clear();
+        self.captured.clear();
     }
 
     /// Runs a step on `gpu`. `launch` makes its launches on the GPU that it is given; `recorder` is the same GPU with
     /// a stream for recording.
     pub(super) fn run<'a>(
         &mut self,
-        [gpu, recorder]: [&'a Gpu; 2],
+        [gpu, capture_gpu]: [&'a Gpu; 2],
         key: Key,
         mut launch: impl FnMut(&'a Gpu) -> Result<()>,
     ) -> Result<()> {
-        if let Some(graph) = self.recorded.get(&key) {
+        if let Some(graph) = self.captured.get(&key) {
             return gpu.replay(graph);
         }
         launch(gpu)?;
         if self.failed {
             return Ok(());
         }
-        match recorder.record(|| launch(recorder)) {
+        match capture_gpu.capture(|| launch(capture_gpu)) {
             Ok(graph) => {
-                if self.recorded.len() >= MOST {
-                    self.recorded.clear();
+                if self.captured.len() >= MAX_GRAPHS {
+                    self.captured.clear();
                 }
-                self.recorded.insert(key, graph);
+                self.captured.insert(key, graph);
             }
             Err(error) => {
                 self.failed = true;

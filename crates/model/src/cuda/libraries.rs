@@ -86,14 +86,14 @@ fn first_fit<L>(
     driver: i32,
     capability: i32,
 ) -> Result<(L, usize), String> {
-    let mut problem = None;
+    let mut first_error = None;
     for (library, version) in libraries {
         match check(version, driver, capability) {
             Ok(()) => return Ok((library, version)),
-            Err(error) => problem = problem.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(problem.unwrap_or_else(|| {
+    Err(first_error.unwrap_or_else(|| {
         "there is no cuBLASLt (libcublasLt.so.12 or newer) here: `pip install nvidia-cublas-cu12` brings it, \
          into the environment whose `python` is on PATH"
             .into()

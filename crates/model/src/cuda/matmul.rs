@@ -14,7 +14,7 @@ use half::bf16;
 
 use super::{
     cublaslt as result,
-    gpu::{Buffer, Gpu, sized},
+    gpu::{Buffer, Gpu, resize_buffer},
 };
 use tina_model_files::Result;
 
@@ -102,7 +102,7 @@ pub(super) struct Matmuls {
     algorithms: HashMap<MatmulShape, Algorithm>,
     one_order: bool,
     /// The memory for a matrix in bf16 whose weights are stored in blocks.
-    pub(super) widened: Option<Buffer<bf16>>,
+    pub(super) dequantized: Option<Buffer<bf16>>,
     /// Decoding steps are recorded with its address, so it is allocated only once.
     workspace: Option<Buffer<u8>>,
 }
@@ -133,7 +133,7 @@ impl Matmuls {
             plans: HashMap::new(),
             algorithms: HashMap::new(),
             one_order: ONE_ORDER.contains(&gpu.capability()?),
-            widened: None,
+            dequantized: None,
             workspace: None,
         })
     }
@@ -160,7 +160,7 @@ impl Matmuls {
         let plan = &self.plans[&shape];
         let workspace = match plan.algorithm.workspace {
             0 => 0,
-            _ => sized(gpu, &mut self.workspace, WORKSPACE)?,
+            _ => resize_buffer(gpu, &mut self.workspace, WORKSPACE)?,
         };
         let adds = matches!(shape.out, OutputMode::Sum | OutputMode::HalfSum);
         let beta = if adds { 1f32 } else { 0.0 };

@@ -51,7 +51,7 @@ use std::sync::{Arc, Mutex, Weak};
 pub(crate) use gpu::Buffer;
 pub use gpu::{Gpu, GpuMemory};
 pub(crate) use gradients::CudaGradients;
-use graphs::Graphs;
+use graphs::CudaGraphCache;
 use matmul::Matmuls;
 pub(crate) use pages::CudaPages;
 pub(crate) use sampling::PassRows;
@@ -75,7 +75,7 @@ pub(crate) struct CudaModel {
     /// The type in which the weights are stored.
     pub(crate) dtype: Dtype,
     /// Only one pass runs at a time.
-    state: Mutex<State>,
+    state: Mutex<GpuState>,
 }
 
 #[derive(Debug)]
@@ -95,13 +95,13 @@ impl Weights {
 }
 
 #[derive(Debug)]
-struct State {
+struct GpuState {
     weights: Weights,
     /// The adapter whose weights follow the frozen ones.
     adapter: Weak<CudaAdapter>,
-    graphs: Graphs,
+    graphs: CudaGraphCache,
     /// The same GPU with a stream that only records.
-    recorder: Gpu,
+    capture_gpu: Gpu,
     matmuls: Matmuls,
     work: Workspace,
     /// The buffers for the logits of a slice of targets.
@@ -127,7 +127,7 @@ impl CudaModel {
             config: config.clone(),
             rotary: RotaryEmbedding::new(config),
             dtype,
-            state: Mutex::new(State {
+            state: Mutex::new(GpuState {
                 weights: Weights {
                     embedding: CudaLinear::new(gpu, &[embedding])?,
                     lm_head: lm_head
@@ -137,8 +137,8 @@ impl CudaModel {
                     norm: Buffer::of(gpu, norm)?,
                 },
                 adapter: Weak::new(),
-                graphs: Graphs::default(),
-                recorder: gpu.recorder()?,
+                graphs: CudaGraphCache::default(),
+                capture_gpu: gpu.capture_gpu()?,
                 matmuls,
                 work: Workspace::default(),
                 vocabulary: None,

@@ -12,11 +12,11 @@ use crate::{
 use tina_model_files::{Result, config::ModelConfig};
 
 /// The number of rows in a block of attention's gradients.
-const HELD: usize = 128;
+const BACKWARD_TILE_ROWS: usize = 128;
 
 /// The inputs that all launches of a pass share.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct TrainingPlan {
     /// The pass's step, without the addresses of activations.
     pub(super) step: Step,
     pub(super) pages: usize,
@@ -152,8 +152,8 @@ fn back_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
         let completions = segments[i + 1..].iter().take_while(|s| s.prompt() == own);
         let seen = completions.last().map_or(end, |last| last.start + last.len);
         let (prompt, len) = segment.prompt().unwrap_or_default();
-        for first in (start..end).step_by(HELD) {
-            let count = HELD.min(end - first);
+        for first in (start..end).step_by(BACKWARD_TILE_ROWS) {
+            let count = BACKWARD_TILE_ROWS.min(end - first);
             keys.push([first, count, first, 0, seen - first, 0]);
             queries.push([first, count, prompt, start, len, first + count - start]);
         }
@@ -165,7 +165,7 @@ fn back_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
     both
 }
 
-impl Plan {
+impl TrainingPlan {
     pub(super) fn new(gpu: &Gpu, config: &ModelConfig, rows: &PackedRows) -> Result<Self> {
         let (segments, heads) = (&rows.segments, config.shape_of_heads());
         let mut states = PromptStates::new(gpu, config, segments)?;

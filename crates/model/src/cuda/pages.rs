@@ -23,18 +23,18 @@ pub(crate) struct CudaPages {
     heads: Heads,
     pub(super) layers: usize,
     /// The most pages that sequences can need.
-    most: usize,
+    limit: usize,
     memory: Option<GrowingMemory>,
     count: usize,
 }
 
 impl CudaPages {
-    pub(crate) fn new(gpu: &Arc<Gpu>, heads: Heads, layers: usize, most: usize) -> Self {
+    pub(crate) fn new(gpu: &Arc<Gpu>, heads: Heads, layers: usize, limit: usize) -> Self {
         Self {
             gpu: Arc::clone(gpu),
             heads,
             layers,
-            most,
+            limit,
             memory: None,
             count: 0,
         }
@@ -52,9 +52,9 @@ impl CudaPages {
     /// Allocates more pages, and returns their ids.
     pub(crate) fn grow(&mut self) -> Result<Range<u32>> {
         let (size, total) = (self.page_bytes(), self.gpu.total_bytes()?);
-        let most = self.most.saturating_mul(size);
-        let bytes = (total / GROWTH).min(most).max(size);
-        let left_free = if most > total / GROWTH {
+        let limit = self.limit.saturating_mul(size);
+        let bytes = (total / GROWTH).min(limit).max(size);
+        let left_free = if limit > total / GROWTH {
             total / LEFT_FREE
         } else {
             0
@@ -67,7 +67,7 @@ impl CudaPages {
             Some(memory) => memory,
             None => {
                 // The last step may go beyond what sequences need.
-                let addresses = most.saturating_add(bytes).min(total);
+                let addresses = limit.saturating_add(bytes).min(total);
                 self.memory
                     .insert(GrowingMemory::new(&self.gpu, addresses)?)
             }

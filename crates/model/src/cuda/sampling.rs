@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, RowRequest, State, Weights,
+    CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, GpuState, RowRequest, Weights,
     backward::bf16_at,
     dropout::CudaDropout,
     gpu::{Argument, Buffer, Gpu},
@@ -97,7 +97,7 @@ impl CudaModel {
         let state = &mut *lock(&self.state);
         let gpu = &*self.gpu;
         if let Some(adapter) = &adapter {
-            state.enter(gpu, adapter)?;
+            state.load_adapter(gpu, adapter)?;
         }
         let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
         state.matmuls.forget_when_full();
@@ -116,7 +116,7 @@ impl CudaModel {
         let weights = &state.weights;
         if step.decoding == step.rows {
             let key = (step, pages.layer(0), adapter.is_some());
-            state.graphs.run([gpu, &state.recorder], key, |gpu| {
+            state.graphs.run([gpu, &state.capture_gpu], key, |gpu| {
                 pass.gpu = gpu;
                 pass.run(weights)
             })?;
@@ -129,13 +129,13 @@ impl CudaModel {
     }
 }
 
-impl State {
+impl GpuState {
     /// Copies an adapter's weights to their places after the frozen ones.
-    pub(super) fn enter(&mut self, gpu: &Gpu, adapter: &Arc<CudaAdapter>) -> Result<()> {
+    pub(super) fn load_adapter(&mut self, gpu: &Gpu, adapter: &Arc<CudaAdapter>) -> Result<()> {
         if self.adapter.as_ptr() != Arc::as_ptr(adapter) {
             self.adapter = Weak::new();
             self.graphs.clear();
-            adapter.enter(gpu, &mut self.weights.layers)?;
+            adapter.load_adapter(gpu, &mut self.weights.layers)?;
             let layers = &self.weights.layers;
             self.matmuls.reserve(gpu, layers, adapter.widest())?;
             self.adapter = Arc::downgrade(adapter);

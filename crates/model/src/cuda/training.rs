@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use half::bf16;
 
 use super::{
-    CudaAdapter, CudaModel, State,
+    CudaAdapter, CudaModel, GpuState,
     dropout::CudaDropout,
     gpu::{Buffer, Gpu, address},
     matmul::Matmuls,
-    packed::Plan,
+    packed::TrainingPlan,
     sampling::{CudaPass, SLICE, TILE},
-    vocabulary::Scored,
+    vocabulary::ScoredTargets,
     weights::{FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
     workspace::{Addresses, Step},
 };
@@ -36,14 +36,14 @@ use tina_model_files::{Dtype, Result, config::ModelConfig, lora::LoraConfig};
 pub(crate) struct CudaActivations {
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) requires_grad: bool,
-    pub(crate) scored: Option<Scored>,
-    pub(crate) plan: Plan,
+    pub(crate) scored: Option<ScoredTargets>,
+    pub(crate) plan: TrainingPlan,
     /// The input of each layer, `[rows, hidden]` in f32, and the result of the last one.
     pub(super) stream: Vec<u64>,
     /// The activations of each layer. Layers from `whole_from` on have their own memory.
     pub(super) layers: Vec<Activations>,
     pub(super) first_saved_layer: usize,
-    pub(super) work: Work,
+    pub(super) work: SharedBuffers,
     pub(super) drops: Option<CudaDropout>,
     _memory: Lease,
 }
@@ -162,7 +162,7 @@ impl Activations {
 
 /// The addresses of buffers that all layers use.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Work {
+pub(super) struct SharedBuffers {
     /// The part that must be zero at first, with pages and counters of tiles.
     zeroed: (u64, usize),
     pages: u64,
@@ -172,12 +172,12 @@ pub(super) struct Work {
     sums: u64,
     dropped: u64,
     recurrent: RecurrentRows,
-    pub(super) back: Back,
+    pub(super) back: BackwardBuffers,
 }
 
 /// The addresses of buffers for the backward pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Back {
+pub(crate) struct BackwardBuffers {
     /// The gradient of the residual stream in f32 and bf16.
     pub(super) d: u64,
     pub(super) half: u64,
@@ -191,7 +191,7 @@ pub(crate) struct Back {
     pub(crate) recurrent: RecurrentBack,
 }
 
-impl Work {
+impl SharedBuffers {
     /// Lays out the buffers for `rows` rows in `runs` sequences with `pages` pages.
     fn new(places: &mut Arena, widths: &Widths, [rows, runs, pages]: [usize; 3]) -> Self {
         let Heads { queries, .. } = widths.heads;
@@ -212,7 +212,7 @@ impl Work {
                 convolved: places.take::<f32>(rows * widths.recurrent.convolved),
                 results: places.take::<f32>(rows * widths.recurrent.results),
             },
-            back: Back {
+            back: BackwardBuffers {
                 d: places.take::<f32>(rows * widths.hidden),
                 half: places.take::<bf16>(rows * widths.hidden),
                 dx: places.take::<bf16>(rows * widest),
@@ -274,7 +274,7 @@ impl CudaModel {
         let state = config.recurrent.as_ref();
         let state = state.map_or(0, |net| net.state_floats(config.hidden_size));
         let working = Arena::measure(|places| {
-            Work::new(places, &widths, [rows, runs, pages]);
+            SharedBuffers::new(places, &widths, [rows, runs, pages]);
             // This assumes that each prompt has eight completions.
             places.take::<f32>(runs.div_ceil(8) * state);
         });
@@ -316,7 +316,7 @@ impl CudaModel {
         let lora = adapter.map(Adapter::config);
         let state = &mut *lock(&self.state);
         let keep = keep.filter(|_| adapter.is_some());
-        let plan = Plan::new(gpu, &self.config, rows)?;
+        let plan = TrainingPlan::new(gpu, &self.config, rows)?;
         let mut saved = self.allocate_saved(state, plan, lora, keep)?;
         if let Some(dropout) = dropout.filter(|d| d.p > 0.0 && adapter.is_some()) {
             saved.drops = Some(CudaDropout::new(
@@ -327,7 +327,7 @@ impl CudaModel {
             )?);
         }
         if let Some(adapter) = &on_gpu {
-            state.enter(gpu, adapter)?;
+            state.load_adapter(gpu, adapter)?;
         }
         saved.plan.step.at.rope = state.work.rope_tables(self, saved.plan.longest)?;
         let weights = &state.weights;
@@ -363,8 +363,8 @@ impl CudaModel {
     /// Creates a tape with its memory.
     fn allocate_saved(
         &self,
-        state: &State,
-        plan: Plan,
+        state: &GpuState,
+        plan: TrainingPlan,
         lora: Option<&LoraConfig>,
         keep: Option<LayersToSave>,
     ) -> Result<CudaActivations> {
@@ -372,7 +372,7 @@ impl CudaModel {
         let rows = plan.step.rows;
         let first_saved_layer = layers - keep.map_or(0, |keep| keep.layers.min(layers));
         let lay_out = |places: &mut Arena| {
-            let work = Work::new(places, &widths, [rows, plan.step.runs, plan.pages]);
+            let work = SharedBuffers::new(places, &widths, [rows, plan.step.runs, plan.pages]);
             let mut stream = |_| places.take::<f32>(rows * widths.hidden);
             let stream: Vec<u64> = if keep.is_some() {
                 (0..=layers).map(stream).collect()

@@ -9,7 +9,7 @@ use half::bf16;
 use super::{
     CudaLinear, CudaModel,
     backward::bf16_at,
-    gpu::{Argument, Buffer, sized},
+    gpu::{Argument, Buffer, resize_buffer},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
     token_sampling::mask_logits,
@@ -28,7 +28,7 @@ const SLICE: usize = 256;
 
 /// Targets whose log-probs were computed.
 #[derive(Debug)]
-pub(crate) struct Scored {
+pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
     /// The indices of the targets, sorted by row.
     order: Vec<usize>,
@@ -104,7 +104,7 @@ impl CudaModel {
 
         let state = &mut *lock(&self.state);
         let bytes = Arena::measure(|places| Slices::new(places, all, hidden, vocab));
-        let start = sized(gpu, &mut state.vocabulary, bytes)?;
+        let start = resize_buffer(gpu, &mut state.vocabulary, bytes)?;
         let at = Slices::new(&mut Arena(start), all, hidden, vocab);
         let weights = &state.weights;
         let output = weights.output();
@@ -142,7 +142,7 @@ impl CudaModel {
         }
         let in_order = in_order(&found, &order)?;
         if saved.requires_grad {
-            saved.scored = Some(Scored {
+            saved.scored = Some(ScoredTargets {
                 targets: targets.to_vec(),
                 order,
                 directions,
@@ -156,7 +156,7 @@ impl CudaModel {
     /// it to `d`, `[rows, hidden]` in bf16.
     pub(super) fn log_probs_backward(
         &self,
-        scored: &Scored,
+        scored: &ScoredTargets,
         logprob_grads: &[f32],
         (d, rows): (u64, usize),
     ) -> Result<()> {

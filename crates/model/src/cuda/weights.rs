@@ -292,7 +292,7 @@ impl CudaAdapter {
     }
 
     /// Copies all B of the adapter into the weights of `layers`.
-    pub(super) fn enter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
+    pub(super) fn load_adapter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
         for (layer, places) in layers.iter_mut().zip(&self.places) {
             for (linear, place) in layer.linears.iter_mut().zip(places) {
                 if place.lora_cols > 0 {

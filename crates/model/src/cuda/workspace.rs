@@ -4,7 +4,7 @@ use half::bf16;
 
 use super::{
     CudaModel, CudaPages, PassRows,
-    gpu::{Buffer, address, sized},
+    gpu::{Buffer, address, resize_buffer},
     sampling::{SLICE, SPLIT, TILE},
     token_sampling::{self, PassOutput},
     training::Widths,
@@ -153,11 +153,11 @@ fn tokens_of_tile(heads: Heads) -> usize {
 /// tokens, their number, and how many tokens the sequence has before them. Tiles with the most keys come first, because
 /// a long one that begins last would leave the rest of the GPU idle.
 pub(super) fn prefill_tiles(runs: impl Iterator<Item = [usize; 3]>, heads: Heads) -> Vec<i32> {
-    let most = tokens_of_tile(heads);
+    let limit = tokens_of_tile(heads);
     let mut tiles: Vec<[usize; 3]> = Vec::new();
     for [start, len, before] in runs {
-        let of_run = (0..len).step_by(most).map(|first| {
-            let count = most.min(len - first);
+        let of_run = (0..len).step_by(limit).map(|first| {
+            let count = limit.min(len - first);
             [before + first + count, start + first, count]
         });
         tiles.extend(of_run);
@@ -255,7 +255,7 @@ impl Workspace {
         let runs = sequences(spans, pass_rows.states);
         let run_count = runs.len() / RUN_WORDS;
         let starts = [tiles, runs, sampling_params, ids, which, tables].map(&mut add);
-        let inputs_at = sized(gpu, &mut self.inputs, inputs.len().next_power_of_two())?;
+        let inputs_at = resize_buffer(gpu, &mut self.inputs, inputs.len().next_power_of_two())?;
         if let Some(buffer) = &mut self.inputs {
             buffer.write(&inputs)?;
         }
@@ -312,8 +312,8 @@ impl Workspace {
         if self.arrived.as_ref().is_none_or(|held| held.len() < tiles) {
             self.arrived = Some(Buffer::zeros(gpu, tiles)?);
         }
-        let h = sized(gpu, &mut self.h, rows * hidden)?;
-        let x = sized(gpu, &mut self.x, rows.max(wanted) * (widest + lora_cols))?;
+        let h = resize_buffer(gpu, &mut self.h, rows * hidden)?;
+        let x = resize_buffer(gpu, &mut self.x, rows.max(wanted) * (widest + lora_cols))?;
         let results = if config.result_norms { hidden } else { 0 };
         Ok(Addresses {
             h,
@@ -322,20 +322,20 @@ impl Workspace {
             x,
             attn_output: x,
             ungated: x,
-            qkv: sized(gpu, &mut self.qkv, rows * widths.qkv)?,
+            qkv: resize_buffer(gpu, &mut self.qkv, rows * widths.qkv)?,
             recurrent: RecurrentRows {
-                convolved: sized(gpu, &mut self.convolved, rows * recurrent.convolved)?,
-                results: sized(gpu, &mut self.head_results, rows * recurrent.results)?,
+                convolved: resize_buffer(gpu, &mut self.convolved, rows * recurrent.convolved)?,
+                results: resize_buffer(gpu, &mut self.head_results, rows * recurrent.results)?,
             },
-            q: sized(gpu, &mut self.q, rows * q)?,
-            mixed: sized(gpu, &mut self.mixed, parts * q)?,
-            weights: sized(gpu, &mut self.weights, parts * config.heads * 2)?,
-            gate_up: sized(gpu, &mut self.gate_up, rows * 2 * widths.inner)?,
-            results: [sized(gpu, &mut self.result, rows * results)?; 2],
-            sums: sized(gpu, &mut self.sums, slices * rows * lora_cols)?,
+            q: resize_buffer(gpu, &mut self.q, rows * q)?,
+            mixed: resize_buffer(gpu, &mut self.mixed, parts * q)?,
+            weights: resize_buffer(gpu, &mut self.weights, parts * config.heads * 2)?,
+            gate_up: resize_buffer(gpu, &mut self.gate_up, rows * 2 * widths.inner)?,
+            results: [resize_buffer(gpu, &mut self.result, rows * results)?; 2],
+            sums: resize_buffer(gpu, &mut self.sums, slices * rows * lora_cols)?,
             arrived: address(&self.arrived),
-            logits: sized(gpu, &mut self.logits, wanted * config.vocab_size)?,
-            sampled: sized(gpu, &mut self.sampled, 2 * wanted)?,
+            logits: resize_buffer(gpu, &mut self.logits, wanted * config.vocab_size)?,
+            sampled: resize_buffer(gpu, &mut self.sampled, 2 * wanted)?,
             ..Addresses::default()
         })
     }

@@ -23,7 +23,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use self::pool::{Lease, Pages, Pool};
+use self::pool::{Lease, PagePool, Pages};
 pub use self::prompts::{OpenPrompt, shared_beginning};
 pub(crate) use self::state::PassStates;
 use self::state::{SequenceState, States};
@@ -78,7 +78,7 @@ pub struct KvCache {
     heads: Heads,
     max_tokens: usize,
     slots: Vec<Slot>,
-    pool: Pool,
+    pool: PagePool,
     states: States,
     page_bytes: usize,
 }
@@ -133,7 +133,7 @@ impl KvCache {
                 "a cache of {slots} slots of {max_tokens} tokens"
             )));
         }
-        let pool = Pool::new(heads, layers, slots, max_tokens, gpu);
+        let pool = PagePool::new(heads, layers, slots, max_tokens, gpu);
         let page_bytes = match &pool.pages {
             Pages::Cpu(_) => attention::Pages::page_bytes(heads, layers),
             Pages::Gpu(pages) => pages.page_bytes(),
@@ -443,7 +443,7 @@ impl KvCache {
 impl Slot {
     /// Finds the place of the next token in a page of this slot. That may be a new page, or a copy of the prompt's last
     /// one.
-    fn next_place(&mut self, pool: &mut Pool) -> Result<(u32, usize)> {
+    fn next_place(&mut self, pool: &mut PagePool) -> Result<(u32, usize)> {
         let (index, lane) = (self.len() / PAGE, self.len() % PAGE);
         let own = self.own.get_or_insert_with(|| pool.lease());
         match self.table.get(index).copied() {

@@ -57,22 +57,22 @@ impl Pages {
 
 /// The users of each page.
 #[derive(Debug, Default)]
-struct Holders {
+struct PageAllocator {
     /// Pages without a user or useful content. The last one is taken first.
     free: Vec<u32>,
     /// Pages without a user that a prompt may still reuse, with the least recently used first. They are taken when
     /// `free` is empty.
     reusable: VecDeque<u32>,
-    leases: Vec<u32>,
+    ref_counts: Vec<u32>,
     prefixes: PrefixCache,
     /// Whether some prompt has continued after a completion.
     has_conversations: bool,
 }
 
-impl Holders {
+impl PageAllocator {
     /// Adds new pages without a user.
     fn add(&mut self, new: Range<u32>) {
-        self.leases.resize(new.end as usize, 0);
+        self.ref_counts.resize(new.end as usize, 0);
         self.free.extend(new.rev());
     }
 
@@ -85,9 +85,9 @@ impl Holders {
 
     /// Forgets all pages from `count` on, which have no user.
     fn truncate(&mut self, count: usize) {
-        let gone = count as u32..self.leases.len() as u32;
+        let gone = count as u32..self.ref_counts.len() as u32;
         gone.clone().for_each(|page| self.prefixes.remove(page));
-        self.leases.truncate(count);
+        self.ref_counts.truncate(count);
         self.free.retain(|page| !gone.contains(page));
         self.reusable.retain(|page| !gone.contains(page));
     }
@@ -100,9 +100,9 @@ impl Holders {
 
 /// The pages of all layers, with and without users.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct PagePool {
     pub(super) pages: Pages,
-    holders: Arc<Mutex<Holders>>,
+    allocator: Arc<Mutex<PageAllocator>>,
     /// See [`KvCache::grow_for_conversations`](super::KvCache::grow_for_conversations).
     pub(super) conversation_bytes: usize,
 }
@@ -111,10 +111,10 @@ pub(super) struct Pool {
 #[derive(Debug)]
 pub(super) struct Lease {
     pages: Vec<u32>,
-    holders: Arc<Mutex<Holders>>,
+    allocator: Arc<Mutex<PageAllocator>>,
 }
 
-impl Pool {
+impl PagePool {
     /// Creates a pool. The pages for `slots` sequences of `max_tokens` tokens decide how much it grows at a time.
     pub(super) fn new(
         heads: Heads,
@@ -133,7 +133,7 @@ impl Pool {
         };
         Self {
             pages,
-            holders: Arc::default(),
+            allocator: Arc::default(),
             conversation_bytes: 0,
         }
     }
@@ -142,103 +142,109 @@ impl Pool {
     pub(super) fn lease(&self) -> Lease {
         Lease {
             pages: Vec::new(),
-            holders: Arc::clone(&self.holders),
+            allocator: Arc::clone(&self.allocator),
         }
     }
 
     /// Whether the pages of `lease` belong to this pool.
     pub(super) fn knows(&self, lease: &Lease) -> bool {
-        Arc::ptr_eq(&self.holders, &lease.holders)
+        Arc::ptr_eq(&self.allocator, &lease.allocator)
     }
 
     /// Adds one page to `lease`.
     pub(super) fn take(&mut self, lease: &mut Lease) -> Result<u32> {
-        let mut holders = lock(&self.holders);
-        let overwrites = holders.free.is_empty() && !holders.reusable.is_empty();
-        if overwrites && holders.has_conversations && self.pages.bytes() < self.conversation_bytes {
+        let mut allocator = lock(&self.allocator);
+        let overwrites = allocator.free.is_empty() && !allocator.reusable.is_empty();
+        if overwrites && allocator.has_conversations && self.pages.bytes() < self.conversation_bytes
+        {
             match self.pages.grow() {
-                Ok(new) => holders.add(new),
+                Ok(new) => allocator.add(new),
                 // The GPU has no more memory.
                 Err(_) => self.conversation_bytes = 0,
             }
         }
-        let page = match holders.take() {
+        let page = match allocator.take() {
             Some(page) => page,
             None => {
                 let mut new = self.pages.grow()?;
                 let first = new.start;
                 new.start += 1;
-                holders.add(new);
+                allocator.add(new);
                 first
             }
         };
-        holders.leases[page as usize] = 1;
+        allocator.ref_counts[page as usize] = 1;
         lease.pages.push(page);
         Ok(page)
     }
 
     /// Allocates free pages in advance on a GPU. On a CPU pages are allocated when they are taken.
     pub(super) fn reserve(&mut self, pages: usize) -> Result<()> {
-        let mut holders = lock(&self.holders);
-        while matches!(self.pages, Pages::Gpu(_)) && holders.available() < pages {
-            holders.add(self.pages.grow()?);
+        let mut allocator = lock(&self.allocator);
+        while matches!(self.pages, Pages::Gpu(_)) && allocator.available() < pages {
+            allocator.add(self.pages.grow()?);
         }
         Ok(())
     }
 
     /// Gives the memory of a GPU back that lies behind the last page with a user.
     pub(super) fn shrink(&mut self) {
-        let mut holders = lock(&self.holders);
+        let mut allocator = lock(&self.allocator);
         if let Pages::Gpu(pages) = &mut self.pages {
-            let last = holders.leases.iter().rposition(|leases| *leases > 0);
+            let last = allocator
+                .ref_counts
+                .iter()
+                .rposition(|ref_counts| *ref_counts > 0);
             pages.shrink(last.map_or(0, |last| last + 1));
-            holders.truncate(pages.count());
+            allocator.truncate(pages.count());
         }
     }
 
     /// Adds pages to `lease` that have other users, too.
     pub(super) fn share(&self, lease: &mut Lease, pages: &[u32]) {
-        let mut holders = lock(&self.holders);
+        let mut allocator = lock(&self.allocator);
         for page in pages {
-            holders.leases[*page as usize] += 1;
+            allocator.ref_counts[*page as usize] += 1;
             lease.pages.push(*page);
         }
     }
 
     /// The number of pages without a user.
     pub(super) fn free(&self) -> usize {
-        lock(&self.holders).available()
+        lock(&self.allocator).available()
     }
 
     /// Allows later prompts to reuse the full pages of a sequence until the memory is needed. Its first `prompt` tokens
     /// weren't sampled.
     pub(super) fn keep(&self, tokens: &[u32], prompt: usize, pages: &[u32]) {
-        lock(&self.holders).prefixes.insert(tokens, prompt, pages);
+        lock(&self.allocator).prefixes.insert(tokens, prompt, pages);
     }
 
     /// Finds stored pages with the longest beginning of `tokens`.
     pub(super) fn reuse(&self, tokens: &[u32]) -> Lease {
-        let mut holders = lock(&self.holders);
-        let found = holders.prefixes.find(tokens);
-        holders.has_conversations |= found.last().is_some_and(|page| page.sampled);
+        let mut allocator = lock(&self.allocator);
+        let found = allocator.prefixes.find(tokens);
+        allocator.has_conversations |= found.last().is_some_and(|page| page.sampled);
         let mut lease = self.lease();
         for page in found {
-            holders.leases[page.id as usize] += 1;
+            allocator.ref_counts[page.id as usize] += 1;
             lease.pages.push(page.id);
         }
-        let Holders {
-            reusable, leases, ..
-        } = &mut *holders;
-        reusable.retain(|page| leases[*page as usize] == 0);
+        let PageAllocator {
+            reusable,
+            ref_counts,
+            ..
+        } = &mut *allocator;
+        reusable.retain(|page| ref_counts[*page as usize] == 0);
         lease
     }
 
     /// Forgets all stored pages, so that no prompt reuses them.
     pub(super) fn forget(&self) {
-        let mut holders = lock(&self.holders);
-        holders.prefixes = PrefixCache::default();
-        let pages = mem::take(&mut holders.reusable);
-        holders.free.extend(pages);
+        let mut allocator = lock(&self.allocator);
+        allocator.prefixes = PrefixCache::default();
+        let pages = mem::take(&mut allocator.reusable);
+        allocator.free.extend(pages);
     }
 }
 
@@ -250,16 +256,16 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut holders = lock(&self.holders);
+        let mut allocator = lock(&self.allocator);
         for page in self.pages.drain(..).rev() {
-            holders.leases[page as usize] -= 1;
-            if holders.leases[page as usize] > 0 {
+            allocator.ref_counts[page as usize] -= 1;
+            if allocator.ref_counts[page as usize] > 0 {
                 continue;
             }
-            if holders.prefixes.contains(page) {
-                holders.reusable.push_back(page);
+            if allocator.prefixes.contains(page) {
+                allocator.reusable.push_back(page);
             } else {
-                holders.free.push(page);
+                allocator.free.push(page);
             }
         }
     }

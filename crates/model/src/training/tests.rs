@@ -227,7 +227,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
                 .decode(&mut cache, &next, Some(&adapter), &mut logits)
                 .unwrap();
         }
-        let Body::Cpu(model) = &decoder.body else {
+        let Backend::Cpu(model) = &decoder.backend else {
             panic!("it isn't on a CPU");
         };
         // The prompt 1, 2, 3 and the completion 4, 5 are known. Of the others nothing is.
@@ -307,7 +307,7 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
         };
         let weights = MapWeights::random(&config, 9).unwrap();
         let decoder = load(&config, &weights, Dtype::Auto);
-        let Body::Cpu(model) = &decoder.body else {
+        let Backend::Cpu(model) = &decoder.backend else {
             panic!("a CPU computes with its own kernels");
         };
         let adapter = Adapter::random(3, &config, 2).unwrap();
@@ -332,7 +332,7 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
             let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
             let own = kept * (memory.layer - memory.input);
             largest = own.max(largest);
-            let DeviceActivations::Cpu(cpu_saved) = &saved.body else {
+            let DeviceActivations::Cpu(cpu_saved) = &saved.backend else {
                 panic!("a tape of a CPU");
             };
             let held = cpu_saved.layers.bytes();
@@ -373,7 +373,7 @@ fn a_pass_that_ends_early_gives_its_memory_back() {
     let config = config("llama");
     let weights = MapWeights::random(&config, 9).unwrap();
     let decoder = load(&config, &weights, Dtype::Auto);
-    let Body::Cpu(model) = &decoder.body else {
+    let Backend::Cpu(model) = &decoder.backend else {
         panic!("a CPU computes with its own kernels");
     };
     let adapter = Adapter::random(3, &config, 2).unwrap();

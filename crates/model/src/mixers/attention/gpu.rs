@@ -23,7 +23,7 @@ struct Cache {
 
 /// `Parts` of `kernels.cuh`.
 #[repr(C)]
-struct Parts {
+struct SplitPartials {
     mixed: u64,
     weights: u64,
     splits: i32,
@@ -79,7 +79,7 @@ pub(crate) struct HeadsOfRows {
 // SAFETY: these are the fields of the C struct, in the same order.
 unsafe impl Argument for Cache {}
 // SAFETY: as above.
-unsafe impl Argument for Parts {}
+unsafe impl Argument for SplitPartials {}
 // SAFETY: as above.
 unsafe impl Argument for Gate {}
 // SAFETY: as above.
@@ -118,16 +118,16 @@ impl CudaPass<'_> {
                 let arguments: [&dyn Argument; 3] = [&cache, &at.forks, &(width as i32)];
                 gpu.launch("fork", [self.step.forks, keys, 1], 128, &arguments)?;
             }
-            self.attend_prompts(&cache, &gate, out.part(0..prompts))?;
+            self.prefill_attention(&cache, &gate, out.part(0..prompts))?;
         }
         if prompts < rows {
-            self.attend_tokens(&heads, cache, &gate.skip(prompts), out.part(prompts..rows))?;
+            self.decode_attention(&heads, cache, &gate.skip(prompts), out.part(prompts..rows))?;
         }
         Ok(())
     }
 
     /// Attention of the first rows. The tokens of a sequence share each key that is read.
-    fn attend_prompts(&self, cache: &Cache, gate: &Gate, out: Operand) -> Result<()> {
+    fn prefill_attention(&self, cache: &Cache, gate: &Gate, out: Operand) -> Result<()> {
         let (at, width) = (&self.step.at, self.config.head_dim);
         let pass = Prefill {
             q: at.q,
@@ -143,7 +143,7 @@ impl CudaPass<'_> {
     }
 
     /// Attention of the last rows, whose sequences have one token each. Many blocks share the keys of a sequence.
-    fn attend_tokens(
+    fn decode_attention(
         &self,
         heads: &HeadsOfRows,
         mut cache: Cache,
@@ -154,7 +154,7 @@ impl CudaPass<'_> {
         let before = self.step.rows - rows;
         cache.rows += (before * size_of::<[i32; 2]>()) as u64;
         let qkv = at.qkv + (before * gate.pitch as usize * size_of::<f32>()) as u64;
-        let parts = Parts {
+        let parts = SplitPartials {
             mixed: at.mixed,
             weights: at.weights,
             splits: self.step.splits as i32,

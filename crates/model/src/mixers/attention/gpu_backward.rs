@@ -5,7 +5,7 @@ use crate::cuda::{
     CudaLayer,
     backward::Backward,
     gpu::Argument,
-    training::{Activations, Back},
+    training::{Activations, BackwardBuffers},
 };
 use tina_model_files::Result;
 
@@ -35,7 +35,7 @@ unsafe impl Argument for RotatedGradients {}
 impl Backward<'_, '_> {
     /// Replaces the gradient of gated rows in `dx` by that of attention's result, and computes that of the gates.
     fn gates(&self, gate: &Gate, own: &Activations, inner: usize, pitch: i32) -> Result<()> {
-        let Back { dx, qkv, .. } = self.at;
+        let BackwardBuffers { dx, qkv, .. } = self.at;
         let arguments: [&dyn Argument; 6] =
             [gate, &own.ungated, &dx, &pitch, &qkv, &(inner as i32)];
         let grid = [self.pass.step.rows, inner.div_ceil(1024), 1];
@@ -52,7 +52,7 @@ impl Backward<'_, '_> {
     ) -> Result<()> {
         let config = self.pass.config;
         let (queries, keys, width) = (config.heads, config.kv_heads, config.head_dim);
-        let (Back { dx, sums, qkv, .. }, heads) = (self.at, self.at.heads);
+        let (BackwardBuffers { dx, sums, qkv, .. }, heads) = (self.at, self.at.heads);
         let (gpu, rows) = (self.pass.gpu, self.pass.step.rows);
         let [queries_i, keys_i, width_i] = [queries, keys, width].map(|n| n as i32);
         let pitch = (queries * width + lora_cols) as i32;
