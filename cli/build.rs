@@ -1,4 +1,4 @@
-//! Gives `tina --version` its text: the release and, in a git checkout, the commit.
+//! Sets the text of `tina --version`: the release and, in a git checkout, the commit.
 
 use std::{path::Path, process::Command};
 
@@ -9,7 +9,7 @@ fn main() {
     println!("cargo::rustc-env=TINA_VERSION={version}");
 }
 
-/// The commit of the checkout, or none if the sources come from elsewhere, such as an archive.
+/// Returns the checked-out commit, or `None` outside a git checkout, such as in a source archive.
 fn commit() -> Option<String> {
     // Without this check git would name the commit of any repository that the sources were unpacked in.
     if !Path::new("../.git").exists() {

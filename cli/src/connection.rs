@@ -1,4 +1,4 @@
-//! How a command finds the coordinator and is let in.
+//! Arguments and helpers for finding the coordinator and authenticating to it.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,11 +18,12 @@ use tokio::time::Instant;
 
 use crate::Failure;
 
-/// A run's coordinator is waited for so long by roles that are told its folder, and looked for this often.
+/// A role started with `--run` waits this long for the coordinator's address, polling at this
+/// interval.
 const RUN_DEADLINE: Duration = Duration::from_secs(600);
 const RUN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Arguments of every command that dials a coordinator.
+/// Authentication arguments of every command that connects to a coordinator.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct Credentials {
     /// File with the cluster's secret or this role's token [default: the environment variable TINA_TOKEN]
@@ -40,7 +41,8 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// How this role dials the coordinator at `url`. It sends the role's token, never the secret.
+    /// Returns the options with which a role connects to `url`. The client sends the role's token,
+    /// never the secret.
     pub(crate) fn client_options(&self, url: &str, role: Role) -> Result<ClientOptions, Failure> {
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Some(ClientIdentity {
@@ -59,7 +61,7 @@ impl Credentials {
     }
 }
 
-/// Arguments of a port for browsers and other clients.
+/// TLS and authentication arguments of the HTTP servers.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Port {
     /// File with the secret or reader token that clients must send [default: the environment variable TINA_TOKEN]
@@ -80,7 +82,7 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// How to listen on `address`, and the token.
+    /// Returns the listener options for `address`, and the token that clients must send.
     pub(crate) fn options(
         &self,
         address: &str,
@@ -93,7 +95,8 @@ impl Port {
         Ok((options, read_token(self.token_file.as_deref())?))
     }
 
-    /// What a shell replaces by the token, for a command to copy that doesn't show it.
+    /// Returns a shell expression that expands to the token, so that printed commands don't reveal
+    /// it.
     pub(crate) fn token_for_shells(&self) -> String {
         match &self.token_file {
             Some(file) => format!("$(cat '{}')", file.display()),
@@ -108,8 +111,8 @@ pub(crate) struct Join {
     /// Address of the coordinator, e.g. http://127.0.0.1:7461
     #[arg(long, value_name = "URL", required_unless_present = "run")]
     coordinator: Option<String>,
-    /// Folder of the run, instead of --coordinator: the coordinator's address is read from there
-    /// (cluster.advertise), as soon as it is written
+    /// Folder of the run, instead of --coordinator: waits for the coordinator to write its address
+    /// there (cluster.advertise)
     #[arg(long, value_name = "DIR", conflicts_with = "coordinator")]
     run: Option<PathBuf>,
     /// Device to compute on: cpu or cuda:N
@@ -120,13 +123,14 @@ pub(crate) struct Join {
     id: Option<String>,
     #[command(flatten)]
     credentials: Credentials,
-    /// Exit when the process with this id, which started this one, has exited
+    /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) exit_with_parent: Option<u32>,
 }
 
 impl Join {
-    /// The way to the coordinator, once it is known.
+    /// Returns the connection options. With `--run`, this waits until the coordinator has written
+    /// its address.
     pub(crate) async fn client_options(&self, role: Role) -> Result<ClientOptions, Failure> {
         let Some(run) = &self.run else {
             let coordinator = self.coordinator.as_deref().unwrap_or_default();
@@ -141,7 +145,7 @@ impl Join {
         }
     }
 
-    /// What the coordinator calls this process of that role.
+    /// Returns the id under which this process registers with the coordinator.
     pub(crate) fn id(&self, role: Role) -> String {
         self.id
             .clone()
@@ -149,8 +153,8 @@ impl Join {
     }
 }
 
-/// The coordinator of the run that keeps its folder at `run_dir`: the address that it wrote down
-/// when it began to listen, and what its config says of tokens and certificates.
+/// Returns the connection options for the run in `run_dir`. The address comes from the
+/// coordinator's address file, and the run's config supplies any credentials that `given` lacks.
 pub(crate) fn of_run(
     run_dir: &Path,
     given: &Credentials,

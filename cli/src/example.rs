@@ -1,25 +1,27 @@
-//! A problem that a run asked, to show people how its model is asked.
+//! Picks a real prompt from a run, to show users how to prompt its model.
 
 use tina_config::RunConfig;
 use tina_data::{QuestionTemplate, turn};
 use tina_model::TextModel;
 use tina_run_state::{RoundId, journal::Reader};
 
-/// What stands for the user's message while the chat template is taken apart.
+/// This placeholder is rendered through the chat template to find the text around the user's
+/// message.
 const MESSAGE: &str = "@message@";
 
-/// A user's message that asks a run's model something.
+/// An example of a user message for a run's model.
 #[derive(Clone, Debug)]
 pub(crate) struct UsageExample {
-    /// The whole message, as training asked it.
+    /// The complete message, as it was in training.
     pub(crate) message: String,
-    /// The question alone, without the run's prompt template; the whole message where the template needs more than that.
+    /// The question without the run's prompt template, or the complete message if the template has
+    /// other fields.
     pub(crate) question: String,
 }
 
 impl UsageExample {
-    /// The shortest problem of the newest evaluation, or of the first step; a text that stands for one where there is
-    /// none yet. `text` has the chat template that the run asks through.
+    /// Uses the shortest prompt of the latest evaluation or of the first step, or a placeholder if
+    /// there is none yet. `text` supplies the run's chat template.
     pub(crate) fn of(
         journal: Option<&Reader>,
         config: &RunConfig,
@@ -57,6 +59,7 @@ fn asked_message(journal: &Reader, config: &RunConfig, text: &TextModel) -> Opti
     let frame = chat.render(&turns.collect::<Vec<_>>(), true).ok()?;
     let (before, behind) = frame.split_once(MESSAGE)?;
     let message = prompt.strip_prefix(before)?.strip_suffix(behind)?;
-    // Otherwise the problem is a conversation of several turns.
+    // A second end-of-turn marker means that the prompt is a multi-turn conversation, which can't
+    // be used.
     (!message.contains(behind)).then(|| message.to_owned())
 }

@@ -1,5 +1,5 @@
-//! Lines of JSON that commands read: from a file or standard input, in any usual encoding, with messages that name the
-//! field.
+//! Reads JSON Lines input from a file or standard input, in any common encoding. Errors name the
+//! offending field.
 
 use std::{fs::File, path::Path};
 
@@ -13,7 +13,7 @@ use tina_reward::{Comma, ReferenceAnswer};
 
 use crate::Failure;
 
-/// Opens a file, or standard input, for lines.
+/// Opens a file, or standard input if `path` is `None`, and decodes it to UTF-8.
 pub(crate) fn open(path: Option<&Path>) -> Result<Text, Failure> {
     let name = path.map_or("standard input".to_owned(), |path| {
         path.display().to_string()
@@ -27,12 +27,12 @@ pub(crate) fn open(path: Option<&Path>) -> Result<Text, Failure> {
     Ok(text.map_err(|error| format!("{name}: {error}"))?)
 }
 
-/// The fields of a line. A field that is null is as good as missing.
+/// The fields of one JSON line. A null field is treated as missing.
 #[derive(Debug)]
 pub(crate) struct Line(pub(crate) Row);
 
 impl Line {
-    /// Reads a line; an empty one has none.
+    /// Parses a line. Returns `None` if it is blank.
     pub(crate) fn read(line: &[u8]) -> Result<Option<Self>, String> {
         let row = (!is_blank(line)).then(|| object_of_line(line));
         Ok(row.transpose()?.map(Self))
@@ -42,7 +42,7 @@ impl Line {
         self.0.get(name).filter(|value| !value.is_null())
     }
 
-    /// What is wrong with a field, with what it should be.
+    /// Builds the error for a missing or invalid field. `wanted` describes a valid value.
     fn wrong(&self, name: &str, wanted: &str) -> String {
         match self.0.get(name) {
             Some(value) => format!("{name:?} is {value}; it must be {wanted}"),
@@ -56,7 +56,7 @@ impl Line {
         }
     }
 
-    /// A field that is text, or a number that stands for its digits.
+    /// Reads a string field. A number is converted to a string.
     pub(crate) fn text(&self, name: &str) -> Result<Option<String>, String> {
         let read = |value| text(value).ok_or_else(|| self.wrong(name, "text"));
         self.get(name).map(read).transpose()
@@ -67,7 +67,8 @@ impl Line {
             .ok_or_else(|| self.wrong("completion", "the text to judge"))
     }
 
-    /// The gold answer, or several, any of which is right.
+    /// Reads the reference answer from the `gold` field. A list means that any of its items is
+    /// correct.
     pub(crate) fn reference(&self) -> Result<ReferenceAnswer, String> {
         let answers = match self.0.get("gold") {
             Some(Value::String(text)) => return Ok(ReferenceAnswer::read(text)),
@@ -106,7 +107,7 @@ impl Line {
     }
 }
 
-/// A whole number, which some programs write as `9.0` or as text.
+/// Parses a non-negative integer, also if it is written as `9.0` or as a string.
 fn whole(value: &Value) -> Option<u64> {
     let number: f64 = text(value)?.trim().parse().ok()?;
     (number >= 0.0 && number.fract() == 0.0 && number < 2f64.powi(53)).then_some(number as u64)

@@ -1,5 +1,5 @@
-//! Logs through `tracing`, levels by TINA_LOG (as `info` or `tina_learner=debug,warn`). A log that can't
-//! be written to (a full disk) is ignored.
+//! Sets up logging with `tracing`. TINA_LOG sets the levels, such as `info` or
+//! `tina_learner=debug,warn`. Write errors, such as a full disk, are ignored.
 
 use std::{
     fs::{File, OpenOptions},
@@ -21,7 +21,7 @@ fn filter(default: Level) -> Targets {
         .unwrap_or_else(|| Targets::new().with_default(default))
 }
 
-/// To standard error; `default` is the level without TINA_LOG.
+/// Logs to standard error. `default` is the level if TINA_LOG isn't set.
 pub(crate) fn to_stderr(default: Level) {
     let layer = tracing_subscriber::fmt::layer()
         .log_internal_errors(false)
@@ -31,7 +31,7 @@ pub(crate) fn to_stderr(default: Level) {
     tracing_subscriber::registry().with(layer).init();
 }
 
-/// To a run's log, and what is a warning or worse to standard error too.
+/// Logs to the run's log file. Warnings and errors also go to standard error.
 pub(crate) fn to_run_log() -> RunLog {
     let log = RunLog(Arc::new(Mutex::new(Sink::Waiting(Vec::new()))));
     let writer = log.clone();
@@ -54,8 +54,7 @@ pub(crate) fn to_run_log() -> RunLog {
     log
 }
 
-/// The log of a process that makes its run's folder itself: lines wait in memory until there is
-/// one.
+/// A log that buffers its lines in memory until the run's folder has been created.
 #[derive(Clone)]
 pub(crate) struct RunLog(Arc<Mutex<Sink>>);
 
@@ -65,7 +64,7 @@ enum Sink {
 }
 
 impl RunLog {
-    /// From now on into this file; what waited comes first.
+    /// Flushes the buffered lines to this file, and appends all later lines to it.
     pub(crate) fn open(&self, path: &Path) -> io::Result<()> {
         let mut file = OpenOptions::new().create(true).append(true).open(path)?;
         let mut sink = self.lock();

@@ -1,10 +1,10 @@
-//! `tina`: the one binary. Parses the command line and hands over to a role or a client.
+//! The `tina` binary. It parses the command line and dispatches to a subcommand.
 //!
-//! - `commands`: the subcommands, a file each.
-//! - `progress`, `words`, `status_text`: what people read.
-//! - `run`: the subcommands `up` and `coordinator`.
-//! - `policy`: a loaded model for `sample`, `serve` and `logprobs`.
-//! - `connection`, `shutdown`, `logging`: what several commands share.
+//! - `commands` has one module per subcommand.
+//! - `progress`, `words` and `status_text` format terminal output.
+//! - `run` implements the subcommands `up` and `coordinator`.
+//! - `policy` loads a model for `sample`, `serve` and `logprobs`.
+//! - `connection`, `shutdown` and `logging` are shared by several commands.
 
 mod commands;
 mod connection;
@@ -33,11 +33,11 @@ use run::RunArgs;
 
 use shutdown::Stopped;
 
-/// Why a command failed; printed with its causes.
+/// The error of a failed command. It is printed with its chain of causes.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Train small language models on problems whose answers can be checked: GRPO on a LoRA adapter, with one
-/// command on one machine or one config on a cluster.
+/// Fine-tune small language models with SFT and reinforcement learning (GRPO) on a LoRA adapter,
+/// with one command on one machine or one config on a cluster.
 #[derive(Debug, Parser)]
 #[command(
     version = env!("TINA_VERSION"),
@@ -106,9 +106,9 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::RolloutWorker(_) | Command::Learner(_) | Command::LearnerRank(_) => {
             logging::to_stderr(Level::INFO);
         }
-        // These have a log of their own.
+        // These commands log to the run's log file.
         Command::Up(_) | Command::Coordinator(_) | Command::Try(_) | Command::Eval(_) => {}
-        // These have nothing to log.
+        // These commands log nothing.
         Command::Check(_) | Command::Certs(_) | Command::Token(_) => {}
         Command::Run(_) | Command::Verify(_) | Command::Completions(_) => {}
         _ => logging::to_stderr(Level::WARN),
@@ -147,17 +147,17 @@ fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Fa
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    // As one type, or else the runtime's loops would be compiled with each command's code inside.
+    // Type erasure keeps the runtime's generic code from being compiled once per command.
     let future: Pin<Box<dyn Future<Output = Result<T, Failure>> + '_>> = Box::pin(future);
     let outcome = runtime.block_on(future);
-    // Tasks need a moment to kill the programs that they started. Dropping the runtime would also wait for a model that a
-    // thread still fetches or loads.
+    // Tasks need a moment to kill their child processes. Dropping the runtime instead would also
+    // wait for any thread that is still downloading or loading a model.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     outcome
 }
 
-/// An error and its causes, each in a line of its own. An error that ends with the words of its
-/// deepest cause has told them all.
+/// Formats an error and its causes, one per line. Causes are omitted if the error's message already
+/// contains the root cause.
 fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let causes: Vec<String> = std::iter::successors(error.source(), |cause| cause.source())

@@ -1,4 +1,4 @@
-//! A model, with an adapter on it or without, ready to compute: what `sample`, `serve` and `logprobs` share.
+//! Loads a model and an optional adapter for `sample`, `serve` and `logprobs`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use tina_model::{
 
 use crate::{Failure, commands::report};
 
-/// Which model, which adapter, and where.
+/// Arguments that select a model, an adapter and a device.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct PolicyArgs {
     /// Model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file [default: the model of the run
@@ -20,21 +20,21 @@ pub(crate) struct PolicyArgs {
     /// Folder of an adapter in PEFT's format, e.g. runs/NAME/adapters/latest
     #[arg(long, value_name = "DIR")]
     adapter: Option<PathBuf>,
-    /// Folder of a run, e.g. runs/NAME, to use its model, newest adapter and system message
+    /// Folder of a run, e.g. runs/NAME, to use its model, latest adapter and system message
     #[arg(long, value_name = "DIR", conflicts_with = "adapter")]
     run: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) compute: Compute,
 }
 
-/// Where a model is computed, and how.
+/// Arguments that select the device and the dtype.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Compute {
     /// Device to compute on: cpu or cuda:N
     #[arg(long, default_value = "cpu")]
     device: String,
-    /// Data type of the weights: auto, f32, bf16, q8_0, q4_1 or q4_0; auto: that of the run, or else bf16, but f32 on a CPU
-    /// for a model stored in f32 or f16
+    /// Data type or quantization of the weights: auto, f32, bf16, q8_0, q4_1 or q4_0. auto uses the
+    /// run's dtype, or else bf16 (f32 on a CPU if the model is stored in f32 or f16)
     #[arg(
         long,
         default_value = "auto",
@@ -44,7 +44,7 @@ pub(crate) struct Compute {
 }
 
 impl Compute {
-    /// The arguments that ask another command for the same.
+    /// Returns the flags that pass these settings on to a subprocess.
     pub(crate) fn arguments(&self) -> [String; 2] {
         [
             format!("--device={}", self.device),
@@ -52,7 +52,7 @@ impl Compute {
         ]
     }
 
-    /// Takes the run's data type, unless another one was asked for.
+    /// Uses the run's dtype unless `--dtype` sets one.
     pub(crate) fn as_in_run(&self, config: &RunConfig) -> Self {
         let own = Some(self.dtype).filter(|dtype| *dtype != Dtype::Auto);
         Self {
@@ -61,7 +61,8 @@ impl Compute {
         }
     }
 
-    /// Opens and loads a model, and an adapter on it; `train`: for gradients too. Blocks.
+    /// Loads a model and an optional adapter. With `train`, the model supports backward passes.
+    /// This function blocks.
     pub(crate) fn load(
         &self,
         source: &str,
@@ -82,7 +83,8 @@ impl Compute {
     }
 }
 
-/// The config of a run whose model is about to be opened; `model`: where that is now, if it isn't where it was.
+/// Loads a run's config and checks that its base model still exists. `model` overrides the model's
+/// location.
 pub(crate) fn run_config(run: &Path, model: Option<&str>) -> Result<RunConfig, Failure> {
     let model = model.map(|source| {
         // A path is relative to where the command is started, not to the run's folder.
@@ -109,12 +111,12 @@ pub(crate) struct Policy {
     pub(crate) text: TextModel,
     pub(crate) decoder: Decoder,
     pub(crate) adapter: Option<Adapter>,
-    /// The config of the run that it comes from.
+    /// The run's config, if the policy was loaded from a run.
     pub(crate) config: Option<RunConfig>,
 }
 
 impl Policy {
-    /// Opens and loads everything. Blocks.
+    /// Loads the model, the adapter and the config. This function blocks.
     pub(crate) fn load(args: &PolicyArgs) -> Result<Self, Failure> {
         let run = args.run.as_deref().map(report::folder);
         let run = run.as_deref();

@@ -1,5 +1,4 @@
-//! What a person sees of a run while it goes on: a progress bar on a terminal, and a line per step
-//! and evaluation.
+//! Prints a run's progress: one line per step and evaluation, and a progress bar on a terminal.
 
 use std::{
     collections::BTreeSet,
@@ -13,34 +12,35 @@ use tina_run_state::notes::has_completions;
 
 use crate::words;
 
-/// Characters that the bar is wide.
+/// The width of the progress bar, in characters.
 const WIDTH: u64 = 24;
 
-/// A log file without a line for so long gets one that says what goes on.
+/// Without a terminal, a status line is printed after this long without output.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Where it takes longer than so many seconds to sample a step, this is told before the first.
+/// A notice is printed before the first step if sampling is expected to take at least this many
+/// seconds.
 const LONG_STEP: f64 = 60.0;
 
-/// Turns reports of a run's status into lines and, on a terminal, a bar below them. The bar goes when
-/// this is dropped.
+/// Turns status updates into lines of output, with a progress bar below them on a terminal. The bar
+/// is cleared on drop.
 pub(crate) struct Progress {
     quiet: bool,
-    /// The bar with what goes on now; none without a terminal.
+    /// The current text of the progress bar, or `None` without a terminal.
     bar: Option<String>,
     last_step: u64,
     evals: BTreeSet<u64>,
     message: String,
-    /// The notes of the last report, without their numbers.
+    /// The notes of the previous status update, with their digits removed.
     notes: BTreeSet<String>,
-    /// Whether it was told how long a step takes.
+    /// Whether the step time has already been estimated.
     step_time_told: bool,
     last_line: Instant,
-    /// Of an evaluation by itself: what its adapters are called, once that is known.
+    /// The adapter names for `tina eval`, set once they are resolved.
     names: Option<Arc<OnceLock<Vec<String>>>>,
 }
 
 impl Progress {
-    /// `quiet`: shows nothing.
+    /// With `quiet`, nothing is printed.
     pub(crate) fn new(quiet: bool) -> Self {
         Self {
             quiet,
@@ -55,7 +55,7 @@ impl Progress {
         }
     }
 
-    /// Of an evaluation by itself, whose adapters have these names.
+    /// Creates the display for a standalone evaluation of the adapters in `names`.
     pub(crate) fn of_evaluation(quiet: bool, names: Arc<OnceLock<Vec<String>>>) -> Self {
         let mut progress = Self::new(quiet);
         progress.names = Some(names);
@@ -70,8 +70,8 @@ impl Progress {
         }
     }
 
-    /// Steps, evaluations and notes that `status` has stand there already (of a run that is resumed or
-    /// watched): they are not told again.
+    /// Marks the steps, evaluations and notes in `status` as printed, so that a resumed or watched
+    /// run doesn't repeat them.
     pub(crate) fn skip(&mut self, status: &v1::RunStatus) {
         self.new_notes(status);
         self.last_step = status.step;
@@ -94,7 +94,7 @@ impl Progress {
         self.print(lines.iter().map(|line| &**line));
     }
 
-    /// The lines for what is new in a report that came at this moment.
+    /// Returns the lines to print for a status update that arrived at `moment`.
     fn new_lines(&mut self, status: &v1::RunStatus, moment: Instant) -> Vec<String> {
         let mut lines: Vec<(u64, String)> = Vec::new();
         for record in &status.tail {
@@ -116,7 +116,8 @@ impl Progress {
         let mut lines: Vec<String> = lines.into_iter().map(|(_, line)| line).collect();
         lines.extend(self.new_notes(status));
         lines.extend(self.step_time(status));
-        // Without a bar, what is waited for is told where nothing else is for long.
+        // Without a progress bar, waiting messages get their own line, because nothing else is
+        // printed for a long time.
         let waits = matches!(status.phase(), v1::Phase::Starting | v1::Phase::Paused);
         let new_message = status.message != self.message && !status.message.is_empty();
         if self.bar.is_none() && waits && new_message {
@@ -132,7 +133,8 @@ impl Progress {
         lines
     }
 
-    /// The notes that the report before didn't have. One whose numbers alone have changed isn't told again.
+    /// Returns the notes that the previous update didn't have. A note isn't repeated if only its
+    /// numbers changed.
     fn new_notes(&mut self, status: &v1::RunStatus) -> Vec<String> {
         let words = |note: &String| note.replace(|c: char| c.is_ascii_digit(), "");
         let known = std::mem::replace(&mut self.notes, status.notes.iter().map(words).collect());
@@ -141,7 +143,7 @@ impl Progress {
         new.map(|note| format!("note: {note}")).collect()
     }
 
-    /// How long it will take to sample a step, going by the evaluation before, where that is long.
+    /// Returns a notice if sampling a step will be slow, extrapolating from the last evaluation.
     fn step_time(&mut self, status: &v1::RunStatus) -> Option<String> {
         let is_first = !status.tail.iter().any(has_completions);
         if self.step_time_told || !is_first || status.phase() != v1::Phase::Sampling {
@@ -161,7 +163,7 @@ impl Progress {
         })
     }
 
-    /// A line of its own, above the bar.
+    /// Prints a line above the progress bar.
     pub(crate) fn say(&self, line: &str) {
         self.print([line]);
     }
@@ -175,16 +177,16 @@ impl Progress {
         self.draw(self.bar.as_deref().unwrap_or_default());
     }
 
-    /// Puts this in place of the terminal's last line, cut to its width: it doesn't wrap meanwhile.
+    /// Overwrites the terminal's last line. Line wrapping is turned off, so a long bar is clipped.
     fn draw(&self, bar: &str) {
         if self.bar.is_some() {
-            // A run doesn't depend on its terminal.
+            // A broken terminal must not fail the run.
             let _ = write!(io::stderr(), "\r\x1b[K\x1b[?7l{bar}\x1b[?7h");
         }
     }
 }
 
-/// What goes on now, in one line.
+/// Summarizes the current phase, throughput, remaining time and cost in one line.
 fn now(status: &v1::RunStatus) -> String {
     let mut text = words::phase_progress(status);
     let rates = status.workers.iter().map(|worker| worker.tokens_per_second);

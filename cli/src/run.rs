@@ -1,4 +1,4 @@
-//! A coordinator's run as a person at a terminal sees it: what `up` and `coordinator` share.
+//! `tina up` and `tina coordinator`: run the coordinator and show its progress in the terminal.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -27,7 +27,7 @@ use crate::{
     words,
 };
 
-/// Which run, and how it is shown.
+/// The arguments of `tina up` and `tina coordinator`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
     /// Config file of the run, or `quickstart` for the built-in example
@@ -35,7 +35,7 @@ pub(crate) struct RunArgs {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Learn and sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
+    /// Train and sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
     #[arg(long, value_parser = device)]
     device: Option<String>,
     /// Resume the existing run of this name
@@ -53,13 +53,13 @@ pub(crate) struct RunArgs {
 }
 
 impl RunArgs {
-    /// The keys that `--device` and `--set` override, in this order.
+    /// Returns the config overrides of `--device`, followed by those of `--set`.
     fn sets(&self) -> Vec<String> {
         overrides(self.device.as_deref(), &self.sets)
     }
 }
 
-/// The overrides that `--device` stands for, followed by those of `--set`.
+/// Expands `--device` into config overrides, and appends those of `--set`.
 pub(crate) fn overrides(device: Option<&str>, sets: &[String]) -> Vec<String> {
     let mut overrides = Vec::new();
     if let Some(device) = device {
@@ -79,7 +79,8 @@ pub(crate) fn device(text: &str) -> Result<String, &'static str> {
         .ok_or("expected cpu or cuda:N, such as cuda:0")
 }
 
-/// The config of the run that is to be resumed, with the values that it was begun with; none where a run begins.
+/// Returns the config of the run to resume, with the values that it started with, or `None` for a
+/// new run.
 async fn find_stored(
     args: &RunArgs,
     config: &RunConfig,
@@ -98,7 +99,8 @@ async fn find_stored(
     Ok(Some(config))
 }
 
-/// Runs a coordinator to its end; `launch`: and the processes that the config names.
+/// Runs the coordinator until the run ends. With `launch`, it also starts the learner and the
+/// rollout workers.
 pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     let may_resume = args.resume || args.resume_or_start;
     let config = if may_resume {
@@ -170,7 +172,7 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     }
 }
 
-/// Tells how a run ended that didn't fail.
+/// Prints the summary of a run that finished or was stopped.
 fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Failure> {
     if let Some(why) = &summary.unsaved {
         eprintln!(
@@ -184,7 +186,8 @@ fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Fa
     } else if summary.stopped_early {
         eprintln!("Stopped early. Resume with: {}", resume_command());
     }
-    // Scripts read it from standard output also without --json.
+    // Scripts get the JSON summary even without --json, because their standard output isn't a
+    // terminal.
     if json || !io::stdout().is_terminal() {
         println!("{}", report(summary));
     }
@@ -194,19 +197,19 @@ fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Fa
     Ok(())
 }
 
-/// What a person sees while a run, an evaluation or a trial goes on.
+/// The progress display, log and dashboard of a run, an evaluation or a trial.
 pub(crate) struct View {
     progress: Progress,
     log: RunLog,
-    /// Roles that are started by hand, so that people are told how.
+    /// The roles that the user starts manually. A join command is printed for each.
     joining: &'static [&'static str],
     resumed: bool,
     page: Option<OwnPage>,
 }
 
 impl View {
-    /// The view of an evaluation whose adapters have these names, once they are known. Unless `launch`, its workers are
-    /// started by hand.
+    /// Creates the view of a standalone evaluation of the adapters in `names`. Without `launch`,
+    /// the user starts the workers.
     pub(crate) fn of_evaluation(
         quiet: bool,
         names: Arc<OnceLock<Vec<String>>>,
@@ -221,7 +224,7 @@ impl View {
         }
     }
 
-    /// Shows what happens during this work, which gets requests to stop counted.
+    /// Runs `work` and displays its events. `work` also receives the number of stop signals so far.
     pub(crate) async fn during<F: Future>(
         self,
         work: impl FnOnce(mpsc::UnboundedSender<RunEvent>, watch::Receiver<u32>) -> F,
@@ -272,13 +275,13 @@ impl View {
                     self.progress.update(&status);
                 }
                 Some(RunEvent::Note(text)) => self.progress.say(&text),
-                // The status that comes with them has both.
+                // Steps and evaluations are printed from the status update that accompanies them.
                 Some(RunEvent::Step(_) | RunEvent::Eval(_)) => {}
             }
         }
     }
 
-    /// Says where the run is, now that it has a folder and a port.
+    /// Opens the log and the dashboard, and prints the run's folder and address.
     async fn begin(&self, address: &str, run_dir: &Path) {
         let say = |line: &str| self.progress.say(line);
         if let Err(error) = self.log.open(&run_dir.join("logs/coordinator.log")) {
@@ -304,7 +307,7 @@ async fn count_signals(stop: watch::Sender<u32>) {
     }
 }
 
-/// The last line of output.
+/// Builds the JSON summary that is the last line of output.
 fn report(summary: &RunSummary) -> Value {
     let mean = |result: Option<Estimate>| result.map(|result| result.mean);
     let interval = |result: Option<Estimate>| result.map(|result| [result.low, result.high]);
@@ -323,7 +326,7 @@ fn report(summary: &RunSummary) -> Value {
         "cost_usd": (summary.cost_usd * 1e6).round() / 1e6,
         "adapter": adapter.map(|path| path.to_string()),
     });
-    // Most runs have no graded rewards, and no labels.
+    // These fields are omitted if empty, because most runs have no graded rewards or labels.
     let is_empty = |value: &Value| value.is_null() || value == &json!([]);
     let optional = ["reward_before", "reward_after", "labels"];
     if let Value::Object(fields) = &mut report {
@@ -332,7 +335,7 @@ fn report(summary: &RunSummary) -> Value {
     report
 }
 
-/// The end of the run, in words.
+/// Prints the human-readable summary of a run, and commands to try next.
 fn tell(summary: &RunSummary, config: &RunConfig) {
     println!();
     if summary.stopped_early {
@@ -374,7 +377,7 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
     );
 }
 
-/// How the model did on the held-out problems before and after training.
+/// Prints the results on the held-out examples before and after training.
 fn tell_results(summary: &RunSummary) {
     let tell = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
         let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
@@ -399,12 +402,12 @@ fn tell_results(summary: &RunSummary) {
     }
 }
 
-/// How this program was called.
+/// Returns the name by which this program was invoked.
 fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "tina".to_owned())
 }
 
-/// The path from where the person is, if it lies below.
+/// Makes a path relative to the working directory, if it is inside it.
 pub(crate) fn shortest(path: &Path) -> PathBuf {
     match std::env::current_dir().and_then(|here| here.canonicalize()) {
         Ok(here) => path.strip_prefix(here).unwrap_or(path).to_owned(),
@@ -412,12 +415,12 @@ pub(crate) fn shortest(path: &Path) -> PathBuf {
     }
 }
 
-/// The same command, going on.
+/// Returns the command line that resumes this run.
 fn resume_command() -> String {
     format!("{} --resume", same_command())
 }
 
-/// This command, but for what begins or goes on with a run.
+/// Returns this command line without `--resume`, `--resume-or-start` and `--overwrite`.
 pub(crate) fn same_command() -> String {
     let begins = ["--resume", "--resume-or-start", "--overwrite"];
     let given = std::env::args().skip(1);

@@ -1,4 +1,4 @@
-//! When a process is to end: a signal, or a parent that is gone.
+//! Detects shutdown requests: a signal, or the exit of the parent process.
 
 use std::{fs::File, panic, pin::Pin, time::Duration};
 
@@ -9,13 +9,13 @@ use tokio::{
 
 use crate::Failure;
 
-/// How often a child looks whether its parent is still there.
+/// A child process checks this often whether its parent is still alive.
 const PARENT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The exit status of a program that SIGPIPE ends, as shells tell it.
+/// The exit status that shells report for a process killed by SIGPIPE.
 const UNREAD: i32 = 128 + 13;
 
-/// The process was asked to end, and did so before its work was done. The reason is printed already.
+/// The process was stopped before its work was done. The reason has already been printed.
 #[derive(Debug, thiserror::Error)]
 #[error("stopped before it was done")]
 pub(crate) struct Stopped;
@@ -25,11 +25,11 @@ impl Stopped {
     pub(crate) const EXIT_STATUS: u8 = 3;
 }
 
-/// Ends the process without a word when whoever reads its output has seen enough, as `tina ... | head` does.
+/// Exits silently when standard output is a closed pipe, as in `tina ... | head`.
 pub(crate) fn when_nobody_reads() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        // What `println!` panics with.
+        // `println!` panics with this message on a broken pipe.
         let text = panic.payload().downcast_ref::<String>();
         if text
             .is_some_and(|text| text.starts_with("failed printing") && text.contains("Broken pipe"))
@@ -40,8 +40,8 @@ pub(crate) fn when_nobody_reads() {
     }));
 }
 
-/// Runs a role until its run is over. The role is given what resolves when the process is asked to end
-/// before; see [`requested`].
+/// Runs a role until its run is over. The role gets a future that resolves on a shutdown request;
+/// see [`requested`].
 pub(crate) async fn watched<R, E>(
     parent: Option<u32>,
     role: impl FnOnce(Pin<Box<dyn Future<Output = ()> + Send>>) -> R,
@@ -62,9 +62,9 @@ where
     }
 }
 
-/// Resolves when the process is asked to end (Ctrl-C, SIGTERM, or its terminal is closed). A child of a run
-/// (`parent` is the process that started it) leaves Ctrl-C to its parent, which gets it too, and
-/// ends when the parent is gone.
+/// Resolves on a shutdown request: Ctrl-C, SIGTERM or a closed terminal. If `parent` is set, the
+/// process leaves Ctrl-C to that parent, which gets the signal too, and shuts down when the parent
+/// exits.
 pub(crate) async fn requested(parent: Option<u32>) {
     let terminated = terminated();
     match parent {
@@ -73,7 +73,7 @@ pub(crate) async fn requested(parent: Option<u32>) {
             () = next(SignalKind::interrupt()) => {}
         },
         Some(parent) => {
-            // Taken, so that it does not end the process.
+            // Installing a handler keeps SIGINT from killing the process.
             let _interrupts = signal(SignalKind::interrupt());
             tokio::select! {
                 () = terminated => {}
@@ -83,7 +83,8 @@ pub(crate) async fn requested(parent: Option<u32>) {
     }
 }
 
-/// Resolves at SIGTERM, or when the terminal is closed. What is printed from then on goes nowhere, instead of failing.
+/// Resolves on SIGTERM or SIGHUP. After SIGHUP, output is redirected to /dev/null so that printing
+/// doesn't fail.
 async fn terminated() {
     tokio::select! {
         () = next(SignalKind::terminate()) => {}
@@ -96,7 +97,7 @@ async fn terminated() {
     }
 }
 
-/// Whether the process was started by `nohup` or the like, which has it go on when the terminal is closed.
+/// Whether the process was started with SIGHUP ignored, as `nohup` does.
 fn ignores_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -118,7 +119,7 @@ async fn next(kind: SignalKind) {
 }
 
 async fn parent_gone(parent: u32) {
-    // A process whose parent has died is given to another one.
+    // An orphaned process is reparented, so its parent id changes.
     while std::os::unix::process::parent_id() == parent {
         tokio::time::sleep(PARENT_INTERVAL).await;
     }

@@ -1,4 +1,4 @@
-//! A run's status as a page for people, and as JSON for programs.
+//! Formats a run's status as text and as JSON.
 
 use std::path::Path;
 
@@ -8,10 +8,10 @@ use tina_run_state::{answers::labels_text, notes::has_completions};
 
 use crate::words;
 
-/// Everything that a person may want to know, a few lines.
+/// Renders the text that `tina status` prints.
 pub(crate) fn page(status: &v1::RunStatus) -> String {
     let mut lines = Vec::new();
-    // Who names no run sees whose status this is.
+    // The run is named, because the user may have given only a coordinator's address.
     if let Some(name) = Path::new(&status.run_dir).file_name() {
         lines.push(format!("run {}, {}", name.display(), status.run_dir));
     }
@@ -133,7 +133,7 @@ fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
 }
 
-/// The rewards so far, the last step and the evaluations.
+/// Adds the reward curve, the last step and the evaluations.
 fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
     let sampled = status.tail.iter().filter(|step| has_completions(step));
     let sampled: Vec<&v1::StepRecord> = sampled.collect();
@@ -172,12 +172,13 @@ const COMPARED: [&str; 8] = [
     "logprob_diff_mean",
 ];
 
-/// The message as JSON, under the names of `proto/tina/v1/status.proto`; digests are hexadecimal.
+/// Converts the status to JSON, with the field names of `proto/tina/v1/status.proto`. Digests are
+/// hexadecimal.
 pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     let mut json = serde_json::to_value(status)?;
     json["phase"] = words::phase(status).into();
     for (at, step) in status.tail.iter().enumerate() {
-        // Where nothing was compared, there is no difference to tell.
+        // A step that trained on no tokens has no such metrics, and 0 would be misleading.
         if step
             .learner
             .is_some_and(|metrics| metrics.tokens_trained == 0)

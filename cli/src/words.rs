@@ -1,4 +1,4 @@
-//! Numbers and states in words, for people.
+//! Formats numbers, durations and step records for terminal output.
 
 use tina_proto::v1;
 use tina_run_state::{
@@ -9,10 +9,10 @@ use tina_run_state::{
 
 /// Step lines and evaluation lines are at most this wide.
 const MAX_COLUMNS: usize = 100;
-/// It separates the fields of a line, and indents a continuation line.
+/// This gap separates the fields of a line, and indents a continuation line.
 const GAP: &str = "  ";
 
-/// `1:05`, or `2:01:05`.
+/// Formats a duration as `1:05` or `2:01:05`.
 pub(crate) fn clock(seconds: f64) -> String {
     let seconds = if seconds.is_finite() {
         seconds.round().max(0.0) as u64
@@ -27,12 +27,12 @@ pub(crate) fn clock(seconds: f64) -> String {
     }
 }
 
-/// `1 step`, or `15 steps`.
+/// Formats a step count, such as `1 step` or `15 steps`.
 pub(crate) fn steps(number: u64) -> String {
     count(number, "step")
 }
 
-/// `1 completion`, or `8 completions`.
+/// Formats a count with its noun, such as `1 completion` or `8 completions`.
 pub(crate) fn count(number: u64, what: &str) -> String {
     match number {
         1 => format!("1 {what}"),
@@ -40,7 +40,7 @@ pub(crate) fn count(number: u64, what: &str) -> String {
     }
 }
 
-/// `$0.0123` below a dollar, `$12.34` above.
+/// Formats a price as `$0.0123` below a dollar, and as `$12.34` otherwise.
 pub(crate) fn dollars(usd: f64) -> String {
     if usd < 1.0 {
         format!("${usd:.4}")
@@ -49,7 +49,7 @@ pub(crate) fn dollars(usd: f64) -> String {
     }
 }
 
-/// What a run cost, behind a separator. Returns nothing where no price is set.
+/// Formats a cost after a separator. Returns an empty string if no price is set.
 pub(crate) fn cost(separator: &str, usd: f64) -> String {
     match usd > 0.0 {
         true => format!("{separator}{}", dollars(usd)),
@@ -57,7 +57,7 @@ pub(crate) fn cost(separator: &str, usd: f64) -> String {
     }
 }
 
-/// `2:10 left`, behind a separator. Returns nothing where the time isn't known.
+/// Formats `2:10 left` after a separator. Returns an empty string if the time is unknown.
 pub(crate) fn time_left(separator: &str, seconds: f64) -> String {
     if seconds > 0.0 {
         format!("{separator}{} left", clock(seconds))
@@ -66,7 +66,7 @@ pub(crate) fn time_left(separator: &str, seconds: f64) -> String {
     }
 }
 
-/// `12·9f3a1c2b`: step and the digest's first bytes.
+/// Formats a policy version as its step and digest prefix, such as `12·9f3a1c2b`.
 pub(crate) fn version(version: Option<&v1::PolicyVersion>) -> String {
     let Some(version) = version else {
         return "none".to_owned();
@@ -74,7 +74,7 @@ pub(crate) fn version(version: Option<&v1::PolicyVersion>) -> String {
     format!("{}·{:.8}", version.step, version.digest_hex())
 }
 
-/// A text as one argument of a shell's command. It is quoted only if it has to be.
+/// Formats a shell argument, quoting it only if necessary.
 pub(crate) fn argument(text: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "-_./=:+,@".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
@@ -84,7 +84,7 @@ pub(crate) fn argument(text: &str) -> String {
     }
 }
 
-/// A text in quotation marks, for a shell.
+/// Quotes a string for a POSIX shell.
 pub(crate) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
@@ -93,7 +93,7 @@ pub(crate) fn phase(status: &v1::RunStatus) -> String {
     status.phase().name()
 }
 
-/// `sampling 5/64`, or the phase alone where nothing is counted.
+/// Formats the phase with its progress, such as `sampling 5/64`, or alone if it has no total.
 pub(crate) fn phase_progress(status: &v1::RunStatus) -> String {
     match status.phase_total {
         0 => phase(status),
@@ -123,7 +123,7 @@ fn wrap(fields: &[String]) -> String {
     lines.join("\n")
 }
 
-/// The line for a finished step. Several rewards are listed on an indented line below it.
+/// Formats the line for a finished step. Multiple rewards are listed on an indented line below it.
 pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
     let width = steps.to_string().len();
     let metrics = record.learner.unwrap_or_default();
@@ -159,7 +159,7 @@ pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) 
     format!("{line}\n{}", wrap(&rewards))
 }
 
-/// A field for each reward, or none if the step's mean reward already says everything.
+/// Returns one field per reward, or none if they would only repeat the step's mean reward.
 fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
     if let [only] = record.rewards.as_slice()
         && (only.mean - record.reward_mean).abs() < 1e-6
@@ -178,7 +178,7 @@ fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
     fields
 }
 
-/// The time of each phase of a step, for which the step's own line has no room.
+/// Formats the duration of each phase of a step, which doesn't fit on the step's own line.
 pub(crate) fn step_timing(record: &v1::StepRecord) -> String {
     format!(
         "{GAP}sample {:.1} s, score {:.2} s, learn {:.1} s, sync {:.2} s",
@@ -186,7 +186,8 @@ pub(crate) fn step_timing(record: &v1::StepRecord) -> String {
     )
 }
 
-/// How far the learner's log-probs are from the sampled ones, and over what that is known.
+/// Formats the log-prob mismatch between the learner and the rollout workers, with the number of
+/// tokens compared.
 pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
     match metrics.tokens_trained {
         0 => "log-prob difference of learner and workers: - (no group had a signal)".to_owned(),
@@ -197,7 +198,7 @@ pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
     }
 }
 
-/// One line for an evaluation of a run.
+/// Formats the line for an evaluation during training.
 pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
     let what = match record.reward {
         Some(_) => format!("reward after step {}", record.step),
@@ -206,7 +207,8 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
     evaluation_of(&what, "held-out problems", record)
 }
 
-/// One line for an evaluation: of what, and on which problems.
+/// Formats an evaluation's line. `what` is its label, and `examples` is the noun for what was
+/// evaluated.
 pub(crate) fn evaluation_of(what: &str, problems: &str, record: &v1::EvalRecord) -> String {
     let mean = reward_of(record).map_or_else(|| percent(accuracy_of(record)), number);
     let result = format!("{mean} of {} {problems}", record.problems);
@@ -228,18 +230,18 @@ pub(crate) fn evaluation_of(what: &str, problems: &str, record: &v1::EvalRecord)
     wrap(&fields)
 }
 
-/// `0.451 (0.402 to 0.498)`: a mean and its 95 % interval.
+/// Formats a mean and its 95 % confidence interval, such as `0.451 (0.402 to 0.498)`.
 pub(crate) fn number(mean: Estimate) -> String {
     format!("{:.3} ({:.3} to {:.3})", mean.mean, mean.low, mean.high)
 }
 
-/// `29.0 % (21.0 to 38.6)`: a share and its 95 % interval.
+/// Formats a proportion and its 95 % confidence interval, such as `29.0 % (21.0 to 38.6)`.
 pub(crate) fn percent(share: Estimate) -> String {
     let [mean, low, high] = [share.mean, share.low, share.high].map(|share| 100.0 * share);
     format!("{mean:.1} % ({low:.1} to {high:.1})")
 }
 
-/// A row of bars, lowest to highest.
+/// Draws a sparkline, scaled from the minimum to the maximum value.
 pub(crate) fn curve(values: &[f64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let low = values.iter().copied().fold(f64::INFINITY, f64::min);

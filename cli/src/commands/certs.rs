@@ -1,4 +1,4 @@
-//! `tina certs`: an authority and certificates for a cluster beyond one machine.
+//! `tina certs`: creates a certificate authority and TLS certificates for a multi-node cluster.
 
 mod certificates;
 
@@ -6,8 +6,7 @@ use std::path::PathBuf;
 
 use crate::Failure;
 
-/// Create certificates for a cluster: a certificate authority, and certificates of the coordinator and of each
-/// role
+/// Create TLS certificates for a cluster: a CA, and certificates for the coordinator and each role
 ///
 /// Existing files are not overwritten. docs/security.md explains which file goes where.
 #[derive(Debug, clap::Args)]

@@ -1,5 +1,5 @@
-//! `tina check`: the resolved config with where each key was written, or everything that is wrong; whether the run fits
-//! into the memory of GPUs (`fit`), and how long it takes there (`forecast`).
+//! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
+//! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`).
 
 mod cards;
 mod fit;
@@ -19,10 +19,10 @@ use self::{
 use crate::{Failure, words};
 use tina_trainer::gpu_plan::CONTEXT;
 
-/// Rows and columns of the matrices that a GPU is measured with: enough to keep a large one busy.
+/// The size of the square matrices in the GPU benchmark, large enough to saturate a big GPU.
 const MEASURED: usize = 4096;
 
-/// Check a config without running it: print it with all values resolved, or all of its errors
+/// Validate a config without running it: print all resolved values, or all errors
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Config file of the run
@@ -31,20 +31,21 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Print the reference of all config keys instead, with default, unit and description (Markdown)
+    /// Print the reference of all config keys instead, with defaults, units and descriptions
+    /// (Markdown)
     #[arg(long, conflicts_with = "config")]
     keys: bool,
-    /// With --keys: print only the keys whose name or description has this text
+    /// With --keys: print only the keys whose name or description contains this text
     #[arg(long, value_name = "TEXT", requires = "keys")]
     find: Option<String>,
-    /// Say whether the run fits on GPUs of this kind, and estimate its time and price, instead: a name such as "RTX 3060"
-    /// or H100, or a size such as 12GB. Without KIND, this machine's GPU is measured
+    /// Estimate the run's memory, time and cost on this kind of GPU instead: a name such as "RTX
+    /// 3060" or H100, or a size such as 12GB. Without KIND, this machine's GPU is benchmarked
     #[arg(long, value_name = "KIND", num_args = 0..=1)]
     gpu: Option<Option<GpuKind>>,
-    /// Length of a prompt for --gpu, in tokens
+    /// Prompt length that --gpu assumes, in tokens
     #[arg(long, default_value_t = 200)]
     prompt_tokens: usize,
-    /// Length of a completion for --gpu, in tokens [default: sampling.max_tokens, the maximum]
+    /// Completion length that --gpu assumes, in tokens [default: sampling.max_tokens, the maximum]
     #[arg(long)]
     completion_tokens: Option<usize>,
 }
@@ -95,7 +96,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The memory that a run takes on its GPUs, as comments of a config: on those here, or else on the usual ones.
+/// Describes the run's GPU memory use as TOML comments. GPUs that this machine doesn't have are
+/// estimated for common sizes.
 fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
     let run = args.gpu_run(config)?;
     let mut lines = Vec::new();
@@ -109,10 +111,10 @@ fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
     Ok(lines.join("\n"))
 }
 
-/// The memory that a run would find on a GPU here.
+/// Returns the GPU memory that would be available to a run on this machine.
 fn gpu_bytes(device: &Device) -> Option<f64> {
     match device {
-        // This process has a part of it.
+        // This process's own CUDA context would be free for the run.
         Device::Cuda(gpu) => Some((gpu.free_bytes()? + CONTEXT) as f64),
         Device::Cpu => None,
     }
@@ -132,7 +134,7 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = load_config(path, &args.sets)?;
-    // Roles on a CPU are planned as if they were on the first GPU.
+    // Roles that the config puts on the CPU are estimated as if they ran on the first GPU.
     config.learner.device = config.learner.device.replace("cpu", "cuda:0");
     for worker in &mut config.rollout.workers {
         worker.device = worker.device.replace("cpu", "cuda:0");

@@ -1,4 +1,4 @@
-//! `tina completions`: completions of shells and man pages, made from the definitions behind `--help`.
+//! `tina completions`: generates shell completions and man pages from the clap definitions.
 
 use std::{fs, path::PathBuf};
 
@@ -14,12 +14,12 @@ const SHELLS: [(Shell, &str); 3] = [
     (Shell::Zsh, "share/zsh/site-functions"),
 ];
 
-/// Write the man pages, and completions for bash, fish and zsh, to where these programs look for them
+/// Install the man pages and the shell completions for bash, fish and zsh
 ///
-/// Wheels and archives of releases contain these files already.
+/// Wheels and release archives already contain these files.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Folder that programs are installed in, such as ~/.local: the files go to its subfolder share
+    /// Installation prefix, such as ~/.local; the files are written below DIR/share
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
@@ -40,12 +40,12 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 /// Adapts a command and its subcommands to man pages.
 fn for_man_pages(command: clap::Command) -> clap::Command {
     let command = match command.get_after_help().map(ToString::to_string) {
-        // Man pages break lines only at empty ones.
+        // Man pages keep a line break only at a blank line.
         Some(notes) => command.after_help(notes.replace('\n', "\n\n")),
         None => command,
     };
     command
-        // Or else `tina help` would have a page for each command.
+        // Otherwise every `tina help COMMAND` would get a man page too.
         .disable_help_subcommand(true)
         .mut_subcommands(for_man_pages)
 }

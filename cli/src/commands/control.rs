@@ -1,4 +1,4 @@
-//! `tina control`: the few things that a person may order.
+//! `tina control`: pauses, resumes or stops a running run.
 
 use tina_net::{
     auth::Role,
@@ -20,11 +20,11 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Order {
-    /// Finish this step, then hand out no more prompts
+    /// Finish the current step, then dispatch no more prompts
     Pause,
     /// Continue a paused run
     Resume,
-    /// Finish this step, save, and end the run
+    /// Finish the current step, save a checkpoint, and end the run
     Stop,
 }
 

@@ -1,4 +1,4 @@
-//! `tina data`: the problems of a config, counted, measured, and three as the model sees them.
+//! `tina data`: prints statistics of a config's dataset, and three rendered prompts.
 
 use std::{fmt, path::PathBuf};
 
@@ -13,10 +13,10 @@ use tina_reward::calls::shown_gold;
 
 use crate::Failure;
 
-/// Rendered prompts that are shown.
+/// This many rendered prompts are shown.
 const SHOWN: usize = 3;
 
-/// Show number and length of a config's problems, and three prompts as the model sees them
+/// Show the size and prompt lengths of a config's dataset, and three prompts as the model sees them
 ///
 /// This loads the model's tokenizer, but not its weights.
 #[derive(Debug, clap::Args)]
@@ -31,7 +31,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// All that is told, as `--json` prints it.
+/// The command's output, in the shape that `--json` prints.
 #[derive(Serialize)]
 struct Page {
     train: usize,
@@ -41,14 +41,15 @@ struct Page {
     digest: String,
     #[serde(flatten)]
     report: DataReport,
-    /// Of every prompt made of the sources to train on, also of those left out for their length.
+    /// The lengths of all prompts from the training sources, including those dropped for their
+    /// length.
     prompt_tokens: Lengths,
-    /// Of the problems to train on, and of those held out.
+    /// The kinds of reference answers among the training and held-out examples.
     answers: ReferenceReport,
     prompts: Vec<Shown>,
 }
 
-/// Numbers of tokens, by nearest rank.
+/// Statistics of token counts. Percentiles use the nearest-rank method.
 #[derive(Default, Serialize)]
 struct Lengths {
     min: u32,
@@ -60,19 +61,19 @@ struct Lengths {
     mean: f64,
 }
 
-/// Bytes that aren't shown again where prompts begin alike.
+/// A prefix shared with the first prompt is omitted if it has at least this many bytes.
 const LONG: usize = 500;
 
 /// A prompt as the model sees it.
 #[derive(Serialize)]
 pub(super) struct Shown {
     id: String,
-    /// Decoded from the tokens, special tokens written out.
+    /// The prompt decoded from its tokens, including special tokens.
     prompt: String,
     tokens: usize,
     #[serde(rename = "gold")]
     reference: String,
-    /// Bytes of whole lines at its beginning that the first prompt has as well, such as a list of functions.
+    /// The length in bytes of the leading lines shared with the first prompt, such as a tool list.
     #[serde(skip)]
     known: usize,
 }
@@ -117,10 +118,10 @@ fn page(config: &RunConfig, data: &Dataset, tokenizer: &Tokenizer) -> Result<Pag
     })
 }
 
-/// What training asks first.
+/// Returns the first distinct prompts that training will use.
 pub(super) fn first_prompts(data: &Dataset, tokenizer: &Tokenizer) -> Result<Vec<Shown>, Failure> {
     let mut shown: Vec<Shown> = Vec::new();
-    // A few steps, since a step may ask the same again.
+    // Several steps are searched, because a small dataset can repeat a prompt.
     for prompt in (1..=SHOWN as u64).flat_map(|step| data.prompts_of_step(step)) {
         if shown.len() < SHOWN && shown.iter().all(|other| other.id != prompt.id) {
             let text = tokenizer.decode(&prompt.tokens, false)?;
@@ -138,7 +139,7 @@ pub(super) fn first_prompts(data: &Dataset, tokenizer: &Tokenizer) -> Result<Vec
     Ok(shown)
 }
 
-/// Bytes of the lines that two texts begin with.
+/// Returns the length in bytes of the leading lines that two texts share.
 fn same_lines(a: &str, b: &str) -> usize {
     let pairs = a.split_inclusive('\n').zip(b.split_inclusive('\n'));
     let same = pairs.take_while(|(a, b)| a == b);
@@ -153,7 +154,7 @@ impl fmt::Display for Shown {
             LONG.. => write!(f, "[begins like the first]\n{}", &prompt[self.known..])?,
             _ => write!(f, "{prompt}")?,
         }
-        // The task of an environment has no right answer.
+        // An environment's task has no reference answer.
         if self.reference.is_empty() {
             return Ok(());
         }
@@ -162,7 +163,7 @@ impl fmt::Display for Shown {
 }
 
 impl Lengths {
-    /// `sorted`: in rising order.
+    /// The lengths in `sorted` must be in ascending order.
     fn of(sorted: &[u32]) -> Self {
         let (Some(&min), Some(&max)) = (sorted.first(), sorted.last()) else {
             return Self::default();
@@ -220,7 +221,7 @@ fn words(page: &Page) -> String {
     lines.join("\n") + "\n"
 }
 
-/// A source's rows: all, then each reason for which some were left out, then what is left.
+/// Lists a source's total rows, the rows dropped for each reason, and the rows that remain.
 fn about(report: &SourceReport, note: &str) -> Vec<String> {
     let share = report.share.map_or_else(String::new, |share| {
         format!(", {:.1} % of the prompts", 100.0 * share)

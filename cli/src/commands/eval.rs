@@ -1,4 +1,4 @@
-//! `tina eval`: how good adapters are, with error bars.
+//! `tina eval`: evaluates adapters on benchmarks or held-out examples, with confidence intervals.
 
 mod against;
 
@@ -20,19 +20,20 @@ use crate::{
     shutdown::{self, Stopped},
 };
 
-/// How problems are turned into prompts.
+/// How examples are turned into prompts.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Prompt {
-    /// The paper's user message, without a system message
+    /// The Tina paper's user message, without a system message
     Paper,
-    /// As in the run's config
+    /// The prompt template of the run's config
     Config,
 }
 
-/// Evaluate adapters on suites of problems: pass@1 and pass@k with 95 % confidence intervals
+/// Evaluate adapters on benchmarks or held-out data: pass@1 and pass@k with 95 % confidence
+/// intervals
 ///
-/// With a run's folder, the default is to evaluate on its held-out problems with the settings of the run's own
-/// evaluations. With a config, the defaults are the settings of the paper's evaluation.
+/// Given a run's folder, it defaults to the run's held-out examples and evaluation settings. Given
+/// a config, it defaults to the evaluation settings of the Tina paper.
 ///
 /// Completions are sampled on the workers of the config (rollout.workers); nothing is trained. After an
 /// interruption, the same command continues where it stopped. The report is printed, and saved in
@@ -43,32 +44,32 @@ Suites: aime24, aime25, amc23, math500, minerva, gpqa, gsm8k, held-out (the run'
 a .jsonl or .parquet file.
 Adapters: base (the model without an adapter), a step of the run, best, latest, or a folder in PEFT's format.")]
 pub(crate) struct Args {
-    /// Folder of a run, e.g. runs/quickstart, or its name under runs/; or a config file with the model, the shape
-    /// of the adapters, the workers and the seed
+    /// Folder of a run, e.g. runs/quickstart, or its name under runs/; or a config file that sets
+    /// the model, the LoRA shape, the workers and the seed
     #[arg(value_name = "RUN|CONFIG")]
     config: PathBuf,
-    /// Suites, separated by commas [default: held-out]
+    /// Evaluation suites, separated by commas [default: held-out]
     #[arg(long = "suite", value_name = "NAME|FILE", value_delimiter = ',')]
     suites: Vec<String>,
     /// Adapters, separated by commas; the first is the baseline that the others are compared with [default: base,
     /// and the run's best if it has one]
     #[arg(long = "adapter", value_name = "NAME|DIR", value_delimiter = ',')]
     adapters: Vec<String>,
-    /// Completions per problem [default: eval.samples of a run, 1 for a config]
+    /// Completions per example [default: eval.samples of a run, 1 for a config]
     #[arg(long, value_name = "K")]
     samples: Option<u32>,
     /// Sampling temperature; 0: greedy [default: eval.temperature of a run, 0.6 for a config]
     #[arg(long, value_name = "T")]
     temperature: Option<f64>,
-    /// Sample from the smallest set of most likely tokens whose probabilities add up to this [default: eval.top_p
-    /// of a run, 0.95 for a config]
+    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability [default:
+    /// eval.top_p of a run, 0.95 for a config]
     #[arg(long, value_name = "P")]
     top_p: Option<f64>,
-    /// Maximum length of a completion; lowered to what fits into the model's context [default: eval.max_tokens of
-    /// a run, 32768 for a config]
+    /// Maximum length of a completion; capped by the model's context length [default:
+    /// eval.max_tokens of a run, 32768 for a config]
     #[arg(long, value_name = "TOKENS")]
     max_tokens: Option<u32>,
-    /// How problems are turned into prompts; held-out problems always as in the run [default: config for a run,
+    /// Prompt format; held-out examples always use the run's format [default: config for a run,
     /// paper for a config]
     #[arg(long, value_enum)]
     prompt: Option<Prompt>,
@@ -78,13 +79,13 @@ pub(crate) struct Args {
     /// Download missing suites from the Hugging Face hub
     #[arg(long)]
     download: bool,
-    /// Use only the first N problems of each suite
+    /// Use only the first N examples of each suite
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
     /// Folder for the evaluation's files [default: evals/ID in the run's folder]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Start no workers; start them by hand with tina rollout-worker
+    /// Don't launch workers; start them yourself with tina rollout-worker
     #[arg(long)]
     no_launch: bool,
     /// Override a config key: section.key=value
@@ -109,7 +110,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     } else {
         load_config(&args.config, &sets)?
     };
-    // A run is evaluated as it evaluates itself, and everything else as in the paper.
+    // A run defaults to its own evaluation settings, and a config to those of the paper.
     let (mut samples, mut temperature, mut top_p) = (1, 0.6, 0.95);
     let (mut max_tokens, mut prompt) = (32_768, Prompt::Paper);
     if is_run {
@@ -153,7 +154,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     })
 }
 
-/// Asks the other model, until the user asks to stop.
+/// Evaluates the remote model. A shutdown signal cancels the evaluation.
 async fn ask(rival: Rival, evaluated: Evaluated) -> Result<Vec<against::Results>, Failure> {
     eprintln!("asking the other model");
     tokio::select! {

@@ -1,7 +1,7 @@
-//! `tina export`: a run's model for other programs.
+//! `tina export`: exports a run's model for other inference engines.
 //!
-//! - `target`: what is written appears whole, or not at all.
-//! - `card`: the page that comes with it. `modelfile`: what Ollama makes a model of.
+//! - `target` writes to a temporary folder, so that a failed export leaves no partial output.
+//! - `card` writes the model card, and `modelfile` writes Ollama's Modelfile.
 
 mod card;
 mod modelfile;
@@ -50,7 +50,7 @@ pub(crate) struct Args {
     /// Folder to write, or a file that ends in .gguf
     #[arg(long, value_name = "DIR|FILE.gguf")]
     to: PathBuf,
-    /// Current location of the run's model, if it was moved after training
+    /// New location of the run's base model, if it was moved after training
     #[arg(long, value_name = "SOURCE")]
     model: Option<String>,
     /// Adapter to export; base: the model without an adapter
@@ -59,7 +59,8 @@ pub(crate) struct Args {
     /// Export the whole model or only the adapter
     #[arg(long, value_enum, default_value = "merged")]
     format: Format,
-    /// Data type of the matrices; q8_0 only for GGUF [default: as in the base model, or f16 if it is quantised]
+    /// Data type of the weight matrices; q8_0 quantization only for GGUF [default: that of the base
+    /// model, or f16 if it is quantized]
     #[arg(long, value_name = "f32|f16|bf16|q8_0")]
     dtype: Option<StoredAs>,
     /// Overwrite existing files
@@ -116,11 +117,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A run, and which of its adapters is meant.
+/// The run and the adapter to export.
 struct Run {
     config: RunConfig,
     journal: Option<Reader>,
-    /// None: the base model.
+    /// The adapter's folder, or `None` to export the base model.
     adapter: Option<PathBuf>,
 }
 
@@ -146,7 +147,7 @@ impl Run {
         })
     }
 
-    /// An adapter by itself: nothing is known of how it was trained.
+    /// Opens a standalone adapter, which has no training config or journal.
     fn of_adapter(folder: &Path, model: Option<&str>) -> Result<Self, Failure> {
         let folder = folder.canonicalize()?;
         let adapter = AdapterFolder::open(&folder)?;
@@ -163,7 +164,8 @@ impl Run {
         })
     }
 
-    /// A problem to ask. Where the model's files are gone, its place is left to the reader.
+    /// Returns the usage example for the model card. It is a placeholder if the model's files are
+    /// gone.
     fn example(&self) -> UsageExample {
         let text = || {
             let source = self.config.model.source.parse().ok()?;
@@ -174,7 +176,7 @@ impl Run {
         UsageExample::of(self.journal.as_ref(), &self.config, text().as_ref())
     }
 
-    /// The step that made the adapter, as its folder is called; 0 for the base model.
+    /// Returns the adapter's training step, parsed from its folder name, or 0 for the base model.
     fn step(&self) -> Option<u64> {
         match &self.adapter {
             None => Some(0),
@@ -182,7 +184,7 @@ impl Run {
         }
     }
 
-    /// Writes the weights and what belongs to them; returns how matrices are stored.
+    /// Writes the weights and their companion files. Returns the dtype of the merged matrices.
     fn write(&self, args: &Args, target: &Target) -> Result<Option<StoredAs>, Failure> {
         if let (Format::Peft, Some(folder)) = (args.format, &self.adapter) {
             for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
@@ -196,7 +198,7 @@ impl Run {
         let mut export = Export::open(&source, adapter.as_ref(), args.dtype)?;
         let text: &mut TextModel = export.text_mut();
         if self.config.data.chat {
-            // The template that it was trained through.
+            // Creating the renderer installs the chat template that training used.
             PromptRenderer::new(&self.config, text)?;
         }
         if self.config.rewards_calls()

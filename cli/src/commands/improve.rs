@@ -1,6 +1,7 @@
-//! `tina improve`: a run's best adapter learns the corrections in its folder.
+//! `tina improve`: fine-tunes a run's best adapter on the user corrections in the run's folder.
 //!
-//! `improver` trains and answers; `report` is what is shown. Nothing in the folder changes until the new adapter has passed.
+//! `improver` trains and evaluates, and `report` formats the results. The run's folder changes only
+//! after the new adapter has passed the held-out check.
 
 mod improver;
 mod report;
@@ -26,23 +27,26 @@ use self::{
 };
 use crate::{Failure, policy};
 
-/// Learn from a run's corrections, and take up the new adapter if the held-out problems are answered no worse
+/// Fine-tune a run's adapter on user corrections, and keep the result unless held-out accuracy
+/// drops
 ///
-/// Corrections come from the run's page or from POST /v1/feedback, and are in RUN/corrections.jsonl.
+/// Corrections come from the dashboard or from POST /v1/feedback, and are stored in
+/// RUN/corrections.jsonl.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of a run, e.g. runs/NAME
     run: PathBuf,
-    /// Go back to the adapter that was there before the last improvement
+    /// Restore the adapter from before the last improvement
     #[arg(long)]
     undo: bool,
-    /// Learn for at most so many rounds; each ends with a look at corrections and held-out problems
+    /// Maximum number of training rounds; each ends by evaluating the corrections and the held-out
+    /// examples
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Take up the new adapter although so many fewer held-out problems are right
+    /// Accept the new adapter even if up to this many fewer held-out examples are correct
     #[arg(long, value_name = "PROBLEMS", default_value_t = 0)]
     tolerance: usize,
-    /// Current location of the run's model, if it was moved after training
+    /// New location of the run's base model, if it was moved after training
     #[arg(long, value_name = "SOURCE")]
     model: Option<String>,
     #[command(flatten)]
@@ -123,15 +127,16 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     Ok(Report::new(&corrections, answers, last.held_out, name))
 }
 
-/// How an adapter did after a round.
+/// The evaluation results after one training round.
 struct Round {
     answers: Vec<Answer>,
     held_out: HeldOut,
-    /// The adapter's file, if it may be taken up.
+    /// The serialized adapter, if it passed the held-out check.
     weights: Option<Arc<[u8]>>,
 }
 
-/// Returns the round that has passed and met the most corrections, or else the last one. `first` has the answers before learning.
+/// Trains for up to `--rounds` rounds. Returns the passing round that satisfies the most
+/// corrections, or the last round if none passes. `first` holds the responses from before training.
 async fn learn(
     args: &Args,
     improver: &mut Improver<'_>,
@@ -185,7 +190,8 @@ async fn learn(
     Ok(chosen)
 }
 
-/// A label that was typed in other letter case is the run's label, and no new one.
+/// Replaces a correction's label with the dataset's spelling if they differ only in case, so that
+/// it doesn't become a new label.
 fn spell_as_the_run(corrections: &mut [Correction], data: &Dataset) {
     let known: BTreeSet<String> = data
         .train()

@@ -1,4 +1,4 @@
-//! `tina learner`: turns a coordinator's groups into new adapters.
+//! `tina learner`: trains the adapter on the batches that a coordinator sends.
 
 use std::path::PathBuf;
 
@@ -26,11 +26,13 @@ pub(crate) struct Args {
     /// Folder for checkpoints [default: the run's folder, if it exists on this machine]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// Be this rollout worker of the run as well, with the same copy of the model. The token must be the cluster's secret
+    /// Also run a rollout worker with this id, sharing the model's weights. The token must be the
+    /// cluster's secret
     #[arg(long, value_name = "ID", hide = true)]
     rollout_worker: Option<String>,
-    /// Address and port where to listen for other ranks, if learner.ranks is above 1. Port 0: any free port.
-    /// Addresses other than loopback require TLS and a token (or --ranks-client-ca)
+    /// Address and port on which to listen for other data-parallel ranks, if learner.ranks is above
+    /// 1. Port 0: any free port. Addresses other than loopback require TLS and a token (or
+    /// --ranks-client-ca)
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
     ranks_listen: String,
     /// Certificate chain (PEM) for connections from other ranks; turns on TLS

@@ -1,4 +1,4 @@
-//! `tina learner-rank`: computes parts of a learner's gradients.
+//! `tina learner-rank`: computes a share of the learner's gradients in data-parallel training.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use tina_net::auth::Role;
 
 use crate::{Failure, connection::Credentials, shutdown};
 
-/// Join a learner as another rank, which computes a share of its gradients (learner.ranks), from any machine
+/// Join a learner as an additional data-parallel rank (learner.ranks), from any machine
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Address where the learner listens for ranks, e.g. http://10.0.0.1:7462
@@ -24,7 +24,7 @@ pub(crate) struct Args {
     id: Option<String>,
     #[command(flatten)]
     credentials: Credentials,
-    /// Exit when the process with this id, which started this one, has exited
+    /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<u32>,
 }

@@ -1,4 +1,4 @@
-//! `tina logprobs`: the log-prob of every token, for comparison with other programs.
+//! `tina logprobs`: prints per-token log-probs, for comparison with other implementations.
 
 use std::{
     io::{BufRead as _, Write as _},
@@ -12,8 +12,8 @@ use crate::{Failure, lines, policy};
 
 /// Print the log-prob of every token, for JSON lines {"text": ...} or {"tokens": [...]}
 ///
-/// Text is tokenized as it is: special tokens in it are recognised, and none are added. n tokens have n - 1
-/// log-probs: that of the second token given the first, and so on.
+/// Text is tokenized as it is: special tokens in it are recognized, and none are added. n tokens
+/// give n - 1 log-probs, starting with that of the second token.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]

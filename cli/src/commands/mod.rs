@@ -1,4 +1,4 @@
-//! The subcommands, a file each.
+//! Each subcommand has one module here.
 
 pub(crate) mod certs;
 pub(crate) mod check;
@@ -25,7 +25,7 @@ pub(crate) mod token;
 pub(crate) mod try_config;
 pub(crate) mod verify;
 
-/// A name for a role started by hand: unique by host and process.
+/// Returns a unique id for a manually started role, from the host name and the process id.
 pub(crate) fn default_id(role: &str) -> String {
     format!("{role}-{}-{}", tina_net::host::name(), std::process::id())
 }

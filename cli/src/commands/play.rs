@@ -1,4 +1,4 @@
-//! `tina play`: a few episodes of an environment, without training.
+//! `tina play`: rolls out a few episodes in an environment, without training.
 
 use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 
@@ -22,13 +22,13 @@ use tokio::sync::mpsc;
 use super::report;
 use crate::{Failure, policy};
 
-/// Play episodes of an environment without training, and print what was said
+/// Roll out episodes in an environment without training, and print their transcripts
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Config file with an [environment]; or folder of a run, to play with its newest adapter
+    /// Config file with an [environment]; or folder of a run, to use its latest adapter
     #[arg(value_name = "CONFIG|RUN")]
     target: PathBuf,
-    /// Number of episodes, each with another task
+    /// Number of episodes, each on a different task
     #[arg(long, default_value_t = 5)]
     episodes: usize,
     /// Override a config key: section.key=value
@@ -42,7 +42,7 @@ struct Game {
     config: RunConfig,
     text: TextModel,
     decoder: Decoder,
-    /// `None`: the model as it is.
+    /// The adapter's folder, or `None` for the base model.
     adapter: Option<PathBuf>,
     tasks: Vec<Arc<Prompt>>,
 }
@@ -87,7 +87,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Opens the config, its tasks and its model. Blocks.
+/// Loads the config, its tasks and its model. This function blocks.
 fn load(args: &Args) -> Result<Game, Failure> {
     let folder = report::folder(&args.target);
     let is_run = folder.join(CONFIG_FILE).exists();
@@ -100,7 +100,7 @@ fn load(args: &Args) -> Result<Game, Failure> {
         return Err(format!("{name} has no [environment] to play in: docs/environments.md").into());
     }
     config.check_programs_and_keys(&config_file)?;
-    // More would only be started.
+    // Processes beyond the number of episodes would stay idle.
     let episodes = u32::try_from(args.episodes).unwrap_or(u32::MAX);
     config.environment.processes = config.environment.processes.min(episodes.max(1));
     let compute = args.compute.as_in_run(&config);
@@ -120,7 +120,8 @@ fn load(args: &Args) -> Result<Game, Failure> {
     })
 }
 
-/// Samples what an episode asks. On an error the call is refused, and the log has the reason.
+/// Samples a completion for the environment's request. On an error, the request is dropped and the
+/// reason is logged.
 async fn answer(engine: EngineHandle, call: ModelCall) {
     let sampled = engine.sample(&[call.prompt], 1, &call.params, call.key);
     let completed = async { sampled?.all().await };
@@ -134,7 +135,7 @@ async fn answer(engine: EngineHandle, call: ModelCall) {
     }
 }
 
-/// What was said, the model's part marked, and what it was worth.
+/// Formats an episode's transcript, with the model's turns highlighted, followed by its reward.
 fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
     let (mark, end) = match std::io::stdout().is_terminal() {
         true => ("\x1b[1m", "\x1b[0m"),

@@ -1,4 +1,4 @@
-//! `tina run report`: a run's page as one file.
+//! `tina run report`: saves a run's dashboard as one HTML file.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use tina_run_state::folder::JOURNAL_FILE;
 
 use crate::Failure;
 
-/// Where all runs are, as `run.dir` has it by default.
+/// The default of `run.dir`, the folder that contains all runs.
 const RUNS: &str = "runs";
 
 /// Work with the folder of a run
@@ -19,7 +19,8 @@ pub(crate) enum RunCommand {
     Report(Args),
 }
 
-/// Save a run's web page (see `tina show`) as one HTML file to share: curves, problems, selected completions
+/// Save a run's dashboard (see `tina show`) as one HTML file to share: curves, examples, selected
+/// completions
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of the run, e.g. runs/quickstart, or its name under runs/
@@ -45,7 +46,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The folder that is named: itself, or the run of this name where runs are kept.
+/// Resolves a run argument, which is either a path or the name of a run under `runs/`.
 pub(crate) fn folder(run: &Path) -> PathBuf {
     let kept = Path::new(RUNS).join(run);
     if !run.join(JOURNAL_FILE).exists() && kept.join(JOURNAL_FILE).exists() {

@@ -1,4 +1,4 @@
-//! `tina reward`: the rewards of a config on completions of a file.
+//! `tina reward`: scores completions from standard input with a config's rewards.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -15,13 +15,15 @@ use tina_run_state::RewardValue;
 
 use crate::{Failure, lines};
 
-/// Score completions with the rewards of a config, without a run: JSON lines in, each reward's value out
+/// Score completions with a config's rewards, without a run: reads JSON lines, prints each reward's
+/// value
 ///
-/// Reads one {"completion": "...", "gold": "..."} per line from standard input. Optional fields: "prompt" (the
-/// full text), "tokens" (their number, or the token ids), "truncated" (true if the token limit cut it off), "row"
-/// (the problem's row, for reward programs; without it they get the whole line), and "group": lines with the same
-/// "group" are completions of one prompt, for rewards that compare them; without it, consecutive lines with the
-/// same gold answer and prompt form a group.
+/// Reads one {"completion": "...", "gold": "..."} per line from standard input, where "gold" is the
+/// reference answer. Optional fields: "prompt" (the full text), "tokens" (their number, or the
+/// token ids), "truncated" (true if it hit the token limit), "row" (the dataset row, for reward
+/// programs; default: the whole line), and "group". Lines with the same "group" are completions of
+/// one prompt, for rewards that compare them; without it, consecutive lines with the same reference
+/// answer and prompt form a group.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Config file of the run
@@ -86,22 +88,22 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A completion as a line gives it.
+/// A completion parsed from one input line.
 struct Given {
     text: String,
     tokens: Option<Vec<u32>>,
-    /// How many tokens there are, where the line doesn't say which.
+    /// The token count, if the line gives a number instead of token ids.
     count: Option<usize>,
     reference: ReferenceAnswer,
     prompt: String,
     truncated: bool,
-    /// The problem's row as JSON, for reward programs.
+    /// The dataset row as JSON, for reward programs.
     row: String,
 }
 
 impl Given {
-    /// Without a field `row`, the line itself is the row that programs get. Only rewards that
-    /// compare answers need a gold answer.
+    /// Without a `row` field, reward programs get the whole line as the row. The reference answer
+    /// is required only if a reward compares with it.
     fn read(line: &lines::Line, needs_gold: bool) -> Result<Self, String> {
         let row = match line.get("row") {
             Some(Value::Object(row)) => row,
@@ -134,7 +136,7 @@ impl Given {
         }
     }
 
-    /// As rewards see it, and the problem's row.
+    /// Returns the completion as rewards see it, and its dataset row.
     fn view(&self) -> (CompletionView<'_>, Option<&str>) {
         let view = CompletionView {
             text: &self.text,
@@ -148,17 +150,17 @@ impl Given {
     }
 }
 
-/// Which lines belong together.
+/// Assigns input lines to groups of completions of the same prompt.
 #[derive(Default)]
 struct Groups {
     count: usize,
     named: HashMap<String, usize>,
-    /// Gold and prompt of the line before, if its group had no name.
+    /// The reference answer and prompt of the previous line, if its group was unnamed.
     last: Option<(ReferenceAnswer, String)>,
 }
 
 impl Groups {
-    /// The number of the next line's group.
+    /// Returns the group index of the next line.
     fn find(&mut self, name: Option<String>, given: &Given) -> usize {
         let like = (given.reference.clone(), given.prompt.clone());
         let group = match name {
@@ -177,7 +179,7 @@ impl Groups {
     }
 }
 
-/// Counts the tokens where a reward needs it and the line does not say.
+/// Tokenizes the completion if a reward needs tokens that the line doesn't provide.
 fn count_tokens(
     scorer: &Scorer,
     config: &RunConfig,

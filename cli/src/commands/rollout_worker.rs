@@ -11,7 +11,8 @@ use crate::{Failure, connection::Join, shutdown};
 pub(crate) struct Args {
     #[command(flatten)]
     join: Join,
-    /// Sequences to decode at the same time; at most rollout.slots of the run [default: rollout.slots]
+    /// Maximum decode batch size, in sequences; at most rollout.slots of the run [default:
+    /// rollout.slots]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     slots: Option<u32>,
 }
@@ -26,7 +27,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     shutdown::watched(join.exit_with_parent, worker).await
 }
 
-/// A worker that was told to stop ends the process as [`shutdown::Stopped`].
+/// Converts a worker's error, so that a requested stop exits as [`shutdown::Stopped`].
 pub(super) fn failure(error: WorkerError) -> Failure {
     match error {
         WorkerError::Stopped(_) => shutdown::Stopped.into(),

@@ -1,4 +1,4 @@
-//! `tina sample`: talk to a model, trained or not.
+//! `tina sample`: chats with a base or fine-tuned model in the terminal.
 
 use std::{
     io::{BufRead as _, IsTerminal as _, Write as _},
@@ -18,10 +18,10 @@ use crate::{Failure, policy};
 pub(crate) struct Args {
     #[command(flatten)]
     policy: policy::PolicyArgs,
-    /// Sampling temperature; 0: always the most likely token
+    /// Sampling temperature; 0: greedy decoding
     #[arg(long, default_value_t = 0.0)]
     temperature: f32,
-    /// Sample from the smallest set of most likely tokens whose probabilities add up to this; 1: off
+    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability; 1: off
     #[arg(long, default_value_t = 1.0)]
     top_p: f32,
     /// Sample from this many most likely tokens; 0: off
@@ -30,19 +30,19 @@ pub(crate) struct Args {
     /// Sample only from tokens with at least this probability, relative to the most likely token; 0: off
     #[arg(long, default_value_t = 0.0)]
     min_p: f32,
-    /// Maximum length of an answer, in tokens
+    /// Maximum length of a completion, in tokens
     #[arg(long, default_value_t = 512)]
     max_tokens: u32,
-    /// Random seed of sampling
+    /// Random seed for sampling
     #[arg(long, default_value_t = 42)]
     seed: u64,
     /// System message [default: that of the run, else that of the chat template]
     #[arg(long)]
     system: Option<String>,
-    /// Continue the plain prompt, without the chat template
+    /// Complete the raw prompt, without the chat template
     #[arg(long)]
     raw: bool,
-    /// Questions, each answered on its own; without any, a conversation, line by line from standard input
+    /// Independent prompts; without any, starts a conversation that reads lines from standard input
     prompts: Vec<String>,
 }
 
@@ -86,9 +86,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 
 /// A conversation with a model.
 struct Talk {
-    /// Without a chat template the model continues plain prompts.
+    /// If the format has no chat template, the model completes raw prompts.
     format: ChatFormat,
-    /// What the run put around its questions, if a question is all that it takes.
+    /// The run's prompt template, if the question is its only field.
     template: Option<QuestionTemplate>,
     engine: Engine,
     messages: Vec<ChatMessage>,
@@ -109,7 +109,7 @@ impl Talk {
                 return Err("the model has no chat template; use --raw".into());
             }
         }
-        // Asked and ended as in training.
+        // Use the same prompt format and stop conditions as in training.
         let mut format = match &run {
             Some(run) => ChatFormat::of_run(run, text),
             None => ChatFormat::of_model(text),
@@ -158,7 +158,7 @@ impl Talk {
         self.messages = system.into_iter().collect();
     }
 
-    /// Prints the answer as it comes, and keeps it for the next question.
+    /// Streams the response to standard output, and adds it to the conversation history.
     fn ask(&mut self, question: &str) -> Result<(), Failure> {
         let text = &self.format.text;
         let template = self.template.as_ref();
@@ -197,7 +197,7 @@ impl Talk {
         self.engine.submit(&Arc::new(request), &[0]);
         let mut stream = TextStream::new(true);
         let mut answer = String::new();
-        // Characters are printed as soon as they are whole.
+        // A token can end inside a UTF-8 character, so only complete characters are printed.
         let mut print = |tokens: &[u32], last: bool| -> Result<(), Failure> {
             let new = stream.push(&text.tokenizer, tokens, last)?;
             print!("{new}");

@@ -1,4 +1,4 @@
-//! `tina serve`: a model, and a run's adapters on it, by OpenAI's API.
+//! `tina serve`: an OpenAI-compatible inference server for a model and a run's adapters.
 
 use std::path::Path;
 
@@ -16,33 +16,34 @@ use tina_serve::{AskAsTrained, ChatFormat, Feedback, Served};
 use super::report;
 use crate::{Failure, connection::Port, example::UsageExample, policy, shutdown, words};
 
-/// Which user messages of a chat get the run's prompt template around them.
+/// Selects the user messages to which the run's prompt template is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum AskAs {
-    /// A user message that is the whole chat
+    /// Only the user message of a single-turn conversation
     Single,
-    /// Every user message, for chat programs, which send earlier questions along
+    /// Every user message, for chat clients that resend the history
     Every,
-    /// None, for programs that write whole prompts of their own
+    /// No message, for clients that build complete prompts themselves
     Never,
 }
 
-/// Serve a run's model, during or after training, or any other model via the APIs of OpenAI and Anthropic
+/// Serve a run's model, during or after training, or any other model: an inference server with
+/// OpenAI- and Anthropic-compatible APIs
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of a run, e.g. runs/NAME; or a model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a
     /// .gguf file
     #[arg(value_name = "RUN|MODEL")]
     served: String,
-    /// Current location of the run's model, if it was moved after training
+    /// New location of the run's base model, if it was moved after training
     #[arg(long, value_name = "SOURCE")]
     model: Option<String>,
     /// Address and port to listen on. Port 0: any free port. Addresses other than loopback require TLS and a
     /// token (or --tls-client-ca)
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:7470")]
     listen: String,
-    /// Which user messages get the run's data.prompt_template around them, as in training. Messages that have it
-    /// already are not changed
+    /// Which user messages are wrapped in the run's data.prompt_template, as in training. Messages
+    /// that already match it are not changed
     #[arg(
         long,
         value_enum,
@@ -50,7 +51,8 @@ pub(crate) struct Args {
         default_value = "single"
     )]
     ask_as_trained: AskAs,
-    /// Write all conversations to RUN/conversations.jsonl. Otherwise only those that get feedback are kept
+    /// Log all conversations to RUN/conversations.jsonl. By default, only those that get feedback
+    /// are kept
     #[arg(long)]
     keep_conversations: bool,
     #[command(flatten)]
@@ -62,13 +64,14 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (options, token) = args.port.options(&args.listen)?;
     let mut args = args.clone();
-    // A run may be named as in other commands.
+    // As in other commands, a run can be given by its name.
     let folder = report::folder(Path::new(&args.served));
     args.served = folder.display().to_string();
     let asked = args.clone();
     let (served, usage) = tokio::task::spawn_blocking(move || load(&asked)).await??;
     let served_run = served.adapters.is_some();
-    // Beside the API a run's page, with a box to ask both models.
+    // For a run, the same port also serves the dashboard, which can chat with the base and trained
+    // models.
     let runs = served_run.then(|| Runs::open(Path::new(&args.served)));
     let runs = runs.transpose()?.map(|runs| runs.with_api(ModelApi::Own));
     let page = |admission| runs.map(|runs| tina_dashboard::router(runs, admission));
@@ -90,7 +93,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// How a run's model is asked, in words and by an example.
+/// Explains how to prompt a run's model, with an example request.
 struct Usage {
     rule: String,
     path: &'static str,
@@ -143,7 +146,7 @@ impl Usage {
         };
         let mut body = json!({"model": model, "messages": [{"role": "user", "content": content}]});
         if !served.format.tools.is_empty() {
-            // This offers the run's functions.
+            // With `tool_choice`, the server adds the run's tools to the prompt.
             body["tool_choice"] = "auto".into();
         }
         Self {
@@ -154,7 +157,7 @@ impl Usage {
     }
 }
 
-/// Opens and loads what is named, and says how a run's model is asked. Blocks.
+/// Loads the run or model to serve, with a usage hint if it is a run. This function blocks.
 fn load(args: &Args) -> Result<(Served, Option<Usage>), Failure> {
     let (name, compute) = (args.served.as_str(), &args.compute);
     if !Path::new(name).join(CONFIG_FILE).exists() {
@@ -181,7 +184,8 @@ fn load(args: &Args) -> Result<(Served, Option<Usage>), Failure> {
     Ok((served, Some(usage)))
 }
 
-/// Loads a run's model, which is asked and ended as in training. `model` is its new place, if it was moved. Blocks.
+/// Loads a run's model with the prompt format and stop conditions of training. `model` overrides
+/// the base model's location. This function blocks.
 pub(super) fn load_run(
     run: &Path,
     model: Option<&str>,

@@ -1,4 +1,4 @@
-//! `tina show`: runs in a browser. Also the page that `tina up` serves of its own run.
+//! `tina show`: serves the dashboard for a folder of runs. The dashboard of `tina up` is here too.
 
 use std::{
     net::SocketAddr,
@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use super::report;
 use crate::{Failure, connection, policy, shutdown};
 
-/// Show runs in the browser: curves, completions, configs, logs; ask their models and correct them
+/// Serve the dashboard: curves, completions, configs and logs of runs; chat with their models and
+/// give feedback
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of a run, or a folder that contains runs
@@ -47,17 +48,18 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The page of the run that this process coordinates.
+/// The dashboard of the run that this process coordinates.
 pub(crate) struct OwnPage {
     options: ListenOptions,
     token: Option<String>,
-    /// Nobody on another machine sees it.
+    /// Whether the dashboard listens only on loopback.
     local: bool,
     status: watch::Sender<Arc<RunStatus>>,
 }
 
 impl OwnPage {
-    /// By the rules of the coordinator's own port; none where the config wants none.
+    /// Uses the coordinator's host, TLS and token settings. Returns `None` if the config disables
+    /// the dashboard.
     pub(crate) fn of(config: &RunConfig) -> Result<Option<Self>, Failure> {
         let cluster = &config.cluster;
         if cluster.page_port == 0 {
@@ -78,9 +80,10 @@ impl OwnPage {
         }))
     }
 
-    /// Serves it, and says where, or why not: a run goes on without.
+    /// Starts the server, and returns a line with its URL or the error. A failure doesn't stop the
+    /// run.
     pub(crate) async fn open(&self, run_dir: &Path) -> String {
-        // On this machine beside the runs before it; others may see no more than this one.
+        // Sibling runs are shown only on loopback, so that remote users see just this run.
         let all = run_dir.parent().filter(|_| self.local);
         let serve = async || -> Result<String, Failure> {
             let runs = Runs::open(all.unwrap_or(run_dir))?.with_status(self.status.subscribe());

@@ -1,4 +1,4 @@
-//! `tina status`: where a run stands.
+//! `tina status`: prints a run's progress and the state of its cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,7 @@ use tonic::{Request, transport::Channel};
 use super::report;
 use crate::{Failure, connection, progress::Progress, status_text};
 
-/// Which coordinator: by its run's folder, or its address.
+/// Selects a coordinator by its run's folder or by its address.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Target {
     /// Folder of the run on this machine, e.g. runs/quickstart, or its name under runs/
@@ -57,14 +57,14 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let folder = args.target.folder();
-    // Without its address no coordinator works on a run.
+    // A run without an address file has no live coordinator.
     let ended = folder.filter(|run| run.is_dir() && !run.join(ADDRESS_FILE).exists());
     if let Some(run) = ended {
         return show(&ended_run(&run)?, args.json);
     }
     let options = args.target.client_options(Role::Reader)?;
     let channel = match (connect(&options).await, args.target.folder()) {
-        // It died without a word.
+        // The coordinator crashed and left its address file behind.
         (Err(_), Some(run)) => return show(&ended_run(&run)?, args.json),
         (channel, _) => channel?,
     };
@@ -77,7 +77,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     show(status.get_ref(), args.json)
 }
 
-/// What the folder of a run tells that no coordinator works on.
+/// Reconstructs the status from the folder of a run that has no live coordinator.
 fn ended_run(run: &Path) -> Result<v1::RunStatus, Failure> {
     let config = load_run_config(run, &[])
         .map_err(|error| format!("{}: not a run's folder? {error}", run.display()))?;
@@ -95,8 +95,8 @@ fn show(status: &v1::RunStatus, json: bool) -> Result<(), Failure> {
 
 async fn watch(channel: Channel, options: &ClientOptions, json: bool) -> Result<(), Failure> {
     let mut client = status_client(channel, options.interceptor()?);
-    // No deadline on the whole stream: it goes on as long as the run; keep-alive notices a
-    // coordinator that is gone.
+    // The stream has no deadline, because it lasts as long as the run. Keep-alive pings detect a
+    // dead coordinator.
     let request = Request::new(v1::WatchStatusRequest { interval_ms: 1000 });
     let mut stream = timeout(STREAM_OPEN_DEADLINE, client.watch_status(request))
         .await

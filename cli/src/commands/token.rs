@@ -1,4 +1,4 @@
-//! `tina token`: a cluster's secret, and the tokens of single roles.
+//! `tina token`: creates a cluster's secret, or derives a role's token from it.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::Failure;
 
 /// Print a new secret for a cluster, or the token of one role, which is derived from the secret
 ///
-/// The secret allows all calls, the token of a role only the calls of that role.
+/// The secret authorizes every call. A role's token authorizes only that role's calls.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Print a new secret; keep it in a file that only you can read

@@ -1,4 +1,5 @@
-//! `tina try`: what a run would begin with, before it begins.
+//! `tina try`: samples the base model on a config's first examples, to predict whether training
+//! will work.
 
 use std::path::PathBuf;
 
@@ -13,16 +14,19 @@ use tina_run_state::{questions, statistics::Estimate};
 
 use crate::{Failure, run, shutdown::Stopped};
 
-/// Answers that are shown.
+/// This many sample completions are shown.
 const SHOWN: usize = 5;
-/// Characters of a question's end, and of an answer's beginning, that are shown.
+/// The output shows this many characters from the end of a question and from the start of a
+/// completion.
 const QUESTION: usize = 160;
 const ANSWER: usize = 300;
 
-/// See before a run whether the model can learn from it: 50 problems, 8 answers each, and what to change
+/// Check before training whether a config gives a learning signal: samples 8 completions for each
+/// of 50 examples, and suggests changes
 ///
-/// The base model answers the problems that training would ask first, sampled as in training. Nothing is trained. The
-/// answers are kept: the same command prints them again at once, and a run with data.pass_rate uses them.
+/// The base model is prompted with the first training examples, using the sampling settings of
+/// training. Nothing is trained. The completions are cached: running the command again is instant,
+/// and a run with data.pass_rate reuses them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Config file of the run, or `quickstart` for the built-in example
@@ -38,7 +42,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// All that is told, as `--json` prints it.
+/// The command's output, in the shape that `--json` prints.
 #[derive(Serialize)]
 struct Report {
     problems: usize,
@@ -47,7 +51,7 @@ struct Report {
     answers: Vec<Shown>,
 }
 
-/// An answer of the model, to be read.
+/// A completion that is shown to the user as a sample.
 #[derive(Debug, Serialize)]
 struct Shown {
     question: String,
@@ -93,7 +97,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A few answers to different problems: two right ones, one that was cut off, and wrong ones, as far as there are any.
+/// Picks completions of different examples to show: up to two correct ones, one truncated one, and
+/// then incorrect ones.
 fn answers(trial: &Trial) -> Vec<Shown> {
     let prompts = trial.problems.iter().map(|one| &*one.prompt.text);
     let questions = questions(&prompts.collect::<Vec<_>>());
@@ -164,14 +169,15 @@ fn text(report: &Report, args: &Args) -> String {
     text + "\n" + &advice(&trial.advice, args)
 }
 
-/// The advice, with the command that tries it.
+/// Formats the advice, with a command that applies it.
 fn advice(advice: &Advice, args: &Args) -> String {
     let Advice { key, value, reason } = advice;
     let reason = capitalized(reason);
     let config = args.config.display();
     match (key, value) {
         (Some(key), Some(value)) => {
-            // Other answers of the base model show whether a change of the question or of their length helps.
+            // Data and sampling keys change the base model's completions, so `tina try` can show
+            // their effect.
             let changes_answers = ["data.", "sampling."]
                 .iter()
                 .any(|part| key.starts_with(part));

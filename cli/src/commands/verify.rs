@@ -1,4 +1,4 @@
-//! `tina verify`: verdicts on mathematical answers, for people and for comparison.
+//! `tina verify`: runs the math answer verifier on JSON lines.
 
 use std::{
     io::{BufRead as _, Write as _},
@@ -12,20 +12,21 @@ use tina_reward::Judge;
 
 use crate::{Failure, lines};
 
-/// Most lines that are judged at once.
+/// At most this many lines are verified in one parallel batch.
 const BATCH: usize = 1024;
 
-/// Check mathematical answers: read JSON lines {"gold": ..., "completion": ...}, print whether each answer is
-/// right
+/// Verify math answers: read JSON lines {"gold": ..., "completion": ...} and print whether each
+/// completion matches the reference answer
 ///
-/// Prints one line for each line of input, in the same order: {"verdict": true, false or null (not judged),
-/// "gold" (how it was interpreted), "answer" (as found in the completion), "reason"}. If the line has a
-/// "question", text that was only copied from it doesn't count as an answer. For a line that can't be read, it
-/// prints {"line", "error"}, and fails at the end. Other fields are ignored.
+/// Prints one line per input line, in the same order: {"verdict": true, false or null (unscored),
+/// "gold" (how the reference answer was parsed), "answer" (extracted from the completion),
+/// "reason"}. If the line has a "question", text that was merely copied from it doesn't count as an
+/// answer. For an invalid line, it prints {"line", "error"}, and fails at the end. Other fields are
+/// ignored.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Judge as published code does: the paper's accuracy reward (only LaTeX, boxed answers first), or
-    /// math-verify without arguments
+    /// Reproduce a published verifier: the Tina paper's accuracy reward (only LaTeX, boxed answers
+    /// first), or math-verify with default settings
     #[arg(long, value_enum)]
     compat: Option<Compat>,
     /// File to read [default: standard input]
@@ -76,8 +77,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// The next line, and those that have arrived behind it: a program that writes one line and waits for its
-/// verdict gets it at once. Empty at the end.
+/// Reads the next line and any that are already buffered, so that a caller who writes one line gets
+/// its result at once. Returns no lines at the end of the input.
 fn batch(input: &mut Text) -> std::io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     while lines.is_empty() || (lines.len() < BATCH && input.buffer().contains(&b'\n')) {
@@ -90,7 +91,7 @@ fn batch(input: &mut Text) -> std::io::Result<Vec<Vec<u8>>> {
     Ok(lines)
 }
 
-/// The verdict, or why the line can't be read; nothing for an empty line.
+/// Returns the verifier's result or a parse error as JSON, or `None` for a blank line.
 fn reply(judge: Judge, number: usize, line: &[u8]) -> Option<Value> {
     let judged = || {
         let Some(line) = lines::Line::read(line)? else {

@@ -1,4 +1,4 @@
-//! Answers the page's requests with JSON.
+//! The dashboard's JSON API.
 
 use std::{
     fs,
@@ -30,8 +30,8 @@ use tokio::sync::watch;
 
 use crate::{PageError, completions, episode::task_text, metrics, notes, problems};
 
-/// A run that goes on writes to its journal at least every ten seconds, so after this time it has
-/// ended.
+/// A live run writes to its journal at least every ten seconds, so it counts as dead after this
+/// long without a write.
 const SILENCE: Duration = Duration::from_secs(60);
 /// How many bytes of a log are shown, counted from its end.
 const LOG: u64 = 200_000;
@@ -41,31 +41,31 @@ const LOG: u64 = 200_000;
 pub(crate) enum State {
     Running,
     Finished,
-    /// It ended before its last step.
+    /// The run was stopped before its last step.
     Stopped,
-    /// It ended with an error.
+    /// The run ended with an error.
     Failed,
-    /// It was killed, or its machine failed: it ended without saying so.
+    /// The run didn't shut down cleanly: it was killed, or its machine failed.
     Killed,
 }
 
-/// Where the page finds the API of a run's model, to ask it and to correct it.
+/// The path of the model's API, which the dashboard uses for chat and feedback.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub enum ModelApi {
-    /// The port serves one run.
+    /// The server has a single run.
     #[serde(rename = "v1")]
     Own,
-    /// Each run has a path of its own.
+    /// Each run has its own path.
     #[serde(rename = "runs/{run}/v1")]
     ByRun,
 }
 
-/// The runs that a page is about: one folder's, or all whose folders lie in one.
+/// The runs that a dashboard shows: a single run's folder, or all runs in a parent folder.
 #[derive(Clone, Debug)]
 pub struct Runs {
     folder: PathBuf,
     api: Option<ModelApi>,
-    /// The newest report of the coordinator in this process.
+    /// The latest status from the coordinator, if it runs in this process.
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the folder of its run.
     tokenizer: Arc<Mutex<Option<(PathBuf, Tokenizer)>>>,
@@ -84,7 +84,7 @@ struct Listed {
     error: Option<String>,
 }
 
-/// A run's folder, open.
+/// An open run folder with its journal and config.
 pub(crate) struct Run {
     pub(crate) folder: PathBuf,
     pub(crate) name: String,
@@ -95,13 +95,13 @@ pub(crate) struct Run {
 }
 
 impl Runs {
-    /// The newest report of the coordinator in this process, for Prometheus.
+    /// Renders the in-process coordinator's latest status as Prometheus metrics.
     pub(crate) fn metrics(&self) -> Option<String> {
         let now = self.now.as_ref()?;
         Some(metrics::text(&now.borrow()))
     }
 
-    /// The run in `folder`, or the runs in the folders there.
+    /// Opens the run in `folder`, or all runs in its subfolders.
     pub fn open(folder: &Path) -> Result<Self, PageError> {
         let runs = Self {
             folder: folder.to_owned(),
@@ -115,7 +115,7 @@ impl Runs {
         Ok(runs)
     }
 
-    /// Adds the newest reports of the coordinator in this process.
+    /// Subscribes to status updates from the coordinator in this process.
     #[must_use]
     pub fn with_status(self, now: watch::Receiver<Arc<v1::RunStatus>>) -> Self {
         let now = Some(now);
@@ -135,7 +135,7 @@ impl Runs {
         Ok(folder)
     }
 
-    /// Returns the JSON that the page gets for a path with these parts.
+    /// Returns the JSON response for a request path, given as its segments.
     pub fn answer(&self, path: &[&str]) -> Result<String, PageError> {
         let unknown = || PageError::Unknown(path.join("/"));
         let number = |text: &str| text.parse::<u64>().map_err(|_| unknown());
@@ -177,7 +177,7 @@ impl Runs {
         }?)
     }
 
-    /// Everything about the first of the runs except its completions, as JSON.
+    /// Returns the first run's data as JSON, without its completions.
     pub fn only(&self) -> Result<String, PageError> {
         let folders = self.folders()?;
         self.answer(&["run", folders.first().map_or("", |(name, _)| name), "0"])
@@ -231,7 +231,8 @@ impl Runs {
         Ok(self.folders()?.into_iter().map(listed).collect())
     }
 
-    /// Everything about a run except its completions. What doesn't change during a run is sent with the first steps only.
+    /// Returns a run's data without completions, including the steps after `after`. Static data,
+    /// such as the config, is sent only if `after` is 0.
     fn run(&self, name: &str, after: u64) -> Result<Value, PageError> {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
@@ -253,7 +254,7 @@ impl Runs {
         notes.extend(tina_run_state::notes::notes(&steps, &evals, config));
         let warnings = messages::warnings(&run.folder).into_iter();
         notes.extend(warnings.map(|warning| format!("Warning {warning}")));
-        // A change of the problems moves every curve, but the curves don't show it.
+        // Filtering the training set by pass rate shifts every curve, so a note points it out.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
             let problems = fs::read_to_string(run.folder.join(PROBLEMS_FILE));
             notes.extend(problems.map(|text| format!("Problems: {text}.")));
@@ -287,7 +288,7 @@ impl Runs {
             "now": now,
             "about": about,
         });
-        // How many completions of the newest evaluation were right for each label, where there are labels.
+        // Classification tasks also report the latest evaluation's accuracy per label.
         if let Some(labels) = evals.last().and_then(|eval| labels_text(&eval.labels)) {
             answer["labels"] = labels.into();
         }
@@ -322,8 +323,8 @@ impl Run {
         })
     }
 
-    /// The prompts of a round, each with its question: the text that sets it apart from the others. The task of an
-    /// environment is shown with a line for each field.
+    /// Returns a round's prompts, each with its question: the part that differs from the other
+    /// prompts. An environment's task is shown with one line per field.
     pub(crate) fn prompts(&self, round: RoundId) -> Result<Vec<(PromptRow, String)>, PageError> {
         let mut prompts = self.reader.prompts(round)?;
         if self.config.as_ref().is_some_and(RunConfig::has_environment) {
@@ -357,7 +358,8 @@ impl Run {
         }
     }
 
-    /// The keys of the config. Paths are cut to their last part, so that they don't show where files are stored.
+    /// Returns the config's keys. Absolute paths are shortened to file names, so that they don't
+    /// leak the directory layout.
     fn keys(&self) -> Vec<Value> {
         let keys = self.config.iter().flat_map(RunConfig::keys);
         keys.map(|key| {
@@ -384,7 +386,7 @@ impl Run {
     /// The last line of the coordinator's log, if it may say why the run ended.
     fn last_words(&self) -> Option<String> {
         let text = end_of(&self.folder.join("logs/coordinator.log")).ok()?;
-        // If the last line is an ordinary one, the log doesn't say why the run ended.
+        // An INFO or DEBUG line doesn't explain why the run ended.
         let is_usual = |line: &&str| line.contains(" INFO ") || line.contains(" DEBUG ");
         text.lines()
             .rfind(|line| !line.trim().is_empty())
@@ -399,7 +401,7 @@ impl Run {
     reason = "files have the wall clock's time"
 )]
 fn age(folder: &Path) -> Duration {
-    // An empty file counts as missing, because readers of a journal may leave one beside it.
+    // Empty files are ignored, because merely reading the journal can create an empty WAL file.
     let written = |name: &str| {
         let file = fs::metadata(folder.join(name)).ok()?;
         file.modified().ok().filter(|_| file.len() > 0)

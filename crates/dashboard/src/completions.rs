@@ -1,4 +1,4 @@
-//! A round's completions, group by group, and their tokens.
+//! Serves a round's completions, grouped by prompt, and their per-token data.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::{
 pub(crate) struct Group {
     number: u32,
     problem: String,
-    /// The prompt without what it shares with all others.
+    /// The prompt without the text that all prompts share.
     question: String,
     /// The prompt as the model sees it, or the task of an environment.
     prompt: String,
@@ -38,14 +38,14 @@ struct ShownSample {
     reward: f64,
     judged: bool,
     correct: bool,
-    /// The value of each reward by its name. Null means that it wasn't judged.
+    /// The value of each reward by name. Null means that the reward left the completion unscored.
     rewards: Map<String, Value>,
-    /// Why rewards gave what they did, by their names.
+    /// The explanation of each reward's value, by reward name.
     reasons: BTreeMap<String, String>,
-    /// The answer that was read from the completion.
+    /// The answer that the verifier extracted from the completion.
     answer: Option<String>,
     why: Option<String>,
-    /// The conversations in `text`, where a program talked with the model.
+    /// The conversations that make up `text`, if the completion is an episode in an environment.
     episode: Option<Episode>,
 }
 
@@ -53,12 +53,12 @@ struct ShownSample {
 pub(crate) struct Tokens {
     index: u32,
     texts: Vec<String>,
-    /// Natural logs, rounded to three decimals, of the distribution that was sampled from.
+    /// Log-probs under the sampling distribution, rounded to three decimals.
     logprobs: Vec<f32>,
     /// The learner's log-probs minus the sampled ones, in nats. Empty if they are the same, or if
     /// the learner did not train on these tokens.
     apart: Vec<f32>,
-    /// The first token of each policy version, and the version's step.
+    /// For each policy version, the index of its first token and the version's step.
     versions: Vec<(u32, u64)>,
 }
 
@@ -96,7 +96,8 @@ pub(crate) fn batch(
             reference: shown_gold(&prompt.reference).into_owned(),
         });
     }
-    // Groups that were replaced are shown too, although nothing was trained on them.
+    // Only groups without completions are hidden. Replaced groups are shown, although they weren't
+    // trained on.
     groups.retain(|group| !group.samples.is_empty());
     Ok(groups)
 }

@@ -1,5 +1,4 @@
-//! Turns episodes of an environment into text for people: the task, and what the model read and
-//! said.
+//! Decodes an environment's episodes into readable transcripts.
 
 use std::collections::HashMap;
 
@@ -8,15 +7,15 @@ use serde_json::Value;
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1;
 
-/// The conversations of an episode. Each answer of the model stands in one of them.
+/// The conversations of an episode. Each model response belongs to exactly one of them.
 #[derive(Serialize)]
 pub(crate) struct Episode {
-    /// Why the program rewarded it as it did.
+    /// The environment's explanation of the reward.
     reason: String,
     conversations: Vec<Vec<Turn>>,
 }
 
-/// An answer of the model, and the messages that it read since its previous answer.
+/// A model response, and the messages that the model received since its previous response.
 #[derive(Debug, PartialEq, Serialize)]
 struct Turn {
     read: Vec<Message>,
@@ -26,7 +25,7 @@ struct Turn {
 
 #[derive(Debug, PartialEq, Serialize)]
 struct Message {
-    /// One of system, user, assistant and tool, or empty where the chat template has no such word.
+    /// The role is system, user, assistant or tool, or empty if the chat template doesn't name one.
     role: &'static str,
     text: String,
 }
@@ -34,7 +33,7 @@ struct Message {
 /// Turns the tokens of episodes into text.
 pub(crate) struct EpisodeReader {
     tokenizer: Tokenizer,
-    /// For each token seen so far, whether it is a special one.
+    /// Caches whether each token id is a special token.
     special: HashMap<u32, bool>,
 }
 
@@ -44,7 +43,7 @@ impl EpisodeReader {
         Self { tokenizer, special }
     }
 
-    /// Reads an episode. `sampled` are the tokens of all its answers.
+    /// Decodes an episode. `sampled` is the concatenation of all its responses' tokens.
     pub(crate) fn read(
         &mut self,
         episode: &v1::Episode,
@@ -69,8 +68,9 @@ impl EpisodeReader {
         })
     }
 
-    /// The messages in a text that a chat template made. Templates put special tokens between them, and name a role in
-    /// such a token (`<|user|>`) or right behind it (`<|im_start|>user`).
+    /// Splits the output of a chat template into messages. Templates separate messages with special
+    /// tokens, and name the role in such a token (`<|user|>`) or directly after it
+    /// (`<|im_start|>user`).
     fn messages(&mut self, tokens: &[u32]) -> Result<Vec<Message>, ModelError> {
         let Self { tokenizer, special } = self;
         for &id in tokens {
@@ -100,12 +100,12 @@ impl EpisodeReader {
         }
         for message in &mut messages {
             message.text = message.text.trim_matches('\n').to_owned();
-            // Qwen's template writes the answers of tools as messages of the user.
+            // Qwen's template renders tool results as user messages.
             if message.text.starts_with("<tool_response>") {
                 message.role = "tool";
             }
         }
-        // An empty message is for example the beginning of the model's next answer.
+        // Empty messages, such as the generation prompt of the next response, are dropped.
         messages.retain(|message| !message.text.trim().is_empty());
         Ok(messages)
     }
@@ -123,7 +123,7 @@ fn role_of(word: &str) -> Option<&'static str> {
     })
 }
 
-/// A task with a line for each of its fields.
+/// Formats a task's JSON row with one line per field.
 pub(crate) fn task_text(row: &str) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_str(row) else {
         return row.to_owned();
@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// A tokenizer with one token for each character, and these special tokens.
+    /// Builds a tokenizer with one token per character, plus these special tokens.
     fn tokenizer(special: &[&str]) -> Tokenizer {
         let characters = ('!'..='~').chain(['Ġ', 'Ċ']);
         let vocab: serde_json::Map<_, _> = characters

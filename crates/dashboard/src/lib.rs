@@ -1,10 +1,11 @@
-//! A run's page: what people watch in a browser, made from the run's folder alone. The run may go on, have ended, or
-//! have been killed; nothing of it is touched.
+//! The web dashboard. It only reads a run's folder, so it works for live, finished and crashed runs
+//! alike.
 //!
-//! - [`Runs`]: the folders, and what the page asks of them (`answer`): `completions` and the conversations of an `episode`, `problems`; `notes`: what is
-//!   worth telling, in sentences; `turn`: where a curve turned.
-//! - [`serve`]: the page over HTTP, and `metrics` for Prometheus; [`router`]: the same, for another's port. [`save`]: the page as one file, with the answers in it.
-//! - `web/`: the page itself: HTML, CSS and scripts that are put together here into one document.
+//! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples` and
+//!   `notes`. `turning_point` finds peaks and troughs in training curves.
+//! - [`serve`] serves the dashboard and Prometheus `metrics` over HTTP. [`router`] returns the same
+//!   routes for another server. [`save`] writes a standalone HTML file with the data embedded.
+//! - `web/` has the HTML, CSS and scripts, which are concatenated into one document.
 
 mod answer;
 mod completions;
@@ -44,7 +45,7 @@ pub enum PageError {
     Json(#[from] serde_json::Error),
 }
 
-/// The beginning of the document, up to where embedded answers stand.
+/// The part of the HTML document that precedes the embedded API responses.
 const HEAD: &str = concat!(
     include_str!("../web/head.html"),
     "<style>\n",
@@ -71,10 +72,10 @@ const SCRIPTS: &str = concat!(
     "</script>\n</html>\n",
 );
 
-/// The page as one document. `answers` is a JSON object of answers by path, for a page that works
-/// without a server.
+/// Builds the HTML document. `responses` is a JSON object that maps paths to API responses, for a
+/// dashboard that works without a server.
 fn document(answers: Option<&str>) -> String {
-    // Without `<` no text in the answers can end the script element.
+    // Escaping `<` keeps text in the responses from closing the script element.
     let answers = answers.map_or_else(String::new, |json| {
         let json = json.replace('<', "\\u003c");
         format!("<script type=\"application/json\" id=\"saved\">{json}</script>\n")

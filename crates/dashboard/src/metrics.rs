@@ -64,7 +64,8 @@ fn add_progress(out: &mut Exposition, status: &RunStatus) {
     );
 }
 
-/// The status says 0 while the time left is unknown, which a graph would show as a finished run.
+/// The status reports 0 while the remaining time is unknown. NaN keeps graphs from showing that as
+/// a finished run.
 fn remaining_seconds(status: &RunStatus) -> f64 {
     if status.tail.is_empty() {
         f64::NAN

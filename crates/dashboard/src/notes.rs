@@ -1,5 +1,5 @@
-//! Sentences for the page besides the run's own notes ([`tina_run_state::notes`]): how it ended, and
-//! where its curves turned.
+//! Notes that the dashboard adds to those of [`tina_run_state::notes`]: how the run ended, and
+//! where its curves have turning points.
 
 use tina_config::RunConfig;
 use tina_proto::v1::StepRecord;
@@ -10,7 +10,7 @@ use crate::{
     turn::{self, Shape},
 };
 
-/// Says how an unfinished run ended: after which of its steps, and with which error, or last line in its log.
+/// Describes how an unfinished run ended: after which step, and with which error or last log line.
 pub(crate) fn early_end(
     state: State,
     step: u64,
@@ -31,7 +31,8 @@ pub(crate) fn early_end(
     ))
 }
 
-/// The paper's phase transition: a peak of the format reward and a trough of the length, by [`turn`]'s rule.
+/// Describes the Tina paper's phase transition, if [`turning_point`] finds a peak in the format
+/// reward or a trough in the completion length.
 pub(crate) fn transition(steps: &[StepRecord], config: Option<&RunConfig>) -> Option<String> {
     let curve = |of: &dyn Fn(&StepRecord) -> f64| -> Vec<(u64, f64)> {
         steps.iter().map(|step| (step.step, of(step))).collect()

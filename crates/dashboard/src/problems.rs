@@ -1,4 +1,4 @@
-//! The results of each problem at the evaluations.
+//! Collects each held-out example's results across a run's evaluations.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,12 +13,12 @@ use crate::{PageError, answer::Run};
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Problems {
-    /// How many steps were done before each evaluation.
+    /// The training step of each evaluation.
     steps: Vec<u64>,
-    /// The accuracy of the last evaluation minus that of the first, paired over the problems of
-    /// both.
+    /// The change in accuracy from the first to the last evaluation, as a paired difference over
+    /// the examples that both include.
     change: Option<Estimate>,
-    /// The problems, in the order in which they were first asked.
+    /// The examples, in the order in which they were first evaluated.
     problems: Vec<Problem>,
 }
 
@@ -28,7 +28,7 @@ struct Problem {
     question: String,
     #[serde(rename = "gold")]
     reference: String,
-    /// The share of right completions at each evaluation. Null means that the problem wasn't asked.
+    /// The example's accuracy in each evaluation. Null means that the evaluation didn't include it.
     right: Vec<Option<f64>>,
 }
 

@@ -1,4 +1,4 @@
-//! The page as one file that contains everything it needs from one run.
+//! Saves a run's dashboard as one self-contained HTML file.
 
 use std::path::Path;
 
@@ -7,11 +7,12 @@ use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
 
 use crate::{PageError, Runs, document};
 
-/// No more completions are added once the answers have this many bytes.
+/// No more completions are embedded once the responses reach this many bytes.
 const MOST: usize = 8_000_000;
 
-/// The page about the run in `folder`: its numbers, config, problems and logs, and completions of chosen rounds: the
-/// last and the first evaluation, the last and the first step, and such between.
+/// Returns the standalone dashboard of the run in `folder`, with its metrics, config and examples.
+/// Completions are included for the first and last evaluation, and for evenly spaced steps from the
+/// first to the last.
 pub fn save(folder: &Path) -> Result<String, PageError> {
     let reader = Reader::open(&folder.join(JOURNAL_FILE))?;
     let reader = reader.ok_or_else(|| PageError::NoRun(folder.to_owned()))?;
@@ -37,7 +38,7 @@ pub fn save(folder: &Path) -> Result<String, PageError> {
     for (purpose, step) in &rounds {
         saved.take_of_run("batch", &[purpose, step])?;
     }
-    // Tokens take the most space. The newest step comes first, then the first one.
+    // Per-token data takes the most space, so it is embedded only for the last and the first step.
     let steps = rounds.iter().filter(|(purpose, _)| *purpose == "train");
     for (purpose, step) in steps.take(2) {
         for group in 0.. {
@@ -52,7 +53,7 @@ pub fn save(folder: &Path) -> Result<String, PageError> {
 struct Saved<'a> {
     runs: &'a Runs,
     run: &'a str,
-    /// The members of a JSON object that maps each path to its answer.
+    /// The members of a JSON object that maps each path to its response.
     json: String,
 }
 
@@ -61,8 +62,8 @@ impl Saved<'_> {
         self.take(&[&[what, self.run], rest].concat())
     }
 
-    /// Adds an answer if there is room. Returns false if there was none, or if there is no such
-    /// answer.
+    /// Embeds the response for a path. Returns false if it is empty, unavailable or over the size
+    /// limit.
     fn take(&mut self, path: &[&str]) -> Result<bool, PageError> {
         let answer = match self.runs.answer(path) {
             // The folders of older runs have no tokenizer.

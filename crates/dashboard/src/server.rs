@@ -1,4 +1,4 @@
-//! The page over HTTP.
+//! The dashboard's HTTP server.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use crate::{PageError, Runs, document};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Serves the page for as long as the process lives, and returns its URL. If another process has
-/// the port, perhaps the page of another run, any free port is taken. `token` is what callers have
-/// to show.
+/// Serves the dashboard until the process exits, and returns its URL. If the port is in use,
+/// perhaps by another run's dashboard, a free port is chosen. Clients must authenticate with
+/// `token`, if it is set.
 pub async fn serve(
     runs: Runs,
     options: &ListenOptions,
@@ -31,7 +31,7 @@ pub async fn serve(
     serve_beside(runs, options, token, |_| Router::new()).await
 }
 
-/// [`serve`], with the routes that `more` makes on the same port.
+/// Like [`serve`], but also serves the routes that `more` creates.
 pub async fn serve_beside(
     runs: Runs,
     options: &ListenOptions,
@@ -44,7 +44,7 @@ pub async fn serve_beside(
     }))
 }
 
-/// The page's routes, for callers that `admission` lets in.
+/// Returns the dashboard's routes, with `admission` controlling access.
 pub fn router(runs: Runs, admission: Admission) -> Router {
     let open = Router::new()
         .route(
@@ -74,7 +74,7 @@ async fn metrics(State(runs): State<Arc<Runs>>) -> Result<Response, HttpError> {
     Ok(typed(200, "text/plain; version=0.0.4", text))
 }
 
-/// A route that answers with [`Runs::answer`] for this name and the route's parameters.
+/// Creates a route that passes this name and the route's parameters to [`Runs::respond`].
 fn data(name: &'static str) -> MethodRouter<Arc<Runs>> {
     get(
         async move |State(runs): State<Arc<Runs>>, parameters: RawPathParams| {

@@ -1,25 +1,27 @@
-//! Where a curve of a run turned: the paper's phase transition (Tina, arXiv 2504.15777).
+//! Finds turning points in training curves: the phase transition of the Tina paper (arXiv
+//! 2504.15777).
 //!
-//! The paper sees the format reward rise to a peak and collapse, and the completion length fall to
-//! a trough and rebound, at about the same step, while the accuracy reward has no such turning
-//! point; its best checkpoints are near that step. It gives no rule for what counts as a turn. Ours:
+//! In the paper, the format reward peaks and collapses at about the step where the completion
+//! length reaches a trough and rebounds. The accuracy reward has no such turning point, and the
+//! best checkpoints are near that step. The paper doesn't define a turning point, so this module
+//! uses the following rule:
 //!
-//! 1. The curve (a value a step) is smoothed by a centred mean over w steps, w the odd number
-//!    nearest below a twentieth of the run, and at least 3. Where the window isn't whole, at the
-//!    two ends, nothing is looked for. Values that are no finite numbers are left out before.
-//! 2. A movement of the smoothed curve counts when it is at least
-//!    `d = max(7 s / sqrt(w), 0.05 m)`: 7 standard errors of a smoothed value (with which fewer than
-//!    one in 1,000 curves of mere noise turns, at any length), and a twentieth of m, the largest
-//!    absolute smoothed value. s is the noise of a single step, from von Neumann's
-//!    mean square successive difference: `s^2 = sum (x[t+1] - x[t])^2 / (2 (n - 1))`, which a slow
-//!    trend hardly touches.
-//! 3. The peak is the last of the largest smoothed values. The curve turned there when it rose to
-//!    it by d or more from the lowest value before, and fell from it by d or more to the lowest
-//!    value after. A trough is the peak of the negated curve.
+//! 1. Non-finite values are dropped. The curve is smoothed with a centered moving average over w
+//!    steps, where w is a twentieth of the run rounded down to an odd number, and at least 3. The
+//!    two ends, where the window is incomplete, are ignored.
+//! 2. A change in the smoothed curve is significant if it is at least `d = max(7 s / sqrt(w), 0.05
+//!    m)`. The first term is 7 standard errors of a smoothed value, which keeps false positives on
+//!    pure noise below 1 in 1,000 at any length. m is the largest absolute smoothed value. s is the
+//!    per-step noise, estimated by von Neumann's mean square successive difference, which is robust
+//!    to slow trends:
+//! `s^2 = sum (x[t+1] - x[t])^2 / (2 (n - 1))`.
+//! 3. The peak is the last maximum of the smoothed curve. It is a turning point if it is at least d
+//!    above both the lowest earlier value and the lowest later value. A trough is a peak of the
+//!    negated curve.
 //!
-//! Everything else is no turn.
+//! No other point counts as a turning point.
 
-/// With fewer values nothing can be said about a turn.
+/// Shorter curves are too noisy to have a turning point.
 const FEWEST: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,14 +32,14 @@ pub(crate) enum Shape {
     Trough,
 }
 
-/// The window of the smoothing over `count` values: odd, at least 3.
+/// Returns the smoothing window for `count` values. It is odd and at least 3.
 fn window(count: usize) -> usize {
     let window = (count / 20).max(3);
     window - usize::from(window.is_multiple_of(2))
 }
 
-/// Centred means over `window` values (odd); at the ends over those that there are. What is no
-/// finite number takes no part in a mean; a mean of nothing is NaN.
+/// Computes a centered moving average with an odd `window`, which is truncated at both ends.
+/// Non-finite values are skipped, and a window without finite values gives NaN.
 fn smoothed(values: &[f64], window: usize) -> Vec<f64> {
     let half = window / 2;
     (0..values.len())
@@ -50,7 +52,8 @@ fn smoothed(values: &[f64], window: usize) -> Vec<f64> {
         .collect()
 }
 
-/// The step at which a curve of (step, value), steps ascending, turned by this module's rule.
+/// Returns the step of the curve's turning point, if it has one. The (step, value) pairs must be
+/// sorted by step.
 pub(crate) fn find(curve: &[(u64, f64)], shape: Shape) -> Option<u64> {
     let sign = match shape {
         Shape::Peak => 1.0,
@@ -68,7 +71,7 @@ pub(crate) fn find(curve: &[(u64, f64)], shape: Shape) -> Option<u64> {
     let jumps = values.windows(2).map(|pair| (pair[1] - pair[0]).powi(2));
     let noise = (jumps.sum::<f64>() / (2.0 * (values.len() - 1) as f64)).sqrt();
     let most = smooth.iter().map(|value| value.abs()).fold(0.0, f64::max);
-    // Rounding errors in sums of equal values must not count as a turn.
+    // Rounding errors in a flat curve must not count as a turning point.
     let threshold = (7.0 * noise / (window as f64).sqrt())
         .max(0.05 * most)
         .max(f64::MIN_POSITIVE);
@@ -88,7 +91,8 @@ mod tests {
 
     use super::*;
 
-    /// `count` steps of `shape(t)`, t from 0 to 1, with uniform noise of `noise` on either side.
+    /// Samples `shape(t)` at `count` steps for t from 0 to 1, and adds uniform noise of up to
+    /// `noise` in either direction.
     fn curve(count: u64, noise: f64, seed: u64, shape: impl Fn(f64) -> f64) -> Vec<(u64, f64)> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         (0..count)
@@ -99,7 +103,7 @@ mod tests {
             .collect()
     }
 
-    /// 0 to 1 between `from` and `to`.
+    /// Rises linearly from 0 to 1 between `from` and `to`.
     fn ramp(t: f64, from: f64, to: f64) -> f64 {
         ((t - from) / (to - from)).clamp(0.0, 1.0)
     }
@@ -137,7 +141,7 @@ mod tests {
     fn what_only_rises_or_only_falls_has_no_peak() {
         let rising = curve(200, 0.05, 1, |t| t);
         let falling = curve(200, 0.05, 2, |t| 1.0 - t);
-        // Full marks from a fifth of the run on.
+        // This curve saturates after a fifth of the run.
         let full = curve(200, 0.0, 3, |t| ramp(t, 0.0, 0.2));
         let flat: Vec<_> = (1..=50).map(|step| (step, 0.0)).collect();
         for curve in [&rising, &falling, &full, &flat] {

@@ -1,4 +1,4 @@
-//! What the page is told of a run.
+//! Tests the dashboard's JSON API.
 
 use std::{fs, time::Duration};
 
@@ -21,7 +21,7 @@ fn ask(runs: &Runs, path: &str) -> Value {
     serde_json::from_str(&answer).unwrap()
 }
 
-/// The page's view of the only run in a folder, and the run's name.
+/// Opens a folder with a single run, and returns the API and the run's name.
 fn runs(folder: &std::path::Path) -> (Runs, String) {
     let runs = Runs::open(folder).unwrap();
     let name = ask(&runs, "runs")[0]["name"].as_str().unwrap().to_owned();
@@ -58,7 +58,7 @@ async fn a_run_is_told_with_its_numbers() {
         (&model["value"], &model["changed"]),
         (&"\"model.gguf\"".into(), &true.into())
     );
-    // What is known is not told again.
+    // An incremental request omits what the client already has.
     let later = ask(&runs, &format!("run/{name}/98"));
     assert_eq!(later["steps"].as_array().unwrap().len(), 2);
     assert!(later["about"].is_null());
@@ -115,7 +115,7 @@ async fn completions_come_with_what_was_understood_and_their_tokens() {
     );
 }
 
-/// What the model reads and says in the made-up episodes.
+/// The context and the model's response for each turn of a fake episode.
 pub(crate) const LOOKED_UP: [(&str, &str); 2] = [
     (
         "<|user|>Find things.<|end|><|user|>What colour is the door?<|end|><|assistant|>",
@@ -307,7 +307,7 @@ async fn a_collapse_is_told_with_what_was_right_for_each_label() {
         }),
         Default::default(),
     ));
-    // The first step learnt from right answers alone.
+    // The first step is an SFT step, which has no rewards or workers.
     run.record(1, |record| {
         (record.rewards, record.workers) = (Vec::new(), Vec::new());
     });
@@ -381,7 +381,7 @@ fn a_folder_without_a_run_is_refused_and_one_that_is_damaged_is_told() {
         listed[0]["error"].as_str().unwrap().contains("damaged"),
         "{listed}"
     );
-    // Nothing was left behind by looking.
+    // Reading the run created no files.
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     for path in [
         &["run"][..],

@@ -1,4 +1,4 @@
-//! The page in a real browser: `.ci/nightly` has these tests run.
+//! Tests the dashboard in a real browser. `.ci/nightly` runs these tests.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use tina_net::listener::ListenOptions;
 
 use crate::{answers::LOOKED_UP, chromium::Browser, made_up::MadeUp};
 
-/// The number of completions that the cards stand for.
+/// This script counts the displayed completions. One card can represent several identical ones.
 const COMPLETIONS: &str = "[...document.querySelectorAll('.sample')]\
     .reduce((sum, card) => sum + parseInt(card.querySelector('.count')?.textContent ?? 1), 0)";
 
@@ -23,7 +23,7 @@ async fn served(folder: &Path) -> String {
         .0
 }
 
-/// Has the choice whose label begins so take this value.
+/// Returns a script that sets the dropdown whose label starts with `label` to `value`.
 fn choose(label: &str, value: &str) -> String {
     format!(
         "{{ const labels = [...document.querySelectorAll('label')];
@@ -46,12 +46,12 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
     browser.open(&url);
     browser.wait("document.querySelectorAll('.chart canvas').length > 10");
     browser.wait("document.getElementById('state').innerText.includes('step 30 of 100')");
-    // What comes is shown without a touch.
+    // New steps appear without user interaction.
     run.step(31);
     run.flush().await;
     browser.wait("document.getElementById('state').innerText.includes('step 31 of 100')");
 
-    // By keyboard: a chart, its newest step but one, the completions of that.
+    // Use the keyboard to focus a chart, select the second-to-last step and open its completions.
     browser.eval("document.querySelector('.chart').focus()");
     browser.press("ArrowLeft");
     browser.press("ArrowLeft");
@@ -62,7 +62,7 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
         browser.eval("document.querySelector('input[aria-label=step]').value"),
         "30"
     );
-    // What a model wrote is text.
+    // Model output is shown as text, never interpreted as HTML.
     assert_eq!(
         browser.eval("document.querySelectorAll('.sample pre b').length"),
         0
@@ -80,7 +80,7 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
     browser.eval("document.querySelector('tbody button').click()");
     browser.wait("document.querySelector('.pair .sample')");
 
-    // The coordinator is gone, with its last words.
+    // The coordinator shuts down before the last step.
     let _folder = run.end().await;
     browser.wait("document.getElementById('notes').innerText.includes('before its last step')");
     assert_eq!(browser.thrown, Vec::<String>::new());
@@ -121,7 +121,7 @@ async fn an_episode_is_read_as_a_conversation_and_its_answers_are_coloured() {
     let said = "[...document.querySelectorAll('.said')].map((one) => one.textContent).join(' ')";
     let ends = "blue<|end|> yes yes";
     assert!(browser.eval(said).as_str().unwrap().ends_with(ends));
-    // The search finds what a tool answered.
+    // The search also matches tool results.
     let search = "document.querySelector('input[type=search]')";
     browser.eval(&format!(
         "{search}.value = 'DOOR:'; {search}.dispatchEvent(new Event('input'))"
@@ -142,7 +142,7 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
     browser.look(1280, 900, false);
     browser.open(&url);
     browser.wait("document.querySelector('.chart canvas')");
-    // `tina serve` has the model behind the page. Here it is one that repeats what it is asked.
+    // `tina serve` would provide the model's API. This mock echoes the prompt.
     browser.eval(
         "{ const others = window.fetch;
            const say = (content) => new Response(`data: ${JSON.stringify({ choices: [{ delta: { content } }] })}\\n\\n`);
@@ -216,7 +216,7 @@ async fn two_thousand_steps_are_quick_and_light() {
     println!(
         "first paint {paint:.0} ms, {drawn:.0} ms of work until all curves are drawn, {memory} MB; saved in {saving:.1?}, {size:.1} MB"
     );
-    // Other processes may have held the paint up, but not the page's own work.
+    // Other processes can delay the first paint, but they don't affect the page's CPU time.
     assert!(paint.min(drawn) < 1000.0 && memory < 100 && size < 10.0);
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
@@ -237,7 +237,7 @@ async fn an_evaluation_holds_until_the_next_and_opens_its_own_completions() {
     browser.open(&url);
     browser.wait("document.querySelectorAll('.chart canvas').length > 5");
     browser.eval("document.querySelector('.chart').focus()");
-    // From step 12 to step 10, by the chart of rewards.
+    // Move from step 12 to step 10 in the reward chart.
     for _ in 0..3 {
         browser.press("ArrowLeft");
     }
@@ -289,8 +289,8 @@ async fn what_is_selected_in_a_log_stays_so_while_the_log_grows() {
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
 
-/// Every view of the real run whose folder `TINA_PICTURED` names, on a desk and on a phone; the pictures in README and
-/// docs are written where `TINA_PICTURES` says.
+/// Opens every view of the run in `TINA_PICTURED` at desktop and phone sizes. Screenshots for the
+/// README and docs are written to the folder in `TINA_PICTURES`.
 #[ignore = "needs Chromium, and a run in TINA_PICTURED"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
@@ -300,7 +300,7 @@ async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
     let mut browser = Browser::start();
     let views = [
         ("curves", "", ".chart canvas"),
-        // Early, when they differ.
+        // An early step is used, because its completions still differ from each other.
         ("completions", "&round=train+2", ".sample"),
         ("problems", "", "tbody tr"),
         ("config", "", "td"),

@@ -1,4 +1,4 @@
-//! Chromium without a window, spoken to over its DevTools pipe: JSON messages that end with a zero byte.
+//! Drives headless Chromium over its DevTools pipe, which carries NUL-terminated JSON messages.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -18,13 +18,13 @@ pub(crate) struct Browser {
     from: BufReader<File>,
     calls: u64,
     session: Option<String>,
-    /// Errors that pages threw.
+    /// The uncaught JavaScript exceptions so far.
     pub(crate) thrown: Vec<String>,
     _folder: TempDir,
 }
 
 impl Browser {
-    /// `TINA_BROWSER`, else `chromium`.
+    /// Starts the browser that `TINA_BROWSER` names, or `chromium` by default.
     pub(crate) fn start() -> Self {
         let program = std::env::var("TINA_BROWSER").unwrap_or_else(|_| "chromium".to_owned());
         let folder = tempfile::tempdir().unwrap();
@@ -90,7 +90,7 @@ impl Browser {
         }
     }
 
-    /// The value of an expression in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub(crate) fn eval(&mut self, expression: &str) -> Value {
         let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
         let mut answer = self.call("Runtime.evaluate", params);
@@ -124,7 +124,7 @@ impl Browser {
         self.call("Page.navigate", json!({"url": url}));
     }
 
-    /// The window's size in CSS pixels, and whether the user likes it dark.
+    /// Sets the viewport size in CSS pixels, and the preferred color scheme.
     pub(crate) fn look(&mut self, width: u32, height: u32, dark: bool) {
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
         self.call("Emulation.setDeviceMetricsOverride", size);
@@ -146,7 +146,7 @@ impl Browser {
         }
     }
 
-    /// Writes what the window shows as a small picture (WebP).
+    /// Saves a screenshot of the viewport as WebP.
     pub(crate) fn screenshot(&mut self, path: &Path) {
         sleep(Duration::from_millis(300));
         let shot = self.call(
@@ -156,7 +156,7 @@ impl Browser {
         fs::write(path, from_base64(shot["data"].as_str().unwrap())).unwrap();
     }
 
-    /// Time that the processor worked for the page, in ms.
+    /// Returns the CPU time that the page has used, in milliseconds.
     pub(crate) fn busy(&mut self) -> f64 {
         let metrics = self.call("Performance.getMetrics", json!({}));
         let mut all = metrics["metrics"].as_array().unwrap().iter();
@@ -164,7 +164,7 @@ impl Browser {
         1000.0 * tasks["value"].as_f64().unwrap()
     }
 
-    /// Memory of the page's process that no other shares, in MB.
+    /// Returns the private memory of the renderer process, in MB.
     pub(crate) fn memory(&mut self) -> u64 {
         self.call("HeapProfiler.collectGarbage", json!({}));
         let session = self.session.take();

@@ -1,4 +1,4 @@
-//! Runs that never ran: a journal, a config and a tokenizer as a run leaves them.
+//! Builds fake run folders with a journal, a config and a tokenizer.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -20,12 +20,12 @@ const CONFIG: &str = "[run]\nname = \"made-up\"\nsteps = 100\n[model]\nsource = 
 const ENVIRONMENT: &str = "[run]\nname = \"played\"\nsteps = 100\n[model]\nsource = \"/home/me/model.gguf\"\n[data]\n\
     source = \"tasks.jsonl\"\nheld_out = 4\n[environment]\ncommand = [\"python3\", \"game.py\"]\n";
 
-/// A run that is being written.
+/// A fake run whose journal is still open for writing.
 pub(crate) struct MadeUp {
     pub(crate) folder: TempDir,
     journal: Journal,
     tokenizer: Tokenizer,
-    /// Prompts of a step, and completions of each.
+    /// The number of prompts per step, and of completions per prompt.
     batch: (u32, u32),
 }
 
@@ -34,7 +34,7 @@ fn version(step: u64) -> Version {
     Version { step, digest }
 }
 
-/// A token a printable character of ASCII.
+/// Returns the JSON of a tokenizer with one token per printable ASCII character.
 fn tokenizer() -> String {
     let characters = ('!'..='~').chain(['Ġ', 'Ċ']);
     let vocab: Map<_, _> = characters
@@ -58,12 +58,13 @@ fn tokenizer() -> String {
 }
 
 impl MadeUp {
-    /// A run without a step, whose batches have so many prompts and completions of each.
+    /// Starts a run with no steps. `batch` is the number of prompts per step and completions per
+    /// prompt.
     pub(crate) fn begin(batch: (u32, u32)) -> Self {
         Self::begin_with(CONFIG, batch)
     }
 
-    /// The same of a run with an environment.
+    /// Like `begin`, but the run has an environment.
     pub(crate) fn begin_environment(batch: (u32, u32)) -> Self {
         Self::begin_with(ENVIRONMENT, batch)
     }
@@ -101,7 +102,7 @@ impl MadeUp {
         self.journal.flush().await.unwrap();
     }
 
-    /// Ends it as a run ends that takes its leave.
+    /// Ends the run as a clean shutdown does.
     pub(crate) async fn end(self) -> TempDir {
         self.journal.close().await;
         fs::remove_file(self.folder.path().join(ADDRESS_FILE)).unwrap();
@@ -142,8 +143,8 @@ impl MadeUp {
         self.write(Write::Completion(Arc::new(completion)));
     }
 
-    /// An episode of a step, whose only task is to find out a colour. Conversations are pairs of what the model read and
-    /// what it said.
+    /// Writes an episode whose task is to find out a colour. Each turn is a pair of the model's
+    /// context and its response.
     pub(crate) fn episode(&self, step: u64, index: u32, conversations: &[&[(&str, &str)]]) {
         let round = RoundId::train(step);
         let row = PromptRow {
@@ -210,7 +211,7 @@ impl MadeUp {
         self.write(Write::Prompts((0..groups).map(row).collect()));
     }
 
-    /// A step of 10 seconds with its completions, of which more are right the later it is.
+    /// Writes a 10-second step with its completions. Later steps have more correct completions.
     pub(crate) fn step(&self, step: u64) {
         let round = RoundId::train(step);
         let (prompts, samples) = self.batch;
@@ -222,7 +223,7 @@ impl MadeUp {
         self.record(step, |_| {});
     }
 
-    /// A step's record alone, changed.
+    /// Writes a step's record without completions, after applying `change` to it.
     pub(crate) fn record(&self, step: u64, change: impl FnOnce(&mut v1::StepRecord)) {
         let share = (step as f64 / 100.0).min(1.0);
         let reward = |name: &str, mean| v1::RewardRecord {
@@ -275,7 +276,7 @@ impl MadeUp {
         }
     }
 
-    /// The evaluation after `step` steps: whether each of its problems went right.
+    /// Writes the evaluation after `step` steps, given whether each example was answered correctly.
     pub(crate) fn evaluation(&self, step: u64, right: &[bool]) {
         let round = RoundId::eval(step);
         self.prompts(round, right.len() as u32);

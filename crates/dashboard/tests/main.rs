@@ -1,4 +1,4 @@
-//! The page against made-up runs, and in a real browser.
+//! Tests the dashboard with fake runs, both through its API and in a real browser.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

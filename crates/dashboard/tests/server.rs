@@ -1,4 +1,4 @@
-//! The page over HTTP.
+//! Tests the dashboard's HTTP server.
 
 use tina_dashboard::{Runs, serve};
 use tina_net::{
@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::made_up::MadeUp;
 
-/// What the server at `url` answers: status and body.
+/// Sends a GET request, and returns the response's status and body.
 async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -50,10 +50,10 @@ async fn the_page_and_its_data_are_served_and_a_taken_port_is_no_trouble() {
     );
     assert_eq!(get(&url, "/data/run/none/0", "").await.0, 404);
     assert_eq!(get(&url, "/other", "").await.0, 404);
-    // Of a run in another process there are no metrics.
+    // Metrics are only available if the coordinator runs in the same process.
     assert_eq!(get(&url, "/metrics", "").await.0, 404);
     assert_eq!(get(&url, "/healthz", "").await, (200, "ok\n".to_owned()));
-    // A site whose name leads here reads nothing.
+    // A foreign Host header is rejected, which prevents DNS rebinding.
     assert_eq!(
         get(&url, "/data/runs", "Host: evil.example\r\n").await.0,
         403
@@ -101,7 +101,7 @@ async fn with_a_token_the_data_is_for_readers() {
         .0,
         200
     );
-    // Beyond this machine a token and TLS are demanded, as everywhere.
+    // Listening beyond loopback requires TLS and a token, as on every other port.
     let open = ListenOptions {
         address: "0.0.0.0:0".into(),
         ..ListenOptions::default()

@@ -1,7 +1,9 @@
-//! Certificates for a cluster: an authority, the coordinator's certificate, and one for each role.
+//! Creates a cluster's certificate authority, the coordinator's certificate, and one certificate
+//! per role.
 //!
-//! A role's certificate names the role by a URI among its alternative names ([`Role::uri`]). It is valid
-//! for clients only, and the coordinator's for servers only, so none of them can stand in for the other.
+//! A role's certificate names the role in a subject alternative name ([`Role::uri`]). Role
+//! certificates are client-only and the coordinator's is server-only, so neither can impersonate
+//! the other.
 
 use std::{
     fs,
@@ -20,9 +22,9 @@ use tina_net::auth::Role;
 
 use super::Args;
 
-/// On its own machine the coordinator is always dialled by one of these names.
+/// Local clients always reach the coordinator by one of these names.
 const OWN_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// The clocks of a cluster's machines may differ by this much.
+/// Certificates are backdated by this much to tolerate clock skew between machines.
 const CLOCK_SLACK: Duration = Duration::days(1);
 const MAX_DAYS: u32 = 3650;
 
@@ -75,7 +77,7 @@ pub(super) fn make_certificates(options: &Args) -> Result<Vec<PathBuf>, CertsErr
             ]
         })
         .collect();
-    // Look for all of them before writing any, because an incomplete set is useless.
+    // Check all paths before writing any file, because an incomplete set is useless.
     if let Some((path, ..)) = files.iter().find(|(path, ..)| path.exists()) {
         return Err(CertsError::Exists(path.clone()));
     }
@@ -104,7 +106,7 @@ fn is_host(host: &str) -> bool {
 }
 
 fn make(options: &Args) -> Result<Vec<Pair>, CertsError> {
-    // Certificates need the wall clock, because other machines read them.
+    // Certificates use the wall clock, because other machines check their validity period.
     let now = OffsetDateTime::now_utc();
     let until = now + Duration::days(options.days.into());
     let params = |name: &str, hosts: Vec<String>| -> Result<CertificateParams, CertsError> {

@@ -1,4 +1,4 @@
-//! GPUs that people name, with the numbers of their datasheets.
+//! Datasheet figures of the GPUs that `--gpu` knows by name.
 
 use std::str::FromStr;
 
@@ -8,12 +8,13 @@ use tina_model::GpuSpeed;
 pub(crate) struct GpuKind {
     /// The name, or `None` if only the size is known.
     pub(super) name: Option<&'static str>,
-    /// Bytes of memory.
+    /// The memory size in bytes.
     pub(super) memory: f64,
     pub(super) speed: Option<GpuSpeed>,
 }
 
-/// GB, TB/s, and dense TFLOP/s in bf16 with sums in f32.
+/// Each row has the name, memory in GB, bandwidth in TB/s, and dense bf16 TFLOP/s with f32
+/// accumulation.
 const KINDS: [(&str, f64, f64, f64); 19] = [
     ("RTX 3070", 8.0, 0.448, 40.6),
     ("RTX 4060", 8.0, 0.272, 30.2),
@@ -37,7 +38,7 @@ const KINDS: [(&str, f64, f64, f64); 19] = [
 ];
 
 impl GpuKind {
-    /// A GPU of which only the size is known, in GB.
+    /// Describes a GPU by its memory size in GB alone. Its speed is unknown.
     pub(super) fn of_size(gb: f64) -> Self {
         Self {
             name: None,
@@ -50,7 +51,7 @@ impl GpuKind {
 impl FromStr for GpuKind {
     type Err = String;
 
-    /// Reads `RTX 3060`, `rtx3060`, `3060` or a size such as `12GB`.
+    /// Parses `RTX 3060`, `rtx3060`, `3060` or a size such as `12GB`.
     fn from_str(text: &str) -> Result<Self, String> {
         let wanted = short(text);
         let known = KINDS.into_iter().find(|kind| short(kind.0) == wanted);
@@ -73,7 +74,7 @@ impl FromStr for GpuKind {
     }
 }
 
-/// A name without what people leave out or write in another way.
+/// Normalizes a GPU name by removing case, spaces and brand prefixes.
 fn short(name: &str) -> String {
     let mut name = name.to_lowercase().replace(' ', "");
     for maker in ["nvidia", "geforce", "rtx"] {

@@ -1,4 +1,4 @@
-//! Whether a run fits into the memory of GPUs, and which keys help if it doesn't.
+//! Estimates whether a run fits in GPU memory, and suggests config changes if it doesn't.
 
 use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
@@ -8,24 +8,24 @@ use tina_trainer::gpu_plan::GpuPlan;
 use super::forecast::Lengths;
 use crate::Failure;
 
-/// The usual sizes of GPUs, in GB.
+/// Common GPU memory sizes, in GB.
 const SIZES: [f64; 9] = [6.0, 8.0, 12.0, 16.0, 24.0, 32.0, 48.0, 80.0, 141.0];
-/// The fewest tokens of a completion that are suggested.
+/// Suggestions never lower the completion length below this many tokens.
 const SHORTEST: usize = 128;
-/// The rank that is suggested where adapter and gradients take too much.
+/// This LoRA rank is suggested if the adapter and its gradients take too much memory.
 const SMALL_RANK: u32 = 8;
 
-/// A run with the shapes of its models.
+/// A run's config together with the architectures of its models.
 #[derive(Clone)]
 pub(super) struct GpuRun {
     pub(super) config: RunConfig,
     pub(super) model: ModelConfig,
-    /// The model that the learner loads beside its own, if there is one.
+    /// The teacher model for distillation, if the learner loads one.
     teacher: Option<ModelConfig>,
     pub(super) lengths: Lengths,
 }
 
-/// The GPUs that a run uses.
+/// Returns the GPU devices that a run uses, without duplicates.
 pub(super) fn gpus(config: &RunConfig) -> Vec<&str> {
     let workers = config.rollout.workers.iter();
     let mut devices: Vec<&str> = workers.map(|worker| &*worker.device).collect();
@@ -37,7 +37,7 @@ pub(super) fn gpus(config: &RunConfig) -> Vec<&str> {
 }
 
 impl GpuRun {
-    /// Opens the shapes of the run's models.
+    /// Reads the configs of the run's models, without loading their weights.
     pub(super) fn open(config: RunConfig, lengths: Lengths) -> Result<Self, Failure> {
         let shape = |source: &str| -> Result<ModelConfig, Failure> {
             let source: ModelSource = source.parse()?;
@@ -54,8 +54,8 @@ impl GpuRun {
         })
     }
 
-    /// The same run with the type of weights that it takes on GPUs of `total` bytes. If it fits with none, this is the one that
-    /// takes the least memory.
+    /// Resolves `model.dtype = "auto"` for GPUs with `total` bytes. If no dtype fits, the smallest
+    /// quantization is used.
     pub(super) fn on_gpus_of(&self, total: usize) -> Self {
         let mut run = self.clone();
         if run.config.model.dtype == Dtype::Auto {
@@ -67,12 +67,12 @@ impl GpuRun {
         run
     }
 
-    /// The tokens of a prompt with its completion.
+    /// Returns the maximum sequence length: the prompt plus the completion.
     fn longest(&self) -> usize {
         self.lengths.prompt + self.lengths.completion
     }
 
-    /// The memory of the roles on a device.
+    /// Returns the memory plan of the learner and workers on a device.
     pub(super) fn plan(&self, device: &str) -> Result<GpuPlan, ModelError> {
         let plan = GpuPlan::new(&self.config, &self.model, device, self.longest())?;
         match &self.teacher {
@@ -83,7 +83,8 @@ impl GpuRun {
         }
     }
 
-    /// Says what the roles on a device can do with `total` bytes, or which keys make them fit.
+    /// Describes how the roles on a device fit in `total` bytes, or which config changes make them
+    /// fit.
     pub(super) fn verdict(&self, device: &str, total: f64) -> Result<String, ModelError> {
         let bytes = total as usize;
         let run = self.on_gpus_of(bytes);
@@ -101,9 +102,10 @@ impl GpuRun {
         ))
     }
 
-    /// The changes of the config that make a device's roles fit. Completions get shorter only if nothing else helps.
+    /// Finds config changes that make the roles on a device fit. Shorter completions are the last
+    /// resort.
     fn remedy(&self, device: &str, total: usize) -> Result<Option<String>, ModelError> {
-        // Each of these is tried on top of those before it.
+        // The savings are cumulative: each is applied on top of the previous ones.
         let savings: [fn(&mut Self); 4] = [
             |_| {},
             |run| {
@@ -136,7 +138,7 @@ impl GpuRun {
         }
     }
 
-    /// The arguments that make the `other` run of this one.
+    /// Returns the `--set` arguments that turn this run into `other`.
     fn changes_to(&self, other: &Self) -> String {
         let keys = |run: &Self| {
             let config = &run.config;
@@ -155,7 +157,8 @@ impl GpuRun {
         arguments.join(" ")
     }
 
-    /// Which usual GPUs have room for the roles on a device, a line each. The last one has room for everything.
+    /// Describes how a device's roles fit on common GPU sizes, one line per size. The list ends at
+    /// the first size without any memory constraint.
     pub(super) fn table(&self, device: &str) -> Result<String, ModelError> {
         let least = self.on_gpus_of(0).plan(device)?.least() as f64;
         let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);
@@ -210,7 +213,7 @@ mod tests {
         rollout.workers = [{ device = 'cuda:0' }]
     ";
 
-    /// A run with a model of the shape of Qwen2.5-1.5B.
+    /// Returns a run whose model has the architecture of Qwen2.5-1.5B.
     fn run(sets: &[String]) -> GpuRun {
         let json = serde_json::json!({
             "model_type": "qwen2", "vocab_size": 151_936, "hidden_size": 1536, "intermediate_size": 8960,

@@ -1,29 +1,29 @@
-//! How long a run takes on GPUs, before it starts. Two numbers of a GPU decide it: how many bytes it reads a second, and how
-//! many operations it does.
+//! Estimates a run's time on GPUs with a roofline model, from memory bandwidth and peak FLOP/s.
 
 use tina_config::RunConfig;
 use tina_model::{Dtype, GpuSpeed, ModelConfig, PassMemory, PassShape};
 
-/// The share of its two numbers that a GPU is assumed to reach in a run. It is a guess, which no GPU has confirmed.
+/// The fraction of peak bandwidth and FLOP/s that a run is assumed to reach. This is a guess that
+/// hasn't been checked on a GPU.
 const EFFICIENCY: f64 = 0.5;
-/// Bytes of a number in keys and values.
+/// The KV cache stores this many bytes per element.
 const BF16: usize = 2;
 
-/// Tokens of every prompt, and of every completion.
+/// The assumed lengths of all prompts and completions, in tokens.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lengths {
     pub(super) prompt: usize,
     pub(super) completion: usize,
 }
 
-/// What a run takes. Times are in seconds, evaluations not included.
+/// The estimated duration of one step in seconds, excluding evaluations.
 #[derive(Debug)]
 pub(super) struct Forecast {
-    /// Time to sample the completions of a step.
+    /// The time to sample the step's completions.
     pub(super) sampling: f64,
-    /// Time to learn from them.
+    /// The time to train on the step's completions.
     pub(super) learning: f64,
-    /// Time to learn from them if the GPU did all the operations that it can.
+    /// The training time at the GPU's peak FLOP/s, which is a lower bound.
     pub(super) learning_floor: f64,
 }
 
@@ -41,7 +41,7 @@ impl Forecast {
         let prompts = config.algorithm.prompts_per_step as usize;
         let samples = config.algorithm.completions_per_prompt as usize;
 
-        // A learning pass takes a prompt with as many of its completions as fit.
+        // A micro-batch holds one prompt and as many of its completions as fit.
         let room = config.micro_batch_tokens() as usize;
         let fitting = room.saturating_sub(prompt) / completion.max(1);
         let parts = samples.div_ceil(fitting.clamp(1, samples));
@@ -68,9 +68,9 @@ impl Forecast {
     }
 }
 
-/// Seconds until `batch` sequences have decoded their completions. Each step reads all weights once, and the keys and
-/// values of each sequence, which is half-way through its completion on average. Prompts are not counted: that takes less
-/// than learning, which computes them too.
+/// Estimates the seconds to decode a batch of completions. Each decode step reads all weights once,
+/// and the KV cache of each sequence, which on average holds half of its completion. Prefill is
+/// ignored, because it costs less than training on the same prompts.
 fn decoding(
     model: &ModelConfig,
     dtype: Dtype,
@@ -87,14 +87,14 @@ fn decoding(
     lengths.completion as f64 * reading.max(computing) / EFFICIENCY
 }
 
-/// Operations of a learning pass over a prompt and `completions` of its completions. A weight takes a multiplication and
-/// an addition per token forward, and as many for the gradient of its input; it gets no gradient itself, being frozen. The
-/// adapter is too small to count.
+/// Counts the FLOPs of training on one prompt with `completions` completions. Each weight costs two
+/// FLOPs per token in the forward pass and two for the input gradient. The weights are frozen, so
+/// they need no gradient, and the adapter is negligible.
 fn learning_operations(model: &ModelConfig, lengths: Lengths, completions: usize) -> f64 {
     let [prompt, completion] = [lengths.prompt, lengths.completion].map(|tokens| tokens as f64);
     let count = completions as f64;
     let products = 4.0 * model.parameter_count() as f64 * (prompt + count * completion);
-    // Attention has two products for each pair of a token and one before it, and backward four.
+    // For each causal pair of tokens, attention takes two matmuls forward and four backward.
     let pairs = prompt * prompt / 2.0 + count * completion * (prompt + completion / 2.0);
     let attention = 12.0 * pairs * (model.layers * model.heads * model.head_dim) as f64;
     products + attention
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn few_sequences_wait_for_memory_and_many_for_arithmetic() {
-        // Twice the bandwidth of a GPU that does one operation for each byte.
+        // The two GPUs differ only in memory bandwidth, by a factor of two.
         let [slow, fast] = [1e12, 2e12].map(|bandwidth| GpuSpeed {
             bandwidth,
             flops: 1e14,
@@ -167,7 +167,7 @@ mod tests {
         let gain = |batch| seconds(slow, batch) / seconds(fast, batch);
         assert!((gain(1) - 2.0).abs() < 1e-9);
         assert!((gain(1000) - 1.0).abs() < 1e-9);
-        // One token of one sequence reads 1.78 billion weights of two bytes.
+        // Decoding one token reads 1.78 billion weights of two bytes each.
         assert!((seconds(slow, 1) * EFFICIENCY * 1e3 - 3.55).abs() < 0.01);
     }
 }

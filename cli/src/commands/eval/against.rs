@@ -1,4 +1,4 @@
-//! `tina eval --against`: a model behind an API answers the same problems.
+//! `tina eval --against`: evaluates a remote model on the same examples, as a baseline.
 
 use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
@@ -13,30 +13,31 @@ use tina_synthetic_data::{Price, Question, RemoteModel, Reply};
 
 use crate::{Failure, words};
 
-/// Requests under way at a time.
+/// This many requests are in flight at a time.
 const SLOTS: usize = 4;
-/// Large models say more than a trained one, and may think first. They get at least this many tokens.
+/// The remote model may generate at least this many tokens, because large models are more verbose
+/// than a fine-tuned one and may reason first.
 const MAX_TOKENS: u32 = 2048;
 const PATIENCE: Duration = Duration::from_secs(600);
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Comparison with another model")]
 pub(super) struct AgainstArgs {
-    /// Address of an OpenAI-compatible API whose model answers the same problems
+    /// URL of an OpenAI-compatible API whose model is evaluated on the same examples
     #[arg(long, value_name = "URL")]
     against: Option<String>,
-    /// Name of the model, where the API has several
+    /// Model name, if the API serves several
     #[arg(long, value_name = "NAME", requires = "against")]
     against_model: Option<String>,
-    /// Environment variable with the API's key
+    /// Environment variable that holds the API key
     #[arg(long, value_name = "VARIABLE", requires = "against")]
     against_key_env: Option<String>,
-    /// Dollars for a million tokens that the model reads and writes, e.g. 0.15,0.6
+    /// Price in dollars per million input and output tokens, e.g. 0.15,0.6
     #[arg(long, value_name = "INPUT,OUTPUT", requires = "against")]
     against_price: Option<Price>,
 }
 
-/// The model to compare with, and what judges its answers.
+/// The remote model to compare with, and the verifier that scores its completions.
 pub(super) struct Rival {
     name: String,
     server: OpenAiServer,
@@ -51,12 +52,13 @@ pub(super) struct Results {
     suite: String,
     pass_at_1: Estimate,
     ms_per_answer: f64,
-    /// `None` if no price is known.
+    /// The cost of 1,000 completions, or `None` if no price is known.
     usd_per_thousand: Option<f64>,
 }
 
 impl Rival {
-    /// The model that the arguments name, if any. `own_rewards` says that the config's rewards judge answers.
+    /// Returns the model that `--against` names, if any. With `own_rewards`, its completions are
+    /// scored by the config's verifier instead of the default one.
     pub(super) fn of(
         args: &AgainstArgs,
         config: &RunConfig,
@@ -83,7 +85,8 @@ impl Rival {
         }))
     }
 
-    /// Asks the model all problems of an evaluation. Its replies stay in the evaluation's folder. This blocks.
+    /// Prompts the model with all examples of an evaluation, blocking until it is done. Responses
+    /// are cached in the evaluation's folder.
     pub(super) fn ask(self, evaluated: &Evaluated) -> Result<Vec<Results>, String> {
         let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
         let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
@@ -118,7 +121,8 @@ impl Rival {
     }
 }
 
-/// A suite's problems as questions. A trained model knows labels that its prompts don't list, so the other is told them.
+/// Builds the remote model's prompts for a suite. Labels that a prompt doesn't list are appended,
+/// because only the fine-tuned model knows them from training.
 fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
     let problems = suite.problems.iter().map(|(problem, _)| problem);
     let references: Vec<_> = problems.map(|one| (&*one.prompt, &one.answer)).collect();
@@ -137,7 +141,7 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
     })
 }
 
-/// A table of the adapters' results beside those of the other model.
+/// Renders a Markdown table that compares the adapters with the remote model.
 pub(super) fn table(report: &EvaluationReport, others: &[Results]) -> String {
     let mut table = "| model | suite | right (95 % interval) | ms an answer | 1,000 answers |\n| --- | --- | --- | --- | --- |\n".to_owned();
     let own = report.adapters.iter().flat_map(|adapter| {

@@ -10,7 +10,7 @@ use tina_run_state::{
 
 use crate::{Failure, example::UsageExample, words, words::quoted};
 
-/// What the card comes with.
+/// The kind of export that the model card describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Folder,
@@ -20,12 +20,13 @@ pub(super) enum Form {
 
 pub(super) struct Card<'a> {
     pub(super) config: &'a RunConfig,
-    /// It is `None` if the run's journal is gone.
+    /// The run's journal, or `None` if it is missing.
     pub(super) journal: Option<&'a Reader>,
-    /// The step that made the adapter: 0 for the base model, and `None` for an adapter that isn't the run's.
+    /// The adapter's training step: 0 for the base model, and `None` if no step of the run produced
+    /// it.
     pub(super) step: Option<u64>,
     pub(super) form: Form,
-    /// How merged matrices are stored.
+    /// The dtype of the merged weight matrices.
     pub(super) stored: Option<StoredAs>,
     /// The name of the exported file or folder.
     pub(super) name: String,
@@ -63,25 +64,26 @@ impl Card<'_> {
         ))
     }
 
-    /// Whether the config is that of a training run; an adapter by itself has neither rewards nor an environment.
+    /// Whether the config comes from a training run. A standalone adapter's config has neither
+    /// rewards nor an environment.
     fn is_of_training(&self) -> bool {
         !self.config.reward.is_empty() || self.config.has_environment()
     }
 
-    /// The program that the model was trained to talk with; empty if there was none.
+    /// Returns the command of the training environment, or an empty string if there was none.
     fn environment(&self) -> String {
         let parts = self.config.environment.command.iter();
         parts.map(|part| shown(part)).collect::<Vec<_>>().join(" ")
     }
 
-    /// The model that the run learned from beside its rewards; empty if there was none.
+    /// Describes the distillation teacher, or returns an empty string if there was none.
     fn teacher(&self) -> String {
         let (config, teacher) = (self.config, &self.config.teacher);
         if !config.has_teacher() {
             return String::new();
         }
         let mut text = match (&teacher.url, &teacher.model) {
-            // A server's address says nothing to others.
+            // The server's URL is useless to readers of the card, so only the model is named.
             (Some(_), Some(name)) => shown(name),
             (Some(_), None) => "a model behind a server".to_owned(),
             (None, _) => shown(teacher.source.as_ref().unwrap_or(&config.model.source)),
@@ -95,7 +97,7 @@ impl Card<'_> {
         text
     }
 
-    /// The base model's name on the Hub, if it is there.
+    /// Returns the base model's repository on the Hugging Face Hub, if it came from there.
     fn repository(&self) -> Option<String> {
         match self.config.model.source.parse() {
             Ok(ModelSource::Hub { repo, .. }) => Some(repo),
@@ -103,7 +105,7 @@ impl Card<'_> {
         }
     }
 
-    /// What the Hub reads.
+    /// Returns the YAML front matter, which the Hub reads as metadata.
     fn front(&self) -> String {
         let (library, relation) = match self.form {
             Form::Folder => ("transformers", "finetune"),
@@ -146,7 +148,7 @@ impl Card<'_> {
                     format!("{percent} of {} held-out problems", eval.problems)
                 });
                 rows.push((accuracy, right.unwrap_or_else(|| "not measured".to_owned())));
-                // There is none where the reward only says right or wrong.
+                // Binary rewards have no separate mean, because it equals the accuracy.
                 let mean = eval.and_then(reward_of).map(words::number);
                 rows.push((reward, mean.unwrap_or_default()));
             };
@@ -172,7 +174,7 @@ impl Card<'_> {
         Ok(rows)
     }
 
-    /// How to ask it, as it was asked in training.
+    /// Returns instructions for prompting the model in the same format as in training.
     fn usage(&self) -> String {
         let code = match self.form {
             Form::Gguf => self.commands(),
@@ -219,7 +221,7 @@ impl Card<'_> {
             )
         };
         let (place, repository) = (json!(self.name), self.repository());
-        // Only the Hub's models have a name that transformers knows.
+        // transformers can load a base model by name only if it is on the Hub.
         let base = json!(repository.as_deref().unwrap_or("base"));
         let is_adapter = self.form == Form::Adapter;
         let (import, model, adapter) = if is_adapter {
@@ -247,7 +249,7 @@ impl Card<'_> {
     }
 }
 
-/// A source without the place where it lies on this machine.
+/// Shortens an absolute path to its file name, so that the card doesn't leak local paths.
 fn shown(source: &str) -> String {
     match source.rsplit_once('/') {
         Some((_, name)) if source.starts_with('/') => name.to_owned(),

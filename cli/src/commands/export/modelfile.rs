@@ -1,4 +1,5 @@
-//! Ollama's `Modelfile` for a GGUF file: the model is asked as the run's evaluation asked it.
+//! Writes Ollama's `Modelfile` for a GGUF file, with the prompt format and sampling parameters of
+//! the run's evaluations.
 
 mod tools;
 
@@ -7,14 +8,14 @@ use tina_config::RunConfig;
 use tina_data::{QuestionTemplate, ToolList, turn};
 use tina_model::{ChatTemplate, TextModel};
 
-// What stands for texts while the chat template is taken apart.
+// These placeholders are rendered through the chat template to find the text around each message.
 const SYSTEM: &str = "@system@";
 const ANSWER: &str = "@answer@";
 const PROMPT: &str = "@prompt@";
-/// Tokens of a conversation that Ollama keeps by default.
+/// Ollama's default context length, in tokens.
 const CONTEXT: usize = 4096;
 
-/// The file's text; `file` is the GGUF file beside it.
+/// Returns the Modelfile's text. `file` is the name of the GGUF file in the same folder.
 pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String {
     let chat = model.chat.as_ref().filter(|_| config.data.chat);
     let turns = chat.and_then(|chat| Turns::of(chat, &first_token(model)));
@@ -26,7 +27,8 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
         .map_or_else(|| prompt.clone(), |turns| turns.template(&prompt));
     let functions = ToolList::of_config(config).ok().flatten();
     let with_tools = functions.and_then(|list| tools::template(model, list.functions()));
-    // Beside functions a template's own system message is either left out or part of their text.
+    // With tools, the chat template either omits its default system message or includes it in the
+    // tool list.
     let default = turns
         .and_then(|turns| turns.default_system)
         .filter(|_| with_tools.is_none());
@@ -52,7 +54,8 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
     )
 }
 
-/// A text in Go's template language. Braces would begin an action there, and three quotes end a text in a Modelfile.
+/// Escapes text for a Go template, in which `{{` starts an action. Triple quotes are escaped too,
+/// because they end a string in a Modelfile.
 fn literal(text: &str) -> String {
     match text.contains("{{") || text.ends_with('{') || text.contains("\"\"\"") {
         true => format!("{{{{ {} }}}}", json!(text)),
@@ -60,7 +63,7 @@ fn literal(text: &str) -> String {
     }
 }
 
-/// A text in a Modelfile, which has no escapes.
+/// Quotes a string for a Modelfile, whose syntax has no escapes.
 fn quoted(text: &str) -> String {
     let quotes = if text.contains(['"', '\n']) {
         "\"\"\""
@@ -70,7 +73,8 @@ fn quoted(text: &str) -> String {
     format!("{quotes}{text}{quotes}")
 }
 
-/// The token that every program puts before a text by itself; often none.
+/// Returns the BOS token that inference engines add automatically, or an empty string if there is
+/// none.
 fn first_token(model: &TextModel) -> String {
     let tokenizer = &model.tokenizer;
     match (tokenizer.encode_document("a"), tokenizer.encode("a")) {
@@ -82,22 +86,23 @@ fn first_token(model: &TextModel) -> String {
     }
 }
 
-/// A chat template as pieces of text between what is said.
+/// The fixed text that a chat template puts around the messages.
 #[derive(Debug, PartialEq)]
 struct Turns {
-    /// Before the system message, and from there to the first question; none where there can't be one.
+    /// The text before the system message, and between it and the first user message. This is
+    /// `None` if the template doesn't support system messages.
     system: Option<(String, String)>,
-    /// Before a question without a system message.
+    /// The text before a user message that doesn't follow a system message.
     user: String,
-    /// From the question to the answer.
+    /// The text between a user message and the assistant's response.
     assistant: String,
-    /// Behind the answer.
+    /// The text after the assistant's response.
     end: String,
     default_system: Option<String>,
 }
 
 impl Turns {
-    /// None where the template does more than that.
+    /// Returns `None` if the template does more than put fixed text around the messages.
     fn of(chat: &ChatTemplate, first_token: &str) -> Option<Self> {
         let render = |turns: &[(&str, &str)], answer: bool| {
             let turns = turns.iter().map(|(role, content)| turn(role, *content));
@@ -133,7 +138,7 @@ impl Turns {
         })
     }
 
-    /// In Go's template language; `prompt`: the user's message in it.
+    /// Builds the Go template. `prompt` is the template fragment for the user's message.
     fn template(&self, prompt: &str) -> String {
         let (user, assistant, end) = (&self.user, &self.assistant, &self.end);
         let start = match &self.system {
@@ -169,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_chat_template_is_taken_apart() {
-        // As SmolLM2's.
+        // This is SmolLM2's template.
         let chat = "{% for message in messages %}{% if loop.first and messages[0]['role'] != 'system' %}\
             {{ '<|im_start|>system\nYou are SmolLM<|im_end|>\n' }}{% endif %}\
             {{'<|im_start|>' + message['role'] + '\n' + message['content'] + '<|im_end|>' + '\n'}}\
@@ -182,7 +187,8 @@ mod tests {
              <|im_start|>user\n{{ end }}{{ .Prompt }}<|im_end|>\n<|im_start|>assistant\n{{ .Response }}\
              <|im_end|>\n"
         );
-        // One that has no place for a system message, behind a token that programs add by themselves.
+        // This template rejects system messages, and starts with a BOS token that engines add
+        // automatically.
         let chat = "<s>{% for m in messages %}{% if m.role == 'system' %}{{ raise_exception('no') }}{% endif %}\
             [{{ m.role }}]{{ m.content }}{% endfor %}{% if add_generation_prompt %}[assistant]{% endif %}";
         let turns = Turns::of(&ChatTemplate::new(chat, &[]).unwrap(), "<s>").unwrap();

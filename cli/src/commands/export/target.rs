@@ -1,4 +1,5 @@
-//! Where an export goes. It is written beside its place and renamed when it is whole.
+//! The destination of an export. Files are written to a temporary sibling folder, and renamed when
+//! all are complete.
 
 use std::{
     fs,
@@ -10,15 +11,16 @@ use tempfile::TempDir;
 
 use crate::Failure;
 
-/// A folder, or a GGUF file with two more beside it: `model.gguf`, `model.README.md`, `model.Modelfile`.
+/// An output folder, or a GGUF file with two companions: `model.gguf`, `model.README.md` and
+/// `model.Modelfile`.
 pub(super) struct Target {
     to: PathBuf,
-    /// Of the same file system.
+    /// The staging folder is on the same file system as `to`, so that renaming works.
     work: TempDir,
 }
 
 impl Target {
-    /// Refuses what is there already, unless it may be replaced.
+    /// Fails if the destination exists, unless `force` is set.
     pub(super) fn new(to: &Path, force: bool) -> Result<Self, Failure> {
         let to = std::path::absolute(to)?;
         let parent = to.parent().ok_or("--to names no file or folder")?;
@@ -45,7 +47,7 @@ impl Target {
         }
     }
 
-    /// Whether there is nothing yet, or an empty folder.
+    /// Whether the destination is missing or an empty folder.
     fn is_free(&self) -> bool {
         fs::read_dir(&self.to).map_or(!self.to.exists(), |mut all| all.next().is_none())
     }
@@ -55,25 +57,26 @@ impl Target {
         extension.is_some_and(|extension| extension.eq_ignore_ascii_case("gguf"))
     }
 
-    /// The last part of its path.
+    /// Returns the destination's file name.
     pub(super) fn name(&self) -> String {
         let name = self.to.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
     }
 
-    /// Where a file is written until all are.
+    /// Returns the temporary path to which a file is written before [`Self::publish`].
     pub(super) fn place(&self, name: &str) -> PathBuf {
         self.work.path().join(name)
     }
 
-    /// The name of a file that belongs to the GGUF file: `model.Modelfile`.
+    /// Returns the name of a companion of the GGUF file, such as `model.Modelfile`.
     pub(super) fn beside(&self, name: &str) -> String {
         let path = self.to.with_extension(name);
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
     }
 
-    /// Where it is in the end. Beside a GGUF file there may be another README.md.
+    /// Returns a file's final path. The model card of a GGUF file gets a prefix, because the folder
+    /// may have a README.md of its own.
     fn goes_to(&self, name: &str) -> PathBuf {
         match self.is_gguf() {
             true if name == "README.md" => self.to.with_file_name(self.beside(name)),
@@ -82,7 +85,7 @@ impl Target {
         }
     }
 
-    /// Brings all files to their places; returns them by name.
+    /// Moves all files to their final paths, and returns their names and paths.
     pub(super) fn publish(self) -> Result<Vec<(String, PathBuf)>, Failure> {
         let mut files = Vec::new();
         for entry in fs::read_dir(self.work.path())? {
@@ -122,7 +125,7 @@ mod tests {
         let target = Target::new(&to, false).unwrap();
         fs::write(target.place("a"), "1").unwrap();
         assert!(!to.exists());
-        // Left at an error.
+        // Dropping the target simulates a failed export.
         drop(target);
         assert_eq!(names(place.path()), [""; 0]);
 

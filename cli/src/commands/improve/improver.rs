@@ -1,5 +1,5 @@
-//! An adapter that learns corrections. Each step has some of them beside the adapter's own right answers to problems of its
-//! run, so that it forgets neither what it answered nor how.
+//! Fine-tunes an adapter on corrections. To prevent catastrophic forgetting, each batch also
+//! replays the original adapter's correct completions of training examples.
 
 use std::sync::Arc;
 
@@ -19,17 +19,18 @@ use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 use super::report::Answer;
 use crate::Failure;
 
-/// The most corrections in a step, and the number of the run's own problems beside them.
+/// A step has at most this many corrections, and this many replayed training examples.
 const CORRECTIONS_PER_STEP: usize = 12;
 const PROBLEMS_PER_STEP: usize = 12;
-/// A round has this many steps at least, and goes through the corrections at least twice.
+/// A round has at least this many steps, and makes at least two passes over the corrections.
 const STEPS_PER_ROUND: usize = 10;
 /// The learning rate, as a multiple of the run's `learner.lr`.
 const LR_FACTOR: f64 = 3.0;
-/// The rate rises during this many steps. A new optimiser's first steps move every weight by the whole rate.
+/// The learning rate warms up for this many steps, because a fresh AdamW moves every weight by the
+/// full rate at first.
 const RAMP_STEPS: usize = 3;
 
-/// A correction as tokens.
+/// A correction with its tokenized training sequence.
 pub(super) struct TokenizedCorrection {
     pub(super) correction: Correction,
     sequence: TrainingSequence,
@@ -48,7 +49,7 @@ impl TokenizedCorrection {
             return Err(format!("the correction of {question:?} has {length} tokens, and the model takes {context}; shorten or delete it").into());
         }
         let sequence = TrainingSequence {
-            // A reward of one half teaches nothing.
+            // Rewards from 0 to 1 map to advantages from -1 to 1, so 0.5 gives no gradient.
             advantage: (2.0 * correction.reward - 1.0).into(),
             ..TrainingSequence::new(prompt, tokens)
         };
@@ -59,7 +60,7 @@ impl TokenizedCorrection {
     }
 }
 
-/// A greedy answer.
+/// A completion from greedy decoding.
 struct Completion {
     tokens: Vec<u32>,
     text: String,
@@ -70,7 +71,8 @@ pub(super) struct Improver<'a> {
     config: &'a RunConfig,
     format: &'a ChatFormat,
     corrections: &'a [TokenizedCorrection],
-    /// The log-prob of each correction's answer before learning, if it is a rated one.
+    /// The log-prob of each rated response before training. Corrections that give a reference
+    /// answer have `None`.
     first_logprobs: Vec<Option<f32>>,
     held_out: Vec<Arc<Prompt>>,
     problems: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
@@ -90,7 +92,8 @@ impl<'a> Improver<'a> {
         decoder: Decoder,
         adapter: Adapter,
     ) -> Result<Self, Failure> {
-        // A problem that was corrected is no test any more, and its old answer may be what was wrong.
+        // Corrected examples are excluded: they would leak into the evaluation, and their old
+        // reference answer may be wrong.
         let is_left = move |problem: &Arc<Prompt>| {
             corrections
                 .iter()
@@ -162,8 +165,9 @@ impl<'a> Improver<'a> {
         Ok(())
     }
 
-    /// Learns step `step` of a round of `steps`, with its share of the first adapter's `own` right answers.
-    /// The rate falls within a round, so that the adapter has settled when it is checked.
+    /// Runs optimizer step `step` of a round of `steps`, on corrections and a slice of the `replay`
+    /// sequences. The learning rate decays within the round, so that the adapter is stable when it
+    /// is evaluated.
     fn learn(
         &mut self,
         own: &[TrainingSequence],
@@ -176,7 +180,8 @@ impl<'a> Improver<'a> {
             let one = &self.corrections[at];
             let mut sequence = one.sequence.clone();
             if let Some((now, first)) = self.rated_logprob(one)?.zip(self.first_logprobs[at]) {
-                // This is the policy gradient of the answer's reward. It fades once a bad answer has become unlikely.
+                // The importance sampling ratio weights the policy gradient, so the update fades
+                // once a bad response has become unlikely.
                 sequence.weight = f64::from(now - first).exp().min(1.0).into();
             }
             batch.push(sequence);
@@ -199,7 +204,8 @@ impl<'a> Improver<'a> {
         Ok(())
     }
 
-    /// The log-prob of a rated answer now. A right answer needs none.
+    /// Returns the current log-prob of a rated response, or `None` if the correction gives a
+    /// reference answer.
     fn rated_logprob(&self, one: &TokenizedCorrection) -> Result<Option<f32>, Failure> {
         if one.correction.is_right() {
             return Ok(None);
@@ -218,7 +224,8 @@ impl<'a> Improver<'a> {
         Ok(self.right_answers(&self.held_out.clone()).await?.len())
     }
 
-    /// Answers problems, and returns the answers that the run's rewards find right, each with its prompt.
+    /// Generates a completion for each example, and returns those that the run's rewards score as
+    /// correct.
     async fn right_answers(
         &mut self,
         problems: &[Arc<Prompt>],
@@ -290,7 +297,7 @@ impl<'a> Improver<'a> {
         }
     }
 
-    /// Greedy answers without a form, as `tina serve` gives them.
+    /// Generates with greedy, unconstrained decoding, as `tina serve` does.
     fn complete(
         &mut self,
         prompts: Vec<Vec<u32>>,

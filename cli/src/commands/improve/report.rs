@@ -1,4 +1,4 @@
-//! What an improvement has changed, for people and as JSON.
+//! The report of `tina improve`, as text and as JSON.
 
 use std::fmt::Write as _;
 
@@ -7,18 +7,19 @@ use tina_reward::calls::shown_gold;
 
 use super::{improver::TokenizedCorrection, met};
 
-/// The characters of a question or an answer that a terminal shows.
+/// Questions and answers are truncated to this many characters in the terminal.
 const SHOWN: usize = 100;
 
-/// The model's answer to the prompt of a correction.
+/// The model's response to the prompt of a correction.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Answer {
     pub(super) text: String,
-    /// Whether it is the right answer, or another one than that which was rated as bad.
+    /// Whether the response satisfies the correction: it matches a good answer, or differs from one
+    /// that was rated as bad.
     pub(super) meets: bool,
 }
 
-/// How many held-out problems there are, and how many of them are answered rightly.
+/// The number of held-out examples, and how many were correct before and after training.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct HeldOut {
     pub(super) problems: usize,
@@ -37,9 +38,9 @@ struct Compared {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
-    /// Whether `best` and `latest` are another adapter now.
+    /// Whether `best` and `latest` now point to a different adapter.
     pub(super) changed: bool,
-    /// The name of that adapter.
+    /// The name of the adapter that `best` now points to.
     adapter: Option<String>,
     pub(super) message: String,
     held_out: Option<HeldOut>,
@@ -47,7 +48,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// `adapter` is the name of the new adapter, if it was taken up.
+    /// `adapter` is the name of the new adapter, if it was accepted.
     pub(super) fn new(
         corrections: &[TokenizedCorrection],
         [first, last]: [Vec<Answer>; 2],
@@ -110,7 +111,7 @@ impl Report {
         }
     }
 
-    /// Each correction, with the model's answers before and after.
+    /// Lists each correction with the model's responses before and after training.
     pub(super) fn table(&self) -> String {
         let mut text = String::new();
         for one in &self.corrections {
@@ -134,7 +135,8 @@ impl Report {
     }
 }
 
-/// The beginning of a text, without characters that a terminal would act on.
+/// Truncates a text to one line, and replaces control characters so that they can't affect the
+/// terminal.
 fn line(text: &str) -> String {
     let plain = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     let more = text.chars().nth(SHOWN).map(|_| '…');

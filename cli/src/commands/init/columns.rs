@@ -1,4 +1,4 @@
-//! Which columns of a file hold question and answer. Where their names don't say it, what is in them does.
+//! Detects a dataset's question and answer columns, by their names or else by their contents.
 
 use std::collections::HashSet;
 
@@ -15,38 +15,39 @@ use tina_data::{
 use super::Args;
 use crate::{Failure, words::argument};
 
-/// Fields of a code problem's tests, as `examples/rewards/unit_tests.py` reads them.
+/// The fields in which `examples/rewards/unit_tests.py` looks for an example's unit tests.
 const TESTS: [&str; 3] = ["tests", "test_list", "test"];
 
-/// Names of columns with a query or a command.
+/// Columns with these names hold a query or a command.
 const CODE: [&str; 6] = ["query", "sql", "sparql", "cypher", "cmd", "command"];
 
 pub(super) struct Columns {
     pub(super) question: String,
     pub(super) answer: String,
-    /// The answer is code, judged by the tests of its row.
+    /// Whether the answer is code that the row's unit tests score.
     pub(super) has_tests: bool,
 }
 
-/// How well a column suits as the answer.
+/// How likely a column is to hold the answer, from least to most likely.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fit {
-    /// A row number or a long text.
+    /// The column holds row numbers, ids or long texts.
     None,
-    /// Always the same in the first rows: some files are sorted by their answers.
+    /// The column is constant in the first rows. It may still be the answer if the file is sorted
+    /// by it.
     Same,
-    /// Often the date of entry, but it may also be what is asked for.
+    /// The column holds dates. These are usually timestamps, but can be the answer.
     Date,
-    /// Short, with no relation to the question that could be seen.
+    /// The values are short, but have no visible relation to the question.
     Possible,
-    /// It stands in the question's text, or has few values.
+    /// The values occur in the question's text, or are a small set of labels.
     Good,
-    /// It names one of the row's choices.
+    /// The value names one of the row's multiple-choice options.
     Choice,
 }
 
 impl Columns {
-    /// Finds the columns that `args` doesn't name.
+    /// Detects the columns that `args` doesn't name.
     pub(super) fn of(args: &Args, source: &Source) -> Result<Self, Failure> {
         let rows = first_rows(&source.files()?)?;
         let Fields {
@@ -72,7 +73,8 @@ impl Columns {
         }
         let (question, answer) = match (question, answer) {
             (Some(question), Some(answer)) => (question, answer),
-            // Built-in problems, or rows that can't be read: the reader of problems says why.
+            // The dataset is built in or unreadable. In the latter case, the dataset reader reports
+            // the error.
             _ if names.is_empty() => ("question".to_owned(), "answer".to_owned()),
             (question, _) => return Err(unclear(args, &names, question).into()),
         };
@@ -84,7 +86,8 @@ impl Columns {
     }
 }
 
-/// A column, or what is within the objects in it; of a list of objects the first one counts.
+/// Returns the dotted paths of a column's nested fields. A list of objects is represented by its
+/// first element.
 fn paths(rows: &[Row], name: &str) -> Vec<String> {
     let first = rows.iter().find_map(|row| row.get(name));
     first.map_or_else(Vec::new, |value| within(value, name.to_owned()))
@@ -92,7 +95,7 @@ fn paths(rows: &[Row], name: &str) -> Vec<String> {
 
 fn within(value: &Value, path: String) -> Vec<String> {
     match value {
-        // What it says yes to is the answer.
+        // An object of label flags is a single answer, so its fields aren't separate columns.
         Value::Object(_) if answers(value).is_some() => vec![path],
         Value::Object(fields) => {
             let fields = fields.iter();
@@ -106,18 +109,19 @@ fn within(value: &Value, path: String) -> Vec<String> {
     }
 }
 
-/// What a column has to ask in each row.
+/// Returns a column's value in each row, rendered as a question.
 fn texts(rows: &[Row], name: &str) -> impl Iterator<Item = String> {
     rows.iter()
         .filter_map(move |row| rows::question(&*field(row, name)?))
 }
 
-/// The column with the longest texts, where equal ones count once. Of columns that are about as long the first one: tables
-/// usually begin with what is given.
+/// Returns the column with the most text, counting duplicates once. Among columns of similar length
+/// the first wins, because tables usually start with the input.
 fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<String> {
     let length = |name: &String| {
         let texts: HashSet<String> = texts(rows, name).collect();
-        // An address of a web page or an id has no spaces, but neither has a Chinese text or "3+4=?".
+        // URLs and ids have no spaces, but neither does Chinese text or "3+4=?", so only long ASCII
+        // words count.
         let is_long_word = |text: &str| text.len() > 15 && text.is_ascii() && !text.contains(' ');
         let is_id = |text: &&String| {
             is_long_word(text)
@@ -138,15 +142,16 @@ fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<Strin
     longest.map(|(_, name)| name.clone())
 }
 
-/// The column that is named for code. Beside a question that is what is asked for, whatever labels the rows have.
+/// Finds a column whose name indicates code, such as `sql`. It takes precedence over label columns
+/// as the answer.
 fn code_column(names: &[String], question: &str) -> Option<String> {
     let is_code = |name: &&String| CODE.iter().any(|code| name.eq_ignore_ascii_case(code));
     let mut others = names.iter().filter(|name| *name != question);
     others.find(is_code).cloned()
 }
 
-/// The column that suits best as the answer to this question. Of several the last one, where tables usually have what is to
-/// be found out.
+/// Returns the column that most likely holds the answer. Ties go to the last column, because tables
+/// usually end with the target.
 fn best_answer(rows: &[Row], names: &[String], question: &str) -> Option<String> {
     let others = names.iter().filter(|name| *name != question);
     let fits = others.map(|name| (fit(rows, name, question), name));
@@ -208,11 +213,11 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
     }
 }
 
-/// What to do with problems that have no right answers.
+/// Advice for datasets without reference answers.
 const NO_ANSWERS: &str = "\nWhere a pattern, a program or another model judges instead, no answers are needed: write a \
                           config with such a [[reward]] (docs/rewards.md)";
 
-/// What has to be named, all at once, with a command that can be copied.
+/// Builds the error for ambiguous columns, with a command that the user can copy.
 fn unclear(args: &Args, names: &[String], question: Option<String>) -> String {
     let file = &args.problems;
     let columns = first_names(names);

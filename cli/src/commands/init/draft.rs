@@ -1,4 +1,4 @@
-//! What a file's problems are like, and the config that suits them.
+//! Inspects a dataset and drafts a config that suits it.
 
 use std::{
     collections::HashSet,
@@ -24,26 +24,29 @@ use super::{
 };
 use crate::Failure;
 
-/// Problems that are held out: enough for an interval of 14 points at most, and a quarter of a small file's.
+/// This many held-out examples give a confidence interval of at most 14 points. Small datasets hold
+/// out a quarter instead.
 const HELD_OUT: usize = 200;
-/// Steps that learn from rewards: with the quickstart's model some minutes on two cores.
+/// The number of RL steps. With the quickstart's model they take a few minutes on two cores.
 const STEPS: u64 = 50;
-/// Evaluations without a gain that end a run. Fewer would end it before the falling learning rate brings its gain.
+/// Early stopping ends a run after this many evaluations without improvement. Fewer would stop it
+/// before learning rate decay pays off.
 const PATIENCE: usize = 5;
-/// Prompts of such a step where answers are short.
+/// An RL step has this many prompts if the answers are short.
 const MANY: usize = 16;
-/// Tokens for a short calculation.
+/// This many tokens are enough for a short calculation.
 const CALCULATION: usize = 24;
-/// Tokens besides the longest right answer: a model says a few words around it until it has learned not to.
+/// Completions get this many tokens beyond the longest reference answer, because an untrained model
+/// wraps its answer in a sentence.
 const SENTENCE: usize = 12;
-/// Tokens of a prompt besides the question: the instruction, and what a chat template adds.
+/// This many prompt tokens are reserved for the instruction and the chat template.
 const AROUND: usize = 128;
 /// The default of `data.max_prompt_tokens`.
 const DEFAULT_ROOM: usize = 512;
-/// Texts that are tokenized to find the longest one, or the mean length.
+/// At most this many texts are tokenized to estimate the maximum or mean length.
 const SAMPLE: usize = 100;
 
-/// A config in the making.
+/// The values from which the config file is rendered.
 pub(super) struct Draft {
     name: String,
     model: String,
@@ -52,30 +55,31 @@ pub(super) struct Draft {
     answer: String,
     trained_on: usize,
     held_out: usize,
-    /// `None`: the run learns from rewards.
+    /// The schedule of supervised fine-tuning (SFT), or `None` if the run uses RL.
     from_answers: Option<Schedule>,
-    /// A bad row that was found, as an example.
+    /// The first invalid row, which the config quotes in a comment.
     bad_row: Option<String>,
     answers: AnswerKind,
-    /// `data.context_fields`
+    /// The value of `data.context_fields`.
     contexts: Vec<String>,
-    /// `data.tools`
+    /// The value of `data.tools`.
     tools: Option<String>,
-    /// Whether all problems have the same functions, so that the model learns them from the examples.
+    /// Whether all examples have the same tools, in which case the model can learn them without
+    /// full schemas.
     has_one_tool_list: bool,
-    /// `data.prompt_template`
+    /// The value of `data.prompt_template`.
     template: String,
-    /// Longest prompt in tokens, where the default has no room for it.
+    /// The value of `data.max_prompt_tokens`, if the default is too small.
     max_prompt_tokens: Option<usize>,
-    /// Longest completion in tokens, where it follows from the right answers.
+    /// The value of `sampling.max_tokens`, if the reference answers determine it.
     max_tokens: Option<usize>,
-    /// The model is told not to think before it answers.
+    /// Whether the config disables the model's thinking mode.
     skips_thinking: bool,
-    /// Where the program goes that judges code, as it is called from here.
+    /// The path of the reward program for code, relative to the working directory.
     judge: PathBuf,
 }
 
-/// A file's name with what a run may be called: letters, digits, `-` and `_`.
+/// Turns a file name into a valid run name, which has only letters, digits, `-` and `_`.
 pub(super) fn plain(name: &str) -> String {
     let plain = name.replace(|c: char| !c.is_alphanumeric() && c != '_', "-");
     match plain.trim_matches('-') {
@@ -85,7 +89,7 @@ pub(super) fn plain(name: &str) -> String {
 }
 
 impl Draft {
-    /// Reads the problems; `out` is where the config will be.
+    /// Reads the dataset and chooses the settings. `out` is the path of the future config.
     pub(super) fn of(
         args: &Args,
         source: &Source,
@@ -114,7 +118,7 @@ impl Draft {
         let max_tokens = max_tokens(&answers, texts.clone(), thinks, model)?;
         let prompt_tokens = longest_prompt(&read.problems, model)? + AROUND;
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
-        // Repeated problems count once.
+        // Duplicate examples count once.
         let problems: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
         let facts = Problems {
             answers: &answers,
@@ -127,7 +131,8 @@ impl Draft {
         let held_out = from_answers.as_ref().map(|schedule| schedule.held_out);
         let held_out = held_out.unwrap_or(HELD_OUT.min(problems.len() / 4));
         let instruction = PromptTemplate::escaped(&instruction);
-        // What all prompts begin with is computed once. Behind a long text a model follows it better.
+        // A leading instruction benefits from prefix caching, but after a long text the model
+        // follows a trailing one better.
         let template = match is_given && !facts.are_long() {
             _ if instruction.is_empty() => "{question}".to_owned(),
             true => format!("{instruction}\n\n{{question}}"),
@@ -157,12 +162,12 @@ impl Draft {
         })
     }
 
-    /// The program that the config asks to judge code, if it does.
+    /// Returns the path of the reward program, if the config needs one to score code.
     pub(super) fn judge(&self) -> Option<&Path> {
         (self.answers == AnswerKind::Code).then_some(&*self.judge)
     }
 
-    /// The config as a file with comments.
+    /// Renders the config as commented TOML.
     pub(super) fn to_toml(&self) -> String {
         format!(
             "# All keys: docs/keys.md or `tina check --keys`. Unset keys have defaults or are derived from the model.\n\n\
@@ -224,7 +229,7 @@ impl Draft {
         data + &format!("held_out = {}\n", self.held_out)
     }
 
-    /// How right answers are learned, where they are given and needn't be worked out.
+    /// Renders the sections for SFT, which is used if the answers need no reasoning.
     fn learning_from_answers(&self) -> String {
         let Some(schedule) = &self.from_answers else {
             return String::new();
@@ -244,11 +249,12 @@ impl Draft {
         )
     }
 
-    /// Sampling and batch, where the defaults don't suit the answers.
+    /// Renders sampling and batch settings, if the defaults don't suit the answers.
     fn sampling(&self) -> String {
         let mut sampling = String::new();
         if self.answers == AnswerKind::Choice && self.from_answers.is_none() {
-            // A model that chooses between few words soon gives the same one to all problems, unless it tries others often.
+            // With few possible answers, the policy collapses to one of them unless it keeps
+            // exploring.
             sampling += "# High enough that the model also tries answers that it finds unlikely.\ntemperature = 1.0\n";
         }
         if let Some(max_tokens) = self.max_tokens {
@@ -276,11 +282,12 @@ impl Draft {
             )
     }
 
-    /// The cost of long completions. It makes short ones shorter still, until a small model only guesses numbers.
+    /// Renders the length penalty. Short calculations get none, because it would make a small model
+    /// skip the calculation and guess.
     fn length_reward(&self) -> &'static str {
         match self.answers {
             AnswerKind::Number if self.max_tokens.is_some() => "",
-            // Right answers teach it to finish.
+            // SFT already teaches the model to stop.
             _ if self.from_answers.is_some() => "",
             _ => {
                 "\n[[reward]]\n# Penalty of up to 1 for completions that reach the token limit, so that the model learns to finish.\n\
@@ -308,12 +315,12 @@ impl Draft {
     }
 }
 
-/// A string as TOML writes it.
+/// Formats a string as a TOML literal.
 fn text(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// The problems in these columns, without bad rows.
+/// Reads the examples from these columns, skipping invalid rows.
 pub(super) fn read(
     args: &Args,
     source: &Source,
@@ -327,7 +334,7 @@ pub(super) fn read(
     Ok(read_problems(source, &format, BadRows::Skip)?)
 }
 
-/// What finds calls in the rows.
+/// Creates the reader for the rows' tool calls, with the tool list of `--tools` if there is one.
 fn tool_reader(args: &Args) -> Result<ToolReader, Failure> {
     let Some(file) = &args.tools else {
         return Ok(ToolReader::default());
@@ -347,7 +354,8 @@ fn has_one_tool_list(problems: &[Example]) -> bool {
     first.is_some_and(|first| lists.all(|other| other == first))
 }
 
-/// Tokens of the longest question, with its conversation and the functions that can be called.
+/// Returns the token count of the longest question or conversation, plus that of the longest tool
+/// list.
 fn longest_prompt(problems: &[Example], model: &TextModel) -> Result<usize, Failure> {
     let chats = || problems.iter().filter_map(|one| one.tool_chat.as_ref());
     let message = |message: &serde_json::Value| message.to_string();
@@ -358,7 +366,7 @@ fn longest_prompt(problems: &[Example], model: &TextModel) -> Result<usize, Fail
     Ok(longest_question + longest(chats().map(|chat| chat.tools.text()), model)?)
 }
 
-/// Whether such answers are written down at once, without being worked out.
+/// Whether answers of this kind are short and need no reasoning.
 fn is_short(answers: &AnswerKind) -> bool {
     matches!(
         answers,
@@ -366,7 +374,8 @@ fn is_short(answers: &AnswerKind) -> bool {
     )
 }
 
-/// The length of a completion that is enough for these right answers. `None` leaves it to the default.
+/// Returns a completion length that is enough for these reference answers, or `None` to use the
+/// default.
 fn max_tokens<'a>(
     answers: &AnswerKind,
     references: impl Iterator<Item = &'a str>,
@@ -382,7 +391,7 @@ fn max_tokens<'a>(
     })
 }
 
-/// Tokens of the longest text.
+/// Returns the token count of the longest text.
 fn longest<'a>(texts: impl Iterator<Item = &'a str>, model: &TextModel) -> Result<usize, Failure> {
     let mut texts: Vec<&str> = texts.collect();
     texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
@@ -394,7 +403,7 @@ fn longest<'a>(texts: impl Iterator<Item = &'a str>, model: &TextModel) -> Resul
     Ok(longest)
 }
 
-/// Tokens of a question, on average.
+/// Estimates the mean number of tokens per question.
 fn mean_length(problems: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Result<usize, Failure> {
     let every = problems.len().div_ceil(SAMPLE).max(1);
     let sample = problems.iter().step_by(every);
@@ -405,7 +414,8 @@ fn mean_length(problems: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Resu
     Ok(tokens / count.max(1))
 }
 
-/// A path as a config in another folder has to say it.
+/// Makes a path absolute if the config is in another folder, because a config's paths are relative
+/// to its own folder.
 fn from_folder_of(config: &Path, source: &str) -> Result<String, Failure> {
     let elsewhere = config
         .parent()
@@ -420,7 +430,7 @@ fn from_folder_of(config: &Path, source: &str) -> Result<String, Failure> {
 mod tests {
     use super::*;
 
-    /// The config for problems with these answers.
+    /// Drafts and parses the config for a dataset with this kind of answers.
     fn config(answers: AnswerKind, max_tokens: Option<usize>) -> tina_config::RunConfig {
         let draft = Draft {
             name: "t".to_owned(),

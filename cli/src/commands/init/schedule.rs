@@ -1,37 +1,42 @@
-//! How long a run learns from right answers, and how often it is evaluated meanwhile.
+//! Chooses the length, batch size and evaluation interval of a supervised fine-tuning (SFT) run.
 
 use std::ops::RangeInclusive;
 
 use tina_data::answer_kinds::AnswerKind;
 
-/// Right answers that a model sees of each kind of answer: enough for SmolLM2-135M to tell 150 intents apart.
+/// The model is trained on this many examples per distinct answer, which is enough for SmolLM2-135M
+/// to classify 150 intents.
 const EXAMPLES_PER_ANSWER: usize = 50;
-/// The fewest and the most examples. The most take SmolLM2-135M ten minutes on two cores, if questions are short.
+/// The bounds on the number of training examples. With short questions, the maximum takes
+/// SmolLM2-135M ten minutes on two cores.
 const EXAMPLES: RangeInclusive<usize> = 2_500..=7_500;
-/// Examples where the answer stands in the question, which is learned sooner.
+/// Extraction tasks, whose answer occurs in the question, need only this many examples.
 const EXTRACTS: usize = 480;
-/// Examples of calls, whose arguments take longer to learn than a label. They take SmolLM2-135M half an hour on two cores.
+/// Tool calls need this many examples, because arguments are harder to learn than labels. This
+/// takes SmolLM2-135M half an hour on two cores.
 const CALLS: usize = 6_400;
-/// How often a small file is gone through at most.
+/// A small dataset is trained for at most this many epochs.
 const PASSES: usize = 3;
-/// Examples of a step, and the fewest steps that are worth large ones.
+/// The bounds on the batch size. Within them, batches shrink so that a run has at least `MIN_STEPS`
+/// steps.
 const PER_STEP: RangeInclusive<usize> = 8..=32;
 const STEPS: usize = 20;
-/// From this many tokens on a question is long: steps are smaller then, and the instruction stands behind it.
+/// Questions with at least this many tokens get smaller batches and a trailing instruction.
 const LONG: usize = 100;
-/// The fewest and the most held-out problems. 200 give an interval of at most 14 points.
+/// The bounds on the number of held-out examples. 200 give a confidence interval of at most 14
+/// points.
 const HELD_OUT: RangeInclusive<usize> = 100..=200;
-/// The fewest and the most evaluations, with those before and after the run.
+/// The bounds on the number of evaluations, including those before and after training.
 const EVALUATIONS: RangeInclusive<usize> = 2..=9;
 
-/// What a schedule follows from.
+/// The properties of a dataset that determine its schedule.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Problems<'a> {
     pub(super) answers: &'a AnswerKind,
-    /// Problems in all, of which some are held out.
+    /// The total number of examples, including those that will be held out.
     pub(super) count: usize,
     pub(super) different_answers: usize,
-    /// The mean length of a question.
+    /// The mean number of tokens per question.
     pub(super) question_tokens: usize,
 }
 
@@ -40,7 +45,7 @@ pub(super) struct Schedule {
     pub(super) steps: usize,
     pub(super) prompts_per_step: usize,
     pub(super) held_out: usize,
-    /// Steps between two evaluations, or 0 for none between the first and the last one.
+    /// The number of steps between evaluations, or 0 to evaluate only before and after training.
     pub(super) eval_every: usize,
 }
 
@@ -49,7 +54,7 @@ impl Problems<'_> {
         self.question_tokens >= LONG
     }
 
-    /// The schedule of a run that learns from right answers alone.
+    /// Returns the schedule of a run that uses only SFT.
     pub(super) fn schedule(&self) -> Schedule {
         let most_held_out = self.count / 4;
         let trained_on = self.count - most_held_out.min(*HELD_OUT.end());
@@ -64,7 +69,8 @@ impl Problems<'_> {
             false => clamp((examples / STEPS).next_power_of_two() / 2, PER_STEP),
         };
         let steps = examples.div_ceil(prompts_per_step).max(1);
-        // To answer a problem takes two fifths of the time that an example takes, and a fifth of the run's time is enough.
+        // Evaluating an example costs two fifths of training on one, so this limits evaluation to a
+        // fifth of the training time.
         let answered = examples / 2;
         let held_out = clamp(answered / EVALUATIONS.end(), HELD_OUT).min(most_held_out);
         let evaluations = clamp(answered / held_out.max(1), EVALUATIONS);
@@ -114,7 +120,7 @@ mod tests {
             schedule(AnswerKind::Extract, [600, 500, 400]),
             [60, 8, 100, 0]
         );
-        // Small files are gone through three times.
+        // Small datasets are trained for three epochs.
         assert_eq!(schedule(labels(), [320, 4, 20]), [23, 32, 80, 8]);
         assert_eq!(schedule(AnswerKind::Words, [12, 12, 20]), [4, 8, 3, 2]);
         assert_eq!(schedule(AnswerKind::Words, [1, 1, 1]), [1, 8, 0, 0]);

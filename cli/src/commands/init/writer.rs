@@ -1,4 +1,5 @@
-//! `tina init --writer`: a larger model writes the problems before the config is made.
+//! `tina init --writer`: generates a synthetic dataset with a larger model before the config is
+//! created.
 
 use std::{
     fs,
@@ -14,27 +15,27 @@ use tina_synthetic_data::{Price, Task, Writer};
 use super::{Args, columns::Columns, draft};
 use crate::{Failure, run::same_command, words};
 
-/// The model that writes problems.
+/// The options of the synthetic data generator.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Problems that a larger model writes")]
 pub(super) struct WriterArgs {
-    /// Address of an OpenAI-compatible API whose model writes the problems, e.g. http://127.0.0.1:11434/v1. PROBLEMS
-    /// is then a list of functions, or a few rows
+    /// URL of an OpenAI-compatible API whose model generates the examples, e.g.
+    /// http://127.0.0.1:11434/v1. PROBLEMS is then a tool list, or a few seed examples
     #[arg(long, value_name = "URL")]
     pub(super) writer: Option<String>,
-    /// Name of the model, where the API has several
+    /// Model name, if the API serves several
     #[arg(long, value_name = "NAME", requires = "writer")]
     writer_model: Option<String>,
-    /// Environment variable with the API's key
+    /// Environment variable that holds the API key
     #[arg(long, value_name = "VARIABLE", requires = "writer")]
     writer_key_env: Option<String>,
-    /// Dollars for a million tokens that the model reads and writes, e.g. 0.15,0.6
+    /// Price in dollars per million input and output tokens, e.g. 0.15,0.6
     #[arg(long, value_name = "INPUT,OUTPUT", requires = "writer")]
     writer_price: Option<Price>,
-    /// Number of problems to write
+    /// Number of examples to generate
     #[arg(long, value_name = "N", default_value = "1000", requires = "writer")]
     writer_rows: NonZeroUsize,
-    /// File for the problems. The same command continues it
+    /// Output file for the examples. Running the same command again resumes it
     #[arg(
         long,
         value_name = "FILE",
@@ -42,10 +43,10 @@ pub(super) struct WriterArgs {
         requires = "writer"
     )]
     pub(super) writer_out: PathBuf,
-    /// Number of requests under way at a time
+    /// Number of concurrent requests
     #[arg(long, value_name = "N", default_value = "8", requires = "writer")]
     writer_slots: NonZeroUsize,
-    /// Maximum length of a reply, thoughts included
+    /// Maximum length of a response, including reasoning tokens
     #[arg(
         long,
         value_name = "TOKENS",
@@ -53,7 +54,7 @@ pub(super) struct WriterArgs {
         requires = "writer"
     )]
     writer_max_tokens: u32,
-    /// Seconds that a reply may take, retries included
+    /// Timeout of a request, including retries
     #[arg(
         long,
         value_name = "SECONDS",
@@ -63,7 +64,8 @@ pub(super) struct WriterArgs {
     writer_timeout: u32,
 }
 
-/// The functions in a file that lists some. Rows may have a field `name` too, so a function needs parameters.
+/// Parses a file as a tool list. At least one tool must have parameters, because dataset rows can
+/// have a `name` field too.
 pub(super) fn tools_in(file: &str) -> Option<ToolList> {
     let is_small = fs::metadata(file).ok()?.len() < 16 << 20;
     let text = is_small.then(|| fs::read_to_string(file).ok())??;
@@ -73,7 +75,7 @@ pub(super) fn tools_in(file: &str) -> Option<ToolList> {
     tools.functions().iter().any(has_schema).then_some(tools)
 }
 
-/// Has the problems written. Returns the arguments that make a config for them.
+/// Generates the dataset, and returns the arguments for creating its config.
 pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     let own = &args.writer;
     let (task, tools) = match tools_in(&args.problems) {

@@ -1,7 +1,8 @@
-//! Ollama's template for a model that was trained on one list of functions.
+//! Builds Ollama's template for a model that was trained for function calling with a fixed tool
+//! list.
 //!
-//! The list stands in the template as text, exactly as in training. The rest is found by rendering a conversation of marks, and
-//! taking what stands between them.
+//! The tool list is embedded as literal text, exactly as in training. The rest of the template is
+//! found by rendering a conversation of placeholders and taking the text between them.
 
 use serde_json::{Map, Value, json};
 use tina_chat::Renderer;
@@ -9,7 +10,7 @@ use tina_model::TextModel;
 
 use super::{first_token, literal};
 
-/// The marks of [`conversation`], in the order in which a template writes them.
+/// The placeholders of [`conversation`], in the order in which a chat template renders them.
 const MARKS: [&str; 9] = [
     "@q1@", "@f1@", ARGUMENTS, "@f2@", ARGUMENTS, "@r1@", "@r2@", "@answer@", "@q2@",
 ];
@@ -29,7 +30,8 @@ fn conversation() -> Vec<Value> {
     ]
 }
 
-/// The template in Go's language. `None` if the model's own doesn't write calls as JSON.
+/// Returns the Go template, or `None` if the model's chat template doesn't write tool calls as
+/// JSON.
 pub(super) fn template(model: &TextModel, tools: &[Value]) -> Option<String> {
     let renderer = Renderer::new(model.chat.as_ref()?, &model.tokenizer, tools, Map::new());
     let first = first_token(model);
@@ -42,7 +44,8 @@ pub(super) fn template(model: &TextModel, tools: &[Value]) -> Option<String> {
     of_texts(&render(None)?, &render(Some("@system@"))?)
 }
 
-/// The template for what [`conversation`] is rendered as, without a system message and with one.
+/// Derives the Go template from two renderings of [`conversation`], without and with a system
+/// message.
 fn of_texts(text: &str, with_system: &str) -> Option<String> {
     let (mut parts, mut rest) = ([""; MARKS.len()], text);
     for (part, mark) in parts.iter_mut().zip(MARKS) {
@@ -50,7 +53,7 @@ fn of_texts(text: &str, with_system: &str) -> Option<String> {
     }
     let [start, call, arguments, next_call, ..] = parts;
     let [.., result, next_result, answer, user] = parts;
-    // Ollama takes the text with which calls begin from the template, so that one must be plain.
+    // Ollama reads the tool call prefix from the template, so the prefix must need no escaping.
     let call = call
         .strip_prefix(rest)
         .filter(|call| !call.contains("{{"))?;
@@ -90,7 +93,7 @@ mod tests {
         ] {
             assert!(template.contains(part), "{part}: {template}");
         }
-        // Some models write calls as Python.
+        // Some models write tool calls in Python syntax, which isn't supported.
         assert_eq!(
             of_texts(&turns.replace(ARGUMENTS, "(@a@=1)"), &with_system),
             None
