@@ -104,7 +104,7 @@ fn workers_elsewhere_fetch_adapters_from_the_store_while_it_is_there() {
     let ended = up.finish();
     assert_eq!(ended.summary()["steps"], STEPS);
     assert!(
-        log().contains("the adapter comes from the coordinator"),
+        log().contains("fetching the adapter from the coordinator"),
         "{}",
         log()
     );

@@ -1,6 +1,6 @@
 //! Prepares an adapter for the engine: reads, checks, packs and probes it on another thread.
 //!
-//! The engine samples on meanwhile, and takes the finished adapter between two steps.
+//! The engine keeps sampling meanwhile, and switches to the new adapter between two decoding steps.
 
 use std::{sync::Arc, time::Instant};
 
@@ -17,19 +17,19 @@ pub(crate) struct AdapterLoader {
     pub(crate) plan: RunPlan,
 }
 
-/// An adapter that can be sampled with at once.
+/// An adapter that is packed and ready for sampling.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadyAdapter {
     pub(crate) adapter: PolicyAdapter,
-    /// The message that tells the coordinator, once the engine samples with this adapter. It has the
-    /// log-probs of the run's probe, which the coordinator compares with the learner's.
+    /// The message to send to the coordinator once the engine uses this adapter. It holds the
+    /// log-probs of the run's probe sequence, which the coordinator compares with the learner's.
     pub(crate) acknowledgement: AdapterLoaded,
 }
 
 impl AdapterLoader {
-    /// Prepares an adapter from its safetensors file, whose SHA-256 was [checked as it
-    /// came](tina_net::adapters::GrpcTransport::fetch). It fails if the bytes are no adapter of
-    /// this run, or as [`AdapterLoader::prepare`] does.
+    /// Prepares an adapter from its safetensors file, whose SHA-256 was [verified during the
+    /// transfer](tina_net::adapters::GrpcTransport::fetch). It fails if the bytes aren't a valid
+    /// adapter for this run, or if [`AdapterLoader::prepare`] fails.
     pub(crate) fn load(
         &self,
         version: PolicyVersion,

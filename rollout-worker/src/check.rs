@@ -1,4 +1,4 @@
-//! Checks what the coordinator sends before any memory is taken for it (pure).
+//! Validates the coordinator's messages before any memory is allocated for them.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ impl Run {
         Ok(Self { spec, config })
     }
 
-    /// Whether a model and an engine that were made for this run can be used for the other.
+    /// Whether a model and an engine that were loaded for this run can be reused for `other`.
     pub(crate) fn serves(&self, other: &Self) -> bool {
         let (a, b) = (&self.spec, &other.spec);
         a.run_id == b.run_id
@@ -53,14 +53,14 @@ pub fn run_plan(run: &Run, model: &ModelConfig) -> Result<RunPlan, String> {
     let longest = spec.max_sequence_tokens as usize;
     if longest < 2 || longest > model.max_positions {
         return Err(format!(
-            "sequences of {longest} tokens: the model has positions for 2 to {}",
+            "sequences of {longest} tokens don't fit: the model supports 2 to {} positions",
             model.max_positions
         ));
     }
     let probe = &spec.probe_tokens;
     if probe.len() < 2 || probe.len() > longest {
         return Err(format!(
-            "a probe of {} tokens: 2 to {longest} are possible",
+            "a probe of {} tokens is invalid: it must have 2 to {longest}",
             probe.len()
         ));
     }
@@ -75,10 +75,11 @@ pub fn run_plan(run: &Run, model: &ModelConfig) -> Result<RunPlan, String> {
     })
 }
 
-/// Returns the request and the completions of it that are wanted, or else the answer that says what
-/// is wrong.
+/// Validates a sampling command. Returns the request and the indices of the wanted samples, or the
+/// failure message for the coordinator.
 pub fn sample(sample: Sample, plan: &RunPlan) -> Result<(Arc<Request>, Vec<u32>), SampleFailed> {
-    let (group_id, mut sample_indices) = (sample.group_id, sample.sample_indices.clone());
+    let group_id = sample.group_id;
+    let mut sample_indices = sample.sample_indices.clone();
     match request(sample, plan) {
         Ok(request) => Ok((Arc::new(request), sample_indices)),
         Err(problem) => {
@@ -96,20 +97,23 @@ fn request(sample: Sample, plan: &RunPlan) -> Result<Request, String> {
     let count = sample.sample_indices.len();
     if !(1..=MAX_INDICES).contains(&count) {
         return Err(format!(
-            "{count} samples requested; 1 to {MAX_INDICES} are possible"
+            "{count} samples requested; the number must be 1 to {MAX_INDICES}"
         ));
     }
-    let (prompt, longest) = (sample.prompt_tokens, plan.max_sequence_tokens - 1);
+    let prompt = sample.prompt_tokens;
+    let longest = plan.max_sequence_tokens - 1;
     if !(1..=longest).contains(&prompt.len()) {
         return Err(format!(
-            "the prompt has {} tokens; 1 to {longest} leave room for a completion",
+            "the prompt has {} tokens; it must have 1 to {longest} to leave room for a completion",
             prompt.len()
         ));
     }
     in_vocabulary(&prompt, plan.vocab_size).map_err(|error| format!("prompt: {error}"))?;
     let key = sample.prompt_key;
     let wrong_key = |key: Vec<u8>| format!("the prompt key has {} bytes, not 32", key.len());
-    let version = sample.version.ok_or("no version to sample with is named")?;
+    let version = sample
+        .version
+        .ok_or("the request names no policy version")?;
     let digest = version.checked_digest();
     digest.map_err(|error| error.to_string())?;
     let params = sample.params.ok_or("no sampling parameters")?;
@@ -130,7 +134,7 @@ fn check_params(params: &SamplingParams, plan: &RunPlan) -> Result<(), String> {
     let (max_tokens, longest) = (params.max_tokens as usize, plan.max_sequence_tokens);
     if !(1..=longest).contains(&max_tokens) {
         return Err(format!(
-            "max_tokens {max_tokens}: 1 to {longest} is possible in this run"
+            "max_tokens {max_tokens} is invalid: it must be 1 to {longest} in this run"
         ));
     }
     let (stop_tokens, stops) = (&params.stop_token_ids, &params.stop);
@@ -140,7 +144,9 @@ fn check_params(params: &SamplingParams, plan: &RunPlan) -> Result<(), String> {
     in_vocabulary(stop_tokens, plan.vocab_size).map_err(|error| format!("stop: {error}"))?;
     let fits = |stop: &String| (1..=MAX_STOP_BYTES).contains(&stop.len());
     if !stops.iter().all(fits) {
-        return Err(format!("a stop string has 1 to {MAX_STOP_BYTES} bytes"));
+        return Err(format!(
+            "a stop string must have 1 to {MAX_STOP_BYTES} bytes"
+        ));
     }
     Ok(())
 }

@@ -1,17 +1,19 @@
 //! The rollout worker: samples completions for a coordinator.
 //!
-//! [`run`] is a worker's whole life. It connects to the coordinator, loads the run's model, then loads
-//! adapters and samples completions as the coordinator commands. The engine that samples is in `tina-sampler`.
+//! [`run`] connects to the coordinator, loads the run's model, and then loads adapters and samples
+//! completions as the coordinator commands. The inference engine is in `tina-sampler`.
 //!
 //! Pure modules first, those with sockets and threads last:
-//! - [`check`]: what the coordinator sends, checked before memory is taken.
+//! - [`check`] validates the coordinator's messages before memory is allocated for them.
 //! - `samples`: the samples that the coordinator has asked for, until they are acknowledged.
 //! - `state`: which actions follow from each command and event.
-//! - `adapter`: adapters, prepared while the engine samples on; `stored`: those from `run.store`.
+//! - `fetch` obtains new adapters, `stored` reads them from `run.store`, and `adapter` prepares
+//!   them while the engine keeps sampling.
 //! - `service`: carries the actions out.
 
 mod adapter;
 pub mod check;
+mod fetch;
 mod samples;
 mod service;
 mod state;

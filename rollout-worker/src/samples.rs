@@ -1,8 +1,8 @@
-//! The samples that a worker was asked for, until their completions are acknowledged (pure).
+//! Tracks the samples that a worker was assigned, until their completions are acknowledged.
 //!
-//! After a reconnect the coordinator asks again for what it still wants. What the engine has already
-//! isn't sampled twice, and what is sampled already is sent again. What nobody asks for any more is
-//! cancelled when the next adapter comes.
+//! After a reconnect the coordinator requests again what it still needs. Running samples aren't
+//! started twice, and finished ones are sent again. Samples that weren't requested again are
+//! cancelled when the next adapter arrives.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,7 +10,8 @@ use tina_proto::v1::Completion;
 use tina_sampler::Request;
 
 const MAX_COMPLETIONS: usize = 8192;
-/// The most tokens of all kept completions together. Each takes eight bytes with its log-prob.
+/// The maximum total number of tokens in unacknowledged completions. Each takes eight bytes with
+/// its log-prob.
 const MAX_TOKENS: usize = 32 << 20;
 
 /// The samples by group and index.
@@ -20,25 +21,25 @@ pub(crate) struct Samples(BTreeMap<(u64, u32), Asked>);
 #[derive(Debug)]
 struct Asked {
     request: Arc<Request>,
-    /// The number of the connection over which the sample was last asked for.
+    /// The number of the connection on which the sample was last requested.
     epoch: u64,
-    /// `None` means that the engine is at work on it.
+    /// The finished completion, or `None` while the engine is still sampling it.
     completion: Option<Completion>,
 }
 
-/// What follows when samples are asked for.
+/// What the worker must do in response to a sampling request.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Needed {
-    /// Completions that are sent again.
+    /// Finished completions to send again.
     pub(crate) completions: Vec<Completion>,
-    /// Samples that the engine has for another request with the same id. They must be cancelled.
+    /// Running samples of an older request with the same id, which must be cancelled.
     pub(crate) cancelled: Vec<u32>,
-    /// Samples that the engine doesn't have.
+    /// Samples to submit to the engine.
     pub(crate) new: Vec<u32>,
 }
 
 impl Samples {
-    /// Notes that samples are asked for over connection `epoch`.
+    /// Records that these samples were requested on connection number `epoch`.
     pub(crate) fn ask(&mut self, request: &Arc<Request>, indices: &[u32], epoch: u64) -> Needed {
         let mut needed = Needed::default();
         for &index in indices {
@@ -72,8 +73,8 @@ impl Samples {
             epoch: 0,
             completion: None,
         });
-        // The engine may answer a sample while its cancellation is on the way. By then the id may
-        // belong to another request.
+        // The engine may finish a sample before its cancellation arrives. By then the id may belong
+        // to another request.
         if asked.request != *request {
             return 0;
         }
@@ -108,8 +109,8 @@ impl Samples {
         });
     }
 
-    /// Forgets samples that the engine has and that nobody has asked for since connection `epoch`
-    /// began. Returns them by group, so that the caller cancels them.
+    /// Forgets running samples that haven't been requested since connection number `epoch` began.
+    /// Returns them by group, so that the caller can cancel them.
     pub(crate) fn drop_before(&mut self, epoch: u64) -> BTreeMap<u64, Vec<u32>> {
         let mut dropped = BTreeMap::<u64, Vec<u32>>::new();
         self.0.retain(|(id, index), asked| {
@@ -190,7 +191,7 @@ mod tests {
         let (old, new) = (request(1, 5), request(1, 6));
         ask(&mut samples, &old, &[0], 1);
         assert_eq!(ask(&mut samples, &new, &[0, 1], 1), [vec![0, 1], vec![0]]);
-        // The old one was answered before it could be cancelled.
+        // The old request's sample finished before it could be cancelled.
         samples.fail(&old, &[0]);
         samples.complete(&old, completion(1, 0, 3));
         assert_eq!(ask(&mut samples, &new, &[0, 1], 1), [[0_u32; 0], []]);

@@ -41,6 +41,7 @@ use tracing::info;
 use crate::{
     adapter::{AdapterLoader, ReadyAdapter},
     check::{self, Run},
+    fetch::AdapterFetch,
     state::{Action, LoadedModel, State},
     stored::StoredAdapters,
 };
@@ -54,7 +55,8 @@ pub struct WorkerOptions {
     pub device: String,
     /// How many sequences are sampled at a time. `None` leaves that to the coordinator's config.
     pub slots: Option<u32>,
-    /// Whether this process is the run's learner, too. They then share one copy of the model.
+    /// Whether the run's learner is colocated in this process. The two then share one copy of the
+    /// model.
     pub with_learner: bool,
     /// The worker ends after this time without contact.
     pub give_up_after: Duration,
@@ -76,7 +78,7 @@ impl WorkerOptions {
 
 #[derive(Debug, thiserror::Error)]
 pub enum WorkerError {
-    /// No coordinator answers, or it refuses this worker.
+    /// The coordinator is unreachable, or refuses this worker.
     #[error(transparent)]
     Session(#[from] SessionError),
     /// The model or the device can't be used.
@@ -86,7 +88,7 @@ pub enum WorkerError {
     #[error("the run's specification: {0}")]
     Spec(String),
     /// The coordinator ended this worker, but the run isn't over.
-    #[error("told to end before the run is over: {0}")]
+    #[error("the coordinator stopped this worker before the end of the run: {0}")]
     Stopped(String),
     #[error("{0}")]
     Other(String),
@@ -98,8 +100,8 @@ pub async fn run(
     options: WorkerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), WorkerError> {
-    // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
-    // have to compile all kernels whenever it is opened.
+    // Open the device before connecting, so that a missing GPU is reported at once. It stays open
+    // until the end, because its driver may have to compile all kernels whenever it is opened.
     let _device = parse_device(&options.device)?;
     let hello = WorkerHello {
         worker_id: options.worker_id.clone(),
@@ -140,8 +142,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Runs one session after the other until the run is over. The future is boxed, so that it is
-    /// compiled here and not in every program that awaits it.
+    /// Runs sessions, reconnecting between them, until the run is over. The future is boxed so that
+    /// it is compiled once, in this crate.
     fn work<'a>(
         &'a mut self,
         shutdown: BoxFuture<'a, ()>,
@@ -169,32 +171,20 @@ impl Worker {
                 bytes,
                 gpu_link,
             } => {
-                let limit = if bytes == 0 { MAX_ADAPTER_BYTES } else { bytes };
-                let adapters = session.adapters().with_limit(limit.min(MAX_ADAPTER_BYTES));
-                let loader = self.engine()?.1.clone();
-                let (links, stored) = (self.links.clone(), self.stored.clone());
-                let wanted = version.clone();
-                let fetching = async move {
-                    // The learner may be in this process, and its adapter ready. If it sends the adapter over a link,
-                    // it waits for a receiver.
-                    if gpu_link.is_none()
-                        && let Some(adapter) = loader.decoder.shared_adapter(&version.digest)
-                    {
-                        return make_ready(version, move |name| loader.prepare(name, adapter))
-                            .await;
-                    }
-                    let started = Instant::now();
-                    let fetched = match (&gpu_link, stored) {
-                        (Some(link), _) => adapters.receive(&version, bytes, (&links, link)).await,
-                        (None, Some(stored)) => stored.fetch(&version, limit, &adapters).await,
-                        (None, None) => adapters.fetch(&version).await,
-                    };
-                    let bytes = fetched.map_err(|error| error.to_string())?;
-                    let seconds = started.elapsed().as_secs_f64();
-                    info!(version = %version.short(), bytes = bytes.len(), seconds, "adapter fetched");
-                    make_ready(version, move |name| loader.load(name, &bytes)).await
+                let max_bytes = if bytes == 0 { MAX_ADAPTER_BYTES } else { bytes };
+                let fetch = AdapterFetch {
+                    version: version.clone(),
+                    bytes,
+                    max_bytes,
+                    gpu_link,
+                    coordinator: session
+                        .adapters()
+                        .with_limit(max_bytes.min(MAX_ADAPTER_BYTES)),
+                    links: self.links.clone(),
+                    stored: self.stored.clone(),
+                    loader: self.engine()?.1.clone(),
                 };
-                self.fetches.spawn(async { (wanted, fetching.await) });
+                self.fetches.spawn(async { (version, fetch.run().await) });
             }
             Action::Engine(command) => {
                 if !self.engine()?.0.send(command) {
@@ -218,7 +208,7 @@ impl Worker {
     fn engine(&self) -> Result<&(EngineThread, AdapterLoader), WorkerError> {
         self.engine
             .as_ref()
-            .ok_or_else(|| engine_gone("it never began"))
+            .ok_or_else(|| engine_gone("it was never started"))
     }
 
     fn heartbeat(&mut self) {
@@ -285,8 +275,8 @@ impl Role for Worker {
         let outgoing = session.sender();
         let mut heartbeats = session::heartbeats(0);
         loop {
-            // The order is fixed, so that a run can be repeated. Rare events come first, so that
-            // none has to wait for ever.
+            // Branches are polled in a fixed order, so that runs are reproducible. Rare events come
+            // first, so that frequent ones can't starve them.
             let actions = tokio::select! {
                 biased;
                 _ = heartbeats.tick(), if self.state.welcomed => {
@@ -331,16 +321,6 @@ impl Role for Worker {
             }
         }
     }
-}
-
-/// Prepares an adapter while the engine goes on sampling with the old one.
-async fn make_ready(
-    version: PolicyVersion,
-    prepare: impl FnOnce(PolicyVersion) -> Result<ReadyAdapter, String> + Send + 'static,
-) -> Result<ReadyAdapter, String> {
-    let name = version.clone();
-    let joined = platform::run_blocking(move || prepare(name)).await;
-    joined.map_err(|error| format!("adapter {}: {error}", version.short()))?
 }
 
 fn engine_gone(why: &str) -> WorkerError {
@@ -403,8 +383,8 @@ fn load(run: Arc<Run>, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
     Ok((LoadedModel { run, ready, plan }, engine, loader))
 }
 
-/// The most memory for keys and values where the user set none: half of what is free on a CPU, all of it on a GPU. If the run
-/// has other processes on the GPU, its plan says how much they leave.
+/// The default KV cache limit: half of the free memory on a CPU, and all of it on a GPU. If other
+/// processes of the run share the GPU, their planned memory is left free.
 fn kv_bytes(
     config: &RunConfig,
     decoder: &Decoder,
@@ -418,7 +398,7 @@ fn kv_bytes(
     let mut config = config.clone();
     let workers = &mut config.rollout.workers;
     if !host::is_loopback_url(&options.coordinator.url) {
-        // The config's devices are those of another machine.
+        // The coordinator is remote, so the devices in the config belong to another machine.
         config.learner.device.clear();
         workers.clear();
     }
@@ -437,7 +417,7 @@ fn kv_bytes(
     Ok(Some(free.map_or(planned, |free| planned.min(free))))
 }
 
-/// How many sequences are sampled at a time, and the number to which that may grow.
+/// Returns the initial and the maximum number of sequences to decode at a time.
 fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerError> {
     let own = own.filter(|&own| own > 0);
     let slots = match (own, offer.slots) {
@@ -447,7 +427,7 @@ fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerErro
     };
     if !(1..=MAX_SLOTS).contains(&slots) {
         return Err(WorkerError::Spec(format!(
-            "{slots} slots: 1 to {MAX_SLOTS} are possible"
+            "{slots} slots are invalid: the number must be 1 to {MAX_SLOTS}"
         )));
     }
     // If the user set the number of slots, it doesn't change.

@@ -26,7 +26,7 @@ pub(crate) enum Action {
     /// Load this run's model, then call [`State::model_loaded`].
     LoadModel {
         run: Arc<Run>,
-        /// What the Welcome says about slots and memory.
+        /// The coordinator's settings for slots and KV cache memory.
         offer: WorkerWelcome,
     },
     /// Fetch this adapter and prepare it for the engine, then call [`State::fetched`].
@@ -34,7 +34,8 @@ pub(crate) enum Action {
         version: PolicyVersion,
         /// The size that was announced, or 0 if it isn't known.
         bytes: u64,
-        /// The GPU link by which the learner sends it. Without one, or if that fails, it is fetched.
+        /// The NCCL link over which the learner sends the adapter. Without one, or if it fails, the
+        /// adapter is fetched over gRPC.
         gpu_link: Option<Vec<u8>>,
     },
     Engine(EngineCommand),
@@ -73,11 +74,11 @@ pub(crate) struct State {
     epoch: u64,
     pub(crate) welcomed: bool,
     model: ModelState,
-    /// The acknowledgement of the adapter that the engine samples with.
+    /// The load report of the adapter that the engine currently samples with.
     held: Option<AdapterLoaded>,
     /// The adapter that is being fetched or loaded.
     loading: Option<PolicyVersion>,
-    /// The acknowledgement of the adapter that the engine is about to take.
+    /// The load report of the adapter that the engine is about to switch to.
     acknowledgement: Option<AdapterLoaded>,
     /// Commands that wait for the model or for an adapter.
     pending: VecDeque<Command>,
@@ -93,8 +94,9 @@ impl State {
         }
     }
 
-    /// Starts a new connection, and returns its first message. Messages are dropped if the
-    /// coordinator will ask for them again. Model, adapter, samples and completions are kept.
+    /// Starts a new connection, and returns its first message. Queued messages and commands are
+    /// dropped, because the coordinator will repeat its requests. The model, adapter, samples and
+    /// completions are kept.
     pub(crate) fn connected(&mut self) -> WorkerHello {
         self.epoch += 1;
         self.welcomed = false;
@@ -141,7 +143,7 @@ impl State {
             command @ (Command::LoadAdapter(_) | Command::Sample(_)) => {
                 if self.pending.len() >= MAX_PENDING {
                     actions.push(Action::Fail(format!(
-                        "it sent more than {MAX_PENDING} commands while an adapter was on its way"
+                        "it sent more than {MAX_PENDING} commands while an adapter was loading"
                     )));
                 } else {
                     self.pending.push_back(command);
@@ -186,7 +188,7 @@ impl State {
         }
     }
 
-    /// Takes the model, once the engine is ready as well.
+    /// Handles a model that has finished loading, together with its engine.
     pub(crate) fn model_loaded(&mut self, model: LoadedModel) -> Vec<Action> {
         if let ModelState::Loading { run, offer } = &self.model
             && !model.run.serves(run)
@@ -235,9 +237,9 @@ impl State {
         }
     }
 
-    /// Whether a sample has to wait for an adapter that is on its way. If the engine finishes its
-    /// samples before it takes an adapter, every sample waits, and otherwise only those that ask
-    /// for this adapter.
+    /// Whether a sample must wait for an adapter that is being loaded. If the engine drains before
+    /// it switches adapters, every sample waits; otherwise only samples that require that adapter
+    /// do.
     fn waits(&self, sample: &Sample, swap: AdapterSwap) -> bool {
         let announced = self.pending.iter().filter_map(|command| match command {
             Command::LoadAdapter(load) => load.version.as_ref(),
@@ -253,9 +255,9 @@ impl State {
         if let Err(error) = version.checked_digest() {
             return self.adapter_failed(version, error.to_string());
         }
-        // Adapters are compared by content, because a step that changed nothing gives the old
-        // adapter a new name. But if a learner sends the adapter, it waits until the worker takes
-        // it.
+        // A step that changed nothing produces the same adapter under a new version, which needn't
+        // be loaded again. An NCCL transfer is the exception, because the learner blocks until the
+        // worker receives it.
         if !load.by_gpu_link
             && let Some(held) = &mut self.held
             && let Some(name) = &mut held.version
@@ -290,7 +292,7 @@ impl State {
         self.send(Message::AdapterLoaded(failed));
     }
 
-    /// Takes an adapter that is ready for the engine, or the reason why there is none.
+    /// Handles the result of fetching an adapter.
     pub(crate) fn fetched(
         &mut self,
         version: PolicyVersion,
@@ -298,7 +300,7 @@ impl State {
     ) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.loading.as_ref() != Some(&version) {
-            return actions; // of a run that is over
+            return actions; // The adapter belongs to an earlier run.
         }
         match fetched {
             Ok(ready) => {
@@ -412,8 +414,8 @@ impl State {
         heartbeat.queued = heartbeat.queued.saturating_add(waiting as u32);
         heartbeat.version = self.held.as_ref().and_then(|held| held.version.clone());
         if let ModelState::Ready(model) = &mut self.model {
-            // Remembers the largest number of slots, for a coordinator that restarts: it can't
-            // have assigned more samples than that.
+            // Remember the highest slot count for a restarted coordinator, which may already have
+            // assigned that many samples.
             model.ready.slots = model.ready.slots.max(heartbeat.slots);
         }
         self.send(Message::Heartbeat(heartbeat));

@@ -15,9 +15,9 @@ use tina_remote_store::Store;
 use tokio::time::timeout;
 use tracing::info;
 
-/// How long the worker waits for the store. There is one more second for every 4 MiB.
+/// The base timeout for fetching from the store. One second is added for every 4 MiB.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// After this many failures in a row, the worker doesn't ask the store again.
+/// After this many consecutive failures, the worker stops using the store.
 const FAILURES: u32 = 3;
 
 /// The store of a run whose coordinator is on another machine.
@@ -32,9 +32,14 @@ impl StoredAdapters {
     /// The store that the run's config names. Returns `None` if it names none, or if the
     /// coordinator at `url` is on this machine.
     pub(crate) fn of(run: &RunSection, url: &str) -> Option<Self> {
-        let root = run.store.as_ref().filter(|_| !is_loopback_url(url))?;
-        let store = Store::open(root, &run.name);
-        let store = store.inspect_err(|error| info!("adapters come from the coordinator: {error}"));
+        if is_loopback_url(url) {
+            return None;
+        }
+        let store = Store::open(run.store.as_ref()?, &run.name).inspect_err(|error| {
+            info!(
+                "run.store can't be opened, so adapters are fetched from the coordinator: {error}"
+            )
+        });
         Some(Self {
             store: store.ok()?,
             failures: AtomicU32::new(0),
@@ -60,10 +65,10 @@ impl StoredAdapters {
                     return Ok(adapter);
                 }
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("{} is slow", self.store.place()),
+                Err(_) => format!("{} timed out", self.store.place()),
             };
             self.failures.fetch_add(1, Ordering::Relaxed);
-            info!(version = %version.short(), why, "the adapter comes from the coordinator");
+            info!(version = %version.short(), why, "fetching the adapter from the coordinator instead of run.store");
         }
         coordinator.fetch(version).await
     }

@@ -73,7 +73,7 @@ pub(crate) fn plan() -> RunPlan {
     }
 }
 
-/// An adapter that changes what the model says. `shift` is added to every parameter.
+/// An adapter that changes the model's output. `shift` is added to every parameter.
 pub(crate) fn adapter(shift: f64) -> (PolicyVersion, Vec<u8>) {
     let adapter = Adapter::init(&plan().lora, &config(), 3).unwrap();
     let moved = adapter

@@ -1,17 +1,17 @@
-//! Where a role runs, and its streams.
+//! Identifies the process and the gRPC stream of a worker or learner.
 
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
 };
 
-/// One stream of a worker or a learner. Each stream gets a new number.
+/// Identifies one gRPC stream of a worker or a learner. Each reconnect gets a new id.
 pub type StreamId = u64;
 
-/// Where a role runs.
+/// The machine and process in which a worker or learner runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Address {
-    /// `HOST:PID`, as the role says.
+    /// `HOST:PID`, as the process itself reports it.
     pub process: String,
     /// The role's end of the connection, as the coordinator sees it.
     pub peer: Option<SocketAddr>,

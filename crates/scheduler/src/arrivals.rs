@@ -1,14 +1,15 @@
 //! Handles completions. Each passes the coordinator's event loop three times:
 //!
 //! 1. A worker sends it (`Event::Completion`). If its sample is open, it has to be scored (`Command::Score`).
-//! 2. It has its rewards (`Event::Scored`), and has to be written to the journal (`Command::Record`).
+//! 2. Its rewards are computed (`Event::Scored`), and it has to be written to the journal
+//!    (`Command::Record`).
 //! 3. It is in the journal (`Event::Recorded`). Now the worker gets an acknowledgement (`Command::Ack`).
 //!
-//! With an environment (`Plan::episodes`) workers only send answers to the calls of an episode. An answer is
-//! acknowledged at once and goes to the episode (`Command::Answer`). The whole episode arrives with its
-//! reward when it ends, and takes steps 2 and 3.
+//! With an environment (`Plan::episodes`), workers only send responses to an episode's model calls.
+//! A response is acknowledged at once and passed to the episode (`Command::Answer`). The whole
+//! episode arrives with its reward when it ends, and goes through steps 2 and 3.
 //!
-//! A completion that nobody wants is cancelled, so that the worker forgets it.
+//! A completion that is no longer needed is cancelled, so that the worker drops it.
 
 use std::sync::Arc;
 
@@ -17,9 +18,9 @@ use tina_run_state::{Completion, GroupId, Purpose};
 use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
 
 impl Scheduler {
-    /// Takes a completion if its sample is open and an admitted version sampled it. It doesn't
-    /// matter which worker sends it: the same sample and version give the same tokens, and the
-    /// worker may have been asked on another stream, or by a coordinator that died.
+    /// Accepts a completion if its sample is open and an allowed policy version sampled it. Any
+    /// worker may send it: the same sample and version give the same tokens, and the request may
+    /// have come on an earlier stream or from a coordinator that crashed.
     pub(super) fn completion(&mut self, stream: StreamId, mut completion: Completion) {
         let (id, now) = (completion.id(), self.now);
         if self.plan.episodes && !self.answers_open_call(&completion) {
@@ -59,8 +60,8 @@ impl Scheduler {
         }
     }
 
-    /// Handles a completion whose round isn't open. It is in the journal already, or nobody wants
-    /// it any more, or it is early, because the coordinator restarted and has no policy yet.
+    /// Handles a completion whose round isn't open. It is already in the journal, or no longer
+    /// needed, or early because the coordinator restarted and has no policy yet.
     fn completion_of_no_round(&mut self, stream: StreamId, completion: Completion) {
         let id = completion.id();
         if self.is_recorded(id.group) {
@@ -84,8 +85,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether every completion of this group is known to be in the journal. That isn't known of a
-    /// group that replaced another: it may be from before a rollback, and not have been needed again.
+    /// Whether every completion of this group is known to be in the journal. This is unknown for a
+    /// replacement group of dynamic sampling, which may date from before a rollback.
     fn is_recorded(&self, group: GroupId) -> bool {
         let id = group.round();
         match id.purpose() {
@@ -98,7 +99,7 @@ impl Scheduler {
         }
     }
 
-    /// Accepts a completion. Other workers that are sampling it stop.
+    /// Accepts a completion, and cancels the same sample on any other worker.
     fn take(&mut self, stream: StreamId, completion: Completion) {
         let id = completion.id();
         let Some(round) = self.rounds.of(id.group) else {

@@ -1,4 +1,4 @@
-//! Deadlines: roles that never connect, fall silent, or live without making progress.
+//! Timeouts for workers and learners that never connect, stop sending heartbeats, or hang.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Scheduler {
             let reason = format!("silent for {:.1} s", patience.as_secs_f64());
             self.close(stream, reason);
         }
-        // Silent roles may come back, but stuck ones are told to end.
+        // A role that missed its heartbeats may reconnect, but a hung one is told to exit.
         for (stream, who, reason) in self.stuck() {
             self.out
                 .push(Command::Warn(format!("{who} is told to exit; {reason}")));
@@ -65,9 +65,8 @@ impl Scheduler {
         }
     }
 
-    /// The streams of roles that make no progress with their work, each with the role's name and
-    /// the reason. Heartbeats don't come from the thread that computes, so a role may be stuck and
-    /// still send them.
+    /// Returns the stream, name and reason of each role that has hung. Heartbeats are sent by
+    /// another thread than the one that computes, so a hung role still sends them.
     fn stuck(&mut self) -> Vec<(StreamId, String, String)> {
         let (now, patience, policy) = (self.now, self.plan.progress_timeout, self.policy());
         let limit = format!("{} s (cluster.progress_timeout_s)", patience.as_secs_f64());
@@ -95,8 +94,8 @@ impl Scheduler {
         stuck
     }
 
-    /// The reason why no worker can sample, if all workers that the run started are connected and
-    /// all connected workers are refused. Neither waiting nor a restart would help then.
+    /// Returns an error message if all launched workers are connected and every connected worker
+    /// was refused. Neither waiting nor a restart would help then.
     fn all_refused(&self) -> Option<String> {
         let launched = self.plan.launched_workers;
         if launched == 0 || self.workers.open.len() < launched {

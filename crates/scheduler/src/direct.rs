@@ -1,9 +1,11 @@
-//! Sends new adapters from the learner straight to workers, from GPU to GPU.
+//! Schedules weight sync over NCCL, in which the learner sends new adapters to workers on its
+//! machine.
 //!
-//! 1. A worker that can receive adapters this way names a link in its Ready message.
-//! 2. When workers are to load the adapter that an idle learner holds, the learner first gets a command to
-//!    send it to those on its machine.
-//! 3. These workers are then told to expect it. A worker that receives nothing fetches the adapter.
+//! 1. A worker that can receive adapters over NCCL names a link in its Ready message.
+//! 2. When workers must load the adapter that an idle learner holds, the learner is first told to
+//!    send it to the workers on its machine.
+//! 3. Those workers are then told to expect it. A worker that receives nothing fetches the adapter
+//!    over gRPC.
 
 use tina_run_state::Version;
 
@@ -12,10 +14,13 @@ use super::{Scheduler, learner::Learner, types::Command, workers::Worker};
 impl Scheduler {
     /// Tells workers to load the policy version, if they lack it.
     pub(super) fn request_loads(&mut self, version: Version) {
-        // A learner sends no adapter while it trains.
-        let learner = self.learner.as_ref();
-        let sender = learner.filter(|learner| learner.is_idle() && learner.held == Some(version));
-        let (mut loads, mut gpu_links) = (Vec::new(), Vec::new());
+        // A learner can't send an adapter while it is training.
+        let sender = self
+            .learner
+            .as_ref()
+            .filter(|learner| learner.is_idle() && learner.held == Some(version));
+        let mut loads = Vec::new();
+        let mut gpu_links = Vec::new();
         for worker in self.workers.open.values_mut() {
             if !worker.is_due_to_load(version, self.plan.sync_deadline, self.now) {
                 continue;
@@ -32,7 +37,9 @@ impl Scheduler {
                 by_gpu_link,
             });
         }
-        if let Some(learner) = sender.filter(|_| !gpu_links.is_empty()) {
+        if let Some(learner) = sender
+            && !gpu_links.is_empty()
+        {
             let send = Command::SendAdapter(learner.stream, version, gpu_links);
             self.out.push(send);
         }
@@ -40,7 +47,7 @@ impl Scheduler {
     }
 }
 
-/// Whether both compute on different GPUs of one machine.
+/// Whether the worker and the learner use different GPUs of the same machine.
 fn are_beside(worker: &Worker, learner: &Learner) -> bool {
     let [own, other] = [&worker.device, &learner.device].map(|device| {
         let device = device.as_ref().map_or("", |device| &device.device);
@@ -87,7 +94,8 @@ mod tests {
         bench.send(Event::WorkerReady(stream, ready));
     }
 
-    /// Workers 1, 2, ... on these devices, and a learner on cuda:0 that has loaded its model.
+    /// Connects workers 1, 2, ... on these devices, and a learner on cuda:0 that has loaded its
+    /// model.
     fn ready(devices: &[(&str, &str)]) -> Bench {
         let mut bench = Bench::new(plan());
         for (stream, (host, on)) in (1..).zip(devices) {
@@ -104,7 +112,8 @@ mod tests {
         bench
     }
 
-    /// The links by which the learner sends its adapter, and the workers that are told to expect it.
+    /// Returns the links over which the learner sends its adapter, and the workers that are told to
+    /// expect it.
     fn sent(bench: &Bench) -> (Vec<Vec<u8>>, Vec<StreamId>) {
         let links = bench.commands.iter().find_map(|command| match command {
             Command::SendAdapter(LEARNER, _, links) => Some(links.clone()),

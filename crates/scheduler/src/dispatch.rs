@@ -1,4 +1,5 @@
-//! Assigns samples to workers, and gives late ones to a second worker.
+//! Load balancing: assigns samples to workers, and hedges stragglers by giving their samples to a
+//! second worker.
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
@@ -10,21 +11,34 @@ use crate::{
     workers::Worker,
 };
 
-/// A sample is late if it takes this many times as long as the slowest one that has arrived in its
-/// round.
+/// A sample is a straggler if it takes this many times as long as the slowest completed sample of
+/// its round.
 const LATE: u32 = 4;
 
 /// Workers that may sample for a round. Those with the most free slots come first, and among equals
 /// the one that connected first.
-type Free = BTreeSet<(Reverse<u32>, StreamId)>;
+type FreeWorkers = BTreeSet<(Reverse<u32>, StreamId)>;
+
+/// The samples of one group that no worker has yet.
+struct PendingSamples {
+    group: GroupId,
+    indices: Vec<u32>,
+}
+
+/// A worker, the samples of a group that it gets, and the policy version that it samples them with.
+struct Choice {
+    stream: StreamId,
+    version: Version,
+    indices: Vec<u32>,
+}
 
 impl Scheduler {
     /// Assigns samples to free slots, the earliest round first. The cost for a sample grows with
     /// the number of workers that have free slots, but not with the number of all workers.
     pub(super) fn dispatch(&mut self) {
         self.begin_episodes();
-        let all = std::mem::take(&mut self.workers.needs_dispatch);
-        if all {
+        let check_all = std::mem::take(&mut self.workers.needs_dispatch);
+        if check_all {
             self.workers.free = self.workers.open.keys().copied().collect();
         } else if !self.rounds.has_pending() {
             return;
@@ -37,13 +51,13 @@ impl Scheduler {
         let workers = &self.workers.open;
         let has_free = |stream: &StreamId| workers.get(stream).is_some_and(|w| w.free() > 0);
         self.workers.free.retain(has_free);
-        if all && !self.workers.free.is_empty() && !self.rounds.has_pending() {
+        if check_all && !self.workers.free.is_empty() && !self.rounds.has_pending() {
             self.hedge();
         }
     }
 
-    /// The version with which a worker may sample for a round, if there is one. If it has to finish
-    /// its samples before it takes the new adapter, it gets no more.
+    /// The policy version with which a worker may sample for a round, or `None` if it may not. A
+    /// worker that is draining before it loads a new adapter gets no more samples.
     fn fits(&self, worker: &Worker, round: &Round) -> Option<Version> {
         let version = worker.loaded?;
         let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
@@ -52,15 +66,15 @@ impl Scheduler {
         fits.then_some(version)
     }
 
-    /// Assigns the groups in order. A group goes to the worker that has computed its prompt
-    /// already, or else to the one with the most free slots. Samples that don't fit there go to the
-    /// next worker.
+    /// Assigns the groups in order. A group goes to a worker that has already prefilled its prompt,
+    /// or else to the one with the most free slots. Samples that don't fit there go to the next
+    /// worker.
     fn hand_out(&mut self, round: &mut Round) {
         if !round.has_pending() {
             return;
         }
         let workers = self.workers.with_free_slots();
-        let mut free: Free = workers
+        let mut free: FreeWorkers = workers
             .filter(|worker| self.fits(worker, round).is_some())
             .map(|worker| (Reverse(worker.free()), worker.stream))
             .collect();
@@ -68,141 +82,207 @@ impl Scheduler {
         while !free.is_empty()
             && let Some((group, indices)) = round.next_pending(skipped)
         {
-            let Some((stream, version, indices)) = self.choose(round, group, &indices, &free)
-            else {
+            let pending = PendingSamples { group, indices };
+            let Some(choice) = self.choose(round, &pending, &free) else {
                 skipped = Some(group);
                 continue;
             };
+            let stream = choice.stream;
             let Some(worker) = self.workers.open.get_mut(&stream) else {
                 return;
             };
             free.remove(&(Reverse(worker.free()), stream));
             self.out
-                .push(assign(worker, round, group, indices, version, self.now));
+                .push(assign(worker, round, group, choice, self.now));
             if worker.free() > 0 {
                 free.insert((Reverse(worker.free()), stream));
             }
         }
     }
 
-    /// Chooses the worker for samples of a group, the version, and the samples that it gets. A
-    /// worker that failed at a sample gets it again only if all others with free slots failed as
-    /// often. An episode goes back to the worker that answered it last, if that one has a free
-    /// slot.
+    /// Chooses a worker for pending samples of a group, and the samples that it gets. Workers that
+    /// already have the prompt in their KV cache are preferred.
     fn choose(
         &self,
         round: &Round,
-        group: GroupId,
-        indices: &[u32],
-        free: &Free,
-    ) -> Option<(StreamId, Version, Vec<u32>)> {
-        let failures = |worker: &Worker, index: u32| {
-            let sample = round.sample(SampleId { group, index });
-            let own = sample.and_then(|sample| sample.failures.get(&worker.id));
-            own.map_or(0, |failure| failure.times)
-        };
-        let all_failed = |times, index| {
-            let mut others = free.iter().filter_map(|at| self.workers.open.get(&at.1));
-            others.all(|other| failures(other, index) >= times)
-        };
-        let takes = |stream: StreamId, indices: &[u32]| {
-            let worker = self.workers.open.get(&stream)?;
-            let version = self.fits(worker, round)?;
-            let may = |index: &u32| match failures(worker, *index) {
-                0 => true,
-                times => all_failed(times, *index),
-            };
-            let taken = indices.iter().copied().filter(may);
-            let taken: Vec<u32> = taken.take(worker.free() as usize).collect();
-            (!taken.is_empty()).then_some((stream, version, taken))
-        };
-        let is_free = |stream: StreamId| {
-            let worker = self.workers.open.get(&stream)?;
-            Some((Reverse(worker.free()), stream)).filter(|at| free.contains(at))
-        };
-        let last_worker = |&index: &u32| {
-            let episode = episode_of(SampleId { group, index });
-            round.sample(episode)?.last_worker
-        };
-        let last = indices.first().and_then(last_worker).and_then(is_free);
-        if let Some((_, last)) = last {
-            let is_own = |index: &u32| last_worker(index) == Some(last);
-            let own: Vec<u32> = indices.iter().copied().filter(is_own).collect();
-            if let Some(taken) = takes(last, &own) {
-                return Some(taken);
-            }
+        pending: &PendingSamples,
+        free: &FreeWorkers,
+    ) -> Option<Choice> {
+        if let Some(choice) = self.choose_previous_worker(round, pending, free) {
+            return Some(choice);
         }
-        let have_it: Free = round.workers_of(group).filter_map(is_free).collect();
-        have_it
-            .iter()
-            .chain(free)
-            .find_map(|at| takes(at.1, indices))
+        let with_cached_prompt: FreeWorkers = round
+            .workers_of(pending.group)
+            .filter_map(|stream| self.free_entry(stream, free))
+            .collect();
+        let mut candidates = with_cached_prompt.iter().chain(free);
+        candidates.find_map(|&(_, stream)| self.offer(stream, round, pending, free))
     }
 
-    /// Gives idle workers the samples of a worker that makes no progress, or whose samples take far
-    /// longer than others. The first result counts, since the same seed and version give the same
-    /// tokens.
-    fn hedge(&mut self) {
-        let (now, patience) = (self.now, self.plan.stall_timeout);
-        let overdue = move |worker: &Worker| now > worker.progress + patience;
-        let late = |id: SampleId, asked: Duration| {
-            let round = self.rounds.open.get(&id.group.round());
-            let slowest = round.map_or(Duration::ZERO, |round| round.slowest);
-            // If no sample has arrived yet, the previous round decides.
-            let slowest = [slowest, self.rounds.slowest]
-                .into_iter()
-                .find(|time| !time.is_zero());
-            let most = slowest.map_or(self.plan.progress_timeout, |time| time * LATE);
-            now > asked + patience.max(most)
-        };
-        let mut stalled: Vec<SampleId> = Vec::new();
-        for worker in self.workers.open.values() {
-            let all = overdue(worker);
-            let samples = worker.in_flight.iter();
-            let samples = samples.filter(|(id, asked)| all || late(**id, **asked));
-            stalled.extend(samples.map(|(id, _)| id));
+    /// Sends an episode's call back to the worker that served its previous call, if that worker has
+    /// a free slot, because its prefix cache holds the conversation.
+    fn choose_previous_worker(
+        &self,
+        round: &Round,
+        pending: &PendingSamples,
+        free: &FreeWorkers,
+    ) -> Option<Choice> {
+        let group = pending.group;
+        let stream = previous_worker(round, group, *pending.indices.first()?)?;
+        self.free_entry(stream, free)?;
+        let mut indices = pending.indices.clone();
+        indices.retain(|&index| previous_worker(round, group, index) == Some(stream));
+        self.offer(stream, round, &PendingSamples { group, indices }, free)
+    }
+
+    /// A worker's entry in `free`, or `None` if it has no free slot for this round.
+    fn free_entry(&self, stream: StreamId, free: &FreeWorkers) -> Option<(Reverse<u32>, StreamId)> {
+        let worker = self.workers.open.get(&stream)?;
+        free.get(&(Reverse(worker.free()), stream)).copied()
+    }
+
+    /// Selects the pending samples that this worker can take. Returns `None` if it can take none.
+    fn offer(
+        &self,
+        stream: StreamId,
+        round: &Round,
+        pending: &PendingSamples,
+        free: &FreeWorkers,
+    ) -> Option<Choice> {
+        let worker = self.workers.open.get(&stream)?;
+        let version = self.fits(worker, round)?;
+        let group = pending.group;
+        let indices: Vec<u32> = pending
+            .indices
+            .iter()
+            .copied()
+            .filter(|&index| self.may_try(worker, round, SampleId { group, index }, free))
+            .take(worker.free() as usize)
+            .collect();
+        if indices.is_empty() {
+            return None;
         }
-        for id in stalled {
-            let round = self.rounds.open.get(&id.group.round());
-            let Some(round) = round.filter(|round| round.workers_at(id).len() == 1) else {
+        Some(Choice {
+            stream,
+            version,
+            indices,
+        })
+    }
+
+    /// A worker that failed on a sample may retry it only if every free worker has failed on it at
+    /// least as often.
+    fn may_try(&self, worker: &Worker, round: &Round, id: SampleId, free: &FreeWorkers) -> bool {
+        let own_failures = failure_count(worker, round, id);
+        if own_failures == 0 {
+            return true;
+        }
+        free.iter()
+            .filter_map(|(_, stream)| self.workers.open.get(stream))
+            .all(|other| failure_count(other, round, id) >= own_failures)
+    }
+
+    /// Duplicates on idle workers the samples of stalled workers and stragglers. The first result
+    /// is used, since the same seed and version give the same tokens.
+    fn hedge(&mut self) {
+        for id in self.late_samples() {
+            let Some(choice) = self.choose_second_worker(id) else {
                 continue;
             };
-            let fit = |worker: &Worker| {
-                let busy = worker.in_flight.contains_key(&id) || overdue(worker);
-                let version = self.fits(worker, round).filter(|_| !busy)?;
-                Some((worker.stream, version))
-            };
-            let idle = self.workers.with_free_slots().find_map(fit);
-            if let Some((stream, version)) = idle
-                && let Some(worker) = self.workers.open.get_mut(&stream)
+            if let Some(worker) = self.workers.open.get_mut(&choice.stream)
                 && let Some(round) = self.rounds.of(id.group)
             {
-                let indices = vec![id.index];
                 self.out
-                    .push(assign(worker, round, id.group, indices, version, now));
+                    .push(assign(worker, round, id.group, choice, self.now));
             }
         }
+    }
+
+    /// The samples of stalled workers, and the stragglers of all others.
+    fn late_samples(&self) -> Vec<SampleId> {
+        let mut late = Vec::new();
+        for worker in self.workers.open.values() {
+            let is_stalled = self.is_stalled(worker);
+            for (&id, &assigned_at) in &worker.in_flight {
+                if is_stalled || self.now > assigned_at + self.straggler_timeout(id) {
+                    late.push(id);
+                }
+            }
+        }
+        late
+    }
+
+    fn is_stalled(&self, worker: &Worker) -> bool {
+        self.now > worker.progress + self.plan.stall_timeout
+    }
+
+    /// How long a sample may take before it is a straggler. Until a sample of its round has
+    /// completed, the previous round's slowest sample sets the scale.
+    fn straggler_timeout(&self, id: SampleId) -> Duration {
+        let slowest = match self.rounds.open.get(&id.group.round()) {
+            Some(round) if !round.slowest.is_zero() => round.slowest,
+            _ => self.rounds.slowest,
+        };
+        let timeout = if slowest.is_zero() {
+            self.plan.progress_timeout
+        } else {
+            slowest * LATE
+        };
+        timeout.max(self.plan.stall_timeout)
+    }
+
+    /// Chooses a healthy worker with a free slot to duplicate a sample that only one worker has.
+    fn choose_second_worker(&self, id: SampleId) -> Option<Choice> {
+        let round = self.rounds.open.get(&id.group.round())?;
+        if round.workers_at(id).len() != 1 {
+            return None;
+        }
+        for worker in self.workers.with_free_slots() {
+            if worker.in_flight.contains_key(&id) || self.is_stalled(worker) {
+                continue;
+            }
+            if let Some(version) = self.fits(worker, round) {
+                return Some(Choice {
+                    stream: worker.stream,
+                    version,
+                    indices: vec![id.index],
+                });
+            }
+        }
+        None
     }
 }
 
-/// Notes that a worker samples for a group from now on, and makes the command for it.
+/// The worker that served the last call of this call's episode.
+fn previous_worker(round: &Round, group: GroupId, index: u32) -> Option<StreamId> {
+    let episode = episode_of(SampleId { group, index });
+    round.sample(episode)?.last_worker
+}
+
+fn failure_count(worker: &Worker, round: &Round, id: SampleId) -> u32 {
+    round
+        .sample(id)
+        .and_then(|sample| sample.failures.get(&worker.id))
+        .map_or(0, |failure| failure.times)
+}
+
+/// Records that a worker is sampling these samples of a group, and returns the command to send to
+/// it.
 fn assign(
     worker: &mut Worker,
     round: &mut Round,
     group: GroupId,
-    indices: Vec<u32>,
-    version: Version,
+    choice: Choice,
     now: Duration,
 ) -> Command {
-    for &index in &indices {
+    for &index in &choice.indices {
         let id = SampleId { group, index };
         round.send(id, worker.stream);
         worker.in_flight.insert(id, now);
     }
     let assignment = Assignment {
         group,
-        indices,
-        version,
+        indices: choice.indices,
+        version: choice.version,
         exact: matches!(round.admits, Admits::Exactly(_)),
     };
     Command::Sample(worker.stream, assignment)

@@ -1,14 +1,14 @@
-//! Episodes: samples that a program of the user's plays.
+//! Episodes: multi-turn rollouts that an environment program runs.
 //!
-//! The program may call the model as often as it likes, also several times at once. Workers sample
-//! the answer to a call like any completion: another one takes over if a worker is lost, and a
-//! second one if it stalls. Only the finished episode is written to the journal, and not its answers. If
-//! the coordinator ends during an episode, the episode is played again and gives the same tokens.
+//! The program may call the model any number of times, also concurrently. Workers sample the
+//! response to a call like any completion, with the same failover and hedging. Only the finished
+//! episode is written to the journal. If the coordinator crashes during an episode, the episode is
+//! run again and gives the same tokens.
 //!
 //! Episodes and calls are both named by a [`SampleId`], so that workers need not tell them apart:
 //! - An episode has the id of its sample, in which [`GroupId::call`] is 0. No worker gets this id.
-//! - A call has the id of its episode with a call number from 1. When the call is answered, a later
-//!   call may get the same number, so only the prompt's key tells which of them an answer is for.
+//! - A call has the id of its episode with a call number from 1. A later call may reuse the number
+//!   of a finished one, so only the prompt's key identifies which call a response belongs to.
 
 use tina_run_state::{Completion, GroupId, SampleId};
 
@@ -22,13 +22,13 @@ pub fn episode_of(call: SampleId) -> SampleId {
     call.with_call(0)
 }
 
-/// The ids that an episode has for its calls, one for each call that it may make at the same time.
+/// The ids available for an episode's calls, one for each call that it may have in flight.
 pub fn call_ids(episode: SampleId) -> impl Iterator<Item = SampleId> {
     (1..=GroupId::MAX_CALLS).map(move |number| episode.with_call(number))
 }
 
 impl Scheduler {
-    /// Starts the episodes that the open rounds lack.
+    /// Starts every episode of the open rounds that hasn't started yet.
     pub(super) fn begin_episodes(&mut self) {
         if self.plan.episodes {
             let rounds = self.rounds.open.values_mut();
@@ -43,7 +43,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether a completion answers the call that has its id now, and not an earlier one.
+    /// Whether a completion responds to the call that currently has its id, and not to an earlier
+    /// call with that id.
     pub(super) fn answers_open_call(&self, answer: &Completion) -> bool {
         let call = answer.id();
         let round = self.rounds.open.get(&call.group.round());
@@ -51,8 +52,8 @@ impl Scheduler {
         is_call(call) && open.is_some_and(|open| open.prompt[..] == answer.wire().prompt_key[..])
     }
 
-    /// Tells a worker to forget its answer to a call that is over. A worker that samples a later
-    /// call with the same id isn't told, because it would stop that one.
+    /// Tells a worker to drop its response to a finished call. A worker that is sampling a later
+    /// call with the same id isn't told, because it would cancel that call instead.
     pub(super) fn discard_answer(&mut self, stream: StreamId, call: SampleId) {
         let worker = self.workers.open.get(&stream);
         if !worker.is_some_and(|worker| worker.in_flight.contains_key(&call)) {
@@ -60,8 +61,7 @@ impl Scheduler {
         }
     }
 
-    /// Ends an episode. If its program didn't wait for an answer, workers that still sample for it
-    /// stop.
+    /// Ends an episode, and cancels any of its calls that workers are still sampling.
     pub(super) fn end_episode(&mut self, episode: SampleId) {
         let Some(round) = self.rounds.of(episode.group) else {
             return;

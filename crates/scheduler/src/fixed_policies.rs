@@ -1,5 +1,5 @@
-//! A stand-alone evaluation has fixed policies instead of a learner. Each is evaluated in turn, as in any
-//! run: workers load it, then sample.
+//! A standalone evaluation has a fixed list of policies instead of a learner. Workers load and
+//! sample each of them in turn.
 
 use super::{Scheduler, types::Command};
 
@@ -12,14 +12,14 @@ impl Scheduler {
         self.has_fixed_policies() && self.next_fixed_policy().is_none()
     }
 
-    /// The index of the first fixed policy that isn't evaluated.
+    /// The index of the first fixed policy that hasn't been evaluated.
     fn next_fixed_policy(&self) -> Option<usize> {
         let mut places = 0..self.plan.fixed_policies.len();
         places.find(|place| !self.done.evals.contains(&(*place as u64)))
     }
 
-    /// Begins with the next fixed policy once the previous one is evaluated and a worker has said
-    /// which model it has. Returns whether anything changed.
+    /// Switches to the next fixed policy once the previous one is evaluated and a worker has
+    /// reported its model's digest. Returns whether the policy changed.
     pub(super) fn adopt_fixed_policy(&mut self) -> bool {
         let Some(place) = self.next_fixed_policy() else {
             return false;
@@ -34,8 +34,8 @@ impl Scheduler {
         match self.done.versions.get(place) {
             Some(recorded) if *recorded != version => {
                 let reason = format!(
-                    "the journal has {recorded} where {version} is to be evaluated: it is of \
-                     other adapters"
+                    "the stored evaluation is of other adapters (it has {recorded} in place of \
+                     {version}); write this evaluation to another folder"
                 );
                 self.fail(reason);
                 return false;

@@ -1,35 +1,37 @@
-//! Handles workers that fail. One that keeps failing gets no samples for a while, and then only one
-//! at a time until it completes one. So it wastes nothing but its own slots.
+//! Handles failing workers with exponential backoff. A worker that keeps failing gets no samples
+//! for a while, and then one at a time until it completes one.
 
 use std::time::Duration;
 
 use tina_proto::v1;
 use tina_run_state::{GroupId, SampleId};
 
-use crate::{Command, Scheduler, StreamId, sample::SampleState};
+use crate::{
+    Command, Scheduler, StreamId,
+    sample::{SampleRecord, SampleState},
+};
 
-/// If this many workers fail at one sample, the run ends. If there are fewer workers, this many
-/// failures end it, once each of them has failed more than once.
+/// The run fails if this many workers fail on the same sample. With fewer workers it fails after
+/// this many failures in total, once each worker has failed more than once.
 const MAX_SAMPLE_FAILURES: usize = 3;
 /// After this many failures in a row, a worker gets no samples for a while.
 const FAILURES: u32 = 8;
-/// The length of the first pause. It doubles with each further failure, until the worker sends a
-/// completion.
+/// The first backoff. It doubles with each further failure, until the worker sends a completion.
 const BACKOFF: Duration = Duration::from_secs(2);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
-/// A worker that failed at a sample this often isn't expected to succeed, if there are fewer
-/// workers than [`MAX_SAMPLE_FAILURES`].
+/// A worker that has failed on a sample this often isn't expected to succeed. This matters only
+/// with fewer workers than [`MAX_SAMPLE_FAILURES`].
 const TRIES: u32 = 2;
 
-/// The failures of a worker, on all its streams.
+/// A worker's failure history, which survives reconnects.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Health {
-    /// How many samples it failed at since its last completion.
+    /// The number of failed samples since the worker's last completion.
     in_a_row: u32,
     last_error: String,
     backoffs: u32,
     backoff_until: Duration,
-    /// How many samples it failed at in all.
+    /// The total number of failed samples.
     pub(super) failures: u32,
 }
 
@@ -38,7 +40,8 @@ impl Health {
         self.failures = self.failures.saturating_add(1);
         self.in_a_row = self.in_a_row.saturating_add(1);
         error.clone_into(&mut self.last_error);
-        // Failures during a pause don't extend it, because their samples were sent before it.
+        // Failures during a backoff don't extend it, because their samples were assigned before it
+        // began.
         if self.on_probation() && !self.in_backoff(now) {
             let doubled = BACKOFF.saturating_mul(1 << self.backoffs.min(16));
             self.backoff_until = now + doubled.min(LONGEST_BACKOFF);
@@ -59,7 +62,7 @@ impl Health {
         self.in_a_row >= FAILURES
     }
 
-    /// A description for people, if the worker keeps failing.
+    /// The worker's state for status reports, if it keeps failing.
     pub(super) fn trouble(&self) -> Option<String> {
         self.on_probation().then(|| {
             format!(
@@ -71,7 +74,7 @@ impl Health {
 }
 
 impl Scheduler {
-    /// Handles samples that a worker could not make, or whose completions were refused.
+    /// Handles samples that a worker failed to generate, or whose completions were invalid.
     pub(super) fn samples_failed(&mut self, stream: StreamId, failed: &v1::SampleFailed) {
         let group = GroupId::from_wire(failed.group_id);
         let indices = &failed.sample_indices;
@@ -92,8 +95,8 @@ impl Scheduler {
         }
     }
 
-    /// Counts a worker's failure at a sample that it had. Another worker tries the sample. If there
-    /// is none, the run ends.
+    /// Records a worker's failure on a sample, and frees the sample for another worker. If none is
+    /// left to try it, the run fails.
     pub(super) fn note_failure(&mut self, stream: StreamId, id: SampleId, error: &str) {
         let (worker, round) = (self.workers.open.get_mut(&stream), self.rounds.of(id.group));
         let Some(worker) = worker else { return };
@@ -110,29 +113,18 @@ impl Scheduler {
         )));
     }
 
-    /// How often and why a sample failed, if nobody is left to try it. That is so if several
-    /// workers failed at it, or if every worker that is connected or may be back soon failed
-    /// repeatedly.
+    /// Describes a sample's failures if no worker is left to try it: several workers have failed on
+    /// it, or every worker that is connected or may soon reconnect has failed repeatedly.
     fn hopeless(&self, id: SampleId) -> Option<String> {
         let round = self.rounds.open.get(&id.group.round())?;
         let sample = round.sample(id)?;
         if !matches!(sample.state, SampleState::Pending) {
-            return None; // another is at it
+            return None; // Another worker is still sampling it.
         }
         let failures = &sample.failures;
         let times: u32 = failures.values().map(|failure| failure.times).sum();
-        let gave_up = |worker: &str| failures.get(worker).is_some_and(|own| own.times >= TRIES);
-        let somebody_may = || {
-            let patience = self.plan.start_timeout;
-            let mut here = self.workers.open.values().filter(|w| w.refused.is_none());
-            let lost = self.workers.departed.iter();
-            let mut back = lost.filter(|(_, (lost, _))| self.now < lost.last_seen + patience);
-            // Workers connect one by one, so the first ones must not decide alone.
-            let coming = self.now < self.plan.worker_timeout;
-            coming || here.any(|w| !gave_up(&w.id)) || back.any(|(id, _)| !gave_up(id))
-        };
         let several = failures.len() >= MAX_SAMPLE_FAILURES;
-        if !several && (times < MAX_SAMPLE_FAILURES as u32 || somebody_may()) {
+        if !several && (times < MAX_SAMPLE_FAILURES as u32 || self.retry_may_succeed(sample)) {
             return None;
         }
         let reasons: Vec<String> = failures
@@ -140,6 +132,29 @@ impl Scheduler {
             .map(|(worker, failure)| format!("worker {worker}: {}", failure.error))
             .collect();
         Some(format!("{times} times: {}", reasons.join("; ")))
+    }
+
+    /// Whether a worker that hasn't repeatedly failed on this sample is connected, or may soon be.
+    fn retry_may_succeed(&self, sample: &SampleRecord) -> bool {
+        // Just after the start more workers may still connect, so don't give up yet.
+        if self.now < self.plan.worker_timeout {
+            return true;
+        }
+        let connected = self
+            .workers
+            .open
+            .values()
+            .filter(|worker| worker.refused.is_none());
+        let may_reconnect = self
+            .workers
+            .departed
+            .values()
+            .map(|(worker, _)| worker)
+            .filter(|worker| self.now < worker.last_seen + self.plan.start_timeout);
+        connected.chain(may_reconnect).any(|worker| {
+            let failure = sample.failures.get(&worker.id);
+            failure.is_none_or(|failure| failure.times < TRIES)
+        })
     }
 }
 
@@ -197,7 +212,7 @@ mod tests {
         assert_eq!(Bench::failure(&commands), None);
         let status = bench.status("w0");
         assert!(status.state.starts_with("failing"), "{status:?}");
-        // Each pause is longer than the one before.
+        // Each backoff is longer than the previous one.
         assert!((9..20).contains(&status.failures), "{status:?}");
         bench.worker_joins_as("w1", 2, 8, "cpu-x");
         let commands = bench.loads(2, version(0), &[-1.0, -2.0]).to_vec();
@@ -212,8 +227,8 @@ mod tests {
             let commands = fail(&mut bench, 0, 0);
             assert_eq!(Bench::failure(&commands), None);
             assert_eq!(samples_for(&commands, 0), 1);
-            // Its completions may have been refused, so it has to forget them before it tries
-            // again.
+            // The worker's completions may have been invalid, so it must drop them before it
+            // retries.
             assert!(matches!(commands[0], Command::Cancel(0, ..)));
         }
         let commands = fail(&mut bench, 0, 0);
@@ -264,7 +279,7 @@ mod tests {
         let mut now = Duration::from_secs(100);
         (1..FAILURES).for_each(|_| health.record_failure("no", now));
         assert!(!health.in_backoff(now) && !health.on_probation());
-        // All samples that the worker had fail at once. This leads to only one pause.
+        // All of the worker's samples fail at once, which causes only one backoff.
         (0..50).for_each(|_| health.record_failure("out of memory", now));
         assert!(health.in_backoff(now) && health.in_backoff(now + BACKOFF / 2));
         assert!(health.trouble().unwrap().contains("out of memory"));

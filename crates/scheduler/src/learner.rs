@@ -1,8 +1,8 @@
-//! The learner: its welcome, its batches, its results.
+//! Schedules the learner: welcomes it, sends it batches, and records its results.
 //!
 //! 1. The learner says Hello, loads its checkpoint, and reports which version it holds.
-//! 2. If that is the journal's newest version, the run goes on. If it is older, the learner repeats the
-//!    steps since then, with batches out of the journal.
+//! 2. If that is the journal's newest version, the run continues. If it is older, the learner
+//!    replays the later steps with batches from the journal.
 //! 3. Each result of a batch becomes the next policy version.
 //!
 //! The learner never gets a batch for a version that it doesn't hold.
@@ -26,12 +26,12 @@ pub(super) struct Learner {
     pub(super) address: Address,
     pub(super) device: Option<v1::DeviceInfo>,
     pub(super) last_seen: Duration,
-    /// When it last made progress with its batch, or had none.
+    /// When the learner last made progress on its batch, or was last idle.
     pub(super) progress: Duration,
     pub(super) heartbeat: v1::LearnerHeartbeat,
     pub(super) trainable_parameters: u64,
     pub(super) model_parameters: u64,
-    /// The version that it holds. It is unknown until the model is loaded.
+    /// The policy version that the learner holds, or `None` while it loads the model.
     pub(super) held: Option<Version>,
     pub(super) busy: bool,
 }
@@ -46,7 +46,7 @@ impl Learner {
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) round: Round,
-    /// The step's record, with the times until the batch was complete.
+    /// The step's record so far, with the timings of sampling and scoring.
     record: v1::StepRecord,
     since: Duration,
     sent: bool,
@@ -80,8 +80,8 @@ impl Scheduler {
         }
         if let Some(other) = &self.learner {
             if other.id != hello.learner_id || !other.address.is_same_process(&address) {
-                // If two learners replaced each other in turn, neither would get anything done. If
-                // the present one is gone, its timeout ends it.
+                // Two learners that kept replacing each other would make no progress. If the
+                // current one is dead, its timeout will remove it.
                 let reason = format!(
                     "this run has a learner already ({}, {}); stop that one first",
                     other.id, other.address
@@ -108,13 +108,13 @@ impl Scheduler {
         self.out.push(Command::WelcomeLearner(stream, resume));
     }
 
-    /// Whether the learner repeats steps of the journal that its checkpoint lacks. No policy is
-    /// known until it is done. `stuck` watches its progress.
+    /// Whether the learner is replaying journaled steps that are newer than its checkpoint. No
+    /// policy is known until it has finished.
     pub(super) fn is_catching_up(&self) -> bool {
         self.policy.is_none() && self.learner.as_ref().is_some_and(|learner| learner.busy)
     }
 
-    /// The learner, if this is its stream. Notes that it is alive.
+    /// Returns the learner if this is its stream, and records that it is alive.
     fn learner_lives(&mut self, stream: StreamId) -> Option<&mut Learner> {
         let learner = self.learner.as_mut();
         let learner = learner.filter(|learner| learner.stream == stream)?;
@@ -194,8 +194,8 @@ impl Scheduler {
                 self.take_known(stream, version, ready.probe_logprobs);
             }
             (Some(recorded), Some(mut result)) if version.step == recorded.step + 1 => {
-                // The log-probs that were saved with the result may belong to the probe of another
-                // run.
+                // The log-probs saved with the result may have been computed on another run's probe
+                // sequence.
                 result.probe_logprobs = ready.probe_logprobs;
                 self.take_missed_result(version, recorded, result);
             }
@@ -203,13 +203,15 @@ impl Scheduler {
         }
     }
 
-    /// Takes over the learner's version if it is one step ahead of the journal, because the result
-    /// of that step was lost on the way.
+    /// Adopts the learner's version when it is one step ahead of the journal, which happens if that
+    /// step's result was lost.
     fn take_missed_result(&mut self, version: Version, recorded: Version, result: v1::StepResult) {
         if self.batch.is_none() && self.policy.is_none() {
-            // The journal ends while the learner had a batch.
+            // The coordinator stopped while the learner was training on a batch, so rebuild that
+            // batch.
             self.adopt(recorded, None);
-            // The batch is sent before the evaluation's record is on disk, but after its completions are.
+            // The batch may have been sent before the preceding evaluation's record was written.
+            // Its completions are in the journal, so the record can be rebuilt.
             if self.done.eval_is_due(&self.plan)
                 && let Some(round) = self.begin_round(RoundId::eval(recorded.step))
                 && round.is_complete()
@@ -237,8 +239,8 @@ impl Scheduler {
     }
 
     /// Handles a learner that holds the version of a recorded step. With the newest version the run
-    /// goes on. With an older one the learner repeats steps. If the version differs from the
-    /// recorded one of that step, all later steps are void.
+    /// continues, and with an older one the learner replays steps. If its adapter differs from the
+    /// recorded one, all later steps are rolled back.
     fn take_known(&mut self, stream: StreamId, version: Version, probe: Vec<f32>) {
         if self.done.versions.get(version.step as usize) != Some(&version) {
             self.roll_back(version);
@@ -259,7 +261,7 @@ impl Scheduler {
         let lost = self.done.steps() - version.step;
         self.out.push(Command::Warn(format!(
             "the learner's adapter of step {} differs from the journal's: later steps are discarded and \
-             repeated ({lost})",
+             repeated ({lost} in total)",
             version.step
         )));
         if !self.rounds.open.is_empty() {
@@ -275,7 +277,8 @@ impl Scheduler {
         self.out.push(Command::Rollback(version));
     }
 
-    /// Makes this the version that workers sample with. `probe` has the learner's log-probs for it.
+    /// Makes this the version that workers sample with. `probe` holds the learner's log-probs of
+    /// the probe sequence under it.
     pub(super) fn adopt(&mut self, version: Version, probe: Option<Vec<f32>>) {
         let device = || self.learner.as_ref()?.device.as_ref();
         let probe = probe.map(|logprobs| Probe {
@@ -340,7 +343,8 @@ impl Scheduler {
             step: version.step,
             version: Some(version.to_wire()),
             seconds_learn,
-            // What the step added to the run's time. Ahead of the learner, steps overlap.
+            // With asynchronous training, steps overlap, so a step's duration is the time since the
+            // previous step ended.
             seconds_total: if self.plan.max_staleness == 0 {
                 before.seconds_sync + before.seconds_sample + before.seconds_score + seconds_learn
             } else {

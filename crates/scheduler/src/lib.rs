@@ -15,10 +15,12 @@
 //! - `policy`: the version to sample with, and the probe that shows that all hold the same weights.
 //!
 //! Modules that act on it:
-//! - `dispatch` assigns samples to workers, and `arrivals` handles completions. `episodes`: samples that a
-//!   program plays.
-//! - `direct` sends adapters from GPU to GPU. `fixed_policies` stand in for a learner.
-//! - `deadlines` ends waiting. `snapshot` is for reports. `membership` announces joins and departures.
+//! - `dispatch` assigns samples to workers, and `arrivals` handles completions. `episodes`:
+//!   multi-turn rollouts in an environment.
+//! - `direct` schedules weight sync over NCCL. `fixed_policies` replaces the learner in a
+//!   standalone evaluation.
+//! - `deadlines` enforces timeouts. `snapshot` builds status reports. `membership` announces joins
+//!   and departures.
 //!
 //! `types`: the plan, events and commands. `address`: where a role runs.
 
@@ -84,14 +86,13 @@ pub struct Scheduler {
     policy: Option<Policy>,
     done: Done,
     model_digest: Option<String>,
-    /// Whether an evaluation was recorded that may be the end of the run, and has not been judged.
+    /// Whether the scheduler is waiting for the early-stopping decision on the last evaluation.
     verdict_is_due: bool,
     /// Whether this process has opened a round.
     begun: bool,
-    /// When the last step or evaluation ended. While the learner repeats steps, the last of these
-    /// counts.
+    /// When the last step or evaluation ended, including steps that the learner replays.
     step_since: Duration,
-    /// Since when the run has been standing still because a worker or a learner is missing.
+    /// Since when the run has been blocked by a missing worker or learner.
     missing_since: Option<Duration>,
     paused: bool,
     /// Set after a request to stop. The run ends when this many steps are done.
@@ -99,14 +100,14 @@ pub struct Scheduler {
     over: Option<Over>,
     learner_wait: Duration,
     rollout_wait: Duration,
-    /// Both waits are counted up to this time.
+    /// The time up to which `learner_wait` and `rollout_wait` have been accumulated.
     waits_until: Duration,
     /// The commands that follow from the present event.
     out: Vec<Command>,
 }
 
 impl Scheduler {
-    /// Begins a run, or continues from what the journal has of it.
+    /// Starts a run, or resumes it from the state that was restored from the journal.
     pub fn new(plan: Plan, restored: Restored) -> Self {
         Self {
             plan,
@@ -209,8 +210,8 @@ impl Scheduler {
         }
     }
 
-    /// Adds the time that passed to both waits. This happens at most once a millisecond, because it
-    /// has to count the workers.
+    /// Advances the clock, and accumulates the idle time of the learner and the workers. Idle time
+    /// is updated at most once per millisecond, because it requires counting the workers.
     fn pass_time(&mut self, now: Duration) {
         self.now = self.now.max(now);
         let passed = self.now - self.waits_until;
@@ -238,8 +239,8 @@ impl Scheduler {
         self.policy.as_ref().map(|policy| policy.version)
     }
 
-    /// How long the learner had no batch, and how long workers had nothing to do while it
-    /// computed. The latter is weighted by the share of such workers.
+    /// Returns how long the learner waited for batches, and how long workers waited for the
+    /// learner. The second is weighted by the fraction of workers that were idle.
     pub fn waits(&self) -> (Duration, Duration) {
         (self.learner_wait, self.rollout_wait)
     }
@@ -255,7 +256,7 @@ impl Scheduler {
         self.done.steps()
     }
 
-    /// Does everything that can be done now.
+    /// Advances the run as far as possible without further events.
     fn pump(&mut self) {
         while self.over.is_none() {
             if self.has_stopped() {
@@ -299,16 +300,16 @@ impl Scheduler {
         });
     }
 
-    /// Notes when all connected workers hold the policy version, or when the deadline has passed
-    /// and at least one does.
+    /// Marks weight sync as finished when all connected workers hold the policy version, or when
+    /// the deadline has passed and at least one does.
     fn note_sync(&mut self) {
         let policy = self.policy.as_mut();
         let Some(policy) = policy.filter(|policy| policy.synced_at.is_none()) else {
             return;
         };
         let holds_it = |worker: &Worker| worker.loaded == Some(policy.version);
-        // The search stops at the first worker that is still loading. While there are many, it
-        // finds one soon.
+        // The search stops at the first worker that is still loading, so it is fast in large
+        // clusters.
         let is_awaited = |worker: &Worker| !holds_it(worker) && !worker.gave_up_loading();
         let overdue = self.now >= policy.since + self.plan.sync_deadline;
         let is_synced = (overdue || !self.workers.usable().any(is_awaited))

@@ -1,5 +1,5 @@
-//! The policy version that workers sample with, and the check that all hold the same weights: each computes
-//! the log-probs of one probe sequence, and these must agree.
+//! The policy version that workers sample with, and the check that weight sync worked: every role
+//! computes the log-probs of one fixed sequence, the probe, and they must agree.
 
 use std::time::Duration;
 
@@ -11,26 +11,26 @@ use super::workers::Worker;
 #[derive(Clone, Debug)]
 pub(super) struct Policy {
     pub(super) version: Version,
-    /// The log-probs with which every worker must agree. `None` means that the first worker
-    /// decides.
+    /// The log-probs that every worker must match. If `None`, the first worker's become the
+    /// reference.
     pub(super) probe: Option<Probe>,
-    /// When workers were first told to load it.
+    /// When workers were first told to load this version.
     pub(super) since: Duration,
-    /// When the workers had loaded it.
+    /// When the workers finished loading this version.
     pub(super) synced_at: Option<Duration>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
-    /// The role that computed them, in words.
+    /// The role that computed the log-probs, for messages.
     pub(super) whose: String,
     pub(super) logprobs: Vec<f32>,
     pub(super) numerics: String,
 }
 
 impl Policy {
-    /// The largest difference between a worker's log-probs and those with which it must agree. For
-    /// the first worker it is 0.
+    /// Returns the largest difference between a worker's log-probs of the probe and the expected
+    /// ones. If none are expected yet, this worker's become the reference.
     ///
     /// # Errors
     /// The worker can't be used, because the log-probs differ by more than `tolerance`. On CPUs
@@ -42,10 +42,13 @@ impl Policy {
         tolerance: f32,
     ) -> Result<f32, String> {
         let numerics = worker.numerics();
-        let under = format!("under the adapter {} its log-probs", self.version);
+        let subject = format!(
+            "with adapter {}, its log-probs of the probe sequence",
+            self.version
+        );
         let Some(probe) = &self.probe else {
             if logprobs.iter().any(|x| !x.is_finite()) {
-                return Err(format!("{under} of the probe are not finite"));
+                return Err(format!("{subject} are not finite"));
             }
             self.probe = Some(Probe {
                 whose: format!("worker {}", worker.id),
@@ -63,27 +66,29 @@ impl Policy {
             None => "not comparable".to_owned(),
         };
         Err(format!(
-            "{under} of the probe are {by} against those of {} (arithmetic {numerics} and {})",
+            "{subject} are {by} compared with those of {} (arithmetic {numerics} and {}); check that both use the same model files",
             probe.whose, probe.numerics
         ))
     }
 
-    /// How far a step moves the policy: the mean change of the probe's log-probs. `next` has those
-    /// under the next version. `None` means that the log-probs of this version are not known.
+    /// Measures how far a step moved the policy, as the mean absolute change of the probe's
+    /// log-probs. `next` holds them under the next version. Returns `None` if they are unknown for
+    /// this version.
     pub(super) fn change(&self, next: &[f32]) -> Option<f64> {
         let changes = differences(&self.probe.as_ref()?.logprobs, next)?;
         let sum: f64 = changes.map(f64::from).sum();
         Some(sum / next.len().max(1) as f64)
     }
 
-    /// A warning, if CPUs with different arithmetic take part.
+    /// Returns a warning if this worker's CPU uses different arithmetic than the one that computed
+    /// the probe.
     pub(super) fn rounds_otherwise(&self, worker: &Worker) -> Option<String> {
         let (numerics, probe) = (worker.numerics(), self.probe.as_ref()?);
         let cpus = numerics.starts_with("cpu") && probe.numerics.starts_with("cpu");
         (cpus && numerics != probe.numerics).then(|| {
             format!(
                 "worker {} computes in {numerics}, {} in {}: their samples differ by rounding, so the \
-                 run can't be repeated to the byte with other workers (model.dtype = \"f32\" gives the \
+                 run isn't bit-reproducible with other workers (model.dtype = \"f32\" gives the \
                  same bits on every x86-64 with AVX2)",
                 worker.id, probe.whose, probe.numerics
             )

@@ -1,4 +1,5 @@
-//! One round of samples: what is still to be sampled, in flight, scored and journaled.
+//! A round is the set of samples for one training step or one evaluation. This tracks which are
+//! pending, in flight, scored and journaled.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,14 +19,15 @@ use crate::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admits {
-    /// Only this version may sample. This is for evaluations, and for training in lock step.
+    /// Only this version may sample, as in evaluations and synchronous, on-policy training.
     Exactly(Version),
     /// The versions of this step and later steps may sample.
     Since(u64),
 }
 
 impl Admits {
-    /// Whether a completion may belong to the round. `history` has the versions of the steps done.
+    /// Whether every version that sampled the completion is allowed. `history` holds the version of
+    /// each finished step.
     pub(super) fn admits(self, completion: &Completion, history: &[Version]) -> bool {
         let mut versions = completion.versions().iter();
         versions.all(|&version| self.allows(version, history))
@@ -54,7 +56,7 @@ impl fmt::Display for Admits {
 pub(super) struct Shape {
     pub(super) groups: u32,
     pub(super) per_group: u32,
-    /// How often a group whose completions don't differ may be replaced.
+    /// How many times dynamic sampling may replace a group whose rewards are all equal.
     pub(super) max_resamples: u32,
     pub(super) comparison: Comparison,
 }
@@ -67,8 +69,8 @@ impl Shape {
 
 /// The samples of one round, in a fixed order.
 ///
-/// A group has a place in the round. If it is replaced, the new group gets its place. The group's
-/// number in the round is `place + groups * resamples so far`.
+/// Each group has a position in the round, called its place. A replacement group takes over that
+/// place, and its number is `place + groups * replacements so far`.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) id: RoundId,
@@ -78,17 +80,17 @@ pub(super) struct Round {
     /// The longest time that a sample took so far, from the request to a worker until the
     /// completion arrived.
     pub(super) slowest: Duration,
-    /// When the last sample was in the journal.
+    /// When the round's last sample was written to the journal.
     pub(super) completed: Option<Duration>,
     pub(super) tokens: u64,
     pub(super) resampled: u32,
-    /// The places of groups that had completions which were found too old.
+    /// The places of groups with completions that were discarded as too stale.
     outdated: BTreeSet<u32>,
     shape: Shape,
     /// How often the group at each place was replaced. A missing place means 0.
     resamples: BTreeMap<u32, u32>,
     samples: Vec<SampleRecord>,
-    /// What the episodes ask the model now, by the ids of the calls.
+    /// The episodes' model calls that are in flight, by call id.
     calls: BTreeMap<SampleId, SampleRecord>,
     pending: BTreeSet<SampleId>,
     pub(super) in_flight: usize,
@@ -130,7 +132,7 @@ impl Round {
             .group(place + self.shape.groups * self.resamples(place))
     }
 
-    /// The place of a group, and how often groups at this place had been replaced before.
+    /// Returns a group's place, and how many earlier groups were replaced at that place.
     fn place_of(&self, group: GroupId) -> Option<(u32, u32)> {
         let place = group.number().checked_rem(self.shape.groups)?;
         let resamples = group.number() / self.shape.groups;
@@ -143,18 +145,20 @@ impl Round {
         (id.index < self.shape.per_group && resamples == self.resamples(place)).then_some(place)
     }
 
-    /// Whether a sample belongs to a group that was replaced. Such samples are in the journal.
+    /// Whether a sample belongs to a group that dynamic sampling replaced. Such samples are in the
+    /// journal.
     pub(super) fn gave_way(&self, id: SampleId) -> bool {
         self.place_of(id.group)
             .is_some_and(|(place, resamples)| resamples < self.resamples(place))
     }
 
-    /// Where a sample is in `samples`.
+    /// The index of a sample in `samples`.
     fn at(&self, place: u32, index: u32) -> usize {
         place as usize * self.shape.per_group as usize + index as usize
     }
 
-    /// A sample, or a call of an episode. `None` if the round has no such one now.
+    /// Looks up a sample or an episode's call. Returns `None` if the round doesn't currently have
+    /// it.
     pub(super) fn sample(&self, id: SampleId) -> Option<&SampleRecord> {
         if is_call(id) {
             return self.calls.get(&id);
@@ -174,7 +178,7 @@ impl Round {
         Some(&self.sample(id)?.state)
     }
 
-    /// Changes the state of a sample, and updates the counts. They don't count calls of episodes.
+    /// Changes the state of a sample and updates the counters, which exclude episodes' calls.
     fn set(&mut self, id: SampleId, state: SampleState) {
         let Some(sample) = self.sample_mut(id) else {
             return;
@@ -196,7 +200,7 @@ impl Round {
         self.done = self.done + usize::from(done) - usize::from(old.done().is_some());
     }
 
-    /// The episodes that have to begin. From now on they count as being played.
+    /// Returns the episodes that haven't started, and marks them as running.
     pub(super) fn begin_episodes(&mut self) -> Vec<SampleId> {
         let pending = self.pending.iter().copied();
         let episodes: Vec<SampleId> = pending.filter(|&id| !is_call(id)).collect();
@@ -206,7 +210,7 @@ impl Round {
         episodes
     }
 
-    /// Adds a call of the model, if its episode is being played.
+    /// Adds a model call, if its episode is running.
     pub(super) fn begin_call(&mut self, call: SampleId, prompt: PromptKey) {
         if matches!(self.state(episode_of(call)), Some(SampleState::Playing)) {
             let record = SampleRecord {
@@ -233,8 +237,8 @@ impl Round {
         ended.map_or_else(Vec::new, |ended| ended.state.workers().to_vec())
     }
 
-    /// A sample has arrived, or an episode is over. It waits for its place in the journal. Returns
-    /// the workers that were sampling it.
+    /// Marks a sample as arrived, or an episode as ended; it then waits to be scored and journaled.
+    /// Returns the workers that were sampling it.
     pub(super) fn end_sampling(&mut self, id: SampleId, now: Duration) -> Vec<StreamId> {
         let at = match self.state(id) {
             Some(SampleState::InFlight(at)) => at.clone(),
@@ -253,8 +257,7 @@ impl Round {
         }
     }
 
-    /// A worker doesn't have the sample any longer. If no other worker has it, it waits to be
-    /// assigned again.
+    /// Takes a sample away from a worker. If no other worker has it, it becomes pending again.
     pub(super) fn take_from(&mut self, id: SampleId, stream: StreamId) {
         let Some(sample) = self.sample_mut(id) else {
             return;
@@ -276,7 +279,7 @@ impl Round {
         }
     }
 
-    /// Takes the verdicts. Returns false if the sample wasn't waiting for any.
+    /// Stores a completion's rewards. Returns false if the sample wasn't waiting for them.
     pub(super) fn scored(&mut self, scored: &Arc<Completion>) -> bool {
         match self.sample_mut(scored.id()) {
             Some(sample)
@@ -296,7 +299,7 @@ impl Round {
         let Some(sample) = self.sample_mut(id) else {
             return Vec::new();
         };
-        // A completion from before a rollback is another object.
+        // Comparing pointers excludes a completion with the same id from before a rollback.
         let own = |taken: &mut Arc<Completion>| Arc::ptr_eq(taken, scored);
         let Some(scored) = sample.scored.take_if(own) else {
             return Vec::new();
@@ -306,9 +309,9 @@ impl Round {
         waiting
     }
 
-    /// Takes a completion that is in the journal already. Those of groups that were replaced must
-    /// come before those of their replacements. If a version that no longer counts sampled it, the
-    /// sample has to be made again. Returns false if the completion belongs to another round.
+    /// Restores a completion from the journal. Completions of replaced groups must be restored
+    /// before those of their replacements. One that was sampled by a version that is no longer
+    /// allowed is sampled again. Returns false if the completion belongs to another round.
     pub(super) fn restore(
         &mut self,
         scored: &Arc<Completion>,
@@ -327,7 +330,8 @@ impl Round {
         true
     }
 
-    /// Ends a sample. If it completes a group whose completions don't differ, the group is replaced.
+    /// Marks a sample as done. If that completes a group whose rewards are all equal, dynamic
+    /// sampling replaces the group.
     fn finish(&mut self, id: SampleId, scored: Arc<Completion>, now: Duration) {
         self.tokens += scored.tokens().len() as u64;
         self.set(id, SampleState::Done(scored));
@@ -354,8 +358,8 @@ impl Round {
         samples.iter().map(|sample| sample.state.done())
     }
 
-    /// Whether the group at this place is complete and teaches nothing. Only rewards of single
-    /// completions count here.
+    /// Whether the group at this place is complete and all its advantages would be zero.
+    /// Group-relative rewards are not considered.
     fn lacks_spread(&self, place: u32) -> bool {
         let group: Option<Group> = self.completions(place).map(|one| one.cloned()).collect();
         group.is_some_and(|group| !self.shape.comparison.differ(&group))
@@ -374,7 +378,8 @@ impl Round {
         self.state(id).map_or(&[], SampleState::workers)
     }
 
-    /// The workers that sample for this group, or the same call of its episodes.
+    /// The workers that are sampling any sample of this group, and so have its prompt in their KV
+    /// cache.
     pub(super) fn workers_of(&self, group: GroupId) -> impl Iterator<Item = StreamId> {
         let ids = self.shape.samples(group);
         ids.flat_map(|id| self.workers_at(id)).copied()
@@ -404,7 +409,7 @@ impl Round {
         self.done == self.samples.len()
     }
 
-    /// How many groups had completions that were found too old.
+    /// The number of groups with completions that were discarded as too stale.
     pub(super) fn outdated(&self) -> u32 {
         self.outdated.len() as u32
     }

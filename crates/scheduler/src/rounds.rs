@@ -1,11 +1,11 @@
-//! The open rounds: when each begins, and when it is over.
+//! Decides when each round (the samples of a step or an evaluation) opens and closes.
 //!
-//! A step's batch is the round of its prompts, known before any is sampled, so every prompt is
-//! trained on exactly once, however fast workers and learner are. With `max_staleness = n` the
-//! rounds of up to n further steps are sampled while the learner trains: with v steps done those of
-//! steps up to v + 1 + n, which is AReaL's bound on what may be started, (n + v + 1) batches
-//! (arXiv 2505.24298, equation 3). As the round of step s opens with version s - 1 - n at the
-//! earliest and admits no older one, no token is older than n versions when it is trained on.
+//! A step's prompts are fixed before any is sampled, so every prompt is trained on exactly once,
+//! however fast workers and learner are. In asynchronous, off-policy training with `max_staleness =
+//! n`, up to n further steps are sampled while the learner trains: with v steps done, steps up to v
+//! + 1 + n. This is AReaL's bound of (n + v + 1) started batches (arXiv 2505.24298, equation 3).
+//! The round of step s allows no version older than s - 1 - n, so no token is more than n versions
+//! stale when it is trained on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use crate::{
 pub(super) struct Done {
     /// The versions of the steps done, starting with step 0.
     pub(super) versions: Vec<Version>,
-    /// The steps after which the evaluation is done.
+    /// The steps whose evaluation is finished.
     pub(super) evals: BTreeSet<u64>,
 }
 
@@ -55,9 +55,9 @@ impl Done {
 
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
-    /// Rounds that are being sampled, or are complete and wait for their turn.
+    /// Rounds that are being sampled, or are complete and waiting for the learner.
     pub(super) open: BTreeMap<RoundId, Round>,
-    /// Completions of the journal whose round isn't open yet.
+    /// Completions restored from the journal whose round isn't open yet.
     pub(super) restored: Vec<Arc<Completion>>,
     /// Completions that came before the first round was opened, after a restart of the coordinator.
     pub(super) early: Vec<(StreamId, Completion)>,
@@ -74,7 +74,7 @@ impl Rounds {
         self.open.values().any(Round::has_pending)
     }
 
-    /// The newest step that is sampled for.
+    /// The newest step that has an open round.
     fn newest_step(&self) -> Option<u64> {
         let mut newest = self.open.keys().rev();
         let train = newest.find(|id| id.purpose() == Purpose::Train);
@@ -83,7 +83,7 @@ impl Rounds {
 }
 
 impl Scheduler {
-    /// How many steps are done, are trained on, or are sampled for.
+    /// The number of steps that are finished, being trained on, or being sampled.
     fn steps_begun(&self) -> u64 {
         let training = self.batch.as_ref().map(Batch::step);
         let open = self.rounds.newest_step();
@@ -101,15 +101,18 @@ impl Scheduler {
         (next <= self.plan.steps && !self.has_fixed_policies()).then(|| RoundId::train(next))
     }
 
-    /// Whether nothing is being sampled and the next step needs no samples either, so that no
-    /// worker has to load the policy.
+    /// Whether no round is open and the next step is SFT on existing targets, in which case workers
+    /// needn't load the policy.
     pub(super) fn next_learns_from_answers(&self) -> bool {
-        let next = self.next_round().filter(|_| self.rounds.open.is_empty());
-        next.is_some_and(|id| id.purpose() == Purpose::Train && id.step() <= self.plan.warmup_steps)
+        if !self.rounds.open.is_empty() {
+            return false;
+        }
+        self.next_round()
+            .is_some_and(|id| id.purpose() == Purpose::Train && id.step() <= self.plan.warmup_steps)
     }
 
-    /// Whether a round may be opened. A step may be sampled if the present policy version is recent
-    /// enough. In lock step, and for an evaluation, the workers must have loaded that version.
+    /// Whether a round may be opened. A step may be sampled if the current policy is recent enough.
+    /// For on-policy training and evaluations, the workers must also have loaded it.
     fn may_open(&self, id: RoundId) -> bool {
         if self.paused || self.stop_after.is_some() {
             return false;
@@ -118,9 +121,9 @@ impl Scheduler {
         let in_turn = match (id.purpose(), self.plan.max_staleness) {
             (Purpose::Eval, _) => self.is_synced(),
             (Purpose::Train, 0) => {
-                // Steps that learn from examples need no worker.
-                let is_warmup = id.step() <= self.plan.warmup_steps;
-                (is_warmup || self.is_synced()) && !self.done.eval_is_due(&self.plan)
+                // SFT steps on existing targets need no worker.
+                let is_sft = id.step() <= self.plan.warmup_steps;
+                (is_sft || self.is_synced()) && !self.done.eval_is_due(&self.plan)
             }
             (Purpose::Train, _) => true,
         };
@@ -133,7 +136,8 @@ impl Scheduler {
                 break;
             };
             self.rounds.open.insert(id, round);
-            if !std::mem::replace(&mut self.begun, true) {
+            if !self.begun {
+                self.begun = true;
                 self.step_since = self.now;
             }
         }
@@ -144,7 +148,7 @@ impl Scheduler {
         }
     }
 
-    /// A new round, with the completions that the journal has of it.
+    /// Creates a round, and restores the completions that the journal already has for it.
     pub(super) fn begin_round(&mut self, id: RoundId) -> Option<Round> {
         let (plan, version) = (&self.plan, self.policy.as_ref()?.version);
         let (admits, shape) = match id.purpose() {
@@ -182,15 +186,10 @@ impl Scheduler {
     /// to the learner when that has no other, and no evaluation has to come first. Returns whether
     /// a round was closed.
     pub(super) fn close_rounds(&mut self) -> bool {
-        let next = RoundId::train(self.done.steps() + 1);
-        let may_learn = self.batch.is_none() && !self.done.eval_is_due(&self.plan);
-        let is_over = |round: &&Round| {
-            let in_turn = round.id.purpose() == Purpose::Eval || round.id == next && may_learn;
-            round.is_complete() && in_turn
+        let Some(id) = self.closable_round() else {
+            return false;
         };
-        let over = self.rounds.open.values().find(is_over);
-        let over = over.map(|round| round.id);
-        let Some(round) = over.and_then(|id| self.rounds.open.remove(&id)) else {
+        let Some(round) = self.rounds.open.remove(&id) else {
             return false;
         };
         if !round.slowest.is_zero() {
@@ -204,7 +203,8 @@ impl Scheduler {
         let sync = policy.and_then(|policy| Some(policy.synced_at? - policy.since));
         let scored = round.completed.unwrap_or(self.now);
         let record = v1::StepRecord {
-            // Ahead of the learner, workers sample on while they take an adapter.
+            // With asynchronous training, weight sync overlaps sampling and takes no time of its
+            // own.
             seconds_sync: match self.plan.max_staleness {
                 0 => sync.unwrap_or_default().as_secs_f64(),
                 _ => 0.0,
@@ -215,6 +215,20 @@ impl Scheduler {
         };
         self.batch = Some(Batch::new(round, record, self.now));
         true
+    }
+
+    /// The first complete round that is an evaluation, or the batch that the learner can take next.
+    fn closable_round(&self) -> Option<RoundId> {
+        let next_step = RoundId::train(self.done.steps() + 1);
+        let may_train = self.batch.is_none() && !self.done.eval_is_due(&self.plan);
+        for round in self.rounds.open.values() {
+            let is_next =
+                round.id.purpose() == Purpose::Eval || (round.id == next_step && may_train);
+            if is_next && round.is_complete() {
+                return Some(round.id);
+            }
+        }
+        None
     }
 
     pub(super) fn close_evaluation(&mut self, round: &Round, version: Version) {
@@ -236,16 +250,15 @@ impl Scheduler {
         self.stop_after.get_or_insert(last);
     }
 
-    /// Makes the last step that has begun the last one of the run. What belongs to the end of a
-    /// run, such as an evaluation, still follows. Returns false if there would have been no further
-    /// steps.
+    /// Makes the newest started step the run's last. The final evaluation still follows. Returns
+    /// false if that step was the last one anyway.
     pub fn end_here(&mut self) -> bool {
         let planned = self.plan.steps;
         self.plan.steps = self.steps_begun().min(planned);
         self.plan.steps < planned
     }
 
-    /// Whether a stop was asked for, and the step that was current then is done.
+    /// Whether a stop was requested and the step in progress at that time has finished.
     pub(super) fn has_stopped(&self) -> bool {
         let last = self.stop_after;
         last.is_some_and(|last| self.done.steps() >= last) && self.batch.is_none()

@@ -8,14 +8,14 @@ use super::{address::StreamId, types::PromptKey};
 
 #[derive(Debug, Default)]
 pub(super) enum SampleState {
-    /// It waits for a worker, or an episode for the environment.
+    /// The sample is waiting for a worker, or the episode for an environment process.
     #[default]
     Pending,
-    /// An episode is being played. Its calls of the model have records of their own.
+    /// The episode is running. Its model calls have records of their own.
     Playing,
-    /// A worker has it, or two if the first makes no progress.
+    /// These workers are sampling it. There are two if it was hedged.
     InFlight(Vec<StreamId>),
-    /// It arrived, and is being scored or written to the journal.
+    /// The completion has arrived, and is being scored or written to the journal.
     Arrived,
     Done(Arc<Completion>),
 }
@@ -41,13 +41,13 @@ impl SampleState {
 pub(super) struct SampleRecord {
     pub(super) state: SampleState,
     pub(super) scored: Option<Arc<Completion>>,
-    /// Workers that get an acknowledgement when it is in the journal.
+    /// The workers to acknowledge once the completion is in the journal.
     pub(super) waiting: Vec<StreamId>,
     pub(super) failures: BTreeMap<Arc<str>, Failure>,
     /// The prompt, if this is an episode's call.
     pub(super) prompt: PromptKey,
-    /// The worker that answered the episode last. It may still have the keys and values of the
-    /// conversation.
+    /// The worker that served the episode's last call. It may still have the conversation in its
+    /// prefix cache.
     pub(super) last_worker: Option<StreamId>,
 }
 

@@ -138,7 +138,7 @@ impl Scheduler {
         }
     }
 
-    /// The role that the run waits for, and the reason why it can't work.
+    /// Describes the role that blocks the run, if any, and why it can't work.
     pub(super) fn missing(&self) -> Option<String> {
         if self.is_catching_up() {
             return None;

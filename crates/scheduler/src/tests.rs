@@ -1,4 +1,4 @@
-//! Tests the scheduler in single situations. `simulation` has all of them at once.
+//! Tests the scheduler in individual scenarios. `simulation` combines them at random.
 
 use std::sync::Arc;
 
@@ -156,9 +156,9 @@ impl Bench {
         self.send(Event::AdapterLoaded(stream, loaded))
     }
 
-    /// Lets seconds pass in which these workers and the learner send heartbeats. Each worker has
-    /// sampled this many tokens, and the learner has trained on one completion. Returns the
-    /// commands.
+    /// Advances the clock by some seconds, during which these workers and the learner send
+    /// heartbeats. Each worker reports the given token count, and the learner one trained
+    /// completion. Returns the resulting commands.
     pub(super) fn beats(
         &mut self,
         seconds: u64,
@@ -326,13 +326,13 @@ fn slots_that_a_heartbeat_says_are_new_are_filled_and_those_gone_run_empty() {
     bench.send(beat(5));
     assert_eq!(bench.handed(), [(0, 0, 1), (0, 1, 1)]);
     assert_eq!(bench.status("w0").slots, 5);
-    // Five are in flight; one that ends leaves four, of which two are too many.
+    // Five samples are in flight. After one ends, the other four still exceed the two slots.
     bench.send(beat(2));
     assert_eq!(bench.handed(), []);
     let completion = completion(0, 0, version(0));
     bench.send(brings(0, completion));
     assert_eq!(bench.handed(), []);
-    // One that doesn't say keeps what it had.
+    // A heartbeat that reports 0 slots leaves the number unchanged.
     bench.send(beat(0));
     assert_eq!(bench.status("w0").slots, 2);
 }
@@ -678,7 +678,7 @@ fn a_second_worker_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew(
     };
     assert_eq!(closed(0, "here:1", "10.0.0.1:5000"), None);
     assert_eq!(closed(1, "here:2", "10.0.0.1:5001"), Some(1));
-    // By now the first is silent for too long.
+    // By now the first worker has exceeded its heartbeat timeout.
     assert_eq!(closed(2, "here:2", "10.0.0.1:5002"), None);
     assert_eq!(closed(3, "here:2", "10.0.0.1:5003"), Some(2));
 }
@@ -689,7 +689,7 @@ fn workers_wait_only_while_the_learner_computes() {
     bench.worker_joins(0, 64, "cpu-x");
     bench.learner_joins();
     bench.loads(0, version(0), &[-1.0, -2.0]);
-    // Eight samples leave most slots free, but the worker is busy with them.
+    // A worker with eight samples has many free slots, but doesn't count as idle.
     bench.wait(2);
     bench.samples_are_done();
     bench.wait(3);

@@ -1,4 +1,4 @@
-//! Sampling ahead of the learner, stalled workers, and groups that give way to others.
+//! Tests asynchronous training, hedging of stalled workers, and dynamic sampling.
 
 use std::sync::Arc;
 
@@ -7,7 +7,8 @@ use tina_run_state::{Comparison, Completion, RewardValue, RoundId};
 
 use super::{tests::*, types::*, *};
 
-/// One prompt with two completions for each step. Workers take adapters while they sample.
+/// A plan with one prompt and two completions per step, in which workers load adapters while they
+/// sample.
 fn ahead(max_staleness: u64) -> Plan {
     Plan {
         steps: 6,
@@ -122,7 +123,7 @@ fn a_completion_over_several_versions_counts_when_all_are_recent_enough() {
     bench.step_is_sampled(2, 0, &[version(0), version(1)], [0.0, 1.0]);
     assert_eq!(bench.batch_sent(), Some(2));
     bench.step_is_learned(2);
-    // Of step 4 are those of version 2 and later.
+    // Step 4 accepts only completions of version 2 and later.
     let refused = |bench: &Bench| {
         let cancels = |c: &Command| matches!(c, Command::Cancel(..));
         bench.commands.iter().any(cancels)
@@ -145,7 +146,7 @@ fn a_worker_that_is_behind_samples_what_its_version_may_and_a_draining_one_nothi
         let asked =
             |c: &Command| matches!(c, Command::LoadAdapter { version, .. } if version.step == 1);
         assert!(bench.commands.iter().any(asked));
-        // It holds version 0, which may not sample for step 3 but for step 2.
+        // The worker holds version 0, which is recent enough for step 2 but not for step 3.
         assert!(bench.steps_handed().is_empty());
         bench.loads(0, version(1), &[-1.0, -2.0]);
         assert_eq!(bench.steps_handed(), [3]);
@@ -253,13 +254,13 @@ fn samples_of_a_stalled_worker_are_given_to_an_idle_one_and_the_first_result_cou
         0,
         "trained twice"
     );
-    // The first is lost: what the other has as well stays there.
+    // The first worker is lost, and its hedged samples stay with the second.
     let reason = "gone".to_owned();
     bench.send(Event::Lost(0, reason));
     assert_eq!(samples_for(&bench.commands, 1), 0, "{:?}", bench.commands);
 }
 
-/// A worker may still hold it from before a rollback.
+/// A worker may still hold such a completion from before a rollback.
 #[test]
 fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
     let mut bench = Bench::one_worker(Plan {
@@ -283,7 +284,7 @@ fn a_group_without_spread_gives_way_so_often_and_no_more() {
     bench.step_is_sampled(1, 0, &[version(0)], [1.0, 1.0]);
     assert_eq!(bench.batch_sent(), None);
     assert_eq!(samples_for(&bench.commands, 0), 2);
-    // Asked for again after a reconnect: it is in the journal.
+    // The completion is sent again after a reconnect, and is already in the journal.
     bench.send(brings(0, completion(0, 0, version(0))));
     assert!(
         matches!(bench.commands[..], [Command::Ack(..)]),

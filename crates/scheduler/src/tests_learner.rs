@@ -96,12 +96,12 @@ fn a_second_learner_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew
     };
     assert_eq!(closed(0, "here:1", "10.0.0.1:5000"), None);
     assert_eq!(closed(1, "here:2", "10.0.0.1:5001"), Some(1));
-    // By now the first is silent for too long.
+    // By now the first learner has exceeded its heartbeat timeout.
     assert_eq!(closed(2, "here:2", "10.0.0.1:5002"), None);
     assert_eq!(closed(3, "here:2", "10.0.0.1:5003"), Some(2));
 }
 
-/// A run of three steps is resumed, and the learner's newest checkpoint is that of the start.
+/// A run of three steps is resumed, and the learner's newest checkpoint is from step 0.
 #[test]
 fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
     let mut bench = Bench::new(plan());
@@ -128,7 +128,7 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
         );
         bench.step_is_learned(step);
     }
-    // Then the workers have their time to load the adapter.
+    // After the replay, the workers get the full timeout to load the adapter.
     let idle = bench.beats(25, &[0], |_| 0);
     assert_eq!(Bench::failure(&idle), None);
     bench.loads(0, version(3), &[-1.0, -2.0]);

@@ -11,28 +11,30 @@ use crate::address::{Address, StreamId};
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     pub steps: u64,
-    /// How many of the first steps learn from given answers. Nothing is sampled for them.
+    /// The number of initial SFT steps on existing targets. Nothing is sampled for them.
     pub warmup_steps: u64,
     pub groups_per_step: u32,
     pub samples_per_group: u32,
-    /// The number of held-out problems. With 0 there is no evaluation.
+    /// The number of held-out examples to evaluate on. 0 disables evaluation.
     pub eval_problems: u32,
     pub eval_samples: u32,
     pub eval_before: bool,
     pub eval_after: bool,
     /// The number of steps between evaluations. With 0 there are none in between.
     pub eval_every: u64,
-    /// Whether an evaluation can be the end of the run. If so, nothing begins after it before [`Event::Evaluated`].
+    /// Whether early stopping is enabled. If so, no step starts after an evaluation until
+    /// [`Event::Evaluated`] arrives.
     pub may_end_after_eval: bool,
-    /// The most policy versions between sampling a token and training on it. 0 means lock step.
+    /// The maximum number of policy versions between sampling a token and training on it. 0 means
+    /// on-policy.
     pub max_staleness: u64,
     /// Whether workers finish their samples before they take a new adapter. Otherwise they take it
     /// between two tokens.
     pub drain: bool,
-    /// How often a group whose completions don't differ may be replaced by one for another prompt
+    /// How many times a group whose rewards are all equal may be replaced by one for another prompt
     /// (DAPO's dynamic sampling). 0 means never.
     pub max_resamples: u32,
-    /// By which value the completions of a group are compared.
+    /// How a completion's rewards are combined to compare it with the rest of its group.
     pub comparison: Comparison,
     /// A worker counts as lost after this time without a message.
     pub worker_timeout: Duration,
@@ -50,15 +52,15 @@ pub struct Plan {
     pub progress_timeout: Duration,
     /// How many workers the run starts itself. With 0 the user may start workers at any time.
     pub launched_workers: usize,
-    /// Policies to evaluate one after the other, instead of training. The step of each is its place
-    /// in this list, `steps` is the step of the last one, and an evaluation follows each. If the
-    /// list is empty, a learner makes the policies.
+    /// Policies to evaluate one after the other, instead of training. Each one's step is its index
+    /// in this list, and `steps` is the last index. If the list is empty, a learner produces the
+    /// policies.
     pub fixed_policies: Vec<Version>,
-    /// Whether each sample is an episode. A program of the user plays it, and workers sample its
-    /// calls of the model.
+    /// Whether each sample is a multi-turn episode. An environment program runs it, and workers
+    /// serve its model calls.
     pub episodes: bool,
-    /// The largest difference between a worker's and the learner's log-probs of the probe if their
-    /// arithmetic differs. On CPUs with the same arithmetic there must be none.
+    /// The allowed difference between a worker's and the learner's log-probs of the probe sequence
+    /// when their arithmetic differs. CPUs with the same arithmetic must agree exactly.
     pub probe_tolerance: f32,
 }
 
@@ -86,14 +88,15 @@ pub enum Event {
         stream: StreamId,
         address: Address,
         hello: v1::WorkerHello,
-        /// The worker gets no more samples at a time, whatever it offers.
+        /// The maximum number of samples to assign to the worker at a time, even if it offers more
+        /// slots.
         max_slots: u32,
     },
     WorkerReady(StreamId, v1::WorkerReady),
     AdapterLoaded(StreamId, v1::AdapterLoaded),
     WorkerHeartbeat(StreamId, v1::WorkerHeartbeat),
     Completion(StreamId, Completion),
-    /// A worker could not make these samples, or sent invalid completions of them.
+    /// A worker failed to generate these samples, or sent invalid completions for them.
     SampleFailed(StreamId, v1::SampleFailed),
     LearnerHello(StreamId, Address, v1::LearnerHello),
     /// The learner has loaded its model, and published its adapter of this version.
@@ -111,9 +114,9 @@ pub enum Event {
     Called(SampleId, PromptKey),
     /// A completion has its rewards, or an episode has ended with its reward.
     Scored(Arc<Completion>),
-    /// The evaluation that was recorded last has been judged.
+    /// The coordinator has decided whether the last evaluation stops the run early.
     Evaluated {
-        /// Whether the run ends with it.
+        /// Whether the run ends with this evaluation.
         is_last: bool,
     },
     /// These completions are in the journal now. They are the same objects as in `Record`.
@@ -126,8 +129,8 @@ pub enum Event {
 }
 
 impl Event {
-    /// Whether this event comes regularly while all is well. Such an event never means that a
-    /// worker has to load something, or that one came, left or stalled.
+    /// Whether this is a frequent event of a healthy run. After such an event the scheduler needn't
+    /// check every worker, because none has joined, left, stalled or needs a new adapter.
     pub(super) fn is_routine(&self) -> bool {
         matches!(
             self,
@@ -157,20 +160,21 @@ pub struct StepDone {
 #[derive(Clone, Debug)]
 pub struct EvalDone {
     pub version: Version,
-    /// The wall time from the first prompt to the last verdict.
+    /// The wall time from sending the first prompt to scoring the last completion.
     pub seconds: Duration,
-    /// The completions, with problems and completions in order.
+    /// The completions, grouped by example, in order.
     pub groups: Vec<Group>,
     pub tokens: u64,
 }
 
-/// Samples of one group that a worker is asked to make.
+/// Samples of one group that are assigned to a worker.
 #[derive(Clone, Debug)]
 pub struct Assignment {
     pub group: GroupId,
     pub indices: Vec<u32>,
     pub version: Version,
-    /// Whether only this version may sample, and not a newer one that the worker takes meanwhile.
+    /// Whether every token must be sampled by this version, even if the worker loads a newer one
+    /// meanwhile.
     pub exact: bool,
 }
 
@@ -179,19 +183,20 @@ pub enum Command {
     LoadAdapter {
         stream: StreamId,
         version: Version,
-        /// Whether the learner sends it. Otherwise the worker fetches it.
+        /// Whether the learner sends the adapter over NCCL. Otherwise the worker fetches it over
+        /// gRPC.
         by_gpu_link: bool,
     },
-    /// Let the learner send its adapter, which is this version, by these links of workers.
+    /// Tell the learner to send its adapter, which has this version, over these workers' NCCL
+    /// links.
     SendAdapter(StreamId, Version, Vec<Vec<u8>>),
     Sample(StreamId, Assignment),
     Cancel(StreamId, GroupId, Vec<u32>),
-    /// Acknowledge a completion, because it is in the journal, or because an episode has its
-    /// answer.
+    /// Acknowledge a completion, because it is in the journal or has been passed to its episode.
     Ack(StreamId, SampleId),
     /// Start the episode of this sample.
     Play(SampleId),
-    /// Give an episode the answer to one of its calls. The completion has the call's id.
+    /// Give an episode the response to one of its model calls. The completion has the call's id.
     Answer(Completion),
     /// Close the stream of a worker or a learner, for this reason.
     Close(StreamId, String),
@@ -205,21 +210,20 @@ pub enum Command {
     /// checkpoint is older than the journal.
     ReplayBatch(StreamId, Version),
     Score(Completion),
-    /// Record a version that no step made, and the base model's digest. It is the version that the
-    /// run starts from, or a fixed policy.
+    /// Record the run's initial version, or a fixed policy, together with the base model's digest.
     RecordStart(Version, String),
     Record(Arc<Completion>),
     RecordStep(Box<StepDone>),
     RecordEval(Box<EvalDone>),
-    /// Forget everything after this version. The learner's adapter of that step differs from the
-    /// recorded one, because its arithmetic isn't deterministic, so later steps are void.
+    /// Discard everything after this version. The learner replayed that step and got a different
+    /// adapter, because its arithmetic isn't deterministic.
     Rollback(Version),
     /// Log a join, departure or loss of a worker or the learner, and show it to the user.
     Announce(String),
     /// Log a warning, and show it to the user.
     Warn(String),
     Finish {
-        /// Whether it ended before its last step.
+        /// Whether the run ended before its last step.
         stopped_early: bool,
     },
     Fail(String),

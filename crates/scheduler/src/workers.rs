@@ -31,7 +31,7 @@ const MAX_WORKERS: usize = 1 << 14;
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     pub(super) open: BTreeMap<StreamId, Worker>,
-    /// Has all workers with free slots, and maybe some without.
+    /// Contains every worker with free slots, and possibly some without.
     pub(super) free: BTreeSet<StreamId>,
     /// Whether all workers have to be checked, because of a tick or an unusual event.
     pub(super) needs_dispatch: bool,
@@ -47,22 +47,23 @@ pub(super) struct Worker {
     pub(super) device: Option<v1::DeviceInfo>,
     pub(super) slots: u32,
     max_slots: u32,
-    /// The link by which a learner on the same machine can send it adapters. It may be empty.
+    /// The NCCL link over which a learner on the same machine can send it adapters, or empty if it
+    /// has none.
     pub(super) gpu_link: Vec<u8>,
     /// The digest of its model, or `None` while it loads.
     pub(super) model_digest: Option<String>,
-    /// Why it gets no work. This lasts as long as its stream.
+    /// Why the worker was refused. It gets no work until it reconnects.
     pub(super) refused: Option<String>,
-    /// The version that it acknowledged last.
+    /// The policy version that the worker last reported as loaded.
     pub(super) loaded: Option<Version>,
-    /// When it was told to load the policy version.
+    /// When the worker was told to load the current policy version.
     pub(super) asked: Option<Duration>,
     load_failures: u32,
     pub(super) load_error: Option<String>,
-    /// The samples assigned to it, with the time of assignment.
+    /// The samples assigned to the worker, each with the time of its assignment.
     pub(super) in_flight: BTreeMap<SampleId, Duration>,
     pub(super) last_seen: Duration,
-    /// When it last made progress, or had no work.
+    /// When the worker last made progress, or was last idle.
     pub(super) progress: Duration,
     pub(super) heartbeat: v1::WorkerHeartbeat,
     pub(super) probe_diff: f32,
@@ -78,8 +79,8 @@ impl Worker {
         self.load_failures >= MAX_LOAD_FAILURES
     }
 
-    /// Whether it lacks the policy version, and has to be told to load it, for the first time or
-    /// again. `deadline` is how long loading may take.
+    /// Whether the worker must be told, for the first time or again, to load the policy version.
+    /// `deadline` is how long loading may take.
     pub(super) fn is_due_to_load(
         &self,
         policy: Version,
@@ -92,7 +93,7 @@ impl Worker {
         lacks_it && self.asked.is_none_or(|asked| now >= asked + patience)
     }
 
-    /// Whether it has samples to make, or is loading this version.
+    /// Whether the worker has samples in flight, or is loading this version.
     pub(super) fn has_work(&self, policy: Option<Version>) -> bool {
         let owes_load = self.is_usable()
             && self.asked.is_some()
@@ -101,7 +102,7 @@ impl Worker {
         owes_load || !self.in_flight.is_empty()
     }
 
-    /// How many more samples it may get.
+    /// How many more samples may be assigned to the worker.
     pub(super) fn free(&self) -> u32 {
         let slots = if self.health.on_probation() {
             self.slots.min(1)
@@ -118,14 +119,14 @@ impl Worker {
 }
 
 impl Workers {
-    /// The worker of this stream. Notes that it is alive.
+    /// Returns the worker of this stream, and records that it is alive.
     pub(super) fn alive(&mut self, stream: StreamId, now: Duration) -> Option<&mut Worker> {
         let worker = self.open.get_mut(&stream)?;
         worker.last_seen = now;
         Some(worker)
     }
 
-    /// The worker of this stream. Notes that it is alive and makes progress.
+    /// Returns the worker of this stream, and records that it is alive and making progress.
     fn progressing(&mut self, stream: StreamId, now: Duration) -> Option<&mut Worker> {
         let worker = self.alive(stream, now)?;
         worker.progress = now;
@@ -157,7 +158,8 @@ impl Workers {
         if beat.tokens_total != worker.heartbeat.tokens_total {
             worker.progress = now;
         }
-        // New slots are filled now. Removed ones become free when their samples end.
+        // If the worker has gained slots, they are filled at once. If it has lost some, its running
+        // samples still finish.
         let slots = beat.slots.min(worker.max_slots);
         let grown = worker.model_digest.is_some() && slots > worker.slots;
         if worker.model_digest.is_some() && slots > 0 {
@@ -222,8 +224,8 @@ impl Scheduler {
         let id: Arc<str> = hello.worker_id.into();
         if let Some(same) = self.workers.open.values().find(|worker| worker.id == id) {
             if !same.address.is_same_process(&address) {
-                // If two workers replaced each other in turn, neither would get anything done. If
-                // the present one is gone, its timeout ends it.
+                // Two workers that kept replacing each other would make no progress. If the current
+                // one is dead, its timeout will remove it.
                 let process = &same.address.process;
                 let reason =
                     format!("this run has a worker {id} already, {process}: give each its own id");
@@ -261,7 +263,7 @@ impl Scheduler {
         if ready.slots == 0 {
             worker.refused = Some("it offers no slots".into());
         } else if !self.plan.fixed_policies.is_empty() {
-            // Without a learner, the first worker's model is the run's.
+            // Without a learner, the first worker's model is the one that all others must match.
             self.model_digest
                 .get_or_insert_with(|| ready.model_digest.clone());
         }
@@ -284,7 +286,7 @@ impl Scheduler {
         };
         let policy = self.policy.as_mut();
         let Some(policy) = policy.filter(|policy| Some(policy.version) == version) else {
-            return; // of a version that is no longer asked for
+            return; // The report is about an outdated version.
         };
         let (id, error) = (&worker.id, &loaded.error);
         if !error.is_empty() {

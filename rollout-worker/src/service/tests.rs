@@ -33,7 +33,7 @@ use tonic::{Request, Response, Streaming, transport::Server};
 use super::*;
 use crate::testing;
 
-/// Uses NCCL with nothing but its library, as on a machine without development packages.
+/// Loads NCCL from its runtime library alone, as on a machine without development packages.
 #[test]
 fn files_go_from_gpu_to_gpu() -> Result<(), String> {
     with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
@@ -183,7 +183,7 @@ impl Adapters for Service {
     }
 }
 
-/// A coordinator, a model on disk, and a worker that is dialling.
+/// A mock coordinator, a model on disk, and a worker that is connecting.
 struct Stage {
     coordinator: Arc<Coordinator>,
     peers: mpsc::UnboundedReceiver<Peer>,
@@ -327,7 +327,7 @@ async fn from_hello_to_the_last_completion() {
     }
     indices.sort_unstable();
     assert_eq!(indices, [0, 1, 2, 3, 4]);
-    // Heartbeats say how much was sampled.
+    // Heartbeats report the number of sampled tokens.
     let beat = loop {
         match peer
             .messages
@@ -367,7 +367,7 @@ async fn a_worker_comes_back_with_model_adapter_and_unacknowledged_completions()
         sample_index: sent[0].sample_index,
     };
     peer.send(Command::CompletionAck(ack)).await;
-    // The acknowledgement has arrived once what was said after it is answered.
+    // Commands are ordered, so once this later one is answered, the acknowledgement has arrived.
     peer.load(&version).await;
     drop(peer);
 
@@ -381,7 +381,7 @@ async fn a_worker_comes_back_with_model_adapter_and_unacknowledged_completions()
     assert_eq!(again[..], sent[1..]);
     assert_eq!(peer.load(&version).await, probe);
     assert_eq!(stage.coordinator.fetches.load(Ordering::SeqCst), 1);
-    // The acknowledged one is sampled anew when it is asked for, and comes out the same.
+    // When the acknowledged sample is requested again, it is sampled again with the same result.
     peer.send(stage.sample(4, &[sent[0].sample_index])).await;
     let anew = peer.completion().await;
     assert_eq!(

@@ -247,7 +247,8 @@ fn where_adapters_are_swapped_under_way_only_samples_of_the_new_one_wait() {
         done(state.engine_event(loaded(1, "next"))),
         ["fetch 2", "sample 1[0, 1]"]
     );
-    // One that can't be had: the engine answers.
+    // If the adapter can't be fetched, the waiting sample is still passed to the engine, which
+    // reports the error.
     let gone = state.fetched(version(2, "after"), Err("gone".to_owned()));
     assert_eq!(done(gone), ["sample 2[0, 1]"]);
 }
@@ -356,7 +357,7 @@ fn what_is_sampled_already_is_sent_again_and_not_sampled_again() {
     said(&mut state);
     assert_eq!(done(state.command(sample(1, &[0, 1]))), ["sample 1[1]"]);
     assert_eq!(said(&mut state), ["completion 1.0"]);
-    // Another prompt under the same name is another sample.
+    // The same id with another prompt is a different sample.
     let other = Sample {
         group_id: 1,
         prompt_key: vec![8; 32],
@@ -409,7 +410,8 @@ fn another_run_starts_from_its_own_model() {
     state.engine_event(completed(1, 0));
     state.connected();
     assert_eq!(done(state.command(welcome("other"))), ["model other"]);
-    // And a third before the second is loaded: the load under way is not the one that counts.
+    // A third run starts before the second one's model has loaded, so that load's result must be
+    // discarded.
     state.connected();
     assert!(state.command(welcome("third")).is_empty());
     assert_eq!(done(state.model_loaded(model("other"))), ["model third"]);

@@ -1,4 +1,4 @@
-//! Workers and the learner: what they answer, and when they don't.
+//! Simulated workers and a simulated learner, with their failure modes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -36,7 +36,7 @@ pub(super) struct SimWorker {
 
 /// A sample that a worker is working on.
 pub(super) struct Decoding {
-    /// The stream that asked for it last.
+    /// The stream on which the sample was last requested.
     stream: StreamId,
     begun: Version,
     pub(super) exact: bool,
@@ -114,10 +114,10 @@ impl Simulation {
 
     pub(super) fn learner_dials(&mut self) {
         if self.learner.training && self.rng.random_bool(0.5) {
-            // it finishes its step before it dials again
+            // The learner finishes its step before it reconnects.
             self.later(100, Happening::LearnerDials);
         } else if self.learner.stream.is_none() {
-            // what it was at is given up
+            // The learner abandons the step that it was computing.
             self.learner.process += 1;
             self.learner.training = false;
             let stream = self.dial();
@@ -173,7 +173,7 @@ impl Simulation {
         match command {
             Command::LoadAdapter { version, .. } => {
                 if self.rng.random_bool(self.world.mischief) {
-                    return; // hangs: the deadline must help
+                    return; // The worker hangs, so the scheduler's timeout must handle it.
                 }
                 let worker = &mut self.workers[index];
                 worker
@@ -246,7 +246,7 @@ impl Simulation {
                 key,
             };
             self.workers[index].decoding.insert(id, decoding);
-            // Some workers stall, and others are given the same.
+            // Some workers stall, so that their samples are hedged.
             let stalls = self.rng.random_bool(self.world.mischief);
             let delay = self.rng.random_range(20..1500) * if stalls { 6 } else { 1 };
             self.later(delay, Happening::Decoded(index, process, id));
@@ -259,7 +259,7 @@ impl Simulation {
         if worker.process == process && worker.wanted == Some(version) {
             let holds = |decoding: &Decoding| drain || decoding.exact;
             if worker.decoding.values().any(holds) {
-                // What is under way ends under the old one.
+                // Running samples finish with the old adapter before the new one is loaded.
                 return self.later(20, Happening::AdapterLoaded(index, process, version));
             }
             worker.loaded = Some(version);
@@ -279,8 +279,8 @@ impl Simulation {
         }
     }
 
-    /// Holds samples back, fails them, returns them under another version, and returns samples that
-    /// this worker may not have been asked for.
+    /// Behaves maliciously: withholds samples, fails them, returns them under another version, or
+    /// returns samples that weren't assigned to this worker.
     fn answer_with_malice(
         &mut self,
         stream: StreamId,
@@ -330,7 +330,7 @@ impl Simulation {
         else {
             return;
         };
-        // The last token is of the adapter that is held by now.
+        // The last token comes from the adapter that the worker holds by now.
         let mut tokens = tokens_of(begun, key);
         let mut versions = vec![begun];
         if held != begun {
@@ -338,7 +338,8 @@ impl Simulation {
             versions.push(held);
         }
         let stream = worker.stream;
-        // The hostile one fails at it, too: three workers may not.
+        // The hostile worker may fail on this sample too, and three failing workers would end the
+        // run.
         let most = if self.world.hostile { 1 } else { 2 };
         let spoil = self.rng.random_bool(self.world.mischief)
             && *self.spoiled.get(&id).unwrap_or(&0) < most;
@@ -402,7 +403,8 @@ impl Simulation {
             }
             Command::ReplayBatch(_, version) => {
                 let round = RoundId::train(version.step + 1);
-                // Where a group gave way to another, the last of its place.
+                // If dynamic sampling replaced a group, only the last group at its place is trained
+                // on.
                 let mut batch: BTreeMap<(u32, u32), Arc<Completion>> = BTreeMap::new();
                 for (id, scored) in &self.journal.completions {
                     if id.group.round() == round {

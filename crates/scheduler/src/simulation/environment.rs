@@ -1,4 +1,5 @@
-//! A program that plays episodes: it asks the model a few times, or never, and then gives a reward.
+//! A simulated environment: each episode calls the model zero or more times, and then returns a
+//! reward.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,13 +13,13 @@ use super::{
 };
 use crate::types::Event;
 
-/// What the model has said in an episode so far.
+/// The tokens that the model has generated in an episode so far.
 #[derive(Default)]
 pub(super) struct SimEpisode {
     pub(super) tokens: Vec<u32>,
     versions: Vec<v1::VersionSpan>,
     turns: Vec<v1::Turn>,
-    /// The calls of this moment, and their answers so far.
+    /// The calls in flight, with the responses that have arrived.
     asked: BTreeMap<SampleId, Option<Completion>>,
 }
 
@@ -39,7 +40,7 @@ impl Simulation {
         self.later(delay, Happening::Plays(self.generation, id));
     }
 
-    /// The program's next calls of the model, or its reward.
+    /// Advances an episode: it either makes its next model calls or returns its reward.
     pub(super) fn play(&mut self, id: SampleId) {
         let Some(episode) = self.episodes.get_mut(&id) else {
             return;

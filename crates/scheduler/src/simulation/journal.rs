@@ -83,7 +83,7 @@ impl Journal {
         }
     }
 
-    /// What a restarted coordinator begins with.
+    /// The state from which a restarted coordinator resumes.
     pub(super) fn restored(&self) -> Restored {
         let done = self.versions.len().saturating_sub(1) as u64;
         let open = |id: RoundId| match id.purpose() {

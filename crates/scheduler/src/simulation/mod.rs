@@ -42,7 +42,7 @@ use super::{
 
 enum Happening {
     Arrives(StreamId, Event),
-    /// Has the prompts of the requested samples.
+    /// A command to a worker, with the prompts of the requested samples.
     ToWorker(StreamId, Command, Vec<PromptKey>),
     ToLearner(StreamId, Command),
     Scored(u64, Arc<Completion>),
@@ -78,7 +78,7 @@ struct Simulation {
     learner: SimLearner,
     spoiled: BTreeMap<SampleId, u32>,
     episodes: BTreeMap<SampleId, SimEpisode>,
-    /// How many times all episodes were given up.
+    /// How many times all running episodes were abandoned.
     generation: u64,
     finished: bool,
 }
@@ -90,7 +90,8 @@ impl Simulation {
         let workers = (0..world.workers)
             .map(|index| SimWorker {
                 kind: match index {
-                    // Without a learner the first worker is whom the others must agree with.
+                    // Without a learner, the first worker's log-probs are the reference, so it must
+                    // be honest.
                     _ if index == 0 || !world.plan.fixed_policies.is_empty() => Kind::Honest,
                     _ if world.hostile && index + 1 == world.workers => Kind::Hostile,
                     _ if rng.random_bool(0.05) => Kind::OtherModel,
@@ -184,7 +185,7 @@ impl Simulation {
         if let Some(index) = self.workers.iter().position(|w| w.stream == Some(stream)) {
             self.workers[index].stream = None;
             if self.rng.random_bool(0.3) {
-                // the process died: it forgets everything
+                // The process died, so it loses all its state.
                 let worker = &mut self.workers[index];
                 worker.process += 1;
                 worker.has_model = false;
@@ -193,7 +194,7 @@ impl Simulation {
                 worker.unacked.clear();
             }
             self.later(again, Happening::WorkerDials(index));
-            // sometimes nobody notices until the deadline
+            // Sometimes the coordinator doesn't notice the loss until the timeout.
             if self.rng.random_bool(0.7) {
                 self.happen(Event::Lost(stream, reason));
             }
@@ -210,14 +211,14 @@ impl Simulation {
         let now = Duration::from_millis(self.now - self.started);
         self.scheduler.handle(now, event, &mut commands);
         let plan = &self.world.plan;
-        // The journal has groups that gave way, too.
+        // The journal also holds the groups that dynamic sampling replaced.
         let groups = plan.groups_per_step * (1 + plan.max_resamples);
         let samples = groups * plan.samples_per_group;
         let evaluation = plan.eval_problems * plan.eval_samples;
         let bound = match plan.max_staleness {
             0 => 2 * samples.max(evaluation) as usize,
-            // The rounds that may be open, the batch that is learned from, and as many once more
-            // that came early or out of the journal.
+            // The bound covers the open rounds and the batch in training, and as many again that
+            // arrived early or were restored.
             n => 2 * (samples * (n as u32 + 2) + evaluation) as usize,
         };
         assert!(
@@ -324,7 +325,8 @@ impl Simulation {
         self.happen(Event::Tick);
         for index in 0..self.workers.len() {
             if let Some(stream) = self.workers[index].stream {
-                // beats are not drawn from the faults: hundreds a second would be all there is
+                // Heartbeats are exempt from random faults, because they are so frequent that they
+                // would cause nearly all of them.
                 let hostile = self.workers[index].kind == Kind::Hostile;
                 let heartbeat = v1::WorkerHeartbeat {
                     tokens_total: if hostile { self.now } else { 0 },
@@ -437,11 +439,13 @@ fn check(seed: u64) {
     if exact && plan.max_staleness == 0 {
         assert_eq!(*versions, expected(plan));
     }
-    for worker in sim.workers.iter().filter(|_| exact) {
-        let known = worker
-            .loaded
-            .is_none_or(|held| versions[held.step as usize] == held);
-        assert!(known, "a worker ends on an adapter that nobody announced");
+    if exact {
+        for worker in &sim.workers {
+            let known = worker
+                .loaded
+                .is_none_or(|held| versions[held.step as usize] == held);
+            assert!(known, "a worker ends on an adapter that nobody announced");
+        }
     }
     if !plan.fixed_policies.is_empty() {
         assert!(sim.journal.evals.iter().copied().eq(0..=plan.steps));

@@ -1,0 +1,79 @@
+//! The worker's side of weight sync: obtains a new adapter from the nearest place that has it.
+
+use std::sync::Arc;
+
+use tina_net::{
+    adapters::{GrpcTransport, TransportError},
+    gpu_link::GpuLinks,
+    platform,
+};
+use tina_proto::v1::PolicyVersion;
+use tokio::time::Instant;
+use tracing::info;
+
+use crate::{
+    adapter::{AdapterLoader, ReadyAdapter},
+    stored::StoredAdapters,
+};
+
+/// Everything that a background task needs to fetch and prepare one adapter.
+pub(crate) struct AdapterFetch {
+    pub(crate) version: PolicyVersion,
+    /// The size that the coordinator announced, or 0 if it is unknown.
+    pub(crate) bytes: u64,
+    pub(crate) max_bytes: u64,
+    /// The NCCL link over which the learner sends the adapter, if it does.
+    pub(crate) gpu_link: Option<Vec<u8>>,
+    pub(crate) coordinator: GrpcTransport,
+    pub(crate) links: GpuLinks,
+    pub(crate) stored: Option<Arc<StoredAdapters>>,
+    pub(crate) loader: AdapterLoader,
+}
+
+impl AdapterFetch {
+    pub(crate) async fn run(self) -> Result<ReadyAdapter, String> {
+        // A colocated learner already has the adapter in memory. That shortcut can't be used with an
+        // NCCL link, because the sender would block without a receiver.
+        if self.gpu_link.is_none()
+            && let Some(adapter) = self.loader.decoder.shared_adapter(&self.version.digest)
+        {
+            return prepare_in_background(self.version, move |version| {
+                self.loader.prepare(version, adapter)
+            })
+            .await;
+        }
+        let started = Instant::now();
+        let bytes = self.download().await.map_err(|error| error.to_string())?;
+        let seconds = started.elapsed().as_secs_f64();
+        info!(version = %self.version.short(), bytes = bytes.len(), seconds, "adapter fetched");
+        prepare_in_background(self.version, move |version| {
+            self.loader.load(version, &bytes)
+        })
+        .await
+    }
+
+    async fn download(&self) -> Result<Vec<u8>, TransportError> {
+        if let Some(link) = &self.gpu_link {
+            return self
+                .coordinator
+                .receive(&self.version, self.bytes, (&self.links, link))
+                .await;
+        }
+        if let Some(stored) = &self.stored {
+            return stored
+                .fetch(&self.version, self.max_bytes, &self.coordinator)
+                .await;
+        }
+        self.coordinator.fetch(&self.version).await
+    }
+}
+
+/// Prepares an adapter on a blocking thread, while the engine keeps sampling with the old one.
+async fn prepare_in_background(
+    version: PolicyVersion,
+    prepare: impl FnOnce(PolicyVersion) -> Result<ReadyAdapter, String> + Send + 'static,
+) -> Result<ReadyAdapter, String> {
+    let name = version.clone();
+    let joined = platform::run_blocking(move || prepare(name)).await;
+    joined.map_err(|error| format!("adapter {}: {error}", version.short()))?
+}
