@@ -1,4 +1,4 @@
-//! A policy version's name is its content: `{step, SHA-256 of the adapter's safetensors}`.
+//! Policy versions are content-addressed: `{step, SHA-256 of the adapter's safetensors file}`.
 
 use std::fmt::{self, Write as _};
 
@@ -8,7 +8,7 @@ use crate::v1::PolicyVersion;
 
 pub const DIGEST_BYTES: usize = 32;
 
-/// A SHA-256, mostly of an adapter.
+/// A SHA-256 digest, usually of an adapter file.
 pub type Digest = [u8; DIGEST_BYTES];
 
 /// A digest of the wrong length arrived.
@@ -96,7 +96,7 @@ impl PolicyVersion {
         hex(&self.digest)
     }
 
-    /// The step and the first four bytes of the digest, for people: `12:ab12cd34`.
+    /// Displays the step and the first four bytes of the digest: `12:ab12cd34`.
     pub fn short(&self) -> ShortVersion<'_> {
         ShortVersion(self)
     }

@@ -2,7 +2,8 @@
 //!
 //!     cargo run -p tina-proto-codegen
 //!
-//! The generated files are in the repository, because building their compiler takes longer than building them.
+//! The generated files are committed, because compiling the generator would slow down the first
+//! build.
 
 use std::{error::Error, fs, path::Path};
 
@@ -17,7 +18,7 @@ const FILES: [&str; 6] = [
     "tina/v1/status.proto",
 ];
 
-/// Messages of a run's status, which people also get as JSON.
+/// The status messages, which are also serialized as JSON.
 const REPORTED: [&str; 15] = [
     "RunStatus",
     "WorkerStatus",
