@@ -10,7 +10,7 @@ use std::{
 
 use tina_proto::version::{Sha256, hex, sha256};
 
-use super::{DataError, PromptRenderer, sieve::Prepared, spec::Sources};
+use super::{DataError, PromptRenderer, prompt_filter::Prepared, spec::Sources};
 use tina_config::RunConfig;
 
 /// Changes with whatever decides what prompts are made of rows, and with the form of the files.

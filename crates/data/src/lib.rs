@@ -14,7 +14,7 @@
 //! - [`ToolReader`]: conversations in which functions can be called.
 //! - `check`: what a config says of all this, before anything is read.
 //! - [`PromptRenderer`]: from a problem to the tokens that the model sees.
-//! - `sieve`: from the problems of all sources to their prompts, without repeats. `packed` keeps them in little memory,
+//! - `prompt_filter`: from the problems of all sources to their prompts, without repeats. `packed` keeps them in little memory,
 //!   `cache` from one command to the next.
 //! - [`examples()`]: what the first steps learn from, where a run begins with a warm-up.
 //! - [`Dataset`]: prompts, tokenized once; [`Dataset::prompts_of_step`] is a function of the seed
@@ -49,6 +49,7 @@ mod object;
 mod packed;
 mod parquet;
 mod parts;
+mod prompt_filter;
 mod question_template;
 mod references;
 mod render;
@@ -56,7 +57,6 @@ mod report;
 pub mod rows;
 mod set;
 mod sft;
-mod sieve;
 mod source;
 mod spec;
 mod stream;

@@ -3,7 +3,7 @@
 
 use tina_config::RunConfig;
 
-use super::{DataError, Dataset, PromptRenderer, sieve::Note};
+use super::{DataError, Dataset, PromptRenderer, prompt_filter::Note};
 
 /// How a release reads rows. A release that makes other prompts of the same rows adds a version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -22,8 +22,8 @@ use super::{
     DataError, DataReport, Example, PromptRenderer, ReaderVersion, SourceReport,
     mixture::Mixture,
     packed::Packed,
+    prompt_filter::{Note, Prepared},
     read_problems,
-    sieve::{Note, Prepared},
     spec::{SourceSpec, Sources},
 };
 use tina_config::{BadRows, RunConfig, Shares};

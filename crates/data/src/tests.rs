@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use tina_config::{RunConfig, Shares};
 use tina_model_files::{ChatTemplate, ModelConfig, TextModel, Tokenizer};
 
-use super::{sieve::Prepared, spec::Sources, *};
+use super::{prompt_filter::Prepared, spec::Sources, *};
 
 fn config(sets: &[&str]) -> RunConfig {
     let text = "[run]\nname = \"t\"\n[model]\nsource = \"hf:a/b\"\n\

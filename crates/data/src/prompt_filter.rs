@@ -53,19 +53,19 @@ impl Prepared {
         if let Some(prepared) = file.as_ref().and_then(cache::File::read) {
             return Ok(prepared);
         }
-        let mut sieve = Sieve::new(config, renderer, note);
+        let mut prompt_filter = PromptFilter::new(config, renderer, note);
         let mut held_out = None;
         if let Some(spec) = &sources.held_out {
-            held_out = Some(sieve.read(spec, 0)?);
-            sieve = sieve.next();
+            held_out = Some(prompt_filter.read(spec, 0)?);
+            prompt_filter = prompt_filter.next();
         }
         let train = sources.train.iter().enumerate();
-        let train = train.map(|(number, spec)| sieve.read(spec, number));
+        let train = train.map(|(number, spec)| prompt_filter.read(spec, number));
         let prepared = Self {
             sources: train.collect::<Result<_, _>>()?,
             held_out,
-            packed: sieve.packed,
-            lengths: sieve.lengths,
+            packed: prompt_filter.packed,
+            lengths: prompt_filter.lengths,
         };
         if let Some(file) = file.filter(|_| prepared.lengths.len() >= MANY) {
             file.write(&prepared);
@@ -85,7 +85,7 @@ struct Asked {
 }
 
 /// Takes in the problems of one source after the other.
-struct Sieve<'a, 'm> {
+struct PromptFilter<'a, 'm> {
     renderer: &'a PromptRenderer<'m>,
     note: &'a Note<'a>,
     bad_rows: BadRows,
@@ -109,7 +109,7 @@ pub(super) struct Usable {
     pub(super) report: SourceReport,
 }
 
-impl<'a, 'm> Sieve<'a, 'm> {
+impl<'a, 'm> PromptFilter<'a, 'm> {
     fn new(config: &RunConfig, renderer: &'a PromptRenderer<'m>, note: &'a Note<'a>) -> Self {
         let longest = match config.data.max_prompt_tokens {
             // The model never reads the tasks themselves.
