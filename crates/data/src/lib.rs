@@ -9,7 +9,7 @@
 //! - [`RowFormat`]: which fields of a row are what. [`read_problem`]: from a row to a problem; `stream`: all rows of a
 //!   source. [`Filter`]: which rows count. `template`: `{field}` in a text. [`QuestionTemplate`]: how a run's model is
 //!   asked afterwards.
-//! - [`answer_kinds`]: what problems are answered with. [`instruction`]: what a model is told of it. `decisions`: what annotators said of the answers. `doubts`: what
+//! - [`answer_kinds`]: what problems are answered with. [`instruction`]: what a model is told of it. `decisions`: what annotators said of the answers. `warnings`: what
 //!   looks wrong. [`looks`]: dates and addresses.
 //! - [`ToolReader`]: conversations in which functions can be called.
 //! - `check`: what a config says of all this, before anything is read.
@@ -30,7 +30,6 @@ mod choices;
 mod conversation;
 mod csv;
 mod decisions;
-mod doubts;
 mod error;
 mod example;
 mod fields;
@@ -64,6 +63,7 @@ mod tables;
 mod template;
 mod text;
 mod tools;
+mod warnings;
 
 pub use check::check;
 pub use choices::Choices;

@@ -9,12 +9,12 @@ use super::{
     BadRow, DataError, Example, Fields, Parts, ReaderVersion, RowFormat, Source, SourceFile,
     SourceReport, arithmetic,
     choices::{are_shown, is_letter},
-    doubts::{self, Labels},
     error::list_bad_rows,
     example::read_problem,
     fields::first_rows_as,
     rows::{RawRow, Row, field, numbered},
     source::FileReading,
+    warnings::{self, Labels},
 };
 use tina_config::{Answers, BadRows};
 
@@ -108,7 +108,7 @@ pub(super) fn stream_problems(
     if !files.is_empty() && !format.is_task {
         report
             .warnings
-            .extend(doubts::of(&report.source, &format, &sample, &labels));
+            .extend(warnings::of(&report.source, &format, &sample, &labels));
         tell_fields(&mut report, &format, &sample, &fields);
     }
     Ok(SourceExamples {
@@ -230,8 +230,8 @@ impl RowReader<'_> {
             }
         }
         let line = how.doubtful_line.swap(0, Ordering::Relaxed);
-        let doubt = (line > 0).then(|| doubts::open_quote(&name, line));
-        self.report.warnings.extend(doubt);
+        let warning = (line > 0).then(|| warnings::open_quote(&name, line));
+        self.report.warnings.extend(warning);
         Ok(())
     }
 

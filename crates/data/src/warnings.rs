@@ -58,30 +58,30 @@ impl Labels {
 
 /// Doubts about the problems of a source, whose answers are in `labels`.
 pub(super) fn of(source: &str, format: &RowFormat, sample: &[Row], labels: &Labels) -> Vec<String> {
-    let mut doubts: Vec<String> = of_questions(source, format, sample).into_iter().collect();
+    let mut warnings: Vec<String> = of_questions(source, format, sample).into_iter().collect();
     if format.answer_field == DECISION && decisions::are_in(sample) {
-        doubts.push(format!(
+        warnings.push(format!(
             "the answers are what an annotator decided on each row; to say what about: tina init {source:?} --instruction \
              \"Is ... right? Answer with accept or reject.\""
         ));
     }
     if decisions::filter(sample, format).is_some() {
-        doubts.push(format!(
+        warnings.push(format!(
             "only rows that an annotator accepted are asked ({DECISION:?} says which)"
         ));
     }
-    doubts.extend(labels.only().map(|only| {
+    warnings.extend(labels.only().map(|only| {
         format!("all problems are answered with {only:?}; to take another column: tina init {source:?} --answer NAME")
     }));
     // A call that only one row has is nothing unusual.
     let lone = labels.lone().into_iter().filter(|_| format.tools.is_none());
-    doubts.extend(lone.map(|(label, id)| {
+    warnings.extend(lone.map(|(label, id)| {
         let filter = format!("{} != {label:?}", format.answer_field);
         format!(
             "only problem {id} is answered with {label:?}; if that is no answer: --set 'data.filter=[{filter:?}]' leaves it out"
         )
     }));
-    doubts
+    warnings
 }
 
 /// The doubt about a column of questions that holds something else.
