@@ -7,11 +7,11 @@
 //!   uses it too.
 
 mod batch;
+mod generator;
 mod lines;
 mod remote;
 mod task;
-mod writer;
 
+pub use generator::{Writer, WriterReport};
 pub use remote::{Price, Question, RemoteModel, Reply};
 pub use task::Task;
-pub use writer::{Writer, WriterReport};
