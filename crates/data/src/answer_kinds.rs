@@ -41,27 +41,27 @@ pub enum AnswerKind {
 impl AnswerKind {
     /// The kind for these questions and right answers, which have neither tests nor choices of their own. `asks`: the
     /// questions ask something, rather than being texts about which something is asked.
-    pub fn of(problems: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
+    pub fn of(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
         let has_calls =
             |(_, reference): &(&str, &ReferenceAnswer)| names_of_gold(reference.text()).is_some();
         // To call nothing where no function fits is an answer, too.
-        if problems.iter().any(has_calls) {
+        if examples.iter().any(has_calls) {
             return Self::Calls;
         }
-        let kinds: Vec<&Kind> = problems
+        let kinds: Vec<&Kind> = examples
             .par_iter()
             .map(|(_, reference)| reference.kind())
             .collect();
         let are_letters = asks && kinds.iter().all(|kind| **kind == Kind::Letter);
-        if are_letters && mostly(problems, |(question, _)| are_shown(question)) {
+        if are_letters && mostly(examples, |(question, _)| are_shown(question)) {
             return Self::Choice;
         }
-        let labels = labels(problems, asks);
+        let labels = labels(examples, asks);
         let are_few = |labels: &Vec<String>| labels.len() <= MAX_LABELS;
         if let Some(labels) = labels.as_ref().filter(|labels| are_few(labels)) {
             return Self::Labels(labels.clone());
         }
-        if mostly(problems, |(question, reference)| {
+        if mostly(examples, |(question, reference)| {
             stands_in(reference.text(), question)
         }) {
             return Self::Extract;
@@ -74,7 +74,7 @@ impl AnswerKind {
             () if mostly(&kinds, |kind| **kind == Kind::Number) => Self::Number,
             () if mostly(&kinds, is_text) => Self::Words,
             // Some SQL can be read as mathematics.
-            () if mostly(problems, |(_, reference)| has_word(reference.text())) => Self::Words,
+            () if mostly(examples, |(_, reference)| has_word(reference.text())) => Self::Words,
             () => Self::Formula,
         }
     }
@@ -92,9 +92,9 @@ pub fn mostly<T>(items: &[T], is: impl Fn(&T) -> bool) -> bool {
 }
 
 /// What all problems are answered with, where that is little and comes again and again.
-fn labels(problems: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<String>> {
+fn labels(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<String>> {
     let mut labels = BTreeMap::<String, &str>::new();
-    for (_, reference) in problems {
+    for (_, reference) in examples {
         let label = reference.text().trim();
         labels.entry(label.to_lowercase()).or_insert(label);
     }
@@ -102,8 +102,8 @@ fn labels(problems: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<Strin
     let are_names = !asks
         || labels.len() <= MAX_CLASSES
         || labels.keys().all(has_letter)
-        || mostly(problems, |(question, _)| !has_number(question));
-    let are_repeated = ROWS_PER_LABEL * labels.len() <= problems.len();
+        || mostly(examples, |(question, _)| !has_number(question));
+    let are_repeated = ROWS_PER_LABEL * labels.len() <= examples.len();
     let mut labels: Vec<String> = labels.into_values().map(str::to_owned).collect();
     let number = |label: &String| label.parse::<f64>().ok();
     if labels.iter().all(|label| number(label).is_some()) {
@@ -182,15 +182,15 @@ mod tests {
     #[test]
     fn the_kind_of_answers_follows_from_what_they_are() {
         let kind = |answer: &dyn Fn(usize) -> String, asks| {
-            let problem = |number| {
+            let example = |number| {
                 let question = format!("Item {number} costs {number}.50");
                 (question, ReferenceAnswer::read(&answer(number)))
             };
-            let problems: Vec<(String, ReferenceAnswer)> = (0..100).map(problem).collect();
-            let problems = problems
+            let examples: Vec<(String, ReferenceAnswer)> = (0..100).map(example).collect();
+            let examples = examples
                 .iter()
                 .map(|(question, reference)| (&**question, reference));
-            AnswerKind::of(&problems.collect::<Vec<_>>(), asks)
+            AnswerKind::of(&examples.collect::<Vec<_>>(), asks)
         };
         let stars = |number: usize| ["10", "2", "5", "1"][number % 4].to_owned();
         let labels = ["1", "2", "5", "10"].map(str::to_owned).to_vec();
@@ -212,16 +212,16 @@ mod tests {
     #[test]
     fn numbers_are_classes_where_questions_have_none() {
         let kind = |question: &dyn Fn(usize, usize) -> String| {
-            let problem = |number: usize| {
+            let example = |number: usize| {
                 let answer = number % 4 + number % 3;
                 let question = question(number % 4, number % 3);
                 (question, ReferenceAnswer::read(&answer.to_string()))
             };
-            let problems: Vec<(String, ReferenceAnswer)> = (0..120).map(problem).collect();
-            let problems = problems
+            let examples: Vec<(String, ReferenceAnswer)> = (0..120).map(example).collect();
+            let examples = examples
                 .iter()
                 .map(|(question, reference)| (&**question, reference));
-            AnswerKind::of(&problems.collect::<Vec<_>>(), true)
+            AnswerKind::of(&examples.collect::<Vec<_>>(), true)
         };
         let places = ["Yugoslavia", "Rome", "the Nile", "Dublin in 1916"];
         let classes = ["0", "1", "2", "3", "4", "5"].map(str::to_owned).to_vec();

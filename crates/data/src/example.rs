@@ -45,7 +45,7 @@ pub fn read_problem(
     line: usize,
     format: &RowFormat,
 ) -> Result<Example, String> {
-    let problem = match &format.tools {
+    let example = match &format.tools {
         _ if format.is_task => task(row),
         Some(tools) => with_tools(row, format, tools)?,
         None => without_tools(row, format)?,
@@ -53,7 +53,7 @@ pub fn read_problem(
     Ok(Example {
         id: name(row, prefix, line),
         row: (format.keep_row || format.is_task).then(|| json(row).into()),
-        ..problem
+        ..example
     })
 }
 

@@ -146,9 +146,9 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
     fn read(&mut self, spec: &SourceSpec, number: usize) -> Result<Usable, DataError> {
         let bad_rows = self.bad_rows;
         let (mut prompts, mut seen, mut noted) = (Vec::new(), 0, Instant::now());
-        let mut take = |problems: Vec<Example>, report: &mut SourceReport| {
-            seen += problems.len();
-            prompts.extend(self.take(spec, number, &problems, report)?);
+        let mut take = |examples: Vec<Example>, report: &mut SourceReport| {
+            seen += examples.len();
+            prompts.extend(self.take(spec, number, &examples, report)?);
             if noted.elapsed() >= NOTE_EVERY {
                 (self.note)(format!("reading {}: {seen} problems so far", spec.source));
                 noted = Instant::now();
@@ -167,12 +167,12 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         &mut self,
         spec: &SourceSpec,
         number: usize,
-        problems: &[Example],
+        examples: &[Example],
         report: &mut SourceReport,
     ) -> Result<Vec<u32>, DataError> {
-        let asked: Vec<Asked> = problems.par_iter().map(Asked::of).collect();
-        let mut distinct: Vec<&Example> = Vec::with_capacity(problems.len());
-        for (problem, asked) in problems.iter().zip(&asked) {
+        let asked: Vec<Asked> = examples.par_iter().map(Asked::of).collect();
+        let mut distinct: Vec<&Example> = Vec::with_capacity(examples.len());
+        for (example, asked) in examples.iter().zip(&asked) {
             if self.held_out.contains(&asked.prompt) || self.held_out.contains(&asked.question) {
                 report.in_held_out += 1;
             } else if let Some(answer) = self.before(asked, number) {
@@ -182,27 +182,27 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
                 self.prompts.insert(asked.prompt, asked.answer);
                 let first = (number, asked.answer);
                 self.questions.entry(asked.question).or_insert(first);
-                distinct.push(problem);
+                distinct.push(example);
             }
         }
         let longest = *self.bounds.end();
         let (renderer, system) = (self.renderer, spec.system.as_deref());
-        let render = |problem: &&Example| match renderer.is_beyond(&problem.prompt, longest) {
+        let render = |example: &&Example| match renderer.is_beyond(&example.prompt, longest) {
             true => Ok(None),
-            false => renderer.render_as(problem, system).map(Some),
+            false => renderer.render_as(example, system).map(Some),
         };
         let rendered: Result<Vec<Option<Prompt>>, DataError> =
             distinct.par_iter().map(render).collect();
         let mut prompts = Vec::with_capacity(distinct.len());
-        for (prompt, problem) in rendered?.into_iter().zip(distinct) {
+        for (prompt, example) in rendered?.into_iter().zip(distinct) {
             let Some(mut prompt) = prompt else {
                 report.too_long += 1;
                 if report.too_long <= NAMED {
                     (self.note)(format!(
                         "skipped: problem {} of {} has {} bytes, far more than the {longest} tokens that a prompt may have",
-                        problem.id,
+                        example.id,
                         spec.source,
-                        problem.prompt.len()
+                        example.prompt.len()
                     ));
                 }
                 continue;
@@ -235,26 +235,26 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
 }
 
 impl Asked {
-    fn of(problem: &Example) -> Self {
+    fn of(example: &Example) -> Self {
         let key = |text: &str| {
             [0_u8, 1].map(|salt| {
                 let mut hasher = DefaultHasher::new();
                 salt.hash(&mut hasher);
-                problem.tool_chat.hash(&mut hasher);
-                for turn in &problem.earlier {
+                example.tool_chat.hash(&mut hasher);
+                for turn in &example.earlier {
                     turn.content.hash(&mut hasher);
                 }
                 text.hash(&mut hasher);
                 hasher.finish()
             })
         };
-        let question = key(&problem.question);
+        let question = key(&example.question);
         let mut answer = DefaultHasher::new();
-        problem.answer.text().hash(&mut answer);
+        example.answer.text().hash(&mut answer);
         Self {
-            prompt: match problem.prompt == problem.question {
+            prompt: match example.prompt == example.question {
                 true => question,
-                false => key(&problem.prompt),
+                false => key(&example.prompt),
             },
             question,
             answer: answer.finish(),

@@ -54,14 +54,14 @@ impl ReferenceReport {
         let mut numbers: HashMap<(&str, bool), usize> = HashMap::new();
         let mut distinct: Vec<(&str, &str, Comma, usize)> = Vec::new();
         // Some problems have none.
-        for (problem, reference, comma) in
+        for (example_id, reference, comma) in
             references.filter(|(_, reference, _)| !reference.is_empty())
         {
             let key = (reference, comma == Comma::Decimal);
             let number = *numbers.entry(key).or_insert(distinct.len());
             match distinct.get_mut(number) {
                 Some((.., count)) => *count += 1,
-                None => distinct.push((problem, reference, comma, 1)),
+                None => distinct.push((example_id, reference, comma, 1)),
             }
         }
         let seen: Vec<_> = distinct
@@ -76,7 +76,8 @@ impl ReferenceReport {
             })
             .collect();
         let mut references = Self::default();
-        for ((problem, reference, _, count), (kind, unjudged)) in distinct.into_iter().zip(seen) {
+        for ((example_id, reference, _, count), (kind, unjudged)) in distinct.into_iter().zip(seen)
+        {
             let kind = references
                 .kinds
                 .entry(kind)
@@ -90,7 +91,7 @@ impl ReferenceReport {
                 references
                     .first_unjudged
                     .get_or_insert_with(|| UnverifiableReference {
-                        problem: problem.to_owned(),
+                        problem: example_id.to_owned(),
                         reference: shortened(reference),
                         reward,
                         reason,

@@ -72,9 +72,9 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
             })?
         }
         None => model.chat.clone().ok_or_else(|| {
-            let problem = "the model has no chat template; set data.chat_template to a file, or data.chat = false to \
+            let message = "the model has no chat template; set data.chat_template to a file, or data.chat = false to \
                            ask with the bare text of data.prompt_template";
-            DataError::Other(problem.to_owned())
+            DataError::Other(message.to_owned())
         })?,
     };
     if config.data.tool_signatures
@@ -105,40 +105,40 @@ impl<'a> PromptRenderer<'a> {
     }
 
     /// The prompt of a problem that is asked with this system message, if any.
-    pub fn render_as(&self, problem: &Example, system: Option<&str>) -> Result<Prompt, DataError> {
-        let mut grammar = problem.grammar.clone();
+    pub fn render_as(&self, example: &Example, system: Option<&str>) -> Result<Prompt, DataError> {
+        let mut grammar = example.grammar.clone();
         let (text, tokens) = match &self.model.chat {
             Some(template) if !self.are_tasks => {
-                let text = match &problem.tool_chat {
+                let text = match &example.tool_chat {
                     Some(chat) => {
                         let tools = self.tools(template, chat);
-                        let tools = tools.map_err(|error| failed(problem, error))?;
+                        let tools = tools.map_err(|error| failed(example, error))?;
                         grammar.clone_from(&tools.grammar);
                         let system = system.map(str::to_owned);
                         let text = tools.renderer.conversation(chat.messages.clone(), system);
-                        text.map_err(|error| failed(problem, error))
+                        text.map_err(|error| failed(example, error))
                     }
-                    None => render_chat(template, problem, system),
+                    None => render_chat(template, example, system),
                 };
                 let text = text?;
                 let tokens = self.words.encode(&text);
                 (text, tokens)
             }
             _ => {
-                let earlier = problem.earlier.iter().map(|turn| turn.content.as_str());
-                let turns: Vec<&str> = earlier.chain([problem.prompt.as_str()]).collect();
+                let earlier = example.earlier.iter().map(|turn| turn.content.as_str());
+                let turns: Vec<&str> = earlier.chain([example.prompt.as_str()]).collect();
                 let text = turns.join("\n\n");
                 let tokens = self.model.tokenizer.encode_document(&text);
                 (text, tokens)
             }
         };
         Ok(Prompt {
-            id: problem.id.clone(),
+            id: example.id.clone(),
             text,
-            tokens: tokens.map_err(|error| failed(problem, error))?,
-            reference: problem.answer.clone(),
+            tokens: tokens.map_err(|error| failed(example, error))?,
+            reference: example.answer.clone(),
             grammar,
-            row: problem.row.clone(),
+            row: example.row.clone(),
         })
     }
 
@@ -200,9 +200,9 @@ impl<'a> PromptRenderer<'a> {
     }
 }
 
-fn failed(problem: &Example, error: impl Error + Send + Sync + 'static) -> DataError {
+fn failed(example: &Example, error: impl Error + Send + Sync + 'static) -> DataError {
     DataError::Render {
-        id: problem.id.clone(),
+        id: example.id.clone(),
         source: Box::new(error),
     }
 }
@@ -210,15 +210,15 @@ fn failed(problem: &Example, error: impl Error + Send + Sync + 'static) -> DataE
 /// The text of a conversation that ends with the problem's prompt. Its own system message goes before `system`.
 fn render_chat(
     template: &ChatTemplate,
-    problem: &Example,
+    example: &Example,
     system: Option<&str>,
 ) -> Result<String, DataError> {
     let render = |turns: &[ChatMessage]| {
         let text = template.render(turns, true);
-        text.map_err(|error| failed(problem, error))
+        text.map_err(|error| failed(example, error))
     };
-    let mut turns = problem.earlier.clone();
-    turns.push(turn("user", &problem.prompt));
+    let mut turns = example.earlier.clone();
+    turns.push(turn("user", &example.prompt));
     let has_own = turns[0].role == "system";
     if let Some(system) = system.filter(|_| !has_own) {
         turns.insert(0, turn("system", system));

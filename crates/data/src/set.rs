@@ -304,12 +304,12 @@ impl Dataset {
                 .prefix
                 .as_ref()
                 .map_or(String::new(), |name| format!("{name}/"));
-            for problem in read_problems(&spec.source, &spec.format, BadRows::Skip)?.problems {
-                if ids.contains(&*format!("{prefix}{}", problem.id)) {
-                    let text = renderer.render_as(&problem, spec.system.as_deref())?.text;
+            for example in read_problems(&spec.source, &spec.format, BadRows::Skip)?.problems {
+                if ids.contains(&*format!("{prefix}{}", example.id)) {
+                    let text = renderer.render_as(&example, spec.system.as_deref())?.text;
                     by_text
                         .entry(text)
-                        .or_insert((problem, spec.system.clone()));
+                        .or_insert((example, spec.system.clone()));
                 }
             }
         }

@@ -201,14 +201,14 @@ mod tests {
     #[test]
     fn an_answer_is_the_right_one_or_a_field_with_a_worked_solution() {
         let row = r#"{"worked": "He has 48/2 = <<48/2=24>>24 left.\n#### 24"}"#;
-        let problem = prompt("24", Some(row));
-        assert_eq!(answer(&problem, None).unwrap(), "24");
+        let example = prompt("24", Some(row));
+        assert_eq!(answer(&example, None).unwrap(), "24");
         assert_eq!(
-            answer(&problem, Some("worked")).unwrap(),
+            answer(&example, Some("worked")).unwrap(),
             "He has 48/2 = 24 left.\nThe answer is 24."
         );
         assert!(
-            answer(&problem, Some("work"))
+            answer(&example, Some("work"))
                 .unwrap_err()
                 .contains("\"work\"")
         );

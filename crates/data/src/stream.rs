@@ -45,12 +45,15 @@ pub fn read_problems(
     format: &RowFormat,
     bad_rows: BadRows,
 ) -> Result<SourceExamples, DataError> {
-    let mut problems = Vec::new();
+    let mut examples = Vec::new();
     let read = stream_problems(source, format, bad_rows, &mut |some, _| {
-        problems.extend(some);
+        examples.extend(some);
         Ok(())
     })?;
-    Ok(SourceExamples { problems, ..read })
+    Ok(SourceExamples {
+        problems: examples,
+        ..read
+    })
 }
 
 /// Is given some problems at a time, in their order, and counts in the report what becomes of them.
@@ -91,8 +94,8 @@ pub(super) fn stream_problems(
     };
     if let Source::Arithmetic { task } = source {
         let rows = numbered(arithmetic::rows(task)?).collect();
-        let problems = reader.batch(&source.to_string(), None, rows);
-        take(problems, &mut reader.report)?;
+        let examples = reader.batch(&source.to_string(), None, rows);
+        take(examples, &mut reader.report)?;
     }
     let how = FileReading::new(version);
     for file in &files {
@@ -223,10 +226,10 @@ impl RowReader<'_> {
             if batch.is_empty() {
                 break;
             }
-            let problems = self.batch(&name, prefix, batch);
+            let examples = self.batch(&name, prefix, batch);
             // Of a source that is refused only the bad rows are told.
             if self.report.bad == 0 || bad_rows == BadRows::Skip {
-                take(problems, &mut self.report)?;
+                take(examples, &mut self.report)?;
             }
         }
         let line = how.doubtful_line.swap(0, Ordering::Relaxed);
@@ -241,14 +244,14 @@ impl RowReader<'_> {
         let outcomes: Vec<Outcome> = rows.into_par_iter().map(outcome).collect();
         let report = &mut self.report;
         report.rows += outcomes.len();
-        let mut problems = Vec::with_capacity(outcomes.len());
+        let mut examples = Vec::with_capacity(outcomes.len());
         for outcome in outcomes {
             match outcome {
-                Outcome::Example(problem) => {
-                    let is_bare = is_letter(problem.answer.text()) && !are_shown(&problem.prompt);
+                Outcome::Example(example) => {
+                    let is_bare = is_letter(example.answer.text()) && !are_shown(&example.prompt);
                     report.without_choices += usize::from(is_bare);
-                    self.labels.add(&problem);
-                    problems.push(problem);
+                    self.labels.add(&example);
+                    examples.push(example);
                 }
                 Outcome::Filtered => report.filtered += 1,
                 Outcome::UnfitAnswer => report.unfit_answer += 1,
@@ -264,7 +267,7 @@ impl RowReader<'_> {
                 }
             }
         }
-        problems
+        examples
     }
 
     fn outcome(&self, file: &str, prefix: Option<&str>, row: RawRow) -> Outcome {
@@ -276,8 +279,8 @@ impl RowReader<'_> {
                 .transpose()
         });
         match made {
-            Ok(Some(problem)) if fits(&problem.answer, self.format.answers) => {
-                Outcome::Example(problem)
+            Ok(Some(example)) if fits(&example.answer, self.format.answers) => {
+                Outcome::Example(example)
             }
             Ok(Some(_)) => Outcome::UnfitAnswer,
             Ok(None) => Outcome::Filtered,

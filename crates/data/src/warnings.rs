@@ -22,22 +22,22 @@ const MAX_LONE: usize = 2;
 pub(super) struct Labels {
     /// With the name of the first problem.
     counts: BTreeMap<String, (usize, String)>,
-    problems: usize,
+    examples: usize,
 }
 
 impl Labels {
-    pub(super) fn add(&mut self, problem: &Example) {
-        self.problems += 1;
+    pub(super) fn add(&mut self, example: &Example) {
+        self.examples += 1;
         if self.counts.len() <= MAX_LABELS {
-            let label = problem.answer.text().trim().to_owned();
-            let first = || (0, problem.id.clone());
+            let label = example.answer.text().trim().to_owned();
+            let first = || (0, example.id.clone());
             self.counts.entry(label).or_insert_with(first).0 += 1;
         }
     }
 
     /// The answer that all problems have.
     fn only(&self) -> Option<&String> {
-        let is_only = self.problems > 1 && self.counts.len() == 1;
+        let is_only = self.examples > 1 && self.counts.len() == 1;
         self.counts.keys().next().filter(|_| is_only)
     }
 
@@ -48,7 +48,7 @@ impl Labels {
         let lone: Vec<_> = lone.map(|(label, (_, id))| (label, id)).collect();
         let are_labels = self.counts.len() <= MAX_LABELS
             && self.counts.len() > lone.len() + 1
-            && self.problems >= ROWS_PER_LABEL * self.counts.len();
+            && self.examples >= ROWS_PER_LABEL * self.counts.len();
         match are_labels && lone.len() <= MAX_LONE {
             true => lone,
             false => Vec::new(),

@@ -91,7 +91,7 @@ pub struct Writer {
     shares: Vec<Share>,
     /// The keys of all examples so far, kept or not.
     seen: HashSet<String>,
-    problems: LineFile,
+    output_file: LineFile,
     /// Has the key of each problem that was ever added to the file, so that none comes back that a person has corrected.
     added_file: LineFile,
     added: HashSet<String>,
@@ -136,7 +136,7 @@ impl Writer {
         Ok(Self {
             shares: task.shares(rows).into_iter().map(share).collect(),
             seen: task.given.iter().map(GeneratedExample::key).collect(),
-            problems: LineFile::open::<Value>(file)?.0,
+            output_file: LineFile::open::<Value>(file)?.0,
             added: added.into_iter().collect(),
             report: WriterReport::default(),
             task,
@@ -279,7 +279,7 @@ impl Writer {
     /// Appends a problem to the file, unless an earlier start has done so.
     fn add(&mut self, example: &GeneratedExample) -> Result<(), String> {
         if self.added.insert(example.key()) {
-            self.problems.append(&self.task.row(example))?;
+            self.output_file.append(&self.task.row(example))?;
             self.added_file.append(&example.key().into())?;
         }
         Ok(())

@@ -54,20 +54,20 @@ pub struct Question {
 
 impl Question {
     /// A problem as a run asks it. `system` is the system message of one that has none.
-    pub fn of(problem: &Example, system: Option<&str>) -> Self {
+    pub fn of(example: &Example, system: Option<&str>) -> Self {
         let turn = |role: &str, content: &str| json!({"role": role, "content": content});
         let (mut messages, mut tools) = (Vec::new(), Vec::new());
-        if let Some(chat) = &problem.tool_chat {
+        if let Some(chat) = &example.tool_chat {
             messages.extend_from_slice(&chat.messages);
             tools.extend_from_slice(chat.tools.functions());
         } else {
             messages.extend(
-                problem
+                example
                     .earlier
                     .iter()
                     .map(|one| turn(&one.role, &one.content)),
             );
-            messages.push(turn("user", &problem.prompt));
+            messages.push(turn("user", &example.prompt));
         }
         if messages.first().is_some_and(|one| one["role"] != "system") {
             messages.splice(..0, system.map(|text| turn("system", text)));

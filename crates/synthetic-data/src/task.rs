@@ -91,14 +91,14 @@ impl Task {
 
     /// More problems like these, whose question and answer are in these `fields`. `has_tools_file` says that a file lists
     /// their functions.
-    pub fn of_rows(problems: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
-        let chat = problems.iter().find_map(|one| one.tool_chat.as_ref());
-        let example = |problem: &Example| GeneratedExample {
-            messages: Question::of(problem, None).messages,
-            answer: problem.answer.text().to_owned(),
+    pub fn of_rows(examples: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
+        let chat = examples.iter().find_map(|one| one.tool_chat.as_ref());
+        let to_generated = |example: &Example| GeneratedExample {
+            messages: Question::of(example, None).messages,
+            answer: example.answer.text().to_owned(),
         };
         let mut task = Self {
-            given: problems.iter().map(example).collect(),
+            given: examples.iter().map(to_generated).collect(),
             rows_have_tools: !has_tools_file,
             ..Self::of_tools(chat.map(|chat| (*chat.tools).clone()).unwrap_or_default())
         };

@@ -22,13 +22,13 @@ fn read(text: &str, template: &str) -> Result<Vec<Example>, String> {
 fn rows_become_problems() {
     let text = "{\"problem\": \"1 + 1?\", \"answer\": 2, \"unit\": \"m\"}\n\n\
                 {\"id\": \"b\", \"problem\": \"x?\", \"answer\": \"y\", \"unit\": \"s\"}\r\n";
-    let problems = read(text, "In {unit}: {question}").expect("rows");
-    assert_eq!(problems.len(), 2);
-    assert_eq!(problems[0].id, "1");
-    assert_eq!(problems[0].answer.text(), "2");
-    assert_eq!(problems[0].prompt, "In m: 1 + 1?");
-    assert_eq!(problems[1].id, "b");
-    assert_eq!(problems[1].prompt, "In s: x?");
+    let examples = read(text, "In {unit}: {question}").expect("rows");
+    assert_eq!(examples.len(), 2);
+    assert_eq!(examples[0].id, "1");
+    assert_eq!(examples[0].answer.text(), "2");
+    assert_eq!(examples[0].prompt, "In m: 1 + 1?");
+    assert_eq!(examples[1].id, "b");
+    assert_eq!(examples[1].prompt, "In s: x?");
 }
 
 #[test]
@@ -38,9 +38,9 @@ fn nested_fields_are_found() {
     format.question_field = "q.text".to_owned();
     format.answer_field = "a.0".to_owned();
     let read = read_text(text, &format, BadRows::Fail).expect("rows");
-    let problem = &read.problems[0];
-    assert_eq!(problem.prompt, "1 + 1? 1 or 2");
-    assert_eq!(problem.answer.text(), "2");
+    let example = &read.problems[0];
+    assert_eq!(example.prompt, "1 + 1? 1 or 2");
+    assert_eq!(example.answer.text(), "2");
 }
 
 /// As the paper's II-Thought has them: JSON inside of a text.
@@ -169,7 +169,7 @@ fn files_of_a_range_are_read_in_order_and_their_rows_told_apart() {
     let ids: Vec<&str> = read
         .problems
         .iter()
-        .map(|problem| problem.id.as_str())
+        .map(|example| example.id.as_str())
         .collect();
     assert_eq!(ids, ["p-08:1", "p-09:1", "p-10:1"]);
     assert_eq!(read.problems[2].question, "10?");
@@ -200,9 +200,9 @@ fn a_gold_answer_may_be_made_of_the_row() {
     let template = |text: &str| PromptTemplate::parse(text).expect("a template");
     format.answer_template = template("${answer}$ {unit}");
     let read = read_text(text, &format, BadRows::Fail).expect("rows");
-    let problem = &read.problems[0];
-    assert_eq!(problem.answer.text(), "$\\pi$ cm");
-    assert_eq!(problem.prompt, "x? (answer: \\pi)");
+    let example = &read.problems[0];
+    assert_eq!(example.answer.text(), "$\\pi$ cm");
+    assert_eq!(example.prompt, "x? (answer: \\pi)");
     format.answer_template = template("{nothing}");
     let error = read_text(text, &format, BadRows::Fail).expect_err("no field");
     assert!(error.contains("data.answer_template"), "{error}");
@@ -211,8 +211,8 @@ fn a_gold_answer_may_be_made_of_the_row() {
 #[test]
 fn gold_answers_keep_their_digits_and_nan_is_for_nobody() {
     let text = r#"{"problem": "a", "answer": 1267650600228229401496703205376, "pass_rate": NaN}"#;
-    let problems = read(text, "{question}").expect("rows");
-    assert_eq!(problems[0].answer.text(), "1267650600228229401496703205376");
+    let examples = read(text, "{question}").expect("rows");
+    assert_eq!(examples[0].answer.text(), "1267650600228229401496703205376");
     let error = read(
         &text.replace("\"answer\": 12", "\"answer\": NaN, \"x\": 12"),
         "{question}",
@@ -237,12 +237,12 @@ fn pairs(files: &[(&str, &str)], source: &str) -> Result<Vec<(String, String)>, 
         .parse()
         .map_err(|error: DataError| error.to_string())?;
     let read = read_problems(&source, &RowFormat::default(), BadRows::Fail);
-    let problems = read
+    let examples = read
         .map_err(|error| error.to_string())?
         .problems
         .into_iter();
-    Ok(problems
-        .map(|problem| (problem.question, problem.answer.text().to_owned()))
+    Ok(examples
+        .map(|example| (example.question, example.answer.text().to_owned()))
         .collect())
 }
 
@@ -324,13 +324,13 @@ fn conversations_are_prompts_with_what_was_said_before() {
         format!("{{\"conversations\": [{shared}], \"answer\": 5}}"),
     ] {
         let read = read_text(&row, &RowFormat::default(), BadRows::Fail).expect(&row);
-        let problem = &read.problems[0];
+        let example = &read.problems[0];
         assert_eq!(
-            (&*problem.prompt, problem.answer.text()),
+            (&*example.prompt, example.answer.text()),
             ("And 3 more?", "5"),
             "{row}"
         );
-        let earlier: Vec<&str> = problem.earlier.iter().map(|turn| &*turn.content).collect();
+        let earlier: Vec<&str> = example.earlier.iter().map(|turn| &*turn.content).collect();
         assert_eq!(earlier, ["Be brief.", "1 + 1?", "2"], "{row}");
     }
 }
@@ -353,11 +353,11 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
     let rows = "{\"question\": \"Capital of France?\", \"choices\": [\"Rome\", \"Paris\"], \"answer\": 1}\n\
                 {\"question\": \"Capital of Italy?\", \"choices\": [\"Rome\", \"Paris\"], \"answer\": 0}\n";
     let read = read_text(rows, &RowFormat::default(), BadRows::Fail).expect("rows");
-    let problem = &read.problems[0];
-    assert_eq!(problem.prompt, "Capital of France?\n\nA) Rome\nB) Paris");
+    let example = &read.problems[0];
+    assert_eq!(example.prompt, "Capital of France?\n\nA) Rome\nB) Paris");
     let judged = |text: &str| {
-        let prompt = format!("user\n{}\nassistant\n", problem.prompt);
-        let judgement = tina_reward::Judge::Answer.explain(&problem.answer, text, &prompt);
+        let prompt = format!("user\n{}\nassistant\n", example.prompt);
+        let judgement = tina_reward::Judge::Answer.explain(&example.answer, text, &prompt);
         judgement.outcome.verdict()
     };
     for (text, right) in [
@@ -398,9 +398,9 @@ fn a_question_is_asked_with_the_text_that_it_is_about() {
     let svamp = r#"{"Body": "5 birds sit on the fence. 6 more join them.", "Question": "How many are there now?",
         "Equation": "5+6", "Answer": 11.0}"#
         .replace('\n', " ");
-    let (problem, read) = one(&svamp);
+    let (example, read) = one(&svamp);
     let expected = "5 birds sit on the fence. 6 more join them.\n\nHow many are there now?";
-    assert_eq!(problem.prompt, expected);
+    assert_eq!(example.prompt, expected);
     assert_eq!(read.parts.contexts, ["Body"]);
     assert_eq!(read.report.not_asked, ["Equation"]);
     for (row, prompt) in [
@@ -471,8 +471,8 @@ fn a_rows_system_message_and_earlier_turns_come_before_its_question() {
         r#"{"conversations": [{"from": "human", "value": "What is 1?"}, {"from": "gpt", "value": "1"},
             {"from": "human", "value": "And plus 5?"}], "answer": "6", "system": "Answer in one word."}"#,
     ] {
-        let (problem, _) = one(&row.replace('\n', " "));
-        let turns = problem.earlier.iter();
+        let (example, _) = one(&row.replace('\n', " "));
+        let turns = example.earlier.iter();
         let turns: Vec<_> = turns.map(|turn| (&*turn.role, &*turn.content)).collect();
         assert_eq!(
             turns,
@@ -482,7 +482,7 @@ fn a_rows_system_message_and_earlier_turns_come_before_its_question() {
                 ("assistant", "1")
             ]
         );
-        assert_eq!(problem.prompt, "And plus 5?");
+        assert_eq!(example.prompt, "And plus 5?");
     }
 }
 
@@ -552,9 +552,9 @@ fn choices_are_asked_however_the_file_has_them() {
         r#"{"question": "Which is 5?", "Antwort A": "6", "Antwort B": "5", "Antwort C": "7", "answer": "B"}"#,
         r#"{"question": "Which is 5?", "answer0": "6", "answer1": "5", "answer2": "7", "label": 1}"#,
     ] {
-        let (problem, read) = one(row);
-        assert_eq!(problem.prompt, expected, "{row}");
-        assert_eq!(problem.answer.text(), r#"["B","5"]"#, "{row}");
+        let (example, read) = one(row);
+        assert_eq!(example.prompt, expected, "{row}");
+        assert_eq!(example.answer.text(), r#"["B","5"]"#, "{row}");
         assert_eq!(
             (read.report.not_asked.len(), read.report.without_choices),
             (0, 0),
@@ -572,9 +572,9 @@ fn choices_are_asked_however_the_file_has_them() {
             r#"["B","5"]"#,
         ),
     ] {
-        let (problem, _) = one(&row.replace('\n', " "));
+        let (example, _) = one(&row.replace('\n', " "));
         assert_eq!(
-            (&*problem.prompt, problem.answer.text()),
+            (&*example.prompt, example.answer.text()),
             (expected, reference),
             "{row}"
         );
@@ -584,10 +584,10 @@ fn choices_are_asked_however_the_file_has_them() {
         r#"{"question": "Which is 5?", "correct_answer": "6", "incorrect_answers": ["7", "5"]}"#,
         r#"{"question": "Which is 5?", "distractor1": "7", "distractor2": "5", "correct_answer": "6"}"#,
     ] {
-        let (problem, read) = one(row);
-        assert_eq!(problem.prompt, "Which is 5?\n\nA) 5\nB) 6\nC) 7", "{row}");
+        let (example, read) = one(row);
+        assert_eq!(example.prompt, "Which is 5?\n\nA) 5\nB) 6\nC) 7", "{row}");
         assert_eq!(
-            (problem.answer.text(), read.report.not_asked.len()),
+            (example.answer.text(), read.report.not_asked.len()),
             (r#"["B","6"]"#, 0),
             "{row}"
         );
@@ -608,8 +608,8 @@ fn earlier_releases_asked_less() {
             ..RowFormat::default()
         };
         let read = read_text(&row, &format, BadRows::Fail).expect("a row");
-        let problem = &read.problems[0];
-        (problem.prompt.clone(), problem.earlier.len())
+        let example = &read.problems[0];
+        (example.prompt.clone(), example.earlier.len())
     };
     assert_eq!(
         prompt(ReaderVersion::QuestionOnly),

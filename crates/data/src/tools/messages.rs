@@ -380,9 +380,9 @@ impl Answer {
             let function = tools.get(name).ok_or_else(|| {
                 format!("it calls {name}, and its tools are {}: add {name} to them, or leave the row out", tools.names())
             })?;
-            if let Some(problem) = schema::refusal(&function["parameters"], arguments) {
+            if let Some(reason) = schema::refusal(&function["parameters"], arguments) {
                 return Err(format!(
-                    "a call of {name} doesn't fit its schema: {problem}; correct the call or the schema"
+                    "a call of {name} doesn't fit its schema: {reason}; correct the call or the schema"
                 ));
             }
         }

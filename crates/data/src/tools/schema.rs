@@ -9,8 +9,8 @@ pub(super) fn refusal(schema: &Value, arguments: &Map<String, Value>) -> Option<
     object(schema, arguments).or_else(|| {
         let mut arguments = arguments.iter();
         arguments.find_map(|(name, given)| {
-            let problem = value(&schema["properties"][name], given)?;
-            Some(format!("{name} is {}, {problem}", shown(given)))
+            let reason = value(&schema["properties"][name], given)?;
+            Some(format!("{name} is {}, {reason}", shown(given)))
         })
     })
 }
