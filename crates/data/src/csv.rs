@@ -47,7 +47,7 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     };
     let layout = Layout::of(&start[skipped..], &separators);
     input.consume(skipped);
-    let records = Records::new(input, layout.form, how.doubtful_line.clone());
+    let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
     let records = records.enumerate().skip(layout.first_data);
     Ok(Box::new(records.filter_map(
         move |(index, record)| match record {

@@ -7,7 +7,7 @@ use csv::{ByteRecord, StringRecord};
 
 use super::{
     ABOVE, SEPARATORS,
-    records::{Form, Records},
+    records::{Dialect, Records},
 };
 use crate::{
     answer_kinds::mostly,
@@ -29,7 +29,7 @@ const SENTENCE: usize = 6;
 
 /// The layout that the beginning of a table shows.
 pub(super) struct Layout {
-    pub(super) form: Form,
+    pub(super) dialect: Dialect,
     pub(super) names: StringRecord,
     /// The first row of the table itself, behind a title.
     pub(super) first: usize,
@@ -41,7 +41,7 @@ pub(super) struct Layout {
 
 /// A table as one of the separators splits it.
 struct Split {
-    form: Form,
+    dialect: Dialect,
     records: Vec<(usize, ByteRecord)>,
     /// The first row with several cells or the name of a question. A title has one cell. `None`: there is no such row.
     first: Option<usize>,
@@ -77,7 +77,7 @@ impl Layout {
             false => (names, 1 + explanations(&rest)),
         };
         Self {
-            form: split.form,
+            dialect: split.dialect,
             names,
             first,
             first_data: first + rows,
@@ -88,8 +88,8 @@ impl Layout {
 
 impl Split {
     fn by(start: &[u8], separator: u8) -> Self {
-        let form = Form::of(start, separator);
-        let records = Records::new(start, form, Default::default());
+        let dialect = Dialect::of(start, separator);
+        let records = Records::new(start, dialect, Default::default());
         let records = records.take(ABOVE + SAMPLE).filter_map(Result::ok);
         let records: Vec<(usize, ByteRecord)> = records.collect();
         let filled = |record: &ByteRecord| record.iter().filter(|cell| !cell.is_empty()).count();
@@ -103,7 +103,7 @@ impl Split {
         let is_like_first = |(_, row): &(usize, ByteRecord)| row.len() == names.len();
         let is_even = cells > 1 && !rest.is_empty() && mostly(rest, is_like_first);
         Self {
-            form,
+            dialect,
             first,
             cells,
             is_even,

@@ -23,7 +23,7 @@ const DOUBTFUL_ROWS: usize = 3;
 
 /// How the text of a table is split.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Form {
+pub(super) struct Dialect {
     pub(super) separator: u8,
     /// `\"` stands for a quotation mark within a quoted text, as Spark and MySQL write it.
     has_escapes: bool,
@@ -38,7 +38,7 @@ struct Marks {
     lone: Vec<usize>,
 }
 
-impl Form {
+impl Dialect {
     /// The form that the beginning of a table shows.
     pub(super) fn of(start: &[u8], separator: u8) -> Self {
         let is_escaped =
@@ -121,7 +121,7 @@ impl Form {
 /// The rows of a table, each with the number of lines before it.
 pub(super) struct Records<R> {
     input: R,
-    form: Form,
+    dialect: Dialect,
     /// Lines that were read in search of a quotation mark, and are rows of their own.
     ahead: VecDeque<Vec<u8>>,
     /// Lines that have been read.
@@ -133,11 +133,11 @@ pub(super) struct Records<R> {
 }
 
 impl<R: BufRead> Records<R> {
-    pub(super) fn new(input: R, form: Form, doubtful: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(input: R, dialect: Dialect, doubtful: Arc<AtomicUsize>) -> Self {
         let ahead = VecDeque::new();
         Self {
             input,
-            form,
+            dialect,
             ahead,
             lines: 0,
             cells: 0,
@@ -150,7 +150,7 @@ impl<R: BufRead> Records<R> {
             Some(line) => line,
             None => {
                 let mut line = Vec::new();
-                self.input.read_until(self.form.line_end, &mut line)?;
+                self.input.read_until(self.dialect.line_end, &mut line)?;
                 line
             }
         };
@@ -166,19 +166,19 @@ impl<R: BufRead> Records<R> {
                 None => return Ok(None),
             }
         };
-        let (form, before) = (self.form, self.lines - 1);
+        let (dialect, before) = (self.dialect, self.lines - 1);
         let mut record = ByteRecord::new();
         let mut at = 0;
         loop {
-            let open = at + form.blanks(&text[at..]);
+            let open = at + dialect.blanks(&text[at..]);
             let close = match text.get(open) {
-                Some(mark) if *mark == form.quote => self.close(&mut text, open)?,
+                Some(mark) if *mark == dialect.quote => self.close(&mut text, open)?,
                 _ => None,
             };
-            let end = form.end(&text, close.unwrap_or(at));
+            let end = dialect.end(&text, close.unwrap_or(at));
             match close {
                 Some(close) => {
-                    record.push_field(form.unquoted(&text[open + 1..close]).trim_ascii())
+                    record.push_field(dialect.unquoted(&text[open + 1..close]).trim_ascii())
                 }
                 None => record.push_field(text[at..end].trim_ascii()),
             }
@@ -194,7 +194,7 @@ impl<R: BufRead> Records<R> {
     /// Where the text ends whose quotation mark stands at `open`. It may go on in the next lines, which are added to
     /// `text`. `None`: the mark is a character.
     fn close(&mut self, text: &mut Vec<u8>, open: usize) -> Result<Option<usize>> {
-        let Marks { end, lone } = self.form.marks(text, open + 1);
+        let Marks { end, lone } = self.dialect.marks(text, open + 1);
         if let (Some(end), Some(first)) = (end, lone.first()) {
             // `"Great" film, they "said"` is quoted in part, `"They said "great" to me"` as a whole.
             let is_end = !text[*first - 1].is_ascii_whitespace()
@@ -205,12 +205,12 @@ impl<R: BufRead> Records<R> {
             return Ok(end);
         }
         let cells = match self.cells {
-            0 | 1 => self.form.cells(text),
+            0 | 1 => self.dialect.cells(text),
             cells => cells,
         };
-        let form = self.form;
-        let is_row = |line: &[u8]| cells > 1 && form.cells(line) == cells;
-        let most = match self.form.separator {
+        let dialect = self.dialect;
+        let is_row = |line: &[u8]| cells > 1 && dialect.cells(line) == cells;
+        let most = match self.dialect.separator {
             b'\t' => TABBED_ROWS_WITHIN,
             _ => ROWS_WITHIN,
         };
@@ -224,7 +224,7 @@ impl<R: BufRead> Records<R> {
             are_rows &= is_row(&line);
             within += usize::from(are_rows);
             more.push(line);
-            let Marks { end, lone } = self.form.marks(text, from);
+            let Marks { end, lone } = self.dialect.marks(text, from);
             if !lone.is_empty() {
                 break;
             }
