@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn an_answer_is_found_in_a_text_however_it_is_written() {
-        for (answer, text, stands) in [
+        for (answer, text, occurs) in [
             ("$9.11", "Tax 0.60\nTotal: 9.11\nCash 10.00", true),
             ("1250.5", "Summe 1.250,50 EUR", true),
             ("10432.0", "My number is 10432.", true),
@@ -175,7 +175,7 @@ mod tests {
             ("2024-03-25", "On 2024-03-25, at noon", true),
             ("", "anything", false),
         ] {
-            assert_eq!(stands_in(answer, text), stands, "{answer} in {text}");
+            assert_eq!(stands_in(answer, text), occurs, "{answer} in {text}");
         }
     }
 

@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn only_backslashes_that_stand_for_themselves_are_doubled() {
-        for (text, mended) in [
+        for (text, fixed) in [
             (
                 r#""\frac{1}{2} \theta \boxed{7}""#,
                 r#""\\frac{1}{2} \\theta \\boxed{7}""#,
@@ -68,16 +68,16 @@ mod tests {
             ),
             (r#""don\'t""#, r#""don't""#),
         ] {
-            assert_eq!(doubled(text.as_bytes()), mended.as_bytes(), "{text}");
+            assert_eq!(doubled(text.as_bytes()), fixed.as_bytes(), "{text}");
         }
-        for right in [
+        for correct in [
             r#""a\tb \"c\" \\frac \u00e9 \n- one\r\ntext\f""#,
             "{}",
             r"\",
         ] {
             assert!(
-                matches!(doubled(right.as_bytes()), Cow::Borrowed(_)),
-                "{right}"
+                matches!(doubled(correct.as_bytes()), Cow::Borrowed(_)),
+                "{correct}"
             );
         }
     }

@@ -155,7 +155,7 @@ impl Choices {
             ChoiceAnswer::Text => {
                 let both = self.texts.iter().zip(&self.written);
                 let mut both = both.map(|(text, written)| [text.trim(), written.trim()]);
-                both.position(|grammars| grammars.contains(&answer))
+                both.position(|spellings| spellings.contains(&answer))
             }
             ChoiceAnswer::Index(first) => {
                 let place = answer.parse::<f64>().ok()? - first as f64;
@@ -210,7 +210,7 @@ impl Choices {
     }
 
     /// The letter and the text of the right choice.
-    pub(super) fn right(&self, answer: &Value, by: ChoiceAnswer) -> Result<[String; 2], String> {
+    pub(super) fn correct(&self, answer: &Value, by: ChoiceAnswer) -> Result<[String; 2], String> {
         let place = self.place(answer, by).ok_or_else(|| {
             format!(
                 "the answer {answer} is none of the {} choices",
@@ -234,9 +234,9 @@ impl Choices {
         let are_there = self.texts.iter().enumerate().all(|(at, text)| {
             let label = letter(at);
             let found = rest.match_indices(label).find_map(|(start, _)| {
-                let behind = &rest[start + 1..];
-                let own = behind.trim_start_matches([')', '.', ':', ']', '}', ' ', '\n', '\t']);
-                (own.len() < behind.len()).then(|| own.strip_prefix(text.trim()))?
+                let remainder = &rest[start + 1..];
+                let own = remainder.trim_start_matches([')', '.', ':', ']', '}', ' ', '\n', '\t']);
+                (own.len() < remainder.len()).then(|| own.strip_prefix(text.trim()))?
             });
             rest = found.unwrap_or(rest);
             found.is_some()
@@ -281,9 +281,9 @@ fn with_wrong(row: &Row) -> Option<Found> {
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == 's');
         known.contains(&name)
     };
-    let right = row.iter().find(|(name, _)| named(&RIGHT, name))?;
+    let correct = row.iter().find(|(name, _)| named(&RIGHT, name))?;
     let wrong = row.iter().filter(|(name, _)| named(&WRONG, name));
-    let fields: Vec<(&String, &Value)> = wrong.chain([right]).collect();
+    let fields: Vec<(&String, &Value)> = wrong.chain([correct]).collect();
     // Only texts and lists of them are choices, in every release.
     let texts = fields.iter();
     let texts = texts.map(|(_, value)| answers_as(value, ReaderVersion::WithParts));
@@ -327,9 +327,9 @@ pub(super) fn are_shown(text: &str) -> bool {
     ['A', 'B'].iter().all(|letter| {
         let mut places = text.match_indices([*letter, letter.to_ascii_lowercase()]);
         places.any(|(at, found)| {
-            let behind = text[at + found.len()..].trim_start_matches(' ');
+            let remainder = text[at + found.len()..].trim_start_matches(' ');
             let is_word = text[..at].ends_with(char::is_alphanumeric);
-            !is_word && behind.starts_with([')', '.', ':', ']', '}'])
+            !is_word && remainder.starts_with([')', '.', ':', ']', '}'])
         })
     })
 }
@@ -398,10 +398,10 @@ mod tests {
         assert_eq!(by, Some(ChoiceAnswer::Index(1)));
         let row = rows(&[json!({"A": "Rome", "B": "Paris", "C": "", "right": "B"})]);
         assert_eq!(Choices::named_by(&row, "right"), Some(ChoiceAnswer::Label));
-        let right = Choices::of(&row[0], ReaderVersion::Current)
+        let correct = Choices::of(&row[0], ReaderVersion::Current)
             .unwrap()
-            .right(&json!("B"), ChoiceAnswer::Label);
-        assert_eq!(right.unwrap(), ["B", "Paris"]);
+            .correct(&json!("B"), ChoiceAnswer::Label);
+        assert_eq!(correct.unwrap(), ["B", "Paris"]);
         assert_eq!(
             Choices::named_by(&rows(&[json!({"choices": names, "a": "Oslo"})]), "a"),
             None

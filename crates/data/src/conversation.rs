@@ -39,19 +39,19 @@ pub(super) fn is_turn(row: &Row, version: ReaderVersion) -> bool {
 /// The role of a turn by the names that chat templates know, and what was said.
 fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
     let read = |who: &str, what: &str| Some((turn.get(who)?.as_str()?, turn.get(what)?));
-    if let Some((name, said)) = LAYOUTS.iter().find_map(|(who, what)| read(who, what)) {
+    if let Some((name, message_text)) = LAYOUTS.iter().find_map(|(who, what)| read(who, what)) {
         let role = match version {
             ReaderVersion::Current => role(name),
             _ => earlier_role(name),
         };
-        return Some((role.unwrap_or(name), said));
+        return Some((role.unwrap_or(name), message_text));
     }
     let mut others = SPEAKERS
         .iter()
         .flat_map(|who| TEXTS.map(|what| (who, what)));
     let found = others.find_map(|(who, what)| {
-        let (name, said) = read(who, what)?;
-        Some((role(name)?, said))
+        let (name, message_text) = read(who, what)?;
+        Some((role(name)?, message_text))
     });
     found.filter(|_| version.is_current())
 }
@@ -79,7 +79,9 @@ fn earlier_role(name: &str) -> Option<&'static str> {
 
 /// The turns of an object that has what both said under their names, in their order.
 fn pair(row: &Row) -> Option<Vec<(&str, &Value)>> {
-    let turns = row.iter().map(|(name, said)| Some((role(name)?, said)));
+    let turns = row
+        .iter()
+        .map(|(name, message_text)| Some((role(name)?, message_text)));
     let turns: Vec<(&str, &Value)> = turns.collect::<Option<_>>()?;
     (turns.len() == 2).then_some(turns)
 }
@@ -97,7 +99,7 @@ fn turns(value: &Value, version: ReaderVersion) -> Option<Vec<(&str, &Value)>> {
 }
 
 /// What was said, of which OpenAI's layout makes a list of parts.
-fn said(content: &Value, version: ReaderVersion) -> Option<String> {
+fn message_text(content: &Value, version: ReaderVersion) -> Option<String> {
     let Value::Array(parts) = content else {
         return text(content);
     };
@@ -115,7 +117,7 @@ pub(super) fn last_answer(value: &Value, version: ReaderVersion) -> Option<Strin
         Value::Object(turn) if version.is_current() => speaker(turn, version)?,
         value => turns(value, version)?.pop()?,
     };
-    (role == "assistant").then(|| said(content, version))?
+    (role == "assistant").then(|| message_text(content, version))?
 }
 
 /// The turns before a question: as turns, or as Alpaca has them, pairs of what the user and the model said.
@@ -123,12 +125,15 @@ pub(super) fn history(value: &Value, version: ReaderVersion) -> Option<Vec<ChatM
     if let Some(turns) = turns(value, version) {
         let turns = turns.into_iter();
         return turns
-            .map(|(role, content)| Some(turn(role, said(content, version)?)))
+            .map(|(role, content)| Some(turn(role, message_text(content, version)?)))
             .collect();
     }
     let pairs = value.as_array().filter(|pairs| !pairs.is_empty())?.iter();
     let pairs = pairs.map(|pair| match &pair.as_array()?[..] {
-        [asked, answer] => Some([turn("user", text(asked)?), turn("assistant", text(answer)?)]),
+        [user_text, answer] => Some([
+            turn("user", text(user_text)?),
+            turn("assistant", text(answer)?),
+        ]),
         _ => None,
     });
     let pairs: Option<Vec<_>> = pairs.collect();
@@ -152,7 +157,7 @@ impl Conversation {
         }
         let mut earlier = Vec::with_capacity(turns.len());
         for (index, (role, content)) in turns.iter().enumerate() {
-            let Some(content) = said(content, version) else {
+            let Some(content) = message_text(content, version) else {
                 return Some(Err(format!(
                     "turn {} of the conversation has something other than text, such as a picture, and the model reads \
                      text alone",

@@ -59,7 +59,7 @@ pub fn read_problem(
 
 fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     let key = "data.question_field";
-    let asked = required(
+    let base = required(
         row,
         &format.question_field,
         key,
@@ -71,7 +71,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     let Conversation {
         earlier,
         mut question,
-    } = format.parts.add_to(asked, row, format.version)?;
+    } = format.parts.add_to(base, row, format.version)?;
     let by = format.choice_answer;
     let choices = by.and_then(|by| Some((by, Choices::of(row, format.version)?)));
     let answers = gold_answers(row, format, choices.as_ref())?;
@@ -185,7 +185,9 @@ fn gold_answers(
             _ => value,
         };
         match (choices, value.as_i64()) {
-            (Some((by, choices)), _) => choices.right(value, *by).map(|right| Some(right.to_vec())),
+            (Some((by, choices)), _) => choices
+                .correct(value, *by)
+                .map(|correct| Some(correct.to_vec())),
             (None, Some(number)) if !format.label_names.is_empty() => {
                 let place = usize::try_from(number).ok();
                 let name = place.and_then(|place| format.label_names.get(place));

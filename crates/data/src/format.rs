@@ -111,8 +111,9 @@ impl RowFormat {
             // Single letters and digits stand for choices.
             are_labels = names.iter().any(|name| name.len() > 1);
             // A template that lists the numbers asks for them.
-            let are_asked = (0..names.len()).all(|number| self.template.says(&number.to_string()));
-            format.label_names = if are_asked { Vec::new() } else { names };
+            let are_in_prompt =
+                (0..names.len()).all(|number| self.template.says(&number.to_string()));
+            format.label_names = if are_in_prompt { Vec::new() } else { names };
         }
         if format.version.is_current() {
             format.filter.extend(decisions::filter(sample, &format));
@@ -183,8 +184,8 @@ impl RowFormat {
         if self.tools.is_some() {
             return Vec::new();
         }
-        let are_asked = self.choice_answer.is_some() && self.template.has_question();
-        let mut choices = sample.iter().filter(|_| are_asked);
+        let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
+        let mut choices = sample.iter().filter(|_| are_in_prompt);
         let choices = choices.find_map(|row| Choices::of(row, self.version));
         let used: Vec<&str> = self.used().collect();
         let is_used = |name: &String| {

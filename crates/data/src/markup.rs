@@ -48,13 +48,17 @@ pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
             return Some(Err(stays(open)));
         };
         // The mark behind which the model goes on.
-        let next = turns.pop_if(|(_, said)| said.trim().is_empty());
-        if next.is_none() && turns.last().is_some_and(|(_, said)| !said.contains(close)) {
+        let next = turns.pop_if(|(_, message_text)| message_text.trim().is_empty());
+        if next.is_none()
+            && turns
+                .last()
+                .is_some_and(|(_, message_text)| !message_text.contains(close))
+        {
             return Some(Err(stays(open)));
         }
-        let turns = turns.into_iter().map(|(role, said)| {
-            let said = said.split(close).next().unwrap_or(said);
-            json!({"role": role.trim(), "content": said.trim()})
+        let turns = turns.into_iter().map(|(role, message_text)| {
+            let message_text = message_text.split(close).next().unwrap_or(message_text);
+            json!({"role": role.trim(), "content": message_text.trim()})
         });
         return Some(Ok(turns.collect()));
     }

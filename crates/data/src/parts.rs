@@ -123,37 +123,44 @@ impl Parts {
     /// A question with a picture is refused.
     pub(super) fn add_to(
         &self,
-        mut asked: Conversation,
+        mut conversation: Conversation,
         row: &Row,
         version: ReaderVersion,
     ) -> Result<Conversation, String> {
         let is_filled = |name: &&String| row.get(*name).is_some_and(is_media_file);
         let media = self.media.iter().find(is_filled).map(String::as_str);
-        let question = asked.question.trim();
+        let question = conversation.question.trim();
         let has_mark = question.starts_with(IMAGE_MARK) || question.ends_with(IMAGE_MARK);
         if let Some(place) = media.or(has_mark.then_some(IMAGE_MARK)) {
             return Err(format!(
                 "the problem has pictures, film or sound ({place}), and the model reads text alone"
             ));
         }
-        let of = |name: &String| context(&*field(row, name)?);
-        let contexts = self.contexts.iter().filter_map(of);
+        let text_of = |name: &String| context(&*field(row, name)?);
+        let contexts = self.contexts.iter().filter_map(text_of);
         // Some files have the whole prompt beside its parts.
-        let contexts = contexts.filter(|text| !asked.question.contains(text.trim()));
+        let contexts = contexts.filter(|text| !conversation.question.contains(text.trim()));
         let mut texts: Vec<String> = contexts.collect();
-        texts.push(std::mem::take(&mut asked.question));
-        texts.extend(self.input.as_ref().and_then(of));
-        asked.question = texts.join("\n\n");
+        texts.push(std::mem::take(&mut conversation.question));
+        texts.extend(self.input.as_ref().and_then(text_of));
+        conversation.question = texts.join("\n\n");
         let history = |name| history(row.get::<String>(name)?, version);
         let turns = self.history.as_ref().and_then(history);
-        let first = asked.earlier.first();
+        let first = conversation.earlier.first();
         let has_system = first.is_some_and(|turn| turn.role == "system");
         let at = usize::from(has_system);
-        asked.earlier.splice(at..at, turns.unwrap_or_default());
-        if let Some(system) = self.system.as_ref().and_then(of).filter(|_| !has_system) {
-            asked.earlier.insert(0, turn("system", system));
+        conversation
+            .earlier
+            .splice(at..at, turns.unwrap_or_default());
+        if let Some(system) = self
+            .system
+            .as_ref()
+            .and_then(text_of)
+            .filter(|_| !has_system)
+        {
+            conversation.earlier.insert(0, turn("system", system));
         }
-        Ok(asked)
+        Ok(conversation)
     }
 }
 

@@ -78,7 +78,7 @@ impl Prepared {
 type Key = [u64; 2];
 
 /// What a problem asks.
-struct Asked {
+struct DedupKeys {
     prompt: Key,
     question: Key,
     answer: u64,
@@ -170,18 +170,18 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         examples: &[Example],
         report: &mut SourceReport,
     ) -> Result<Vec<u32>, DataError> {
-        let asked: Vec<Asked> = examples.par_iter().map(Asked::of).collect();
+        let keys: Vec<DedupKeys> = examples.par_iter().map(DedupKeys::of).collect();
         let mut distinct: Vec<&Example> = Vec::with_capacity(examples.len());
-        for (example, asked) in examples.iter().zip(&asked) {
-            if self.held_out.contains(&asked.prompt) || self.held_out.contains(&asked.question) {
+        for (example, keys) in examples.iter().zip(&keys) {
+            if self.held_out.contains(&keys.prompt) || self.held_out.contains(&keys.question) {
                 report.in_held_out += 1;
-            } else if let Some(answer) = self.before(asked, number) {
+            } else if let Some(answer) = self.before(keys, number) {
                 report.repeated += 1;
-                report.conflicting += usize::from(answer != asked.answer);
+                report.conflicting += usize::from(answer != keys.answer);
             } else {
-                self.prompts.insert(asked.prompt, asked.answer);
-                let first = (number, asked.answer);
-                self.questions.entry(asked.question).or_insert(first);
+                self.prompts.insert(keys.prompt, keys.answer);
+                let first = (number, keys.answer);
+                self.questions.entry(keys.question).or_insert(first);
                 distinct.push(example);
             }
         }
@@ -226,15 +226,15 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
     /// The answer of a problem before this one that is the same: one asked twice could be both
     /// trained on and held out. Within a source the whole prompt is compared, since a template may
     /// add more to the question; between sources the question is, since templates differ.
-    fn before(&self, asked: &Asked, number: usize) -> Option<u64> {
-        let same = self.questions.get(&asked.question);
+    fn before(&self, keys: &DedupKeys, number: usize) -> Option<u64> {
+        let same = self.questions.get(&keys.question);
         let elsewhere = same.filter(|(source, _)| *source != number);
-        let here = self.prompts.get(&asked.prompt).copied();
+        let here = self.prompts.get(&keys.prompt).copied();
         here.or(elsewhere.map(|(_, answer)| *answer))
     }
 }
 
-impl Asked {
+impl DedupKeys {
     fn of(example: &Example) -> Self {
         let key = |text: &str| {
             [0_u8, 1].map(|salt| {

@@ -64,9 +64,9 @@ impl QuestionTemplate {
         self.cut(message, str::to_owned)
     }
 
-    /// The question in a message whose text went through `grammar`.
-    fn cut<'a>(&self, message: &'a str, grammar: impl Fn(&str) -> String) -> Option<&'a str> {
-        let fill = |question| grammar(&self.fill(question));
+    /// The question in a message whose text went through `normalize`.
+    fn cut<'a>(&self, message: &'a str, normalize: impl Fn(&str) -> String) -> Option<&'a str> {
+        let fill = |question| normalize(&self.fill(question));
         let (words, begin) = (fill("").len(), fill("\0").find('\0')?);
         let length = message.len().checked_sub(words)? / self.0.fields().count();
         let question = message.get(begin..begin + length)?;

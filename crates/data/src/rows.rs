@@ -215,8 +215,8 @@ fn labelled(labels: &Row) -> Option<Vec<String>> {
     };
     let labels = labels.iter().map(|(name, value)| Some((name, is(value)?)));
     let labels: Vec<(&String, bool)> = labels.collect::<Option<_>>()?;
-    let right = labels.iter().filter(|(_, is)| *is);
-    (labels.len() > 1).then(|| right.map(|(name, _)| (*name).clone()).collect())
+    let correct = labels.iter().filter(|(_, is)| *is);
+    (labels.len() > 1).then(|| correct.map(|(name, _)| (*name).clone()).collect())
 }
 
 /// A value as a number: one, or text that is one.

@@ -198,9 +198,9 @@ impl Dataset {
         let place = |(number, place): (&u32, u32)| (key(&self.prompts.tokens(*number)), place);
         let places: HashMap<u64, u32> = whole.iter().zip(0..).map(place).collect();
         // Prompts repeat where sources have weights. Those of a source that is hardly ever drawn aren't waited for.
-        let asked = (1..).flat_map(|step| self.prompts_of_step(step));
+        let scheduled = (1..).flat_map(|step| self.prompts_of_step(step));
         let mut first = Vec::new();
-        for prompt in asked.take(8 * count) {
+        for prompt in scheduled.take(8 * count) {
             if let Some(place) = places
                 .get(&key(&prompt.tokens))
                 .filter(|at| !first.contains(*at))

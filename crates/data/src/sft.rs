@@ -53,10 +53,10 @@ pub fn examples(
         let answer = answer(prompt, config.sft.solution_field.as_deref()).map_err(failed)?;
         let tokens = turn.tokens(model, &answer, &prompt.text);
         let tokens = tokens.map_err(|error| failed(error.to_string()))?;
-        let most = config.max_tokens() as usize;
+        let max_tokens = config.max_tokens() as usize;
         match tokens.len() {
-            length if length > most => Err(failed(format!(
-                "it has {length} tokens, but completions have {most} at most: raise sampling.max_tokens to {length}"
+            length if length > max_tokens => Err(failed(format!(
+                "it has {length} tokens, but completions have {max_tokens} at most: raise sampling.max_tokens to {length}"
             ))),
             _ => Ok(SftExample {
                 tokens,
@@ -120,13 +120,13 @@ fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
 fn without_marks(solution: &str) -> String {
     let mut text = String::new();
     let mut rest = solution.trim();
-    while let Some((before, behind)) = rest.split_once("<<") {
+    while let Some((before, remainder)) = rest.split_once("<<") {
         text += before;
-        rest = match behind.split_once(">>") {
+        rest = match remainder.split_once(">>") {
             Some((calculation, after)) if calculation.contains('=') => after,
             _ => {
                 text += "<<";
-                behind
+                remainder
             }
         };
     }
@@ -150,9 +150,9 @@ struct Turn {
 impl Turn {
     /// Takes a chat template apart.
     fn of_template(template: &ChatTemplate) -> Option<Self> {
-        let asked = [turn("user", "?")];
+        let unanswered = [turn("user", "?")];
         let answered = [turn("user", "?"), turn("assistant", ANSWER)];
-        let prompt = template.render(&asked, true).ok()?;
+        let prompt = template.render(&unanswered, true).ok()?;
         let whole = template.render(&answered, false).ok()?;
         let (before, after) = whole.rsplit_once(ANSWER)?;
         Some(Self {

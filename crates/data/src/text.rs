@@ -179,15 +179,15 @@ mod tests {
 
     #[test]
     fn windows_1252_is_read_and_noted_and_other_encodings_are_left_to_be_refused() {
-        let (told, tell) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         // The first part ends in a character that would be UTF-8 together with the next.
         let parts = [&b"caf\xe9, \x80 5, \x84Spa\xdf"[..], b"\x93\n"];
         let mut text = String::new();
         let mut input =
-            utf8_noting(parts[0].chain(parts[1]), move || told.send(()).unwrap()).unwrap();
+            utf8_noting(parts[0].chain(parts[1]), move || sender.send(()).unwrap()).unwrap();
         input.read_to_string(&mut text).unwrap();
         assert_eq!(text, "café, € 5, „Spaß“\n");
-        assert_eq!(tell.iter().count(), 1);
+        assert_eq!(receiver.iter().count(), 1);
 
         let damaged = b"caf\xc3\xa9, na\xc3\xafve, caf\xc3";
         let russian = b"Please answer in: \xcf\xf0\xe8\xe2\xe5\xf2";

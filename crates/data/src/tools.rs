@@ -26,7 +26,7 @@ use super::{
     rows::{Row, field, text},
 };
 pub use list::ToolList;
-use messages::{Answer, Dialogue, are_calls, said, up_to_call};
+use messages::{Answer, Dialogue, are_calls, message_text, up_to_call};
 
 /// Fields of a row's functions.
 const TOOLS: [&str; 3] = ["tools", "functions", "function"];
@@ -200,7 +200,7 @@ impl ToolReader {
         let mut dialogue = Dialogue::read(&asked)?;
         let system = SYSTEM.iter().find_map(|name| row.get(*name));
         let system = system.and_then(|system| match system {
-            Value::Object(_) => said(parts::plain(system).first()?),
+            Value::Object(_) => message_text(parts::plain(system).first()?),
             system => text(system),
         });
         if let Some(system) = system {

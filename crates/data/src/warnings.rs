@@ -109,12 +109,12 @@ fn of_questions(source: &str, format: &RowFormat, sample: &[Row]) -> Option<Stri
         let texts = texts(name);
         **name != format.answer_field && mostly(&texts, has_words) && !are_few(&texts)
     });
-    let mend = match others.next() {
+    let fix = match others.next() {
         Some(name) => format!("to ask another column: tina init {source:?} --question {name:?}"),
         None => "no other column has texts to ask".to_owned(),
     };
     Some(format!(
-        "the questions are {what}, such as {first:?}; {mend}"
+        "the questions are {what}, such as {first:?}; {fix}"
     ))
 }
 

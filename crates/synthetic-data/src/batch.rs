@@ -236,7 +236,8 @@ impl Batch<'_> {
             }
             ExampleKind::NoCall => NO_FUNCTION.to_owned(),
             ExampleKind::Label(label) => {
-                let is_other = text("answer").is_some_and(|said| !said.eq_ignore_ascii_case(label));
+                let is_other =
+                    text("answer").is_some_and(|given| !given.eq_ignore_ascii_case(label));
                 (!is_other).then(|| label.clone())?
             }
             ExampleKind::Open => match &written["answer"] {

@@ -69,12 +69,15 @@ impl GeneratedExample {
 
     /// What is equal for two examples that differ only in case, blanks and punctuation.
     pub(crate) fn key(&self) -> String {
-        let said = self.messages.iter().filter(|one| one["role"] == "user");
-        let said = said
+        let user_text = self.messages.iter().filter(|one| one["role"] == "user");
+        let user_text = user_text
             .filter_map(|one| one["content"].as_str())
             .flat_map(str::chars);
         let counts = |c: &char| !c.is_whitespace() && !".,!?;:'\"".contains(*c);
-        said.filter(counts).flat_map(char::to_lowercase).collect()
+        user_text
+            .filter(counts)
+            .flat_map(char::to_lowercase)
+            .collect()
     }
 }
 
@@ -172,13 +175,13 @@ impl Task {
 
     /// Whether a reply to [`Task::question`] has the example's answer, by the rule that training rewards.
     pub(crate) fn agrees(&self, example: &GeneratedExample, reply: &str) -> bool {
-        let judge = if self.has_tools() {
+        let verifier = if self.has_tools() {
             Judge::Calls
         } else {
             Judge::Answer
         };
-        let asked = format!("Answer with one of: {}.", self.labels().join(", "));
-        let verdict = judge.explain(&ReferenceAnswer::read(&example.answer), reply, &asked);
+        let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
+        let verdict = verifier.explain(&ReferenceAnswer::read(&example.answer), reply, &prompt);
         // Long texts have no verdict, unless they are the same.
         verdict.outcome.verdict() == Some(true) || reply.trim() == example.answer.trim()
     }
@@ -187,11 +190,11 @@ impl Task {
     pub(crate) fn row(&self, example: &GeneratedExample) -> Value {
         if !self.has_tools() {
             let [question, answer] = self.fields();
-            let asked = match example.messages.len() {
+            let prompt = match example.messages.len() {
                 1 => example.request().into(),
                 _ => Value::from(example.messages.clone()),
             };
-            return json!({question: asked, answer: example.answer});
+            return json!({question: prompt, answer: example.answer});
         }
         let answer = match serde_json::from_str::<Vec<Value>>(&example.answer) {
             Ok(calls) if !calls.is_empty() => calling(calls),

@@ -32,12 +32,14 @@ fn lettered(text: &str) -> Option<Vec<String>> {
         let next = rest.match_indices(ENDS).find_map(|(at, end)| {
             let next = &rest[at + end.len()..];
             // Of several blanks the last one counts, or a long row of them would be gone through for each.
-            let behind = (!next.starts_with(ENDS)).then(|| behind_letter(next, place))??;
-            Some((&rest[..at], behind))
+            let remainder = (!next.starts_with(ENDS)).then(|| behind_letter(next, place))??;
+            Some((&rest[..at], remainder))
         });
-        let Some((choice, behind)) = next else { break };
+        let Some((choice, remainder)) = next else {
+            break;
+        };
         choices.push(choice.trim_end_matches(ENDS).to_owned());
-        rest = behind;
+        rest = remainder;
     }
     choices.push(rest.trim_end_matches(ENDS).to_owned());
     (choices.len() > 1).then_some(choices)
@@ -49,8 +51,8 @@ fn behind_letter(text: &str, place: usize) -> Option<&str> {
     let mut chars = text.chars();
     let own = chars.next()?.eq_ignore_ascii_case(&letter(place));
     let rest = chars.as_str().trim_start_matches(' ');
-    let behind = rest.strip_prefix([')', '.', ':', ']'])?.trim_start();
-    (own && !behind.is_empty()).then_some(behind)
+    let remainder = rest.strip_prefix([')', '.', ':', ']'])?.trim_start();
+    (own && !remainder.is_empty()).then_some(remainder)
 }
 
 #[cfg(test)]

@@ -91,9 +91,9 @@ impl Dialect {
                 at += 1;
                 continue;
             }
-            let behind = at + self.blanks(&text[at..]);
-            let behind = text.get(behind).copied();
-            if behind.is_none_or(|byte| [self.separator, b'\r', b'\n'].contains(&byte)) {
+            let remainder = at + self.blanks(&text[at..]);
+            let remainder = text.get(remainder).copied();
+            if remainder.is_none_or(|byte| [self.separator, b'\r', b'\n'].contains(&byte)) {
                 let end = Some(mark);
                 return Marks { end, lone };
             }
@@ -196,7 +196,7 @@ impl<R: BufRead> Records<R> {
     fn close(&mut self, text: &mut Vec<u8>, open: usize) -> Result<Option<usize>> {
         let Marks { end, lone } = self.dialect.marks(text, open + 1);
         if let (Some(end), Some(first)) = (end, lone.first()) {
-            // `"Great" film, they "said"` is quoted in part, `"They said "great" to me"` as a whole.
+            // `"Great" film, they "message_text"` is quoted in part, `"They message_text "great" to me"` as a whole.
             let is_end = !text[*first - 1].is_ascii_whitespace()
                 && !text[*first + 1].is_ascii_alphanumeric();
             return Ok(Some(end).filter(|_| lone.len() % 2 == 1 || !is_end));
@@ -210,14 +210,14 @@ impl<R: BufRead> Records<R> {
         };
         let dialect = self.dialect;
         let is_row = |line: &[u8]| cells > 1 && dialect.cells(line) == cells;
-        let most = match self.dialect.separator {
+        let max_rows = match self.dialect.separator {
             b'\t' => TABBED_ROWS_WITHIN,
             _ => ROWS_WITHIN,
         };
         let (first, mut are_rows, mut within) = (text.len(), is_row(text), 0);
         let mut more = Vec::new();
         let mut found = None;
-        while found.is_none() && within < most && more.len() < MAX_LINES {
+        while found.is_none() && within < max_rows && more.len() < MAX_LINES {
             let Some(line) = self.line()? else { break };
             let from = text.len();
             text.extend_from_slice(&line);
@@ -230,7 +230,7 @@ impl<R: BufRead> Records<R> {
             }
             found = end;
         }
-        if found.is_none() || within >= most {
+        if found.is_none() || within >= max_rows {
             text.truncate(first);
             self.lines -= more.len();
             more.into_iter()

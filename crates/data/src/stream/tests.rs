@@ -305,14 +305,14 @@ fn an_instruction_is_followed_by_its_input() {
 
 #[test]
 fn conversations_are_prompts_with_what_was_said_before() {
-    let said =
+    let message_text =
         |role: &str, text: &str| format!("{{\"role\": \"{role}\", \"content\": \"{text}\"}}");
     let [system, first, reply, last, answer] = [
-        said("system", "Be brief."),
-        said("user", "1 + 1?"),
-        said("assistant", "2"),
-        said("user", "And 3 more?"),
-        said("assistant", "5"),
+        message_text("system", "Be brief."),
+        message_text("user", "1 + 1?"),
+        message_text("assistant", "2"),
+        message_text("user", "And 3 more?"),
+        message_text("assistant", "5"),
     ];
     let before = format!("{system}, {first}, {reply}, {last}");
     let shared = before.replace("role", "from").replace("content", "value");
@@ -360,7 +360,7 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
         let judgement = tina_reward::Judge::Answer.explain(&example.answer, text, &prompt);
         judgement.outcome.verdict()
     };
-    for (text, right) in [
+    for (text, correct) in [
         ("B", true),
         ("Paris", true),
         ("It is (B).", true),
@@ -368,7 +368,7 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
         ("Rome", false),
         ("1", false),
     ] {
-        assert_eq!(judged(text), Some(right), "{text}");
+        assert_eq!(judged(text), Some(correct), "{text}");
     }
 }
 

@@ -104,7 +104,7 @@ impl Dialogue {
     /// its own words for it.
     pub(super) fn take_tools(&mut self) -> Option<Value> {
         let (_, first) = self.turns.first().filter(|(role, _)| *role == "system")?;
-        let text = said(first)?;
+        let text = message_text(first)?;
         let (begin, mark) = match text.find("<tools>") {
             Some(begin) => (begin, "<tools>"),
             None => (text.find("[{")?, ""),
@@ -135,7 +135,7 @@ impl Dialogue {
         let (mut ids, mut results) = (1.., 1..);
         let count = self.turns.len();
         for (at, (role, turn)) in self.turns.into_iter().enumerate() {
-            let content = said(&turn).ok_or_else(|| {
+            let content = message_text(&turn).ok_or_else(|| {
                 format!(
                     "turn {} of the conversation has something other than text, such as a picture",
                     at + 1
@@ -185,7 +185,7 @@ fn id(number: usize) -> String {
 }
 
 /// The text of a turn. OpenAI's layout may have it in parts.
-pub(super) fn said(turn: &Value) -> Option<String> {
+pub(super) fn message_text(turn: &Value) -> Option<String> {
     match WHAT.iter().find_map(|key| turn.get(*key)) {
         None | Some(Value::Null) => Some(String::new()),
         Some(Value::String(text)) => Some(text.clone()),

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{messages::said, opened};
+use super::{messages::message_text, opened};
 
 enum Part {
     Text(String),
@@ -47,7 +47,7 @@ impl Part {
             return Some(Self::Call(call.clone()));
         }
         if let Some(result) = either(["functionResponse", "function_response"]) {
-            return said(&json!({"content": result["response"]})).map(Self::Result);
+            return message_text(&json!({"content": result["response"]})).map(Self::Result);
         }
         match part["type"].as_str() {
             Some("reasoning" | "thinking" | "redacted_thinking") => Some(Self::Thought),
@@ -57,7 +57,7 @@ impl Part {
                 let call = json!({"name": part["name"], "arguments": part["input"]});
                 Some(Self::Call(call))
             }
-            Some("tool_result") => said(part).map(Self::Result),
+            Some("tool_result") => message_text(part).map(Self::Result),
             _ => {
                 let text = either(["text", "value"])?.as_str()?;
                 Some(Self::Text(text.to_owned()))

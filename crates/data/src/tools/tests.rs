@@ -158,10 +158,10 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
             .unwrap()
             .clone()
     };
-    let asked = json!({"role": "user", "content": "Stop"});
-    let told = json!({"role": "assistant", "content": "It is quiet."});
+    let request = json!({"role": "user", "content": "Stop"});
+    let reply = json!({"role": "assistant", "content": "It is quiet."});
     let whole = row(
-        json!([asked, {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": "ok"}, told]),
+        json!([request, {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": "ok"}, reply]),
     );
     let reference = |row: &Row, rewards_calls| {
         let reader = ToolReader {
@@ -179,7 +179,7 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
     );
     // Here no function is to be called.
     assert_eq!(
-        reference(&row(json!([asked, told])), Some(true)),
+        reference(&row(json!([request, reply])), Some(true)),
         (1, "It is quiet.".to_owned())
     );
     // Before there is a config, the rows' calls are looked for.
