@@ -1,4 +1,5 @@
-//! What problems are answered with: labels, extracts, numbers. It decides how a model is best told and taught to answer.
+//! Detects what kind of answers a dataset has, such as labels, extracted spans or numbers. The kind
+//! determines the default instruction and training settings.
 
 use std::collections::BTreeMap;
 
@@ -7,44 +8,48 @@ use tina_reward::{Kind, ReferenceAnswer, calls::names_of_gold};
 
 use super::choices::are_shown;
 
-/// Most labels that the model is told to choose from. More would fill the prompt, and are learned from right answers.
+/// Maximum number of labels that the instruction lists. More would fill the prompt, so the model
+/// learns larger label sets through SFT.
 pub const MAX_LABELS: usize = 30;
-/// Most numbers that are taken for labels, such as 0 and 1, where the question may ask for a calculation.
+/// Maximum number of distinct numeric answers (such as 0 and 1) that are treated as class labels
+/// even if the questions may require a calculation.
 const MAX_CLASSES: usize = 3;
-/// Numbers that questions have in words. With those in digits they tell a calculation from a class.
+/// Number words. Questions that contain these or digits may be calculations rather than
+/// classification tasks.
 const NUMBERS: &str =
     "two three four five six seven eight nine ten eleven twelve twenty half twice";
-/// Fewest rows for each label, on average.
+/// Answers count as labels only if there are at least this many rows per label on average.
 const ROWS_PER_LABEL: usize = 5;
 
-/// What the problems are answered with.
+/// The kind of reference answers that a dataset has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
-    /// Code, which the row's tests judge.
+    /// Code that is scored by the row's tests.
     Code,
-    /// Calls of functions.
+    /// Tool calls.
     Calls,
-    /// The letter of a choice.
+    /// The letter of a multiple-choice option.
     Choice,
-    /// One of these, the same in all problems, as the first of them is written.
+    /// One of a fixed set of class labels. Each label is spelled as in its first occurrence.
     Labels(Vec<String>),
-    /// Words or a number that stand in the question's text: the total of a receipt, the name in a mail.
+    /// A span or number that is extracted from the question, such as the total of a receipt.
     Extract,
-    /// A number that has to be worked out.
+    /// A number that has to be calculated.
     Number,
-    /// An expression, a point, an equation: mathematics other than numbers alone.
+    /// A mathematical answer other than a plain number, such as an expression or an equation.
     Formula,
-    /// Words that don't stand in the question.
+    /// Free text that doesn't occur in the question.
     Words,
 }
 
 impl AnswerKind {
-    /// The kind for these questions and right answers, which have neither tests nor choices of their own. `asks`: the
-    /// questions ask something, rather than being texts about which something is asked.
+    /// Detects the kind from pairs of a question and its reference answer, for rows without tests
+    /// or a choices field. `asks` is true if the inputs are actual questions, and false if they are
+    /// documents to classify or extract from.
     pub fn of(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
         let has_calls =
             |(_, reference): &(&str, &ReferenceAnswer)| names_of_gold(reference.text()).is_some();
-        // To call nothing where no function fits is an answer, too.
+        // One tool call is enough, because the other examples may be requests that need no call.
         if examples.iter().any(has_calls) {
             return Self::Calls;
         }
@@ -70,28 +75,33 @@ impl AnswerKind {
             return Self::Labels(labels);
         }
         let is_text = |kind: &&Kind| matches!(kind, Kind::Text | Kind::NotUnderstood(_));
-        match () {
-            () if mostly(&kinds, |kind| **kind == Kind::Number) => Self::Number,
-            () if mostly(&kinds, is_text) => Self::Words,
-            // Some SQL can be read as mathematics.
-            () if mostly(examples, |(_, reference)| has_word(reference.text())) => Self::Words,
-            () => Self::Formula,
+        if mostly(&kinds, |kind| **kind == Kind::Number) {
+            return Self::Number;
         }
+        if mostly(&kinds, is_text) {
+            return Self::Words;
+        }
+        // Some SQL parses as a mathematical expression.
+        if mostly(examples, |(_, reference)| has_word(reference.text())) {
+            return Self::Words;
+        }
+        Self::Formula
     }
 }
 
-/// Whether a text has a word, which is longer than the names of functions and isn't a command of LaTeX.
+/// Returns whether the text contains a word that is longer than a mathematical function name and
+/// isn't a LaTeX command.
 fn has_word(text: &str) -> bool {
     let mut parts = text.split(|c: char| !c.is_alphabetic() && c != '\\');
     parts.any(|part| part.chars().count() > 4 && !part.contains('\\'))
 }
 
-/// True for four fifths of the items or more.
+/// Returns whether the predicate holds for at least 80% of the items.
 pub fn mostly<T>(items: &[T], is: impl Fn(&T) -> bool) -> bool {
     5 * items.iter().filter(|item| is(item)).count() >= 4 * items.len()
 }
 
-/// What all problems are answered with, where that is little and comes again and again.
+/// Returns the class labels if the reference answers are a small set of repeated values.
 fn labels(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<String>> {
     let mut labels = BTreeMap::<String, &str>::new();
     for (_, reference) in examples {
@@ -112,7 +122,7 @@ fn labels(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<Strin
     (labels.len() >= 2 && are_names && are_repeated).then_some(labels)
 }
 
-/// Whether something can be worked out with a text's numbers.
+/// Returns whether the text contains a number, in digits or in words.
 fn has_number(text: &str) -> bool {
     let mut words = text.split(|c: char| !c.is_alphanumeric());
     words.any(|word| {
@@ -121,7 +131,7 @@ fn has_number(text: &str) -> bool {
     })
 }
 
-/// Whether an answer stands in a text, word for word or as the same number.
+/// Returns whether the answer occurs in the text, either as whole words or as an equal number.
 pub fn stands_in(answer: &str, text: &str) -> bool {
     if let Some(number) = number(answer) {
         let mut words = text.split(|c: char| !c.is_ascii_digit() && !".,".contains(c));
@@ -139,13 +149,14 @@ pub fn stands_in(answer: &str, text: &str) -> bool {
         })
 }
 
-/// A number's digits, the same for `$1,250.50`, `1.250,5` and `1250.50`. `None`: there is something else in it.
+/// Normalizes a number, so that `$1,250.50`, `1.250,5` and `1250.50` compare equal. Returns `None`
+/// if the text isn't a number.
 fn number(text: &str) -> Option<String> {
     let text = text.trim_matches(|c: char| !c.is_alphanumeric());
     if text.is_empty() || !text.chars().all(|c| c.is_ascii_digit() || ".,".contains(c)) {
         return None;
     }
-    // Three digits behind a mark are thousands.
+    // A separator that is followed by exactly three digits is a thousands separator.
     let decimals = text
         .rsplit_once(['.', ','])
         .filter(|(_, after)| after.len() != 3);
@@ -200,7 +211,7 @@ mod tests {
         let reference = ReferenceAnswer::read("B");
         let asked = [("Which is 5? (A) 4 (B) 5", &reference)];
         assert_eq!(AnswerKind::of(&asked, true), AnswerKind::Choice);
-        // Nobody can choose from what isn't shown.
+        // Letters are plain labels if the prompt doesn't list any choices.
         assert!(matches!(kind(&letters, true), AnswerKind::Labels(_)));
         assert!(matches!(kind(&letters, false), AnswerKind::Labels(_)));
         assert_eq!(

@@ -1,14 +1,14 @@
-//! Built-in arithmetic problems: `arithmetic:TASK`. A task is the list of all its distinct
-//! problems, so that what is held out and what is trained on can't overlap.
+//! Built-in arithmetic problems: `arithmetic:TASK`. Each task enumerates all its distinct problems,
+//! so the held-out set and the training set can't overlap.
 
 use serde_json::Value;
 
 use super::{DataError, rows::Row};
 
-/// Names of the tasks.
 pub(super) const TASKS: [&str; 6] = ["add1", "add2", "addmix", "sub2", "mul21", "add3"];
 
-/// Every distinct problem of a task, in a fixed order: `What is 7 + 5?`, answer `12`.
+/// Returns every distinct problem of a task in a fixed order, such as `What is 7 + 5?` with the
+/// answer `12`.
 ///
 /// - `add1`: two one-digit numbers. `add2`: two two-digit numbers.
 /// - `addmix`: a number from 1 to 30 and a one-digit number.
@@ -38,7 +38,10 @@ pub(super) fn rows(task: &str) -> Result<Vec<Row>, DataError> {
 }
 
 pub(super) fn unknown(task: &str) -> DataError {
-    let message = format!("no task {task:?}; built in are {}", TASKS.join(", "));
+    let message = format!(
+        "unknown task {task:?}; the built-in tasks are {}",
+        TASKS.join(", ")
+    );
     DataError::source("data.source", message)
 }
 

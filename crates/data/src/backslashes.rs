@@ -1,14 +1,17 @@
-//! Backslashes that people forget to double in JSON: `"\frac{1}{2}"` would be a form feed and `rac{1}{2}`.
+//! Repairs unescaped backslashes in hand-written JSON. Without this, `"\frac{1}{2}"` would parse as
+//! a form feed followed by `rac{1}{2}`.
 
 use std::borrow::Cow;
 
-/// Commands of LaTeX that begin as JSON writes a tab or the end of a line, where the rest is hardly a word.
+/// LaTeX commands that start like the JSON escapes `\t`, `\n` and `\r`, and are unlikely to be such
+/// an escape followed by a word.
 const COMMANDS: &str = "\
     theta times text textbf textit textrm texttt tfrac tilde triangle therefore tau neq nabla neg notin nmid rho right \
     rightarrow rangle rceil rfloor";
 
-/// A JSON text with the backslashes doubled that stand for themselves: before a letter that JSON has no meaning for, and
-/// where a backspace or a form feed would stand before a letter, which no text needs.
+/// Escapes the literal backslashes in a JSON text. A backslash is literal if it doesn't start a
+/// valid JSON escape, if it starts a known LaTeX command, or if `\b` or `\f` is followed by a
+/// letter.
 pub(super) fn doubled(text: &[u8]) -> Cow<'_, [u8]> {
     let (mut out, mut copied, mut at) = (Vec::new(), 0, 0);
     while let Some(next) = text[at..].iter().position(|byte| *byte == b'\\') {
@@ -18,7 +21,7 @@ pub(super) fn doubled(text: &[u8]) -> Cow<'_, [u8]> {
             break;
         };
         if *letter == b'\'' {
-            // Python and JavaScript write an apostrophe so.
+            // `\'` is valid in Python and JavaScript but not in JSON, so drop the backslash.
             out.extend_from_slice(&text[copied..mark]);
             copied = mark + 1;
         } else if stands_for_itself(*letter, rest) {
@@ -35,7 +38,7 @@ pub(super) fn doubled(text: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// `rest`: what follows the letter behind a backslash.
+/// Returns whether the backslash before `letter` is literal. `rest` is the text after `letter`.
 fn stands_for_itself(letter: u8, rest: &[u8]) -> bool {
     match letter {
         b'"' | b'\\' | b'/' => false,

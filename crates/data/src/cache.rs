@@ -1,5 +1,6 @@
-//! Keeps the prompts of large files, so that the next command with the same files, config and model needn't make
-//! them again. They are in `problems/` of Tina's cache folder, the newest few.
+//! Caches the tokenized prompts of large datasets, so that later commands with the same files,
+//! config and model skip tokenization. The most recent entries are kept in `problems/` in Tina's
+//! cache directory.
 
 use std::{
     fs,
@@ -13,19 +14,24 @@ use tina_proto::version::{Sha256, hex, sha256};
 use super::{DataError, PromptRenderer, prompt_filter::Prepared, spec::Sources};
 use tina_config::RunConfig;
 
-/// Changes with whatever decides what prompts are made of rows, and with the form of the files.
+/// Part of the cache key. Bump it when the conversion from rows to prompts or the file format
+/// changes.
 const VERSION: &str = "tina prompts 9\n";
-/// Files that are kept.
+/// Maximum number of cache files. The oldest are deleted first.
 const KEPT: usize = 4;
-/// Bytes of source files from which on looking for a cached one pays.
+/// Smaller datasets are not cached.
 const LARGE: u64 = 1 << 20;
 
-/// Where the prompts of some sources are kept: in MessagePack, behind their SHA-256.
+/// A cache file, which holds a SHA-256 checksum followed by the prompts in MessagePack.
 #[derive(Debug)]
 pub(super) struct File(PathBuf);
 
 impl File {
-    /// The file for these sources; none where they are small or there is no cache folder.
+    /// Returns the cache file for these sources, or `None` if they are small or there is no cache
+    /// directory.
+    ///
+    /// The cache key includes the `Debug` output of [`RowFormat`](crate::RowFormat) and
+    /// [`Source`](crate::Source), so renaming their fields invalidates the cache.
     pub(super) fn of(
         config: &RunConfig,
         sources: &Sources,
@@ -40,8 +46,10 @@ impl File {
             }
         }
         let size: u64 = files.iter().map(|(.., size)| size).sum();
-        let folder = tina_model_files::cache_folder().ok();
-        let Some(folder) = folder.filter(|_| size >= LARGE) else {
+        if size < LARGE {
+            return Ok(None);
+        }
+        let Ok(cache_dir) = tina_model_files::cache_folder() else {
             return Ok(None);
         };
         let data = &config.data;
@@ -68,7 +76,7 @@ impl File {
             }
         }
         let name = hex(&hash.finish()[..16]);
-        Ok(Some(Self(folder.join("problems").join(name))))
+        Ok(Some(Self(cache_dir.join("problems").join(name))))
     }
 
     #[cfg(test)]
@@ -76,7 +84,7 @@ impl File {
         Self(path)
     }
 
-    /// What was kept; none where nothing was, or it is damaged.
+    /// Returns the cached prompts, or `None` if the file is missing or corrupt.
     pub(super) fn read(&self) -> Option<Prepared> {
         let content = fs::read(&self.0).ok()?;
         let (digest, prepared) = content.split_first_chunk()?;
@@ -84,7 +92,7 @@ impl File {
         is_whole.then(|| rmp_serde::from_slice(prepared).ok())?
     }
 
-    /// Keeps prompts. That it fails only costs time later.
+    /// Stores the prompts. A failure is only logged, because it merely slows down the next command.
     pub(super) fn write(&self, prepared: &Prepared) {
         if let Err(error) = self.try_write(prepared) {
             tracing::info!(file = %self.0.display(), "the prompts are not cached: {error}");
@@ -93,11 +101,12 @@ impl File {
 
     fn try_write(&self, prepared: &Prepared) -> io::Result<()> {
         let prepared = rmp_serde::to_vec(prepared).map_err(io::Error::other)?;
-        // MessagePack has 32 bits for a text's length, and cuts off what is above them.
+        // MessagePack stores string lengths in 32 bits and would silently truncate longer ones.
         u32::try_from(prepared.len()).map_err(io::Error::other)?;
         let folder = self.0.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
-        // Under a name of this process's own until it is whole.
+        // Write to a per-process temporary file and rename it, so that readers never see a partial
+        // file.
         let fresh = self.0.with_extension(std::process::id().to_string());
         let written = fs::File::create(&fresh).and_then(|mut file| {
             file.write_all(&sha256(&prepared))?;

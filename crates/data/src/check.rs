@@ -1,9 +1,9 @@
-//! Checks a config's `[data]` before anything is read: sources, filters and templates must parse.
+//! Validates the `[data]` section of a config before any file is read.
 
 use super::{Filter, PromptTemplate, Source};
 use tina_config::{Reader, RunConfig};
 
-/// Complains about sources, templates and filters that can't be read.
+/// Reports an error for each source, template or filter that doesn't parse.
 pub fn check(config: &RunConfig, reader: &mut Reader) {
     let data = &config.data;
     let mut report_error = |key: &str, message: String| reader.error_at(key, message);

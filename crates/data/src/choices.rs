@@ -1,4 +1,5 @@
-//! Multiple choice: a row's choices, and which of them its answer names. `written`: choices that stand in one text.
+//! Multiple-choice rows: finds the choices and resolves the answer to one of them. The `written`
+//! module parses choices that are given as a single string.
 
 mod written;
 
@@ -11,7 +12,7 @@ use super::{
     rows::{Row, answers_as, field, text},
 };
 
-/// Fields that hold the choices.
+/// Names of fields that hold all the choices.
 const LISTS: [&str; 7] = [
     "choices",
     "options",
@@ -21,51 +22,53 @@ const LISTS: [&str; 7] = [
     "alternatives",
     "answers",
 ];
-/// Fields with the right choice, where the wrong ones are apart from it.
+/// Names of the field with the correct choice, in datasets that store the distractors separately.
 const RIGHT: [&str; 4] = ["correctanswer", "rightanswer", "correctchoice", "answer"];
-/// Fields with the wrong choices: a list, or a field each.
+/// Names of fields that hold distractors, either as a list or one per field.
 const WRONG: [&str; 4] = [
     "incorrectanswer",
     "wronganswer",
     "distractor",
     "incorrectchoice",
 ];
-/// What stands before the letter or number of fields that hold a choice each: `A`, `option_a`, `Answer 1`, `ending0`.
+/// Name prefixes of fields that hold one choice each, as in `A`, `option_a`, `Answer 1` or
+/// `ending0`.
 const COLUMNS: [&str; 8] = [
     "", "option", "op", "choice", "answer", "ending", "sol", "ans",
 ];
-/// Choices that have letters.
+/// Each choice needs a letter from A to Z.
 const MOST: usize = 26;
 
-/// The choices of a row.
+/// The choices of a multiple-choice row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choices {
-    /// The field that holds them, or a field for each.
+    /// The field that holds all choices, or one field per choice.
     pub(super) fields: Vec<String>,
     texts: Vec<String>,
-    /// The texts with the letters that the file puts before them, where it does.
+    /// The choices as written in the file, including any letter prefixes.
     written: Vec<String>,
-    /// What the row calls them: letters, unless it says otherwise.
+    /// The labels that the row gives its choices. They default to letters.
     labels: Vec<String>,
-    /// The number of the first one, where fields are numbered.
+    /// The index of the first choice (0 or 1), for numbered fields.
     first: usize,
-    /// An answer may be a list of one.
+    /// Whether a one-element list is accepted as an answer.
     takes_lists: bool,
 }
 
-/// How the rows of a source name the right choice.
+/// How the answer field of a source identifies the correct choice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChoiceAnswer {
-    /// By its letter, or another label.
+    /// The answer is the choice's letter or another label.
     Label,
     Text,
-    /// By its place, counted from 0 or 1.
+    /// The answer is the choice's index. The value is the index of the first choice, 0 or 1.
     Index(usize),
 }
 
 impl Choices {
-    /// The choices of a row that has some: a list of texts, ARC's lists of texts and labels, an object of letters and
-    /// texts, one text with all of them, a field each, the right one and the wrong ones apart, or texts with ids.
+    /// Finds the choices of a row. The supported layouts are a list of strings, ARC's parallel
+    /// lists of texts and labels, an object keyed by letter, a single string, one field per choice,
+    /// a correct answer with separate distractors, and objects with ids.
     pub(super) fn of(row: &Row, version: ReaderVersion) -> Option<Self> {
         let (is_current, names) = match version {
             ReaderVersion::QuestionOnly | ReaderVersion::WithChoices => return Self::listed(row),
@@ -85,10 +88,10 @@ impl Choices {
                 Some((vec![field.clone()], found?))
             })
         };
-        // Some files have them beside the text of the question, in an object.
+        // Some datasets nest the choices in an object, together with the question text.
         let nested = || row.values().find_map(|value| listed(value.as_object()?));
         let by_field = || columns(row, names, &["abcdefghij", "0123456789", "123456789"]);
-        // In other languages people have other words before the letters.
+        // Accept any common prefix before the letters, to support column names in other languages.
         let by_letter = || {
             let first = row
                 .keys()
@@ -113,7 +116,8 @@ impl Choices {
         })
     }
 
-    /// [`Choices::of`] as it was when only lists and fields were choices.
+    /// The behaviour of [`Choices::from_row`] in older releases, which supported only lists and one
+    /// field per choice.
     fn listed(row: &Row) -> Option<Self> {
         let listed = LISTS[..5]
             .iter()
@@ -139,7 +143,7 @@ impl Choices {
         })
     }
 
-    /// The place of the choice that an answer names, if it names one in this way.
+    /// Returns the index of the choice that `answer` identifies when it is interpreted as `by`.
     fn place(&self, answer: &Value, by: ChoiceAnswer) -> Option<usize> {
         let answer = match answer.as_array().map(Vec::as_slice) {
             Some([one]) if self.takes_lists => text(one)?,
@@ -165,13 +169,14 @@ impl Choices {
         }
     }
 
-    /// How the answers of these rows name their choices: in the first way that fits all. A JSON number is a place, as
-    /// in MMLU, unless the choices are numbers too.
+    /// Detects how the answers identify their choices, by taking the first interpretation that fits
+    /// all rows. A JSON number is tried as an index first, as in MMLU, unless the choices are
+    /// numbers too.
     pub fn named_by(rows: &[Row], answer_field: &str) -> Option<ChoiceAnswer> {
         Self::named_by_as(rows, answer_field, ReaderVersion::Current)
     }
 
-    /// [`Choices::named_by`] as this version finds them.
+    /// Like [`Choices::named_by`], for a specific reader version.
     pub(super) fn named_by_as(
         rows: &[Row],
         answer_field: &str,
@@ -190,9 +195,10 @@ impl Choices {
             .is_some_and(is_number);
         let places = [first.first, 1 - first.first].map(ChoiceAnswer::Index);
         let words = [ChoiceAnswer::Label, ChoiceAnswer::Text];
-        let ways = match answer.is_number() && !among_numbers {
-            true => [places, words].concat(),
-            false => [words, places].concat(),
+        let ways = if answer.is_number() && !among_numbers {
+            [places, words].concat()
+        } else {
+            [words, places].concat()
         };
         let fits = |by: &ChoiceAnswer| {
             pairs
@@ -202,18 +208,18 @@ impl Choices {
         ways.into_iter().find(fits)
     }
 
-    /// Whether a template that names this field shows the choices of these rows.
+    /// Returns whether the template field `name` refers to the choices of these rows.
     pub(super) fn are_in(rows: &[Row], name: &str, version: ReaderVersion) -> bool {
         let own = name.split('.').next().unwrap_or(name);
         let mut all = rows.iter().filter_map(|row| Self::of(row, version));
         all.any(|choices| choices.fields[0] == own)
     }
 
-    /// The letter and the text of the right choice.
+    /// Returns the letter and the text of the correct choice.
     pub(super) fn correct(&self, answer: &Value, by: ChoiceAnswer) -> Result<[String; 2], String> {
         let place = self.place(answer, by).ok_or_else(|| {
             format!(
-                "the answer {answer} is none of the {} choices",
+                "the answer {answer} doesn't match any of the {} choices",
                 self.texts.len()
             )
         })?;
@@ -223,8 +229,8 @@ impl Choices {
         ])
     }
 
-    /// The choices below a question, a letter each; nothing where the question has them already, or the `template`
-    /// names their field.
+    /// Formats the choices as a lettered list to append to the question. Returns an empty string if
+    /// the question already lists them or `template` refers to their field.
     pub(super) fn below<'a>(
         &self,
         question: &str,
@@ -250,14 +256,15 @@ impl Choices {
     }
 }
 
-/// Fields that hold the choices, the texts, and the labels that the row has for them.
+/// The names of the fields that hold the choices, and the texts and labels of the choices.
 type Found = (Vec<String>, (Vec<String>, Vec<String>));
 
-/// The choices of fields that hold one each. Their names are one of these beginnings and one of these rows of marks.
+/// Finds choices that are stored one per field. Each field name is a prefix from `before` followed
+/// by successive characters of one string in `marks`.
 fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<Found> {
     let named = |wanted: &str| row.iter().find(|(name, _)| plain(name) == wanted);
     before.iter().find_map(|before| {
-        // Fields that are called by a number alone are something else.
+        // Fields whose name is only a number aren't choices.
         let marks = if before.is_empty() {
             &marks[..1]
         } else {
@@ -274,7 +281,8 @@ fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<Found> {
     })
 }
 
-/// The right choice and the wrong ones in the order of their texts, which doesn't tell which is right.
+/// Combines the correct choice with its distractors. They are sorted by text, so that the position
+/// doesn't leak the answer.
 fn with_wrong(row: &Row) -> Option<Found> {
     let named = |known: &[&str], name: &str| {
         let name = plain(name);
@@ -284,7 +292,7 @@ fn with_wrong(row: &Row) -> Option<Found> {
     let correct = row.iter().find(|(name, _)| named(&RIGHT, name))?;
     let wrong = row.iter().filter(|(name, _)| named(&WRONG, name));
     let fields: Vec<(&String, &Value)> = wrong.chain([correct]).collect();
-    // Only texts and lists of them are choices, in every release.
+    // Pin the reader version, so that only strings and lists of strings count as choices.
     let texts = fields.iter();
     let texts = texts.map(|(_, value)| answers_as(value, ReaderVersion::WithParts));
     let mut texts = texts.collect::<Option<Vec<_>>>()?.concat();
@@ -293,7 +301,8 @@ fn with_wrong(row: &Row) -> Option<Found> {
     (fields.len() > 1).then(|| (names.collect(), (texts, Vec::new())))
 }
 
-/// Texts, and labels where the row has some. `with_ids`: Prodigy's ids are labels too.
+/// Returns the texts of the choices, and their labels if there are any. With `with_ids`, Prodigy's
+/// `id` fields count as labels.
 fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)> {
     let texts =
         |value: &Value| -> Option<Vec<String>> { value.as_array()?.iter().map(text).collect() };
@@ -307,7 +316,7 @@ fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)>
         },
         Value::Array(items) if items.iter().all(Value::is_object) => {
             let choice = |item: &Value| {
-                let id = item.get("id").filter(|_| with_ids);
+                let id = if with_ids { item.get("id") } else { None };
                 Some((text(item.get("text")?)?, text(item.get("label").or(id)?)?))
             };
             items.iter().map(choice).collect()
@@ -316,13 +325,13 @@ fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)>
     }
 }
 
-/// Whether a right answer is the letter of a choice and nothing else.
+/// Returns whether a reference answer is only a choice letter.
 pub(super) fn is_letter(answer: &str) -> bool {
     let answer = answer.trim_matches(['(', ')', '.', ' ']);
     answer.len() == 1 && answer.starts_with(|c| ('A'..='J').contains(&c))
 }
 
-/// Whether a text has choices behind their letters.
+/// Returns whether the text contains a lettered list of choices.
 pub(super) fn are_shown(text: &str) -> bool {
     ['A', 'B'].iter().all(|letter| {
         let mut places = text.match_indices([*letter, letter.to_ascii_lowercase()]);

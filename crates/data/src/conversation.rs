@@ -1,5 +1,5 @@
-//! Conversations as rows have them: OpenAI's and TRL's `role` and `content`, ShareGPT's `from` and `value`, Gemini's `role`
-//! and `parts`, and others.
+//! Parses multi-turn conversations in the common dataset formats, including OpenAI and TRL (`role`,
+//! `content`), ShareGPT (`from`, `value`) and Gemini (`role`, `parts`).
 
 use serde_json::Value;
 use tina_model_files::ChatMessage;
@@ -9,22 +9,23 @@ use super::{
     rows::{Row, text},
 };
 
-/// Keys of a turn: who speaks, and what is said. Anybody may speak.
+/// Standard key pairs for a message's role and content. Any role name is accepted with these.
 const LAYOUTS: [(&str, &str); 2] = [("role", "content"), ("from", "value")];
-/// Further keys of who speaks, and of what is said. Other rows have them too, so they count only if the speaker is known.
+/// Other keys for the role and the content. Rows that aren't messages use them too, so they count
+/// only if the role name is recognized.
 const SPEAKERS: [&str; 5] = ["role", "from", "author", "speaker", "sender"];
 const TEXTS: [&str; 4] = ["content", "value", "parts", "text"];
 
 /// A conversation up to the question that the model answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Conversation {
-    /// The system message and the turns before the question.
+    /// The system message and the messages before the question.
     pub(super) earlier: Vec<ChatMessage>,
-    /// The last turn of the user.
+    /// The last user message.
     pub(super) question: String,
 }
 
-/// A message of a conversation.
+/// Creates a chat message.
 pub fn turn(role: &str, content: impl Into<String>) -> ChatMessage {
     ChatMessage {
         role: role.to_owned(),
@@ -36,7 +37,7 @@ pub(super) fn is_turn(row: &Row, version: ReaderVersion) -> bool {
     speaker(row, version).is_some()
 }
 
-/// The role of a turn by the names that chat templates know, and what was said.
+/// Returns a message's normalized role and its content.
 fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
     let read = |who: &str, what: &str| Some((turn.get(who)?.as_str()?, turn.get(what)?));
     if let Some((name, message_text)) = LAYOUTS.iter().find_map(|(who, what)| read(who, what)) {
@@ -46,17 +47,19 @@ fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
         };
         return Some((role.unwrap_or(name), message_text));
     }
+    if !version.is_current() {
+        return None;
+    }
     let mut others = SPEAKERS
         .iter()
         .flat_map(|who| TEXTS.map(|what| (who, what)));
-    let found = others.find_map(|(who, what)| {
+    others.find_map(|(who, what)| {
         let (name, message_text) = read(who, what)?;
         Some((role(name)?, message_text))
-    });
-    found.filter(|_| version.is_current())
+    })
 }
 
-/// The name that chat templates have for who speaks.
+/// Maps a role name from a dataset to the name that chat templates use.
 fn role(name: &str) -> Option<&'static str> {
     match name.to_lowercase().as_str() {
         "system" | "developer" => Some("system"),
@@ -68,7 +71,7 @@ fn role(name: &str) -> Option<&'static str> {
     }
 }
 
-/// [`role`] as earlier releases knew it.
+/// The role mapping of older releases. See [`role`].
 fn earlier_role(name: &str) -> Option<&'static str> {
     match name {
         "human" => Some("user"),
@@ -77,7 +80,7 @@ fn earlier_role(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The turns of an object that has what both said under their names, in their order.
+/// Parses an object that holds two messages keyed by role, such as `{"human": …, "assistant": …}`.
 fn pair(row: &Row) -> Option<Vec<(&str, &Value)>> {
     let turns = row
         .iter()
@@ -86,32 +89,37 @@ fn pair(row: &Row) -> Option<Vec<(&str, &Value)>> {
     (turns.len() == 2).then_some(turns)
 }
 
-/// The turns of a value; `None`: it is no conversation.
+/// Returns the role and content of each message, or `None` if the value isn't a conversation.
 fn turns(value: &Value, version: ReaderVersion) -> Option<Vec<(&str, &Value)>> {
     let items = value.as_array().filter(|items| !items.is_empty())?;
     let turns = items.iter().map(|item| {
         let item = item.as_object()?;
-        let turn = speaker(item, version).map(|turn| vec![turn]);
-        turn.or_else(|| pair(item).filter(|_| version.is_current()))
+        match speaker(item, version) {
+            Some(turn) => Some(vec![turn]),
+            None if version.is_current() => pair(item),
+            None => None,
+        }
     });
     let turns: Option<Vec<_>> = turns.collect();
     Some(turns?.concat())
 }
 
-/// What was said, of which OpenAI's layout makes a list of parts.
+/// Returns a message's text. In OpenAI's format, the content may be a list of parts.
 fn message_text(content: &Value, version: ReaderVersion) -> Option<String> {
     let Value::Array(parts) = content else {
         return text(content);
     };
-    let parts = parts.iter().map(|part| {
-        let value = part.get("value").filter(|_| version.is_current());
-        text(part.get("text").or(value)?)
+    let parts = parts.iter().map(|part| match part.get("text") {
+        Some(content) => text(content),
+        None if version.is_current() => text(part.get("value")?),
+        None => None,
     });
     let parts: Option<Vec<String>> = parts.collect();
     Some(parts?.join("\n"))
 }
 
-/// The last answer in a conversation that ends with one, or the answer that one turn is.
+/// Returns the final assistant message of a conversation, or the text of a single assistant
+/// message.
 pub(super) fn last_answer(value: &Value, version: ReaderVersion) -> Option<String> {
     let (role, content) = match value {
         Value::Object(turn) if version.is_current() => speaker(turn, version)?,
@@ -120,7 +128,7 @@ pub(super) fn last_answer(value: &Value, version: ReaderVersion) -> Option<Strin
     (role == "assistant").then(|| message_text(content, version))?
 }
 
-/// The turns before a question: as turns, or as Alpaca has them, pairs of what the user and the model said.
+/// Parses a chat history, given as messages or as Alpaca-style `[user, assistant]` pairs.
 pub(super) fn history(value: &Value, version: ReaderVersion) -> Option<Vec<ChatMessage>> {
     if let Some(turns) = turns(value, version) {
         let turns = turns.into_iter();
@@ -141,15 +149,15 @@ pub(super) fn history(value: &Value, version: ReaderVersion) -> Option<Vec<ChatM
 }
 
 impl Conversation {
-    /// A question that nothing was said before.
+    /// Creates a single-turn conversation.
     pub(super) fn of(question: String) -> Self {
         let earlier = Vec::new();
         Self { earlier, question }
     }
 
-    /// Reads a conversation. Answers at its end are left out: the model is to give them. `None`: the value is
-    /// none.
-    /// An error: a turn without text, or no turn of a user to answer.
+    /// Parses a conversation and drops trailing assistant messages, which the model has to
+    /// generate. Returns `None` if the value isn't a conversation, and an error if a message isn't
+    /// text or the conversation doesn't end with a user message.
     pub(super) fn read(value: &Value, version: ReaderVersion) -> Option<Result<Self, String>> {
         let mut turns = turns(value, version)?;
         while turns.last().is_some_and(|(role, _)| *role == "assistant") {
@@ -159,8 +167,8 @@ impl Conversation {
         for (index, (role, content)) in turns.iter().enumerate() {
             let Some(content) = message_text(content, version) else {
                 return Some(Err(format!(
-                    "turn {} of the conversation has something other than text, such as a picture, and the model reads \
-                     text alone",
+                    "turn {} of the conversation has non-text content, such as an image, but the model \
+                     accepts only text",
                     index + 1
                 )));
             };
@@ -171,7 +179,7 @@ impl Conversation {
                 earlier,
                 question: last.content,
             }),
-            _ => Err("the conversation has no turn of a user to answer".to_owned()),
+            _ => Err("the conversation has no final user message to respond to".to_owned()),
         })
     }
 }
@@ -224,7 +232,7 @@ mod tests {
         }
         let image = json!([{"role": "user", "content": [{"type": "image_url", "image_url": "x"}]}]);
         let alone = json!([{"role": "assistant", "content": "2"}]);
-        for (broken, word) in [(image, "turn 1"), (alone, "no turn of a user")] {
+        for (broken, word) in [(image, "turn 1"), (alone, "no final user message")] {
             let error = Conversation::read(&broken, ReaderVersion::Current)
                 .unwrap()
                 .unwrap_err();

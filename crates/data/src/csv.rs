@@ -1,5 +1,5 @@
-//! Rows of a table: CSV, or text with tabs. `records`: how its text is split. `layout`: where the names of its columns
-//! stand, if anywhere. `earlier`: tables as earlier releases read them.
+//! Reads CSV and TSV files. `records` splits the text into cells, `layout` finds the header row,
+//! and `earlier` keeps the parser of older releases.
 
 mod earlier;
 mod layout;
@@ -17,20 +17,20 @@ use super::{
     text::{Text, checked},
 };
 
-/// What may separate columns; where several fit alike, the first does. Excel writes semicolons where a
-/// comma is the decimal point.
+/// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
+/// decimal comma.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
-/// Rows that are looked at for the names of the columns.
+/// Number of leading rows that are searched for the header.
 const ABOVE: usize = 10;
 
-/// What a spreadsheet, or pandas, writes where a cell has no value.
+/// Markers that spreadsheets and pandas write for missing values.
 const NO_VALUES: [&[u8]; 8] = [
     b"#N/A", b"#DIV/0!", b"#NAME?", b"#NULL!", b"#NUM!", b"#REF!", b"#VALUE!", b"NaN",
 ];
 
-/// Reads a table row by row, counted as spreadsheets do: from 1, with whatever stands above the names of the columns.
-/// Rows without any text are passed over. `name` is what errors call it.
+/// Reads a table row by row and skips empty rows. Rows are numbered from 1 as in a spreadsheet,
+/// including any lines above the header. `name` is used in error messages.
 pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     if !how.version.is_current() {
         return earlier::rows(input, name);
@@ -61,14 +61,15 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     )))
 }
 
-/// Whether a text is a table without the ending of one: no JSON, and all its lines have a tab, or as many cells.
+/// Detects a table in a file without a table extension. The text must not be JSON, and its lines
+/// must all contain a tab or mostly have the same number of cells.
 pub(super) fn is_table(start: &[u8]) -> bool {
     let mut lines = start.split(|byte| *byte == b'\n').take(ABOVE);
     let is_json = |line: &[u8]| matches!(line.trim_ascii().first(), Some(b'{' | b'['));
     !lines.any(is_json) && (is_tabbed(start) || Layout::is_even(start))
 }
 
-/// Whether all lines have a tab.
+/// Returns whether every non-empty line contains a tab.
 fn is_tabbed(start: &[u8]) -> bool {
     let whole = start.iter().rposition(|byte| *byte == b'\n');
     let lines = start[..whole.unwrap_or(start.len())].split(|byte| *byte == b'\n');
@@ -78,19 +79,20 @@ fn is_tabbed(start: &[u8]) -> bool {
     lines.peek().is_some() && lines.all(|line| line.contains(&b'\t'))
 }
 
-/// The separator that Excel names in a first line, and that line's length.
+/// Parses Excel's `sep=;` line, and returns the separator and the length of the line.
 fn named_separator(start: &[u8]) -> Option<(u8, usize)> {
     let line = start.split_inclusive(|byte| *byte == b'\n').next()?;
     let rest = line.trim_ascii_end().strip_prefix(b"sep=")?;
     Some((*rest.first()?, line.len()))
 }
 
-/// Whether a row has no data. A table that was copied from a chat ends with the fence of a code block.
+/// Returns whether a row has no data. That includes the closing code fence of a table that was
+/// copied from a chat.
 fn is_nothing(record: &ByteRecord) -> bool {
     record.iter().all(|cell| cell.is_empty() || cell == b"```")
 }
 
-/// The names of the columns once more, as joined files have them, or the line that Markdown draws below them.
+/// Returns whether a row is a repeated header (from concatenated files) or a Markdown header rule.
 fn is_repeated(names: &StringRecord, record: &ByteRecord) -> bool {
     let is_line = |cell: &[u8]| cell.iter().all(|byte| b"-:".contains(byte));
     names.as_byte_record() == record || record.iter().all(is_line)
@@ -103,8 +105,8 @@ fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
         .any(|cell| !cell.is_empty());
     if is_beyond {
         return Err(format!(
-            "the row has {} columns, and the first line names {}; a text with a separator in it needs \
-             double quotes around it",
+            "the row has {} columns, but the header has {}; put double quotes around values that \
+             contain the separator",
             record.len(),
             header.len()
         ));
@@ -112,9 +114,10 @@ fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
     let mut row = Row::with_capacity(header.len());
     for (name, cell) in header.iter().zip(record) {
         if !name.is_empty() && !row.contains_key(name) {
-            let value = match NO_VALUES.contains(&cell) {
-                true => Value::Null,
-                false => Value::from(checked(cell)?),
+            let value = if NO_VALUES.contains(&cell) {
+                Value::Null
+            } else {
+                Value::from(checked(cell)?)
             };
             row.insert(name.to_owned(), value);
         }
@@ -140,14 +143,14 @@ mod tests {
         .collect()
     }
 
-    /// Reads a plain table, which every release reads alike.
+    /// Reads a simple table and asserts that the current and the older reader agree.
     fn read(text: &str) -> Read {
         let today = read_as(text, ReaderVersion::Current);
         assert_eq!(today, read_as(text, ReaderVersion::WithParts), "{text}");
         today
     }
 
-    /// The cells of the rows, behind the names of the columns.
+    /// Returns the header followed by the cells of each row.
     fn cells(text: &str) -> Vec<Vec<String>> {
         let rows = read_as(text, ReaderVersion::Current).into_iter();
         let rows = rows.map(|(_, row)| crate::object(&row.unwrap()).unwrap());

@@ -1,19 +1,19 @@
-//! Errors of reading problems.
+//! Errors that occur while loading a dataset.
 
 use std::{fmt, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// A row that is no problem.
+/// A row that can't be converted to an example.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BadRow {
     /// The file, as the config names it.
     pub file: String,
-    /// Its line, or its row in a Parquet file; counted from 1.
+    /// The line number, or the row number in a Parquet file, counted from 1.
     pub line: usize,
     /// What is wrong, and what to do.
     pub message: String,
-    /// Rows with the same message, this one included.
+    /// Number of rows with the same message, including this one.
     pub rows: usize,
 }
 
@@ -27,7 +27,7 @@ impl fmt::Display for BadRow {
     }
 }
 
-/// Why there are no problems to work on.
+/// An error that prevents a dataset from loading.
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
     #[error(transparent)]
@@ -43,11 +43,11 @@ pub enum DataError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     #[error(
-        "data.system_prompt: the chat template takes no system message; put its text into \
-         data.prompt_template, before {{question}}, and leave data.system_prompt out"
+        "data.system_prompt: the chat template doesn't support system messages; move the text to \
+         data.prompt_template, before {{question}}, and remove data.system_prompt"
     )]
     NoSystemRole,
-    #[error("problem {id}: the prompt can't be made")]
+    #[error("example {id}: the prompt can't be rendered")]
     Render {
         id: String,
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -67,13 +67,13 @@ impl DataError {
     }
 }
 
-/// Lists the first bad row for each reason. There are `count` bad rows in all.
+/// Formats the first bad row for each distinct error. `count` is the total number of bad rows.
 pub(super) fn list_bad_rows(first: &[BadRow], count: usize) -> String {
     let mut text: Vec<String> = first.iter().map(ToString::to_string).collect();
     let shown: usize = first.iter().map(|row| row.rows).sum();
     if count > shown {
-        text.push(format!("... and {} bad rows more", count - shown));
+        text.push(format!("... and {} more bad rows", count - shown));
     }
-    text.push("data.bad_rows = \"skip\" leaves bad rows out".to_owned());
+    text.push("set data.bad_rows = \"skip\" to skip bad rows".to_owned());
     text.join("\n")
 }

@@ -1,4 +1,4 @@
-//! Turns a row into a problem.
+//! Converts a dataset row to an example.
 
 use std::sync::Arc;
 
@@ -18,27 +18,28 @@ use super::{
     tools::{ToolChat, ToolReader, ToolRow},
 };
 
-/// A question whose answer can be checked.
+/// A question with its reference answer, before the chat template is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Example {
-    /// Name of the problem in its source: the row's `id`, or its line.
+    /// The example's id within its source: the row's `id` field, or else its line number.
     pub id: String,
-    /// The question as the source has it; of a conversation its last turn.
+    /// The question before the prompt template is applied. For a conversation, this is the last
+    /// user message.
     pub question: String,
-    /// The system message and the turns before the question, where the source has a conversation.
+    /// The system message and the messages before the question, for multi-turn examples.
     pub earlier: Vec<ChatMessage>,
     pub answer: ReferenceAnswer,
-    /// The form that completions must have. It is empty if the row names none.
+    /// The grammar for constrained decoding, or an empty string if the row has none.
     pub grammar: String,
-    /// The user's message: the template, filled in.
+    /// The user message, which is the filled-in prompt template.
     pub prompt: String,
-    /// The whole conversation, where functions can be called in it.
+    /// The full conversation and its tools, for function-calling examples.
     pub tool_chat: Option<ToolChat>,
-    /// The whole row as JSON, where [`RowFormat::keep_row`] asks for it.
+    /// The whole row as JSON, if [`RowFormat::keep_row`] is set.
     pub row: Option<Arc<str>>,
 }
 
-/// A row as a problem; `prefix` begins its name.
+/// Converts a row to an example. `prefix` is prepended to the example's id.
 pub fn read_problem(
     row: &Row,
     prefix: Option<&str>,
@@ -104,7 +105,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     })
 }
 
-/// A conversation in which functions can be called. The template is for the user's last message.
+/// Reads a function-calling example. The prompt template applies only to the last user message.
 fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Example, String> {
     let fields = [&*format.question_field, &*format.answer_field];
     let ToolRow {
@@ -112,14 +113,14 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
     } = tools.read(row, fields)?;
     if answer.is_none() && format.needs_answer {
         return Err(
-            "it has no right answer: its conversation ends before one, and no other field has one"
+            "no reference answer: add a final assistant message, or set data.answer_field"
                 .to_owned(),
         );
     }
     let last = chat
         .messages
         .last_mut()
-        .ok_or("its conversation is empty")?;
+        .ok_or("the conversation is empty")?;
     let question = last["content"].as_str().unwrap_or_default().to_owned();
     let mut prompt = question.clone();
     if last["role"] == "user" {
@@ -139,12 +140,13 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
     })
 }
 
-/// The form that a row names for its completions: a list of choices, a JSON schema, or a regular expression.
+/// Compiles a row's constraint for structured output, which is a list of choices, a JSON schema or
+/// a regular expression.
 fn grammar(row: &Row, name: &str) -> Result<String, String> {
     let Some(value) = field(row, name).filter(|value| !value.is_null()) else {
         return Err(missing(row, name, "data.form_field"));
     };
-    // Tables hold lists and objects as text.
+    // CSV files store lists and objects as strings.
     let inner = value.as_str().and_then(cell);
     let grammar = match inner.as_ref().unwrap_or(&value) {
         Value::Array(choices) => {
@@ -158,20 +160,27 @@ fn grammar(row: &Row, name: &str) -> Result<String, String> {
     Ok(Grammar::to_wire(Some(grammar)))
 }
 
-/// The turns of a question that is a conversation: as a list, as the text of one, or in a chat template's marks.
+/// Parses a question that is a conversation: a list of messages, a string that contains such a
+/// list, or text with chat template markup.
 fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation, String>> {
     let text = match value {
         Value::String(text) if format.version >= ReaderVersion::WithParts => text,
         value => return Conversation::read(value, format.version),
     };
-    match markup::turns(text).filter(|_| format.is_chat) {
+    let rendered_turns = if format.is_chat {
+        markup::turns(text)
+    } else {
+        None
+    };
+    match rendered_turns {
         Some(Ok(turns)) => Conversation::read(&turns, format.version),
         Some(Err(message)) => Some(Err(message)),
         None => Conversation::read(&cell(text)?, format.version),
     }
 }
 
-/// The gold answers of a row, any of which is right; none where no reward looks at them and the row has none.
+/// Returns the reference answers of a row, any of which counts as correct. The list is empty if the
+/// row has no answer and no reward needs one.
 fn gold_answers(
     row: &Row,
     format: &RowFormat,
@@ -179,7 +188,7 @@ fn gold_answers(
 ) -> Result<Vec<String>, String> {
     let key = "data.answer_field";
     let found = required(row, &format.answer_field, key, |value| {
-        // Earlier releases didn't read spans that are marked in a text.
+        // Older releases didn't convert span annotations to text, so they get the raw value.
         let value = match row.get(&format.answer_field) {
             Some(written) if !format.version.is_current() => written,
             _ => value,
@@ -191,7 +200,7 @@ fn gold_answers(
             (None, Some(number)) if !format.label_names.is_empty() => {
                 let place = usize::try_from(number).ok();
                 let name = place.and_then(|place| format.label_names.get(place));
-                let unnamed = || format!("{number} is none of the file's labels");
+                let unnamed = || format!("{number} is not one of the file's class labels");
                 name.map(|name| Some(vec![name.clone()]))
                     .ok_or_else(unnamed)
             }
@@ -204,7 +213,8 @@ fn gold_answers(
     }
 }
 
-/// SQuAD's answers, where a cell has them as the text of an object.
+/// Unpacks SQuAD-style answers that are stored as a serialized object, and strips trailing
+/// end-of-text tokens.
 fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
     let object = match &answers[..] {
         [one] if one.starts_with('{') && format.version >= ReaderVersion::WithParts => cell(one),
@@ -220,7 +230,7 @@ fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
     texts
 }
 
-/// The name of a row's problem: its id, or its line.
+/// Returns the example's id, which is the row's `id` field or else its line number.
 fn name(row: &Row, prefix: Option<&str>, line: usize) -> String {
     let id = IDS.iter().find_map(|name| text(&*field(row, name)?));
     let id = id.unwrap_or_else(|| line.to_string());
@@ -230,7 +240,7 @@ fn name(row: &Row, prefix: Option<&str>, line: usize) -> String {
     }
 }
 
-/// The task of an environment is its whole row.
+/// Wraps a whole row as the task of an environment.
 fn task(row: &Row) -> Example {
     Example {
         question: json(row),
@@ -243,7 +253,7 @@ fn json(row: &Row) -> String {
     serde_json::to_string(row).unwrap_or_default()
 }
 
-/// What a field holds; an error names the field, and the config's `key` for it.
+/// Reads a required field. Errors name the field and the config `key` that selects it.
 fn required<T>(
     row: &Row,
     name: &str,
@@ -253,9 +263,10 @@ fn required<T>(
     let value = field(row, name).ok_or_else(|| missing(row, name, key))?;
     let read = read(&value).map_err(|message| format!("field {name:?}: {message}"))?;
     read.ok_or_else(|| {
-        let value = match value.is_null() {
-            true => "null, NaN or the error of a spreadsheet".to_owned(),
-            false => shown(&value),
+        let value = if value.is_null() {
+            "null, NaN or a spreadsheet error".to_owned()
+        } else {
+            shown(&value)
         };
         format!("field {name:?} must be text or a number, and not empty; it is {value}")
     })

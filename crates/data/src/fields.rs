@@ -1,4 +1,5 @@
-//! Which fields of a file hold the question and the gold answer, where the config doesn't name them.
+//! Detects which fields hold the question and the reference answer, if the config doesn't name
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -14,65 +15,68 @@ use super::{
     tools,
 };
 
-/// Fields of the question by the names that people give them; the first that a file has is taken. Letter case, spaces
-/// and `_` don't matter.
+/// Common names of the question field, in order of preference. Matching ignores case, spaces and
+/// underscores.
 const QUESTIONS: &str = "\
     question problem prompt messages conversations conversation instruction query input question_text task text \
     question_stem stem question.stem question.text";
 
-/// Fields of a text that something is asked about, where no field has a question. Some of these names are also used for
-/// addresses and numbers, so only a field with several words counts.
+/// Names of fields that hold an input document, used if there is no question field. Some of these
+/// names are also used for addresses and numbers, so the field must contain several words.
 const TEXTS: &str = "\
     message email mail review comment ticket receipt document sentence description body content hypothesis \
     sentence2 question2 ctx goal";
 
-/// Fields of the gold answer, before the last answer of a conversation.
+/// Names of the reference answer field. They take precedence over a conversation's last assistant
+/// message.
 const ANSWERS: &str = "\
     answer gold gold_answer ground_truth reward_model.ground_truth expected_answer correct_answer final_answer \
     reference_answer answer_key answers answers.text answers_spans.spans answer.value solution completion \
     expected";
 
-/// Fields of the gold answer whose names may also mean something else beside a conversation.
+/// Ambiguous names of the reference answer field. A conversation's last assistant message takes
+/// precedence over them.
 const VAGUE_ANSWERS: &str = "\
     target targets label output response result category class department topic total sentiment rating stars \
     intent priority correct correct_option correct_choice right_answer answer_idx answer_index cop \
     final_decision";
 
-/// Fields of the question, and below of the answer, that are looked for where there are none of the above: those of
-/// Gemini's conversations, OpenAI's and Hugging Face's preferences, Label Studio and others.
+/// Fallback names of the question field (and, below, of the answer field). They cover Gemini
+/// conversations, OpenAI and Hugging Face preference data, Label Studio and others.
 const LATER_QUESTIONS: &str = "\
     contents request.contents input.messages body.messages dialog dialogue turns chat input_text data.text";
 const LATER_ANSWERS: &str = "\
     cats preferred_output chosen output_text accept annotations.0.result.0.value.choices";
 
-/// Fewest words of a text that something is asked about.
+/// Minimum number of words in an input document.
 const TEXT_WORDS: usize = 3;
 
-/// Rows that are looked at.
+/// Number of rows that are sampled for field detection.
 const SAMPLE: usize = 100;
 
-/// The fields of a source's rows.
+/// The fields detected in a source's rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fields {
-    /// All of them, in the order of the first rows.
+    /// All field names, in order of first appearance.
     pub names: Vec<String>,
-    /// The one that holds the question or the conversation, if any seems to.
+    /// The field that holds the question or the conversation, if one was detected.
     pub question: Option<String>,
-    /// The one that holds the gold answer. A conversation's own field stands for its last answer.
+    /// The field that holds the reference answer. If this is the conversation's field, the answer
+    /// is its last assistant message.
     pub answer: Option<String>,
-    /// The one that holds it instead where `answer` has the choices, which earlier releases took for answers, or what an
-    /// annotator decided.
+    /// The actual reference answer field, if `answer` holds the choices (which older releases
+    /// mistook for answers) or an annotator's decision.
     pub chosen: Option<String>,
-    /// What the numbers in some of them stand for.
+    /// The class names of each field that stores labels as integers.
     pub labels: BTreeMap<String, Vec<String>>,
 }
 
-/// The first rows of some files, without those that can't be read.
+/// Returns a sample of the first rows of the files, skipping rows that don't parse.
 pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
     first_rows_as(files, ReaderVersion::Current)
 }
 
-/// [`first_rows`] as this version reads them.
+/// Like [`first_rows`], for a specific reader version.
 pub(super) fn first_rows_as(
     files: &[SourceFile],
     version: ReaderVersion,
@@ -90,14 +94,14 @@ pub(super) fn first_rows_as(
     Ok(rows)
 }
 
-/// Whether files call the question so.
+/// Returns whether this is a common name of a question field.
 pub(super) fn is_question(name: &str) -> bool {
     QUESTIONS
         .split(' ')
         .any(|known| plain(known) == plain(name))
 }
 
-/// Whether files call the question or the answer so.
+/// Returns whether this is a common name of a question, answer or id field.
 pub(super) fn is_known(name: &str) -> bool {
     let name = plain(name);
     let lists = [QUESTIONS, TEXTS, ANSWERS, VAGUE_ANSWERS, "id"];
@@ -106,25 +110,26 @@ pub(super) fn is_known(name: &str) -> bool {
         .any(|list| list.split(' ').any(|known| plain(known) == name))
 }
 
-/// Whether files call a text so about which something is asked.
+/// Returns whether this is a common name of a field with an input document.
 pub(super) fn is_text(name: &str) -> bool {
     let name = plain(name);
     name == "text" || TEXTS.split(' ').any(|known| plain(known) == name)
 }
 
-/// A name without what people write one way or another.
+/// Normalizes a field name by lowercasing it and removing everything except letters, digits and
+/// dots.
 pub(super) fn plain(name: &str) -> String {
     let letters = name.chars().filter(|c| c.is_alphanumeric() || *c == '.');
     letters.flat_map(char::to_lowercase).collect()
 }
 
 impl Fields {
-    /// The fields of these rows.
+    /// Detects the fields from a sample of rows.
     pub fn of_rows(rows: &[Row]) -> Self {
         Self::of_rows_as(rows, ReaderVersion::Current)
     }
 
-    /// [`Fields::of_rows`] as this version finds them.
+    /// Like [`Fields::from_rows`], for a specific reader version.
     pub(super) fn of_rows_as(rows: &[Row], version: ReaderVersion) -> Self {
         let mut names: Vec<String> = Vec::new();
         for name in rows.iter().flat_map(Row::keys) {
@@ -151,9 +156,10 @@ impl Fields {
             text.is_some_and(|text| text.split_whitespace().count() >= TEXT_WORDS)
         };
         let is_current = version.is_current();
-        let question = find(QUESTIONS, &holds_question)
-            .or_else(|| find(TEXTS, &has_words))
-            .or_else(|| find(LATER_QUESTIONS, &holds_question).filter(|_| is_current));
+        let mut question = find(QUESTIONS, &holds_question).or_else(|| find(TEXTS, &has_words));
+        if question.is_none() && is_current {
+            question = find(LATER_QUESTIONS, &holds_question);
+        }
         let holds_answer = |row: &Row, name: &str| {
             let answers = |value: &Value| answers_as(value, version);
             question.as_deref() != Some(name)
@@ -165,14 +171,14 @@ impl Fields {
                 |row: &Row| field(row, &name).is_some_and(|v| last_answer(&v, version).is_some());
             rows.iter().any(ends).then_some(name)
         };
-        let label = || {
-            let later = || find(LATER_ANSWERS, &holds_answer).filter(|_| is_current);
-            find(VAGUE_ANSWERS, &holds_answer).or_else(later)
+        let label = || match find(VAGUE_ANSWERS, &holds_answer) {
+            None if is_current => find(LATER_ANSWERS, &holds_answer),
+            found => found,
         };
         let answer = find(ANSWERS, &holds_answer)
             .or_else(in_conversation)
             .or_else(label);
-        // Several answers are choices where another field names one of them.
+        // An `answers` list holds choices if another field selects one of them.
         let several = answer.as_ref().filter(|name| plain(name) == "answers");
         let chosen = several.and_then(|_| find(VAGUE_ANSWERS, &holds_answer));
         let by = |name: &String| Choices::named_by_as(rows, name, version);
@@ -195,7 +201,7 @@ impl Fields {
         }
     }
 
-    /// The same, with what the first of these files says of its labels.
+    /// Adds the class names from the metadata of the first file.
     pub fn with_labels(self, files: &[SourceFile]) -> Self {
         let labels = files.first().and_then(SourceFile::labels);
         Self {
@@ -204,14 +210,14 @@ impl Fields {
         }
     }
 
-    /// Whether there is a field of this name, or one that this path begins with.
+    /// Returns whether a field has this name, or is the first component of this path.
     pub(super) fn has(&self, path: &str) -> bool {
         let first = path.split('.').next().unwrap_or(path);
         self.names.iter().any(|own| own == path || own == first)
     }
 
-    /// Puts the fields found in place of those that the config leaves as they are by default, and that the source
-    /// doesn't have.
+    /// Replaces the default question and answer fields in `format` with the detected ones, if the
+    /// source lacks the default fields.
     pub(super) fn complete(&self, format: &mut RowFormat) {
         let is_current = format.version >= ReaderVersion::WithParts;
         let lacks = |name: &str, found: &Option<String>| {
@@ -224,13 +230,19 @@ impl Fields {
         if *field == default.question_field && lacks(field, &self.question) {
             let found = self.question.clone();
             format.question_field = found.unwrap_or(default.question_field);
-            let input = self.names.iter().find(|name| plain(name) == INPUT);
-            let input = input.filter(|_| is_instruction(&format.question_field));
-            format.parts.input = input.cloned();
+            format.parts.input = if is_instruction(&format.question_field) {
+                self.names.iter().find(|name| plain(name) == INPUT).cloned()
+            } else {
+                None
+            };
         }
         let field = &format.answer_field;
         if *field == default.answer_field && lacks(field, &self.answer) {
-            let chosen = self.chosen.clone().filter(|_| is_current);
+            let chosen = if is_current {
+                self.chosen.clone()
+            } else {
+                None
+            };
             let found = chosen.or_else(|| self.answer.clone());
             format.answer_field = found.unwrap_or(default.answer_field);
         }

@@ -12,7 +12,7 @@ use super::{
     rows::{Row, field, number},
 };
 
-/// The orders of field and value that a comparison accepts. `None`: the two are unlike.
+/// The comparison results that an operator accepts. `None` means that the values are incomparable.
 type Accepted = &'static [Option<Ordering>];
 
 /// One condition on a field of a row.
@@ -21,12 +21,12 @@ pub struct Filter {
     text: String,
     field: String,
     accepted: Accepted,
-    /// The field is compared with these, one of which is enough.
+    /// The filter passes if the comparison holds for any of these values.
     values: Vec<Value>,
 }
 
 const EQUAL: Accepted = &[Some(Equal)];
-/// Longer ones first, since each is looked for at the same place.
+/// Longer operators come first, so that `<=` isn't parsed as `<`.
 const COMPARISONS: [(&str, Accepted); 6] = [
     ("==", EQUAL),
     ("!=", &[None, Some(Less), Some(Greater)]),
@@ -63,13 +63,13 @@ impl Filter {
         }
         let value: Value = serde_json::from_str(text[at + length..].trim()).map_err(|_| {
             bad(
-                "what comes after the comparison is neither a number, text in double quotes, true, \
-                 false, null nor a list of them",
+                "the value must be a number, a string in double quotes, true, false, null or a \
+                 list of these",
             )
         })?;
         let values = match (list, value) {
             (Some(_), Value::Array(items)) => items,
-            (Some(_), _) => return Err(bad("after `in` comes a list")),
+            (Some(_), _) => return Err(bad("`in` must be followed by a list")),
             (None, Value::Array(_) | Value::Object(_)) => {
                 return Err(bad(
                     "a field is compared with one value; for a list write `in`",
@@ -89,25 +89,25 @@ impl Filter {
         &self.field
     }
 
-    /// Whether the row stays. A field that is not there is null; null and values of different kinds
-    /// are unequal, and neither less nor greater. Text that is a number compares with a number by
-    /// its value.
+    /// Returns whether the row passes the filter. A missing field is null. Values of different
+    /// types are unequal and unordered, except that a numeric string compares with a number by
+    /// value.
     pub fn keeps(&self, row: &Row) -> bool {
         let there = field(row, &self.field).unwrap_or(Cow::Owned(Value::Null));
         let mut orders = self.values.iter().map(|value| order(&there, value));
         orders.any(|order| self.accepted.contains(&order))
     }
 
-    /// The error for a filter whose field no row has.
+    /// Returns the error for a filter on a field that no row has.
     pub(super) fn unknown_field(&self, source: &str, fields: &[String]) -> DataError {
         let (text, field, fields) = (&self.text, &self.field, fields.join(", "));
         DataError::Other(format!(
-            "data.filter: {text:?}: no row of {source} has a field {field:?}; there are {fields}"
+            "data.filter: {text:?}: no row of {source} has a field {field:?}; the available fields are {fields}"
         ))
     }
 }
 
-/// Numbers by value, texts by their characters; none where the two can't be compared.
+/// Compares numbers by value and strings lexicographically. Returns `None` for incomparable values.
 fn order(a: &Value, b: &Value) -> Option<Ordering> {
     match (a, b) {
         (Value::String(a), Value::String(b)) => Some(a.cmp(b)),
@@ -180,7 +180,7 @@ mod tests {
             ("<= 2", "no field"),
             ("level <= two", "double quotes"),
             ("level <=", "double quotes"),
-            ("level in 2", "comes a list"),
+            ("level in 2", "followed by a list"),
             ("level == [2]", "write `in`"),
         ] {
             let error = Filter::parse(filter).expect_err(filter).to_string();

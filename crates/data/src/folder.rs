@@ -1,4 +1,5 @@
-//! The files behind a path of `data.source`: one file, those of a folder, or those that fit a pattern.
+//! Expands a `data.source` path, which is a file, a directory or a glob pattern, to a list of
+//! files.
 
 use std::path::{Path, PathBuf};
 
@@ -7,11 +8,11 @@ use super::{
     source::{EXTENSIONS, extension},
 };
 
-/// Words in the names of files that are to test on.
+/// Words in a file name that indicate a test or validation split.
 const TESTS: [&str; 6] = ["test", "tests", "validation", "valid", "val", "dev"];
 
-/// The files behind a path, by name. A path that is neither a folder nor a pattern is itself, whether it is there
-/// or not. An error says why there is none.
+/// Returns the files that a path refers to, sorted by name. A path that is neither a directory nor
+/// a pattern is returned unchanged, even if it doesn't exist.
 pub(super) fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
     let text = path.to_string_lossy();
     let saved = [
@@ -21,8 +22,8 @@ pub(super) fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
     for (marks, split) in saved {
         if marks.iter().all(|mark| path.join(mark).exists()) {
             return Err(format!(
-                "a dataset that `datasets` has saved in a format of its own. In Python: \
-                 datasets.load_from_disk(\"{text}\"){split}.to_parquet(\"problems.parquet\")"
+                "datasets written by `save_to_disk` aren't supported. Convert it in Python: \
+                 datasets.load_from_disk(\"{text}\"){split}.to_parquet(\"train.parquet\")"
             ));
         }
     }
@@ -33,7 +34,7 @@ pub(super) fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
         }
         _ => text.into_owned(),
     };
-    let found = glob::glob(&pattern).map_err(|error| format!("no pattern of files: {error}"))?;
+    let found = glob::glob(&pattern).map_err(|error| format!("invalid glob pattern: {error}"))?;
     let all: Vec<PathBuf> = found.filter_map(Result::ok).collect();
     let mut files: Vec<PathBuf> = all.iter().filter(|path| is_rows(path)).cloned().collect();
     files.sort();
@@ -44,19 +45,18 @@ pub(super) fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
             .filter(|path| path.is_dir())
             .map(|path| name(path))
             .collect();
-        let more = match folders.is_empty() {
-            true => String::new(),
-            false => format!("; it has the folders {}", folders.join(", ")),
+        let more = if folders.is_empty() {
+            String::new()
+        } else {
+            format!("; its subfolders are {}", folders.join(", "))
         };
-        return Err(format!(
-            "there is no file of problems (.{known}) there{more}"
-        ));
+        return Err(format!("no dataset files (.{known}) were found{more}"));
     }
     let (tests, others): (Vec<&PathBuf>, Vec<&PathBuf>) =
         files.iter().partition(|path| is_test(path));
     if let (true, Some(test), Some(other)) = (path.is_dir(), tests.first(), others.first()) {
         return Err(format!(
-            "the folder has problems to train on and to test on ({}, {}): name those to train on, e.g. {}",
+            "the folder has both training and test files ({}, {}): specify the files to train on, e.g. {}",
             name(other),
             name(test),
             other.display()
@@ -72,7 +72,8 @@ fn name(path: &Path) -> String {
         .into_owned()
 }
 
-/// A file that holds rows, by its extension; neither hidden nor what Hugging Face's tools write about a dataset.
+/// Returns whether the file has a dataset extension and is neither hidden nor Hugging Face
+/// metadata.
 fn is_rows(path: &Path) -> bool {
     EXTENSIONS.contains(&extension(path).as_str())
         && !name(path).starts_with(['.', '_'])

@@ -1,4 +1,4 @@
-//! Which fields of a row are what, and which rows count.
+//! Describes how rows are filtered and mapped to examples.
 
 use tina_config::{Answers, RunConfig};
 use tina_reward::Comma;
@@ -13,47 +13,51 @@ use super::{
     tools::ToolReader,
 };
 
-/// Which fields of a row are what, how the user's message is made of them, and which rows count. A
-/// field may be a path through what is nested (`extra.answer`, `choices.0`).
+/// Selects the fields of a row, the templates that build the prompt from them, and the row filters.
+/// A field may be a nested path, such as `extra.answer` or `choices.0`.
 #[derive(Clone, Debug)]
 pub struct RowFormat {
     pub question_field: String,
     pub answer_field: String,
-    /// Fields of texts that stand before the question. `None`: those with the usual names.
+    /// Context fields that are prepended to the question. `None` detects them by name.
     pub context_fields: Option<Vec<String>>,
-    /// The field with the form of a row's completions, if rows have one.
+    /// The field with each row's constraint for structured output, if there is one.
     pub form_field: Option<String>,
-    /// Reads conversations in which functions can be called. The first rows of a source show whether they are such.
+    /// The reader for function-calling rows. Whether a source needs it is detected from its first
+    /// rows.
     pub tools: Option<ToolReader>,
-    /// What else belongs to a question; the first rows of a source show it.
+    /// Other fields that belong in the prompt, detected from the first rows.
     pub parts: Parts,
     pub version: ReaderVersion,
-    /// Prompts go through a chat template, so a question that has been through one is taken apart first.
+    /// Whether a chat template is applied. If so, questions that already contain chat markup are
+    /// first parsed back into messages.
     pub is_chat: bool,
-    /// A row without a gold answer is no problem, since a reward compares with it.
+    /// Whether a row without a reference answer is an error, because a reward needs the answer.
     pub needs_answer: bool,
-    /// How the gold answer names one of a row's choices, where it does.
+    /// How the reference answer identifies a choice, for multiple-choice datasets.
     pub choice_answer: Option<ChoiceAnswer>,
-    /// The names of the right answers that a file stores as numbers, by number. Empty: answers are as they stand.
+    /// Class names, indexed by the integer labels in the file. If this is empty, answers are used
+    /// unchanged.
     pub label_names: Vec<String>,
-    /// The user's message.
+    /// The template for the user message.
     pub template: PromptTemplate,
-    /// The gold answer as rewards see it: `{answer}` is that of the row.
+    /// The template for the reference answer that rewards receive. `{answer}` is the row's answer.
     pub answer_template: PromptTemplate,
-    /// What a comma between digits means in gold answers; the first rows may show it.
+    /// Whether a comma in a reference answer is a decimal or a thousands separator, detected from
+    /// the first rows.
     pub comma: Comma,
-    /// Rows that don't meet all of these are left out.
+    /// A row is kept only if it passes all these filters.
     pub filter: Vec<Filter>,
-    /// Rows whose gold answer is of another kind are left out.
+    /// A row is kept only if its reference answer is of this kind.
     pub answers: Answers,
-    /// Keep the whole row, for programs that score.
+    /// Whether examples keep their whole row, which external reward programs need.
     pub keep_row: bool,
-    /// Rows are tasks of an environment: they are taken as they stand, and need no question or answer.
+    /// Whether rows are environment tasks, which are used unchanged and need no question or answer.
     pub is_task: bool,
 }
 
 impl Default for RowFormat {
-    /// The fields `question` and `answer` as they are.
+    /// Uses the fields `question` and `answer` unchanged.
     fn default() -> Self {
         Self {
             question_field: "question".to_owned(),
@@ -79,7 +83,7 @@ impl Default for RowFormat {
 }
 
 impl RowFormat {
-    /// A format with these fields and this template, and without filters.
+    /// Creates a format with these fields and this template, and no filters.
     pub fn new(question_field: &str, answer_field: &str, template: PromptTemplate) -> Self {
         Self {
             question_field: question_field.to_owned(),
@@ -89,8 +93,8 @@ impl RowFormat {
         }
     }
 
-    /// This format with what the first rows of a source show: their fields, what a comma means in their gold answers,
-    /// how these name choices, and what their numbers stand for.
+    /// Returns this format completed with what can be detected from a sample of rows: the fields,
+    /// decimal commas, the encoding of multiple-choice answers, and class names.
     pub fn completed(&self, sample: &[Row], fields: &Fields) -> Self {
         let mut format = self.clone();
         if format.is_task {
@@ -108,9 +112,9 @@ impl RowFormat {
             format.parts = Parts::of(sample, &fields.names, &format);
             let names = fields.labels.get(&format.answer_field).cloned();
             let names = names.unwrap_or_default();
-            // Single letters and digits stand for choices.
+            // Single-character class names are choice letters, not labels.
             are_labels = names.iter().any(|name| name.len() > 1);
-            // A template that lists the numbers asks for them.
+            // If the template lists the class numbers, the model should answer with a number.
             let are_in_prompt =
                 (0..names.len()).all(|number| self.template.says(&number.to_string()));
             format.label_names = if are_in_prompt { Vec::new() } else { names };
@@ -123,7 +127,8 @@ impl RowFormat {
         format.comma = Comma::of(references.iter().map(String::as_str));
         if format.version >= ReaderVersion::WithChoices {
             let by = Choices::named_by_as(sample, &format.answer_field, format.version);
-            // A template that names the choices has its own way with them; an index means nothing to a model, though.
+            // If the template already includes the choices, answers are left unchanged. Indices are
+            // the exception, because they mean nothing to the model.
             let mut shown = format.template.fields();
             let shown = shown.any(|name| Choices::are_in(sample, name, format.version));
             let by =
@@ -133,7 +138,8 @@ impl RowFormat {
         format
     }
 
-    /// The format in which a run with functions reads these rows. `None` if it has no functions, or the rows call none.
+    /// Returns the format for function-calling rows, or `None` if the run has no tools or the rows
+    /// contain no tool calls.
     pub fn of_calls(
         config: &RunConfig,
         sample: &[Row],
@@ -151,7 +157,7 @@ impl RowFormat {
         Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
     }
 
-    /// The fields that questions, answers and filters are made of.
+    /// Returns the fields that prompts, answers and filters use.
     fn used(&self) -> impl Iterator<Item = &str> {
         let templates = self.template.fields().chain(self.answer_template.fields());
         [&*self.question_field, &*self.answer_field]
@@ -159,18 +165,18 @@ impl RowFormat {
             .chain(self.parts.fields().map(String::as_str))
             .chain(self.filter.iter().map(Filter::field))
             .chain(self.form_field.as_deref())
-            // What templates call the question and the answer, whatever the row does.
+            // In templates, `question` and `answer` are placeholders rather than field names.
             .chain(templates.filter(|name| !["question", "answer"].contains(name)))
     }
 
-    /// The fields that the config names, as far as this can be told from the defaults.
+    /// Returns the fields that the config names explicitly, excluding the default names.
     pub(super) fn named(&self) -> impl Iterator<Item = &str> {
         let contexts = self.context_fields.iter().flatten();
         let named = self.used().chain(contexts.map(String::as_str));
         named.filter(|name| !["question", "answer"].contains(name))
     }
 
-    /// The fields that are looked at; empty: all.
+    /// Returns the fields that have to be read. An empty list means all fields.
     pub(super) fn wanted(&self) -> Vec<String> {
         if self.keep_row || self.choice_answer.is_some() || self.tools.is_some() {
             return Vec::new();
@@ -179,14 +185,17 @@ impl RowFormat {
         wanted.map(str::to_owned).collect()
     }
 
-    /// Of a source's fields those that a model is neither asked nor expected to answer.
+    /// Returns the fields that are used in neither the prompt nor the reference answer.
     pub(super) fn not_asked(&self, sample: &[Row], names: &[String]) -> Vec<String> {
         if self.tools.is_some() {
             return Vec::new();
         }
         let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
-        let mut choices = sample.iter().filter(|_| are_in_prompt);
-        let choices = choices.find_map(|row| Choices::of(row, self.version));
+        let choices = if are_in_prompt {
+            sample.iter().find_map(|row| Choices::of(row, self.version))
+        } else {
+            None
+        };
         let used: Vec<&str> = self.used().collect();
         let is_used = |name: &String| {
             let within = |path: &&str| *path == name || path.split('.').next() == Some(name);
@@ -201,5 +210,5 @@ impl RowFormat {
     }
 }
 
-/// What files call the field that names a problem.
+/// Names of the field that holds an example's id.
 pub(super) const IDS: [&str; 3] = ["id", "ID", "Id"];

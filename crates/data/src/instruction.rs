@@ -1,17 +1,18 @@
-//! What a model is told to answer with, where a config or a person doesn't say it.
+//! Generates the default instruction that tells the model how to format its answer.
 
 use super::answer_kinds::{AnswerKind, MAX_LABELS};
 
-/// Words of a field's name that say no more than that it has the answer.
+/// Generic words in the name of an answer field, which don't describe what the answer is.
 const NO_SUBJECT: &str = "\
     answer answers gold truth target targets output response result results solution completion expected correct \
     messages conversation conversations contents chosen preferred accept choices cats \
     antwort lösung ergebnis réponse respuesta resposta risposta soluzione antwoord odpowiedź";
 
-/// Pairs of labels that answer yes or no.
+/// Label pairs that indicate a yes/no question.
 const YES_NO: &str = "0 1,no yes,n y,false true,f t,ja nein,non oui,no sí,no si";
 
-/// Whether most of these questions ask something, rather than being texts about which something is asked.
+/// Returns whether most inputs are actual questions, rather than documents to classify or extract
+/// from.
 pub fn asks_itself<'a>(questions: impl Iterator<Item = &'a str>) -> bool {
     let asks = |text: &&str| {
         let end = text.trim_end_matches(|c: char| c.is_whitespace() || "\"')]_.".contains(c));
@@ -21,13 +22,14 @@ pub fn asks_itself<'a>(questions: impl Iterator<Item = &'a str>) -> bool {
     2 * questions.iter().filter(|text| asks(text)).count() > questions.len()
 }
 
-/// What the name of a field says that it holds, in words. `None`: just the answer.
+/// Derives a description of the answer from its field name, such as "total amount" from
+/// `total_amt`. Returns `None` for generic names.
 pub fn subject(field: &str) -> Option<String> {
-    // Forms have the whole question there.
+    // Survey exports use the whole question as the column name.
     if field.trim_end().ends_with('?') {
         return Some(field.trim().to_owned());
     }
-    // A column without a name.
+    // The columns of a headerless table have generated names.
     if field.starts_with("column_") {
         return Some("label".to_owned());
     }
@@ -42,12 +44,12 @@ pub fn subject(field: &str) -> Option<String> {
     let words: Vec<&str> = spaced.split_whitespace().map(in_full).collect();
     let mut says_nothing = NO_SUBJECT.split(' ');
     let is_bare = says_nothing.any(|known| words.iter().any(|word| known == word.to_lowercase()));
-    // Neither does `Q2`.
+    // Short codes such as `Q2` aren't descriptive either.
     let is_mark = name.len() < 4 && name.ends_with(|c: char| c.is_ascii_digit());
     (!words.is_empty() && !is_bare && !is_mark).then(|| words.join(" "))
 }
 
-/// A word that people shorten in the names of columns.
+/// Expands abbreviations that are common in column names.
 fn in_full(word: &str) -> &str {
     match word.to_lowercase().as_str() {
         "dept" => "department",
@@ -62,12 +64,12 @@ fn in_full(word: &str) -> &str {
     }
 }
 
-/// What a model has to be told to answer so. `subject`: what the answer is, where the question doesn't ask for it;
-/// `reasons`: the model can work out mathematics in words.
+/// Returns the instruction for this kind of answer. `subject` describes the answer if the question
+/// doesn't. `reasons` is true if the model should use chain-of-thought reasoning for mathematics.
 pub fn instruction(answers: &AnswerKind, subject: Option<&str>, reasons: bool) -> String {
     let asking = subject.map_or_else(String::new, asking);
     match (answers, subject) {
-        // Chat templates tell of the functions.
+        // The chat template already describes the tools.
         (AnswerKind::Calls, _) => String::new(),
         (AnswerKind::Code, _) => "Answer with Python code in a fenced block.".to_owned(),
         (AnswerKind::Choice, _) => "Answer with the letter of the right choice.".to_owned(),
@@ -102,7 +104,7 @@ fn asking(subject: &str) -> String {
     format!("What {verb} the {subject}? ")
 }
 
-/// A text with a capital letter at its beginning.
+/// Converts the first letter to upper case.
 pub fn capitalized(text: &str) -> String {
     let mut letters = text.chars();
     let first = letters.next().into_iter().flat_map(char::to_uppercase);

@@ -1,5 +1,5 @@
-//! Rows of JSON: an object a line, or a document: a list of rows, an object that wraps one, or objects that
-//! stretch over several lines.
+//! Reads rows from JSON Lines or from a JSON document. A document is a list of rows, an object that
+//! wraps such a list, or a sequence of multi-line objects.
 
 use std::{
     io::{BufRead as _, BufReader, Cursor, Read as _},
@@ -21,7 +21,7 @@ use super::{
     text::{Text, checked, is_blank},
 };
 
-/// Names of lists that hold a file's rows, for files with several lists.
+/// Keys that identify the list of rows in a document with several lists.
 const WRAPPERS: [&str; 7] = [
     "data",
     "rows",
@@ -32,11 +32,11 @@ const WRAPPERS: [&str; 7] = [
     "instances",
 ];
 
-/// The list to train on, for files with none of these.
+/// The key that is used if the document has none of the keys above.
 const TRAIN: &str = "train";
 
-/// Reads a file row by row. `name` is what errors call it. Rows are numbered by their lines; in a document, and where a
-/// row holds several questions, one after the other.
+/// Reads a file row by row. Rows are numbered by line in JSON Lines, and sequentially in a document
+/// or if a row contains several questions. `name` is used in error messages.
 pub(super) fn rows(input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     let mut rows = whole_rows(input, name, how)?.peekable();
     let is_nested = |row: &RawRow| {
@@ -63,7 +63,7 @@ pub(super) fn rows(input: Text, name: &str, how: &FileReading) -> Result<Rows, D
 
 fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     let unreadable = |error| DataError::unreadable(name, error);
-    // The first two lines that aren't empty, with what stands before and between them.
+    // Read up to the second non-empty line, which is enough to tell JSON Lines from a document.
     let (mut start, mut filled) = (Vec::new(), Vec::new());
     while filled.len() < 2 {
         let from = start.len();
@@ -81,7 +81,7 @@ fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, Da
     let is_alone = filled.len() < 2;
     if is_list || is_object && (is_alone || !is_whole(first)) {
         input.read_to_end(&mut start).map_err(unreadable)?;
-        // A first line may also be a broken row, with good ones behind it.
+        // This may still be JSON Lines with a malformed first row, so check the last line.
         let mut lines = start.rsplit(|byte| *byte == b'\n');
         let last = lines.find(|line| !is_blank(line));
         if is_list || is_alone || !last.is_some_and(is_whole) {
@@ -97,13 +97,13 @@ fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, Da
     }))
 }
 
-/// Any valid JSON.
+/// Returns whether the text is a complete JSON value.
 fn is_whole(text: &[u8]) -> bool {
     let text = checked(text).ok();
     text.is_some_and(|text| serde_json::from_str::<IgnoredAny>(&exact(text)).is_ok())
 }
 
-/// The rows of a document: in a list, in an object that wraps one, or one after the other.
+/// Reads the rows of a JSON document.
 fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, DataError> {
     let outer = values(&text, 0..text.len());
     let is_list = |value: &Range<usize>| text[value.start] == b'[';
@@ -124,14 +124,17 @@ fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, D
         },
         _ => {
             let first = |value: &Range<usize>| inside(&text, value).into_iter().next();
-            // Of several lists each may be a row.
+            // If there are several top-level lists, each list may itself be a row.
             let holds_rows = |value: &Range<usize>| {
                 outer.len() == 1
                     || first(value).is_none_or(|first| b"[{".contains(&text[first.start]))
             };
-            let rows = |value| match is_list(value) && holds_rows(value) {
-                true => inside(&text, value),
-                false => vec![value.clone()],
+            let rows = |value| {
+                if is_list(value) && holds_rows(value) {
+                    inside(&text, value)
+                } else {
+                    vec![value.clone()]
+                }
             };
             outer.iter().flat_map(rows).collect()
         }
@@ -142,14 +145,16 @@ fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, D
     })))
 }
 
-/// The items of a list, or the keys and values of an object; the last bracket may be missing.
+/// Returns the ranges of a list's items or of an object's keys and values. The closing bracket may
+/// be missing.
 fn inside(text: &[u8], value: &Range<usize>) -> Vec<Range<usize>> {
     let ends = (text[value.start], text[value.end - 1]);
     let is_closed = value.len() > 1 && matches!(ends, (b'[', b']') | (b'{', b'}'));
     values(text, value.start + 1..value.end - usize::from(is_closed))
 }
 
-/// The list of rows that an object wraps; `None`: the object is a row. `members`: its keys and values.
+/// Finds the list of rows in a wrapper object, given the object's keys and values in `members`.
+/// Returns `None` if the object is itself a row.
 fn wrapped(
     text: &[u8],
     members: Vec<Range<usize>>,
@@ -157,7 +162,7 @@ fn wrapped(
     version: ReaderVersion,
 ) -> Result<Option<Range<usize>>, DataError> {
     let mut lists: Vec<(String, &Range<usize>)> = Vec::new();
-    // pandas has the names of the columns beside the rows.
+    // pandas' `split` orientation stores the column names separately from the rows.
     let mut keys = members.iter().step_by(2);
     let has_names = keys.any(|key| &text[key.clone()] == b"\"columns\"");
     for member in members.chunks_exact(2) {
@@ -190,14 +195,14 @@ fn wrapped(
             let lists: Vec<&str> = lists.iter().map(|(key, _)| key.as_str()).collect();
             let (first, all) = (lists[0], lists.join(", "));
             Err(DataError::Other(format!(
-                "{name}: the file has several lists, {all}; write the one with the problems to a file of its own: \
-                 jq -c '.{first}[]' {name} > problems.jsonl"
+                "{name}: the file has several lists, {all}; extract the list of examples to a separate file: \
+                 jq -c '.{first}[]' {name} > train.jsonl"
             )))
         }
     }
 }
 
-/// The row itself where the Hub's viewer has wrapped it, with its number beside it.
+/// Unwraps a row in the format of the Hugging Face dataset viewer: `{"row_idx": …, "row": …}`.
 fn of_viewer(text: &[u8], row: &Range<usize>) -> Option<Range<usize>> {
     let members = inside(text, row);
     let named = |name: &[u8]| {
@@ -209,8 +214,8 @@ fn of_viewer(text: &[u8], row: &Range<usize>) -> Option<Range<usize>> {
     named(b"\"row_idx\"").and_then(|_| named(b"\"row\""))
 }
 
-/// Where the values stand that follow one another in a part of a text: the items of a list, or the keys and values of
-/// an object. Only quotes and brackets are looked at, so a row that is broken is still one for the parser to refuse.
+/// Returns the ranges of consecutive JSON values in `part`. This only tracks quotes and brackets,
+/// so a malformed row still gets its own range and is rejected later by the parser.
 fn values(text: &[u8], part: Range<usize>) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let (mut depth, mut start) = (0_usize, None);

@@ -1,4 +1,5 @@
-//! Text whose lines begin with their label, as fastText and many corpora have it: `__label__good I loved it`, `0 So dull`.
+//! Reads text files in which each line starts with a label, as in fastText: `__label__good I loved
+//! it` or `0 So dull`.
 
 use std::collections::HashSet;
 
@@ -10,12 +11,12 @@ use super::{
 };
 
 const MARK: &str = "__label__";
-/// Lines that are looked at.
+/// Number of lines that are sampled for detection.
 const SAMPLE: usize = 500;
-/// Lines for each label, at least, on average.
+/// First words count as labels only if there are at least this many lines per label on average.
 const LINES_PER_LABEL: usize = 3;
 
-/// Whether the lines of a text begin with labels.
+/// Returns whether the lines start with labels.
 pub(super) fn are_in(start: &[u8]) -> bool {
     let Some(end) = start.iter().rposition(|byte| *byte == b'\n') else {
         return false;
@@ -37,7 +38,7 @@ pub(super) fn are_in(start: &[u8]) -> bool {
     })
 }
 
-/// The label and the text of each line, under the names that a table without names gives its columns.
+/// Reads each line as a row with the label in `column_1` and the text in `column_2`.
 pub(super) fn rows(input: Text, name: &str) -> Rows {
     of_lines(input, name, |number, line| {
         RawRow::ready(number, row(&line))

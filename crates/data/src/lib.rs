@@ -1,25 +1,28 @@
-//! The problems of a run: where they come from, what is held out, and which prompts a step has.
+//! Dataset loading: reads examples, renders and tokenizes prompts, splits off the held-out set, and
+//! selects the prompts of each step.
 //!
-//! - [`Source`]: what `data.source` says. `folder`: its files. `json`, `csv`, `parquet`: how they are read, row by
-//!   row; `tables`: JSON with columns instead of rows; `nested`: rows with several questions; `labelled_lines`: text
-//!   with a label before each line; `text` for files of text. [`rows`]: a row's fields; `object`: JSON as programs
-//!   write it, `backslashes`: as people do. `arithmetic`: the built-in generator.
-//! - [`Fields`]: which fields hold question and answer. [`Parts`]: what else belongs to a question. `conversation`:
-//!   prompts of several turns; `markup`: those in a chat template's marks. `choices`: multiple choice.
-//! - [`RowFormat`]: which fields of a row are what. [`read_problem`]: from a row to a problem; `stream`: all rows of a
-//!   source. [`Filter`]: which rows count. `template`: `{field}` in a text. [`QuestionTemplate`]: how a run's model is
-//!   asked afterwards.
+//! - [`Source`] parses `data.source`, and `folder` lists its files. `json`, `csv`, `parquet`,
+//!   `tables` (columnar JSON), `nested` (several questions per row) and `labelled_lines` (fastText)
+//!   read the file formats. `text` decodes text, `object` and `backslashes` parse JSON leniently,
+//!   and [`rows`] looks up fields. `arithmetic` generates the built-in tasks.
+//! - [`Fields`] detects the question and answer fields, and [`Parts`] detects context fields.
+//!   `conversation` parses multi-turn prompts, `markup` parses prompts that already contain chat
+//!   markup, and `choices` handles multiple choice.
+//! - [`RowFormat`] maps fields to an example. [`read_example`] converts one row, and `stream`
+//!   converts a whole source. [`Filter`] selects rows, and `template` fills in `{field}`
+//!   placeholders. [`QuestionTemplate`] applies a run's prompt template at inference time.
 //! - [`answer_kinds`]: what problems are answered with. [`instruction`]: what a model is told of it. `decisions`: what annotators said of the answers. `warnings`: what
 //!   looks wrong. [`looks`]: dates and addresses.
-//! - [`ToolReader`]: conversations in which functions can be called.
-//! - `check`: what a config says of all this, before anything is read.
-//! - [`PromptRenderer`]: from a problem to the tokens that the model sees.
+//! - [`ToolReader`] reads function-calling conversations.
+//! - `check` validates the config before any file is read.
+//! - [`PromptRenderer`] applies the chat template and tokenizes.
 //! - `prompt_filter`: from the problems of all sources to their prompts, without repeats. `packed` keeps them in little memory,
 //!   `cache` from one command to the next.
-//! - [`examples()`]: what the first steps learn from, where a run begins with a warm-up.
-//! - [`Dataset`]: prompts, tokenized once; [`Dataset::prompts_of_step`] is a function of the seed
-//!   and the step alone. `spec`: the sources of a config. `mixture`: their weights.
-//!   [`DataReport`]: what became of the rows. `migration`: the prompts of runs that an earlier release began.
+//! - [`sft_schedule`] builds the targets for supervised fine-tuning (SFT).
+//! - [`Dataset`] holds the tokenized prompts. [`Dataset::prompts_of_step`] depends only on the seed
+//!   and the step. `spec` resolves the sources of a config, `mixture` samples from them by weight,
+//!   and [`DataReport`] counts used and skipped rows. `migration` reproduces the prompts of runs
+//!   that were started by older releases.
 
 pub mod answer_kinds;
 mod arithmetic;

@@ -1,12 +1,13 @@
-//! What a short text looks like: a date, or an address.
+//! Heuristics that recognize dates and addresses.
 
-/// Words that a time may have.
+/// Maximum number of words in a timestamp.
 const MAX_WORDS: usize = 8;
 const MONTHS: &str =
     "january february march april may june july august september october november december";
 const DAYS: &str = "monday tuesday wednesday thursday friday saturday sunday";
 
-/// A date, with or without a time: `2024-03-01T10:00:00Z`, `2024/03/01 1:00:00 AM GMT+1`, `Mon Apr 06 22:00:45 PDT 2009`.
+/// Returns whether the text is a date, with or without a time, such as `2024-03-01T10:00:00Z`,
+/// `2024/03/01 1:00:00 AM GMT+1` or `Mon Apr 06 22:00:45 PDT 2009`.
 pub fn is_date(text: &str) -> bool {
     let words: Vec<&str> = text
         .split([' ', ','])
@@ -25,7 +26,7 @@ pub fn is_date(text: &str) -> bool {
         && (is_numeric || is_named())
 }
 
-/// An hour, a day, a year or a time zone.
+/// Returns whether the word could be a time, a day, a year or a time zone.
 fn is_time(word: &str) -> bool {
     word.starts_with(|c: char| c.is_ascii_digit() || "+-(".contains(c))
         || is_name(word, DAYS)
@@ -34,14 +35,14 @@ fn is_time(word: &str) -> bool {
             && !word.contains(|c: char| c.is_ascii_lowercase())
 }
 
-/// One of these names, or its first three letters.
+/// Returns whether the word is one of `names` or its three-letter abbreviation.
 fn is_name(word: &str, names: &str) -> bool {
     let word = word.trim_end_matches('.').to_lowercase();
     let mut names = names.split(' ');
     names.any(|name| word == name || word == name[..3])
 }
 
-/// An address of a web page, of a mailbox or of a machine.
+/// Returns whether the text is a URL, an email address or an IPv4 address.
 pub fn is_address(text: &str) -> bool {
     let is_mailbox = text
         .split_once('@')

@@ -1,24 +1,25 @@
-//! Prompts that have been through a chat template already, taken apart into their turns. So every model is asked them
-//! in its own template.
+//! Parses prompts that were already rendered with a chat template back into messages, so that each
+//! model can apply its own template.
 
 use serde_json::{Value, json};
 
-/// What stands before a turn's role, between role and text, and behind the text: of Qwen and many others, Llama 3,
-/// Gemma, and Granite.
+/// The markers before the role, between role and content, and after the content, for ChatML (Qwen
+/// and others), Llama 3, Gemma and Granite.
 const FORMS: [[&str; 3]; 4] = [
     ["<|im_start|>", "\n", "<|im_end|>"],
     ["<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"],
     ["<start_of_turn>", "\n", "<end_of_turn>"],
     ["<|start_of_role|>", "<|end_of_role|>", "<|end_of_text|>"],
 ];
-/// Beginnings of prompts in templates that aren't taken apart.
+/// Prefixes of chat formats that are recognized but can't be parsed.
 const OTHERS: [&str; 4] = ["[INST]", "<|user|>", "<|system|>", "<｜"];
-/// Tokens that begin a text; a template puts them there anew.
+/// BOS tokens. They are stripped, because the chat template adds its own.
 const BEGINNINGS: [&str; 4] = ["<|begin_of_text|>", "<|startoftext|>", "<bos>", "<s>"];
 
-/// Tokens that end a text. Files for fine-tuning have them behind their answers, and no completion does.
+/// End-of-text markers. Fine-tuning datasets append them to answers, but decoded completions never
+/// contain them.
 const ENDINGS: [&str; 7] = [
-    // OpenAI once asked for such a mark.
+    // OpenAI's legacy fine-tuning format recommended this stop sequence.
     "###",
     "<|endoftext|>",
     "<|im_end|>",
@@ -28,15 +29,15 @@ const ENDINGS: [&str; 7] = [
     "</s>",
 ];
 
-/// An answer without the token that ends it.
+/// Strips a trailing end-of-text marker from an answer.
 pub(super) fn without_ending(answer: &str) -> &str {
     let whole = answer.trim_end();
     let ended = ENDINGS.iter().find_map(|mark| whole.strip_suffix(mark));
     ended.unwrap_or(answer)
 }
 
-/// The turns of a prompt, as a row has them; `None`: the text has been through no template.
-/// An error: the answer has begun already, or the template is none that can be taken apart.
+/// Parses a rendered prompt into a list of messages. Returns `None` if the text has no chat markup,
+/// and an error if it ends with a prefilled response or its format can't be parsed.
 pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
     let text = text.trim_start();
     let begun = BEGINNINGS.iter().find_map(|mark| text.strip_prefix(mark));
@@ -47,7 +48,7 @@ pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
         let Some(mut turns) = turns.filter(|turns| !turns.is_empty()) else {
             return Some(Err(stays(open)));
         };
-        // The mark behind which the model goes on.
+        // Drop the generation prompt, which is an empty final message.
         let next = turns.pop_if(|(_, message_text)| message_text.trim().is_empty());
         if next.is_none()
             && turns
@@ -68,8 +69,8 @@ pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
 
 fn stays(mark: &str) -> String {
     format!(
-        "the prompt begins with {mark}: it has been through a chat template already, and can't be put into another one; \
-         data.chat = false asks it as it stands"
+        "the prompt begins with {mark}: it is already rendered with a chat template and can't be converted \
+         to another one; set data.chat = false to use it unchanged"
     )
 }
 

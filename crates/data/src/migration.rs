@@ -1,20 +1,23 @@
-//! Runs that began with an earlier release. Later releases find more that belongs to a question, but a run must keep its prompts.
-//! It stores only their digest, so the release's way of reading is found by trying each.
+//! Reproduces the prompts of runs that were started by an older release. Newer releases build
+//! different prompts from the same rows, but a resumed run must keep its prompts. A run stores only
+//! their digest, so each reader version is tried until one matches.
 
 use tina_config::RunConfig;
 
 use super::{DataError, Dataset, PromptRenderer, prompt_filter::Note};
 
-/// How a release reads rows. A release that makes other prompts of the same rows adds a version.
+/// A version of the conversion from rows to prompts. Add a version whenever a release produces
+/// different prompts from the same rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReaderVersion {
-    /// Releases a161531 and b4f79bc ask the field of the question alone.
+    /// Releases a161531 and b4f79bc use only the question field.
     QuestionOnly,
-    /// Release 344026d adds the choices, if the row has a list of them.
+    /// Release 344026d appends the choices if the row has a list of them.
     WithChoices,
-    /// Release bea0253 adds the question's [`Parts`](super::Parts), and reads text in Windows-1252.
+    /// Release bea0253 adds context fields ([`Parts`](super::Parts)) and decodes Windows-1252.
     WithParts,
-    /// This release also reads files as people mean them: a first row like all others is data, for instance.
+    /// The current release also parses files leniently. For example, it detects tables without a
+    /// header.
     #[default]
     Current,
 }
@@ -26,8 +29,9 @@ impl ReaderVersion {
 }
 
 impl Dataset {
-    /// Reads the problems of a run as the release did that began it. `begun_with` is their digest then, or `None` for a new
-    /// run. If no version gives this digest, the result is that of the current one, and the caller reports the change.
+    /// Loads the dataset with the reader version that the run started with. `begun_with` is the
+    /// run's original digest, or `None` for a new run. If no version reproduces the digest, this
+    /// returns the result of the current version, and the caller reports the mismatch.
     pub fn read_again(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,

@@ -1,29 +1,30 @@
-//! Draws each prompt's source, where sources have weights.
+//! Chooses the source of each prompt in a weighted dataset mixture.
 
 use std::cmp::Ordering;
 
-/// Draws after which the pattern of sources begins anew; shares are exact to one in so many.
+/// Length of the repeating pattern of sources. Proportions are accurate to `1 / PERIOD`.
 const PERIOD: usize = 10_000;
 
-/// A fixed pattern of sources, spread as evenly as can be, so that any stretch of it has its sources
-/// in their shares. What is drawn at a position follows from the position alone.
+/// A fixed, evenly interleaved pattern of sources, so that every window matches the weights
+/// closely. The source at a position depends only on that position.
 #[derive(Clone, Debug)]
 pub(super) struct Mixture {
-    /// For each position of the pattern: its source, and how often that was drawn before.
+    /// For each position, the source index and the number of earlier occurrences of that source.
     pattern: Vec<(u32, u32)>,
-    /// How often the pattern has each source.
+    /// Number of occurrences of each source in the pattern.
     counts: Vec<u64>,
 }
 
 impl Mixture {
-    /// A pattern with shares by `weights`, each above 0; every source is in it at least once.
+    /// Builds a pattern from positive weights. Every source occurs at least once.
     pub(super) fn new(weights: &[f64]) -> Self {
         let counts = apportion(weights);
         let mut places: Vec<(u64, u32, u32)> = Vec::with_capacity(PERIOD);
         for (source, &count) in counts.iter().enumerate() {
             places.extend((0..count).map(|nth| (2 * nth + 1, source as u32, nth as u32)));
         }
-        // The nth of a source stands at (2 nth + 1) / (2 count) of the pattern.
+        // The nth occurrence of a source is placed at fraction `(2 * nth + 1) / (2 * count)` of the
+        // pattern.
         places.sort_by(|a, b| {
             let at = |place: &(u64, u32, u32), other: u32| place.0 * counts[other as usize];
             at(a, b.1).cmp(&at(b, a.1)).then(a.1.cmp(&b.1))
@@ -37,7 +38,8 @@ impl Mixture {
         }
     }
 
-    /// The source that is drawn at a position of the run, and how often it was drawn before.
+    /// Returns the source for a position in the run, and how many prompts were taken from that
+    /// source before.
     pub(super) fn draw(&self, position: u64) -> (usize, u64) {
         let period = self.pattern.len().max(1) as u64;
         let (source, nth) = self.pattern[(position % period) as usize];
@@ -47,7 +49,8 @@ impl Mixture {
     }
 }
 
-/// How many of [`PERIOD`] each gets, by largest remainder, one at least.
+/// Divides [`PERIOD`] among the sources by the largest remainder method. Each source gets at least
+/// 1.
 fn apportion(weights: &[f64]) -> Vec<u64> {
     let sum: f64 = weights.iter().sum();
     let share = |weight: &f64| weight / sum * PERIOD as f64;

@@ -1,19 +1,21 @@
-//! Rows that hold several questions: with the text that they are about (SQuAD, DROP), or in lists side by side (RACE).
+//! Flattens rows that contain several questions, either nested under a passage (SQuAD, DROP) or in
+//! parallel lists (RACE).
 
 use serde_json::Value;
 
 use super::{Fields, ReaderVersion, conversation::is_turn, fields::plain, rows::Row};
 
-/// Levels that questions may stand below a row.
+/// Maximum nesting depth at which questions are found.
 const DEPTH: usize = 3;
-/// What files call a question within a row. Other names are also those of parts of one.
+/// Field names that identify a nested question. Other common names are too ambiguous here.
 const NAMES: [&str; 3] = ["question", "problem", "query"];
-/// The list of questions where each has an answer, or choices, at the same place of another list.
+/// The list of questions in rows whose answers or choices are in parallel lists.
 const QUESTIONS: &str = "questions";
 
 const INSTANCES: &str = "instances";
 
-/// A row for each question in a row that holds several, with all that the row says of them. `None`: it is one question.
+/// Splits a row into one row per question, each with a copy of the shared fields. Returns `None` if
+/// the row has only one question.
 pub(super) fn rows(row: &Row) -> Option<Vec<Row>> {
     if Fields::of_rows(std::slice::from_ref(row))
         .question
@@ -21,29 +23,42 @@ pub(super) fn rows(row: &Row) -> Option<Vec<Row>> {
     {
         return instances(row);
     }
-    side_by_side(row).or_else(|| below(row, DEPTH).filter(|_| !has_question(row)))
+    if let Some(rows) = side_by_side(row) {
+        return Some(rows);
+    }
+    if has_question(row) {
+        return None;
+    }
+    below(row, DEPTH)
 }
 
-/// Self-Instruct's rows, which have an input and an output for each time that the instruction is given.
+/// Splits a Self-Instruct row, which has a list of input and output pairs for one instruction.
 fn instances(row: &Row) -> Option<Vec<Row>> {
     let items = row.get(INSTANCES)?.as_array()?;
     let have_outputs = !items.is_empty() && items.iter().all(|item| item.get("output").is_some());
     have_outputs.then(|| each(row, INSTANCES, items).collect())
 }
 
-/// The questions in the first list of objects that has some, at most so many levels below it.
+/// Returns the questions from the first list of objects that contains any, searching at most
+/// `depth` levels.
 fn below(row: &Row, depth: usize) -> Option<Vec<Row>> {
+    if depth == 0 {
+        return None;
+    }
     let is_turn = |item: &Value| {
         item.as_object()
             .is_none_or(|item| is_turn(item, ReaderVersion::Current))
     };
-    row.iter().filter(|_| depth > 0).find_map(|(name, value)| {
+    row.iter().find_map(|(name, value)| {
         let items = value
             .as_array()
             .filter(|items| !items.iter().any(is_turn))?;
-        let rows = each(row, name, items).flat_map(|whole| match has_question(&whole) {
-            true => vec![whole],
-            false => below(&whole, depth - 1).unwrap_or_default(),
+        let rows = each(row, name, items).flat_map(|whole| {
+            if has_question(&whole) {
+                vec![whole]
+            } else {
+                below(&whole, depth - 1).unwrap_or_default()
+            }
         });
         Some(rows.collect()).filter(|rows: &Vec<Row>| !rows.is_empty())
     })
@@ -53,7 +68,7 @@ fn has_question(row: &Row) -> bool {
     row.keys().any(|name| NAMES.contains(&plain(name).as_str()))
 }
 
-/// The objects of a list, each with the fields that stand beside the list.
+/// Merges each object in a list with the other fields of the parent row.
 fn each<'a>(row: &'a Row, name: &'a str, items: &'a [Value]) -> impl Iterator<Item = Row> + 'a {
     let items = items.iter().filter_map(Value::as_object);
     items.map(move |item| {

@@ -1,4 +1,4 @@
-//! JSON as programs write it: rows, and lists in cells.
+//! Lenient JSON parsing for rows and for lists that are stored in table cells.
 
 use std::borrow::Cow;
 
@@ -7,21 +7,20 @@ use tina_reward::literal;
 
 use super::{rows::Row, text::checked};
 
-/// A JSON object as programs write it. Python's `NaN` and `Infinity` are null; a number that a float
-/// would not give back digit by digit (2^100, `1.50`) is text.
+/// Parses a JSON object. Python's `NaN` and `Infinity` become null. Numbers that wouldn't
+/// round-trip through a float (2^100, `1.50`) become strings.
 pub fn object(text: &str) -> serde_json::Result<Row> {
     serde_json::from_str(&exact(text))
 }
 
-/// The object of a line, which may end with a comma as the items of a list do. An error says what is wrong, and what to
-/// do.
+/// Parses a line that contains one JSON object, optionally followed by a comma.
 pub fn object_of_line(line: &[u8]) -> Result<Row, String> {
     let text = checked(line)?.trim_start_matches('\u{feff}').trim();
     object(text.strip_suffix(',').unwrap_or(text))
-        .map_err(|error| format!("not a JSON object ({error}); write one object a line, or a table with the ending .csv or .tsv"))
+        .map_err(|error| format!("not a JSON object ({error}); write one object a line, or give a table the extension .csv or .tsv"))
 }
 
-/// The list or object that a cell holds; `None`: it is neither, or has something else around it.
+/// Parses a cell that contains a JSON or Python list or object. Returns `None` for any other text.
 pub(super) fn cell(text: &str) -> Option<Value> {
     let text = text.trim();
     if !text.starts_with(['[', '{', '(']) {
@@ -31,7 +30,8 @@ pub(super) fn cell(text: &str) -> Option<Value> {
     json.or_else(|| literal::read(text, &literal::PYTHON))
 }
 
-/// The same text with what JSON, or a float, doesn't have written as null or as text.
+/// Rewrites non-finite numbers as null, and quotes numbers that wouldn't round-trip through a
+/// float.
 pub(super) fn exact(text: &str) -> Cow<'_, str> {
     let bytes = text.as_bytes();
     let (mut out, mut copied, mut at) = (String::new(), 0, 0);
@@ -63,14 +63,14 @@ pub(super) fn exact(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// What stands for a number that JSON, or a float, doesn't have.
+/// Returns the replacement for a number that JSON or a float can't represent exactly.
 fn instead(word: &str) -> Option<String> {
     if ["NaN", "Infinity", "-Infinity"].contains(&word) {
         return Some("null".to_owned());
     }
     let changed = match word.parse::<Number>() {
         Ok(number) => number.to_string() != word,
-        // Beyond any float; what is no number at all is for the parser to refuse.
+        // Quote numbers that overflow a float. Leave other invalid tokens for the parser to reject.
         Err(_) => word.parse::<f64>().is_ok_and(f64::is_infinite) && !word.contains("inf"),
     };
     changed.then(|| format!("\"{word}\""))

@@ -1,4 +1,4 @@
-//! Prompts in little memory: a million short ones take less than half a gigabyte.
+//! Compact prompt storage. A million short prompts take less than half a gigabyte.
 
 use std::sync::Arc;
 
@@ -7,43 +7,43 @@ use tina_reward::{Comma, ReferenceAnswer};
 
 use super::Prompt;
 
-/// Many prompts, each found by its number.
+/// Prompts stored column by column and accessed by index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Packed {
     ids: Texts,
     texts: Texts,
     #[serde(rename = "golds")]
     references: Texts,
-    /// What the commas in each gold answer mean.
+    /// Whether commas in each reference answer are decimal or thousands separators.
     commas: Vec<Comma>,
-    /// The forms of completions, empty for a prompt without one.
+    /// The grammar for constrained decoding of each prompt, or an empty string.
     #[serde(rename = "forms")]
     grammars: Texts,
-    /// Empty for a prompt without a row.
+    /// The JSON row of each prompt, or an empty string if rows aren't kept.
     rows: Texts,
     tokens: Vec<u32>,
-    /// Where each prompt's tokens end.
+    /// The end offset of each prompt in `tokens`.
     ends: Vec<usize>,
-    /// What of its tokens each prompt has in common with another one.
+    /// The token prefix that each prompt shares with an earlier prompt.
     heads: Heads,
 }
 
-/// What parts have in common with another one at their beginning, and is kept once: prompts may begin with long descriptions of
-/// functions.
+/// Tracks shared prefixes so that they are stored only once. This matters for prompts that start
+/// with long tool definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Heads {
-    /// Where the common beginning of each part stands, and its end.
+    /// The start and end offsets of each item's shared prefix.
     heads: Vec<(usize, usize)>,
-    /// The last part that was kept whole.
+    /// The range of the most recent item that was stored in full.
     whole: (usize, usize),
 }
 
-/// The shortest beginning that is worth being shared.
+/// Shorter prefixes aren't worth sharing.
 const SHARED: usize = 128;
 
 impl Heads {
-    /// Adds a part that will stand at `begin`, and is the same as the last whole one up to `same`. Returns what needn't be
-    /// kept of it.
+    /// Records an item that will be stored at `begin`, and whose first `same` elements match the
+    /// most recent item stored in full. Returns the length of the prefix that the caller can omit.
     fn push(&mut self, begin: usize, length: usize, same: usize) -> usize {
         let shared = if same < SHARED { 0 } else { same };
         if shared == 0 {
@@ -54,12 +54,12 @@ impl Heads {
     }
 }
 
-/// How much two lists have in common at their beginnings.
+/// Returns the length of the common prefix of two slices.
 fn same<T: PartialEq>(a: &[T], b: &[T]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// Many texts, one behind the other.
+/// A list of strings, concatenated in one buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Texts {
     joined: String,
@@ -77,7 +77,7 @@ impl Texts {
         &self.joined[start(&self.ends, at)..self.ends[at]]
     }
 
-    /// Adds a text that may begin as others do.
+    /// Appends a string, omitting a prefix that it shares with an earlier string.
     fn push_shared(&mut self, text: &str) {
         let (begin, end) = self.heads.whole;
         let mut same = same(&self.joined.as_bytes()[begin..end], text.as_bytes());
@@ -94,13 +94,13 @@ impl Texts {
     }
 }
 
-/// Where a part begins whose end, and those of the parts before it, are known.
+/// Returns the start offset of item `at`, given the end offsets of all items.
 fn start(ends: &[usize], at: usize) -> usize {
     at.checked_sub(1).map_or(0, |before| ends[before])
 }
 
 impl Packed {
-    /// Adds a prompt; gives its number.
+    /// Appends a prompt and returns its index.
     pub(super) fn push(&mut self, prompt: &Prompt) -> u32 {
         self.ids.push(&prompt.id);
         self.texts.push_shared(&prompt.text);
@@ -139,7 +139,7 @@ impl Packed {
         [&self.tokens[begin..end], own].concat()
     }
 
-    /// The number of a prompt's tokens.
+    /// Returns the length of a prompt in tokens.
     pub(super) fn length(&self, at: u32) -> usize {
         let at = at as usize;
         let (begin, end) = self.heads.heads[at];
@@ -170,7 +170,7 @@ mod tests {
             grammar: String::new(),
             row: None,
         };
-        // The first letters behind the tools begin with the same byte.
+        // `é` and `è` have the same first byte, so the common prefix ends inside a character.
         let texts = ["é?", "è?", "", "plain"].map(|end| format!("{tools}{end}"));
         let texts: Vec<String> = texts
             .into_iter()

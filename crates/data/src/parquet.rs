@@ -1,4 +1,4 @@
-//! Rows of a Parquet file. Only the columns that are looked at are read, a row group at a time.
+//! Reads Parquet files one row group at a time, decoding only the columns that are needed.
 
 use std::{
     collections::BTreeMap,
@@ -23,8 +23,8 @@ use super::{
     source::FileReading,
 };
 
-/// Reads a file row by row, of each the columns of the fields in `wanted` (empty: all of them).
-/// `name` is what errors call it. Rows are counted from 1.
+/// Reads the columns in `wanted`, or all columns if it is empty. Rows are numbered from 1. `name`
+/// is used in error messages.
 pub(super) fn rows(
     path: &Path,
     name: &str,
@@ -63,7 +63,7 @@ pub(super) fn rows(
     })))
 }
 
-/// What the numbers of columns stand for, where `datasets` has written it beside the table.
+/// Returns the `ClassLabel` names that Hugging Face `datasets` stores in the file's metadata.
 pub(super) fn labels(path: &Path) -> Option<BTreeMap<String, Vec<String>>> {
     let file = File::open(path).ok()?;
     let reader = guarded(|| SerializedFileReader::new(file)).ok()?;
@@ -79,23 +79,25 @@ pub(super) fn labels(path: &Path) -> Option<BTreeMap<String, Vec<String>>> {
     Some(labels.collect())
 }
 
-/// The library asserts some of what a damaged file can break.
+/// Converts panics to errors, because the `parquet` crate panics on some corrupt files.
 fn guarded<T>(work: impl FnOnce() -> parquet::errors::Result<T>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work))
-        .map_err(|_| "it is damaged".to_owned())?
+        .map_err(|_| "the file is corrupt".to_owned())?
         .map_err(|error| error.to_string())
 }
 
-/// The schema with the columns of `wanted` alone; none where all are to be read: where `wanted` is
-/// empty, or names what is not there, so that the row can say what it has.
+/// Returns the schema restricted to the columns in `wanted`, or `None` to read all columns. All are
+/// read if `wanted` is empty or names a missing column, so that the error can list the available
+/// ones.
 fn projection(schema: &Type, wanted: &[String]) -> parquet::errors::Result<Option<Type>> {
     let has = |name: &str| schema.get_fields().iter().any(|field| field.name() == name);
     let mut columns = Vec::new();
     for path in wanted {
-        // A name comes before a path, as in `rows::field`.
-        let column = match has(path) {
-            true => path.as_str(),
-            false => path.split('.').next().unwrap_or(path),
+        // An exact field name takes precedence over a nested path, as in `rows::field`.
+        let column = if has(path) {
+            path.as_str()
+        } else {
+            path.split('.').next().unwrap_or(path)
         };
         if has(column) {
             columns.push(column);
@@ -113,7 +115,8 @@ fn projection(schema: &Type, wanted: &[String]) -> parquet::errors::Result<Optio
     group.build().map(Some)
 }
 
-/// The columns that hold times in nanoseconds, as pandas writes them. The library reads them as numbers.
+/// Returns the columns with nanosecond timestamps, which pandas writes and the `parquet` crate
+/// reads as plain integers.
 fn nanoseconds(schema: &Type) -> Vec<String> {
     let is_time = |field: &&Arc<Type>| {
         let kind = field.get_basic_info().logical_type_ref();
@@ -134,7 +137,7 @@ fn with_times(row: parquet::record::Row, nanoseconds: &[String]) -> parquet::rec
     parquet::record::Row::new(columns.collect())
 }
 
-/// A time as people write it: without a zone, and without the parts at its end that are zero.
+/// Shortens a timestamp by removing the UTC offset and trailing zero components.
 fn short(time: &str) -> &str {
     let time = time.trim_end_matches(" +00:00");
     let whole = time.trim_end_matches('0').trim_end_matches('.');
@@ -148,7 +151,7 @@ fn object(row: parquet::record::Row, version: ReaderVersion) -> Row {
     columns.collect()
 }
 
-/// A field as JSON; what JSON has no word for (dates, decimals, bytes) is text.
+/// Converts a Parquet value to JSON. Types that JSON lacks (dates, decimals, bytes) become strings.
 fn value(field: Field, version: ReaderVersion) -> Value {
     let float = |number: f64| Number::from_f64(number).map_or(Value::Null, Value::Number);
     match field {
@@ -163,14 +166,15 @@ fn value(field: Field, version: ReaderVersion) -> Value {
         Field::UInt(number) => number.into(),
         Field::ULong(number) => number.into(),
         Field::Float16(number) => float(number.into()),
-        // The shortest number with the same 32 bits: 0.1, and not 0.10000000149011612.
+        // Use the shortest decimal that round-trips as `f32`, so that 0.1 doesn't become
+        // 0.10000000149011612.
         Field::Float(number) if version.is_current() => {
             float(number.to_string().parse().unwrap_or(number.into()))
         }
         Field::Float(number) => float(number.into()),
         Field::Double(number) => float(number),
         Field::Str(text) => text.into(),
-        // Text whose writer did not say that it is.
+        // Some writers store strings without the UTF-8 annotation.
         Field::Bytes(bytes) => String::from_utf8_lossy(bytes.data()).into(),
         Field::Group(row) => Value::Object(object(row, version)),
         Field::ListInternal(list) => {

@@ -1,5 +1,5 @@
-//! What belongs to a question besides its own field: the text that it is about, the row's system message, the turns
-//! before it. Pictures belong to it too, so a row that has some is refused.
+//! Adds a row's context passages, system message and chat history to its question. Rows with
+//! images, video or audio are rejected, because the model accepts only text.
 
 use serde_json::Value;
 
@@ -10,47 +10,48 @@ use super::{
     rows::{Row, field, text},
 };
 
-/// Names of texts that a question is about. Letter case, spaces and `_` don't matter.
+/// Names of context fields. Matching ignores case, spaces and underscores.
 const CONTEXTS: &str = "\
     context passage paragraph article story background situation body document excerpt transcript dialogue \
     premise sentence1 question1 table schema sqlcontext email letter receipt review ticket";
-/// SciQ's name, which earlier releases didn't ask.
+/// SciQ's context field, which older releases didn't include in the prompt.
 const LATER_CONTEXT: &str = "support";
-/// Names of the texts within an object that is a context.
+/// Keys that hold the text if a context field is an object.
 const NESTED: &str = "contexts sentences paragraphs passage_text text";
-/// Names of what stands above a text about which something is asked.
+/// Names of title fields, which are placed before an input document.
 const TITLES: &str = "title subject headline";
-/// Names of a row's own system message.
+/// Names of the field with a row's system message.
 const SYSTEMS: &str = "system systemprompt systemmessage";
-/// That of Gemini's API, which earlier releases didn't read.
+/// Gemini's system message field, which older releases ignored.
 const LATER_SYSTEM: &str = "systeminstruction";
-/// Names of the turns before a question.
+/// Names of the field with the chat history.
 const HISTORIES: &str = "history chathistory";
-/// What follows an `instruction`.
+/// The Alpaca-style field that is appended to an `instruction`.
 pub(super) const INPUT: &str = "input";
-/// Names of what a model that reads text can't be shown, without a number or an `s` behind them.
+/// Names of media fields. A trailing number or `s` is ignored when matching.
 const MEDIA: [&str; 6] = ["image", "picture", "photo", "imagepath", "video", "audio"];
-/// Stands for a picture in a question's text.
+/// The image placeholder of multimodal datasets.
 const IMAGE_MARK: &str = "<image>";
 
-/// Fewest words of a context or a system message. The same names are also used for numbers and labels.
+/// Minimum number of words in a context or system message, because the same field names are also
+/// used for numbers and labels.
 const FEWEST_WORDS: usize = 2;
 
-/// The fields of a source that belong to its questions.
+/// The fields of a source that are included in the prompt along with the question.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parts {
-    /// Texts that stand before the question.
+    /// Fields that are prepended to the question.
     pub contexts: Vec<String>,
-    /// The text that stands behind an instruction.
+    /// The field that is appended to an instruction.
     pub(super) input: Option<String>,
     system: Option<String>,
     history: Option<String>,
-    /// Pictures, films and sounds.
+    /// Fields with images, video or audio.
     media: Vec<String>,
 }
 
 impl Parts {
-    /// The parts that these rows have, and that the format doesn't use otherwise.
+    /// Detects these fields from a sample of rows, ignoring fields that `format` already uses.
     pub fn of(sample: &[Row], names: &[String], format: &RowFormat) -> Self {
         let is_used = |name: &str| {
             let mut template = format.template.fields();
@@ -73,9 +74,12 @@ impl Parts {
             })
         };
         let is_current = format.version.is_current();
-        let later = |known| named(known).filter(move |_| is_current);
-        let input = named(INPUT).next();
-        let input = input.filter(|_| is_instruction(&format.question_field));
+        let later = |known| is_current.then(|| named(known)).into_iter().flatten();
+        let input = if has_question && is_instruction(&format.question_field) {
+            named(INPUT).next().cloned()
+        } else {
+            None
+        };
         let titles = if is_text(&format.question_field) {
             TITLES
         } else {
@@ -94,9 +98,10 @@ impl Parts {
         Self {
             contexts: match &format.context_fields {
                 Some(named) => named.clone(),
-                None => contexts().filter(|_| has_question).cloned().collect(),
+                None if has_question => contexts().cloned().collect(),
+                None => Vec::new(),
             },
-            input: input.filter(|_| has_question).cloned(),
+            input,
             system: named(SYSTEMS)
                 .cloned()
                 .chain(later(LATER_SYSTEM).map(|name| format!("{name}.parts")))
@@ -106,21 +111,21 @@ impl Parts {
         }
     }
 
-    /// All fields that are looked at.
+    /// Returns all fields that have to be read, including media fields.
     pub(super) fn fields(&self) -> impl Iterator<Item = &String> {
         let others = [&self.input, &self.system, &self.history];
         let others = others.into_iter().flatten();
         self.contexts.iter().chain(others).chain(&self.media)
     }
 
-    /// The fields that questions are asked with.
+    /// Returns the fields that are included in the prompt.
     pub(super) fn asked(&self) -> Vec<String> {
         let asked = self.fields().filter(|name| !self.media.contains(name));
         asked.cloned().collect()
     }
 
-    /// A row's question with all that belongs to it.
-    /// A question with a picture is refused.
+    /// Adds the row's contexts, input, chat history and system message to the conversation. Fails
+    /// if the row contains media.
     pub(super) fn add_to(
         &self,
         mut conversation: Conversation,
@@ -133,12 +138,12 @@ impl Parts {
         let has_mark = question.starts_with(IMAGE_MARK) || question.ends_with(IMAGE_MARK);
         if let Some(place) = media.or(has_mark.then_some(IMAGE_MARK)) {
             return Err(format!(
-                "the problem has pictures, film or sound ({place}), and the model reads text alone"
+                "the example has images, video or audio ({place}), but the model accepts only text"
             ));
         }
         let text_of = |name: &String| context(&*field(row, name)?);
         let contexts = self.contexts.iter().filter_map(text_of);
-        // Some files have the whole prompt beside its parts.
+        // Some datasets already include the context in the question.
         let contexts = contexts.filter(|text| !conversation.question.contains(text.trim()));
         let mut texts: Vec<String> = contexts.collect();
         texts.push(std::mem::take(&mut conversation.question));
@@ -164,12 +169,13 @@ impl Parts {
     }
 }
 
-/// True for the field of an instruction, which an input may follow.
+/// Returns whether this is an Alpaca-style `instruction` field, which may come with an `input`.
 pub(super) fn is_instruction(name: &str) -> bool {
     plain(name) == "instruction"
 }
 
-/// A text, or a list of texts with a line each; none where it is empty. Of an object its texts, behind their titles.
+/// Converts a context value to text, or returns `None` if it is empty. List items go on separate
+/// lines. For an object, each passage is prefixed with its title.
 fn context(value: &Value) -> Option<String> {
     let text = match value {
         Value::Object(fields) => {
@@ -199,7 +205,8 @@ fn is_media(name: &str) -> bool {
     MEDIA.contains(&name.strip_suffix('s').unwrap_or(name))
 }
 
-/// A file's name or content. A link is none: tables of products have them beside texts that can be asked alone.
+/// Returns whether the value is a media file's name or content. URLs don't count, because product
+/// tables often have image links next to self-contained text.
 fn is_media_file(value: &Value) -> bool {
     match value {
         Value::String(text) => !text.trim().is_empty() && !text.starts_with("http"),

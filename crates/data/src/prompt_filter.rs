@@ -1,4 +1,5 @@
-//! From the problems of all sources to their prompts, without what was asked before and what is too short or too long.
+//! Converts the examples of all sources to prompts, and removes duplicates, overlap with the
+//! held-out source, and prompts that are too short or too long.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -18,31 +19,31 @@ use super::{
 };
 use tina_config::{BadRows, RunConfig};
 
-/// Between two words on how far the reading is.
+/// Interval between progress messages.
 const NOTE_EVERY: Duration = Duration::from_secs(5);
-/// Prompts far beyond the limit that are named; all are counted.
+/// Maximum number of oversized prompts that are reported individually. All of them are counted.
 const NAMED: usize = 5;
-/// Problems from which on prompts are cached: fewer are read in a moment.
+/// Datasets with fewer prompts aren't cached, because they load quickly anyway.
 const MANY: usize = 50_000;
 
-/// Is told how far the reading is, and what was skipped.
+/// A callback for messages about loading progress and skipped examples.
 pub(super) type Note<'a> = dyn Fn(String) + Sync + 'a;
 
-/// Prompts, and what became of the rows of each source.
+/// The tokenized prompts and the report of each source.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Prepared {
     pub(super) packed: Packed,
     /// The sources to train on.
     pub(super) sources: Vec<Usable>,
-    /// The source of the held-out problems, where it is one of its own.
+    /// The separate held-out source, if there is one.
     pub(super) held_out: Option<Usable>,
-    /// Tokens of every prompt that was made of the sources to train on.
+    /// The token length of every prompt that was rendered from the training sources.
     pub(super) lengths: Vec<u32>,
 }
 
 impl Prepared {
-    /// Reads every source, unless an earlier command with the same files, config and model has kept its prompts. `note`
-    /// is told how far that is.
+    /// Loads all sources, or reuses the cached prompts of an earlier command with the same files,
+    /// config and model. Progress is reported through `note`.
     pub(super) fn read(
         config: &RunConfig,
         sources: &Sources,
@@ -67,42 +68,44 @@ impl Prepared {
             packed: prompt_filter.packed,
             lengths: prompt_filter.lengths,
         };
-        if let Some(file) = file.filter(|_| prepared.lengths.len() >= MANY) {
+        if prepared.lengths.len() >= MANY
+            && let Some(file) = file
+        {
             file.write(&prepared);
         }
         Ok(prepared)
     }
 }
 
-/// Stands for a text: two hashes of it. They are compared within one reading only and never stored.
+/// A 128-bit hash of a text. It is only compared within one load and never stored.
 type Key = [u64; 2];
 
-/// What a problem asks.
+/// The hashes of an example that deduplication compares.
 struct DedupKeys {
     prompt: Key,
     question: Key,
     answer: u64,
 }
 
-/// Takes in the problems of one source after the other.
+/// Deduplicates, renders and length-filters examples, one source at a time.
 struct PromptFilter<'a, 'm> {
     renderer: &'a PromptRenderer<'m>,
     note: &'a Note<'a>,
     bad_rows: BadRows,
-    /// Bounds of a prompt's length, in tokens.
+    /// The allowed prompt length in tokens.
     bounds: RangeInclusive<usize>,
-    /// Prompts and questions that are kept for evaluation.
+    /// Hashes of the prompts and questions in the held-out source.
     held_out: HashSet<Key>,
-    /// The answer of the first problem with each prompt.
+    /// Maps each prompt to the answer hash of its first example.
     prompts: HashMap<Key, u64>,
-    /// Source and answer of the first problem with each question.
+    /// Maps each question to the source index and answer hash of its first example.
     questions: HashMap<Key, (usize, u64)>,
-    /// Tokens of every prompt that was made.
+    /// The token length of every rendered prompt.
     lengths: Vec<u32>,
     packed: Packed,
 }
 
-/// The prompts of a source, by their numbers, and what became of its rows.
+/// The indices of a source's usable prompts, and its report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Usable {
     pub(super) prompts: Vec<u32>,
@@ -112,7 +115,7 @@ pub(super) struct Usable {
 impl<'a, 'm> PromptFilter<'a, 'm> {
     fn new(config: &RunConfig, renderer: &'a PromptRenderer<'m>, note: &'a Note<'a>) -> Self {
         let longest = match config.data.max_prompt_tokens {
-            // The model never reads the tasks themselves.
+            // Environment tasks are never sent to the model directly, so they have no length limit.
             _ if config.has_environment() => usize::MAX,
             0 => renderer.context(),
             limit => limit as usize,
@@ -130,7 +133,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         }
     }
 
-    /// A sieve that leaves out whatever this one has seen.
+    /// Returns a filter that treats everything seen so far as held out.
     fn next(self) -> Self {
         let seen = self.prompts.into_keys().chain(self.questions.into_keys());
         Self {
@@ -142,7 +145,8 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         }
     }
 
-    /// Reads source `number`: keeps its prompts that can be used, in its order, and counts the rest.
+    /// Reads the source with index `number`. Usable prompts are kept in order, and the others are
+    /// counted in the report.
     fn read(&mut self, spec: &SourceSpec, number: usize) -> Result<Usable, DataError> {
         let bad_rows = self.bad_rows;
         let (mut prompts, mut seen, mut noted) = (Vec::new(), 0, Instant::now());
@@ -150,7 +154,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             seen += examples.len();
             prompts.extend(self.take(spec, number, &examples, report)?);
             if noted.elapsed() >= NOTE_EVERY {
-                (self.note)(format!("reading {}: {seen} problems so far", spec.source));
+                (self.note)(format!("reading {}: {seen} examples so far", spec.source));
                 noted = Instant::now();
             }
             Ok(())
@@ -162,7 +166,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         })
     }
 
-    /// The numbers of the prompts of these problems that can be used.
+    /// Filters and stores a batch of examples, and returns the indices of the stored prompts.
     fn take(
         &mut self,
         spec: &SourceSpec,
@@ -187,9 +191,11 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         }
         let longest = *self.bounds.end();
         let (renderer, system) = (self.renderer, spec.system.as_deref());
-        let render = |example: &&Example| match renderer.is_beyond(&example.prompt, longest) {
-            true => Ok(None),
-            false => renderer.render_as(example, system).map(Some),
+        let render = |example: &&Example| {
+            if renderer.is_beyond(&example.prompt, longest) {
+                return Ok(None);
+            }
+            renderer.render_as(example, system).map(Some)
         };
         let rendered: Result<Vec<Option<Prompt>>, DataError> =
             distinct.par_iter().map(render).collect();
@@ -199,7 +205,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
                 report.too_long += 1;
                 if report.too_long <= NAMED {
                     (self.note)(format!(
-                        "skipped: problem {} of {} has {} bytes, far more than the {longest} tokens that a prompt may have",
+                        "skipped: example {} of {} has {} bytes, far more than the prompt limit of {longest} tokens",
                         example.id,
                         spec.source,
                         example.prompt.len()
@@ -223,9 +229,10 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         Ok(prompts)
     }
 
-    /// The answer of a problem before this one that is the same: one asked twice could be both
-    /// trained on and held out. Within a source the whole prompt is compared, since a template may
-    /// add more to the question; between sources the question is, since templates differ.
+    /// Returns the answer hash of an earlier duplicate of this example. Duplicates are dropped
+    /// because they could leak into the held-out set. Within a source, whole prompts are compared,
+    /// since the template may add other fields. Across sources, only questions are compared, since
+    /// templates differ.
     fn before(&self, keys: &DedupKeys, number: usize) -> Option<u64> {
         let same = self.questions.get(&keys.question);
         let elsewhere = same.filter(|(source, _)| *source != number);
@@ -252,9 +259,10 @@ impl DedupKeys {
         let mut answer = DefaultHasher::new();
         example.answer.text().hash(&mut answer);
         Self {
-            prompt: match example.prompt == example.question {
-                true => question,
-                false => key(&example.prompt),
+            prompt: if example.prompt == example.question {
+                question
+            } else {
+                key(&example.prompt)
             },
             question,
             answer: answer.finish(),

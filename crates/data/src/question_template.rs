@@ -1,4 +1,4 @@
-//! How a run puts a question: for those who ask its model later.
+//! Applies a run's prompt template to questions at inference time.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +6,13 @@ use tina_config::RunConfig;
 
 use super::{PromptTemplate, spec::or};
 
-/// A run's prompt template, where nothing but the question is missing in it.
+/// A run's prompt template, in which the question is the only placeholder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QuestionTemplate(PromptTemplate);
 
 impl QuestionTemplate {
-    /// The template of a run's config.
-    /// An error says why a question alone doesn't make a prompt of this run.
+    /// Returns the config's prompt template. Fails if a question alone isn't enough to build the
+    /// run's prompt.
     pub fn of(config: &RunConfig) -> Result<Self, String> {
         if config.has_environment() {
             return Ok(Self(PromptTemplate::field("question")));
@@ -36,7 +36,7 @@ impl QuestionTemplate {
         let is_question = |field: &str| field == "question" || field == question_field;
         let others = fields.iter().filter(|field| !is_question(field));
         let others: Vec<String> = others.map(|field| format!("{{{field}}}")).collect();
-        // A single field is what is asked, whatever it is called.
+        // If the template has a single field, that field is the question, whatever its name.
         if fields.len() > 1 && !others.is_empty() {
             return Err(format!(
                 "its prompt template also needs {}",
@@ -46,20 +46,21 @@ impl QuestionTemplate {
         Ok(Self(template))
     }
 
-    /// The user's message that asks this. A text that has the template's words around it already stays as it is, also if
-    /// its client writes line breaks or blanks in another way.
+    /// Builds the user message for a question. Text that already matches the template, ignoring
+    /// whitespace differences, is returned unchanged.
     pub fn ask(&self, question: &str) -> String {
         let has_words = !without_blanks(&self.fill("")).is_empty()
             && self
                 .cut(&without_blanks(question), without_blanks)
                 .is_some();
-        match has_words || self.question_in(question).is_some() {
-            true => question.to_owned(),
-            false => self.fill(question),
+        if has_words || self.question_in(question).is_some() {
+            question.to_owned()
+        } else {
+            self.fill(question)
         }
     }
 
-    /// The question that a user's message asks, if the message has the template's words around it.
+    /// Extracts the question from a user message that matches the template.
     pub fn question_in<'a>(&self, message: &'a str) -> Option<&'a str> {
         self.cut(message, str::to_owned)
     }

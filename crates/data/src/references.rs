@@ -1,4 +1,4 @@
-//! Gold answers: how the rewards parse them, and whether they can judge by them.
+//! Reports how the reference answers parse, and whether the configured verifiers can use them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,12 +12,12 @@ use tina_reward::{
 use super::Dataset;
 use tina_config::RunConfig;
 
-/// The gold answers of a run's problems.
+/// Statistics about the reference answers of a dataset.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ReferenceReport {
-    /// Of each kind how many, and the first.
+    /// The count and the first example of each kind of answer.
     pub kinds: BTreeMap<String, ReferenceKind>,
-    /// Those by which a reward that counts can judge no completion.
+    /// Number of reference answers that a reward with non-zero weight can't score against.
     pub unjudged: usize,
     pub first_unjudged: Option<UnverifiableReference>,
 }
@@ -25,11 +25,11 @@ pub struct ReferenceReport {
 #[derive(Clone, Debug, Serialize)]
 pub struct ReferenceKind {
     pub count: usize,
-    /// The first, as the data set has it.
+    /// The first answer of this kind, shortened for display.
     pub example: String,
 }
 
-/// A gold answer by which a reward can judge no completion.
+/// A reference answer against which a reward can't score any completion.
 #[derive(Clone, Debug, Serialize)]
 pub struct UnverifiableReference {
     pub problem: String,
@@ -41,19 +41,21 @@ pub struct UnverifiableReference {
 }
 
 impl ReferenceReport {
-    /// Looks at the gold answers of the prompts to train on, and of those held out if they are asked for.
+    /// Analyzes the reference answers of the training set, and of the held-out set if
+    /// `with_held_out` is true.
     pub fn of(config: &RunConfig, data: &Dataset, with_held_out: bool) -> Self {
         Self::of_texts(&config.reward, data.references(with_held_out))
     }
 
-    /// Of problems, their gold answers, and how their commas are read. Equal ones are looked at once: many problems have few answers.
+    /// Analyzes tuples of example id, reference answer and comma convention. Each distinct answer
+    /// is parsed only once, because large datasets often have few distinct answers.
     fn of_texts<'a>(
         rewards: &[Reward],
         references: impl Iterator<Item = (&'a str, &'a str, Comma)>,
     ) -> Self {
         let mut numbers: HashMap<(&str, bool), usize> = HashMap::new();
         let mut distinct: Vec<(&str, &str, Comma, usize)> = Vec::new();
-        // Some problems have none.
+        // Some examples have no reference answer.
         for (example_id, reference, comma) in
             references.filter(|(_, reference, _)| !reference.is_empty())
         {
@@ -102,13 +104,14 @@ impl ReferenceReport {
         references
     }
 
-    /// Why a run would learn too little from its rewards; none: they can judge nine tenths or more.
+    /// Returns an error message if more than 10% of the reference answers can't be verified,
+    /// because the run would get too little reward signal.
     pub fn complaint(&self) -> Option<String> {
         let all: usize = self.kinds.values().map(|kind| kind.count).sum();
         let first = self.first_unjudged.as_ref()?;
         (10 * self.unjudged > all).then(|| {
             format!(
-                "reward {:?} can't judge by {} of {all} gold answers; the first is that of problem {}, \
+                "reward {:?} can't verify {} of {all} reference answers; the first is in example {}, \
                  {:?}: {}; {}",
                 first.reward, self.unjudged, first.problem, first.reference, first.reason, first.help
             )
@@ -116,7 +119,8 @@ impl ReferenceReport {
     }
 }
 
-/// The first reward that counts and can't judge by this answer, its judge, and why.
+/// Finds the first reward with non-zero weight that can't score against this answer. Returns the
+/// reward's name, its verifier and the reason.
 fn unjudged(reference: &ReferenceAnswer, rewards: &[Reward]) -> Option<(String, Judge, String)> {
     let mut counting = rewards.iter().filter(|reward| reward.weight != 0.0);
     counting.find_map(|reward| {
@@ -125,20 +129,21 @@ fn unjudged(reference: &ReferenceAnswer, rewards: &[Reward]) -> Option<(String, 
     })
 }
 
-/// The key that helps where a judge can't judge.
+/// Suggests a config change for reference answers that this verifier can't use.
 fn help(judge: Judge) -> &'static str {
     match judge {
         Judge::Numeric => {
-            "reward.kind = \"accuracy\" reads other answers too, and data.answer = \"number\" leaves them out"
+            "reward.kind = \"accuracy\" also handles non-numeric answers, or data.answer = \"number\" skips them"
         }
         Judge::MathVerify | Judge::Paper | Judge::Reversed => {
-            "published code looks for LaTeX between dollar signs: data.answer_template = \"${answer}$\""
+            "this verifier expects LaTeX between dollar signs: set data.answer_template = \"${answer}$\""
         }
-        // Any gold answer says whether calls are right, if only that none is.
+        // The tool call verifier accepts any reference answer. Plain text means that no call is
+        // expected.
         Judge::Calls => "",
         Judge::Answer | Judge::Boxed => {
-            "data.answer_field names the field with the final answer alone, and data.answer = \"parseable\" \
-             leaves out what is none"
+            "set data.answer_field to a field with only the final answer, or set data.answer = \"parseable\" \
+             to skip answers that don't parse"
         }
     }
 }
@@ -179,7 +184,7 @@ mod tests {
         let numeric = references("kind = \"numeric\"", &answers);
         assert_eq!(numeric.unjudged, 4);
         let complaint = numeric.complaint().expect("refused");
-        for words in ["\"numeric\"", "4 of 6", "problem 1", "\"accuracy\""] {
+        for words in ["\"numeric\"", "4 of 6", "example 1", "\"accuracy\""] {
             assert!(complaint.contains(words), "{complaint}");
         }
         let solution =
@@ -192,7 +197,7 @@ mod tests {
                 .complaint()
                 .is_none_or(|text| text.contains("answer_template"))
         );
-        // A reward that counts for nothing may be blind.
+        // A reward with weight 0 doesn't have to support the reference answers.
         let both = "kind = \"accuracy\"\n[[reward]]\nkind = \"numeric\"\nweight = 0";
         assert!(references(both, &answers).complaint().is_none());
     }

@@ -1,4 +1,4 @@
-//! Turns a problem into the tokens that the model sees: chat template first, then the tokenizer.
+//! Converts an example to prompt tokens by applying the chat template and then the tokenizer.
 
 use std::{
     error::Error,
@@ -27,34 +27,35 @@ use tina_config::RunConfig;
 /// template falls back to. A run that is resumed on another day must render the same prompts.
 const TEMPLATE_TIME: u64 = 1_721_952_000;
 
-/// A text with more bytes for each token that a prompt may have is looked at before it is made a prompt.
+/// Texts with more than this many bytes per allowed token get a cheap length check before they are
+/// rendered.
 const BYTES_PER_TOKEN: usize = 32;
 
-/// Makes prompts for one model.
+/// Renders and tokenizes prompts for one model.
 #[derive(Debug)]
 pub struct PromptRenderer<'a> {
     model: &'a TextModel,
-    /// Prompts share most of their words, and all of their template's.
+    /// Caches the tokens of each word, because prompts share most of their words.
     words: WordEncoder<'a>,
-    /// For the functions of the last problem that had any: most problems have the same.
+    /// The renderer for the most recent tool list. Most examples have the same tools.
     last_tools: Mutex<Option<Arc<ToolRenderer<'a>>>>,
-    /// Calls are held to the schemas of their functions.
+    /// Whether constrained decoding enforces the JSON schemas of tool calls.
     tool_schemas: bool,
-    /// Problems are tasks of an environment: the model is never asked them as they stand.
+    /// Whether examples are environment tasks, which are never sent to the model directly.
     are_tasks: bool,
 }
 
-/// What writes the prompts of problems with the same functions.
+/// Renders the prompts of examples that have the same tools.
 #[derive(Debug)]
 struct ToolRenderer<'a> {
     tools: Arc<ToolList>,
     renderer: Renderer<'a>,
-    /// The form of completions; empty: any text.
+    /// The grammar for constrained decoding, or an empty string for unconstrained text.
     grammar: String,
 }
 
-/// The chat template that a run asks through: the config's, else the model's, told what the config has
-/// for it; none where `data.chat` is false.
+/// Returns the chat template from the config, or else the model's own, with
+/// `data.chat_template_kwargs` applied. Returns `None` if `data.chat` is false.
 fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTemplate>, DataError> {
     if !config.data.chat {
         return Ok(None);
@@ -73,7 +74,7 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
         }
         None => model.chat.clone().ok_or_else(|| {
             let message = "the model has no chat template; set data.chat_template to a file, or data.chat = false to \
-                           ask with the bare text of data.prompt_template";
+                           use data.prompt_template as a raw prompt";
             DataError::Other(message.to_owned())
         })?,
     };
@@ -90,8 +91,8 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
 }
 
 impl<'a> PromptRenderer<'a> {
-    /// Asks the model as the config says. From here on the model has the chat template that the config
-    /// asks through (its own file, or the model's, or none), and what ends a turn in it ends a completion.
+    /// Creates a renderer and installs the configured chat template in `model`. The template's
+    /// end-of-turn token then also ends completions.
     pub fn new(config: &RunConfig, model: &'a mut TextModel) -> Result<Self, DataError> {
         model.set_chat(chat_template(config, model)?);
         let model: &'a TextModel = model;
@@ -104,7 +105,7 @@ impl<'a> PromptRenderer<'a> {
         })
     }
 
-    /// The prompt of a problem that is asked with this system message, if any.
+    /// Renders and tokenizes an example with an optional default system message.
     pub fn render_as(&self, example: &Example, system: Option<&str>) -> Result<Prompt, DataError> {
         let mut grammar = example.grammar.clone();
         let (text, tokens) = match &self.model.chat {
@@ -142,7 +143,8 @@ impl<'a> PromptRenderer<'a> {
         })
     }
 
-    /// What writes a conversation in which functions can be called, as `tina serve` does.
+    /// Returns the renderer for a function-calling conversation. It produces the same prompts as
+    /// `tina serve`.
     fn tools(
         &self,
         template: &'a ChatTemplate,
@@ -160,12 +162,11 @@ impl<'a> PromptRenderer<'a> {
         }
         let functions = chat.tools.functions();
         let renderer = Renderer::new(template, &self.model.tokenizer, functions, Map::new());
-        let grammar = match self.tool_schemas && !functions.is_empty() {
-            true => {
-                let grammar = ToolCallGrammar::new(&renderer, self.model)?;
-                Some(grammar.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
-            }
-            false => None,
+        let grammar = if self.tool_schemas && !functions.is_empty() {
+            let grammar = ToolCallGrammar::new(&renderer, self.model)?;
+            Some(grammar.text_or_calls(&functions.iter().collect::<Vec<_>>())?)
+        } else {
+            None
         };
         let tools = Arc::new(ToolRenderer {
             tools: chat.tools.clone(),
@@ -175,18 +176,18 @@ impl<'a> PromptRenderer<'a> {
         Ok(last.insert(tools).clone())
     }
 
-    /// Whether a text alone has more tokens than these, by a part of it that is long enough to tell.
+    /// Returns whether a very long text exceeds `tokens` tokens, without tokenizing all of it.
     pub(super) fn is_beyond(&self, text: &str, tokens: usize) -> bool {
         text.len() / BYTES_PER_TOKEN > tokens
             && self.model.tokenizer.tokens_beyond(text, tokens).is_some()
     }
 
-    /// The most tokens that the model takes.
+    /// Returns the model's context length in tokens.
     pub(super) fn context(&self) -> usize {
         self.model.config.max_positions
     }
 
-    /// What of the model decides what prompts are, besides the config.
+    /// Returns the model properties that affect prompts, for use in the cache key.
     pub(super) fn identity(&self) -> String {
         let TextModel {
             chat,
@@ -207,7 +208,8 @@ fn failed(example: &Example, error: impl Error + Send + Sync + 'static) -> DataE
     }
 }
 
-/// The text of a conversation that ends with the problem's prompt. Its own system message goes before `system`.
+/// Applies the chat template to an example. The example's own system message takes precedence over
+/// `system`.
 fn render_chat(
     template: &ChatTemplate,
     example: &Example,
@@ -220,25 +222,26 @@ fn render_chat(
     let mut turns = example.earlier.clone();
     turns.push(turn("user", &example.prompt));
     let has_own = turns[0].role == "system";
-    if let Some(system) = system.filter(|_| !has_own) {
+    if !has_own && let Some(system) = system {
         turns.insert(0, turn("system", system));
     }
     let text = render(&turns);
     if turns[0].role != "system" {
         return text;
     }
-    // Some templates refuse a system message, others leave it out.
+    // Some templates reject a system message, and others silently drop it.
     let has_it = |text: &String| text.contains(turns[0].content.trim());
     let is_left_out = !text.as_ref().is_ok_and(has_it)
         && render(&turns[1..]).is_ok_and(|alone| text.as_ref().map_or(true, |t| *t == alone));
-    match (is_left_out, has_own) {
-        (false, _) => text,
-        (true, false) => Err(DataError::NoSystemRole),
-        // A conversation's own is then said with its first turn.
-        (true, true) => {
-            let system = turns.remove(0).content;
-            turns[0].content = format!("{system}\n\n{}", turns[0].content);
-            render(&turns)
-        }
+    if !is_left_out {
+        return text;
     }
+    if !has_own {
+        return Err(DataError::NoSystemRole);
+    }
+    // Merge the example's own system message into its first user message instead.
+
+    let system = turns.remove(0).content;
+    turns[0].content = format!("{system}\n\n{}", turns[0].content);
+    render(&turns)
 }

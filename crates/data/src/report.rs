@@ -1,4 +1,4 @@
-//! Counts what became of each source's rows: used, held out, or skipped and why.
+//! Counts how many rows of each source were used for training, held out or skipped, and why.
 
 use std::fmt;
 
@@ -6,71 +6,71 @@ use serde::{Deserialize, Serialize};
 
 use super::{BadRow, text::WINDOWS_NOTE};
 
-/// What became of all rows.
+/// Row counts for all sources.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DataReport {
     /// The sources to train on, in the config's order.
     pub sources: Vec<SourceReport>,
-    /// `data.held_out_source`, where there is one.
+    /// The report for `data.held_out_source`, if it is set.
     pub held_out_source: Option<SourceReport>,
-    /// Tokens of every prompt that was made of the sources to train on, sorted; also of those that
-    /// were left out for their length.
+    /// The sorted token lengths of the prompts from the training sources, including prompts that
+    /// were dropped for their length.
     #[serde(skip)]
     pub prompt_tokens: Vec<u32>,
 }
 
-/// What became of a source's rows: each is counted once.
+/// Row counts for one source. Each row is counted once.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SourceReport {
-    /// As the config names it.
+    /// The source as it is written in the config.
     pub source: String,
-    /// The field that holds the question; none for built-in problems.
+    /// The field that holds the question, or `None` for built-in tasks.
     pub question_field: Option<String>,
     pub answer_field: Option<String>,
-    /// Other fields that belong to the question and are asked with it, such as a passage.
+    /// Other fields that are included in the prompt, such as a passage.
     pub asked_with: Vec<String>,
-    /// Fields that a model is neither asked nor expected to answer.
+    /// Fields that are used in neither the prompt nor the reference answer.
     pub not_asked: Vec<String>,
-    /// What looks wrong in the problems, each with what mends it.
+    /// Likely mistakes in the dataset, each with a suggested fix.
     pub warnings: Vec<String>,
-    /// Problems that are answered by the letter of a choice, and asked without choices.
+    /// Number of examples whose answer is a choice letter, but whose prompt lists no choices.
     pub without_choices: usize,
-    /// In its gold answers a comma stands before decimals: `3,14`.
+    /// Whether the reference answers use a decimal comma, as in `3,14`.
     pub decimal_comma: bool,
-    /// Its text isn't UTF-8, and was read as Windows-1252.
+    /// Whether the text was decoded as Windows-1252 because it isn't UTF-8.
     pub is_windows: bool,
-    /// Its share of the prompts drawn, where sources have weights.
+    /// The fraction of prompts that are sampled from this source, if sources have weights.
     pub share: Option<f64>,
     pub rows: usize,
-    /// Rows that are no problems.
+    /// Number of rows that couldn't be converted to examples.
     pub bad: usize,
-    /// The first for each reason.
+    /// The first bad row for each distinct error.
     pub first_bad: Vec<BadRow>,
-    /// Left out by `data.filter`.
+    /// Number of rows dropped by `data.filter`.
     pub filtered: usize,
-    /// Left out by `data.answer`.
+    /// Number of rows dropped by `data.answer`.
     pub unfit_answer: usize,
-    /// Left out because the same prompt, or the same question in another source, stands before it.
+    /// Number of duplicates, which repeat an earlier prompt or a question from another source.
     pub repeated: usize,
-    /// Of those, how many have another gold answer than the first.
+    /// Number of duplicates whose reference answer differs from that of the first occurrence.
     pub conflicting: usize,
-    /// Left out because `data.held_out_source` asks the same.
+    /// Number of rows dropped because they also occur in `data.held_out_source`.
     pub in_held_out: usize,
-    /// Left out by `data.min_prompt_tokens`.
+    /// Number of rows dropped by `data.min_prompt_tokens`.
     pub too_short: usize,
-    /// Left out by `data.max_prompt_tokens`.
+    /// Number of rows dropped by `data.max_prompt_tokens`.
     pub too_long: usize,
-    /// Left out by `data.limit`.
+    /// Number of rows dropped by `data.limit`.
     pub over_limit: usize,
-    /// Left out by `data.pass_rate`: the base model solves them too seldom.
+    /// Number of rows dropped by `data.pass_rate` because the base model's pass rate is too low.
     pub too_hard: usize,
-    /// Left out by `data.pass_rate`: the base model solves them too often.
+    /// Number of rows dropped by `data.pass_rate` because the base model's pass rate is too high.
     pub too_easy: usize,
     pub train: usize,
     pub held_out: usize,
 }
 
-/// The names of fields for a person. Of wide tables only some are named, since more would hide the rest.
+/// Formats field names for display, truncating the list for wide tables.
 pub fn first_names(names: &[String]) -> String {
     let (named, others) = names.split_at(names.len().min(20));
     let more = match others.len() {
@@ -81,38 +81,43 @@ pub fn first_names(names: &[String]) -> String {
 }
 
 impl SourceReport {
-    /// Which fields questions and answers are from; none for built-in problems.
+    /// Describes which fields hold the question and the answer. Returns `None` for built-in tasks.
     pub fn fields(&self) -> Option<String> {
         let (question, answer) = (self.question_field.as_ref()?, self.answer_field.as_ref());
-        let with = match self.asked_with.is_empty() {
-            true => String::new(),
-            false => format!(" with {}", self.asked_with.join(", ")),
+        let with = if self.asked_with.is_empty() {
+            String::new()
+        } else {
+            format!(" with {}", self.asked_with.join(", "))
         };
         let answer = answer.map_or_else(String::new, |answer| format!(", answer: {answer:?}"));
-        let comma = match self.decimal_comma {
-            true => ", with decimal commas",
-            false => "",
+        let comma = if self.decimal_comma {
+            ", with decimal commas"
+        } else {
+            ""
         };
         Some(format!("question: {question:?}{with}{answer}{comma}"))
     }
 
-    /// What a person should know of the questions before a run learns from them, a line each.
+    /// Returns the warnings and notes to show before training, one per line.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = self.warnings.clone();
         if !self.not_asked.is_empty() {
-            notes.push(format!("not asked: {}", first_names(&self.not_asked)));
+            notes.push(format!(
+                "not in the prompt: {}",
+                first_names(&self.not_asked)
+            ));
         }
         if 2 * self.without_choices > self.rows {
             notes.push(format!(
-                "{} problems are answered by the letter of a choice, but no field with the choices was found: if there is \
-                 one, name it in data.prompt_template, as {{choices}}",
+                "{} examples have a choice letter as their answer, but no field with the choices was found: if \
+                 there is one, add it to data.prompt_template, as in {{choices}}",
                 self.without_choices
             ));
         }
         notes
     }
 
-    /// What was left out, and why: words for each reason that there was.
+    /// Returns a count and a description for each reason that rows were dropped.
     fn left_out(reports: &[&Self]) -> Vec<String> {
         let sum = |count: fn(&Self) -> usize| reports.iter().copied().map(count).sum::<usize>();
         [
@@ -149,13 +154,13 @@ impl fmt::Display for SourceReport {
 }
 
 impl DataReport {
-    /// The first bad row of each source for each reason.
+    /// Returns the first bad row for each distinct error in each source.
     pub fn first_bad(&self) -> impl Iterator<Item = &BadRow> {
         let sources = self.sources.iter().chain(&self.held_out_source);
         sources.flat_map(|report| &report.first_bad)
     }
 
-    /// For a person: how many problems there are, what was left out, and what to know of each source.
+    /// Formats the example counts, the dropped rows and the notes on each source.
     pub fn summary(&self) -> String {
         let mut summary = self.counts();
         for source in &self.sources {
@@ -170,14 +175,14 @@ impl DataReport {
         summary
     }
 
-    /// How many problems there are, and what was left out.
+    /// Formats the number of training and held-out examples, and of dropped rows.
     pub(super) fn counts(&self) -> String {
         let sources: Vec<&SourceReport> = self.sources.iter().collect();
         let train: usize = sources.iter().map(|report| report.train).sum();
         let all = sources.iter().copied().chain(&self.held_out_source);
         let held_out: usize = all.map(|report| report.held_out).sum();
         let mut words = vec![
-            format!("{train} problems to train on"),
+            format!("{train} examples to train on"),
             format!("{held_out} held out"),
         ];
         words.extend(SourceReport::left_out(&sources));

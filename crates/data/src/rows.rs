@@ -1,4 +1,4 @@
-//! Rows of any file format, as JSON objects. A field is found by its path.
+//! Represents the rows of any file format as JSON objects, and looks up fields by name or path.
 
 use std::{borrow::Cow, io::BufRead as _};
 
@@ -16,10 +16,10 @@ use super::{
 /// One row of a file.
 pub type Row = Map<String, Value>;
 
-/// The rows of a file, one after the other; an error ends them.
+/// An iterator over the rows of a file. Callers stop at the first error.
 pub type Rows = Box<dyn Iterator<Item = Result<RawRow, DataError>>>;
 
-/// A row as a file has it. JSON is not parsed yet, so that this can be done on all cores.
+/// A row as read from a file. JSON parsing is deferred, so that it can run in parallel.
 #[derive(Clone, Debug)]
 pub struct RawRow {
     number: usize,
@@ -29,13 +29,13 @@ pub struct RawRow {
 #[derive(Clone, Debug)]
 enum Content {
     Json(Vec<u8>),
-    /// JSON that people may have written by hand.
+    /// JSON that is parsed leniently, because it may be hand-written.
     Typed(Vec<u8>),
     Ready(Result<Row, String>),
 }
 
 impl RawRow {
-    /// A row of JSON, read as this version does.
+    /// Wraps unparsed JSON, to be parsed by the rules of `version`.
     pub(super) fn json(number: usize, text: Vec<u8>, version: ReaderVersion) -> Self {
         let content = match version {
             ReaderVersion::Current => Content::Typed(text),
@@ -49,8 +49,8 @@ impl RawRow {
         Self { number, content }
     }
 
-    /// Its line, or its number in a Parquet file or a JSON list, counted from 1; and the row, or what is wrong
-    /// with it.
+    /// Returns the row's number and the parsed row or an error. The number counts from 1, and is
+    /// the line number or the position in a Parquet file or JSON list.
     pub fn parse(self) -> (usize, Result<Row, String>) {
         let row = match self.content {
             Content::Ready(row) => row,
@@ -64,13 +64,13 @@ impl RawRow {
     }
 }
 
-/// Rows that are parsed already, counted from 1.
+/// Numbers already parsed rows, starting at 1.
 pub(super) fn numbered(rows: Vec<Row>) -> impl Iterator<Item = RawRow> {
     let rows = rows.into_iter().enumerate();
     rows.map(|(index, row)| RawRow::ready(index + 1, Ok(row)))
 }
 
-/// A row for each line, by its number from 1. Lines without data are passed over.
+/// Reads one row per line, numbered from 1. Blank lines and comments are skipped.
 pub(super) fn of_lines(
     input: Text,
     name: &str,
@@ -85,12 +85,12 @@ pub(super) fn of_lines(
     }))
 }
 
-/// What a column is called that has no name, by its place from 0.
+/// Returns the generated name of an unnamed column, given its zero-based index.
 pub(super) fn place_name(place: usize) -> String {
     format!("column_{}", place + 1)
 }
 
-/// The row of a line that has a list instead of an object: `["1 + 1?", 2]`.
+/// Parses a line that contains a list instead of an object, such as `["1 + 1?", 2]`.
 fn list_of_line(line: &[u8]) -> Option<Row> {
     let text = checked(line.trim_ascii()).ok()?;
     let text = text.strip_suffix(',').unwrap_or(text);
@@ -106,13 +106,13 @@ fn list_of_line(line: &[u8]) -> Option<Row> {
     )
 }
 
-/// Whether a list is a row: at least a question and an answer.
+/// Returns whether a list can be a row, which needs at least two values and no nesting.
 pub(super) fn are_cells(items: &[Value]) -> bool {
     items.len() > 1 && !items.iter().any(|item| item.is_array() || item.is_object())
 }
 
-/// A field of a row: by its name, or, where no field has that name, by a path through what is
-/// nested: `extra.answer`, `choices.0`. A path goes on inside a text that holds a JSON object or list.
+/// Looks up a field by its exact name, or else by a nested path such as `extra.answer` or
+/// `choices.0`. A path can descend into a string that contains a JSON object or list.
 pub fn field<'a>(row: &'a Row, path: &str) -> Option<Cow<'a, Value>> {
     if let Some(value) = row.get(path) {
         return Some(marked_texts(row, value).map_or(Cow::Borrowed(value), Cow::Owned));
@@ -122,8 +122,8 @@ pub fn field<'a>(row: &'a Row, path: &str) -> Option<Cow<'a, Value>> {
     walk(row.get(*first)?, rest)
 }
 
-/// What doccano and spaCy mark in a row's `text` by `[start, end, label]`, as JSON: the texts for each label. A model can
-/// learn to repeat these, but not to count characters.
+/// Converts doccano and spaCy span annotations (`[start, end, label]`) to a JSON object that lists
+/// the annotated texts for each label. A model can learn to copy text, but not to count characters.
 fn marked_texts(row: &Row, spans: &Value) -> Option<Value> {
     let spans = spans.as_array().filter(|spans| !spans.is_empty())?;
     let text = row.get("text")?.as_str()?;
@@ -152,8 +152,7 @@ fn walk<'a>(value: &'a Value, steps: &[&str]) -> Option<Cow<'a, Value>> {
     }
 }
 
-/// A value as the text of a question, an answer or a part of a prompt; none for null, lists and
-/// objects.
+/// Converts a scalar value to text. Returns `None` for null, lists and objects.
 pub fn text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -163,7 +162,7 @@ pub fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// A value as the text of a question: as [`text`], or the items of a list of texts.
+/// Converts a value to question text. This is like [`text`], but also joins the items of a list.
 pub fn question(value: &Value) -> Option<String> {
     let text = match value {
         Value::Array(items) => {
@@ -175,17 +174,20 @@ pub fn question(value: &Value) -> Option<String> {
     (!text.trim().is_empty()).then_some(text)
 }
 
-/// The answers that a value holds, any of which is right: a text or a number, a list of them, the last answer of a
-/// conversation, or the labels that an object says yes to.
+/// Returns the acceptable answers in a value. The value may be a scalar, a list, a conversation
+/// that ends with the answer, or an object with one-hot labels.
 pub fn answers(value: &Value) -> Option<Vec<String>> {
     answers_as(value, ReaderVersion::Current)
 }
 
-/// [`answers`] as this version reads them.
+/// Like [`answers`], for a specific reader version.
 pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<String>> {
     let is_current = version.is_current();
-    // SQuAD has each answer with its place.
-    let of_item = |item: &Value| text(item.get("text").filter(|_| is_current).unwrap_or(item));
+    // SQuAD stores each answer as an object with its text and offset.
+    let of_item = |item: &Value| match item.get("text") {
+        Some(answer) if is_current => text(answer),
+        _ => text(item),
+    };
     let all = match (last_answer(value, version), value) {
         (Some(answer), _) => vec![answer],
         (None, Value::Array(rows)) if is_current && is_grid(rows) => vec![value.to_string()],
@@ -198,7 +200,7 @@ pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<St
     (!filled.is_empty()).then_some(filled)
 }
 
-/// Whether these are rows of numbers, which are one answer together.
+/// Returns whether this is a grid of numbers, which counts as a single answer.
 fn is_grid(rows: &[Value]) -> bool {
     let has_numbers = |row: &Value| {
         row.as_array()
@@ -207,7 +209,7 @@ fn is_grid(rows: &[Value]) -> bool {
     !rows.is_empty() && rows.iter().all(has_numbers)
 }
 
-/// The labels with a 1, as spaCy writes them: `{"spam": 1.0, "ham": 0.0}`.
+/// Returns the positive labels of an object in spaCy's format: `{"spam": 1.0, "ham": 0.0}`.
 fn labelled(labels: &Row) -> Option<Vec<String>> {
     let is = |value: &Value| {
         let number = value.as_f64().or(value.as_bool().map(f64::from))?;
@@ -219,7 +221,7 @@ fn labelled(labels: &Row) -> Option<Vec<String>> {
     (labels.len() > 1).then(|| correct.map(|(name, _)| (*name).clone()).collect())
 }
 
-/// A value as a number: one, or text that is one.
+/// Converts a number or a numeric string to a float.
 pub fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Number(number) => number.as_f64(),
@@ -228,7 +230,7 @@ pub fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// A value in an error message: its beginning, where it is long.
+/// Formats a value for an error message, truncated to 80 characters.
 pub(super) fn shown(value: &Value) -> String {
     let text = value.to_string();
     match text.char_indices().nth(80) {

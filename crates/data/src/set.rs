@@ -1,8 +1,8 @@
-//! The prompts of a run.
+//! The tokenized dataset of a run.
 //!
-//! 1. The problems of every source are read, filtered and tokenized, once: [`Prepared`].
-//! 2. Some are held out for evaluation; no training prompt is among them.
-//! 3. [`Dataset::prompts_of_step`] draws each step's prompts, by the seed and the step alone.
+//! 1. The examples of every source are read, filtered and tokenized once, as [`PreparedPrompts`].
+//! 2. A held-out set is split off for evaluation. It never overlaps with the training set.
+//! 3. [`Dataset::prompts_of_step`] selects each step's prompts from only the seed and the step.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -28,33 +28,34 @@ use super::{
 };
 use tina_config::{BadRows, RunConfig, Shares};
 
-/// A problem as the model is asked it.
+/// A rendered and tokenized example.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prompt {
-    /// Name of the problem in its source; before it, where there are several sources, theirs.
+    /// The example's id, prefixed with the name of its source if there are several sources.
     pub id: String,
     /// The whole text that the model continues, chat template applied.
     pub text: String,
-    /// The text's tokens: what the sampler sees, and the learner trains on.
+    /// The token ids of `text`, which both the sampler and the learner use.
     pub tokens: Vec<u32>,
     pub reference: ReferenceAnswer,
-    /// The form that completions must have. It is empty if the problem names none.
+    /// The grammar for constrained decoding, or an empty string if the example has none.
     pub grammar: String,
-    /// The problem's whole row as JSON, where a program scores.
+    /// The example's whole row as JSON, for external reward programs.
     pub row: Option<Arc<str>>,
 }
 
-/// The prompts of a run.
+/// The training and held-out prompts of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Dataset {
     prompts: Arc<Packed>,
-    /// What training draws from, by number: one list where every problem comes once an epoch, else one for each
-    /// source that has a weight, or for each label (`data.balance_labels`).
+    /// Pools of training prompt indices. There is a single pool by default, one per source if
+    /// sources have weights, and one per label with `data.balance_labels`.
     train: Vec<Vec<u32>>,
-    /// Which of the lists each prompt is drawn from, where there are several.
+    /// Chooses the pool for each prompt, if there are several pools.
     mixture: Option<Mixture>,
     held_out: Vec<u32>,
-    /// Of a part of another set: the place that each held-out prompt has there. Empty: it is the whole.
+    /// If this is a subset of another dataset, the index of each held-out prompt in that dataset.
+    /// Otherwise it is empty.
     places: Vec<u32>,
     report: DataReport,
     seed: u64,
@@ -64,12 +65,12 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    /// Reads the problems that the config names, and tokenizes each once.
+    /// Loads and tokenizes the examples that the config specifies.
     pub fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Self, DataError> {
         Self::read(config, renderer, ReaderVersion::Current, &|_| {})
     }
 
-    /// Loads the problems with this version of the reader, and tells `note` of the progress.
+    /// Loads the dataset with a specific reader version, and reports progress through `note`.
     pub fn read(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
@@ -82,7 +83,7 @@ impl Dataset {
         Ok(Self { version, ..data })
     }
 
-    /// Splits prompts into those to train on and those held out.
+    /// Splits the prompts into the training set and the held-out set.
     fn split(
         config: &RunConfig,
         specs: &[SourceSpec],
@@ -107,9 +108,10 @@ impl Dataset {
         }
         let nothing_left = |report: &DataReport| {
             let sources: Vec<String> = report.sources.iter().map(ToString::to_string).collect();
-            let kept = match has_own {
-                true => String::new(),
-                false => format!("; data.held_out keeps {wanted} problems for evaluation"),
+            let kept = if has_own {
+                String::new()
+            } else {
+                format!("; data.held_out keeps {wanted} examples for evaluation")
             };
             DataError::Other(format!(
                 "nothing is left to train on: {}{kept}",
@@ -149,9 +151,9 @@ impl Dataset {
         })
     }
 
-    /// Leaves out of training what the base model solves too seldom or too often. `rates`: the share of its right
-    /// completions for each prompt of [`Dataset::train`].
-    /// It is an error if fewer are left than a step asks for, or none of a source that has a weight.
+    /// Filters the training set by difficulty. `rates` holds the base model's pass rate for each
+    /// prompt of [`Dataset::train`]. Fails if too few prompts remain for one step, or if a weighted
+    /// source becomes empty.
     pub fn keep_pass_rates(
         &mut self,
         rates: &[f64],
@@ -170,8 +172,8 @@ impl Dataset {
         }
         if self.train_len() < self.prompts_per_step || self.train.iter().any(Vec::is_empty) {
             return Err(DataError::Other(format!(
-                "data.pass_rate: too few problems are left; a step asks {}, and every source needs one: widen the \
-                 range, or bring more problems ({})",
+                "data.pass_rate: too few examples are left; a step needs {}, and every source needs at least \
+                 one: widen the range, or add more examples ({})",
                 self.prompts_per_step,
                 self.report.counts()
             )));
@@ -179,25 +181,26 @@ impl Dataset {
         Ok(())
     }
 
-    /// Prompts to evaluate on, and nothing to train on.
+    /// Creates an evaluation-only dataset from these prompts.
     pub fn to_evaluate(prompts: &[Prompt]) -> Self {
         let mut packed = Packed::default();
         let held_out = prompts.iter().map(|prompt| packed.push(prompt)).collect();
         Self::over(Arc::new(packed), held_out)
     }
 
-    /// What this one trains on, to evaluate on.
+    /// Returns an evaluation-only dataset of this dataset's training prompts.
     pub fn train_to_evaluate(&self) -> Self {
         Self::over(self.prompts.clone(), self.train.concat())
     }
 
-    /// Splits [`Self::train_to_evaluate`] into the `count` prompts that training asks first, in this order, and all
-    /// others.
+    /// Splits [`Self::train_to_evaluate`] into the first `count` distinct prompts in training
+    /// order, and all the others.
     pub fn split_to_evaluate(&self, count: usize) -> (Self, Self) {
         let whole = self.train.concat();
         let place = |(number, place): (&u32, u32)| (key(&self.prompts.tokens(*number)), place);
         let places: HashMap<u64, u32> = whole.iter().zip(0..).map(place).collect();
-        // Prompts repeat where sources have weights. Those of a source that is hardly ever drawn aren't waited for.
+        // Prompts repeat if sources have weights. Bound the search, so that it doesn't wait for a
+        // source with a tiny weight.
         let scheduled = (1..).flat_map(|step| self.prompts_of_step(step));
         let mut first = Vec::new();
         for prompt in scheduled.take(8 * count) {
@@ -229,9 +232,9 @@ impl Dataset {
         }
     }
 
-    /// The prompts of a step, in order; steps count from 1. Training goes through all problems (of
-    /// each source by itself, where sources have weights), then again in a new order; a step may
-    /// span two such rounds. The prompts are a function of the seed and the step alone.
+    /// Returns the prompts of a step. Steps count from 1, and the result depends only on the seed
+    /// and the step. Each epoch visits every example once in a new order, and a step may span two
+    /// epochs. Weighted sources each have their own epochs.
     pub fn prompts_of_step(&self, step: u64) -> Vec<Arc<Prompt>> {
         let first = step
             .saturating_sub(1)
@@ -254,9 +257,9 @@ impl Dataset {
             .collect()
     }
 
-    /// The prompt of a group that takes the place of one without spread: drawn from all training
-    /// prompts, the sources in their shares, by the seed, the step and the group's number in it. It
-    /// is no part of the order in which training goes through the problems.
+    /// Samples a replacement prompt for a group whose rewards have zero variance (dynamic
+    /// sampling). The choice respects the source weights, and depends only on the seed, the step
+    /// and the group's number. It doesn't affect the epoch order.
     pub fn replacement(&self, step: u64, number: u32) -> Option<Arc<Prompt>> {
         let mut hash = Sha256::default();
         hash.update(b"tina data replacement ");
@@ -272,24 +275,26 @@ impl Dataset {
         Some(self.prompts.get(*drawn))
     }
 
-    /// The order in which a list is gone through for the nth time.
+    /// Returns the order of a pool's prompts in the given epoch.
     fn order(&self, pool: usize, round: u64) -> Vec<usize> {
         let size = self.train[pool].len();
-        match (self.shuffle, pool) {
-            (false, _) => (0..size).collect(),
-            (true, 0) => order_by("epoch", self.seed, round, size),
-            (true, pool) => order_by(&format!("epoch of source {pool} "), self.seed, round, size),
+        if !self.shuffle {
+            return (0..size).collect();
+        }
+        match pool {
+            0 => order_by("epoch", self.seed, round, size),
+            _ => order_by(&format!("epoch of source {pool} "), self.seed, round, size),
         }
     }
 
-    /// The first `count` prompts that training never sees, in a fixed order.
+    /// Returns the first `count` held-out prompts, in a fixed order.
     pub fn held_out(&self, count: usize) -> Vec<Arc<Prompt>> {
         let first = self.held_out.iter().take(count);
         first.map(|number| self.prompts.get(*number)).collect()
     }
 
-    /// The problems of the first `count` held-out prompts, each with its system message. A set keeps only prompts, so the
-    /// config's sources are read again.
+    /// Returns the examples and system messages of the first `count` held-out prompts. This reads
+    /// the sources again, because the dataset stores only rendered prompts.
     pub fn held_out_problems(
         &self,
         config: &RunConfig,
@@ -317,11 +322,11 @@ impl Dataset {
             .iter()
             .map(|prompt| by_text.remove(&prompt.text))
             .collect();
-        let changed = "their files have changed while they were read; try again";
-        found.ok_or_else(|| DataError::source("the held-out problems", changed))
+        let changed = "the dataset files changed while they were being read; try again";
+        found.ok_or_else(|| DataError::source("the held-out examples", changed))
     }
 
-    /// The place of a held-out prompt in the set that this one is a part of.
+    /// Returns the index of a held-out prompt in the dataset that this one is a subset of.
     pub fn place(&self, number: u32) -> u32 {
         self.places.get(number as usize).copied().unwrap_or(number)
     }
@@ -330,24 +335,30 @@ impl Dataset {
         self.held_out.len()
     }
 
-    /// Every prompt that training goes through, source by source.
+    /// Iterates over all training prompts, pool by pool.
     pub fn train(&self) -> impl Iterator<Item = Arc<Prompt>> {
         let all = self.train.iter().flatten();
         all.map(|number| self.prompts.get(*number))
     }
 
-    /// Problem and gold answer of every prompt to train on, then of those held out if they are asked for.
+    /// Iterates over the id, reference answer and comma convention of each training prompt, and
+    /// then of each held-out prompt if `with_held_out` is true.
     pub(super) fn references(
         &self,
         with_held_out: bool,
     ) -> impl Iterator<Item = (&str, &str, Comma)> {
-        let held_out = self.held_out.iter().filter(move |_| with_held_out);
+        let held_out = if with_held_out {
+            &self.held_out[..]
+        } else {
+            &[]
+        };
         let all = self.train.iter().flatten().chain(held_out);
         let prompts = &self.prompts;
         all.map(|at| (prompts.id(*at), prompts.reference(*at), prompts.comma(*at)))
     }
 
-    /// Prompts that training goes through: the size of an epoch, whatever the sources' weights.
+    /// Returns the number of training prompts, which is the size of an epoch regardless of source
+    /// weights.
     pub fn train_len(&self) -> usize {
         self.train.iter().map(Vec::len).sum()
     }
@@ -356,14 +367,14 @@ impl Dataset {
         &self.report
     }
 
-    /// Tokens of the longest prompt.
+    /// Returns the length of the longest prompt in tokens.
     pub fn longest_prompt(&self) -> usize {
         let all = self.train.iter().flatten().chain(&self.held_out);
         let lengths = all.map(|number| self.prompts.length(*number));
         lengths.max().unwrap_or(0)
     }
 
-    /// Changes when any prompt, gold answer or their order does: SHA-256, in hex.
+    /// Returns a hex SHA-256 digest of all prompts and reference answers, in order.
     pub fn digest(&self) -> String {
         let mut hash = Sha256::default();
         let mut bytes = b"tina problems ".to_vec();
@@ -389,14 +400,14 @@ impl Dataset {
         hex(&hash.finish())
     }
 
-    /// One line for a person: how many problems there are, and what was left out.
+    /// Formats the example counts and the dropped rows for display.
     pub fn summary(&self) -> String {
         self.report.summary()
     }
 }
 
-/// The held-out prompts, from a source of their own, and what became of its rows. There are `data.held_out` of them, or
-/// all that the source has.
+/// Selects up to `data.held_out` prompts from a separate held-out source, and updates the source's
+/// report.
 fn held_out_of(
     config: &RunConfig,
     prompts: Vec<u32>,
@@ -404,7 +415,7 @@ fn held_out_of(
 ) -> Result<(Vec<u32>, SourceReport), DataError> {
     if prompts.is_empty() && config.data.held_out > 0 {
         return Err(DataError::Other(format!(
-            "data.held_out_source: none of its problems can be asked ({report})"
+            "data.held_out_source: it has no usable examples ({report})"
         )));
     }
     let wanted = config.data.held_out.min(prompts.len());
@@ -414,7 +425,7 @@ fn held_out_of(
     Ok((chosen.collect(), report))
 }
 
-/// Cuts the prompts of source `at` down to its limit; 0: it has none.
+/// Truncates or subsamples the prompts of source `at` to `limit`. A limit of 0 means no limit.
 fn limit(
     config: &RunConfig,
     pool: &mut Vec<u32>,
@@ -436,14 +447,14 @@ fn limit(
     report.train = pool.len();
 }
 
-/// Stands for a prompt: a hash of its tokens, which is compared within one set only.
+/// Hashes a prompt's tokens. The hash isn't stable, so it must only be compared within one dataset.
 fn key(tokens: &[u32]) -> u64 {
     let mut hasher = DefaultHasher::new();
     tokens.hash(&mut hasher);
     hasher.finish()
 }
 
-/// Prompts in a list for each right answer, whose letters may be written large or small.
+/// Groups prompts by their reference answer, ignoring case.
 fn by_label(prompts: &[u32], packed: &Packed) -> Vec<Vec<u32>> {
     let mut lists = BTreeMap::<String, Vec<u32>>::new();
     for prompt in prompts {
@@ -453,7 +464,7 @@ fn by_label(prompts: &[u32], packed: &Packed) -> Vec<Vec<u32>> {
     lists.into_values().collect()
 }
 
-/// From which source each prompt is drawn, where the sources have weights.
+/// Builds the mixture and records each source's share, if the sources have weights.
 fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixture> {
     let weights: Option<Vec<f64>> = sources.iter().map(|source| source.weight).collect();
     let weights = weights?;
@@ -464,7 +475,8 @@ fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixtu
     Some(Mixture::new(&weights))
 }
 
-/// Takes `wanted` prompts out of the lists, drawn from all of them alike.
+/// Removes `wanted` prompts, sampled uniformly across all pools, and returns them as the held-out
+/// set.
 fn hold_out(
     pools: &mut [Vec<u32>],
     wanted: usize,
@@ -490,7 +502,7 @@ fn hold_out(
     held_out
 }
 
-/// `0..size` in an order that follows from the run's seed, for one purpose.
+/// Returns a seeded permutation of `0..size`. Each `purpose` gets an independent random stream.
 fn order_by(purpose: &str, seed: u64, number: u64, size: usize) -> Vec<usize> {
     let mut hash = Sha256::default();
     hash.update(b"tina data ");

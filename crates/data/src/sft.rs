@@ -1,5 +1,4 @@
-//! The examples that the first steps of a run learn from (`[sft]`): what the model should have answered to each
-//! prompt, as tokens.
+//! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
 
 use std::collections::HashMap;
 
@@ -11,25 +10,26 @@ use tina_reward::calls::{Call, WantedCall};
 
 use super::{DataError, Dataset, Prompt, conversation::turn, object, rows};
 
-/// What stands for the answer while a chat template is taken apart.
+/// A placeholder for finding the assistant's response in a rendered chat template.
 const ANSWER: &str = "@answer@";
 
-/// What a step of a warm-up learns to answer to a prompt.
+/// The SFT target for one prompt.
 #[derive(Clone, Debug)]
 pub struct SftExample {
-    /// The answer, with the token that ends it.
+    /// The target tokens, including the end-of-turn token.
     pub tokens: Vec<u32>,
-    /// False where the model has found no right answer to the prompt: nothing is learnt from it.
+    /// False if rejection sampling found no correct completion for the prompt. Such an example
+    /// doesn't contribute to the loss.
     pub is_right: bool,
 }
 
-/// For each step of a warm-up the examples for its prompts, in their order. Empty where the steps' own completions are the
-/// examples.
+/// The targets for each SFT step, in prompt order. This is empty if the steps train on their own
+/// rollouts.
 pub type SftSchedule = Vec<Vec<SftExample>>;
 
-/// The examples of a run's warm-up. `own` has answers that the model itself has given, by the tokens of their prompts; empty:
-/// it learns from given ones.
-/// A problem without an answer, or with one that is longer than a completion may be, is an error.
+/// Builds the targets for a run's SFT steps. `own` maps prompt tokens to completions that the model
+/// generated itself. Other prompts use the answer from the dataset. Fails if an example has no
+/// target, or if its target is longer than the completion limit.
 pub fn examples(
     config: &RunConfig,
     model: &TextModel,
@@ -46,7 +46,7 @@ pub fn examples(
         }
         let failed = |message: String| {
             DataError::Other(format!(
-                "sft: the example of problem {} can't be used: {message}",
+                "sft: example {} can't be used: {message}",
                 prompt.id
             ))
         };
@@ -56,7 +56,7 @@ pub fn examples(
         let max_tokens = config.max_tokens() as usize;
         match tokens.len() {
             length if length > max_tokens => Err(failed(format!(
-                "it has {length} tokens, but completions have {max_tokens} at most: raise sampling.max_tokens to {length}"
+                "its target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
             ))),
             _ => Ok(SftExample {
                 tokens,
@@ -71,7 +71,8 @@ pub fn examples(
     steps.map(of_step).collect()
 }
 
-/// The tokens with which the model would give this answer to a prompt, and end its turn. Calls are given as JSON.
+/// Tokenizes an answer as the model's response to `prompt`, including the end-of-turn token. Tool
+/// calls are passed as JSON.
 pub fn answer_tokens(
     model: &TextModel,
     answer: &str,
@@ -81,12 +82,13 @@ pub fn answer_tokens(
     turn.unwrap_or_default().tokens(model, answer, prompt)
 }
 
-/// The text that the model should have answered.
+/// Returns the target text, which is the solution field if one is configured and otherwise the
+/// reference answer.
 fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, String> {
     let Some(field) = solution_field else {
         let reference = prompt.reference.text().trim();
         return match reference {
-            "" => Err("it has no right answer to learn from".to_owned()),
+            "" => Err("it has no reference answer to train on".to_owned()),
             reference => Ok(reference.to_owned()),
         };
     };
@@ -98,7 +100,8 @@ fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, Strin
         .ok_or_else(|| format!("its row has no text in the field {field:?} (sft.solution_field)"))
 }
 
-/// The calls of a right answer in the form in which the model's chat template writes them. `None`: it has none.
+/// Formats the tool calls in a reference answer in the syntax of the model's chat template. Returns
+/// `None` if the answer has no tool calls.
 fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
     let calls = WantedCall::of_gold(answer).into_iter();
     let calls: Vec<Value> = calls
@@ -108,15 +111,18 @@ fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
             json!({"name": name, "arguments": arguments})
         })
         .collect();
-    let template = model.chat.as_ref().filter(|_| !calls.is_empty())?;
+    if calls.is_empty() {
+        return None;
+    }
+    let template = model.chat.as_ref()?;
     let stops = model.stop_token_ids.iter();
     let stops = stops.filter_map(|stop| model.tokenizer.decode(&[*stop], false).ok());
     let stops: Vec<String> = stops.filter(|stop| !stop.is_empty()).collect();
     Renderer::new(template, &model.tokenizer, &[], Map::new()).calls_as_written(calls, &stops)
 }
 
-/// A solution without the marks of GSM8K, which a model shouldn't learn to write: calculations for a calculator
-/// (`<<48/2=24>>`), and the answer in a last line behind `####`.
+/// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are
+/// dropped, and the final `####` line is rewritten as a sentence.
 fn without_marks(solution: &str) -> String {
     let mut text = String::new();
     let mut rest = solution.trim();
@@ -139,16 +145,18 @@ fn without_marks(solution: &str) -> String {
     }
 }
 
-/// What stands around an answer in a conversation; nothing without a chat template.
+/// The text that the chat template puts around an assistant response. It is empty without a chat
+/// template.
 #[derive(Debug, Default, PartialEq)]
 struct Turn {
-    /// Between the end of a prompt and the answer, such as the empty thoughts of a model that can think.
+    /// The text between the generation prompt and the response, such as a reasoning model's empty
+    /// think block.
     before: String,
     after: String,
 }
 
 impl Turn {
-    /// Takes a chat template apart.
+    /// Finds the surrounding text by rendering a placeholder response.
     fn of_template(template: &ChatTemplate) -> Option<Self> {
         let unanswered = [turn("user", "?")];
         let answered = [turn("user", "?"), turn("assistant", ANSWER)];
@@ -161,7 +169,7 @@ impl Turn {
         })
     }
 
-    /// The tokens of an answer to a prompt, up to the one that ends its turn.
+    /// Tokenizes a response to `prompt`, including the end-of-turn token.
     fn tokens(
         &self,
         model: &TextModel,

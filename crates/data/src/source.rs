@@ -1,4 +1,4 @@
-//! `data.source`: a built-in task, files of this machine, or files of the Hugging Face Hub.
+//! Parses `data.source`, which is a built-in task, local files, or files on the Hugging Face Hub.
 
 use std::{
     collections::BTreeMap,
@@ -22,19 +22,19 @@ use super::{
 };
 use tina_config::scheme;
 
-/// Files that one source may name by a range.
+/// Maximum number of files in a range such as `{00..09}`.
 const MAX_FILES: usize = 10_000;
 
-/// Where problems come from.
+/// A source of examples.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// `arithmetic:TASK`, built in.
+    /// A built-in task, written as `arithmetic:TASK`.
     Arithmetic { task: String },
-    /// Files, read one after the other.
+    /// Files that are read in order.
     Files {
         text: String,
-        /// At least one; several where a range such as `{00..09}` stands in the name. A file of this machine may
-        /// be a folder or a pattern: see [`Source::files`].
+        /// One path, or several if the name contains a range such as `{00..09}`. A local path may
+        /// be a directory or a glob pattern. See [`Source::files`].
         named: Vec<SourceFile>,
     },
 }
@@ -46,13 +46,14 @@ pub enum SourceFile {
     Hub(DatasetFile),
 }
 
-/// How files are read, and what turned out about their text.
+/// The reader version, and warnings that are collected while files are read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileReading {
     pub(super) version: ReaderVersion,
-    /// Some text wasn't UTF-8, and was read as Windows-1252.
+    /// Set if some text was decoded as Windows-1252 because it isn't UTF-8.
     pub(super) is_windows: Arc<AtomicBool>,
-    /// The first line of a table, from 1, whose quoted text goes on over what may be several rows; 0: there is none.
+    /// The first line (from 1) with a quoted CSV field that may have swallowed other rows, or 0 if
+    /// there is none.
     pub(super) doubtful_line: Arc<AtomicUsize>,
 }
 
@@ -97,9 +98,10 @@ impl FromStr for Source {
         }
         let file = |name: String| {
             Format::of(&name).map_err(&bad)?;
-            Ok(match name.starts_with("hf:") {
-                true => SourceFile::Hub(name.parse()?),
-                false => SourceFile::Local(PathBuf::from(name)),
+            Ok(if name.starts_with("hf:") {
+                SourceFile::Hub(name.parse()?)
+            } else {
+                SourceFile::Local(PathBuf::from(name))
             })
         };
         let names = expand(text).map_err(&bad)?;
@@ -121,7 +123,7 @@ impl fmt::Display for Source {
 }
 
 impl Source {
-    /// A short name: the task, or the file's name without folder and extension.
+    /// Returns a short name, which is the task name or the file stem.
     pub fn name(&self) -> &str {
         match self {
             Self::Arithmetic { task } => task,
@@ -133,9 +135,9 @@ impl Source {
         }
     }
 
-    /// The files that there are: those of a folder, or whose names fit a pattern (`*`, `?`, `[...]`, `**`), by name.
-    /// Built-in problems have none.
-    /// A folder with problems both to train and to test on is an error.
+    /// Lists the source's files, expanding directories and glob patterns (`*`, `?`, `[...]`, `**`)
+    /// in name order. Built-in tasks have no files. Fails if a directory contains both training and
+    /// test files.
     pub fn files(&self) -> Result<Vec<SourceFile>, DataError> {
         let Self::Files { text, named } = self else {
             return Ok(Vec::new());
@@ -161,7 +163,7 @@ impl fmt::Display for SourceFile {
 }
 
 impl SourceFile {
-    /// The file's name without folder and extension.
+    /// Returns the file name without directory and extension.
     pub(super) fn stem(&self) -> String {
         let path = match self {
             Self::Local(path) => path,
@@ -171,7 +173,7 @@ impl SourceFile {
         stem.to_string_lossy().into_owned()
     }
 
-    /// Where it is on this machine; a file of the Hub is fetched first, where the cache lacks it.
+    /// Returns the local path, after downloading the file from the Hub if it isn't cached.
     pub(super) fn path(&self) -> Result<PathBuf, DataError> {
         Ok(match self {
             Self::Local(path) => path.clone(),
@@ -179,21 +181,24 @@ impl SourceFile {
         })
     }
 
-    /// What the numbers in its fields stand for, where the file says it.
+    /// Returns the class names of integer label columns, if the file's metadata has them.
     pub(super) fn labels(&self) -> Option<BTreeMap<String, Vec<String>>> {
-        let is_table = Format::of(&self.to_string()) == Ok(Format::Parquet);
-        parquet::labels(&self.path().ok().filter(|_| is_table)?)
+        let path = self.path().ok()?;
+        if Format::of(&self.to_string()) != Ok(Format::Parquet) {
+            return None;
+        }
+        parquet::labels(&path)
     }
 
-    /// Reads the file row by row; a file of the Hub is fetched first, where the cache lacks it.
+    /// Reads the file row by row, after downloading it from the Hub if it isn't cached.
     ///
-    /// `wanted`: the fields that will be looked at; others may be left out of the rows, which saves
-    /// much where rows are long. Empty: all.
+    /// Fields that aren't in `wanted` may be omitted, which is much faster for wide rows. An empty
+    /// list reads all fields.
     pub fn rows(&self, wanted: &[String]) -> Result<Rows, DataError> {
         self.rows_as(wanted, &FileReading::default())
     }
 
-    /// [`SourceFile::rows`], read in this way.
+    /// Like [`SourceFile::rows`], with an explicit reader version and warning state.
     pub(super) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
         let path = self.path()?;
         let name = self.to_string();
@@ -213,7 +218,7 @@ impl SourceFile {
         let mut input = input.map_err(|source| match source.kind() {
             ErrorKind::NotFound if is_repository => DataError::source(
                 &name,
-                "no such file; that of a dataset on the Hugging Face hub is written hf:ORG/NAME:PATH",
+                "no such file; for a dataset on the Hugging Face Hub, write hf:ORG/NAME:PATH",
             ),
             _ => DataError::unreadable(&name, source),
         })?;
@@ -227,36 +232,37 @@ impl SourceFile {
     }
 }
 
-/// Extensions of files that are read, in a folder.
+/// Extensions of the files that are loaded from a directory.
 pub(super) const EXTENSIONS: [&str; 7] =
     ["jsonl", "ndjson", "json", "csv", "tsv", "tab", "parquet"];
 
-/// In lower case; empty where there is none.
+/// Returns the lowercase file extension, or an empty string.
 pub(super) fn extension(path: &Path) -> String {
     let extension = path.extension().unwrap_or_default();
     extension.to_string_lossy().to_lowercase()
 }
 
 impl Format {
-    /// By the file's extension; what has none of the known is JSON, or text with tabs.
+    /// Chooses the format by file extension. Unknown extensions give `Json`, and the content is
+    /// then checked for other text formats.
     fn of(name: &str) -> Result<Self, String> {
         let extension = extension(Path::new(name));
         match extension.as_str() {
             "parquet" => Ok(Self::Parquet),
             "csv" | "tsv" | "tab" => Ok(Self::Table),
             "xlsx" | "xls" | "ods" | "numbers" => Err(format!(
-                ".{extension} files are not read: save the table as CSV (UTF-8)"
+                ".{extension} files are not supported: save the table as CSV (UTF-8)"
             )),
             "arrow" | "feather" | "gz" | "zst" | "bz2" | "xz" | "zip" => Err(format!(
-                ".{extension} files are not read: JSON lines (.jsonl), .json, .csv, .tsv and .parquet are"
+                ".{extension} files are not supported: use JSON lines (.jsonl), .json, .csv, .tsv or .parquet"
             )),
             _ => Ok(Self::Json),
         }
     }
 }
 
-/// `part-{08..10}.jsonl` is `part-08.jsonl`, `part-09.jsonl`, `part-10.jsonl`; a text without a
-/// range is itself.
+/// Expands `part-{08..10}.jsonl` to `part-08.jsonl`, `part-09.jsonl` and `part-10.jsonl`. A name
+/// without a range is returned unchanged.
 fn expand(text: &str) -> Result<Vec<String>, String> {
     let range = text.find('{').and_then(|open| {
         let close = open + text[open..].find('}')?;

@@ -1,28 +1,28 @@
-//! The sources that a config names. A key that a source doesn't set has the value of `[data]`.
+//! Resolves the sources in a config. Keys that a source doesn't set are inherited from `[data]`.
 
 use tina_reward::{Reward, RewardKind};
 
 use super::{DataError, Filter, PromptTemplate, ReaderVersion, RowFormat, Source, ToolReader};
 use tina_config::{Answers, RunConfig, SourceSection};
 
-/// One of the sources that a config names, with its own word on each key or that of `[data]`.
+/// The settings of one source, with defaults inherited from `[data]`.
 #[derive(Clone, Debug)]
 pub(super) struct SourceSpec {
     pub(super) source: Source,
     pub(super) format: RowFormat,
-    /// What the names of its problems begin with, where there are several sources.
+    /// The prefix of example ids, if there are several sources.
     pub(super) prefix: Option<String>,
     pub(super) weight: Option<f64>,
     pub(super) system: Option<String>,
-    /// 0: none.
+    /// Maximum number of training examples, or 0 for no limit.
     pub(super) limit: usize,
 }
 
 /// All sources that a config names.
 pub(super) struct Sources {
-    /// Those to train on.
+    /// The training sources.
     pub(super) train: Vec<SourceSpec>,
-    /// The source of the held-out problems, where it is one of its own.
+    /// The separate held-out source, if there is one.
     pub(super) held_out: Option<SourceSpec>,
 }
 
@@ -78,7 +78,7 @@ impl SourceSpec {
                 tools: ToolReader::of_config(config)?,
                 version,
                 is_chat: data.chat,
-                // Earlier releases refused a row without one.
+                // Older releases always rejected rows without a reference answer.
                 needs_answer: needs_answers(config) || version < ReaderVersion::WithParts,
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
@@ -102,18 +102,18 @@ impl SourceSpec {
     }
 }
 
-/// A source's own key, else that of `[data]`.
+/// Returns the source's own value, or else the value from `[data]`.
 pub(super) fn or<'a, T>(own: &'a Option<T>, data: &'a T) -> &'a T {
     own.as_ref().unwrap_or(data)
 }
 
-/// Whether a reward is a program of the user's, which gets whole rows.
+/// Returns whether any reward is an external program, which receives whole rows.
 pub fn scores_by_program(config: &RunConfig) -> bool {
     let mut rewards = config.reward.iter();
     rewards.any(|reward| matches!(reward.kind, RewardKind::External(_)))
 }
 
-/// Whether something compares with the gold answers: a reward, a warm-up that teaches them, or a key of `[data]`.
+/// Returns whether a verifier, SFT or a `[data]` option needs reference answers.
 fn needs_answers(config: &RunConfig) -> bool {
     let judges = |reward: &Reward| reward.kind.rule().judge().is_some();
     config.reward.iter().any(judges)
@@ -122,7 +122,7 @@ fn needs_answers(config: &RunConfig) -> bool {
         || config.data.balance_labels
 }
 
-/// A source with nothing said of it.
+/// Creates a source section that inherits every setting from `[data]`.
 fn bare(source: &str) -> SourceSection {
     SourceSection {
         source: source.to_owned(),

@@ -1,4 +1,4 @@
-//! Reads the rows of a source, and says what became of each.
+//! Streams the rows of a source as examples, and counts the rows that are dropped.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,28 +18,29 @@ use super::{
 };
 use tina_config::{Answers, BadRows};
 
-/// Reasons that are shown for bad rows; all rows are counted.
+/// Maximum number of distinct row errors that are shown. All bad rows are counted.
 const SHOWN: usize = 5;
-/// Rows that are parsed at once, on all cores.
+/// Number of rows in each batch that is parsed in parallel.
 const BATCH: usize = 8192;
 
-/// The problems of a source, and what became of its other rows.
+/// The examples of a source, and a report on its rows.
 #[derive(Clone, Debug, Default)]
 pub struct SourceExamples {
-    /// In the source's order.
+    /// The examples, in source order.
     pub problems: Vec<Example>,
-    /// Other fields that belong to the questions and are asked with them.
+    /// Other fields that are included in the prompt.
     pub parts: Parts,
-    /// The questions are asked with their rows' choices.
+    /// Whether the prompts include the rows' multiple-choice options.
     pub has_choices: bool,
-    /// What became of the rows before their problems are made prompts.
+    /// Row counts before deduplication and length filtering.
     pub report: SourceReport,
 }
 
-/// Reads all problems of a source: the built-in, or files that are local or on the Hub (fetched first), in any
-/// format. Where the source doesn't have the fields that a config names by default, see [`Fields`].
-/// With [`BadRows::Fail`] bad rows are an error that names the first five by file and line; a source without a single
-/// good row always is one.
+/// Reads all examples of a source, downloading files from the Hub if needed. If the source lacks
+/// the default fields, [`Fields`] detects others.
+///
+/// With [`BadRows::Fail`], bad rows cause an error that lists the first five by file and line. A
+/// source without any valid row is always an error.
 pub fn read_problems(
     source: &Source,
     format: &RowFormat,
@@ -56,10 +57,10 @@ pub fn read_problems(
     })
 }
 
-/// Is given some problems at a time, in their order, and counts in the report what becomes of them.
+/// A callback that receives batches of examples in order and updates the report.
 type Take<'a> = dyn FnMut(Vec<Example>, &mut SourceReport) -> Result<(), DataError> + 'a;
 
-/// [`read_problems`] for sources of any size: `take` gets the problems, and the result has none.
+/// Like [`read_examples`], but passes the examples to `take` in batches instead of returning them.
 pub(super) fn stream_problems(
     source: &Source,
     format: &RowFormat,
@@ -69,7 +70,7 @@ pub(super) fn stream_problems(
     let files = source.files()?;
     let (version, sample, fields) = sample(&files, format)?;
     let format = match source {
-        // Built-in problems have fields of their own.
+        // Built-in tasks have fixed field names.
         Source::Arithmetic { .. } => RowFormat {
             question_field: "question".to_owned(),
             answer_field: "answer".to_owned(),
@@ -99,7 +100,7 @@ pub(super) fn stream_problems(
     }
     let how = FileReading::new(version);
     for file in &files {
-        // Lines are counted by file, so its name tells equal ones apart.
+        // Line numbers restart in each file, so prefix ids with the file name to keep them unique.
         let prefix = (files.len() > 1).then(|| file.stem());
         reader.read_file(file, prefix.as_deref(), &how, bad_rows, take)?;
     }
@@ -122,15 +123,15 @@ pub(super) fn stream_problems(
     })
 }
 
-/// Says in the report which fields are asked and answered.
+/// Records in the report which fields hold the question and the answer, and which are unused.
 fn tell_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], fields: &Fields) {
     report.not_asked = format.not_asked(sample, &fields.names);
     report.answer_field = Some(format.answer_field.clone()).filter(|name| fields.has(name));
     report.question_field = Some(format.question_field.clone());
 }
 
-/// The first rows of some files and their fields, and how the files are to be read: as earlier releases did where only
-/// that finds the fields that the config names.
+/// Samples the first rows, detects their fields and chooses the reader version. This falls back to
+/// an older version if only that version finds all fields that the config names.
 fn sample(
     files: &[SourceFile],
     format: &RowFormat,
@@ -149,7 +150,7 @@ fn sample(
     Ok(if has_all { earlier } else { own })
 }
 
-/// Refuses a field of `data.context_fields` that no row has.
+/// Fails if `data.context_fields` names a field that no row has.
 fn check_context_fields(
     source: &Source,
     format: &RowFormat,
@@ -161,20 +162,22 @@ fn check_context_fields(
         return Ok(());
     };
     let names = fields.names.join(", ");
-    let message = format!("no row has the field {name:?} (data.context_fields); they have {names}");
+    let message = format!(
+        "no row has the field {name:?} (data.context_fields); the available fields are {names}"
+    );
     Err(DataError::source(source.to_string(), message))
 }
 
-/// Turns the rows of a source into problems.
+/// Converts the rows of a source to examples.
 struct RowReader<'a> {
     format: &'a RowFormat,
     report: SourceReport,
     labels: Labels,
-    /// Which filters' fields some row has had.
+    /// For each filter, whether any row so far had the filter's field.
     filter_fields: Vec<AtomicBool>,
 }
 
-/// What a row came to.
+/// The result of converting one row.
 enum Outcome {
     Example(Example),
     Filtered,
@@ -183,7 +186,7 @@ enum Outcome {
 }
 
 impl RowReader<'_> {
-    /// What the rows came to, or why they can't be used.
+    /// Returns the report, or an error if the source can't be used.
     fn finish(self, bad_rows: BadRows, fields: &Fields) -> Result<SourceReport, DataError> {
         let report = self.report;
         if report.rows == report.bad {
@@ -194,7 +197,7 @@ impl RowReader<'_> {
                 .map(|row| format!("; all its {rows} rows are bad, the first: {row}"));
             let all_bad = all_bad.unwrap_or_default();
             return Err(DataError::Other(format!(
-                "{file}: there are no problems in it{all_bad}"
+                "{file}: there are no examples in it{all_bad}"
             )));
         }
         if report.bad > 0 && bad_rows == BadRows::Fail {
@@ -210,7 +213,7 @@ impl RowReader<'_> {
         }
     }
 
-    /// Gives the problems of a file to `take`; `prefix` begins their names.
+    /// Passes the examples of a file to `take`. `prefix` is prepended to their ids.
     fn read_file(
         &mut self,
         file: &SourceFile,
@@ -227,7 +230,7 @@ impl RowReader<'_> {
                 break;
             }
             let examples = self.batch(&name, prefix, batch);
-            // Of a source that is refused only the bad rows are told.
+            // Once loading is bound to fail, keep reading only to report the remaining bad rows.
             if self.report.bad == 0 || bad_rows == BadRows::Skip {
                 take(examples, &mut self.report)?;
             }
@@ -238,7 +241,7 @@ impl RowReader<'_> {
         Ok(())
     }
 
-    /// The problems of some rows of a file, in their order.
+    /// Converts a batch of rows to examples in parallel, preserving their order.
     fn batch(&mut self, file: &str, prefix: Option<&str>, rows: Vec<RawRow>) -> Vec<Example> {
         let outcome = |row| self.outcome(file, prefix, row);
         let outcomes: Vec<Outcome> = rows.into_par_iter().map(outcome).collect();
@@ -303,7 +306,7 @@ impl RowReader<'_> {
     }
 }
 
-/// Whether the gold answer is of the kind that is asked for.
+/// Returns whether the reference answer is of the kind that `data.answer` accepts.
 fn fits(answer: &ReferenceAnswer, answers: Answers) -> bool {
     match answers {
         Answers::Any => true,

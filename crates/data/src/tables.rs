@@ -1,5 +1,5 @@
-//! JSON that has a column, or a name, where other files have a row: as pandas and `datasets` write tables, and as people
-//! number problems.
+//! Reads JSON documents that are organized by column, as pandas and `datasets` write them, or that
+//! map ids to rows.
 
 use serde_json::Value;
 
@@ -10,7 +10,8 @@ use super::{
     rows::{Row, Rows, numbered},
 };
 
-/// The rows of an object that holds columns, or rows by their names; `None`: it is a row itself.
+/// Converts an object of columns or of named rows to rows. Returns `None` if the object is itself a
+/// row.
 pub(super) fn rows(object: &Row, version: ReaderVersion) -> Option<Rows> {
     let rows = split(object)
         .or_else(|| columns(object, version))
@@ -18,7 +19,7 @@ pub(super) fn rows(object: &Row, version: ReaderVersion) -> Option<Rows> {
     Some(Box::new(numbered(rows).map(Ok)))
 }
 
-/// pandas' `orient="split"`: names and rows apart.
+/// Reads pandas' `orient="split"`, which stores the column names and the rows separately.
 fn split(object: &Row) -> Option<Vec<Row>> {
     let names = object.get("columns")?.as_array()?;
     let row = |values: &Value| {
@@ -30,7 +31,7 @@ fn split(object: &Row) -> Option<Vec<Row>> {
     object.get("data")?.as_array()?.iter().map(row).collect()
 }
 
-/// A list for each column, or an object with the rows' numbers.
+/// Reads columns that are lists, or objects keyed by row number.
 fn columns(object: &Row, version: ReaderVersion) -> Option<Vec<Row>> {
     let column = |value: &Value| match value {
         Value::Array(items) => {
@@ -57,7 +58,7 @@ fn columns(object: &Row, version: ReaderVersion) -> Option<Vec<Row>> {
     are_alike.then(|| (0..count).map(row).collect())?
 }
 
-/// An object for each row, under a name that becomes its id.
+/// Reads an object that maps names to rows. Each name becomes the row's default id.
 fn by_name(object: &Row) -> Option<Vec<Row>> {
     let rows = object.iter().map(|(name, value)| {
         let mut row = value.as_object().filter(|row| row.len() > 1)?.clone();

@@ -1,4 +1,4 @@
-//! Prompt templates: text with `{field}` in it.
+//! Prompt templates with `{field}` placeholders.
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PromptTemplate {
@@ -12,7 +12,7 @@ enum Part {
 }
 
 impl PromptTemplate {
-    /// Parses a template; `{{` and `}}` stand for braces.
+    /// Parses a template. `{{` and `}}` are literal braces.
     pub fn parse(template: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         let mut text = String::new();
@@ -53,12 +53,12 @@ impl PromptTemplate {
         Ok(Self { parts })
     }
 
-    /// A text as a template has to say it.
+    /// Escapes braces, so that the text can be used literally in a template.
     pub fn escaped(text: &str) -> String {
         text.replace('{', "{{").replace('}', "}}")
     }
 
-    /// The template of one field and nothing else.
+    /// Creates a template that consists of a single placeholder.
     pub fn field(name: &str) -> Self {
         Self {
             parts: vec![Part::Field(name.to_owned())],
@@ -72,12 +72,12 @@ impl PromptTemplate {
         })
     }
 
-    /// Whether it has the question with all that belongs to it, and not just fields of the row.
+    /// Returns whether the template uses `{question}`, which includes the context fields.
     pub(super) fn has_question(&self) -> bool {
         self.fields().any(|name| name == "question")
     }
 
-    /// Whether a word stands in its text.
+    /// Returns whether the template's literal text contains this word.
     pub(super) fn says(&self, word: &str) -> bool {
         self.parts.iter().any(|part| match part {
             Part::Text(text) => text
@@ -87,8 +87,8 @@ impl PromptTemplate {
         })
     }
 
-    /// Fills the template in; `field` gives a field's text.
-    /// An error is the name of a field that is not there.
+    /// Fills in the template, calling `field` for the text of each placeholder. The error is the
+    /// name of the first missing field.
     pub fn fill(&self, field: impl Fn(&str) -> Option<String>) -> Result<String, String> {
         let part = |part: &Part| match part {
             Part::Text(text) => Ok(text.clone()),

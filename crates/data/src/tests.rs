@@ -17,7 +17,7 @@ fn config(sets: &[&str]) -> RunConfig {
     RunConfig::parse(text, "t.toml", Path::new("/"), &sets, check).expect("valid")
 }
 
-/// A model whose tokens are the text's bytes, and whose chat template adds nothing.
+/// Builds a model with one token per ASCII character and a chat template that adds nothing.
 fn model() -> TextModel {
     let config = json!({
         "model_type": "llama", "vocab_size": 128, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1,
@@ -100,8 +100,8 @@ fn the_digest_tells_of_every_change_in_prompts_and_answers() {
     assert_ne!(digest(&rows[1..]), same);
 }
 
-/// The prompts of a run are part of what it is: a change here orphans every run there is. The digest
-/// is that of the first release.
+/// A run is identified partly by its prompts, so a change here would prevent every existing run
+/// from resuming. The digest comes from the first release.
 #[test]
 fn one_source_has_the_prompts_that_it_always_had() {
     let data = build(&[]).expect("data");
@@ -163,7 +163,8 @@ fn a_step_larger_than_the_data_goes_round_it() {
 #[test]
 fn long_prompts_are_left_out_and_counted() {
     let data = build(&["data.max_prompt_tokens=14", "data.held_out=10"]).expect("data");
-    // `What is a + b?` is 14 bytes where both numbers have one digit: 81 problems of 270.
+    // `What is a + b?` is 14 bytes if both numbers have one digit, which is true for 81 of the 270
+    // problems.
     assert_eq!(
         (
             data.train_len(),
@@ -174,7 +175,7 @@ fn long_prompts_are_left_out_and_counted() {
     );
     assert_eq!(
         data.summary(),
-        "71 problems to train on, 10 held out, 189 left out for their length"
+        "71 examples to train on, 10 held out, 189 left out for their length"
     );
 }
 
@@ -185,7 +186,7 @@ fn nothing_left_to_train_on_is_an_error_that_says_why() {
         .to_string();
     assert_eq!(
         error,
-        "nothing is left to train on: arithmetic:addmix: 270 rows; data.held_out keeps 270 problems \
+        "nothing is left to train on: arithmetic:addmix: 270 rows; data.held_out keeps 270 examples \
          for evaluation"
     );
 }
@@ -211,7 +212,7 @@ fn short_prompts_are_left_out_and_a_limit_is_drawn_after_what_is_held_out() {
         (data.train_len(), report.train, report.held_out),
         (20, 20, 100)
     );
-    // What is held out does not depend on the limit.
+    // The held-out set doesn't depend on the limit.
     let all = build(&["data.min_prompt_tokens=15"]).expect("data");
     assert_eq!(ids(&data.held_out(100)), ids(&all.held_out(100)));
     let first = build(&["data.limit=20", "data.shuffle=false", "data.held_out=0"]).expect("data");
@@ -219,7 +220,8 @@ fn short_prompts_are_left_out_and_a_limit_is_drawn_after_what_is_held_out() {
     assert_eq!((&*names[0], &*names[19], names.len()), ("1+1", "3+2", 20));
 }
 
-/// A folder with `NAME.jsonl` files of so many rows each: `NAME 0?`, answer 0, level 0 ...
+/// Creates a directory with a `NAME.jsonl` file for each name and row count. Row `i` has the
+/// question `NAME i?`, and `i` as its answer and level.
 fn folder(files: &[(&str, usize)]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("a folder");
     for (name, rows) in files {
@@ -256,7 +258,7 @@ fn sources_are_drawn_from_by_weight() {
     let mut drawn: HashMap<String, usize> = HashMap::new();
     for step in 1..=100 {
         let prompts = data.prompts_of_step(step);
-        // 8 prompts a step: 6 and 2 of each.
+        // With weights of 3 and 1, each step's 8 prompts split into 6 and 2.
         let of_b = prompts
             .iter()
             .filter(|prompt| prompt.id.starts_with("b/"))
@@ -270,7 +272,7 @@ fn sources_are_drawn_from_by_weight() {
             *drawn.entry(prompt.id.clone()).or_default() += 1;
         }
     }
-    // Each source is gone through by itself: 600 / 30 and 200 / 10 times.
+    // Each source has its own epochs, so each prompt occurs 600 / 30 = 200 / 10 = 20 times.
     assert_eq!(drawn.len(), 40);
     assert!(drawn.values().all(|&count| count == 20), "{drawn:?}");
     let report = data.report();
@@ -371,7 +373,7 @@ fn a_held_out_source_is_asked_and_its_questions_never_trained_on() {
     assert!(data.train().all(|prompt| prompt.text != "a 3?"));
     assert_eq!(
         data.summary(),
-        "17 problems to train on, 5 held out, 2 left out by data.filter, 1 left out as part of \
+        "17 examples to train on, 5 held out, 2 left out by data.filter, 1 left out as part of \
          data.held_out_source"
     );
     let config = several(
@@ -379,7 +381,7 @@ fn a_held_out_source_is_asked_and_its_questions_never_trained_on() {
         "source = \"a.jsonl\"\nheld_out_source = \"test.jsonl\"",
         &[],
     );
-    // There are fewer than the 100 that are usual.
+    // The source has fewer rows than the default of 100, so all of them are held out.
     let data = build_config(&config).expect("data");
     assert_eq!(data.held_out_len(), 5);
 }
@@ -425,7 +427,7 @@ fn what_the_base_model_always_or_never_solves_is_left_out() {
     let mut data = build_config(&config).expect("data");
     let before: Vec<Arc<Prompt>> = data.train().collect();
     let [first, second] = [0, 1].map(|source| data.report().sources[source].train);
-    // Of each source every fifth of each kind.
+    // Each of the five pass rates is assigned to a fifth of each source.
     let rates: Vec<f64> = (0..first + second)
         .map(|at| [0.0, 0.25, 0.5, 0.75, 1.0][at % 5])
         .collect();
@@ -448,7 +450,7 @@ fn what_the_base_model_always_or_never_solves_is_left_out() {
     }
     assert_eq!(data.prompts_of_step(40).len(), 2);
 
-    // One source has none left: nothing could be drawn from it.
+    // Filtering out a whole weighted source is an error, because it could never be sampled.
     let rates: Vec<f64> = (0..data.train_len())
         .map(|at| if at < sources[0].train { 0.5 } else { 0.0 })
         .collect();
@@ -492,7 +494,7 @@ fn what_is_far_too_long_is_skipped_and_named() {
     assert_eq!(prepared.sources[0].prompts, [0, 1]);
     let notes = notes.into_inner().expect("notes");
     assert!(
-        notes.len() == 1 && notes[0].contains("problem 2 of"),
+        notes.len() == 1 && notes[0].contains("example 2 of"),
         "{notes:?}"
     );
 }

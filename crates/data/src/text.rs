@@ -1,31 +1,32 @@
-//! Text from files and from standard input, as UTF-8 whatever encoding it has.
+//! Decodes text from files and standard input to UTF-8.
 
 use std::io::{BufRead as _, BufReader, Cursor, Error, ErrorKind, Read, Result};
 
-/// Bytes that are read at once.
+/// Size of the read buffer in bytes.
 const BUFFER: usize = 1 << 20;
 
-/// Text that is read line by line; see [`utf8_noting`].
+/// A buffered reader of decoded text. See [`utf8_noting`].
 pub type Text = BufReader<Box<dyn Read + Send>>;
 
-/// What users are told about text that was read as Windows-1252.
+/// The warning for text that was decoded as Windows-1252.
 pub const WINDOWS_NOTE: &str =
     "not UTF-8, so read as Windows-1252; if letters look wrong, save the file as UTF-8";
 
-/// Characters of the bytes 0x80 to 0x9f in Windows-1252. Every other byte is the character with its number.
+/// The characters for bytes 0x80 to 0x9f in Windows-1252. All other bytes map to the same code
+/// point.
 const WINDOWS: [char; 32] = [
     '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8d}', 'Ž', '\u{8f}',
     '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
 ];
 
-/// [`utf8_noting`] where nobody needs to know of Windows-1252.
+/// Like [`utf8_noting`], without the callback.
 pub fn utf8(input: impl Read + Send + 'static) -> Result<Text> {
     utf8_noting(input, || {})
 }
 
-/// Reads text as UTF-8: a byte-order mark is left out, and UTF-16 and Windows-1252, which Windows programs write, are
-/// converted. `on_windows` is called once if there is Windows-1252. Text in any other encoding comes as it is, so that a
-/// reader can name the line that isn't UTF-8.
+/// Decodes text to UTF-8. This strips a byte-order mark and converts UTF-16 and Windows-1252.
+/// `on_windows` is called once if Windows-1252 is detected. Other encodings pass through unchanged,
+/// so that the parser can report the line that isn't UTF-8.
 pub fn utf8_noting(
     input: impl Read + Send + 'static,
     on_windows: impl FnOnce() + Send + 'static,
@@ -39,11 +40,12 @@ pub fn utf8_noting(
     Ok(BufReader::with_capacity(BUFFER, Box::new(converted)))
 }
 
-/// Text without its byte-order mark, and UTF-16 as UTF-8. Every other encoding comes as it is.
+/// Strips a byte-order mark and converts UTF-16 to UTF-8. Other encodings pass through unchanged.
 pub(super) fn unicode(input: impl Read + Send + 'static) -> Result<Text> {
     let mut input: Text = BufReader::with_capacity(BUFFER, Box::new(input));
     let start = input.fill_buf()?;
-    // Without a mark, the zero byte of a first character below U+0100 tells UTF-16.
+    // Without a byte-order mark, UTF-16 is detected by the zero byte of a first character below
+    // U+0100.
     let (mark, unit): (usize, fn([u8; 2]) -> u16) = match start {
         [0xef, 0xbb, 0xbf, ..] => {
             input.consume(3);
@@ -67,14 +69,14 @@ pub(super) fn unicode(input: impl Read + Send + 'static) -> Result<Text> {
     ))
 }
 
-/// Text that is UTF-8 or Windows-1252, block by block.
+/// A reader that converts Windows-1252 to UTF-8 block by block, and passes UTF-8 through.
 struct Converted {
     input: Text,
-    /// The bytes of a character that the last block ended in.
+    /// The bytes of an incomplete character at the end of the previous block.
     cut: Vec<u8>,
     /// The converted block.
     ready: Cursor<Vec<u8>>,
-    /// `None`: it was called, and what follows is Windows-1252 too.
+    /// Becomes `None` once it has been called. All later blocks are then decoded as Windows-1252.
     on_windows: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -98,7 +100,7 @@ impl Read for Converted {
                 let end = end.map_or(0, |chunk| chunk.invalid().len());
                 self.cut = block.split_off(block.len() - end);
             }
-            // A cut character at the very end says too little about the encoding.
+            // A truncated character at the end of the input is no evidence of Windows-1252.
             if self.on_windows.is_none() || length > 0 && is_windows(&block) {
                 block = from_windows(&block).into_bytes();
                 if let Some(on_windows) = self.on_windows.take() {
@@ -118,7 +120,7 @@ fn from_windows(block: &[u8]) -> String {
     block.iter().map(read).collect()
 }
 
-/// Whether a block is text in Windows-1252, and neither UTF-8 with a damaged character nor in another encoding.
+/// Returns whether a block looks like Windows-1252, rather than corrupt UTF-8 or another encoding.
 fn is_windows(block: &[u8]) -> bool {
     if std::str::from_utf8(block).is_ok() {
         return false;
@@ -128,7 +130,8 @@ fn is_windows(block: &[u8]) -> bool {
         invalid += chunk.invalid().len();
         utf8 += chunk.valid().chars().filter(|c| !c.is_ascii()).count();
     }
-    // Languages that are written in Windows-1252 rarely have three letters beyond ASCII in a row; Cyrillic or Chinese words do.
+    // Western European languages rarely have three consecutive non-ASCII letters, unlike Cyrillic
+    // or Chinese text.
     let runs = block.split(u8::is_ascii).map(<[u8]>::len);
     let (long, short): (Vec<usize>, Vec<usize>) = runs.partition(|run| *run > 2);
     let is_western = long.iter().sum::<usize>() <= short.iter().sum();
@@ -136,7 +139,7 @@ fn is_windows(block: &[u8]) -> bool {
     invalid > utf8 && is_western && !from_windows(block).contains(is_unused)
 }
 
-/// A line or a cell as text; an error names what isn't UTF-8.
+/// Validates a line or cell as UTF-8. The error names the first invalid byte.
 pub(super) fn checked(bytes: &[u8]) -> std::result::Result<&str, String> {
     std::str::from_utf8(bytes).map_err(|error| {
         let byte = bytes.get(error.valid_up_to()).copied().unwrap_or_default();
@@ -146,8 +149,8 @@ pub(super) fn checked(bytes: &[u8]) -> std::result::Result<&str, String> {
     })
 }
 
-/// Whether a line has no data: nothing but spaces, of any script, and byte-order marks, which joined files have inside;
-/// a comment; or the fence of a code block, which comes along when a file is copied from a chat.
+/// Returns whether a line has no data. That covers Unicode whitespace, byte-order marks (from
+/// concatenated files), comments, and code fences (from text that was copied from a chat).
 pub fn is_blank(line: &[u8]) -> bool {
     let line = line.trim_ascii();
     let is_space = |c: char| c.is_whitespace() || c == '\u{feff}';
@@ -180,7 +183,7 @@ mod tests {
     #[test]
     fn windows_1252_is_read_and_noted_and_other_encodings_are_left_to_be_refused() {
         let (sender, receiver) = std::sync::mpsc::channel();
-        // The first part ends in a character that would be UTF-8 together with the next.
+        // The last byte of the first chunk and the first byte of the second would form valid UTF-8.
         let parts = [&b"caf\xe9, \x80 5, \x84Spa\xdf"[..], b"\x93\n"];
         let mut text = String::new();
         let mut input =

@@ -1,10 +1,11 @@
-//! Rows in which functions can be called, in any format: from a row to the messages that chat templates read, and to the calls
-//! that are right.
+//! Reads function-calling datasets in any common format, and converts each row to chat messages and
+//! reference tool calls.
 //!
-//! - [`ToolList`]: descriptions of functions, from OpenAI's, MCP's and others' lists (`list`).
-//! - `messages`: conversations with calls and results, and `parts`: their turns in parts.
-//! - `schema`: whether arguments fit a function.
-//! - [`ToolReader`]: both, for the rows of a source.
+//! - [`ToolList`] (in `list`) parses tool definitions in the formats of OpenAI, MCP and others.
+//! - `messages` parses conversations with tool calls and results, and `parts` flattens multi-part
+//!   messages.
+//! - `schema` validates arguments against a function's JSON schema.
+//! - [`ToolReader`] combines these to read the rows of a source.
 
 mod list;
 mod messages;
@@ -28,9 +29,10 @@ use super::{
 pub use list::ToolList;
 use messages::{Answer, Dialogue, are_calls, message_text, up_to_call};
 
-/// Fields of a row's functions.
+/// Names of the field with a row's tool definitions.
 const TOOLS: [&str; 3] = ["tools", "functions", "function"];
-/// Fields of a row's conversation and of its calls, where the config names none that the row has.
+/// Fallback names of the conversation field and of the answer field, for rows that lack the
+/// configured fields.
 const QUESTIONS: [&str; 16] = [
     "messages",
     "conversations",
@@ -50,17 +52,17 @@ const QUESTIONS: [&str; 16] = [
     "input",
 ];
 const ANSWERS: [&str; 4] = ["answers", "answer", "ground_truth", "output"];
-/// Fields of a text that stands before the conversation.
+/// Names of the field with the system message.
 const SYSTEM: [&str; 3] = ["system", "system_instruction", "systemInstruction"];
-/// Lists of functions that are remembered. Files in which each row has a list of its own would fill the memory.
+/// Maximum number of cached tool lists. This bounds memory use if every row has its own tools.
 const MAX_LISTS: usize = 256;
 
-/// A conversation in which functions can be called, up to where the model answers.
+/// A function-calling conversation, up to the point where the model responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ToolChat {
-    /// Rows with the same functions share them.
+    /// The tool definitions, shared between rows that have the same tools.
     pub tools: Arc<ToolList>,
-    /// As chat templates read them.
+    /// The messages, in the format that chat templates expect.
     pub messages: Vec<Value>,
 }
 
@@ -73,33 +75,35 @@ impl Hash for ToolChat {
     }
 }
 
-/// What a row says: a conversation, and what is right to answer.
+/// A parsed function-calling row.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ToolRow {
     pub(super) chat: ToolChat,
-    /// Calls as JSON, or a text.
+    /// The reference answer, which is either tool calls as JSON or plain text.
     pub(super) answer: Option<String>,
     pub(super) has_calls: bool,
 }
 
-/// Reads conversations in which functions can be called.
+/// Reads function-calling rows.
 #[derive(Clone, Debug, Default)]
 pub struct ToolReader {
-    /// The functions of rows that have none of their own.
+    /// The default tools, for rows that don't define their own.
     given: Arc<ToolList>,
     known: Arc<Mutex<HashMap<String, Arc<ToolList>>>>,
-    /// Whether the run rewards calls. Then a conversation that ends with a text about a call's result is asked up to the call:
-    /// the reward can't judge the text. `None`: there is no config yet.
+    /// Whether a reward scores tool calls, or `None` if there is no config yet. That reward can't
+    /// score a final text response to a tool result, so such conversations are truncated to their
+    /// last call.
     rewards_calls: Option<bool>,
 }
 
 impl ToolList {
-    /// The gold answer for what somebody gave as the right one: calls as JSON, or a text.
+    /// Converts an answer that a user supplied to a reference answer, which is either tool calls as
+    /// JSON or plain text.
     ///
     /// # Errors
-    /// A call doesn't fit these functions.
+    /// Fails if a call doesn't match these tool definitions.
     pub fn reference(&self, answer: &Value) -> Result<String, String> {
-        // Anthropic's and Gemini's clients have the calls among the parts of a turn.
+        // Anthropic and Gemini clients put tool calls among the content parts of a message.
         let turns = parts::plain(&serde_json::json!({"content": answer}));
         let answer = turns
             .last()
@@ -111,26 +115,27 @@ impl ToolList {
                 && !name.contains(char::is_whitespace)
                 && !name.starts_with(['[', '<', '{'])
         };
-        // People type calls as they are shown, each on a line. One that can't be read must not be learned as a text.
+        // Users type calls as `name(argument="value")`, one per line. A malformed call must be
+        // rejected, so that it doesn't become a plain-text training target.
         let is_typed =
             text.ends_with(')') && text.split_once('(').is_some_and(|(name, _)| is_name(name));
         let listed = Value::from(format!("[{}]", text.replace(")\n", "), ")));
         match Answer::read(if is_typed { &listed } else { answer }, self)? {
             Some(Answer::Text(_)) if is_typed => Err(
-                "it isn't a call of a function that is offered; write name(argument=\"value\")"
+                "it isn't a valid call to an available tool; write name(argument=\"value\")"
                     .to_owned(),
             ),
             Some(answer) => answer.check(self).map(|()| answer.into_gold(self)),
             None if answer.is_string() => Ok(String::new()),
-            None => {
-                Err("it is no text, and no list of calls with `name` and `arguments`".to_owned())
-            }
+            None => Err(
+                "it must be text, or a list of tool calls with `name` and `arguments`".to_owned(),
+            ),
         }
     }
 }
 
 impl ToolReader {
-    /// The reader of a config that has functions or rewards calls.
+    /// Returns a reader if the config defines tools or has a tool call reward.
     pub(super) fn of_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
         let given = ToolList::of_config(config)?;
         let wanted = config.rewards_calls() || given.is_some();
@@ -140,7 +145,7 @@ impl ToolReader {
         }))
     }
 
-    /// Reads rows that have these functions, unless they name others.
+    /// Creates a reader with default tools for rows that don't define their own.
     pub fn with(given: ToolList) -> Self {
         Self {
             given: Arc::new(given),
@@ -148,8 +153,9 @@ impl ToolReader {
         }
     }
 
-    /// The reader for a source whose first rows are these. `None`: nothing is called in them. Without functions or a reward
-    /// for calls in the config only those count that earlier releases left out.
+    /// Returns a reader if the sampled rows are function-calling data. Without tools or a tool call
+    /// reward in the config, only conversations that contain tool calls are detected. Older
+    /// releases skipped those rows, so the prompts of other datasets are unaffected.
     pub(super) fn of_rows(rows: &[Row], format: &RowFormat) -> Option<Self> {
         if !format.version.is_current() || !format.is_chat {
             return None;
@@ -164,7 +170,7 @@ impl ToolReader {
         };
         let fields = [&*format.question_field, &*format.answer_field];
         let has_calls = |row| reader.read(row, fields).is_ok_and(|row| row.has_calls);
-        // Where no row with calls can be read, an error says why.
+        // Also accept rows whose tool calls fail to parse, so that the user sees the parse error.
         let fits = !reader.given.functions().is_empty()
             || rows.iter().any(has_calls)
             || rows.iter().flat_map(Row::values).any(is_dialogue);
@@ -188,48 +194,54 @@ impl ToolReader {
         Ok(known.entry(text).or_insert(list).clone())
     }
 
-    /// Reads a row. `fields` are those of its question and its answer, if it has these.
+    /// Returns the first non-empty tool list in the row's fields or its system message, or else the
+    /// default tools.
+    fn tools_for_row(
+        &self,
+        row: &Row,
+        from_system: Option<Value>,
+    ) -> Result<Arc<ToolList>, String> {
+        let from_fields = TOOLS
+            .iter()
+            .filter_map(|name| row.get(*name))
+            .filter(|value| !value.is_null());
+        for value in from_fields.chain(&from_system) {
+            let list = self.shared(value)?;
+            if !list.functions().is_empty() {
+                return Ok(list);
+            }
+        }
+        Ok(self.given.clone())
+    }
+
+    /// Parses a row. `fields` are the preferred names of the question field and the answer field.
     pub(super) fn read(&self, row: &Row, fields: [&str; 2]) -> Result<ToolRow, String> {
         let [question, answer] = fields;
         let find = |name: &str, others: &[&str]| {
             let mut names = std::iter::once(name).chain(others.iter().copied());
             names.find_map(|name| Some((name.to_owned(), field(row, name)?.into_owned())))
         };
-        let (question, asked) = find(question, &QUESTIONS)
-            .ok_or("the row has no conversation; set data.question_field to the field with it")?;
-        let mut dialogue = Dialogue::read(&asked)?;
-        let system = SYSTEM.iter().find_map(|name| row.get(*name));
-        let system = system.and_then(|system| match system {
-            Value::Object(_) => message_text(parts::plain(system).first()?),
-            system => text(system),
-        });
-        if let Some(system) = system {
+        let (question, conversation) = find(question, &QUESTIONS).ok_or(
+            "the row has no conversation; set data.question_field to the field that contains it",
+        )?;
+        let mut dialogue = Dialogue::read(&conversation)?;
+        if let Some(system) = system_message(row) {
             dialogue.add_system(&system);
         }
-        let own = TOOLS.iter().filter_map(|name| row.get(*name));
-        let own = own
-            .filter(|value| !value.is_null())
-            .map(|value| self.shared(value));
-        let own = own.chain(dialogue.take_tools().map(|value| self.shared(&value)));
-        let own = own.filter(|list| {
-            list.as_ref()
-                .map_or(true, |list| !list.functions().is_empty())
-        });
-        let tools = own
-            .into_iter()
-            .next()
-            .unwrap_or_else(|| Ok(self.given.clone()))?;
-        let given = find(answer, &ANSWERS).filter(|(name, _)| *name != question);
+        let tools = self.tools_for_row(row, dialogue.take_tools())?;
         let (mut messages, mut last) = dialogue.finish(&tools)?;
-        let given = given.map(|(_, value)| Answer::read(&value, &tools));
-        let given = given.transpose()?.flatten();
-        let needs_call = self.rewards_calls == Some(true) && given.is_none();
-        if !matches!(last, Some(Answer::Calls(_)))
-            && let Some((before, call)) = up_to_call(&messages).filter(|_| needs_call)
+        let explicit_answer = match find(answer, &ANSWERS) {
+            Some((name, value)) if name != question => Answer::read(&value, &tools)?,
+            _ => None,
+        };
+        let needs_call = self.rewards_calls == Some(true) && explicit_answer.is_none();
+        if needs_call
+            && !matches!(last, Some(Answer::Calls(_)))
+            && let Some((before, call)) = up_to_call(&messages)
         {
             (messages, last) = (before, Some(call));
         }
-        let answer = given.or(last);
+        let answer = explicit_answer.or(last);
         if let Some(answer) = &answer {
             answer.check(&tools)?;
         }
@@ -241,7 +253,8 @@ impl ToolReader {
     }
 }
 
-/// The fields of a conversation and of its calls in rows that have both. A conversation may end with the calls itself.
+/// Detects the conversation field and the field with the reference tool calls. They are the same
+/// field if the conversation ends with the calls.
 pub(super) fn fields(rows: &[Row]) -> Option<[String; 2]> {
     let reader = ToolReader::default();
     rows.iter().find_map(|row| {
@@ -261,13 +274,14 @@ pub(super) fn fields(rows: &[Row]) -> Option<[String; 2]> {
     })
 }
 
-/// Whether rows describe functions of their own.
+/// Returns whether any row has its own tool definitions.
 pub(super) fn are_described(rows: &[Row]) -> bool {
     let mut rows = rows.iter();
     rows.any(|row| TOOLS.iter().any(|name| row.contains_key(*name)))
 }
 
-/// The field with the right calls, in the row or in an object of it. Each file has its own name for it.
+/// Finds the field with the reference tool calls by its content, because its name varies between
+/// datasets. The field may be nested one level deep.
 fn calls_in(row: &Row) -> Option<String> {
     let others = row
         .iter()
@@ -284,11 +298,21 @@ fn calls_in(row: &Row) -> Option<String> {
     })
 }
 
+fn system_message(row: &Row) -> Option<String> {
+    let system = SYSTEM.iter().find_map(|name| row.get(*name))?;
+    if system.is_object() {
+        message_text(parts::plain(system).first()?)
+    } else {
+        text(system)
+    }
+}
+
 fn has_calls(message: &Value) -> bool {
     message["tool_calls"].is_array()
 }
 
-/// Whether a value is a conversation with calls in turns of their own, as OpenAI and LLaMA-Factory have them, or in parts.
+/// Returns whether a value is a conversation with structured tool calls, in the format of OpenAI or
+/// LLaMA-Factory or as content parts.
 fn is_dialogue(value: &Value) -> bool {
     let is_call = |turn: &Value| has_calls(turn) || turn["from"] == "function_call";
     let is_turn = |turn: &Value| turn["role"].is_string() || turn["from"].is_string();
@@ -297,7 +321,7 @@ fn is_dialogue(value: &Value) -> bool {
     turns.iter().all(is_turn) && turns.iter().any(is_call)
 }
 
-/// A value, or what a text holds as JSON.
+/// Parses a string that contains a serialized list or object. Other values are returned unchanged.
 fn opened(value: &Value) -> Value {
     let inner = value.as_str().and_then(cell);
     inner.unwrap_or_else(|| value.clone())

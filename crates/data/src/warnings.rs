@@ -1,4 +1,4 @@
-//! What looks wrong in a source's problems, each with the command that mends it.
+//! Warnings about likely mistakes in a dataset, each with a command that fixes the mistake.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -10,17 +10,20 @@ use super::{
     rows::{Row, field, text},
 };
 
-/// Rows for each label, on average, from which on a label of one row alone is told.
+/// Labels that occur only once are reported only if there are at least this many rows per label on
+/// average.
 const ROWS_PER_LABEL: usize = 5;
-/// Rows for each question from which on they are told to repeat.
+/// Questions are reported as repetitive if there are more than this many rows per distinct
+/// question.
 const REPEATS: usize = 5;
-/// Such labels that are told. Where there are more, they are probably meant.
+/// Maximum number of labels that are reported for occurring only once. If there are more, they are
+/// probably intentional.
 const MAX_LONE: usize = 2;
 
-/// How often each answer is given, while there are few different ones.
+/// Counts each distinct answer, until there are too many for the answers to be labels.
 #[derive(Debug, Default)]
 pub(super) struct Labels {
-    /// With the name of the first problem.
+    /// Maps each answer to its count and the id of its first example.
     counts: BTreeMap<String, (usize, String)>,
     examples: usize,
 }
@@ -35,13 +38,17 @@ impl Labels {
         }
     }
 
-    /// The answer that all problems have.
+    /// Returns the answer if all examples have the same one.
     fn only(&self) -> Option<&String> {
-        let is_only = self.examples > 1 && self.counts.len() == 1;
-        self.counts.keys().next().filter(|_| is_only)
+        if self.examples > 1 && self.counts.len() == 1 {
+            self.counts.keys().next()
+        } else {
+            None
+        }
     }
 
-    /// Answers of one problem alone, with its name, where all others come again and again.
+    /// Returns the answers that occur only once, with their example ids, if all other answers are
+    /// repeated labels.
     fn lone(&self) -> Vec<(&String, &String)> {
         let counts = self.counts.iter();
         let lone = counts.filter(|(label, (count, _))| *count == 1 && !label.is_empty());
@@ -49,42 +56,45 @@ impl Labels {
         let are_labels = self.counts.len() <= MAX_LABELS
             && self.counts.len() > lone.len() + 1
             && self.examples >= ROWS_PER_LABEL * self.counts.len();
-        match are_labels && lone.len() <= MAX_LONE {
-            true => lone,
-            false => Vec::new(),
+        if are_labels && lone.len() <= MAX_LONE {
+            lone
+        } else {
+            Vec::new()
         }
     }
 }
 
-/// Doubts about the problems of a source, whose answers are in `labels`.
+/// Returns the warnings for a source. `labels` holds the counts of its answers.
 pub(super) fn of(source: &str, format: &RowFormat, sample: &[Row], labels: &Labels) -> Vec<String> {
     let mut warnings: Vec<String> = of_questions(source, format, sample).into_iter().collect();
     if format.answer_field == DECISION && decisions::are_in(sample) {
         warnings.push(format!(
-            "the answers are what an annotator decided on each row; to say what about: tina init {source:?} --instruction \
-             \"Is ... right? Answer with accept or reject.\""
+            "the answers are an annotator's accept/reject decisions; to tell the model what to decide: tina init {source:?} --instruction \
+             \"Is ... correct? Answer with accept or reject.\""
         ));
     }
     if decisions::filter(sample, format).is_some() {
         warnings.push(format!(
-            "only rows that an annotator accepted are asked ({DECISION:?} says which)"
+            "only rows that an annotator accepted are used (see the field {DECISION:?})"
         ));
     }
     warnings.extend(labels.only().map(|only| {
-        format!("all problems are answered with {only:?}; to take another column: tina init {source:?} --answer NAME")
+        format!("all examples have the same answer, {only:?}; to use another column: tina init {source:?} --answer NAME")
     }));
-    // A call that only one row has is nothing unusual.
-    let lone = labels.lone().into_iter().filter(|_| format.tools.is_none());
-    warnings.extend(lone.map(|(label, id)| {
+    // It is normal for a tool call to occur in only one row.
+    if format.tools.is_some() {
+        return warnings;
+    }
+    warnings.extend(labels.lone().into_iter().map(|(label, id)| {
         let filter = format!("{} != {label:?}", format.answer_field);
         format!(
-            "only problem {id} is answered with {label:?}; if that is no answer: --set 'data.filter=[{filter:?}]' leaves it out"
+            "only example {id} has the answer {label:?}; if that is a mistake, --set 'data.filter=[{filter:?}]' leaves it out"
         )
     }));
     warnings
 }
 
-/// The doubt about a column of questions that holds something else.
+/// Returns a warning if the question column doesn't seem to contain questions.
 fn of_questions(source: &str, format: &RowFormat, sample: &[Row]) -> Option<String> {
     let texts = |name: &str| -> Vec<String> {
         let texts = sample.iter().map(|row| text(&*field(row, name)?));
@@ -100,7 +110,7 @@ fn of_questions(source: &str, format: &RowFormat, sample: &[Row]) -> Option<Stri
     let what = if mostly(&questions, is_no_text) {
         "dates or addresses"
     } else if are_few(&questions) && format.parts.asked().is_empty() {
-        "the same few again and again"
+        "a few repeated values"
     } else {
         return None;
     };
@@ -110,18 +120,18 @@ fn of_questions(source: &str, format: &RowFormat, sample: &[Row]) -> Option<Stri
         **name != format.answer_field && mostly(&texts, has_words) && !are_few(&texts)
     });
     let fix = match others.next() {
-        Some(name) => format!("to ask another column: tina init {source:?} --question {name:?}"),
-        None => "no other column has texts to ask".to_owned(),
+        Some(name) => format!("to use another column: tina init {source:?} --question {name:?}"),
+        None => "no other column contains suitable text".to_owned(),
     };
     Some(format!(
         "the questions are {what}, such as {first:?}; {fix}"
     ))
 }
 
-/// The doubt about a quoted text that goes on over lines that look like rows.
+/// Returns the warning for a quoted field that spans lines which look like table rows.
 pub(super) fn open_quote(file: &str, line: usize) -> String {
     format!(
-        "a text that begins in line {line} goes on over lines that look like rows of their own; if its first quotation mark \
-         is one too many: sed -i '{line}s/\"//' {file:?}"
+        "a quoted field that starts on line {line} spans lines that look like separate rows; if the opening \
+         quote is a mistake, remove it: sed -i '{line}s/\"//' {file:?}"
     )
 }

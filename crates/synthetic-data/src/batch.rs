@@ -1,16 +1,16 @@
-//! Asks for a few examples of one kind, and reads the reply.
+//! Builds the request for a batch of synthetic examples of one kind, and parses the reply.
 //!
-//! A model that is asked the same gives the same examples. So each batch has other people, another place and other
-//! arguments, which follow from its number.
+//! Identical prompts produce identical examples. For diversity, the persona, the country and the
+//! tool arguments vary with the batch number.
 
 use serde_json::{Map, Value, json};
 use tina_reward::behind_thoughts;
 
 use crate::task::{ExampleKind, GeneratedExample, NO_FUNCTION, SHOWN, Task, calling};
 
-/// How many examples a batch asks for.
+/// Number of examples requested per batch.
 pub(crate) const EXAMPLES: usize = 8;
-/// One in so many batches of calls has conversations of two turns.
+/// One in this many tool call batches requests two-turn conversations.
 const FOLLOW_UPS: usize = 6;
 
 const PEOPLE: [&str; 7] = [
@@ -36,7 +36,7 @@ const PLACES: [&str; 11] = [
     "Egypt",
 ];
 
-/// Why an example is left out.
+/// The reason why a generated example is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Flaw {
     Unreadable,
@@ -49,9 +49,9 @@ impl Flaw {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Unreadable => "replies had no examples that could be read",
-            Self::Misfit => "didn't fit the schema or the label",
-            Self::Repeated => "were there already",
-            Self::Disputed => "got another answer when the writer was asked again",
+            Self::Misfit => "didn't match the schema or the label",
+            Self::Repeated => "were duplicates",
+            Self::Disputed => "got a different answer when the generator was prompted again",
         }
     }
 }
@@ -61,7 +61,7 @@ impl Flaw {
 pub(crate) struct Batch<'a> {
     pub(crate) task: &'a Task,
     pub(crate) kind: &'a ExampleKind,
-    /// Counts the batches of this kind, from 0.
+    /// The zero-based index among the batches of this kind.
     pub(crate) number: usize,
 }
 
@@ -82,7 +82,8 @@ impl Batch<'_> {
              Answer with JSON only: an object with a list \"examples\" of {EXAMPLES} objects, each with the keys {}.",
             json!(names)
         );
-        // References in a function's schema begin at the root of the whole schema.
+        // Move `$defs` to the root, because `$ref` paths are resolved from the root of the whole
+        // schema.
         let definitions = fields.get_mut("arguments").and_then(Value::as_object_mut);
         let definitions = definitions.and_then(|schema| schema.remove("$defs"));
         let example = json!({"type": "object", "properties": fields, "required": names});
@@ -99,7 +100,7 @@ impl Batch<'_> {
         })
     }
 
-    /// What the examples are about, and the schemas of their fields.
+    /// Returns the task description for the prompt, and the JSON schema of each example field.
     fn subject(&self) -> (String, Map<String, Value>) {
         let text = json!({"type": "string"});
         let mut fields = Map::from_iter([("request".to_owned(), text.clone())]);
@@ -162,8 +163,9 @@ impl Batch<'_> {
         (prompt, fields)
     }
 
-    /// The arguments that this batch is about, with a value where the schema lists some. Each argument and each value has its
-    /// turn. One batch of each round has no optional argument, since requests often leave them all out.
+    /// Chooses the arguments that this batch should cover, with a fixed value for enums and
+    /// booleans. Batches cycle through all arguments and values. One batch per cycle has no
+    /// optional argument, because real requests often omit them all.
     fn focus<'s>(&self, schema: &'s Value) -> Vec<(&'s str, Option<Value>)> {
         let values = |property: &Value| match property["enum"].as_array() {
             Some(values) => values.iter().cloned().map(Some).collect(),
@@ -175,7 +177,7 @@ impl Batch<'_> {
             required.any(|one| one == name)
         };
         let (mut focus, mut optional) = (Vec::new(), vec![None]);
-        // Each further argument is shifted by one in each round, so that all pairs of values occur.
+        // Shift each further argument by one per cycle, so that all pairs of values occur.
         let mut round = 0;
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
             let values = values(property);
@@ -191,7 +193,7 @@ impl Batch<'_> {
         focus
     }
 
-    /// The examples in a reply. They may stand anywhere in it, and the reply may have been cut off.
+    /// Extracts the examples from a reply. This tolerates surrounding text and truncated output.
     pub(crate) fn read(&self, reply: &str) -> Vec<Result<GeneratedExample, Flaw>> {
         let reply = behind_thoughts(reply);
         let objects = reply.match_indices('{').filter_map(|(at, _)| {
@@ -200,7 +202,7 @@ impl Batch<'_> {
         });
         let (mut examples, mut inner) = (Vec::new(), Value::Null);
         for object in objects.filter(|object| object["request"].is_string()) {
-            // A function may have an argument that is called `request`.
+            // Skip the previous example's arguments, which may include one called `request`.
             if object != inner {
                 examples.push(self.example(&object).ok_or(Flaw::Misfit));
                 inner = object["arguments"].clone();
@@ -217,7 +219,7 @@ impl Batch<'_> {
         let user = |key: &str| Some(json!({"role": "user", "content": text(key)?}));
         let call = |key: &str| {
             let mut arguments = written[key].as_object()?.clone();
-            // Models write these for what a request doesn't say.
+            // Models write null or an empty string for arguments that the request doesn't mention.
             arguments.retain(|_, value| !value.is_null() && value != "");
             let name = self.kind.name();
             let fits = self.task.tools.refusal(name, &arguments).is_none();

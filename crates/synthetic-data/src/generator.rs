@@ -1,8 +1,10 @@
-//! Has a model write problems, checks each of them, and appends those that pass to a file.
+//! Generates synthetic examples with a remote model, verifies them, and appends the valid ones to a
+//! file.
 //!
-//! It works in rounds. A round asks for batches of each kind that lacks problems, and then asks each new example again
-//! without its answer. All that it does follows from the model's replies, which are stored. So a writer that was killed
-//! goes through the same rounds again without a request, and continues where they end.
+//! Each round requests batches for every kind that is below its quota, and then checks
+//! self-consistency by having the model answer each new example. The process is deterministic given
+//! the cached replies. After a restart, the generator therefore replays earlier rounds without
+//! sending requests, and continues from there.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -20,23 +22,23 @@ use crate::{
     task::{ExampleKind, GeneratedExample},
 };
 
-/// A kind is given up after this many batches in a row that brought no problem.
+/// A kind is abandoned after this many consecutive batches without a valid example.
 const VAIN_BATCHES: usize = 4;
-/// The writer is given up if this many batches brought no problem at all.
+/// Generation stops if this many initial batches produce no valid example.
 const FIRST_BATCHES: usize = 8;
-/// Bytes of a token, and tokens of an example and of an answer, for estimates.
+/// Rough sizes for the cost estimate: bytes per token, tokens per example and tokens per answer.
 const TOKEN_BYTES: usize = 4;
 const EXAMPLE_TOKENS: usize = 60;
 const ANSWER_TOKENS: usize = 40;
 
-/// How far the problems of one kind are.
+/// The quota and the progress for one kind of example.
 #[derive(Debug)]
 struct Share {
     kind: ExampleKind,
     wanted: usize,
     kept: usize,
     batches: usize,
-    /// How many batches there had been when the last problem was kept.
+    /// The value of `batches` when the most recent example was kept.
     fruitful: usize,
 }
 
@@ -50,21 +52,21 @@ impl Share {
     }
 }
 
-/// What a writer has done, in all its starts together.
+/// Generation statistics, including the work before any restarts.
 #[derive(Clone, Debug, Default)]
 pub struct WriterReport {
     pub kept: usize,
     pub input_tokens: u64,
     pub output_tokens: u64,
-    /// Why the writer ended with far too few problems, if it did.
+    /// The reason, if generation failed or produced fewer than half of the requested examples.
     pub failure: Option<String>,
-    /// The kinds that got less than their share, each with how many it got.
+    /// A description of each kind that missed its quota, with the count that it reached.
     pub short: Vec<String>,
     left_out: BTreeMap<Flaw, usize>,
 }
 
 impl WriterReport {
-    /// What was left out, and why.
+    /// Returns a count and a description for each reason that examples were rejected.
     pub fn left_out(&self) -> Vec<String> {
         let line = |(flaw, count): (&Flaw, _)| format!("{count} {}", flaw.as_str());
         self.left_out.iter().map(line).collect()
@@ -89,22 +91,24 @@ pub struct Writer {
     slots: usize,
     max_tokens: u32,
     shares: Vec<Share>,
-    /// The keys of all examples so far, kept or not.
+    /// The deduplication keys of all examples so far, including rejected ones.
     seen: HashSet<String>,
     output_file: LineFile,
-    /// Has the key of each problem that was ever added to the file, so that none comes back that a person has corrected.
+    /// Records the key of every example that was ever written, so that a restart doesn't restore
+    /// rows that the user has edited or deleted.
     added_file: LineFile,
     added: HashSet<String>,
     report: WriterReport,
 }
 
 impl Writer {
-    /// The folder beside a file of problems in which a writer keeps what it needs to continue.
+    /// Returns the directory next to the output file that holds the state for resuming.
     pub fn state_dir(file: &Path) -> PathBuf {
         file.with_extension("writer")
     }
 
-    /// A writer of `rows` problems to this file, with `slots` requests under way and replies of up to `max_tokens`.
+    /// Creates or resumes a generator that writes `rows` examples to `file`. It sends up to `slots`
+    /// concurrent requests, and limits each reply to `max_tokens`.
     pub fn open(
         task: Task,
         server: OpenAiServer,
@@ -117,7 +121,7 @@ impl Writer {
         if file.exists() && !state.exists() {
             let file = file.display();
             return Err(format!(
-                "{file} exists, and no writer has made it; --writer-out names another file"
+                "{file} exists and wasn't created by the generator; choose another file with --writer-out"
             ));
         }
         fs::create_dir_all(&state).map_err(|error| format!("{}: {error}", state.display()))?;
@@ -147,7 +151,7 @@ impl Writer {
         })
     }
 
-    /// About how many tokens the model will read and write, if a fifth of its examples is left out.
+    /// Estimates the total input and output tokens, assuming that 20% of the examples are rejected.
     pub fn estimate(&self) -> (u64, u64) {
         let tokens = |value: &Value| value.to_string().len() / TOKEN_BYTES;
         let check =
@@ -167,12 +171,13 @@ impl Writer {
         (input as u64, output as u64)
     }
 
-    /// Writes until each kind has its share or is given up. `progress` gets the number of problems after each round.
+    /// Generates examples until each kind has met its quota or is abandoned. `progress` receives
+    /// the number of kept examples after each round.
     pub fn run(mut self, progress: impl Fn(usize)) -> WriterReport {
         let ended = self.rounds(progress);
         let wanted: usize = self.shares.iter().map(|share| share.wanted).sum();
         let is_poor = 2 * self.report.kept < wanted;
-        let poor = is_poor.then(|| "too little of what it writes can be used".to_owned());
+        let poor = is_poor.then(|| "too few of the generated examples are usable".to_owned());
         let short = self.shares.iter().filter(|share| share.kept < share.wanted);
         let short =
             short.map(|share| format!("{} {} of {}", share.kind.name(), share.kept, share.wanted));
@@ -199,7 +204,8 @@ impl Writer {
         }
     }
 
-    /// The batches of the next round, each as the place of its share and its number. A round has work for all slots.
+    /// Plans the next round as pairs of quota index and batch number, with enough batches to use
+    /// all request slots.
     fn next_batches(&self) -> Vec<(usize, usize)> {
         let open_shares = self.shares.iter().filter(|share| share.is_open()).count();
         let each = self.slots.div_ceil(open_shares.max(1));
@@ -213,7 +219,8 @@ impl Writer {
         batches
     }
 
-    /// Asks for batches. Returns the examples that are new and fit their schemas, each with the place of its share.
+    /// Requests the batches, and returns the new examples that match their schemas, each with its
+    /// quota index.
     fn write(
         &mut self,
         numbers: &[(usize, usize)],
@@ -245,7 +252,8 @@ impl Writer {
         Ok(new)
     }
 
-    /// Asks examples again without their answers, and keeps those that get the same one. It asks no more than are lacking.
+    /// Has the model answer each example, and keeps those where its answer matches. To save
+    /// requests, this verifies no more examples than the quotas still need.
     fn check(&mut self, mut waiting: Vec<(usize, GeneratedExample)>) -> Result<(), String> {
         while !waiting.is_empty() {
             waiting.retain(|(at, _)| self.shares[*at].lacking() > 0);
@@ -276,7 +284,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a problem to the file, unless an earlier start has done so.
+    /// Appends an example to the output file, unless it was written before a restart.
     fn add(&mut self, example: &GeneratedExample) -> Result<(), String> {
         if self.added.insert(example.key()) {
             self.output_file.append(&self.task.row(example))?;

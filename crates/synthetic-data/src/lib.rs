@@ -1,10 +1,13 @@
-//! Problems that a larger model writes, from a list of functions or a few rows: `tina init --writer`.
+//! Synthetic data generation for `tina init --writer`. A larger teacher model generates training
+//! examples from tool definitions or a few seed rows, for distillation into the fine-tuned model.
 //!
-//! - [`Task`]: what the problems are about, and the share that each function or label gets. Pure.
-//! - `batch`: asks for a few examples of one share, and reads the reply. Pure.
-//! - [`Writer`]: asks for batches, checks each example, and appends those that pass to a file.
-//! - [`RemoteModel`]: the model behind an API. Its replies are stored, so that none is paid for twice. `tina eval --against`
-//!   uses it too.
+//! - [`GenerationTask`] describes what to generate, and the quota for each function or label. It
+//!   does no I/O.
+//! - `batch` builds a request for a few examples and parses the reply. It does no I/O.
+//! - [`SyntheticDataGenerator`] requests batches, verifies each example, and appends the valid ones
+//!   to a file.
+//! - [`RemoteModel`] is a client for an OpenAI-compatible API. It caches replies, so that no
+//!   request is paid for twice. `tina eval --against` also uses it.
 
 mod batch;
 mod generator;

@@ -1,4 +1,4 @@
-//! Files of JSON Lines that only grow, and that survive a process being killed.
+//! Append-only JSON Lines files that stay usable if the process is killed.
 
 use std::{
     fs::{self, File},
@@ -15,7 +15,7 @@ pub(crate) struct LineFile {
 }
 
 impl LineFile {
-    /// Opens or creates the file, and returns those of its lines that can be read. Only one process may have it open.
+    /// Opens or creates the file with an exclusive lock, and returns the lines that parse.
     pub(crate) fn open<T: DeserializeOwned>(path: &Path) -> Result<(Self, Vec<T>), String> {
         let failed = |error: io::Error| format!("{}: {error}", path.display());
         let file = File::options().create(true).append(true).open(path);
@@ -24,7 +24,7 @@ impl LineFile {
             return Err(format!("{} is in use by another process", path.display()));
         }
         let bytes = fs::read(path).map_err(failed)?;
-        // An editor or a kill may have left the last line without its end.
+        // An editor or a killed process may have left the last line without a newline.
         if bytes.last().is_some_and(|last| *last != b'\n') {
             (&file).write_all(b"\n").map_err(failed)?;
         }

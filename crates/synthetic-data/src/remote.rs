@@ -1,4 +1,4 @@
-//! A model behind OpenAI's API, whose replies are stored in a file.
+//! A client for OpenAI-compatible APIs that caches replies in a file.
 
 use std::{
     collections::HashMap,
@@ -17,7 +17,7 @@ use tina_proto::version::{hex, sha256};
 
 use crate::lines::LineFile;
 
-/// Dollars for a million tokens that a model reads, and for a million that it writes.
+/// The price in US dollars per million input tokens and per million output tokens.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Price {
     input: f64,
@@ -45,7 +45,7 @@ impl Price {
     }
 }
 
-/// A conversation that a model is asked to answer.
+/// The messages and tools of a chat completion request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Question {
     pub messages: Vec<Value>,
@@ -53,7 +53,8 @@ pub struct Question {
 }
 
 impl Question {
-    /// A problem as a run asks it. `system` is the system message of one that has none.
+    /// Builds the same conversation that training uses for this example. `system` is added if the
+    /// example has no system message.
     pub fn of(example: &Example, system: Option<&str>) -> Self {
         let turn = |role: &str, content: &str| json!({"role": role, "content": content});
         let (mut messages, mut tools) = (Vec::new(), Vec::new());
@@ -75,10 +76,10 @@ impl Question {
         Self { messages, tools }
     }
 
-    /// The request for the model's likeliest answer.
+    /// Builds the request body, with greedy decoding.
     pub fn request(&self, max_tokens: u32) -> Value {
         let mut messages = self.messages.clone();
-        // The API wants the arguments of earlier calls as text.
+        // The API expects the arguments of earlier tool calls as a JSON string.
         let calls = messages
             .iter_mut()
             .filter_map(|one| one.get_mut("tool_calls")?.as_array_mut());
@@ -98,26 +99,27 @@ impl Question {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Reply {
-    /// What the model said. Its calls follow as `<tool_call>`, which rewards read.
+    /// The response text. Tool calls are appended in `<tool_call>` tags, so that rewards can parse
+    /// them.
     pub text: String,
     pub input_tokens: u64,
     pub output_tokens: u64,
-    /// How long the model took.
+    /// The latency of the request.
     pub seconds: f64,
 }
 
 #[derive(Debug)]
 pub struct RemoteModel {
     server: OpenAiServer,
-    /// How many requests are under way at a time.
+    /// Maximum number of concurrent requests.
     slots: usize,
     file: LineFile,
-    /// The stored replies, by the hash of server and request.
+    /// The cached replies, keyed by a hash of the server and the request.
     replies: Mutex<HashMap<String, Reply>>,
 }
 
 impl RemoteModel {
-    /// `file` has the replies that the server has given before, and gets the new ones.
+    /// Loads the cached replies from `file`. New replies are appended to it.
     pub fn open(server: OpenAiServer, slots: usize, file: &Path) -> Result<Self, String> {
         let (file, replies) = LineFile::open(file)?;
         Ok(Self {
@@ -128,7 +130,8 @@ impl RemoteModel {
         })
     }
 
-    /// The replies to these requests. After an error no more are sent, and the replies end before the first that is missing.
+    /// Sends the requests concurrently and returns the replies in order. After an error, no new
+    /// requests are sent, and only the replies before the first missing one are returned.
     pub fn ask_all(&self, requests: impl Iterator<Item = Value>) -> (Vec<Reply>, Option<String>) {
         let requests: Vec<Value> = requests.collect();
         let replies: Vec<OnceLock<Reply>> = requests.iter().map(|_| OnceLock::new()).collect();
@@ -140,7 +143,9 @@ impl RemoteModel {
                 .next()
         };
         let work = || {
-            while let Some((request, reply)) = next().filter(|_| error.get().is_none()) {
+            while let Some((request, reply)) = next()
+                && error.get().is_none()
+            {
                 match self.ask(request) {
                     Ok(new) => drop(reply.set(new)),
                     Err(new) => drop(error.set(new)),
@@ -164,7 +169,7 @@ impl RemoteModel {
         let message = &answer["choices"][0]["message"];
         if !message.is_object() {
             return Err(format!(
-                "{} doesn't answer as OpenAI's API does",
+                "{} didn't return an OpenAI-compatible chat completion",
                 self.server
             ));
         }
@@ -198,12 +203,12 @@ fn text_with_calls(message: &Value) -> String {
 
 fn explain(error: &ServerError) -> String {
     let what = match error.status() {
-        _ if error.lacks_credit() => "it has no credit left",
-        _ if error.is_timeout() => "it is too slow",
-        Some(401 | 403) => "it wants another key",
-        Some(404) => "it doesn't know this address or model",
-        Some(_) => "it refuses a request",
-        None => "it can't be reached",
+        _ if error.lacks_credit() => "the account has no credit left",
+        _ if error.is_timeout() => "the request timed out",
+        Some(401 | 403) => "the API key was rejected",
+        Some(404) => "the URL or the model was not found",
+        Some(_) => "the server rejected a request",
+        None => "the server can't be reached",
     };
     format!("{what} ({error})")
 }

@@ -1,4 +1,4 @@
-//! What problems are written about, and how one is asked and stored.
+//! Describes which examples to generate, and how they are verified and stored.
 
 use std::collections::BTreeSet;
 
@@ -8,43 +8,46 @@ use tina_reward::{Judge, ReferenceAnswer};
 
 use crate::Question;
 
-/// The answer to requests that no function fits. One sentence is easier to learn than many.
+/// The target response if no function fits a request. A fixed sentence is easier to learn than
+/// varied ones.
 pub(crate) const NO_FUNCTION: &str = "I have no function for that.";
-/// One in so many problems with functions is a request that none of them fits.
+/// One in this many function-calling examples is a request that no function can serve.
 const WITHOUT_CALL: usize = 10;
-/// The most given rows that a request shows.
+/// Maximum number of seed examples that are included in a prompt as few-shot examples.
 pub(crate) const SHOWN: usize = 12;
-/// The most words of a label.
+/// Longer answers aren't treated as class labels.
 const LABEL_WORDS: usize = 4;
 
-/// What the problems are about.
+/// The specification of the synthetic data to generate.
 #[derive(Clone, Debug)]
 pub struct Task {
-    /// The functions that requests need. Without any, problems are like the given rows.
+    /// The tools that generated requests should call. Without tools, examples imitate the seed
+    /// rows.
     pub(crate) tools: ToolList,
     pub(crate) given: Vec<GeneratedExample>,
-    /// The names of the fields for question and answer, in rows without functions.
+    /// The names of the question field and the answer field, for datasets without tools.
     fields: [String; 2],
-    /// Whether each row has to list the functions, because no file does.
+    /// Whether each output row must include the tool definitions, because there is no separate
+    /// tools file.
     rows_have_tools: bool,
 }
 
-/// A question with its right answer.
+/// A conversation with its reference answer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GeneratedExample {
     pub(crate) messages: Vec<Value>,
-    /// A text, or a list of calls as JSON.
+    /// Plain text, or a JSON list of tool calls.
     pub(crate) answer: String,
 }
 
-/// The problems of one kind. Each kind gets its share of all problems.
+/// A category of examples, which gets its own quota.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ExampleKind {
-    /// Requests for the function with this description.
+    /// Requests that need the function with this definition.
     Call(Value),
     NoCall,
     Label(String),
-    /// Questions with any answer.
+    /// Questions with free-form answers.
     Open,
 }
 
@@ -60,14 +63,14 @@ impl ExampleKind {
 }
 
 impl GeneratedExample {
-    /// The user's last words.
+    /// Returns the last user message.
     pub(crate) fn request(&self) -> &str {
         let last = self.messages.iter().rfind(|one| one["role"] == "user");
         last.and_then(|last| last["content"].as_str())
             .unwrap_or_default()
     }
 
-    /// What is equal for two examples that differ only in case, blanks and punctuation.
+    /// Returns the deduplication key, which ignores case, whitespace and punctuation.
     pub(crate) fn key(&self) -> String {
         let user_text = self.messages.iter().filter(|one| one["role"] == "user");
         let user_text = user_text
@@ -82,7 +85,7 @@ impl GeneratedExample {
 }
 
 impl Task {
-    /// Requests for these functions.
+    /// Creates a task that generates requests for these tools.
     pub fn of_tools(tools: ToolList) -> Self {
         Self {
             tools,
@@ -92,8 +95,8 @@ impl Task {
         }
     }
 
-    /// More problems like these, whose question and answer are in these `fields`. `has_tools_file` says that a file lists
-    /// their functions.
+    /// Creates a task that generates more examples like these seed examples. `fields` names their
+    /// question and answer fields. `has_tools_file` is true if a separate file defines their tools.
     pub fn of_rows(examples: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
         let chat = examples.iter().find_map(|one| one.tool_chat.as_ref());
         let to_generated = |example: &Example| GeneratedExample {
@@ -111,11 +114,12 @@ impl Task {
         task
     }
 
-    /// The names of the fields for question and answer in the rows that are written.
+    /// Returns the names of the question field and the answer field in the output rows.
     pub fn fields(&self) -> [&str; 2] {
-        match self.has_tools() {
-            true => ["messages"; 2],
-            false => [&self.fields[0], &self.fields[1]],
+        if self.has_tools() {
+            ["messages"; 2]
+        } else {
+            [&self.fields[0], &self.fields[1]]
         }
     }
 
@@ -123,17 +127,21 @@ impl Task {
         !self.tools.functions().is_empty()
     }
 
-    /// The given answers, if they are labels: short, and some of them come again.
+    /// Returns the distinct seed answers if they look like class labels, which are short and
+    /// repeated. Otherwise the list is empty.
     pub(crate) fn labels(&self) -> Vec<&str> {
         let labels: BTreeSet<&str> = self.given.iter().map(|one| one.answer.trim()).collect();
         let are_short = labels
             .iter()
             .all(|one| one.split_whitespace().count() <= LABEL_WORDS);
         let are_labels = are_short && labels.len() > 1 && 3 * labels.len() <= 2 * self.given.len();
-        labels.into_iter().filter(|_| are_labels).collect()
+        if !are_labels {
+            return Vec::new();
+        }
+        labels.into_iter().collect()
     }
 
-    /// The kinds of problems, each with its share of `rows`.
+    /// Divides `rows` among the kinds of examples.
     pub(crate) fn shares(&self, rows: usize) -> Vec<(ExampleKind, usize)> {
         let call = |tool: &Value| ExampleKind::Call(tool["function"].clone());
         let label = |label: &str| ExampleKind::Label(label.to_owned());
@@ -153,7 +161,8 @@ impl Task {
         shares.filter(|(_, share)| *share > 0).collect()
     }
 
-    /// The question of an example without its answer. Given rows show what is to be done, where no functions do.
+    /// Builds the verification prompt, which is the example without its answer. For tasks without
+    /// tools, the seed rows are included as few-shot examples.
     pub(crate) fn question(&self, example: &GeneratedExample) -> Question {
         let mut messages = Vec::new();
         if !self.has_tools() {
@@ -173,7 +182,8 @@ impl Task {
         Question { messages, tools }
     }
 
-    /// Whether a reply to [`Task::question`] has the example's answer, by the rule that training rewards.
+    /// Returns whether a reply to [`GenerationTask::question`] matches the example's answer, using
+    /// the same verifier as training.
     pub(crate) fn agrees(&self, example: &GeneratedExample, reply: &str) -> bool {
         let verifier = if self.has_tools() {
             Judge::Calls
@@ -182,11 +192,11 @@ impl Task {
         };
         let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
         let verdict = verifier.explain(&ReferenceAnswer::read(&example.answer), reply, &prompt);
-        // Long texts have no verdict, unless they are the same.
+        // The verifier leaves long texts unscored, so accept an exact match as well.
         verdict.outcome.verdict() == Some(true) || reply.trim() == example.answer.trim()
     }
 
-    /// The example as a line of the file.
+    /// Converts an example to a row of the output file.
     pub(crate) fn row(&self, example: &GeneratedExample) -> Value {
         if !self.has_tools() {
             let [question, answer] = self.fields();
@@ -208,7 +218,7 @@ impl Task {
     }
 }
 
-/// The assistant's turn that makes these calls.
+/// Builds an assistant message with these tool calls.
 pub(crate) fn calling(calls: Vec<Value>) -> Value {
     let call = |(function, id)| json!({"id": format!("{id:09}"), "type": "function", "function": function});
     let calls: Value = calls.into_iter().zip(1..).map(call).collect();

@@ -1,13 +1,14 @@
-//! Choices that a file has in one text: behind their letters (`a ) 38 , b ) 27`), on lines, or with a mark between them.
+//! Parses choices that are given as a single string: lettered (`a ) 38 , b ) 27`), one per line, or
+//! delimited.
 
 use super::{MOST, letter};
 
-/// What may stand between choices; the first that a text has does.
+/// Delimiters between choices. The first one in this list that occurs in the text is used.
 const SEPARATORS: [char; 4] = ['\n', '|', ';', ','];
-/// What may stand behind a choice that has a letter.
+/// Characters that can end a lettered choice.
 const ENDS: [char; 4] = [' ', '\n', ',', ';'];
 
-/// The choices in a text, without their letters.
+/// Splits a string into choices and strips their letters.
 pub(super) fn split(text: &str) -> Option<Vec<String>> {
     lettered(text).or_else(|| {
         let separator = SEPARATORS.into_iter().find(|mark| text.contains(*mark))?;
@@ -17,21 +18,22 @@ pub(super) fn split(text: &str) -> Option<Vec<String>> {
     })
 }
 
-/// The texts without the letters before them, where each has its own.
+/// Strips the letter prefixes. Returns `None` unless every choice starts with its own letter.
 pub(super) fn without_letters(texts: &[String]) -> Option<Vec<String>> {
     let all = texts.iter().enumerate();
     all.map(|(place, text)| behind_letter(text, place).map(str::to_owned))
         .collect()
 }
 
-/// Choices that follow one another, each behind its letter.
+/// Splits a string in which each choice is preceded by its letter.
 fn lettered(text: &str) -> Option<Vec<String>> {
     let mut rest = behind_letter(text, 0)?;
     let mut choices = Vec::new();
     for place in 1..MOST {
         let next = rest.match_indices(ENDS).find_map(|(at, end)| {
             let next = &rest[at + end.len()..];
-            // Of several blanks the last one counts, or a long row of them would be gone through for each.
+            // Only check the last of consecutive delimiters, which avoids quadratic time on long
+            // runs of spaces.
             let remainder = (!next.starts_with(ENDS)).then(|| behind_letter(next, place))??;
             Some((&rest[..at], remainder))
         });
@@ -45,7 +47,7 @@ fn lettered(text: &str) -> Option<Vec<String>> {
     (choices.len() > 1).then_some(choices)
 }
 
-/// What stands behind the letter of a choice: `24` in `A)24`, `(a) 24`, `A. 24` or `a ) 24`.
+/// Returns the text after a choice's letter: `24` in `A)24`, `(a) 24`, `A. 24` or `a ) 24`.
 fn behind_letter(text: &str, place: usize) -> Option<&str> {
     let text = text.trim_start().trim_start_matches(['(', '[']);
     let mut chars = text.chars();

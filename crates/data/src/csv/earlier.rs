@@ -1,5 +1,6 @@
-//! Tables as earlier releases read them, for runs that began with them and for configs that name what they called a
-//! column: the first row always names the columns, and a quotation mark at the beginning of a text always opens it.
+//! The CSV parser of older releases, kept for resumed runs and for configs that use its column
+//! names. It always treats the first row as the header, and a leading quote as the start of a
+//! quoted field.
 
 use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 use std::{cmp::Reverse, io::BufRead as _};
@@ -44,8 +45,9 @@ pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
     )))
 }
 
-/// The separator of a table, and how many bytes and lines stand above the names of its columns. These are the first
-/// row with several cells, since a title or a note has one; the separator is the one that finds the most of them.
+/// Returns the separator, and the number of bytes and lines before the header. The header is the
+/// first row with several cells, since a title has only one. The separator that gives the most
+/// cells wins.
 fn header(start: &[u8]) -> (u8, usize, usize) {
     let first = |separator: &u8| {
         let mut reader = ReaderBuilder::new()
@@ -68,14 +70,14 @@ fn header(start: &[u8]) -> (u8, usize, usize) {
         }
         None
     };
-    // The last of several is the greatest for `max_by_key`.
+    // Iterate in reverse, because `max_by_key` returns the last of equal elements.
     let found = SEPARATORS.iter().rev().filter_map(first);
     let best = found.max_by_key(|(number, cells, ..)| (*number, *cells));
     let Some((_, _, separator, at)) = best else {
         return (SEPARATORS[0], 0, 0);
     };
     let mut at = usize::try_from(at).unwrap_or(0);
-    // Empty lines count as being above.
+    // Count blank lines as part of the text before the header.
     let is_end = |byte: &&u8| b"\r\n".contains(byte);
     at += start[at..].iter().take_while(is_end).count();
     let lines = start[..at].iter().filter(|byte| **byte == b'\n');

@@ -1,5 +1,5 @@
-//! How a table is laid out: what separates its columns, and which row names them. Where the first row is like all others
-//! it is data, and the columns are called by their places.
+//! Detects a table's separator and header row. If the first row looks like data, the table has no
+//! header, and the columns are named by position.
 
 use std::{cmp::Reverse, collections::HashSet};
 
@@ -16,49 +16,50 @@ use crate::{
     rows::place_name,
 };
 
-/// Rows that are looked at.
+/// Number of rows that are sampled for detection.
 const SAMPLE: usize = 100;
-/// Fewest rows that show what the first one is.
+/// Minimum number of other rows needed to decide whether the first row is a header.
 const FEWEST: usize = 3;
-/// Rows that have as many cells by no accident.
+/// Minimum number of rows for which a consistent cell count is unlikely to be a coincidence.
 const FEWEST_ALIKE: usize = 10;
-/// Rows for each label, at least, in a column of labels.
+/// A column holds labels only if it has at least this many rows per distinct value.
 const ROWS_PER_LABEL: usize = 3;
-/// Words of a sentence.
+/// Minimum number of words for a cell to count as a sentence.
 const SENTENCE: usize = 6;
 
-/// The layout that the beginning of a table shows.
+/// The layout of a table, detected from the start of the file.
 pub(super) struct Layout {
     pub(super) dialect: Dialect,
     pub(super) names: StringRecord,
-    /// The first row of the table itself, behind a title.
+    /// Index of the table's first row, after any title.
     pub(super) first: usize,
-    /// The first row of data.
+    /// Index of the first data row.
     pub(super) first_data: usize,
-    /// Lines above the table.
+    /// Number of lines before the table.
     pub(super) above: usize,
 }
 
-/// A table as one of the separators splits it.
+/// The start of a table, parsed with one candidate separator.
 struct Split {
     dialect: Dialect,
     records: Vec<(usize, ByteRecord)>,
-    /// The first row with several cells or the name of a question. A title has one cell. `None`: there is no such row.
+    /// Index of the first row that has several cells or a known question column name. This skips
+    /// titles, which have one cell.
     first: Option<usize>,
-    /// Cells of the first row that aren't empty.
+    /// Number of non-empty cells in the first row.
     cells: usize,
-    /// Most rows have as many cells as the first one.
+    /// Whether most rows have as many cells as the first row.
     is_even: bool,
 }
 
 impl Layout {
-    /// Whether some separator splits most lines of a text into as many cells.
+    /// Returns whether some separator splits most lines into the same number of cells.
     pub(super) fn is_even(start: &[u8]) -> bool {
         let mut splits = SEPARATORS.iter().map(|one| Split::by(start, *one));
         splits.any(|split| split.is_even && split.records.len() >= FEWEST_ALIKE)
     }
 
-    /// Of several separators that fit alike the first is taken.
+    /// Detects the layout. If several separators fit equally well, the first one wins.
     pub(super) fn of(start: &[u8], separators: &[u8]) -> Self {
         let splits = separators.iter().rev().map(|one| Split::by(start, *one));
         let best = splits.max_by_key(|split| {
@@ -72,9 +73,10 @@ impl Layout {
         let names = StringRecord::from_byte_record_lossy(names);
         let rest = rows.map(|(_, row)| StringRecord::from_byte_record_lossy(row));
         let rest: Vec<StringRecord> = rest.collect();
-        let (names, rows) = match split.first.is_some() && is_data(&names, &rest) {
-            true => (by_place(&names, &rest), 0),
-            false => (names, 1 + explanations(&rest)),
+        let (names, rows) = if split.first.is_some() && is_data(&names, &rest) {
+            (by_place(&names, &rest), 0)
+        } else {
+            (names, 1 + explanations(&rest))
         };
         Self {
             dialect: split.dialect,
@@ -112,9 +114,10 @@ impl Split {
     }
 }
 
-/// Whether the first row is data: some column shows it, and none has a name above other values.
+/// Returns whether the first row is data rather than a header. It is data if some cell looks like
+/// the other values in its column and no cell looks like a column name.
 fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
-    // Joined files have the names several times.
+    // Concatenated files repeat the header.
     let rest: Vec<&StringRecord> = rest.iter().filter(|row| *row != first).collect();
     if rest.len() < FEWEST {
         return false;
@@ -131,7 +134,7 @@ fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
     if columns.iter().any(|(name, values)| is_label(name, values)) {
         return true;
     }
-    // pandas numbers columns without names.
+    // pandas writes `0,1,2` as the header of unnamed columns.
     let is_place = |(at, name): (usize, &str)| [at, at + 1].iter().any(|at| at.to_string() == name);
     let is_name = |(name, values): &(&str, Vec<&str>)| {
         is_known(name) || is_one_of(name, values) == Some(false)
@@ -142,13 +145,14 @@ fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
         && columns.iter().any(is_value)
 }
 
-/// Whether a text is one of a column's labels: values that come again and again.
+/// Returns whether the column holds class labels and `text` is one of them.
 fn is_label(text: &str, values: &[&str]) -> bool {
     let labels: HashSet<&&str> = values.iter().collect();
     labels.contains(&text) && labels.len() > 1 && ROWS_PER_LABEL * labels.len() <= values.len()
 }
 
-/// Whether a text is of the kind that the values of its column are; `None`: they are of no particular kind.
+/// Returns whether `text` has the same type (number, date, address, question or sentence) as the
+/// column's values, or `None` if that can't be determined.
 fn is_one_of(text: &str, values: &[&str]) -> Option<bool> {
     let is_number = |text: &str| text.parse::<f64>().is_ok();
     let asks = |text: &str| text.ends_with(['?', '？', '؟']);
@@ -163,8 +167,8 @@ fn is_one_of(text: &str, values: &[&str]) -> Option<bool> {
     }
 }
 
-/// Names for columns without any: `column_1`, `column_2`, ... A question with its choices and the letter of the right
-/// one, as MMLU's files have them, is called so.
+/// Names the columns of a headerless table `column_1`, `column_2` and so on. Tables in MMLU's
+/// layout get the names `question`, `A`, `B`, …, `answer` instead.
 fn by_place(first: &StringRecord, rest: &[StringRecord]) -> StringRecord {
     let count = first.len();
     let letters: Vec<String> = ('A'..='J')
@@ -184,7 +188,7 @@ fn by_place(first: &StringRecord, rest: &[StringRecord]) -> StringRecord {
     (0..count).map(place_name).collect::<Vec<_>>().into()
 }
 
-/// How many rows below the names explain the columns once more, as Qualtrics and SurveyMonkey write them.
+/// Counts the extra header rows that Qualtrics and SurveyMonkey write below the column names.
 fn explanations(rest: &[StringRecord]) -> usize {
     let is_import = |row: &StringRecord| row.iter().any(|cell| cell.starts_with("{\"ImportId\""));
     let is_kind = |cell: &str| ["Response", "Open-Ended Response"].contains(&cell);

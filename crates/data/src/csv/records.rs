@@ -1,4 +1,5 @@
-//! Splits the text of a table into rows of cells, as people and their programs write them.
+//! A lenient CSV parser that tolerates the quoting errors of hand-edited files and common
+//! exporters.
 
 use std::{
     borrow::Cow,
@@ -12,44 +13,44 @@ use std::{
 
 use csv::ByteRecord;
 
-/// Lines that one quoted text may have.
+/// Maximum number of lines in one quoted field.
 const MAX_LINES: usize = 10_000;
-/// Lines in a row that look like rows of their own within a quoted text. From then on its quotation mark counts as a
-/// character, since a text with so many would be a rare coincidence. Texts hardly ever have tabs.
+/// If this many consecutive lines in a quoted field look like table rows, the opening quote is
+/// treated as a literal character. The limit is lower for TSV, because text rarely contains tabs.
 const ROWS_WITHIN: usize = 5;
 const TABBED_ROWS_WITHIN: usize = 1;
-/// The same, from which on there is a doubt.
+/// A quoted field with this many lines that look like table rows triggers a warning.
 const DOUBTFUL_ROWS: usize = 3;
 
-/// How the text of a table is split.
+/// The separator, quoting and line ending of a CSV file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dialect {
     pub(super) separator: u8,
-    /// `\"` stands for a quotation mark within a quoted text, as Spark and MySQL write it.
+    /// Whether `\"` escapes a quote inside a quoted field, as in exports from Spark and MySQL.
     has_escapes: bool,
     line_end: u8,
-    /// The quotation mark. Some tables have `'`.
+    /// The quote character, which is `"` or `'`.
     quote: u8,
 }
 
-/// Where the quotation mark stands that ends a quoted text, and those before it that are neither doubled nor escaped.
+/// The positions of a field's closing quote and of the unescaped quotes before it.
 struct Marks {
     end: Option<usize>,
     lone: Vec<usize>,
 }
 
 impl Dialect {
-    /// The form that the beginning of a table shows.
+    /// Detects the dialect from the start of the file.
     pub(super) fn of(start: &[u8], separator: u8) -> Self {
         let is_escaped =
             |three: &[u8]| three.starts_with(b"\\\"") && three[2].is_ascii_alphanumeric();
-        // Macs once ended lines so.
+        // Classic Mac OS ends lines with a lone carriage return.
         let is_old = start.contains(&b'\r') && !start.contains(&b'\n');
         let opened = |quote: u8| {
             let opens = |two: &&[u8]| [separator, b'\n'].contains(&two[0]) && two[1] == quote;
             start.windows(2).filter(opens).count()
         };
-        // An apostrophe may begin a text, too, but then none ends it.
+        // A cell may also start with an apostrophe, so count closing quotes as well.
         let lines = start.split(|byte| *byte == b'\n');
         let cells = lines.flat_map(|line| line.split(|byte| *byte == separator));
         let closed = cells.filter(|cell| cell.trim_ascii_end().ends_with(b"'"));
@@ -67,14 +68,14 @@ impl Dialect {
         text.iter().take_while(is_blank).count()
     }
 
-    /// The end of a cell that begins at `from`, and holds no quoted text.
+    /// Returns the end of an unquoted cell that starts at `from`.
     fn end(self, text: &[u8], from: usize) -> usize {
         let rest = &text[from..];
         let end = rest.iter().position(|byte| *byte == self.separator);
         end.map_or(text.len(), |end| from + end)
     }
 
-    /// How many cells a line has, if its quotation marks are characters.
+    /// Counts the cells in a line, ignoring quoting.
     fn cells(self, line: &[u8]) -> usize {
         1 + line.iter().filter(|byte| **byte == self.separator).count()
     }
@@ -102,7 +103,7 @@ impl Dialect {
         Marks { end: None, lone }
     }
 
-    /// A quoted text without what is written for its quotation marks.
+    /// Unescapes the quotes inside a quoted field.
     fn unquoted(self, text: &[u8]) -> Cow<'_, [u8]> {
         if !text.contains(&self.quote) {
             return text.into();
@@ -118,17 +119,18 @@ impl Dialect {
     }
 }
 
-/// The rows of a table, each with the number of lines before it.
+/// Iterates over the records of a table, each with its zero-based line number.
 pub(super) struct Records<R> {
     input: R,
     dialect: Dialect,
-    /// Lines that were read in search of a quotation mark, and are rows of their own.
+    /// Lines that were read ahead in search of a closing quote and must be parsed again.
     ahead: VecDeque<Vec<u8>>,
-    /// Lines that have been read.
+    /// Number of lines consumed so far.
     lines: usize,
-    /// Cells of the row before.
+    /// Number of cells in the previous row.
     cells: usize,
-    /// The first line, from 1, of a row whose quoted text may be several rows; 0: none.
+    /// The first line (from 1) with a quoted field that may have swallowed other rows, or 0 if
+    /// there is none.
     doubtful: Arc<AtomicUsize>,
 }
 
@@ -191,15 +193,16 @@ impl<R: BufRead> Records<R> {
         Ok(Some((before, record)))
     }
 
-    /// Where the text ends whose quotation mark stands at `open`. It may go on in the next lines, which are added to
-    /// `text`. `None`: the mark is a character.
+    /// Finds the closing quote for the quote at `open`, appending further lines to `text` if the
+    /// field spans them. Returns `None` if the opening quote is a literal character.
     fn close(&mut self, text: &mut Vec<u8>, open: usize) -> Result<Option<usize>> {
         let Marks { end, lone } = self.dialect.marks(text, open + 1);
         if let (Some(end), Some(first)) = (end, lone.first()) {
             // `"Great" film, they "message_text"` is quoted in part, `"They message_text "great" to me"` as a whole.
             let is_end = !text[*first - 1].is_ascii_whitespace()
                 && !text[*first + 1].is_ascii_alphanumeric();
-            return Ok(Some(end).filter(|_| lone.len() % 2 == 1 || !is_end));
+            let is_fully_quoted = lone.len() % 2 == 1 || !is_end;
+            return Ok(is_fully_quoted.then_some(end));
         }
         if end.is_some() || !lone.is_empty() {
             return Ok(end);

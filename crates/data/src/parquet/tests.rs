@@ -16,7 +16,7 @@ use tina_config::BadRows;
 
 use crate::{PromptTemplate, RowFormat, read_problems, rows::field};
 
-/// As pyarrow writes a dataset: text that may be null, numbers, a struct, a list.
+/// A typical pyarrow schema with nullable strings, numbers, a struct and a list.
 const SCHEMA: &str = "message schema {
     OPTIONAL BYTE_ARRAY problem (UTF8);
     OPTIONAL INT64 level;
@@ -41,7 +41,7 @@ fn texts(
     column.close().expect("closed");
 }
 
-/// Writes so many row groups of three rows each; the second row has nulls.
+/// Writes `groups` row groups of three rows each. The second row of each group is all nulls.
 fn write(path: &Path, compression: Compression, groups: usize) {
     let schema = Arc::new(parse_message_type(SCHEMA).expect("a schema"));
     let labels = serde_json::json!({"info": {"features": {
@@ -141,7 +141,7 @@ fn only_the_columns_that_are_looked_at_are_read() {
     assert_eq!(names, ["problem", "extra"]);
     let answer = field(&rows[0], "extra.answer").map(|value| value.into_owned());
     assert_eq!(answer, Some(Value::from("1")));
-    // What is not there is asked of the row, which tells what it has.
+    // If a wanted column is missing, all columns are read, so that the error can list them.
     let rows = read(&path, &["problem", "nothing"]).expect("rows");
     assert_eq!(rows[0].len(), 6);
 }
@@ -199,7 +199,7 @@ fn a_damaged_file_is_an_error_and_never_a_panic() {
     for at in (4..whole.len()).step_by(7) {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x55;
-        // Some bytes are a row's text, or a name, and may be anything.
+        // A flipped byte inside a string is still valid, so only check that nothing panics.
         let _ = read_of(&bytes);
     }
     let error = read_of(b"{\"problem\": 1}").expect_err("no Parquet");
@@ -218,7 +218,8 @@ fn labels_are_answered_by_their_names() {
         references.collect::<Vec<_>>()
     };
     assert_eq!(references("{question}"), ["World", "Science"]);
-    // Configs of earlier releases ask for the numbers.
+    // Configs from older releases list the class numbers in the template and expect numeric
+    // answers.
     assert_eq!(
         references("{question} Answer with one of: 0, 1, 2, 3."),
         ["0", "3"]

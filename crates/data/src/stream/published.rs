@@ -1,9 +1,9 @@
-//! Files as people publish them, and as annotation tools and APIs write them.
+//! Tests with the formats of published datasets, annotation tools and APIs.
 
 use super::*;
 use crate::PromptTemplate;
 
-/// Reads a file of this name with the default fields, but for those that are named.
+/// Writes `text` to a file called `name`, and reads it with the given question and answer fields.
 fn read(name: &str, text: &str, fields: [&str; 2], version: ReaderVersion) -> SourceExamples {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);

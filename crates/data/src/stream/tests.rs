@@ -43,7 +43,7 @@ fn nested_fields_are_found() {
     assert_eq!(example.answer.text(), "2");
 }
 
-/// As the paper's II-Thought has them: JSON inside of a text.
+/// II-Thought, a dataset used in the Tina paper, nests JSON inside a string.
 #[test]
 fn the_gold_answer_has_a_template_and_is_found_inside_json_text() {
     let text = r#"{"messages": [{"content": "1/2 of 1?"}],
@@ -93,7 +93,7 @@ fn a_bad_row_is_named_with_its_line_and_what_to_do() {
         "{error}"
     );
     let error = read("\n", "{question}").expect_err("empty");
-    assert!(error.contains("no problems"), "{error}");
+    assert!(error.contains("no examples"), "{error}");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn bad_rows_are_counted_shown_and_skipped_on_request() {
     assert_eq!(lines.len(), 7, "{error}");
     assert!(lines[0].contains("p.jsonl:2:") && lines[0].ends_with("(7 rows)"));
     assert!(lines[1].contains("p.jsonl:9:") && lines[4].contains("p.jsonl:12:"));
-    assert_eq!(lines[5], "... and 2 bad rows more");
+    assert_eq!(lines[5], "... and 2 more bad rows");
     assert!(lines[6].contains("data.bad_rows = \"skip\""));
 
     let read = read_text(&text, &format("{question}"), BadRows::Skip).expect("good rows");
@@ -117,7 +117,7 @@ fn bad_rows_are_counted_shown_and_skipped_on_request() {
     let lines: Vec<usize> = read.report.first_bad.iter().map(|row| row.line).collect();
     assert_eq!(lines, [2, 9, 10, 11, 12]);
 
-    // Skipping doesn't help where every row is bad.
+    // The error doesn't suggest skipping bad rows if every row is bad.
     let error = read_text("x\ny\n", &format("{question}"), BadRows::Fail).expect_err("none good");
     assert!(error.contains("all its 2 rows are bad"), "{error}");
     assert!(!error.contains("skip"), "{error}");
@@ -224,7 +224,7 @@ fn gold_answers_keep_their_digits_and_nan_is_for_nobody() {
     );
 }
 
-/// Writes files, and reads the problems of `source` among them: question and answer of each.
+/// Writes the files, loads `source`, and returns the question and answer of each example.
 fn pairs(files: &[(&str, &str)], source: &str) -> Result<Vec<(String, String)>, String> {
     let folder = tempfile::tempdir().expect("a folder");
     for (name, text) in files {
@@ -387,7 +387,7 @@ fn commas_before_decimals_are_told_by_the_files_answers() {
     assert_eq!(judgement.outcome.verdict(), Some(true));
 }
 
-/// The only problem of a row, read with the usual names.
+/// Reads a single row with the default format.
 fn one(row: &str) -> (Example, SourceExamples) {
     let mut read = read_text(row, &RowFormat::default(), BadRows::Fail).expect(row);
     (read.problems.remove(0), read)
@@ -408,7 +408,7 @@ fn a_question_is_asked_with_the_text_that_it_is_about() {
             r#"{"passage": "Ice is cold.", "question": "is ice cold", "answer": true}"#,
             "Ice is cold.\n\nis ice cold",
         ),
-        // The question has it already.
+        // The question already contains the context, so it isn't repeated.
         (
             r#"{"context": "Ice is cold.", "question": "Ice is cold. Is it?", "answer": "yes"}"#,
             "Ice is cold. Is it?",
@@ -456,7 +456,7 @@ fn the_config_says_which_texts_stand_before_a_question() {
     };
     let read = read_text(row, &named, BadRows::Fail).expect("a row");
     assert_eq!(read.problems[0].prompt, "Is it? (Ice is cold.)");
-    // A template of bare fields has nothing else.
+    // A template without `{question}` gets no automatic context fields.
     let bare = row.replace("question", "problem");
     let read = read_text(&bare, &format("{problem}"), BadRows::Fail).expect("a row");
     assert_eq!(read.problems[0].prompt, "Is it?");
@@ -506,7 +506,7 @@ fn what_has_a_picture_is_refused_and_what_has_none_is_asked() {
         r#"{"image": {"bytes": null, "path": "5.png"}, "problem": "Find x.", "answer": "5"}"#,
     ] {
         let error = read_text(row, &RowFormat::default(), BadRows::Fail).expect_err(row);
-        assert!(error.contains("pictures"), "{error}");
+        assert!(error.contains("images"), "{error}");
     }
     for row in [
         r#"{"images": [], "problem": "Find x.", "answer": "5"}"#,
@@ -579,7 +579,7 @@ fn choices_are_asked_however_the_file_has_them() {
             "{row}"
         );
     }
-    // The order of their texts doesn't tell which is right.
+    // The choices are sorted by text, so that the position doesn't leak the answer.
     for row in [
         r#"{"question": "Which is 5?", "correct_answer": "6", "incorrect_answers": ["7", "5"]}"#,
         r#"{"question": "Which is 5?", "distractor1": "7", "distractor2": "5", "correct_answer": "6"}"#,
@@ -596,7 +596,7 @@ fn choices_are_asked_however_the_file_has_them() {
     assert_eq!(read.report.without_choices, 1);
 }
 
-/// A run that goes on must have the questions that it began with.
+/// A resumed run must get the same prompts that it started with.
 #[test]
 fn earlier_releases_asked_less() {
     let row = r#"{"context": "Ice is cold.", "system": "Be brief.", "question": "Which is 5?", "choices": "6|5",

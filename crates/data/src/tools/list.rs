@@ -1,11 +1,11 @@
-//! Descriptions of functions, from any format to OpenAI's.
+//! Converts tool definitions from any common format to OpenAI's.
 
 use serde_json::{Map, Value, json};
 use tina_config::RunConfig;
 
 use super::{DataError, opened};
 
-/// What Python programs call the types of JSON schemas. Gemini's are the schemas' own in capitals.
+/// Maps Python type names to JSON Schema types. Gemini uses the JSON Schema names in upper case.
 const TYPES: [(&str, &str); 7] = [
     ("dict", "object"),
     ("float", "number"),
@@ -16,7 +16,7 @@ const TYPES: [(&str, &str); 7] = [
     ("tuple", "array"),
 ];
 
-/// Functions that a model may call.
+/// The tools (functions) that a model may call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ToolList {
     functions: Vec<Value>,
@@ -24,7 +24,7 @@ pub struct ToolList {
 }
 
 impl ToolList {
-    /// The functions that a config names for all rows.
+    /// Returns the tools in `data.tools`, which apply to all rows.
     pub fn of_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
         let Some(text) = &config.data.tools else {
             return Ok(None);
@@ -33,28 +33,31 @@ impl ToolList {
         list.map(Some)
     }
 
-    /// Reads the content of a file that describes functions.
+    /// Parses the content of a file of tool definitions.
     pub fn parse(text: &str) -> Result<Self, String> {
-        // A file may have one list, or a function on each line.
+        // The file holds either one list or one function per line.
         let values = serde_json::Deserializer::from_str(text.trim_start_matches('\u{feff}'));
         let values: Result<Vec<Value>, _> = values.into_iter().collect();
-        let mut values =
-            values.map_err(|error| match text.trim_start().starts_with(['[', '{']) {
-                true => format!("no valid JSON: {error}"),
-                false => format!("{text} can't be read"),
-            })?;
+        let mut values = values.map_err(|error| {
+            if text.trim_start().starts_with(['[', '{']) {
+                format!("invalid JSON: {error}")
+            } else {
+                format!("{text} can't be read")
+            }
+        })?;
         let value = match values.len() {
             1 => values.remove(0),
             _ => values.into(),
         };
         let list = Self::read(&value)?;
-        match list.functions.is_empty() {
-            true => Err("there are no functions in it".to_owned()),
-            false => Ok(list),
+        if list.functions.is_empty() {
+            return Err("it defines no functions".to_owned());
         }
+        Ok(list)
     }
 
-    /// Reads OpenAI's list, Gemini's, MCP's answer to `tools/list`, or a list of bare descriptions. JSON may be a text.
+    /// Reads an OpenAI or Gemini tool list, an MCP `tools/list` response, or a list of bare
+    /// function definitions. The value may also be a string that contains JSON.
     pub(super) fn read(value: &Value) -> Result<Self, String> {
         let value = opened(value);
         let inner = value.pointer("/result/tools").or(value.get("tools"));
@@ -64,7 +67,7 @@ impl ToolList {
             Value::Object(_) => one,
             _ => {
                 return Err(
-                    "its tools are neither a list nor valid JSON; were they cut off?".to_owned(),
+                    "the tools are neither a list nor valid JSON; were they cut off?".to_owned(),
                 );
             }
         };
@@ -78,22 +81,23 @@ impl ToolList {
         Ok(Self { functions, text })
     }
 
-    /// As requests to OpenAI's API have them.
+    /// Returns the tools in the format of OpenAI's API.
     pub fn functions(&self) -> &[Value] {
         &self.functions
     }
 
-    /// The functions as JSON.
+    /// Returns the tools as a JSON string.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Why a function of this list doesn't take these arguments. `None` if it does.
+    /// Validates the arguments of a call. Returns the error message, or `None` if they are valid or
+    /// the function is unknown.
     pub fn refusal(&self, name: &str, arguments: &Map<String, Value>) -> Option<String> {
         super::schema::refusal(&self.get(name)?["parameters"], arguments)
     }
 
-    /// The description of a function.
+    /// Looks up a function definition by name.
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
         let mut functions = self.functions.iter().map(|tool| &tool["function"]);
         functions.find(|function| function["name"] == name)
@@ -106,7 +110,7 @@ impl ToolList {
     }
 }
 
-/// One function in OpenAI's form.
+/// Converts one function definition to OpenAI's format.
 fn function(given: &Value) -> Result<Value, String> {
     let given = opened(given);
     let inner = Some(&given["function"]).filter(|inner| inner.is_object());
@@ -114,7 +118,7 @@ fn function(given: &Value) -> Result<Value, String> {
     let find = |keys: &[&str]| keys.iter().find_map(|key| own.get(*key));
     let Some(name) = find(&["name", "api_name", "tool_name"]).and_then(Value::as_str) else {
         return Err(format!(
-            "a function of its tools has no name; add one, or leave it out: {}",
+            "a tool definition has no name; add one, or leave it out: {}",
             super::super::rows::shown(&given)
         ));
     };
@@ -140,8 +144,8 @@ fn function(given: &Value) -> Result<Value, String> {
     Ok(json!({"type": "function", "function": function}))
 }
 
-/// A function's parameters as a JSON schema. xLAM lists them without one, each with a type of Python. Others say in each
-/// whether it is required, or have a list `required` beside them.
+/// Converts a function's parameters to a JSON schema. xLAM lists bare parameters with Python types.
+/// Other datasets mark each parameter as required, or have a separate `required` list.
 fn parameters(given: &Value, required: Option<&Value>) -> Value {
     let Some(fields) = given.as_object() else {
         return given.clone();
@@ -162,7 +166,7 @@ fn parameters(given: &Value, required: Option<&Value>) -> Value {
     let needed: Value = needed.map(|(name, _)| name.as_str()).collect();
     let mut properties = fields.clone();
     for property in properties.values_mut().filter_map(Value::as_object_mut) {
-        // In a schema this key is a list.
+        // In JSON Schema, `required` must be a list, so drop the boolean flags.
         property.retain(|key, value| key != "required" || !value.is_boolean());
     }
     let required = required.filter(|list| list.is_array()).unwrap_or(&needed);
@@ -183,7 +187,7 @@ fn with_known_types(schema: &Value) -> Value {
     }
 }
 
-/// The name that JSON schemas have for a type such as `str, optional` or `List[int]`.
+/// Maps a type such as `str, optional` or `List[int]` to its JSON Schema name.
 fn known_type(kind: &str) -> &str {
     let name = kind.split([',', '[']).next().unwrap_or(kind).trim();
     let known = TYPES.iter().find(|(python, json)| {

@@ -1,17 +1,18 @@
-//! Conversations with calls and their results, from any layout to the messages that chat templates read.
+//! Converts conversations with tool calls and results from any common format to the messages that
+//! chat templates expect.
 
 use serde_json::{Map, Value, json};
 use tina_reward::calls::{Call, calls};
 
 use super::{ToolList, opened, parts, schema};
 
-/// Keys of who speaks and of what is said.
+/// Keys of a message's role and, below, of its content.
 const WHO: [&str; 2] = ["role", "from"];
 const WHAT: [&str; 3] = ["content", "value", "text"];
-/// Keys of a call's function, and of its arguments.
+/// Keys of a tool call's function name and, below, of its arguments.
 const NAMES: [&str; 6] = ["name", "function", "tool", "tool_name", "api", "api_name"];
 const ARGUMENTS: [&str; 4] = ["arguments", "parameters", "args", "tool_args"];
-/// Names for who speaks, and the role that chat templates know.
+/// Each normalized role, with its aliases in datasets.
 const ROLES: [(&str, &[&str]); 5] = [
     ("system", &["system", "developer"]),
     ("user", &["user", "human"]),
@@ -33,14 +34,14 @@ const ROLES: [(&str, &[&str]); 5] = [
     ("call", &["function_call", "tool_call"]),
 ];
 
-/// A conversation that is being read.
+/// A partly parsed function-calling conversation.
 #[derive(Debug)]
 pub(super) struct Dialogue {
-    /// With the roles that chat templates know, and `call`.
+    /// Each message with its normalized role, which is a chat template role or `call`.
     turns: Vec<(&'static str, Value)>,
 }
 
-/// What is right to answer.
+/// The expected response of the model.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Answer {
     Calls(Vec<Value>),
@@ -48,17 +49,17 @@ pub(super) enum Answer {
 }
 
 impl Dialogue {
-    /// Reads a list of turns, as JSON or its text, or a question.
+    /// Parses a list of messages, a string that contains such a list, or a plain question.
     pub(super) fn read(value: &Value) -> Result<Self, String> {
         let opened = opened(value);
         let turns = match &opened {
-            // BFCL has a list for each question of the user.
+            // BFCL has one list of messages per user turn.
             Value::Array(lists) if lists.iter().all(Value::is_array) && !lists.is_empty() => {
                 match &lists[..] {
                     [Value::Array(turns)] => turns,
                     _ => {
                         return Err(
-                            "it asks several questions; write each in a row of its own".to_owned()
+                            "the row has several questions; put each in its own row".to_owned()
                         );
                     }
                 }
@@ -67,7 +68,7 @@ impl Dialogue {
             _ => {
                 let question = value
                     .as_str()
-                    .ok_or("its question is no text and no conversation")?;
+                    .ok_or("the question must be text or a conversation")?;
                 let turns = vec![("user", json!({"content": question}))];
                 return Ok(Self { turns });
             }
@@ -78,7 +79,7 @@ impl Dialogue {
             let known = ROLES.iter().find(|(_, names)| names.contains(&&*name));
             let unknown = || {
                 format!(
-                    "turn {} of the conversation is of nobody who is known: {name:?}",
+                    "turn {} of the conversation has an unknown role: {name:?}",
                     at + 1
                 )
             };
@@ -100,8 +101,8 @@ impl Dialogue {
         }
     }
 
-    /// Takes the functions out of a system message that describes them. It is then gone, because each chat template has
-    /// its own words for it.
+    /// Extracts tool definitions from the system message. If it has any, the message is removed,
+    /// because each chat template describes tools in its own way.
     pub(super) fn take_tools(&mut self) -> Option<Value> {
         let (_, first) = self.turns.first().filter(|(role, _)| *role == "system")?;
         let text = message_text(first)?;
@@ -128,7 +129,8 @@ impl Dialogue {
         Some(values.into())
     }
 
-    /// The messages before the last answer, and that answer. `None`: the conversation ends with somebody else.
+    /// Splits the conversation into the prompt messages and the final assistant response. The
+    /// response is `None` if the last message isn't from the assistant.
     pub(super) fn finish(self, tools: &ToolList) -> Result<(Vec<Value>, Option<Answer>), String> {
         let mut messages = Vec::with_capacity(self.turns.len());
         let mut last = None;
@@ -137,14 +139,14 @@ impl Dialogue {
         for (at, (role, turn)) in self.turns.into_iter().enumerate() {
             let content = message_text(&turn).ok_or_else(|| {
                 format!(
-                    "turn {} of the conversation has something other than text, such as a picture",
+                    "turn {} of the conversation has non-text content, such as an image",
                     at + 1
                 )
             })?;
             if !matches!(role, "assistant" | "call") {
                 let mut message = json!({"role": role, "content": content});
                 if role == "tool" {
-                    // Results come in the order of their calls.
+                    // Tool results are assumed to be in the same order as their calls.
                     message["content"] = without_tags(&content).into();
                     message["tool_call_id"] = id(results.next().unwrap_or(0)).into();
                 }
@@ -153,19 +155,21 @@ impl Dialogue {
             }
             let (text, calls) = answer(role, &turn, &content, tools)?;
             if at + 1 == count {
-                last = Some(match calls.is_empty() {
-                    true => Answer::Text(text),
-                    false => Answer::Calls(calls),
+                last = Some(if calls.is_empty() {
+                    Answer::Text(text)
+                } else {
+                    Answer::Calls(calls)
                 });
                 continue;
             }
             let mut message = json!({"role": "assistant", "content": text});
             if !calls.is_empty() {
-                // Clients send back what they got: no text beside a call.
+                // Match API clients, which send `null` content for a message that has only tool
+                // calls.
                 if text.is_empty() {
                     message["content"] = Value::Null;
                 }
-                // Ids differ in each conversation, and would teach nothing.
+                // Replace the original call ids, which are random and carry no training signal.
                 let calls = calls.into_iter().zip(ids.by_ref());
                 let calls = calls.map(|(call, number)| json!({"id": id(number), "type": "function", "function": call}));
                 message["tool_calls"] = calls.collect();
@@ -174,17 +178,17 @@ impl Dialogue {
         }
         match messages.last() {
             Some(message) if message["role"] != "system" => Ok((messages, last)),
-            _ => Err("the conversation has nothing that the model answers".to_owned()),
+            _ => Err("the conversation has no message for the model to respond to".to_owned()),
         }
     }
 }
 
-/// An id that every chat template takes: Mistral's want nine characters.
+/// Formats a tool call id with nine characters, which Mistral's chat templates require.
 fn id(number: usize) -> String {
     format!("{number:09}")
 }
 
-/// The text of a turn. OpenAI's layout may have it in parts.
+/// Returns a message's text. In OpenAI's format, the content may be a list of parts.
 pub(super) fn message_text(turn: &Value) -> Option<String> {
     match WHAT.iter().find_map(|key| turn.get(*key)) {
         None | Some(Value::Null) => Some(String::new()),
@@ -193,19 +197,19 @@ pub(super) fn message_text(turn: &Value) -> Option<String> {
             let texts = parts.iter().map(|part| part["text"].as_str());
             Some(texts.collect::<Option<Vec<_>>>()?.join("\n"))
         }
-        // Results of functions are often objects.
+        // Tool results are often JSON objects.
         Some(other) => Some(other.to_string()),
     }
 }
 
-/// A result without the tags of Hermes, which chat templates write.
+/// Strips Hermes-style `<tool_response>` tags, because the chat template adds its own.
 fn without_tags(text: &str) -> &str {
     let inner = text.trim().strip_prefix("<tool_response>");
     let inner = inner.and_then(|text| text.strip_suffix("</tool_response>"));
     inner.map_or(text, str::trim)
 }
 
-/// The text and the calls of an assistant's turn.
+/// Returns the text and the tool calls of an assistant message.
 fn answer(
     role: &str,
     turn: &Value,
@@ -222,7 +226,7 @@ fn answer(
         (Value::Array(calls), _) => calls,
         (call @ Value::Object(_), _) => vec![call],
         (Value::String(_), _) => {
-            return Err("its call is no valid JSON; was it cut off?".to_owned());
+            return Err("the tool call is not valid JSON; was it cut off?".to_owned());
         }
         _ => Vec::new(),
     };
@@ -234,7 +238,7 @@ fn answer(
     Ok(in_text(content, tools))
 }
 
-/// The text before calls that stand in a text, and the calls.
+/// Parses tool calls that are embedded in text. Returns the text before them, and the calls.
 fn in_text(text: &str, tools: &ToolList) -> (String, Vec<Value>) {
     let Some((before, calls)) = calls(text, tools.functions()) else {
         return (text.to_owned(), Vec::new());
@@ -249,13 +253,14 @@ fn in_text(text: &str, tools: &ToolList) -> (String, Vec<Value>) {
     )
 }
 
-/// Whether an object is a call. Other answers may be about something with a name.
+/// Returns whether an object is a tool call. A `name` key alone isn't enough, because ordinary
+/// answers can have one too.
 fn is_call(item: &Value) -> bool {
     let is_named = NAMES.iter().any(|key| item[*key].is_string());
     item["function"].is_object() || is_named && ARGUMENTS.iter().any(|key| item.get(*key).is_some())
 }
 
-/// Whether a field holds calls, and not descriptions of functions.
+/// Returns whether a field holds tool calls rather than tool definitions.
 pub(super) fn are_calls(value: &Value) -> bool {
     let opened = opened(value);
     let items = opened
@@ -270,42 +275,45 @@ pub(super) fn are_calls(value: &Value) -> bool {
     !items.is_empty() && calls.all(|item| is_call(item) && !is_description(item))
 }
 
-/// The conversation up to its last call, and that call, where it ends with the call's result or a text about it.
+/// If the messages end with tool results, returns the messages before the call that produced them,
+/// and that call as the target.
 pub(super) fn up_to_call(messages: &[Value]) -> Option<(Vec<Value>, Answer)> {
     let results = messages
         .iter()
         .rev()
         .take_while(|one| one["role"] == "tool");
     let (call, before) = messages[..messages.len() - results.count()].split_last()?;
-    let asks = before.last().is_some_and(|one| one["role"] != "system");
+    let has_prompt = before.last().is_some_and(|one| one["role"] != "system");
     let is_answered = messages.last()?["role"] == "tool";
-    let calls = call["tool_calls"]
-        .as_array()
-        .filter(|_| asks && is_answered)?;
+    if !has_prompt || !is_answered {
+        return None;
+    }
+    let calls = call["tool_calls"].as_array()?;
     let calls = calls.iter().map(|call| call["function"].clone());
     Some((before.to_vec(), Answer::Calls(calls.collect())))
 }
 
-/// A call as `{"name": …, "arguments": {…}}`.
+/// Normalizes a tool call to `{"name": …, "arguments": {…}}`.
 fn call(given: &Value) -> Result<Value, String> {
     let own = Some(&given["function"])
         .filter(|own| own.is_object())
         .unwrap_or(given);
     let mut names = NAMES.iter().filter_map(|key| own[*key].as_str());
-    let name = names.next().ok_or("a call has no function's name")?;
+    let name = names.next().ok_or("a tool call has no function name")?;
     let arguments = match ARGUMENTS.iter().find_map(|key| own.get(*key)) {
         None | Some(Value::Null) => Map::new(),
         Some(Value::Object(arguments)) => arguments.clone(),
         Some(Value::String(text)) if text.trim().is_empty() => Map::new(),
         Some(Value::String(text)) => serde_json::from_str(text).map_err(|error| {
-            format!("the arguments of {name} are no valid JSON; were they cut off? ({error})")
+            format!("the arguments of {name} are not valid JSON; were they cut off? ({error})")
         })?,
-        Some(_) => return Err(format!("the arguments of {name} are no object")),
+        Some(_) => return Err(format!("the arguments of {name} are not a JSON object")),
     };
     Ok(json!({"name": name, "arguments": arguments}))
 }
 
-/// A call of BFCL's ground truth, in which `""` says that an argument may be missing, even one that its function requires.
+/// Removes `""` from the accepted values of required arguments. In BFCL's ground truth it marks an
+/// argument as optional, even if the schema requires the argument.
 fn without_missing(mut truth: Value, tools: &ToolList) -> Value {
     for (name, arguments) in truth.as_object_mut().into_iter().flatten() {
         let required = tools
@@ -322,8 +330,8 @@ fn without_missing(mut truth: Value, tools: &ToolList) -> Value {
 }
 
 impl Answer {
-    /// Reads the right answer from a field of its own: calls as JSON, BFCL's ground truth, or a text, in which there may be
-    /// calls. `None`: it is empty.
+    /// Parses a separate answer field, which holds JSON tool calls, BFCL ground truth, or text that
+    /// may contain tool calls. Returns `None` if the field is empty.
     pub(super) fn read(value: &Value, tools: &ToolList) -> Result<Option<Self>, String> {
         let opened = opened(value);
         let items = match &opened {
@@ -354,7 +362,7 @@ impl Answer {
             .iter()
             .any(|begin| text.trim_start().starts_with(begin));
         if begins_json && !opened.is_array() && !opened.is_object() {
-            return Err("its answer is no valid JSON; was it cut off?".to_owned());
+            return Err("the answer is not valid JSON; was it cut off?".to_owned());
         }
         Ok(match in_text(text, tools) {
             (_, calls) if !calls.is_empty() => Some(Self::Calls(calls)),
@@ -362,12 +370,12 @@ impl Answer {
         })
     }
 
-    /// Whether its calls are of functions that are there, with arguments that these take.
+    /// Checks that each call names a defined function and has valid arguments.
     pub(super) fn check(&self, tools: &ToolList) -> Result<(), String> {
         let Self::Calls(calls) = self else {
             return Ok(());
         };
-        // Without a list nothing is known of the functions.
+        // Calls can't be validated without tool definitions.
         if tools.functions().is_empty() {
             return Ok(());
         }
@@ -378,18 +386,18 @@ impl Answer {
                 continue;
             };
             let function = tools.get(name).ok_or_else(|| {
-                format!("it calls {name}, and its tools are {}: add {name} to them, or leave the row out", tools.names())
+                format!("the row calls {name}, but its tools are {}: add {name} to them, or remove the row", tools.names())
             })?;
             if let Some(reason) = schema::refusal(&function["parameters"], arguments) {
                 return Err(format!(
-                    "a call of {name} doesn't fit its schema: {reason}; correct the call or the schema"
+                    "a call to {name} doesn't match its schema: {reason}; correct the call or the schema"
                 ));
             }
         }
         Ok(())
     }
 
-    /// What a problem has as its right answer.
+    /// Serializes the target as a reference answer, with arguments in schema order.
     pub(super) fn into_gold(self, tools: &ToolList) -> String {
         let mut calls = match self {
             Self::Calls(calls) => calls,
@@ -398,7 +406,7 @@ impl Answer {
         for call in &mut calls {
             let name = call["name"].as_str().map(str::to_owned);
             for (key, arguments) in call.as_object_mut().into_iter().flatten() {
-                // BFCL's ground truth has the arguments under the function's name.
+                // BFCL's ground truth stores the arguments under the function's name.
                 if let Some(function) = tools.get(name.as_ref().unwrap_or(key)) {
                     tina_chat::sort_arguments(arguments, &function["parameters"]);
                 }

@@ -1,4 +1,5 @@
-//! Turns in parts: Anthropic's, Gemini's and LLaMA-Factory's have texts, thoughts, calls and results side by side.
+//! Flattens the multi-part messages of Anthropic, Gemini and LLaMA-Factory, which mix text,
+//! reasoning, tool calls and tool results.
 
 use serde_json::{Value, json};
 
@@ -6,14 +7,15 @@ use super::{messages::message_text, opened};
 
 enum Part {
     Text(String),
-    /// Chat templates leave out earlier thoughts, and what a model thinks isn't judged.
+    /// Reasoning is dropped, because chat templates omit it from earlier turns and rewards don't
+    /// score it.
     Thought,
     Call(Value),
     Result(String),
 }
 
-/// A turn as OpenAI has it: each result in a turn of its own, before the rest. A turn with something else, such as a
-/// picture, stays as it is.
+/// Converts a message to OpenAI's format, in which each tool result is a separate message before
+/// the remaining content. A message with an unknown part, such as an image, is returned unchanged.
 pub(super) fn plain(turn: &Value) -> Vec<Value> {
     let parts = turn.get("parts").or_else(|| turn.get("content"));
     let read = |parts: &Vec<Value>| parts.iter().map(Part::read).collect::<Option<Vec<_>>>();

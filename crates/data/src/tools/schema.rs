@@ -1,10 +1,11 @@
-//! Whether the arguments of a call fit the function's JSON schema.
+//! Validates the arguments of a tool call against the function's JSON schema.
 
 use serde_json::{Map, Value};
 
 use super::super::rows::shown;
 
-/// Why a function doesn't take these arguments. `None`: it does, as far as can be told without its documentation.
+/// Returns an error message if the arguments violate the schema. Only types, enums, and required or
+/// unknown properties are checked.
 pub(super) fn refusal(schema: &Value, arguments: &Map<String, Value>) -> Option<String> {
     object(schema, arguments).or_else(|| {
         let mut arguments = arguments.iter();
@@ -15,7 +16,7 @@ pub(super) fn refusal(schema: &Value, arguments: &Map<String, Value>) -> Option<
     })
 }
 
-/// A field that an object lacks, or that its schema doesn't know.
+/// Returns an error message if the object lacks a required property or has an unknown one.
 fn object(schema: &Value, fields: &Map<String, Value>) -> Option<String> {
     let required = schema["required"].as_array().into_iter().flatten();
     let missing = required
@@ -30,14 +31,17 @@ fn object(schema: &Value, fields: &Map<String, Value>) -> Option<String> {
     }
     let unknown = fields.keys().find(|name| !known.contains_key(*name))?;
     let names: Vec<&str> = known.keys().map(String::as_str).collect();
-    Some(format!("there is no {unknown}, only {}", names.join(", ")))
+    Some(format!(
+        "unknown property {unknown}; expected one of {}",
+        names.join(", ")
+    ))
 }
 
-/// Why a schema refuses a value.
+/// Returns an error message if the value violates the schema.
 fn value(schema: &Value, given: &Value) -> Option<String> {
     if let Some(allowed) = schema["enum"].as_array() {
         let is_allowed = allowed.contains(given);
-        return (!is_allowed).then(|| format!("and not one of {}", shown(&schema["enum"])));
+        return (!is_allowed).then(|| format!("which is not one of {}", shown(&schema["enum"])));
     }
     let types: Vec<&str> = match &schema["type"] {
         Value::String(name) => vec![name],
@@ -45,7 +49,7 @@ fn value(schema: &Value, given: &Value) -> Option<String> {
         _ => return None,
     };
     if !types.iter().any(|name| is_of_type(name, given)) {
-        return Some(format!("and not of the type {}", types.join(" or ")));
+        return Some(format!("which is not of type {}", types.join(" or ")));
     }
     match given {
         Value::Array(items) => items.iter().find_map(|item| value(&schema["items"], item)),
@@ -57,7 +61,7 @@ fn value(schema: &Value, given: &Value) -> Option<String> {
     }
 }
 
-/// Types that JSON schemas don't have may be anything.
+/// Checks a value against a JSON Schema type. Unknown type names accept any value.
 fn is_of_type(name: &str, value: &Value) -> bool {
     match name {
         "string" => value.is_string(),

@@ -12,7 +12,7 @@ fn tools() -> Value {
     ])
 }
 
-/// The bare descriptions, as most formats have them.
+/// Returns the function definitions without OpenAI's wrapper, as most other formats store them.
 fn bare() -> Value {
     let functions = tools();
     let functions = functions.as_array().unwrap().iter();
@@ -177,12 +177,12 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
         reference(&whole, Some(false)),
         (3, "It is quiet.".to_owned())
     );
-    // Here no function is to be called.
+    // A conversation without tool calls keeps its text response as the target.
     assert_eq!(
         reference(&row(json!([request, reply])), Some(true)),
         (1, "It is quiet.".to_owned())
     );
-    // Before there is a config, the rows' calls are looked for.
+    // Without a config, the reader assumes that tool calls are rewarded.
     let format = RowFormat {
         tools: Some(ToolReader::default()),
         question_field: "messages".to_owned(),
@@ -315,7 +315,7 @@ fn a_bad_row_says_what_is_wrong_with_it() {
     for (function, words) in [
         (
             json!({"name": "pause", "arguments": "{}"}),
-            "it calls pause, and its tools are play, stop",
+            "the row calls pause, but its tools are play, stop",
         ),
         (
             json!({"name": "play", "arguments": "{\"artist\": \"Ai"}),
@@ -327,11 +327,11 @@ fn a_bad_row_says_what_is_wrong_with_it() {
         ),
         (
             json!({"name": "play", "arguments": {"artist": "Air", "loud": 1}}),
-            "there is no loud, only artist, year, sort",
+            "unknown property loud; expected one of artist, year, sort",
         ),
         (
             json!({"name": "play", "arguments": {"artist": 5}}),
-            "artist is 5, and not of the type string",
+            "artist is 5, which is not of type string",
         ),
         (
             json!({"name": "play", "arguments": {"artist": "Air", "sort": "old"}}),
