@@ -23,11 +23,12 @@ const LEARNING_RATE: f64 = 3e-4;
 fn main() -> Result<(), Box<dyn Error>> {
     // Load: one frozen model, which both sampling and training use, and a new adapter.
     let model = tina_model::open(&MODEL.parse()?)?;
-    let (text, options) = (model.text, LoadOptions::for_training(Device::Cpu));
+    let text = model.text;
+    let load_options = LoadOptions::for_training(Device::Cpu);
     let decoder = Arc::new(Decoder::load(
         &text.config,
         model.weights.as_ref(),
-        &options,
+        &load_options,
     )?);
     let lora = LoraConfig {
         rank: 16,
@@ -37,12 +38,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         target_modules: LoraModule::ALL.to_vec(),
     };
     let adapter = Adapter::init(&lora, decoder.config(), 42)?;
-    let options = EngineOptions {
+    let engine_options = EngineOptions {
         max_sequence_tokens: 256,
         slots: 64,
         ..EngineOptions::new(Arc::new(text.tokenizer.clone()))
     };
-    let mut engine = Engine::new(decoder.clone(), options)?;
+    let mut engine = Engine::new(decoder.clone(), engine_options)?;
     let mut trainer = Trainer::new(decoder, adapter, TrainerOptions::default())?;
 
     for step in 1..=STEPS {
@@ -81,7 +82,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             update(&mut trainer, batch)?;
         }
         let all = PROBLEMS_PER_STEP * u64::from(COMPLETIONS_PER_PROBLEM);
-        println!("step {step:2}  right {:3.0} %", 100.0 * right / all as f64);
+        println!(
+            "step {step:2}  accuracy {:3.0} %",
+            100.0 * right / all as f64
+        );
     }
     Ok(())
 }
@@ -94,7 +98,8 @@ struct Example {
 
 impl Example {
     fn new(text: &TextModel, number: u64) -> Result<Self, Box<dyn Error>> {
-        let (a, b) = (1 + number * 7 % 20, 1 + number * 11 % 19);
+        let a = 1 + number * 7 % 20;
+        let b = 1 + number * 11 % 19;
         let question = ChatMessage {
             role: "user".to_owned(),
             content: format!("What is {a} + {b}?"),
@@ -109,8 +114,8 @@ impl Example {
 
     /// 1 where the last number of a completion is the answer, else 0.
     fn reward(&self, text: &TextModel, completion: &Completion) -> Result<f64, Box<dyn Error>> {
-        let text = text.tokenizer.decode(&completion.tokens, true)?;
-        let mut numbers = text.split(|c: char| !c.is_ascii_digit());
+        let output = text.tokenizer.decode(&completion.tokens, true)?;
+        let mut numbers = output.split(|c: char| !c.is_ascii_digit());
         let last = numbers.rfind(|number| !number.is_empty());
         Ok(f64::from(last == Some(&*self.answer.to_string())))
     }

@@ -69,6 +69,12 @@ impl Batch {
     }
 }
 
+/// The sampled tokens and log-probs that have not been assigned to a conversation yet.
+struct SampledTokens<'a> {
+    tokens: &'a [u32],
+    logprobs: &'a [f32],
+}
+
 /// A batch that is arriving. It reports the first error, and ignores what follows.
 #[derive(Debug)]
 pub struct Assembly {
@@ -92,31 +98,11 @@ impl Assembly {
         made: &[PolicyVersion],
         limits: SequenceLimits,
     ) -> Self {
-        let asked = begin.version.unwrap_or_default();
-        let is_foreign = |version: &&PolicyVersion| {
-            let mut own = made.iter().chain([held]);
-            version.step > held.step || own.any(|own| own.step == version.step && own != *version)
-        };
-        let error = if asked != *held {
-            Some(format!(
-                "the step starts from version {}; this learner holds {}",
-                asked.short(),
-                held.short()
-            ))
-        } else {
-            let foreign = begin.known.iter().find(is_foreign);
-            foreign.map(|version| {
-                format!(
-                    "tokens of the batch were sampled by version {}, which this learner, at {}, \
-                     never made",
-                    version.short(),
-                    held.short()
-                )
-            })
-        };
+        let requested = begin.version.unwrap_or_default();
+        let error = check_versions(&requested, &begin.known, held, made).err();
         Self {
             limits,
-            held: asked,
+            held: requested,
             known: begin.known,
             expected: begin.groups,
             groups: Vec::new(),
@@ -144,13 +130,14 @@ impl Assembly {
         if end.step != step {
             let found = end.step;
             return Err(format!(
-                "EndStep is for step {found}; the batch makes step {step}"
+                "EndStep is for step {found}; the batch is for step {step}"
             ));
         }
-        let (found, expected) = (self.groups.len(), self.expected);
+        let found = self.groups.len();
+        let expected = self.expected;
         if found == 0 || found != expected as usize {
             return Err(format!(
-                "{found} groups came; BeginStep announced {expected}"
+                "{found} groups were received; BeginStep announced {expected}"
             ));
         }
         Ok(Batch {
@@ -170,11 +157,11 @@ impl Assembly {
             ..TrainingSequence::new(group.prompt_tokens, [])
         };
         let mut samples = Vec::with_capacity(group.completions.len());
-        for judged in group.completions {
+        for scored in group.completions {
             *place = format!("group {id}");
-            let completion = judged.completion.ok_or("a completion is missing")?;
+            let completion = scored.completion.ok_or("a completion is missing")?;
             *place = format!("group {id}, sample {}", completion.sample_index);
-            let reward = judged.judged.then_some(judged.reward);
+            let reward = scored.judged.then_some(scored.reward);
             samples.push(self.check_sample(&mut prompt, &params.form, completion, reward)?);
         }
         samples.sort_by_key(|sample| sample.index);
@@ -192,9 +179,11 @@ impl Assembly {
         if let Some(reward) = reward.filter(|reward| !reward.is_finite()) {
             return Err(format!("its reward is {reward}"));
         }
-        let staleness = match completion.tokens[..] {
-            [] if completion.episode.is_some() => (0, 0),
-            _ => self.staleness(&completion)?,
+        let is_empty_episode = completion.tokens.is_empty() && completion.episode.is_some();
+        let staleness = if is_empty_episode {
+            (0, 0)
+        } else {
+            self.staleness(&completion)?
         };
         let truncated = completion.finish_reason() == FinishReason::Length;
         let conversations = match completion.episode {
@@ -208,14 +197,17 @@ impl Assembly {
                 }],
             }],
         };
-        let mut sampled = (&completion.tokens[..], &completion.logprobs[..]);
+        let mut sampled = SampledTokens {
+            tokens: &completion.tokens,
+            logprobs: &completion.logprobs,
+        };
         let mut sequences = Vec::with_capacity(conversations.len());
         for conversation in conversations {
             sequences.push(self.sequence(conversation, prompt, &mut sampled)?);
         }
-        if !sampled.0.is_empty() {
-            let count = sampled.0.len();
-            return Err(format!("{count} tokens are of no conversation"));
+        if !sampled.tokens.is_empty() {
+            let count = sampled.tokens.len();
+            return Err(format!("{count} tokens belong to no conversation"));
         }
         Ok(ScoredSample {
             index: completion.sample_index,
@@ -233,17 +225,20 @@ impl Assembly {
         &self,
         conversation: Conversation,
         prompt: &mut TrainingSequence,
-        sampled: &mut (&[u32], &[f32]),
+        sampled: &mut SampledTokens<'_>,
     ) -> Result<TrainingSequence, String> {
-        let (mut tokens, mut is_target, mut grammars) = (Vec::new(), Vec::new(), Vec::new());
-        let first = sampled.1;
+        let mut tokens = Vec::new();
+        let mut is_target = Vec::new();
+        let mut grammars = Vec::new();
+        let remaining_logprobs = sampled.logprobs;
         for (at, turn) in conversation.turns.into_iter().enumerate() {
             let count = turn.sampled_tokens as usize;
-            let (own, rest) = sampled
-                .0
+            let (turn_tokens, rest) = sampled
+                .tokens
                 .split_at_checked(count)
                 .ok_or("it has too few tokens")?;
-            *sampled = (rest, sampled.1.get(count..).unwrap_or_default());
+            sampled.tokens = rest;
+            sampled.logprobs = sampled.logprobs.get(count..).unwrap_or_default();
             if at > 0 {
                 is_target.resize(tokens.len() + turn.context_tokens.len(), false);
                 tokens.extend(turn.context_tokens);
@@ -251,15 +246,18 @@ impl Assembly {
                 prompt.prompt = turn.context_tokens.into();
             }
             if let Some(grammar) = Grammar::from_wire(&turn.form) {
-                let tokens = tokens.len()..tokens.len() + count;
-                grammars.push(ConstrainedSpan { tokens, grammar });
+                let span = tokens.len()..tokens.len() + count;
+                grammars.push(ConstrainedSpan {
+                    tokens: span,
+                    grammar,
+                });
             }
-            tokens.extend(own);
+            tokens.extend(turn_tokens);
             is_target.resize(tokens.len(), true);
         }
         self.limits.check_prompt(&prompt.prompt)?;
-        let learnt = is_target.iter().filter(|learnt| **learnt).count();
-        let logprobs = &first[..learnt.min(first.len())];
+        let learnt = is_target.iter().filter(|flag| **flag).count();
+        let logprobs = &remaining_logprobs[..learnt.min(remaining_logprobs.len())];
         self.limits
             .check_completion(prompt.prompt.len(), &tokens, logprobs, learnt)?;
         Ok(TrainingSequence {
@@ -274,19 +272,21 @@ impl Assembly {
     /// The sum of the staleness of all tokens, and the highest value. Every token must be sampled
     /// by the version that the step starts from, or by one that was announced.
     fn staleness(&self, completion: &Completion) -> Result<(u64, u64), String> {
-        let (spans, held) = (&completion.versions, &self.held);
+        let spans = &completion.versions;
+        let held = &self.held;
         if spans.first().is_none_or(|first| first.start != 0) {
             return Err("no version is given for its first token".to_owned());
         }
         let next = spans.iter().skip(1).map(|span| u64::from(span.start));
         let ends = next.chain([completion.tokens.len() as u64]);
-        let (mut sum, mut most) = (0, 0);
+        let mut sum = 0;
+        let mut max = 0;
         for (span, end) in spans.iter().zip(ends) {
             let version = span.version.clone().unwrap_or_default();
             if version != *held && !self.known.contains(&version) {
                 return Err(format!(
                     "sampled by version {} from token {} on, which was not announced; this learner \
-                     holds {}",
+                     is at {}",
                     version.short(),
                     span.start,
                     held.short()
@@ -294,10 +294,40 @@ impl Assembly {
             }
             let age = held.step.saturating_sub(version.step);
             sum += age * end.saturating_sub(u64::from(span.start));
-            most = most.max(age);
+            max = max.max(age);
         }
-        Ok((sum, most))
+        Ok((sum, max))
     }
+}
+
+/// Checks that the step starts from the learner's current version, and that no announced version
+/// contradicts the learner's history.
+fn check_versions(
+    requested: &PolicyVersion,
+    announced: &[PolicyVersion],
+    current: &PolicyVersion,
+    history: &[PolicyVersion],
+) -> Result<(), String> {
+    if requested != current {
+        return Err(format!(
+            "the step starts from version {}, but this learner is at {}",
+            requested.short(),
+            current.short()
+        ));
+    }
+    for version in announced {
+        let mut produced = history.iter().chain([current]);
+        let conflicts = produced.any(|other| other.step == version.step && other != version);
+        if version.step > current.step || conflicts {
+            return Err(format!(
+                "tokens of the batch were sampled by version {}, which this learner (now at {}) \
+                 never produced",
+                version.short(),
+                current.short()
+            ));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -44,10 +44,10 @@ pub enum CheckpointError {
 fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; free some space, then go on with --resume"
+            "; free some space, then continue with --resume"
         }
         io::ErrorKind::NotFound => "",
-        _ => "; a learner that is started by hand takes another folder with --state-dir",
+        _ => "; if you started the learner yourself, choose another folder with --state-dir",
     }
 }
 
@@ -152,7 +152,7 @@ impl CheckpointStore {
             let checkpoint = match read(&path) {
                 Ok(checkpoint) => checkpoint,
                 Err(error) => {
-                    warn!("{error}; passing over to the checkpoint before");
+                    warn!("{error}; falling back to the previous checkpoint");
                     damages.push(error.to_string());
                     continue;
                 }
@@ -166,8 +166,8 @@ impl CheckpointStore {
                 return Ok(Some(checkpoint));
             }
             warn!(
-                "checkpoint {} holds version {}, which does not lead from or to the run's {}; \
-                 passing over it",
+                "checkpoint {} has version {}, which is not in the history of the run's version \
+                 {}; skipping it",
                 path.display(),
                 checkpoint.version.short(),
                 resume.short()
@@ -235,13 +235,14 @@ impl CheckpointStore {
             updates: checkpoint.updates,
             has_result: checkpoint.result.is_some(),
         };
-        let state = serde_json::to_string_pretty(&state);
-        let state = state.map_err(|error| io_error(folder)(error.into()))? + "\n";
+        let json = serde_json::to_string_pretty(&state)
+            .map_err(|error| io_error(folder)(error.into()))?
+            + "\n";
         let result = checkpoint.result.as_ref().map(StepResult::encode_to_vec);
         let mut files: Vec<(&str, &[u8])> = vec![
             (ADAPTER, &checkpoint.adapter),
             (OPTIMIZER, &checkpoint.optimizer),
-            (STATE, state.as_bytes()),
+            (STATE, json.as_bytes()),
         ];
         files.extend(result.as_deref().map(|result| (RESULT, result)));
         let sums: String = files.iter().map(|(name, bytes)| sum(name, bytes)).collect();
@@ -262,38 +263,46 @@ fn sum(name: &str, bytes: &[u8]) -> String {
 
 /// Reads a checkpoint whose files all have the digests in `SHA256SUMS`.
 fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
-    let damaged = |name: &str, problem: String| CheckpointError::Damaged {
-        path: folder.join(name),
-        problem,
-    };
-    let bytes_of = |name: &str| {
-        let path = folder.join(name);
-        fs::read(&path).map_err(io_error(&path))
-    };
-    let sums = bytes_of(SUMS)?;
-    let sums = String::from_utf8_lossy(&sums);
-    let verified = |name: &str| {
-        let bytes = bytes_of(name)?;
+    let sums = read_file(folder, SUMS)?;
+    let state_json = read_verified(folder, STATE, &sums)?;
+    let state: State = serde_json::from_slice(&state_json)
+        .map_err(|error| damaged(folder, STATE, error.to_string()))?;
+    if state.format != FORMAT {
+        let problem = format!("format {} is not supported", state.format);
+        return Err(damaged(folder, STATE, problem));
+    }
+
+    /// Reads a file of a checkpoint, and checks it against `sums`, the content of `SHA256SUMS`.
+    fn read_verified(folder: &Path, name: &str, sums: &[u8]) -> Result<Vec<u8>, CheckpointError> {
+        let bytes = read_file(folder, name)?;
         let expected = sum(name, &bytes);
-        if sums.lines().any(|line| line == expected.trim_end()) {
+        let listed = String::from_utf8_lossy(sums);
+        if listed.lines().any(|line| line == expected.trim_end()) {
             return Ok(bytes);
         }
-        let problem = "its content does not have the digest in SHA256SUMS";
-        Err(damaged(name, problem.to_owned()))
-    };
-    let state: State = serde_json::from_slice(&verified(STATE)?)
-        .map_err(|error| damaged(STATE, error.to_string()))?;
-    if state.format != FORMAT {
-        let problem = format!("format {} is not known", state.format);
-        return Err(damaged(STATE, problem));
+        let problem = "its content does not match the digest in SHA256SUMS";
+        Err(damaged(folder, name, problem.to_owned()))
+    }
+
+    fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
+        let path = folder.join(name);
+        fs::read(&path).map_err(io_error(&path))
+    }
+
+    fn damaged(folder: &Path, name: &str, problem: String) -> CheckpointError {
+        CheckpointError::Damaged {
+            path: folder.join(name),
+            problem,
+        }
     }
     let result = if state.has_result {
-        let result = StepResult::decode(verified(RESULT)?.as_slice());
-        Some(result.map_err(|error| damaged(RESULT, error.to_string()))?)
+        let bytes = read_verified(folder, RESULT, &sums)?;
+        let decoded = StepResult::decode(bytes.as_slice());
+        Some(decoded.map_err(|error| damaged(folder, RESULT, error.to_string()))?)
     } else {
         None
     };
-    let adapter = verified(ADAPTER)?;
+    let adapter = read_verified(folder, ADAPTER, &sums)?;
     let parent_digest = state.parent_digest.as_deref().and_then(unhex);
     let parent = state.parent_step.zip(parent_digest);
     Ok(Checkpoint {
@@ -301,7 +310,7 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
         version: PolicyVersion::of_bytes(state.step, &adapter),
         parent: parent.map(|(step, digest)| PolicyVersion { step, digest }),
         updates: state.updates,
-        optimizer: verified(OPTIMIZER)?,
+        optimizer: read_verified(folder, OPTIMIZER, &sums)?,
         adapter: adapter.into(),
         result,
     })

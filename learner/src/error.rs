@@ -17,7 +17,8 @@ impl From<TrainError> for LearnerError {
     fn from(error: TrainError) -> Self {
         match error {
             TrainError::NoRoom { .. } => Self::Other(format!(
-                "{error}; lower sampling.max_tokens or lora.rank, or take a smaller model (`tina check CONFIG --gpu` says what fits)"
+                "{error}; lower sampling.max_tokens or lora.rank, or use a smaller model \
+                 (`tina check CONFIG --gpu` shows what fits)"
             )),
             _ => Self::Train(error),
         }
@@ -29,7 +30,7 @@ pub(crate) type End = session::End<LearnerError>;
 #[derive(Debug, thiserror::Error)]
 pub enum LearnerError {
     /// The coordinator ended this learner, but the run isn't over.
-    #[error("told to end before the run is over: {0}")]
+    #[error("stopped by the coordinator before the run finished: {0}")]
     Stopped(String),
     /// No coordinator answers, or it refuses this learner. For another rank it is rank 0.
     #[error(transparent)]
@@ -38,7 +39,7 @@ pub enum LearnerError {
     Config(#[from] ConfigError),
     #[error("teacher.source: {0}")]
     TeacherSource(ModelError),
-    #[error("the run's specification does not fit the model: {0}")]
+    #[error("the run is incompatible with the model: {0}")]
     Misfit(String),
     #[error(transparent)]
     Model(#[from] ModelError),
@@ -50,9 +51,9 @@ pub enum LearnerError {
     Checkpoint(#[from] CheckpointError),
     #[error("listening for other ranks (--ranks-listen): {0}")]
     Listen(#[from] ListenError),
-    #[error("the coordinator does not take the adapter: {0}")]
+    #[error("the coordinator did not accept the adapter: {0}")]
     Publish(#[from] TransportError),
-    #[error("the learner's computing thread ended unexpectedly: {0}")]
+    #[error("the learner's compute thread exited unexpectedly: {0}")]
     Thread(#[from] JoinError),
     #[error("{0}")]
     Other(String),

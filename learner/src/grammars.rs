@@ -17,8 +17,12 @@ pub(crate) fn without_forced_tokens<'a>(
     if sequences.all(|sequence| sequence.grammars.is_empty()) {
         return Ok(Cow::Borrowed(batch));
     }
-    let mut batch = batch.clone();
-    for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
+    let mut trained = batch.clone();
+    for sample in trained
+        .groups
+        .iter_mut()
+        .flat_map(|group| &mut group.samples)
+    {
         for sequence in &mut sample.sequences {
             leave_out_forced(sequence, trainer)?;
         }
@@ -26,7 +30,7 @@ pub(crate) fn without_forced_tokens<'a>(
             .sequences
             .retain(|sequence| sequence.target_count() > 0);
     }
-    Ok(Cow::Owned(batch))
+    Ok(Cow::Owned(trained))
 }
 
 fn leave_out_forced(sequence: &mut TrainingSequence, trainer: &Trainer) -> Result<(), TrainError> {

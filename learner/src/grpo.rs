@@ -7,12 +7,12 @@
 //! The state changes only when the whole step has succeeded. A gradient that is not finite leaves the
 //! adapter as it is.
 
-use std::{borrow::Cow, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use tina_model::Dropout;
 use tina_proto::v1::{LogprobsApart, PolicyVersion, StepMetrics, StepResult};
 use tina_trainer::{
-    Loss, Output, Progress, Snapshot, TrainError, TrainingSequence, loss::LossStats,
+    AdamW, Loss, Output, Progress, Snapshot, TrainError, TrainingSequence, loss::LossStats,
 };
 use tracing::warn;
 
@@ -21,7 +21,9 @@ use crate::{
     error::LearnerError,
     grammars::without_forced_tokens,
     host,
-    objective::{Rewards, example_sequences, logprob_mismatches, weighted_sequences},
+    objective::{
+        Rewards, count_computed, example_sequences, logprob_mismatches, weighted_sequences,
+    },
     run::LearnerRun,
     seed,
 };
@@ -32,28 +34,40 @@ const MAX_SKIPPED: u32 = 3;
 /// How many versions are remembered. This is more than a run may sample ahead.
 const REMEMBERED: usize = 256;
 
+/// The outcome of an SFT or GRPO step.
+struct StepOutcome {
+    metrics: StepMetrics,
+    /// The samples whose log-probs differ between the learner and the sampler.
+    logprob_mismatch: Vec<LogprobsApart>,
+}
+
+/// One optimizer update on the whole batch.
+struct Update {
+    output: Output,
+    /// The gradient norm before clipping. If it isn't finite, the adapter was not updated.
+    grad_norm: f64,
+}
+
 impl LearnerRun {
     /// Makes one step on `batch`, which [`crate::batch::Assembly`] has checked against this
     /// version. A step either succeeds or changes nothing.
     pub fn step(&mut self, batch: &Batch, progress: &Progress) -> Result<StepResult, LearnerError> {
         let before = self.trainer.snapshot();
         self.trainer.options.progress = progress.clone();
-        let made = self.make_step(batch, &before);
-        if made.is_err() {
+        let result = self.try_step(batch, &before);
+        if result.is_err() {
             self.trainer.restore(before);
         }
-        made
+        result
     }
 
-    fn make_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepResult, LearnerError> {
+    fn try_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepResult, LearnerError> {
         let started = Instant::now();
-        // Examples of a warm-up are learnt without their form.
-        let learnt = if self.version.step < self.model.settings.train.warmup_steps {
-            Cow::Borrowed(batch)
+        let outcome = if self.version.step < self.model.settings.train.warmup_steps {
+            self.sft_step(batch, before)?
         } else {
-            without_forced_tokens(batch, &self.trainer)?
+            self.grpo_step(batch, before)?
         };
-        let (updates, apart) = self.update(&learnt, before)?;
         let bytes = self.trainer.adapter_file()?;
         let version = PolicyVersion::of_bytes(self.version.step + 1, &bytes);
         self.share_adapter(&version);
@@ -64,17 +78,17 @@ impl LearnerRun {
             staleness_mean: batch.staleness_mean(),
             staleness_max: batch.staleness_max(),
             seconds_checkpoint: self.seconds_checkpoint,
-            ..updates
+            ..outcome.metrics
         };
         let result = StepResult {
             version: Some(version.clone()),
             adapter_bytes: bytes.len() as u64,
             metrics: Some(metrics),
             probe_logprobs: self.probe_logprobs.clone(),
-            apart,
+            apart: outcome.logprob_mismatch,
         };
-        self.made
-            .push(std::mem::replace(&mut self.version, version));
+        let previous = std::mem::replace(&mut self.version, version);
+        self.made.push(previous);
         if self.made.len() > REMEMBERED {
             self.made.remove(0);
         }
@@ -82,78 +96,129 @@ impl LearnerRun {
         Ok(result)
     }
 
-    /// Makes the updates of a step. Each computes the gradient of the whole batch, and updates the
-    /// adapter. If a gradient isn't finite, the trainer returns to `before`.
-    ///
-    /// Also returns where the log-probs of the first update differ from the sampled ones.
-    fn update(
-        &mut self,
-        batch: &Batch,
-        before: &Snapshot,
-    ) -> Result<(StepMetrics, Vec<LogprobsApart>), LearnerError> {
-        let (train, step) = (&self.model.settings.train, self.version.step);
-        let is_warmup = step < train.warmup_steps;
-        let loss = if is_warmup {
-            Loss::CROSS_ENTROPY
-        } else {
-            train.loss
-        };
-        let rewards = Rewards::new(&self.trainer, batch, &loss.kl)?;
-        let mut sequences = if is_warmup {
-            example_sequences(batch)
-        } else {
-            weighted_sequences(batch, train, &rewards.each)
-        };
-        let mut metrics = StepMetrics {
-            kl: rewards.mean_kl,
-            ..StepMetrics::default()
-        };
+    /// Runs a supervised fine-tuning (SFT) step, which minimises the cross-entropy of the examples.
+    /// Their grammars are ignored, so tokens that a grammar would force are trained on too.
+    fn sft_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
+        let sequences = example_sequences(batch);
+        let mut metrics = StepMetrics::default();
+        self.optimize(sequences, &Loss::CROSS_ENTROPY, before, &mut metrics)?;
+        Ok(StepOutcome {
+            metrics,
+            logprob_mismatch: Vec::new(),
+        })
+    }
+
+    /// Runs a reinforcement learning step with the configured loss: GRPO or one of its variants.
+    fn grpo_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
+        let train = &self.model.settings.train;
+        let loss = train.loss;
+        let trained = without_forced_tokens(batch, &self.trainer)?;
+        let mut metrics = StepMetrics::default();
+
+        // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
+        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl)?;
+        metrics.kl = rewards.mean_kl;
         add_cost(&mut metrics, &rewards.cost);
-        if let Some(teacher) = self.model.teacher.as_ref().filter(|_| !is_warmup) {
+
+        // Turn the rewards into group-relative advantages, and give each token its loss weight.
+        let mut sequences = weighted_sequences(&trained, train, &rewards.each);
+
+        // On-policy distillation adds a per-token term to the advantages.
+        if let Some(teacher) = &self.model.teacher {
             let (kl, cost) = teacher.advise(&self.trainer, &mut sequences)?;
             metrics.teacher_kl = kl;
             add_cost(&mut metrics, &cost);
         }
-        let completions = sequences.iter().filter(|one| !one.is_left_out()).count();
-        let (iterations, adamw) = (train.algorithm.iterations, train.adamw(step));
+
+        let start_logprobs = self.optimize(sequences, &loss, before, &mut metrics)?;
+        let logprob_mismatch = logprob_mismatches(&trained, &start_logprobs);
+        Ok(StepOutcome {
+            metrics,
+            logprob_mismatch,
+        })
+    }
+
+    /// Runs `algorithm.iterations` optimizer updates on `sequences`, and records them in `metrics`.
+    /// If a gradient isn't finite, the step is skipped and the trainer is restored to `before`.
+    ///
+    /// Returns the log-probs of each sequence under the policy at the start of the step.
+    fn optimize(
+        &mut self,
+        mut sequences: Vec<TrainingSequence>,
+        loss: &Loss,
+        before: &Snapshot,
+        metrics: &mut StepMetrics,
+    ) -> Result<Vec<Arc<[f32]>>, LearnerError> {
+        let train = &self.model.settings.train;
+        let iterations = train.algorithm.iterations;
+        let adamw = train.adamw(self.version.step);
+        metrics.lr = adamw.lr;
+        let completions = count_computed(&sequences);
         let progress = &self.trainer.options.progress;
         progress.begin(completions * iterations as usize);
-        metrics.lr = adamw.lr;
-        let (mut done, mut apart) = (Vec::new(), Vec::new());
+
+        let mut start_logprobs = Vec::new();
+        let mut updates = Vec::new();
         for iteration in 0..iterations {
-            let p = train.lora.dropout;
-            let seed = seed::dropout(train.seed, step, iteration);
-            self.trainer.options.dropout = (p > 0.0).then_some(Dropout { p, seed });
-            let (output, finite) = match self.trainer.forward_backward(&sequences, &loss) {
-                Ok(output) => (output, true),
-                Err(TrainError::InfiniteLoss(output)) => (*output, false),
-                Err(error) => return Err(error.into()),
-            };
-            add_cost(&mut metrics, &output);
+            self.trainer.options.dropout = self.dropout(iteration);
+            let update = self.update(&sequences, loss, &adamw, metrics)?;
             if iteration == 0 {
-                if !is_warmup {
-                    apart = logprob_mismatches(batch, &output);
-                }
-                remember_log_probs(&mut sequences, &output);
+                start_logprobs = update.output.logprobs.clone();
+                remember_log_probs(&mut sequences, &update.output);
             }
-            let started = Instant::now();
-            let norm = match finite.then(|| self.trainer.step(&adamw)) {
-                None => f64::INFINITY,
-                Some(Err(TrainError::InfiniteGradient { norm })) => norm,
-                Some(norm) => norm?,
-            };
-            if !norm.is_finite() {
-                self.skip(norm, before)?;
+            if !update.grad_norm.is_finite() {
+                self.skip(update.grad_norm, before)?;
                 metrics.skipped = true;
-                return Ok((metrics, apart));
+                return Ok(start_logprobs);
             }
-            metrics.seconds_optimizer += started.elapsed().as_secs_f64();
-            done.push((output, norm));
+            updates.push(update);
         }
         self.skipped = 0;
         metrics.completions_trained = completions as u32;
-        add_means(&mut metrics, &done);
-        Ok((metrics, apart))
+        add_means(metrics, &updates);
+        Ok(start_logprobs)
+    }
+
+    /// Runs the forward pass, the backward pass and the optimizer step, and adds their cost to
+    /// `metrics`.
+    fn update(
+        &mut self,
+        sequences: &[TrainingSequence],
+        loss: &Loss,
+        adamw: &AdamW,
+        metrics: &mut StepMetrics,
+    ) -> Result<Update, LearnerError> {
+        let output = match self.trainer.forward_backward(sequences, loss) {
+            Ok(output) => output,
+            Err(TrainError::InfiniteLoss(output)) => {
+                add_cost(metrics, &output);
+                return Ok(Update {
+                    output: *output,
+                    grad_norm: f64::INFINITY,
+                });
+            }
+            Err(error) => return Err(error.into()),
+        };
+        add_cost(metrics, &output);
+
+        let started = Instant::now();
+        let grad_norm = match self.trainer.step(adamw) {
+            Ok(norm) => {
+                metrics.seconds_optimizer += started.elapsed().as_secs_f64();
+                norm
+            }
+            Err(TrainError::InfiniteGradient { norm }) => norm,
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Update { output, grad_norm })
+    }
+
+    /// Returns the LoRA dropout for one iteration of the current step, if dropout is enabled.
+    fn dropout(&self, iteration: u32) -> Option<Dropout> {
+        let train = &self.model.settings.train;
+        let p = train.lora.dropout;
+        let seed = seed::dropout(train.seed, self.version.step, iteration);
+        (p > 0.0).then_some(Dropout { p, seed })
     }
 
     /// Returns to `before` after a gradient that isn't finite. Fails if there were too many in a row.
@@ -162,14 +227,11 @@ impl LearnerRun {
         self.skipped += 1;
         if self.skipped >= MAX_SKIPPED {
             return Err(LearnerError::Other(format!(
-                "step {step}: the gradient's norm is {norm}, and {MAX_SKIPPED} steps in a row had none \
-                 that is finite; lower learner.lr, or set learner.max_grad_norm if it is 0"
+                "step {step}: the gradient norm is {norm}, and was not finite for {MAX_SKIPPED} \
+                 steps in a row; lower learner.lr, or set learner.max_grad_norm if it is 0"
             )));
         }
-        warn!(
-            step,
-            norm, "the gradient is not finite: the step leaves the adapter as it is"
-        );
+        warn!(step, norm, "the gradient is not finite: skipping the step");
         self.trainer.restore(before.clone());
         Ok(())
     }
@@ -196,16 +258,18 @@ fn add_cost(metrics: &mut StepMetrics, output: &Output) {
 /// Sets the means over a step's updates, each with its gradient's norm. Only the difference to the
 /// sampled log-probs is that of the first update, because later ones compute with an adapter that has
 /// changed.
-fn add_means(metrics: &mut StepMetrics, done: &[(Output, f64)]) {
-    let count = done.len() as f64;
-    let (mut all, mut entropy) = (LossStats::default(), 0.0);
-    for (output, norm) in done {
+fn add_means(metrics: &mut StepMetrics, updates: &[Update]) {
+    let count = updates.len() as f64;
+    let mut all = LossStats::default();
+    let mut entropy = 0.0;
+    for Update { output, grad_norm } in updates {
         all.add(&output.stats);
         entropy += output.entropy;
         metrics.loss += output.stats.loss / count;
-        metrics.grad_norm += norm / count;
+        metrics.grad_norm += grad_norm / count;
     }
-    if let Some((Output { stats, .. }, _)) = done.first() {
+    if let Some(first) = updates.first() {
+        let stats = &first.output.stats;
         metrics.logprob_diff_max = stats.diff_max;
         metrics.logprob_diff_mean = stats.per_token(stats.diff);
     }

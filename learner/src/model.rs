@@ -42,12 +42,14 @@ impl Model {
         let config = &model.text.config;
         if settings.max_sequence_tokens > config.max_positions {
             return Err(LearnerError::Misfit(format!(
-                "sequences of {} tokens, and the model reaches {}; lower sampling.max_tokens",
+                "sequences can have {} tokens, but the model's context length is {}; lower \
+                 sampling.max_tokens",
                 settings.max_sequence_tokens, config.max_positions
             )));
         }
         let decoder = Decoder::load_shared(&model, device, settings.dtype)?;
-        let (seconds, digest) = (started.elapsed().as_secs_f64(), model.digest);
+        let seconds = started.elapsed().as_secs_f64();
+        let digest = model.digest;
         info!(seconds, digest, "model loaded");
         let memory = settings.train.memory;
         settings.train.memory = memory.or_else(|| default_limit(&decoder));
@@ -70,7 +72,8 @@ impl Model {
     }
 
     pub(crate) fn pass_tokens(&self) -> usize {
-        let (train, longest) = (&self.settings.train, self.settings.max_sequence_tokens);
+        let train = &self.settings.train;
+        let longest = self.settings.max_sequence_tokens;
         match train.learner.micro_batch_tokens {
             Some(tokens) => tokens as usize,
             None => tina_trainer::memory::default_pass_tokens(&self.decoder, &train.lora, longest),

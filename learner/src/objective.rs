@@ -32,9 +32,8 @@ pub(crate) struct Rewards {
 impl Rewards {
     /// Computes the judged completions with the base model, if `kl` needs that.
     pub(crate) fn new(trainer: &Trainer, batch: &Batch, kl: &Kl) -> Result<Self, TrainError> {
-        let given = |group: &Group| group.samples.iter().map(|sample| sample.reward).collect();
         let mut rewards = Self {
-            each: batch.groups.iter().map(given).collect(),
+            each: batch.groups.iter().map(group_rewards).collect(),
             mean_kl: 0.0,
             cost: Output::default(),
         };
@@ -42,14 +41,14 @@ impl Rewards {
             return Ok(rewards);
         }
         let sequences = judged_sequences(batch, 1.0);
-        let judged = sequences.iter().filter(|one| !one.is_left_out());
-        trainer.options.progress.begin(judged.clone().count());
-        let tokens: usize = judged.map(TrainingSequence::target_count).sum();
+        trainer.options.progress.begin(count_computed(&sequences));
+        let scored = sequences.iter().filter(|one| !one.is_left_out());
+        let tokens: usize = scored.map(TrainingSequence::target_count).sum();
         rewards.cost = trainer.forward_base(&sequences)?;
-        let mut computed = rewards.cost.logprobs.iter();
+        let mut base_logprobs = rewards.cost.logprobs.iter();
         let mut sum = 0.0;
         for (reward, sample) in rewards.each.iter_mut().flatten().zip(batch.samples()) {
-            let pairs = sample.sequences.iter().zip(&mut computed);
+            let pairs = sample.sequences.iter().zip(&mut base_logprobs);
             let penalty: f64 = pairs
                 .map(|(one, base)| kl.beta * of_completion(kl.estimator, base, &one.logprobs))
                 .sum();
@@ -59,6 +58,15 @@ impl Rewards {
         rewards.mean_kl = sum / kl.beta / tokens.max(1) as f64;
         Ok(rewards)
     }
+}
+
+fn group_rewards(group: &Group) -> Vec<Option<f64>> {
+    group.samples.iter().map(|sample| sample.reward).collect()
+}
+
+/// Counts the sequences that need a forward pass, which are those with a non-zero weight.
+pub(crate) fn count_computed(sequences: &[TrainingSequence]) -> usize {
+    sequences.iter().filter(|one| !one.is_left_out()).count()
 }
 
 /// The sequences of a sample. All tokens have this advantage and weight.
@@ -77,14 +85,12 @@ fn weigh(
 
 /// All sequences of a batch. Tokens of judged samples have this weight, and the others are left out.
 fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
-    let of_sample = |sample: &ScoredSample| match sample.reward {
-        Some(_) => weight,
-        None => 0.0,
-    };
-    let samples = batch.samples();
-    samples
-        .flat_map(|sample| weigh(sample, 1.0, of_sample(sample)))
-        .collect()
+    let mut sequences = Vec::new();
+    for sample in batch.samples() {
+        let sample_weight = if sample.reward.is_some() { weight } else { 0.0 };
+        sequences.extend(weigh(sample, 1.0, sample_weight));
+    }
+    sequences
 }
 
 /// The examples of a warm-up's batch. Their weights make the cross-entropy a mean over all tokens.
@@ -119,18 +125,24 @@ fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence>
         return sequences;
     }
     let prompt: Arc<[u32]> = first[..common].into();
-    let cut = |one: TrainingSequence| {
-        let rest = &one.prompt[common..];
-        let mut is_target = vec![false; rest.len()];
-        is_target.extend((0..one.tokens.len()).map(|at| one.is_learnt(at)));
-        TrainingSequence {
-            prompt: prompt.clone(),
-            tokens: [rest, &one.tokens].concat().into(),
-            is_target: Some(is_target.into()),
-            ..one
-        }
-    };
-    sequences.into_iter().map(cut).collect()
+    sequences
+        .into_iter()
+        .map(|one| shorten_prompt(one, &prompt))
+        .collect()
+}
+
+/// Shortens the prompt of `sequence` to `prefix`. The rest of the prompt moves into the tokens,
+/// where it is masked out of the loss.
+fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSequence {
+    let rest = &sequence.prompt[prefix.len()..];
+    let mut is_target = vec![false; rest.len()];
+    is_target.extend((0..sequence.tokens.len()).map(|at| sequence.is_learnt(at)));
+    TrainingSequence {
+        prompt: prefix.clone(),
+        tokens: [rest, &sequence.tokens].concat().into(),
+        is_target: Some(is_target.into()),
+        ..sequence
+    }
 }
 
 /// The completions of a batch with their advantages and weights, group by group. All conversations
@@ -145,21 +157,27 @@ pub(crate) fn weighted_sequences(
     rewards: &[Vec<Option<f64>>],
 ) -> Vec<TrainingSequence> {
     let mut normaliser = Normaliser::new(batch.samples().count(), settings.max_completion_tokens);
-    let in_loss = |sample: &ScoredSample| {
-        sample.reward.is_some() && !(settings.algorithm.mask_truncated && sample.truncated)
-    };
     for (index, group) in batch.groups.iter().enumerate() {
-        let counted = group.samples.iter().filter(|sample| in_loss(sample));
-        counted.for_each(|sample| normaliser.count(index, sample.token_count()));
+        for sample in &group.samples {
+            if is_in_loss(sample, settings) {
+                normaliser.count(index, sample.token_count());
+            }
+        }
+
+        fn is_in_loss(sample: &ScoredSample, settings: &TrainSettings) -> bool {
+            let is_masked = settings.algorithm.mask_truncated && sample.truncated;
+            sample.reward.is_some() && !is_masked
+        }
     }
     // A KL term or a teacher gives tokens a gradient without an advantage.
-    let teaches_all = settings.loss.kl.in_loss() || settings.teacher.is_some();
+    let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
     let mut sequences = Vec::new();
-    let advantages = advantages(rewards, settings.advantage);
-    for (index, (group, advantages)) in batch.groups.iter().zip(advantages).enumerate() {
+    let by_group = advantages(rewards, settings.advantage);
+    for (index, (group, advantages)) in batch.groups.iter().zip(by_group).enumerate() {
         for (sample, advantage) in group.samples.iter().zip(advantages) {
             let tokens = sample.token_count();
-            let weight = if in_loss(sample) && (advantage != 0.0 || teaches_all) {
+            let has_gradient = advantage != 0.0 || has_token_signal;
+            let weight = if is_in_loss(sample, settings) && has_gradient {
                 normaliser.token_weight(settings.aggregation, index, tokens)
             } else {
                 0.0
@@ -173,17 +191,19 @@ pub(crate) fn weighted_sequences(
 /// Where the log-probs that the learner computed differ from the sampled ones of `batch`.
 /// Differences below half a thousandth of a nat count as none. Completions of a given form are left out, because they
 /// have no log-probs for tokens without a choice.
-pub(crate) fn logprob_mismatches(batch: &Batch, computed: &Output) -> Vec<LogprobsApart> {
-    let (mut found, mut bytes) = (Vec::new(), 0);
+pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<LogprobsApart> {
+    let mut found = Vec::new();
+    let mut bytes = 0;
     let groups = batch.groups.iter();
     let samples = groups.flat_map(|group| group.samples.iter().map(|sample| (group.id, sample)));
-    let mut logprobs = computed.logprobs.iter();
+    let mut logprobs = computed.iter();
     for (group_id, sample) in samples {
         let sequences = sample.sequences.iter().zip(&mut logprobs);
-        let pairs = sequences.flat_map(|(one, own)| one.logprobs.iter().zip(own.iter()));
+        let pairs = sequences.flat_map(|(one, learner)| one.logprobs.iter().zip(learner.iter()));
         // The cast limits differences to 32 nats.
-        let apart = pairs.map(|(sampled, own)| ((own - sampled) * 1000.0).round() as i16);
-        let thousandths: Vec<u8> = apart.flat_map(i16::to_le_bytes).collect();
+        let differences =
+            pairs.map(|(sampled, learner)| ((learner - sampled) * 1000.0).round() as i16);
+        let thousandths: Vec<u8> = differences.flat_map(i16::to_le_bytes).collect();
         let has_grammar = sample.sequences.iter().any(|one| !one.grammars.is_empty());
         let differs = !has_grammar && thousandths.iter().any(|byte| *byte != 0);
         if differs && bytes + thousandths.len() <= MAX_APART {

@@ -63,14 +63,15 @@ impl LearnerRun {
         }
         let missing = LearnerError::Other(if damages.is_empty() {
             format!(
-                "the run stands at version {}, and {} holds no checkpoint that leads there; put the \
-                 run's checkpoints back (--state-dir says where they are), or start a new run",
+                "the run is at version {}, but {} has no checkpoint for it; restore the run's \
+                 checkpoints (--state-dir sets their location), or start a new run",
                 resume.short(),
                 checkpoints.folder().display()
             )
         } else {
             format!(
-                "the run can't go on from any checkpoint: {damage}. Put back a copy of one, or start a new run from the last adapter (lora.init_from)"
+                "the run can't resume from any checkpoint: {damage}. Restore one from a backup, or \
+                 start a new run from the last adapter (lora.init_from)"
             )
         });
         // If no checkpoint was due yet, the steps can be repeated from the seed.
@@ -88,7 +89,8 @@ impl LearnerRun {
     /// Begins with version 0: the adapter that the config names, or the one that follows from the
     /// run's seed.
     fn begin(model: Model, checkpoints: CheckpointStore) -> Result<Self, LearnerError> {
-        let (train, decoder) = (&model.settings.train, &model.decoder);
+        let train = &model.settings.train;
+        let decoder = &model.decoder;
         let adapter = match &train.init_from {
             None => Adapter::init(&train.lora, decoder.config(), seed::adapter(train.seed))?,
             Some(folder) => AdapterFolder::open(folder)
@@ -110,14 +112,11 @@ impl LearnerRun {
         checkpoint: Checkpoint,
     ) -> Result<Self, LearnerError> {
         let version = checkpoint.version;
-        let misfit = |problem| {
-            let step = version.step;
-            LearnerError::Misfit(format!("the checkpoint of step {step} {problem}"))
-        };
+        let step = version.step;
         if checkpoint.model_digest != model.digest {
-            let (theirs, own) = (checkpoint.model_digest, &model.digest);
-            return Err(misfit(format!(
-                "was made with model {theirs}, this is {own}"
+            return Err(LearnerError::Misfit(format!(
+                "the checkpoint of step {step} was made with model {}, but the loaded model is {}",
+                checkpoint.model_digest, model.digest
             )));
         }
         let saved = SavedTrainer {
@@ -125,11 +124,15 @@ impl LearnerRun {
             lora: model.settings.train.lora.clone(),
             optimiser: Some((checkpoint.updates, checkpoint.optimizer)),
         };
-        let trainer = Trainer::load(model.decoder.clone(), &saved, model.trainer_options());
-        let trainer = trainer.map_err(|error| match error {
-            TrainError::Saved(problem) => misfit(format!("has other parameters: {problem}")),
-            error => error.into(),
-        })?;
+        let trainer = match Trainer::load(model.decoder.clone(), &saved, model.trainer_options()) {
+            Ok(trainer) => trainer,
+            Err(TrainError::Saved(problem)) => {
+                return Err(LearnerError::Misfit(format!(
+                    "the checkpoint of step {step} has different parameters: {problem}"
+                )));
+            }
+            Err(error) => return Err(error.into()),
+        };
         info!(version = %version.short(), "restored from a checkpoint");
         Ok(Self {
             made: Vec::from_iter(checkpoint.parent),
@@ -168,7 +171,8 @@ impl LearnerRun {
     /// The memory of the largest pass, and the limit for a step.
     fn step_memory(&self) -> (StepMemory, Option<usize>) {
         let settings = &self.model.settings;
-        let (train, longest) = (&settings.train, settings.max_sequence_tokens);
+        let train = &settings.train;
+        let longest = settings.max_sequence_tokens;
         // A sequence that is longer than a pass gets a pass of its own.
         let rows = self.model.pass_tokens().max(longest);
         let shape = PassShape::at_most(rows, longest);
@@ -186,7 +190,7 @@ impl LearnerRun {
             layers = self.model.decoder.config().layers,
             peak_mb = memory.peak(layers_kept) / 1_000_000,
             limit_mb = limit.map(|bytes| bytes / 1_000_000),
-            "memory of a step; activations of the other layers are computed again"
+            "memory plan for a step; layers that are not kept use activation checkpointing"
         );
     }
 
@@ -207,7 +211,8 @@ impl LearnerRun {
     /// for activations that the worker computes. With dropout, or if the worker samples ahead, learning has no use for
     /// them.
     pub(crate) fn share_adapter(&self, version: &PolicyVersion) {
-        let (decoder, adapter) = (&self.model.decoder, self.trainer.adapter());
+        let decoder = &self.model.decoder;
+        let adapter = self.trainer.adapter();
         let (memory, limit) = self.step_memory();
         let train = &self.model.settings.train;
         let room = if train.algorithm.max_staleness == 0 && train.lora.dropout == 0.0 {
@@ -219,7 +224,8 @@ impl LearnerRun {
     }
 
     pub(crate) fn probe(&self) -> Result<Vec<f32>, LearnerError> {
-        let (probe, adapter) = (&self.model.settings.train.probe, self.trainer.adapter());
+        let probe = &self.model.settings.train.probe;
+        let adapter = self.trainer.adapter();
         let decoder = &self.model.decoder;
         Ok(decoder.sequence_log_probs(probe, Some(adapter), &Distribution::FULL)?)
     }

@@ -160,7 +160,8 @@ impl Learner {
         &'a mut self,
         shutdown: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<Exit, LearnerError>> {
-        let (id, give_up_after) = (self.options.learner_id.clone(), self.options.give_up_after);
+        let id = self.options.learner_id.clone();
+        let give_up_after = self.options.give_up_after;
         session::run(self, id, give_up_after, shutdown).boxed()
     }
 
@@ -168,7 +169,9 @@ impl Learner {
     async fn finish(&mut self) -> Result<(), LearnerError> {
         self.progress.cancel();
         // If the model is still loading, nothing is lost.
-        if let Some(task) = self.task.take_if(|_| self.activity.phase != LOADING) {
+        if self.activity.phase != LOADING
+            && let Some(task) = self.task.take()
+        {
             self.run = task.await?.0;
         }
         self.save();
@@ -191,41 +194,26 @@ impl Learner {
     /// Makes the run continue from the version that the coordinator has recorded. If the run's model
     /// isn't loaded, this loads it.
     async fn resume(&mut self, welcome: LearnerWelcome) -> Result<(), LearnerError> {
-        let (spec, resume) = (welcome.spec.unwrap_or_default(), welcome.resume);
+        let spec = welcome.spec.unwrap_or_default();
+        let resume = welcome.resume;
         let settings = Settings::from_spec(&spec)?;
         // The model of an earlier run is dropped before the next one is loaded, to free its memory.
-        let held = self.run.take();
-        let held = held.filter(|run| run.model.settings.serve(&settings));
+        let reusable = self
+            .run
+            .take()
+            .filter(|run| run.model.settings.serve(&settings));
         let mut ranks = None;
-        if held.is_none() {
+        if reusable.is_none() {
             self.set_activity(LOADING, 0);
             ranks = self.listen_for_ranks(&spec, &settings).await?;
         }
         let options = self.options.clone();
-        let open = move || {
-            let run = match held {
-                Some(run) => run.resume(resume.as_ref())?,
-                None => {
-                    let folder = (options.state_dir)
-                        .unwrap_or_else(|| Path::new(&settings.run_dir).join("checkpoints"));
-                    let checkpoints = CheckpointStore::new(folder, &settings.run_id);
-                    let mut model = Model::load(settings, &options.device)?;
-                    if let Some(ranks) = ranks {
-                        model.share_with(ranks);
-                    }
-                    if let Some(teacher) = model.settings.train.teacher.clone() {
-                        let teacher = Teacher::load(&teacher, &model, &options.device)?;
-                        model.teacher = Some(Arc::new(teacher));
-                    }
-                    LearnerRun::open(model, checkpoints, resume.as_ref())?
-                }
+        self.task = Some(run_blocking(move || {
+            let opened = match reusable {
+                Some(run) => run.resume(resume.as_ref()),
+                None => load_run(settings, &options, ranks, resume.as_ref()),
             };
-            let ready = run.ready(&options.device)?;
-            Ok((run, Message::Ready(ready)))
-        };
-        self.task = Some(run_blocking(|| match open() {
-            Ok((run, ready)) => (Some(run), Ok(ready)),
-            Err(error) => (None, Err(error)),
+            with_ready_message(opened, &options.device)
         }));
         Ok(())
     }
@@ -244,7 +232,8 @@ impl Learner {
         if config.ranks < 2 {
             return Ok(None);
         }
-        let (options, token) = (&self.options.listen, &self.options.coordinator.token);
+        let options = &self.options.listen;
+        let token = &self.options.coordinator.token;
         let (listener, ranks) = RankListener::open(options, token.as_deref(), spec, config).await?;
         self.listener = Some(listener);
         Ok(Some(ranks))
@@ -255,7 +244,9 @@ impl Learner {
             return Err(stopped(stop));
         }
         let Some(run) = &self.run else {
-            return Err(End::lost("a command came before the last one was done"));
+            return Err(End::lost(
+                "a command arrived before the previous one had finished",
+            ));
         };
         match command {
             Command::BeginStep(begin) => {
@@ -275,7 +266,7 @@ impl Learner {
                     let refused = BatchRefused { step, error };
                     session.send(Message::BatchRefused(refused)).await?;
                 }
-                None => return Err(End::lost("a step ended that had not begun")),
+                None => return Err(End::lost("received EndStep without BeginStep")),
             },
             Command::SendAdapter(order) => {
                 if order.version.as_ref() == Some(&run.version) {
@@ -283,7 +274,7 @@ impl Learner {
                     tokio::spawn(send_adapter(self.links.clone(), order.gpu_links, bytes));
                 }
             }
-            _ => return Err(End::lost("a command that has no place here")),
+            _ => return Err(End::lost("received an unexpected command")),
         }
         Ok(())
     }
@@ -315,6 +306,41 @@ impl Learner {
             total,
             ..self.activity.clone()
         })
+    }
+}
+
+/// Loads the model and the teacher, and opens the run from its checkpoints. This blocks.
+fn load_run(
+    settings: Settings,
+    options: &LearnerOptions,
+    ranks: Option<ConnectedRanks>,
+    resume: Option<&PolicyVersion>,
+) -> Result<LearnerRun, LearnerError> {
+    let folder = match &options.state_dir {
+        Some(folder) => folder.clone(),
+        None => Path::new(&settings.run_dir).join("checkpoints"),
+    };
+    let checkpoints = CheckpointStore::new(folder, &settings.run_id);
+    let mut model = Model::load(settings, &options.device)?;
+    if let Some(ranks) = ranks {
+        model.share_with(ranks);
+    }
+    if let Some(teacher_settings) = &model.settings.train.teacher {
+        let teacher = Teacher::load(teacher_settings, &model, &options.device)?;
+        model.teacher = Some(Arc::new(teacher));
+    }
+    LearnerRun::open(model, checkpoints, resume)
+}
+
+/// Pairs a run that was just opened with its Ready message.
+fn with_ready_message(opened: Result<LearnerRun, LearnerError>, device: &str) -> Computed {
+    let run = match opened {
+        Ok(run) => run,
+        Err(error) => return (None, Err(error)),
+    };
+    match run.ready(device) {
+        Ok(ready) => (Some(run), Ok(Message::Ready(ready))),
+        Err(error) => (None, Err(error)),
     }
 }
 
@@ -360,7 +386,7 @@ impl Role for Learner {
         let first = match session.next().await? {
             Command::Welcome(welcome) => welcome,
             Command::Stop(stop) => return Err(stopped(stop)),
-            _ => return Err(End::lost("its first answer was no Welcome")),
+            _ => return Err(End::lost("its first message was not Welcome")),
         };
         let mut heartbeats = session::heartbeats(first.heartbeat_ms);
         let mut welcome = Some(first);
@@ -387,9 +413,9 @@ impl Role for Learner {
                     self.run = run;
                     let message = outcome?;
                     if let (Some(run), None) = (&self.run, &welcome) {
-                        let (step, version) = (run.version.step, run.version.clone());
+                        let version = run.version.clone();
                         let bytes = run.trainer.adapter_file().map_err(LearnerError::from)?;
-                        self.set_activity("idle", step);
+                        self.set_activity("idle", version.step);
                         publishing = Some(publish(session.adapters(), version, bytes, message).boxed());
                     }
                     if self.run.as_ref().is_some_and(LearnerRun::is_checkpoint_due) {
@@ -459,7 +485,10 @@ async fn publish(
 async fn send_adapter(links: GpuLinks, receivers: Vec<Vec<u8>>, bytes: Arc<[u8]>) {
     for link in receivers {
         if let Err(why) = links.send(&link, bytes.to_vec()).await {
-            warn!(why, "an adapter was not sent from GPU to GPU");
+            warn!(
+                why,
+                "GPU-to-GPU weight sync failed; the worker will download the adapter"
+            );
         }
     }
 }

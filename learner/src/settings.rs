@@ -73,12 +73,15 @@ impl Settings {
         let missing = [
             ("learner.lr is unset", config.learner.lr.is_none()),
             ("run_id is empty", spec.run_id.is_empty()),
-            ("probe_tokens are fewer than 2", spec.probe_tokens.len() < 2),
+            (
+                "probe_tokens has fewer than 2 tokens",
+                spec.probe_tokens.len() < 2,
+            ),
             ("max_sequence_tokens is 0", spec.max_sequence_tokens == 0),
         ];
         if let Some((problem, _)) = missing.into_iter().find(|(_, is_missing)| *is_missing) {
             return Err(LearnerError::Other(format!(
-                "the run's specification: {problem}"
+                "invalid run specification: {problem}"
             )));
         }
         let source = config
@@ -115,7 +118,8 @@ impl Settings {
 
 impl TrainSettings {
     pub fn new(config: RunConfig, probe: Vec<u32>) -> Self {
-        let (max_tokens, warmup_lr) = (config.max_tokens(), config.warmup_lr());
+        let max_tokens = config.max_tokens();
+        let sft_peak_lr = config.warmup_lr();
         let has_teacher = config.has_teacher();
         let RunConfig {
             algorithm, learner, ..
@@ -134,7 +138,7 @@ impl TrainSettings {
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,
             warmup_steps: config.sft.steps,
-            warmup_lr,
+            warmup_lr: sft_peak_lr,
             warmup_ramp_steps: config.sft.ramp_steps,
             warmup_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
@@ -166,13 +170,7 @@ impl TrainSettings {
         AdamW {
             lr: match version.checked_sub(self.warmup_steps) {
                 Some(step) => schedule::lr(learner, step),
-                None => {
-                    let progress = version as f64 / (self.warmup_steps - 1).max(1) as f64;
-                    let risen = (version + 1) as f64 / (self.warmup_ramp_steps + 1) as f64;
-                    risen.min(1.0)
-                        * self.warmup_lr
-                        * (1.0 - (1.0 - self.warmup_min_lr_ratio) * progress)
-                }
+                None => self.sft_lr_at(version),
             },
             beta1: learner.beta1,
             beta2: learner.beta2,
@@ -180,6 +178,13 @@ impl TrainSettings {
             weight_decay: learner.weight_decay,
             max_grad_norm: learner.max_grad_norm,
         }
+    }
+
+    /// Returns the learning rate of an SFT step: a linear warm-up multiplied by a linear decay.
+    fn sft_lr_at(&self, step: u64) -> f64 {
+        let progress = step as f64 / (self.warmup_steps - 1).max(1) as f64;
+        let ramp = (step + 1) as f64 / (self.warmup_ramp_steps + 1) as f64;
+        ramp.min(1.0) * self.warmup_lr * (1.0 - (1.0 - self.warmup_min_lr_ratio) * progress)
     }
 }
 
@@ -295,7 +300,7 @@ memory_mb = 5
     }
 
     #[test]
-    fn the_rate_of_a_warm_up_rises_during_its_ramp() {
+    fn the_sft_learning_rate_rises_during_its_ramp() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
         (train.warmup_steps, train.warmup_ramp_steps) = (12, 3);
         (train.warmup_lr, train.warmup_min_lr_ratio) = (1.0, 1.0);
@@ -304,7 +309,7 @@ memory_mb = 5
     }
 
     #[test]
-    fn a_warm_up_has_fewer_checkpoints() {
+    fn sft_has_fewer_checkpoints() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
         train.warmup_steps = 12;
         let mut saved = |every| {

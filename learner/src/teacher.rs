@@ -8,7 +8,7 @@ use tina_hub::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Distribution, LoadOptions, parse_device};
 use tina_trainer::{Output, TrainError, Trainer, TrainingSequence};
 
-use crate::{error::LearnerError, model::Model};
+use crate::{error::LearnerError, model::Model, objective::count_computed};
 
 /// The largest difference of two log-probs that counts, in nats. A token that the teacher never says
 /// would otherwise drown all others.
@@ -40,18 +40,20 @@ impl TeacherSettings {
 
     /// The sequences as the teacher reads them. Those that share their prompt go on sharing it.
     fn sequences(&self, sequences: &[TrainingSequence]) -> Vec<TrainingSequence> {
-        let (mut own, mut prompt) = (Arc::default(), Arc::default());
-        let read = |sequence: &TrainingSequence| {
-            if !Arc::ptr_eq(&own, &sequence.prompt) {
-                own = sequence.prompt.clone();
-                prompt = self.prompt(&own);
+        let mut policy_prompt = Arc::default();
+        let mut teacher_prompt = Arc::default();
+        let mut inputs = Vec::with_capacity(sequences.len());
+        for sequence in sequences {
+            if !Arc::ptr_eq(&policy_prompt, &sequence.prompt) {
+                policy_prompt = sequence.prompt.clone();
+                teacher_prompt = self.prompt(&policy_prompt);
             }
-            TrainingSequence {
-                prompt: prompt.clone(),
+            inputs.push(TrainingSequence {
+                prompt: teacher_prompt.clone(),
                 ..sequence.clone()
-            }
-        };
-        sequences.iter().map(read).collect()
+            });
+        }
+        inputs
     }
 }
 
@@ -84,7 +86,8 @@ impl Teacher {
         let backend = match &section.url {
             None => Self::load_here(settings, model, device)?,
             Some(url) => {
-                let (name, key) = (section.model.as_deref(), section.key_env.as_deref());
+                let name = section.model.as_deref();
+                let key = section.key_env.as_deref();
                 let server = OpenAiServer::new(url, name, key)
                     .map_err(|error| LearnerError::Other(format!("teacher.key_env: {error}")))?;
                 Backend::Server(server)
@@ -104,34 +107,29 @@ impl Teacher {
         let section = &settings.section;
         let decoder = match &section.source {
             None => model.decoder.clone(),
-            Some(source) => {
+            Some(name) => {
                 let options = LoadOptions {
                     dtype: model.settings.dtype,
                     ..LoadOptions::for_sampling(parse_device(device)?)
                 };
-                let source = source.parse().map_err(LearnerError::TeacherSource)?;
+                let source = name.parse().map_err(LearnerError::TeacherSource)?;
                 let files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
                 let config = &files.text.config;
                 Arc::new(Decoder::load(config, &*files.weights, &options)?)
             }
         };
-        let adapter = section.adapter.as_ref().map(|folder| {
-            let folder = Path::new(folder);
-            AdapterFolder::open(folder)
-                .and_then(|folder| folder.load(decoder.config(), decoder.device()))
-                .map_err(|source| {
-                    LearnerError::Other(format!("teacher.adapter, {}: {source}", folder.display()))
-                })
-        });
         let longest = model.settings.max_sequence_tokens + settings.teacher_beginning.len();
-        let most = decoder.config().max_positions;
-        if longest > most {
+        let context_length = decoder.config().max_positions;
+        if longest > context_length {
             return Err(LearnerError::Misfit(format!(
-                "sequences of {longest} tokens, and the teacher reaches {most}; lower sampling.max_tokens, or shorten \
-                 teacher.system_prompt"
+                "sequences can have {longest} tokens, but the teacher's context length is \
+                 {context_length}; lower sampling.max_tokens, or shorten teacher.system_prompt"
             )));
         }
-        let adapter = adapter.transpose()?;
+        let adapter = match &section.adapter {
+            Some(folder) => Some(load_adapter(Path::new(folder), &decoder)?),
+            None => None,
+        };
         Ok(Backend::Learner { decoder, adapter })
     }
 
@@ -145,13 +143,14 @@ impl Teacher {
         trainer: &Trainer,
         sequences: &mut [TrainingSequence],
     ) -> Result<(f64, Output), LearnerError> {
-        let read = self.settings.sequences(sequences);
-        let mut policy: Vec<_> = sequences.iter().map(|one| one.logprobs.clone()).collect();
+        let inputs = self.settings.sequences(sequences);
+        let mut policy_logprobs: Vec<_> =
+            sequences.iter().map(|one| one.logprobs.clone()).collect();
         let mut cost = Output::default();
-        let teacher = match &self.backend {
+        let teacher_logprobs = match &self.backend {
             Backend::Learner { decoder, adapter } => {
                 begin(trainer, sequences);
-                cost = trainer.forward_as(decoder, adapter.as_ref(), &read)?;
+                cost = trainer.forward_as(decoder, adapter.as_ref(), &inputs)?;
                 cost.logprobs.clone()
             }
             Backend::Server(server) => {
@@ -160,35 +159,45 @@ impl Teacher {
                 let is_full = |one: &TrainingSequence| one.distribution == Distribution::FULL;
                 if !sequences.iter().all(is_full) {
                     cost = forward_full(trainer, sequences)?;
-                    policy = cost.logprobs.clone();
+                    policy_logprobs = cost.logprobs.clone();
                 }
-                ask(server, trainer, &read)?
+                ask(server, trainer, &inputs)?
             }
         };
-        let (mut sum, mut tokens) = (0.0, 0);
-        let logprobs = teacher.iter().zip(&policy);
+        let mut sum = 0.0;
+        let mut tokens = 0;
+        let logprobs = teacher_logprobs.iter().zip(&policy_logprobs);
         for (sequence, (teacher, policy)) in sequences.iter_mut().zip(logprobs) {
             if sequence.is_left_out() {
                 continue;
             }
-            let own = sequence.advantage.same().unwrap_or_default();
-            let differences = teacher.iter().zip(policy.iter());
-            let advantages = differences.map(|(teacher, policy)| {
-                let difference = (teacher - policy).clamp(-MAX_DIFFERENCE, MAX_DIFFERENCE);
-                sum -= f64::from(difference);
+            let group_advantage = sequence.advantage.same().unwrap_or_default();
+            let weight = self.settings.section.weight;
+            let mut advantages = Vec::with_capacity(teacher.len());
+            for (teacher_logprob, policy_logprob) in teacher.iter().zip(policy.iter()) {
+                let log_ratio = teacher_logprob - policy_logprob;
+                let clamped = f64::from(log_ratio.clamp(-MAX_DIFFERENCE, MAX_DIFFERENCE));
+                sum -= clamped;
                 tokens += 1;
-                (own + self.settings.section.weight * f64::from(difference)) as f32
-            });
-            sequence.advantage = advantages.collect::<Vec<_>>().into();
+                advantages.push((group_advantage + weight * clamped) as f32);
+            }
+            sequence.advantage = advantages.into();
         }
         Ok((sum / f64::from(tokens.max(1)), cost))
     }
 }
 
+fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError> {
+    AdapterFolder::open(path)
+        .and_then(|folder| folder.load(decoder.config(), decoder.device()))
+        .map_err(|error| {
+            LearnerError::Other(format!("teacher.adapter, {}: {error}", path.display()))
+        })
+}
+
 /// Shows a pass over these sequences as progress.
 fn begin(trainer: &Trainer, sequences: &[TrainingSequence]) {
-    let computed = sequences.iter().filter(|one| !one.is_left_out());
-    trainer.options.progress.begin(computed.count());
+    trainer.options.progress.begin(count_computed(sequences));
 }
 
 /// Computes the policy's log-probs at temperature 1 and over the whole vocabulary.
@@ -205,32 +214,35 @@ fn forward_full(trainer: &Trainer, sequences: &[TrainingSequence]) -> Result<Out
 fn ask(
     server: &OpenAiServer,
     trainer: &Trainer,
-    read: &[TrainingSequence],
+    sequences: &[TrainingSequence],
 ) -> Result<Vec<Arc<[f32]>>, LearnerError> {
-    begin(trainer, read);
-    let mut teacher = vec![Arc::default(); read.len()];
-    let computed: Vec<usize> = (0..read.len())
-        .filter(|at| !read[*at].is_left_out())
+    begin(trainer, sequences);
+    let mut logprobs = vec![Arc::default(); sequences.len()];
+    let computed: Vec<usize> = (0..sequences.len())
+        .filter(|index| !sequences[*index].is_left_out())
         .collect();
-    for places in computed.chunks(TEXTS_PER_REQUEST) {
+    for indices in computed.chunks(TEXTS_PER_REQUEST) {
         if trainer.options.progress.is_cancelled() {
             return Err(TrainError::Cancelled.into());
         }
-        let texts = places.iter().map(|at| &read[*at]);
-        let texts: Vec<Vec<u32>> = texts
-            .map(|one| [&*one.prompt, &*one.tokens].concat())
+        let texts: Vec<Vec<u32>> = indices
+            .iter()
+            .map(|index| &sequences[*index])
+            .map(|sequence| [&*sequence.prompt, &*sequence.tokens].concat())
             .collect();
-        for (at, scored) in places.iter().zip(server.score(&texts)?) {
-            let one = &read[*at];
-            let all = scored.logprobs.into_iter().skip(one.prompt.len());
-            let learnt = all.take(one.tokens.len()).enumerate();
-            teacher[*at] = learnt
-                .filter_map(|(token, logprob)| logprob.filter(|_| one.is_learnt(token)))
+        for (index, scored) in indices.iter().zip(server.score(&texts)?) {
+            let sequence = &sequences[*index];
+            let completion = scored.logprobs.into_iter().skip(sequence.prompt.len());
+            logprobs[*index] = completion
+                .take(sequence.tokens.len())
+                .enumerate()
+                .filter(|(position, _)| sequence.is_learnt(*position))
+                .filter_map(|(_, logprob)| logprob)
                 .collect();
         }
-        trainer.options.progress.add(places.len());
+        trainer.options.progress.add(indices.len());
     }
-    Ok(teacher)
+    Ok(logprobs)
 }
 
 #[cfg(test)]
@@ -276,7 +288,7 @@ mod tests {
         let result = run.step(&batch, &Progress::default()).unwrap();
         let metrics = result.metrics.unwrap();
         assert_eq!((metrics.grad_norm, metrics.teacher_kl), (0.0, 0.0));
-        assert!(metrics.tokens_trained > 0, "the teacher read nothing");
+        assert!(metrics.tokens_trained > 0, "the teacher scored no tokens");
         assert_eq!(run.trainer.adapter_file().unwrap(), before);
     }
 

@@ -22,10 +22,10 @@ use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::{Decoder, KvCache, ModelError, PromptKv};
 use tina_proto::v1::PolicyVersion;
 
-use self::prompts::Prompts;
+use self::{pass::StartedSequence, prompts::Prompts};
 use crate::{
     request::{Event, PolicyAdapter, Request},
-    scheduler::{BatchScheduler, SlotLimit},
+    scheduler::{BatchScheduler, SchedulingMode, SlotLimit},
     seed::Uniforms,
     sequence::Sequence,
     stop::TokenText,
@@ -133,6 +133,11 @@ impl Engine {
             max_slots: options.max_slots.max(options.slots),
             kv_bytes: options.kv_bytes,
         };
+        let mode = if options.low_latency {
+            SchedulingMode::LowLatency
+        } else {
+            SchedulingMode::Throughput
+        };
         let gauges = Gauges::default();
         let kv_limit = options.kv_bytes.unwrap_or_default() as u64;
         gauges.slots.store(limit.slots as u32, Ordering::Relaxed);
@@ -144,7 +149,7 @@ impl Engine {
             cache,
             sequences: (0..limit.max_slots).map(|_| None).collect(),
             decoder,
-            scheduler: BatchScheduler::new(limit, options.low_latency),
+            scheduler: BatchScheduler::new(limit, mode),
             options,
             prompts: Prompts::default(),
             adapter: PolicyAdapter::base(),
@@ -192,12 +197,12 @@ impl Engine {
             && wanted.digest != held.digest
             && (self.options.swap == AdapterSwap::Drain || !request.accepts(held))
         {
-            let held = match self.adapter.weights() {
+            let loaded = match self.adapter.weights() {
                 Some(_) => held.short().to_string(),
                 None => "no adapter yet".to_owned(),
             };
             return Err(format!(
-                "policy version {} was requested; the engine holds {held}",
+                "policy version {} was requested; the engine has {loaded}",
                 wanted.short()
             ));
         }
@@ -253,16 +258,16 @@ impl Engine {
         // Conversations that wait for their environment would compute all of their text again. They stay as long as they
         // leave four fifths of the memory to the learner.
         let leaves_most = |free: usize| free >= 4 * self.cache.bytes();
-        if !(self.options.has_environment
-            && self.decoder.available_bytes().is_some_and(leaves_most))
-        {
-            self.cache.shrink();
+        if self.options.has_environment && self.decoder.available_bytes().is_some_and(leaves_most) {
+            return;
         }
+        self.cache.shrink();
     }
 
     fn report_load(&self, tokens: u64) {
         let gauges = &self.gauges;
-        let (running, waiting) = (self.scheduler.running(), self.scheduler.waiting());
+        let running = self.scheduler.running();
+        let waiting = self.scheduler.waiting();
         let slots = self.scheduler.limit.slots;
         gauges.slots_used.store(running as u32, Ordering::Relaxed);
         gauges.queued.store(waiting as u32, Ordering::Relaxed);
@@ -274,7 +279,8 @@ impl Engine {
 
     /// Replaces the adapter if a new one waits and the running completions allow it.
     fn swap_adapter(&mut self) {
-        let (scheduler, swap) = (&self.scheduler, self.options.swap);
+        let scheduler = &self.scheduler;
+        let swap = self.options.swap;
         let next = self.next_adapter.take_if(|next| match swap {
             AdapterSwap::Drain => scheduler.is_idle(),
             AdapterSwap::Keep | AdapterSwap::Recompute => scheduler
@@ -317,8 +323,14 @@ impl Engine {
             if !self.may_start(slot, &mut kv) {
                 continue;
             }
-            match self.start_in(slot, prompts_first) {
-                Ok(prompt) => started.extend(prompt.map(|prompt| (slot, prompt))),
+            let outcome = if prompts_first {
+                self.queue_prefill(slot).map(|()| None)
+            } else {
+                self.start_in(slot)
+            };
+            match outcome {
+                Ok(Some(prompt)) => started.push(StartedSequence { slot, prompt }),
+                Ok(None) => {}
                 Err(error) => self.fail_sample(slot, error),
             }
             kv.sequences.extend(self.cached_sequence(slot));
@@ -330,18 +342,31 @@ impl Engine {
         self.scheduler.slots()[slot].is_some() && self.cache.is_empty(slot)
     }
 
+    /// Queues the prompt of the sample in `slot` for prefill, without starting the sample.
+    fn queue_prefill(&mut self, slot: usize) -> Result<(), String> {
+        let Some(sample) = &self.scheduler.slots()[slot] else {
+            return Ok(());
+        };
+        let request = &sample.request;
+        self.prompts
+            .find(request, &self.decoder, &mut self.cache)
+            .map_err(|error| prompt_error(request, &error))?;
+        Ok(())
+    }
+
     /// Starts the sample in `slot` if its prompt is computed, and opens the prompt otherwise. Returns the prompt if the
     /// sample needs a first token from it. With `only_open` no sample starts.
-    fn start_in(&mut self, slot: usize, only_open: bool) -> Result<Option<PromptKv>, String> {
+    fn start_in(&mut self, slot: usize) -> Result<Option<PromptKv>, String> {
         let Some(sample) = &self.scheduler.slots()[slot] else {
             return Ok(None);
         };
-        let (request, index) = (&sample.request, sample.index);
+        let request = &sample.request;
+        let index = sample.index;
         let computed = self
             .prompts
             .find(request, &self.decoder, &mut self.cache)
-            .map_err(|error| format!("prompt of group {}: {error}", request.id))?;
-        let Some(prompt) = computed.filter(|_| !only_open) else {
+            .map_err(|error| prompt_error(request, &error))?;
+        let Some(prompt) = computed else {
             return Ok(None);
         };
         let attached = self.cache.attach(slot, prompt);
@@ -355,11 +380,13 @@ impl Engine {
         let longest = self.options.max_sequence_tokens;
         let mut sequence = Sequence::new(Arc::clone(request), index, uniforms, longest);
         if let Some(grammar) = Grammar::from_wire(&request.params.form) {
-            let grammars = self.options.grammars.as_ref();
-            let grammars = grammars.ok_or("this engine can't follow the form of an answer")?;
-            let started = grammars.start(&grammar, &request.prompt);
-            let started = started.and_then(|grammar| sequence.with_grammar(grammar));
-            sequence = started.map_err(|error| format!("the answer's form: {error}"))?;
+            let Some(compiler) = &self.options.grammars else {
+                return Err("this engine doesn't support constrained decoding".to_owned());
+            };
+            sequence = compiler
+                .start(&grammar, &request.prompt)
+                .and_then(|state| sequence.with_grammar(state))
+                .map_err(|error| format!("constrained decoding: {error}"))?;
         }
         self.sequences[slot] = Some(sequence);
         Ok(Some(prompt.clone()))
@@ -380,13 +407,14 @@ impl Engine {
         let Some(sequence) = self.sequences[slot].take_if(|sequence| sequence.has_ended()) else {
             return;
         };
-        let (request, index) = (Arc::clone(&sequence.request), sequence.index);
-        let completion = sequence.into_completion();
-        if let Ok(completion) = &completion {
+        let request = Arc::clone(&sequence.request);
+        let index = sequence.index;
+        let outcome = sequence.into_completion();
+        if let Ok(completion) = &outcome {
             self.cache.finish(slot, &completion.tokens);
         }
         self.free_slot(slot, request.id);
-        self.events.push(match completion {
+        self.events.push(match outcome {
             Ok(completion) => Event::Completed {
                 request,
                 completion,
@@ -420,6 +448,10 @@ impl Engine {
             self.prompts.retain(|other| other != id);
         }
     }
+}
+
+fn prompt_error(request: &Request, error: &ModelError) -> String {
+    format!("prompt of group {}: {error}", request.id)
 }
 
 /// Frees the memory of an adapter on another thread, because this takes milliseconds for a large one.

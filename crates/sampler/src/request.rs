@@ -158,6 +158,9 @@ mod tests {
         // The same content under another name.
         let same = PolicyVersion::of_bytes(2, b"asked");
         assert!(wanted(4, true).accepts(&same));
-        assert!(Request::default().accepts(&other), "none is named");
+        assert!(
+            Request::default().accepts(&other),
+            "a request without a version accepts any"
+        );
     }
 }

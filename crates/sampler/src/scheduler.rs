@@ -30,6 +30,13 @@ pub(crate) struct QueuedSample {
     pub(crate) index: u32,
 }
 
+impl QueuedSample {
+    /// Returns whether this sample is one of `indices` in request `id`. An empty list selects all.
+    fn is_selected(&self, id: u64, indices: &[u32]) -> bool {
+        self.request.id == id && (indices.is_empty() || indices.contains(&self.index))
+    }
+}
+
 /// A sequence whose prompt is in the KV cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CachedSequence {
@@ -71,9 +78,18 @@ pub(crate) struct PassPlan {
 
 /// The request has more samples than may wait.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the sampling queue is full: {waiting} samples wait, {MAX_WAITING} at most")]
+#[error(
+    "the sampling queue is full: {waiting} samples are waiting, and the limit is {MAX_WAITING}"
+)]
 pub(crate) struct QueueFull {
     waiting: usize,
+}
+
+/// What the scheduler optimises when it sizes prefill chunks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SchedulingMode {
+    Throughput,
+    LowLatency,
 }
 
 /// Decides which samples run, and what the next pass computes.
@@ -84,16 +100,16 @@ pub(crate) struct BatchScheduler {
     /// The sample in each slot of the KV cache.
     running: Vec<Option<QueuedSample>>,
     pub(crate) limit: SlotLimit,
-    low_latency: bool,
+    mode: SchedulingMode,
 }
 
 impl BatchScheduler {
-    pub(crate) fn new(limit: SlotLimit, low_latency: bool) -> Self {
+    pub(crate) fn new(limit: SlotLimit, mode: SchedulingMode) -> Self {
         Self {
             waiting: VecDeque::new(),
             running: vec![None; limit.max_slots],
             limit,
-            low_latency,
+            mode,
         }
     }
 
@@ -128,23 +144,30 @@ impl BatchScheduler {
         if waiting + indices.len() > MAX_WAITING {
             return Err(QueueFull { waiting });
         }
-        let sample = |index: &u32| QueuedSample {
-            request: Arc::clone(request),
-            index: *index,
-        };
-        self.waiting.extend(indices.iter().map(sample));
+        for &index in indices {
+            self.waiting.push_back(QueuedSample {
+                request: Arc::clone(request),
+                index,
+            });
+        }
         Ok(())
     }
 
     /// Removes completions of a request, or all of them if `indices` is empty. Returns the slots that became free.
     pub(crate) fn cancel(&mut self, id: u64, indices: &[u32]) -> Vec<usize> {
-        let cancelled = |sample: &QueuedSample| {
-            sample.request.id == id && (indices.is_empty() || indices.contains(&sample.index))
-        };
-        self.waiting.retain(|sample| !cancelled(sample));
-        let slots = 0..self.running.len();
-        let freed = slots.filter(|slot| self.running[*slot].take_if(|s| cancelled(s)).is_some());
-        freed.collect()
+        self.waiting
+            .retain(|sample| !sample.is_selected(id, indices));
+        let mut freed = Vec::new();
+        for (slot, running) in self.running.iter_mut().enumerate() {
+            if running
+                .as_ref()
+                .is_some_and(|sample| sample.is_selected(id, indices))
+            {
+                *running = None;
+                freed.push(slot);
+            }
+        }
+        freed
     }
 
     /// Frees the slot of a completion that has ended.
@@ -184,32 +207,33 @@ impl BatchScheduler {
     /// A larger chunk delays the sequences that decode, but starts the waiting ones sooner. So it grows with the share
     /// of running samples that wait. For a low latency it grows with the number of prompts instead.
     pub(crate) fn schedule(&self, sequences: &[CachedSequence], prompts: &[usize]) -> PassPlan {
-        let (decoding, behind): (Vec<&CachedSequence>, Vec<_>) =
+        let (decoding, recomputing): (Vec<&CachedSequence>, Vec<_>) =
             sequences.iter().partition(|s| s.uncached == 1);
-        let mut chunk = if self.low_latency {
-            low_latency_rows(!decoding.is_empty(), prompts)
-        } else {
-            let running = self.running().max(1);
-            let waiting = running.saturating_sub(decoding.len());
-            (PREFILL_ROWS * waiting / running).max(MIN_PROMPT_ROWS)
-        };
-        let mut take = |rows: usize| {
-            let taken = rows.min(chunk);
-            chunk -= taken;
-            taken
+        let mut chunk = match self.mode {
+            SchedulingMode::LowLatency => low_latency_rows(decoding.len(), prompts),
+            SchedulingMode::Throughput => {
+                let running = self.running().max(1);
+                let waiting = running.saturating_sub(decoding.len());
+                (PREFILL_ROWS * waiting / running).max(MIN_PROMPT_ROWS)
+            }
         };
         let mut batch = PassPlan::default();
-        let behind = behind.into_iter().map(|s| (s.slot, take(s.uncached)));
-        batch.sequences.extend(behind.filter(|(_, rows)| *rows > 0));
-        // Sequences that decode come last, because a GPU computes attention of the last single tokens in another way.
-        let decoding = decoding.into_iter().map(|sequence| (sequence.slot, 1));
-        batch.sequences.extend(decoding);
-        if self.low_latency {
-            batch.prompts = share_rows(prompts, chunk);
-        } else {
-            let prompts = prompts.iter().map(|rows| take(*rows)).enumerate();
-            batch.prompts.extend(prompts.filter(|(_, rows)| *rows > 0));
+        for sequence in recomputing {
+            let rows = sequence.uncached.min(chunk);
+            chunk -= rows;
+            if rows > 0 {
+                batch.sequences.push((sequence.slot, rows));
+            }
         }
+        // Decoding sequences come last, because a GPU uses a different attention kernel for the
+        // single tokens at the end of a batch.
+        for sequence in decoding {
+            batch.sequences.push((sequence.slot, 1));
+        }
+        batch.prompts = match self.mode {
+            SchedulingMode::LowLatency => share_rows(prompts, chunk),
+            SchedulingMode::Throughput => first_come_first_served(prompts, chunk),
+        };
         batch
     }
 
@@ -221,14 +245,27 @@ impl BatchScheduler {
 
 /// How many rows of prompts a pass has for a low latency. `prompts` has the number of rows that
 /// each prompt still needs.
-fn low_latency_rows(decoding: bool, prompts: &[usize]) -> usize {
+fn low_latency_rows(decoding: usize, prompts: &[usize]) -> usize {
     let open = prompts.iter().filter(|rows| **rows > 0).count();
-    let least = if decoding {
+    let least = if decoding > 0 {
         LOW_LATENCY_ROWS
     } else {
         MIN_PROMPT_ROWS
     };
     (open * LOW_LATENCY_ROWS).clamp(least, PREFILL_ROWS)
+}
+
+/// Gives the rows of a prefill chunk to the prompts in their order of arrival.
+fn first_come_first_served(prompts: &[usize], mut chunk: usize) -> Vec<(usize, usize)> {
+    let mut shares = Vec::new();
+    for (index, &needed) in prompts.iter().enumerate() {
+        let rows = needed.min(chunk);
+        chunk -= rows;
+        if rows > 0 {
+            shares.push((index, rows));
+        }
+    }
+    shares
 }
 
 /// Shares the rows of a pass among prompts. Each gets an equal part, and longer prompts also get

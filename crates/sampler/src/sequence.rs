@@ -146,8 +146,11 @@ impl Sequence {
         let span = self.versions.last().and_then(|span| span.version.as_ref());
         if span.is_none_or(|last| last.digest != version.digest) {
             // Several steps may have made the same adapter. The requested version is named if it is one of them.
-            let requested = self.request.version.as_ref();
-            let requested = requested.filter(|requested| requested.digest == version.digest);
+            let requested = self
+                .request
+                .version
+                .as_ref()
+                .filter(|requested| requested.digest == version.digest);
             self.versions.push(VersionSpan {
                 start: self.tokens.len() as u32,
                 version: Some(requested.unwrap_or(version).clone()),
@@ -168,7 +171,7 @@ impl Sequence {
             return Ok(Some(FinishReason::Stop));
         }
         let is_complete = self.advance_grammar(token);
-        if is_complete.map_err(|error| format!("the answer's form: {error}"))? {
+        if is_complete.map_err(|error| format!("constrained decoding: {error}"))? {
             return Ok(Some(FinishReason::Stop));
         }
         let reached = self.stop_scan.reached(&self.tokens, decode);

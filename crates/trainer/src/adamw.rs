@@ -66,7 +66,9 @@ impl Moments {
         gradients: &[Tensor],
         gradient_scale: f64,
     ) -> Result<Vec<Tensor>> {
-        let (lr, beta1, beta2) = (adamw.lr, adamw.beta1, adamw.beta2);
+        let lr = adamw.lr;
+        let beta1 = adamw.beta1;
+        let beta2 = adamw.beta2;
         self.updates += 1;
         let correction1 = 1.0 - beta1.powf(self.updates as f64);
         let correction2 = (1.0 - beta2.powf(self.updates as f64)).sqrt();
@@ -82,10 +84,11 @@ impl Moments {
         let values = |tensor: &Tensor| tensor.flatten_all()?.to_vec1::<f32>();
         let mut updated = Vec::with_capacity(parameters.len());
         for (index, (parameter, gradient)) in parameters.iter().zip(gradients).enumerate() {
-            let (mut new, gradient) = (values(parameter)?, values(gradient)?);
+            let mut new = values(parameter)?;
+            let gradient_values = values(gradient)?;
             let mut first = values(&self.first[index])?;
             let mut second = values(&self.second[index])?;
-            update.run(&gradient, &mut new, &mut first, &mut second);
+            update.run(&gradient_values, &mut new, &mut first, &mut second);
             let tensor = |values| Tensor::from_vec(values, parameter.dims(), parameter.device());
             updated.push(tensor(new)?);
             self.first[index] = tensor(first)?;

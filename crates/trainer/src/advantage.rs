@@ -27,41 +27,57 @@ const STD_EPSILON: f64 = 1e-4;
 /// it takes no part in the statistics and its advantage is 0. A group with fewer than two judged
 /// completions, or whose judged rewards are all equal, has no signal: every advantage is exactly 0.
 pub fn advantages(rewards: &[Vec<Option<f64>>], scale: Advantage) -> Vec<Vec<f64>> {
-    let judged = |group: &[Option<f64>]| -> Vec<f64> { group.iter().flatten().copied().collect() };
-    let divisor = match scale {
+    let divisor = batch_divisor(rewards, scale);
+    rewards
+        .iter()
+        .map(|group| advantages_in_group(group, scale, divisor))
+        .collect()
+}
+
+/// Returns the divisor that all groups share. It is 1 unless `scale` normalises over the batch.
+fn batch_divisor(rewards: &[Vec<Option<f64>>], scale: Advantage) -> f64 {
+    match scale {
         Advantage::Group | Advantage::Unscaled | Advantage::LeaveOneOut => 1.0,
         Advantage::Batch => {
-            let all: Vec<f64> = rewards.iter().flat_map(|group| judged(group)).collect();
+            let all: Vec<f64> = rewards
+                .iter()
+                .flat_map(|group| scored_rewards(group))
+                .collect();
             std(&all) + STD_EPSILON
         }
         Advantage::Whitened => {
-            let differences = |group: &Vec<Option<f64>>| {
-                let own = judged(group);
-                let mean = mean(&own);
-                own.into_iter().map(move |reward| reward - mean)
-            };
-            let all: Vec<f64> = rewards.iter().flat_map(differences).collect();
-            std(&all) + STD_EPSILON
+            let mut centred = Vec::new();
+            for group in rewards {
+                let scored = scored_rewards(group);
+                let baseline = mean(&scored);
+                centred.extend(scored.iter().map(|reward| reward - baseline));
+            }
+            std(&centred) + STD_EPSILON
         }
+    }
+}
+
+fn advantages_in_group(group: &[Option<f64>], scale: Advantage, batch_divisor: f64) -> Vec<f64> {
+    let scored = scored_rewards(group);
+    // Equal rewards are detected by comparison, because their mean may differ from them by a
+    // rounding error, which the division by 1e-4 would amplify into a learning signal.
+    if scored.len() < 2 || scored.iter().all(|reward| *reward == scored[0]) {
+        return vec![0.0; group.len()];
+    }
+    let baseline = mean(&scored);
+    let divisor = match scale {
+        Advantage::Group => std(&scored) + STD_EPSILON,
+        Advantage::LeaveOneOut => (scored.len() - 1) as f64 / scored.len() as f64,
+        Advantage::Unscaled | Advantage::Batch | Advantage::Whitened => batch_divisor,
     };
-    let of_group = |group: &Vec<Option<f64>>| {
-        let own = judged(group);
-        // Compared rather than computed: the mean of equal rewards may differ from them by a
-        // rounding, which dividing by 1e-4 would turn into signal.
-        if own.len() < 2 || own.iter().all(|reward| *reward == own[0]) {
-            return vec![0.0; group.len()];
-        }
-        let mean = mean(&own);
-        let divisor = match scale {
-            Advantage::Group => std(&own) + STD_EPSILON,
-            Advantage::LeaveOneOut => (own.len() - 1) as f64 / own.len() as f64,
-            Advantage::Unscaled | Advantage::Batch | Advantage::Whitened => divisor,
-        };
-        let advantage =
-            |reward: &Option<f64>| reward.map_or(0.0, |reward| (reward - mean) / divisor);
-        group.iter().map(advantage).collect()
-    };
-    rewards.iter().map(of_group).collect()
+    group
+        .iter()
+        .map(|reward| reward.map_or(0.0, |reward| (reward - baseline) / divisor))
+        .collect()
+}
+
+fn scored_rewards(group: &[Option<f64>]) -> Vec<f64> {
+    group.iter().flatten().copied().collect()
 }
 
 fn mean(values: &[f64]) -> f64 {
@@ -150,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_completion_that_was_not_judged_changes_nothing_for_the_others() {
+    fn a_completion_that_is_unscored_changes_nothing_for_the_others() {
         let without = group_advantages(&[Some(2.0), Some(0.0), Some(1.0)], Advantage::Group);
         let with = group_advantages(&[Some(2.0), None, Some(0.0), Some(1.0)], Advantage::Group);
         close(&without, &[1.0 / 1.0001, -1.0 / 1.0001, 0.0]);
@@ -170,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_than_two_judged_completions_have_no_signal() {
+    fn fewer_than_two_scored_completions_have_no_signal() {
         assert_eq!(
             group_advantages(&[Some(3.0), None, None], Advantage::Group),
             vec![0.0; 3]

@@ -48,8 +48,10 @@ impl GpuPlan {
         device: &str,
         longest: usize,
     ) -> Result<Self, ModelError> {
-        let workers = config.rollout.workers.iter();
-        let workers: Vec<_> = workers.filter(|worker| worker.device == device).collect();
+        let all_workers = config.rollout.workers.iter();
+        let workers: Vec<_> = all_workers
+            .filter(|worker| worker.device == device)
+            .collect();
         let learns = config.learner.device == device;
         let shared = learns && config.sharing_worker().is_some();
         let processes = workers.len() + usize::from(learns) - usize::from(shared);
@@ -71,9 +73,10 @@ impl GpuPlan {
             base: algorithm.kl_beta > 0.0,
         });
 
-        let slots = workers.iter().map(|worker| worker.slots);
-        let slots = slots.map(|own| own.unwrap_or(config.rollout.slots) as usize);
-        let slots = slots.max().unwrap_or(0).min(samples);
+        let worker_slots = workers
+            .iter()
+            .map(|worker| worker.slots.unwrap_or(config.rollout.slots) as usize);
+        let slots = worker_slots.max().unwrap_or(0).min(samples);
         let sampling = gpu_sampling_bytes(model, &lora, slots, longest);
         Ok(Self {
             fixed: processes * (CONTEXT + pass.weights)
@@ -101,7 +104,8 @@ impl GpuPlan {
     /// The size of the smallest GPU that has room for the roles. One sequence is then sampled at a time, and all activations
     /// are computed again.
     pub fn least(&self) -> usize {
-        let (sampling, learning) = (self.workers * self.sequence, self.learning(0));
+        let sampling = self.workers * self.sequence;
+        let learning = self.learning(0);
         let more = if self.takes_turns {
             sampling.max(learning)
         } else {

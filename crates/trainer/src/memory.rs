@@ -130,12 +130,14 @@ pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize)
         .unwrap_or(0)
         .saturating_sub(weights(decoder))
         / 2;
-    let fits = |rows: &usize| {
-        let pass = decoder.pass_memory(&PassShape::at_most(*rows, longest.min(*rows)), Some(lora));
-        pass.rest() - pass.weights + pass.activations(pass.layers) <= room
-    };
-    let sizes = [16, 8, 4, 2].map(|times| times * fewest);
-    sizes.into_iter().find(fits).unwrap_or(fewest)
+    for factor in [16, 8, 4, 2] {
+        let rows = factor * fewest;
+        let pass = decoder.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora));
+        if pass.rest() - pass.weights + pass.activations(pass.layers) <= room {
+            return rows;
+        }
+    }
+    fewest
 }
 
 /// Computes a small gradient on a GPU. Drivers load kernels at their first use, which takes memory: it has to be gone before
@@ -148,21 +150,23 @@ pub fn load_kernels(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelErr
         return Ok(());
     }
     let _buffers = LearningBuffers(decoder);
-    let learn = || {
-        let mut rows = PackedRows::new();
-        let targets = rows.push_group(&[0], &[&[0]]).concat();
-        let options = ForwardOptions {
-            keep: Keep::ALL,
-            dropout: None,
-        };
-        let mut tape = decoder.forward(&rows, Some(adapter), &options)?;
-        decoder.log_probs(&mut tape, &targets, &Distribution::FULL)?;
-        decoder.backward(tape, &[1.0], adapter, &mut decoder.gradients())
-    };
-    match learn() {
+    match run_tiny_pass(decoder, adapter) {
         Err(error) if error.is_out_of_memory() => Ok(()),
-        learnt => learnt,
+        result => result,
     }
+}
+
+/// Runs a forward and a backward pass on a single token.
+fn run_tiny_pass(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelError> {
+    let mut rows = PackedRows::new();
+    let targets = rows.push_group(&[0], &[&[0]]).concat();
+    let options = ForwardOptions {
+        keep: Keep::ALL,
+        dropout: None,
+    };
+    let mut tape = decoder.forward(&rows, Some(adapter), &options)?;
+    decoder.log_probs(&mut tape, &targets, &Distribution::FULL)?;
+    decoder.backward(tape, &[1.0], adapter, &mut decoder.gradients())
 }
 
 fn weights(decoder: &Decoder) -> usize {

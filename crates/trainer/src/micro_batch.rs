@@ -60,31 +60,43 @@ pub(crate) struct GroupShape {
     pub(crate) distribution: Distribution,
 }
 
+/// Which sequences of a micro-batch can share the rows of a common prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PrefixSharing {
+    WithinGroups,
+    AcrossGroups,
+}
+
 /// The groups of these sequences. With `branches` they may share beginnings with each other.
-pub(crate) fn groups(sequences: &[TrainingSequence], branches: bool) -> Vec<GroupShape> {
+pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> Vec<GroupShape> {
     let mut groups: Vec<GroupShape> = Vec::new();
-    let mut before: Vec<u32> = Vec::new();
+    let mut previous_prefix: Vec<u32> = Vec::new();
     let mut first = 0;
     while first < sequences.len() {
         let (count, shared) = alike(&sequences[first..]);
-        let own = sequences.iter().enumerate().skip(first).take(count);
-        let computed = own.filter(|(_, sequence)| !sequence.is_left_out());
-        let beginning: Vec<u32> = sequences[first].text().take(shared).collect();
-        let pairs = before.iter().zip(&beginning);
-        let alike = pairs.take_while(|(a, b)| a == b).count();
-        let rows = computed.map(|(index, sequence)| (index, sequence.rows_after(shared)));
-        let rows: Vec<(usize, usize)> = rows.collect();
+        let rows: Vec<(usize, usize)> = (first..first + count)
+            .filter(|index| !sequences[*index].is_left_out())
+            .map(|index| (index, sequences[index].rows_after(shared)))
+            .collect();
+        let prefix: Vec<u32> = sequences[first].text().take(shared).collect();
+        let pairs = previous_prefix.iter().zip(&prefix);
+        let overlap = pairs.take_while(|(a, b)| a == b).count();
         if !rows.is_empty() {
-            before = beginning;
+            previous_prefix = prefix;
         }
+        let known = match sharing {
+            PrefixSharing::WithinGroups => 0,
+            PrefixSharing::AcrossGroups => overlap,
+        };
+        let repeated = match sharing {
+            PrefixSharing::WithinGroups => 0,
+            PrefixSharing::AcrossGroups if rows.len() <= 1 => overlap,
+            PrefixSharing::AcrossGroups => shared,
+        };
         groups.push(GroupShape {
             shared,
-            known: if branches { alike } else { 0 },
-            repeated: match (branches, rows.len()) {
-                (false, _) => 0,
-                (true, ..=1) => alike,
-                (true, _) => shared,
-            },
+            known,
+            repeated,
             sequences: rows,
             distribution: sequences[first].distribution,
         });
@@ -96,20 +108,18 @@ pub(crate) fn groups(sequences: &[TrainingSequence], branches: bool) -> Vec<Grou
 /// How many of the first sequences are a group, and the length of their common beginning.
 fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
     let first = &sequences[0];
-    let alike_in_kind = |other: &&TrainingSequence| {
-        other.targets.is_some() == first.targets.is_some()
-            && other.distribution == first.distribution
-    };
+    let candidates = sequences[1..]
+        .iter()
+        .take_while(|other| can_share_group(first, other));
     if first.targets.is_none() {
-        let same = |other: &&TrainingSequence| {
-            alike_in_kind(other) && Arc::ptr_eq(&first.prompt, &other.prompt)
-        };
-        let count = sequences.iter().take_while(same).count();
+        let same_prompt = candidates.take_while(|other| Arc::ptr_eq(&first.prompt, &other.prompt));
+        let count = 1 + same_prompt.count();
         return (count, first.prompt.len());
     }
     let text: Vec<u32> = first.text().collect();
-    let (mut count, mut shared) = (1, text.len());
-    for next in sequences[1..].iter().take_while(alike_in_kind) {
+    let mut count = 1;
+    let mut shared = text.len();
+    for next in candidates {
         let pairs = text[..shared].iter().zip(next.text());
         let common = pairs.take_while(|(a, b)| **a == *b).count();
         // The first text may end before the second one differs from it. Later ones may not shorten the beginning much.
@@ -120,9 +130,14 @@ fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
         if common < least.max(1) {
             break;
         }
-        (count, shared) = (count + 1, common);
+        count += 1;
+        shared = common;
     }
     (count, shared)
+}
+
+fn can_share_group(a: &TrainingSequence, b: &TrainingSequence) -> bool {
+    a.targets.is_some() == b.targets.is_some() && a.distribution == b.distribution
 }
 
 /// Cuts `groups` into passes of at most `budget` rows; a sequence longer than that goes alone, and groups with a long common
@@ -134,10 +149,10 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
     let mut sampled_from = Distribution::FULL;
     let computed = groups.iter().enumerate();
     for (group, shape) in computed.filter(|(_, shape)| !shape.sequences.is_empty()) {
-        let rows: usize = shape.sequences.iter().map(|(_, rows)| rows).sum();
-        let whole = shape.shared - shape.known + rows;
-        let budget = budget.max(COMMON_BEGINNINGS * shape.repeated);
-        let fits = open.rows + whole <= budget && sampled_from == shape.distribution;
+        let suffix_rows: usize = shape.sequences.iter().map(|(_, rows)| rows).sum();
+        let whole = shape.shared - shape.known + suffix_rows;
+        let limit = budget.max(COMMON_BEGINNINGS * shape.repeated);
+        let fits = open.rows + whole <= limit && sampled_from == shape.distribution;
         if !open.parts.is_empty() && !fits {
             passes.push(std::mem::take(&mut open));
         }
@@ -147,24 +162,27 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
             shape.known
         };
         sampled_from = shape.distribution;
-        let part = || Part {
+
+        // One round where the group fits; otherwise as many as its sequences need.
+        let mut part = Part {
             group,
             shared: shape.shared,
             sequences: Vec::new(),
         };
-        // One round where the group fits; otherwise as many as its sequences need.
-        let mut own = part();
         open.rows += shape.shared - known;
         for &(sequence, rows) in &shape.sequences {
-            if !own.sequences.is_empty() && open.rows + rows > budget {
-                open.parts.push(std::mem::replace(&mut own, part()));
+            if !part.sequences.is_empty() && open.rows + rows > limit {
+                open.parts.push(Part {
+                    sequences: std::mem::take(&mut part.sequences),
+                    ..part
+                });
                 passes.push(std::mem::take(&mut open));
                 open.rows = shape.shared;
             }
-            own.sequences.push(sequence);
+            part.sequences.push(sequence);
             open.rows += rows;
         }
-        open.parts.push(own);
+        open.parts.push(part);
     }
     if !open.parts.is_empty() {
         passes.push(open);
@@ -287,38 +305,47 @@ mod tests {
     fn what_prompts_have_in_common_counts_once_in_a_pass() {
         let prompt = |own| -> Arc<[u32]> { [1, 2, 3, own].into() };
         let sequences = [4, 5, 6].map(|own| TrainingSequence::new(prompt(own), [7, 8]));
-        let rows = |branches| -> Vec<usize> {
-            let passes = cut(&groups(&sequences, branches), 9);
+        let rows = |sharing| -> Vec<usize> {
+            let passes = cut(&groups(&sequences, sharing), 9);
             passes.iter().map(|pass| pass.rows).collect()
         };
-        assert_eq!(rows(false), [5, 5, 5]);
-        assert_eq!(rows(true), [7 + 2]);
+        assert_eq!(rows(PrefixSharing::WithinGroups), [5, 5, 5]);
+        assert_eq!(rows(PrefixSharing::AcrossGroups), [7 + 2]);
     }
 
     #[test]
-    fn a_long_common_beginning_is_not_computed_again_for_each_text() {
-        let rows = |common: u32, is_text: bool, branches| -> Vec<usize> {
+    fn a_long_shared_prefix_is_not_recomputed_for_each_text() {
+        let rows = |common: u32, is_text: bool, sharing| -> Vec<usize> {
             let sequence = |own: u32| {
                 let prompt: Vec<u32> = (0..common).chain([1000 + own]).collect();
-                match is_text {
-                    false => TrainingSequence::new(prompt, [7, 8, 9]),
-                    true => {
-                        let text = [&prompt[..], &[7, 8]].concat();
-                        TrainingSequence {
-                            targets: Some(text.clone().into()),
-                            ..TrainingSequence::new([], text)
-                        }
-                    }
+                if !is_text {
+                    return TrainingSequence::new(prompt, [7, 8, 9]);
+                }
+                let text = [&prompt[..], &[7, 8]].concat();
+                TrainingSequence {
+                    targets: Some(text.clone().into()),
+                    ..TrainingSequence::new([], text)
                 }
             };
             let sequences: Vec<TrainingSequence> = (0..60).map(sequence).collect();
-            let passes = cut(&groups(&sequences, branches), 100);
+            let passes = cut(&groups(&sequences, sharing), 100);
             passes.iter().map(|pass| pass.rows).collect()
         };
         for is_text in [false, true] {
-            assert_eq!(rows(90, is_text, true), [90 + 60 * 3]);
-            assert!(rows(10, is_text, true).iter().all(|rows| *rows <= 100));
-            assert!(rows(90, is_text, false).iter().all(|rows| *rows <= 100));
+            assert_eq!(
+                rows(90, is_text, PrefixSharing::AcrossGroups),
+                [90 + 60 * 3]
+            );
+            assert!(
+                rows(10, is_text, PrefixSharing::AcrossGroups)
+                    .iter()
+                    .all(|rows| *rows <= 100)
+            );
+            assert!(
+                rows(90, is_text, PrefixSharing::WithinGroups)
+                    .iter()
+                    .all(|rows| *rows <= 100)
+            );
         }
     }
 
@@ -339,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn completions_of_one_prompt_and_texts_that_begin_alike_are_groups() {
+    fn completions_of_one_prompt_and_texts_with_a_shared_prefix_are_groups() {
         let prompt: Arc<[u32]> = [1, 2, 3].into();
         let completion = |tokens: &[u32]| TrainingSequence::new(prompt.clone(), tokens);
         let text = |own: &[u32]| {
@@ -367,7 +394,7 @@ mod tests {
                 ..TrainingSequence::new([], [3, 4])
             },
         ];
-        let found: Vec<_> = groups(&sequences, false)
+        let found: Vec<_> = groups(&sequences, PrefixSharing::WithinGroups)
             .into_iter()
             .map(|group| (group.shared, group.sequences))
             .collect();

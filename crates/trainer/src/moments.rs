@@ -1,5 +1,7 @@
 //! The file of the optimiser's moments: safetensors with `first.NAME` and `second.NAME` for every parameter.
 
+use std::collections::HashMap;
+
 use candle_core::{DType, Device, Tensor};
 
 use crate::adamw::Moments;
@@ -23,33 +25,40 @@ impl Moments {
         names: &[String],
         parameters: &[Tensor],
     ) -> Result<Self, String> {
-        let mut found = candle_core::safetensors::load_buffer(bytes, &Device::Cpu)
-            .map_err(|error| format!("the moments can't be read: {error}"))?;
-        let mut take = |prefix: &str| -> Result<Vec<Tensor>, String> {
-            let mut tensors = Vec::with_capacity(names.len());
-            for (name, parameter) in names.iter().zip(parameters) {
-                let name = format!("{prefix}.{name}");
-                let tensor = found
-                    .remove(&name)
-                    .ok_or_else(|| format!("{name} is missing"))?;
-                if tensor.dims() != parameter.dims() || tensor.dtype() != DType::F32 {
-                    return Err(format!(
-                        "{name} is {:?} {:?}, expected F32 {:?}",
-                        tensor.dtype(),
-                        tensor.dims(),
-                        parameter.dims()
-                    ));
-                }
-                tensors.push(tensor);
-            }
-            Ok(tensors)
-        };
+        let mut file = candle_core::safetensors::load_buffer(bytes, &Device::Cpu)
+            .map_err(|error| format!("the optimizer state can't be read: {error}"))?;
         Ok(Self {
             updates,
-            first: take("first")?,
-            second: take("second")?,
+            first: take_moment(&mut file, "first", names, parameters)?,
+            second: take_moment(&mut file, "second", names, parameters)?,
         })
     }
+}
+
+/// Removes the tensors of one moment from `file`, and checks them against the parameters.
+fn take_moment(
+    file: &mut HashMap<String, Tensor>,
+    prefix: &str,
+    names: &[String],
+    parameters: &[Tensor],
+) -> Result<Vec<Tensor>, String> {
+    let mut tensors = Vec::with_capacity(names.len());
+    for (name, parameter) in names.iter().zip(parameters) {
+        let key = format!("{prefix}.{name}");
+        let tensor = file
+            .remove(&key)
+            .ok_or_else(|| format!("{key} is missing"))?;
+        if tensor.dims() != parameter.dims() || tensor.dtype() != DType::F32 {
+            return Err(format!(
+                "{key} is {:?} {:?}, expected F32 {:?}",
+                tensor.dtype(),
+                tensor.dims(),
+                parameter.dims()
+            ));
+        }
+        tensors.push(tensor);
+    }
+    Ok(tensors)
 }
 
 #[cfg(test)]
@@ -57,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_come_back_bit_by_bit_and_misfits_are_named() {
+    fn moments_come_back_bit_by_bit_and_mismatches_are_named() {
         let tensor =
             |values: &[f32]| Tensor::from_slice(values, values.len(), &Device::Cpu).unwrap();
         let names = vec!["b".to_owned(), "a".to_owned()];

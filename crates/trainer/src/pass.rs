@@ -54,16 +54,16 @@ pub struct PassOutcome {
 }
 
 impl Pass {
-    pub(crate) fn new(sequences: &[TrainingSequence], cut: &MicroBatch) -> Self {
-        let group = |part: &crate::micro_batch::Part| PassGroup {
-            shared: part.shared,
-            sequences: (part.sequences.iter())
-                .map(|index| sequences[*index].clone())
-                .collect(),
-        };
-        Self {
-            groups: cut.parts.iter().map(group).collect(),
+    pub(crate) fn new(sequences: &[TrainingSequence], micro_batch: &MicroBatch) -> Self {
+        let mut groups = Vec::with_capacity(micro_batch.parts.len());
+        for part in &micro_batch.parts {
+            let members = part.sequences.iter().map(|index| sequences[*index].clone());
+            groups.push(PassGroup {
+                shared: part.shared,
+                sequences: members.collect(),
+            });
         }
+        Self { groups }
     }
 
     pub fn sequences(&self) -> impl Iterator<Item = &TrainingSequence> {
@@ -87,29 +87,51 @@ impl Pass {
         if left == 0 {
             return None;
         }
-        let [mut first, mut second] = [const { Vec::new() }; 2];
+        let mut first = Vec::new();
+        let mut second = Vec::new();
         for group in &self.groups {
-            let own = left.min(group.sequences.len());
-            left -= own;
-            let (before, behind) = group.sequences.split_at(own);
-            let of = |sequences: &[TrainingSequence]| PassGroup {
-                shared: group.shared,
-                sequences: sequences.to_vec(),
-            };
-            first.extend((!before.is_empty()).then(|| of(before)));
-            second.extend((!behind.is_empty()).then(|| of(behind)));
+            let taken = left.min(group.sequences.len());
+            left -= taken;
+            let (head, tail) = group.sequences.split_at(taken);
+            if !head.is_empty() {
+                first.push(group.with_sequences(head));
+            }
+            if !tail.is_empty() {
+                second.push(group.with_sequences(tail));
+            }
         }
         Some([first, second].map(|groups| Self { groups }))
     }
 
     /// Rows that it computes.
     pub fn rows(&self) -> usize {
-        let group = |group: &PassGroup| {
-            let sequences = group.sequences.iter();
-            let own = sequences.map(|sequence| sequence.rows_after(group.shared));
-            group.shared + own.sum::<usize>()
-        };
-        self.groups.iter().map(group).sum()
+        self.groups.iter().map(PassGroup::rows).sum()
+    }
+}
+
+impl PassGroup {
+    fn with_sequences(&self, sequences: &[TrainingSequence]) -> Self {
+        Self {
+            shared: self.shared,
+            sequences: sequences.to_vec(),
+        }
+    }
+
+    /// Counts the rows of the group. The shared prefix counts once.
+    fn rows(&self) -> usize {
+        let suffixes = self
+            .sequences
+            .iter()
+            .map(|sequence| sequence.rows_after(self.shared));
+        self.shared + suffixes.sum::<usize>()
+    }
+
+    /// Returns the input tokens of each sequence.
+    fn inputs(&self) -> Vec<Vec<u32>> {
+        self.sequences
+            .iter()
+            .map(TrainingSequence::computed_text)
+            .collect()
     }
 }
 
@@ -155,23 +177,30 @@ impl PassComputer<'_> {
         self.decoder.free_learning_memory();
         let rows = pass.rows();
         let Some([first, second]) = pass.halves() else {
-            let frugal = Self {
-                memory: Some(0),
-                ..*self
-            };
-            let done = frugal.run_whole(pass);
-            return if is_out_of_memory(&done) {
-                Err(self.no_room(pass)?)
-            } else {
-                done
-            };
+            return self.run_with_checkpointing(pass);
         };
-        warn!(rows, "the GPU has no room for a pass: it is divided in two");
+        warn!(
+            rows,
+            "the GPU is out of memory for a micro-batch: splitting it in two"
+        );
         let (mut gradients, mut outcome) = self.run(&first)?;
-        let (more, behind) = self.run(&second)?;
-        gradients.add(more)?;
-        outcome.extend(behind);
+        let (second_gradients, second_outcome) = self.run(&second)?;
+        gradients.add(second_gradients)?;
+        outcome.extend(second_outcome);
         Ok((gradients, outcome))
+    }
+
+    /// Runs a pass with activation checkpointing in every layer, which needs the least memory.
+    fn run_with_checkpointing(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
+        let minimal = Self {
+            memory: Some(0),
+            ..*self
+        };
+        let done = minimal.run_whole(pass);
+        if is_out_of_memory(&done) {
+            return Err(self.no_room(pass)?);
+        }
+        done
     }
 
     /// Says how much memory a pass needs at least, and how much there is.
@@ -201,30 +230,35 @@ impl PassComputer<'_> {
 
     /// How many activations the forward pass keeps.
     fn keep(&self, packed: &PackedPass) -> Keep {
-        let (decoder, adapter) = (self.decoder, self.adapter);
+        let decoder = self.decoder;
+        let adapter = self.adapter;
         if self.memory.is_none() {
             let free = decoder.available_bytes();
             let bytes = free.map_or(usize::MAX, |free| free / 2);
             return Keep::Activations { bytes };
         }
         let shape = PassShape::of(&packed.rows, packed.targets.len());
-        let largest = PassShape {
+        let largest_shape = PassShape {
             rows: self.most_rows,
             targets: self.most_rows,
             ..shape
         };
-        let own = StepMemory::new(decoder, adapter, self.loss, &shape);
-        let mut own = own.with_passes(decoder, adapter, self.passes);
-        let largest = decoder.pass_memory(&largest, Some(adapter.config()));
-        own.pass = own.pass.beside(&largest);
-        let bytes = own.for_activations(self.memory);
+        let mut step = StepMemory::new(decoder, adapter, self.loss, &shape).with_passes(
+            decoder,
+            adapter,
+            self.passes,
+        );
+        let largest = decoder.pass_memory(&largest_shape, Some(adapter.config()));
+        step.pass = step.pass.beside(&largest);
+        let bytes = step.for_activations(self.memory);
         Keep::Activations { bytes }
     }
 
     /// Loss and log-probs of one pass, without a gradient.
     pub(crate) fn evaluate(&self, pass: &Pass) -> Result<PassOutcome, TrainError> {
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
-        Ok(self.forward(pass, &packed, Keep::Nothing)?.2)
+        let (_, _, outcome) = self.forward(pass, &packed, Keep::Nothing)?;
+        Ok(outcome)
     }
 
     /// The forward pass, and the derivatives of the loss in its targets.
@@ -237,10 +271,11 @@ impl PassComputer<'_> {
         let started = Instant::now();
         let mut outcome = PassOutcome::default();
         let rows = packed.rows.len() as u64;
-        let given = pass.sequences().all(|one| one.base_logprobs.is_some());
-        if self.loss.kl.in_loss() && !given {
-            let scored = packed.forward(self.decoder, None, &ForwardOptions::default())?;
-            outcome.base_logprobs = Some(packed.log_probs(&scored.1));
+        let has_base_logprobs = pass.sequences().all(|one| one.base_logprobs.is_some());
+        if self.loss.kl.in_loss() && !has_base_logprobs {
+            let (_, base_scores) =
+                packed.forward(self.decoder, None, &ForwardOptions::default())?;
+            outcome.base_logprobs = Some(packed.log_probs(&base_scores));
             outcome.rows += rows;
         }
         let dropout = self.dropout;
@@ -254,17 +289,18 @@ impl PassComputer<'_> {
         let mut slopes = vec![0.0; scored.len()];
         let mut first = 0;
         for sequence in pass.sequences() {
-            let own = first..first + sequence.target_count();
-            first = own.end;
-            let computed = outcome.base_logprobs.as_deref();
-            let base = match &sequence.base_logprobs {
-                _ if !self.loss.kl.in_loss() => None,
-                Some(given) if computed.is_none() => Some(&**given),
-                _ => computed.map(|base| &base[own.clone()]),
+            let range = first..first + sequence.target_count();
+            first = range.end;
+            let base = if !self.loss.kl.in_loss() {
+                None
+            } else if let Some(computed) = &outcome.base_logprobs {
+                Some(&computed[range.clone()])
+            } else {
+                sequence.base_logprobs.as_deref()
             };
-            let new = &outcome.logprobs[own.clone()];
-            let found = self.loss.slopes(sequence, new, base, &mut outcome.stats);
-            for (at, slope) in packed.places[own].iter().zip(found) {
+            let new = &outcome.logprobs[range.clone()];
+            let derivatives = self.loss.slopes(sequence, new, base, &mut outcome.stats);
+            for (at, slope) in packed.places[range].iter().zip(derivatives) {
                 slopes[*at] += slope;
             }
         }
@@ -315,16 +351,12 @@ impl PackedPass {
         decoder: &Decoder,
     ) -> Result<Self, TrainError> {
         let mut rows = PackedRows::new();
-        let texts = |group: &PassGroup| -> Vec<Vec<u32>> {
-            let sequences = group.sequences.iter();
-            sequences.map(TrainingSequence::computed_text).collect()
-        };
         let groups = pass.groups.iter();
         let rows_of_texts: Vec<Vec<u32>> = if decoder.supports_branches() {
-            rows.push_texts(&groups.flat_map(texts).collect::<Vec<_>>())
+            rows.push_texts(&groups.flat_map(PassGroup::inputs).collect::<Vec<_>>())
         } else {
             groups
-                .flat_map(|group| rows.push_alike(&texts(group), group.shared))
+                .flat_map(|group| rows.push_alike(&group.inputs(), group.shared))
                 .collect()
         };
         let mut packed = Self {
@@ -338,7 +370,8 @@ impl PackedPass {
             .sequences()
             .any(|sequence| !sequence.grammars.is_empty());
         let mut known = HashMap::new();
-        for (number, (sequence, rows)) in pass.sequences().zip(&rows_of_texts).enumerate() {
+        for (number, (sequence, sequence_rows)) in pass.sequences().zip(&rows_of_texts).enumerate()
+        {
             let allowed = if has_grammars {
                 sequence.allowed_for_targets(grammars.ok_or(TrainError::NoGrammarCompiler)?)?
             } else {
@@ -347,7 +380,7 @@ impl PackedPass {
             // Answers may have had different forms, and so the same token other probabilities.
             let grammar = (!sequence.grammars.is_empty()).then_some(number);
             for (at, target) in sequence.placed_targets().enumerate() {
-                let row = rows[target.row as usize];
+                let row = sequence_rows[target.row as usize];
                 let next = packed.targets.len();
                 let place = *known.entry((row, target.token, grammar)).or_insert(next);
                 packed.places.push(place);

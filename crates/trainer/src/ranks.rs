@@ -73,6 +73,20 @@ pub type SharedRanks = Arc<Mutex<dyn RankPool>>;
 
 type LockedRanks<'a> = MutexGuard<'a, dyn RankPool + 'static>;
 
+/// The other ranks of a trainer, and the serialized adapter that they need for their jobs.
+pub(crate) struct Peers<'a> {
+    pub(crate) ranks: &'a SharedRanks,
+    pub(crate) adapter_file: Arc<[u8]>,
+}
+
+/// The unfinished work of one rank.
+struct Assignment {
+    /// The nodes whose sums the rank has not sent yet.
+    nodes: BTreeSet<Node>,
+    /// How many sequences of these nodes already count as progress.
+    counted: usize,
+}
+
 /// A gradient in the making: which rank has which nodes, and the sums that are there.
 struct Gathering<'a> {
     computer: &'a PassComputer<'a>,
@@ -83,7 +97,7 @@ struct Gathering<'a> {
     gradients: BTreeMap<Node, Gradients>,
     outcomes: Vec<Option<PassOutcome>>,
     /// Nodes that a rank has yet to answer, and sequences of these that count as done.
-    assigned: BTreeMap<RankId, (BTreeSet<Node>, usize)>,
+    assigned: BTreeMap<RankId, Assignment>,
     /// A rank was too late: this rank computes the rest alone.
     alone: bool,
 }
@@ -93,18 +107,26 @@ struct Gathering<'a> {
 pub(crate) fn gradient(
     computer: &PassComputer<'_>,
     passes: &[Pass],
-    ranks: Option<(&SharedRanks, Arc<[u8]>)>,
+    peers: Option<Peers<'_>>,
     progress: &Progress,
 ) -> Result<(Option<Gradients>, Vec<PassOutcome>), TrainError> {
     let Some(root) = Node::root(passes.len()) else {
         return Ok((None, Vec::new()));
     };
-    let ranks = ranks.filter(|_| passes.iter().all(Pass::is_of_completions));
+    let ranks = match peers {
+        Some(Peers {
+            ranks,
+            adapter_file,
+        }) if passes.iter().all(Pass::is_of_completions) => {
+            let locked = ranks.lock().unwrap_or_else(PoisonError::into_inner);
+            Some((locked, adapter_file))
+        }
+        _ => None,
+    };
     let mut gathering = Gathering {
         computer,
         passes,
-        ranks: ranks
-            .map(|(ranks, file)| (ranks.lock().unwrap_or_else(PoisonError::into_inner), file)),
+        ranks,
         progress,
         gradients: BTreeMap::new(),
         outcomes: vec![None; passes.len()],
@@ -113,22 +135,29 @@ pub(crate) fn gradient(
     };
     let gathered = gathering.gather(root);
     // Where the step ends early, no rank computes on for it.
-    gathering.dismiss_all("the step was called off");
+    gathering.dismiss_all("the step was cancelled");
     gathered?;
-    let missing = |pass: usize| {
-        TrainError::Other(format!(
-            "no gradient came back from the ranks: nobody computed pass {pass}"
-        ))
-    };
     let sum = fold_from(
         root,
         &mut |node| gathering.gradients.remove(&node),
-        &mut |pass| Err(missing(pass)),
+        &mut |pass| Err(missing_pass(pass)),
         &mut join,
     )?;
-    let outcomes = gathering.outcomes.into_iter().enumerate();
-    let outcomes = outcomes.map(|(pass, outcome)| outcome.ok_or_else(|| missing(pass)));
-    Ok((Some(sum), outcomes.collect::<Result<_, _>>()?))
+    let mut outcomes = Vec::with_capacity(passes.len());
+    for (pass, outcome) in gathering.outcomes.into_iter().enumerate() {
+        outcomes.push(outcome.ok_or_else(|| missing_pass(pass))?);
+    }
+    Ok((Some(sum), outcomes))
+}
+
+fn missing_pass(pass: usize) -> TrainError {
+    TrainError::Other(format!(
+        "the gradient is incomplete: no rank computed micro-batch {pass}"
+    ))
+}
+
+fn count_sequences(passes: &[Pass]) -> usize {
+    passes.iter().map(|pass| pass.sequences().count()).sum()
 }
 
 impl Pass {
@@ -168,16 +197,7 @@ impl Gathering<'_> {
             }
             let started = Instant::now();
             for node in own {
-                let leaf = &mut |pass: usize| {
-                    if self.progress.is_cancelled() {
-                        return Err(TrainError::Cancelled);
-                    }
-                    let (gradients, outcome) = self.computer.run(&self.passes[pass])?;
-                    self.progress.add(self.passes[pass].sequences().count());
-                    self.outcomes[pass] = Some(outcome);
-                    Ok(gradients)
-                };
-                let sum = fold(node, leaf, &mut join)?;
+                let sum = fold(node, &mut |pass| self.compute_locally(pass), &mut join)?;
                 self.gradients.insert(node, sum);
             }
             self.wait(started.elapsed())?;
@@ -185,14 +205,28 @@ impl Gathering<'_> {
             missing = assigned;
             if !missing.is_empty() {
                 let passes: usize = missing.iter().map(|node| node.passes().len()).sum();
-                warn!(passes, "ranks were lost: what they had is computed again");
+                warn!(passes, "ranks were lost: recomputing their micro-batches");
             }
         }
         Ok(())
     }
 
+    /// Computes the gradient of one micro-batch on this rank, and records its outcome.
+    fn compute_locally(&mut self, pass: usize) -> Result<Gradients, TrainError> {
+        if self.progress.is_cancelled() {
+            return Err(TrainError::Cancelled);
+        }
+        let (gradients, outcome) = self.computer.run(&self.passes[pass])?;
+        self.progress.add(self.passes[pass].sequences().count());
+        self.outcomes[pass] = Some(outcome);
+        Ok(gradients)
+    }
+
     fn assign(&mut self, rank: RankId, nodes: Vec<Node>) {
-        let Some((ranks, adapter)) = self.ranks.as_mut().filter(|_| !nodes.is_empty()) else {
+        if nodes.is_empty() {
+            return;
+        }
+        let Some((ranks, adapter)) = &mut self.ranks else {
             return;
         };
         let numbers = nodes.iter().flat_map(|node| node.passes());
@@ -203,12 +237,15 @@ impl Gathering<'_> {
             all_passes: self.passes.len(),
         };
         ranks.assign(rank, adapter, &job);
-        let nodes = job.nodes.into_iter().collect();
-        self.assigned.insert(rank, (nodes, 0));
+        let assignment = Assignment {
+            nodes: job.nodes.into_iter().collect(),
+            counted: 0,
+        };
+        self.assigned.insert(rank, assignment);
     }
 
     /// Waits until every assigned node is answered or lost. `own`: how long this rank's share took.
-    fn wait(&mut self, own: Duration) -> Result<(), TrainError> {
+    fn wait(&mut self, local_time: Duration) -> Result<(), TrainError> {
         let began = Instant::now();
         while !self.assigned.is_empty() {
             if self.progress.is_cancelled() {
@@ -217,13 +254,19 @@ impl Gathering<'_> {
             let Some((ranks, _)) = &mut self.ranks else {
                 return Ok(());
             };
-            let allowed = own.saturating_add(ranks.rank_timeout());
+            let allowed = local_time.saturating_add(ranks.rank_timeout());
             let left = allowed.saturating_sub(began.elapsed());
             if left.is_zero() {
                 let late = self.assigned.len();
-                warn!(late, seconds = allowed.as_secs_f64(), "ranks are too late");
+                warn!(
+                    late,
+                    seconds = allowed.as_secs_f64(),
+                    "ranks timed out; rank 0 computes their micro-batches"
+                );
                 self.alone = true;
-                self.dismiss_all("it was too late with its share of a step");
+                self.dismiss_all(
+                    "it was too late with its share of a step (learner.rank_timeout_s)",
+                );
                 return Ok(());
             }
             match ranks.next_event(left.min(CANCEL_CHECK)) {
@@ -239,10 +282,10 @@ impl Gathering<'_> {
         }
         if self.ranks.is_some() {
             let waited_seconds = began.elapsed().as_secs_f64();
-            let own_seconds = own.as_secs_f64();
+            let own_seconds = local_time.as_secs_f64();
             debug!(
                 own_seconds,
-                waited_seconds, "all shares of a gradient are there"
+                waited_seconds, "all ranks have sent their gradients"
             );
         }
         Ok(())
@@ -250,13 +293,13 @@ impl Gathering<'_> {
 
     /// Takes an answer of a rank. A rank that answers something else than its job is dismissed.
     fn take(&mut self, rank: RankId, answer: RankAnswer) -> Result<(), TrainError> {
-        let Some((nodes, counted)) = self.assigned.get_mut(&rank) else {
+        let Some(Assignment { nodes, counted }) = self.assigned.get_mut(&rank) else {
             return Ok(());
         };
-        let sequences = |passes: &[Pass]| passes.iter().map(|one| one.sequences().count()).sum();
+
         let sum = match answer {
             RankAnswer::Passed(pass) => {
-                let done: usize = self.passes.get(pass..=pass).map_or(0, sequences);
+                let done = self.passes.get(pass..=pass).map_or(0, count_sequences);
                 *counted += done;
                 self.progress.add(done);
                 return Ok(());
@@ -266,10 +309,10 @@ impl Gathering<'_> {
         let passes = sum.node.passes();
         let found = if nodes.remove(&sum.node) {
             let parameters = self.computer.adapter.gradient_count() as usize;
-            let needs_base = self.computer.loss.kl.in_loss();
-            sum.values(&self.passes[passes.clone()], parameters, needs_base)
+
+            sum.values(&self.passes[passes.clone()], parameters, self.computer.loss)
         } else {
-            Err("a gradient that nobody asked for".to_owned())
+            Err("it sent a gradient that was not requested".to_owned())
         };
         let values = match found {
             Ok(values) => values,
@@ -278,7 +321,7 @@ impl Gathering<'_> {
                 return Ok(());
             }
         };
-        *counted = counted.saturating_sub(sequences(&self.passes[passes.clone()]));
+        *counted = counted.saturating_sub(count_sequences(&self.passes[passes.clone()]));
         if nodes.is_empty() {
             self.assigned.remove(&rank);
         }
@@ -297,8 +340,8 @@ impl Gathering<'_> {
     /// Takes a rank's work back. Returns whether it had any.
     fn forget(&mut self, rank: RankId) -> bool {
         let lost = self.assigned.remove(&rank);
-        if let Some((_, counted)) = &lost {
-            self.progress.take_back(*counted);
+        if let Some(assignment) = &lost {
+            self.progress.take_back(assignment.counted);
         }
         lost.is_some()
     }

@@ -78,6 +78,14 @@ impl PerToken {
             Self::Each(values) => f64::from(values[token]),
         }
     }
+
+    /// Returns the number of values, or `None` if all tokens share one value.
+    fn value_count(&self) -> Option<usize> {
+        match self {
+            Self::Same(_) => None,
+            Self::Each(values) => Some(values.len()),
+        }
+    }
 }
 
 impl From<f64> for PerToken {
@@ -116,7 +124,8 @@ impl TrainingSequence {
         if self.prompt.is_empty() && self.targets.is_none() {
             return Err("without a prompt there is nothing to predict its first token from".into());
         }
-        let (tokens, targets) = (self.tokens.len(), self.target_count());
+        let tokens = self.tokens.len();
+        let targets = self.target_count();
         let fits = match &self.is_target {
             Some(is_target) => is_target.len() == tokens && self.targets.is_none(),
             None => tokens > 0 && targets % tokens == 0,
@@ -125,24 +134,19 @@ impl TrainingSequence {
             return Err(format!("{targets} targets for {tokens} tokens"));
         }
         if !self.grammars.is_empty() && self.targets.is_some() {
-            return Err("targets of its own and an answer of a form".into());
+            return Err("explicit targets can't be combined with a grammar".into());
         }
         let is_outside = |range: &Range<usize>| range.start > range.end || range.end > tokens;
-        if self
-            .grammars
-            .iter()
-            .any(|answer| is_outside(&answer.tokens))
-        {
-            return Err(format!("an answer of a form outside of {tokens} tokens"));
+        if self.grammars.iter().any(|span| is_outside(&span.tokens)) {
+            return Err(format!(
+                "a constrained span lies outside the sequence's {tokens} tokens"
+            ));
         }
-        let each = |values: &PerToken| match values {
-            PerToken::Same(_) => None,
-            PerToken::Each(values) => Some(values.len()),
-        };
+
         let logprobs = Some(self.logprobs.len()).filter(|count| *count > 0);
         for (what, found) in [
-            ("advantages", each(&self.advantage)),
-            ("weights", each(&self.weight)),
+            ("advantages", self.advantage.value_count()),
+            ("weights", self.weight.value_count()),
             ("log-probs", logprobs),
             ("ratio_mask values", length(&self.ratio_mask)),
             ("start_logprobs", length(&self.start_logprobs)),
@@ -158,14 +162,14 @@ impl TrainingSequence {
     /// How many log-probs it has.
     pub fn target_count(&self) -> usize {
         match &self.is_target {
-            Some(is_target) => is_target.iter().filter(|learnt| **learnt).count(),
+            Some(is_target) => is_target.iter().filter(|flag| **flag).count(),
             None => self.targets.as_ref().unwrap_or(&self.tokens).len(),
         }
     }
 
     /// Whether the token at this place is learnt, and not only read.
     pub fn is_learnt(&self, at: usize) -> bool {
-        self.is_target.as_ref().is_none_or(|learnt| learnt[at])
+        self.is_target.as_ref().is_none_or(|mask| mask[at])
     }
 
     /// For each of the tokens those among which it was chosen.
@@ -186,8 +190,8 @@ impl TrainingSequence {
     ) -> Result<Vec<AllowedTokens>, GrammarError> {
         let mut allowed = self.allowed(grammars)?;
         if let Some(is_target) = &self.is_target {
-            let mut is_target = is_target.iter();
-            allowed.retain(|_| is_target.next() == Some(&true));
+            let mut mask = is_target.iter();
+            allowed.retain(|_| mask.next() == Some(&true));
         }
         Ok(allowed)
     }
@@ -263,7 +267,8 @@ impl SequenceLimits {
         logprobs: &[f32],
         learnt: usize,
     ) -> Result<(), String> {
-        let (count, most) = (tokens.len(), self.max_sequence_tokens);
+        let count = tokens.len();
+        let most = self.max_sequence_tokens;
         if count == 0 {
             return Err("it has no tokens".to_owned());
         }
@@ -278,8 +283,8 @@ impl SequenceLimits {
             let found = logprobs.len();
             return Err(format!("{learnt} tokens, but {found} log-probs"));
         }
-        let odd = |p: &f32| !p.is_finite() || *p > MAX_LOGPROB;
-        match logprobs.iter().position(odd) {
+        let is_invalid = |p: &f32| !p.is_finite() || *p > MAX_LOGPROB;
+        match logprobs.iter().position(is_invalid) {
             Some(at) => Err(format!("the log-prob of token {at} is {}", logprobs[at])),
             None => Ok(()),
         }

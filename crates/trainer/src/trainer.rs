@@ -10,9 +10,9 @@ use crate::{
     adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
     memory::{LearningBuffers, step_limit},
-    micro_batch::{MicroBatch, cut, groups},
+    micro_batch::{MicroBatch, PrefixSharing, cut, groups},
     pass::{Pass, PassComputer, PassOutcome, log_probs},
-    ranks::{self, SharedRanks},
+    ranks::{self, Peers, SharedRanks},
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -26,16 +26,18 @@ pub enum TrainError {
     Sequence { index: usize, problem: String },
     /// The loss has no finite derivative. Nothing was added to the gradient; here is what was found.
     #[error(
-        "the loss of {} tokens has no finite derivative; look at their logprobs, advantages and weights",
+        "the loss of {} tokens has no finite derivative; check their logprobs, advantages and weights",
         .0.stats.infinite
     )]
     InfiniteLoss(Box<Output>),
     /// The gradient is infinite, or not a number. It is dropped, and the adapter stays as it is.
-    #[error("the gradient's norm is {norm}: it is dropped, and the weights stay as they are")]
+    #[error(
+        "the gradient norm is {norm}: the gradient was discarded, and the weights are unchanged"
+    )]
     InfiniteGradient { norm: f64 },
     /// A GPU has too little memory for a single sequence. `needed` is the least that it takes; both sizes are in GB.
     #[error(
-        "the GPU has {free:.2} GB free, and learning from a sequence of {tokens} tokens takes {needed:.2} GB"
+        "the GPU has {free:.2} GB free, but training on a sequence of {tokens} tokens needs {needed:.2} GB"
     )]
     NoRoom {
         tokens: usize,
@@ -46,13 +48,13 @@ pub enum TrainError {
     #[error("{0}")]
     Saved(String),
     /// An answer doesn't have the form that it had to have.
-    #[error("the form of an answer: {0}")]
+    #[error("constrained decoding: {0}")]
     Grammar(#[from] GrammarError),
     /// [`TrainerOptions::grammars`] is missing.
-    #[error("sequences have answers of a form, and the trainer has no options.forms")]
+    #[error("sequences have grammars, but the trainer has no options.grammars")]
     NoGrammarCompiler,
     /// Called off through [`Progress::cancel`].
-    #[error("the step was called off")]
+    #[error("the step was cancelled")]
     Cancelled,
     #[error("{0}")]
     Other(String),
@@ -168,9 +170,11 @@ impl Trainer {
         saved: &SavedTrainer,
         options: TrainerOptions,
     ) -> Result<Self, TrainError> {
-        let (config, device) = (decoder.config(), decoder.device());
+        let config = decoder.config();
+        let device = decoder.device();
         let adapter = Adapter::from_safetensors(&saved.adapter, &saved.lora, config, device)?;
-        let (names, parameters) = (adapter.parameter_names(), adapter.parameters());
+        let names = adapter.parameter_names();
+        let parameters = adapter.parameters();
         let moments = match &saved.optimiser {
             None => Moments::new(&parameters)?,
             Some((updates, bytes)) => {
@@ -199,7 +203,8 @@ impl Trainer {
 
     /// Everything that training goes on from. The same state gives the same bytes.
     pub fn save(&self) -> Result<SavedTrainer, TrainError> {
-        let (adapter, moments) = (&self.weights.adapter, &self.weights.moments);
+        let adapter = &self.weights.adapter;
+        let moments = &self.weights.moments;
         let file = moments.to_safetensors(&adapter.parameter_names());
         Ok(SavedTrainer {
             adapter: self.adapter_file()?,
@@ -219,13 +224,16 @@ impl Trainer {
         let decoder = Arc::clone(&self.decoder);
         let _buffers = LearningBuffers(&decoder);
         let (cuts, passes) = self.divide(sequences)?;
-        let ranks = match &self.options.ranks {
-            Some(ranks) => Some((ranks, self.adapter_file()?)),
+        let peers = match &self.options.ranks {
+            Some(ranks) => Some(Peers {
+                ranks,
+                adapter_file: self.adapter_file()?,
+            }),
             None => None,
         };
         let computer = self.computer(loss, &passes);
         let (gradients, outcomes) =
-            ranks::gradient(&computer, &passes, ranks, &self.options.progress)?;
+            ranks::gradient(&computer, &passes, peers, &self.options.progress)?;
         let output = Output::new(sequences, &cuts, outcomes);
         if output.stats.infinite > 0 {
             return Err(TrainError::InfiniteLoss(Box::new(output)));
@@ -273,12 +281,12 @@ impl Trainer {
     /// Updates the adapter by the gradient since the last step, and returns the gradient's norm before it was clipped.
     /// Nothing changes if nothing was trained on since then.
     pub fn step(&mut self, adamw: &AdamW) -> Result<f64, TrainError> {
-        let Some(gradients) = self.gradients.take() else {
+        let Some(accumulated) = self.gradients.take() else {
             return Ok(0.0);
         };
         let adapter = &self.weights.adapter;
         let parameters = adapter.parameters();
-        let gradients = match gradients.into_tensors(adapter)? {
+        let gradients = match accumulated.into_tensors(adapter)? {
             Some(gradients) => gradients,
             // All sequences were left out.
             None => zeros_like(&parameters)?,
@@ -342,9 +350,17 @@ impl Trainer {
             let check = sequence.check();
             check.map_err(|problem| TrainError::Sequence { index, problem })?;
         }
-        let groups = groups(sequences, self.decoder.supports_branches());
+        let sharing = if self.decoder.supports_branches() {
+            PrefixSharing::AcrossGroups
+        } else {
+            PrefixSharing::WithinGroups
+        };
+        let groups = groups(sequences, sharing);
         let cuts = cut(&groups, self.options.pass_tokens);
-        let passes = cuts.iter().map(|cut| Pass::new(sequences, cut)).collect();
+        let passes = cuts
+            .iter()
+            .map(|micro_batch| Pass::new(sequences, micro_batch))
+            .collect();
         Ok((cuts, passes))
     }
 
@@ -368,15 +384,15 @@ impl Trainer {
         compute: impl Fn(&Pass) -> Result<PassOutcome, TrainError>,
     ) -> Result<Vec<PassOutcome>, TrainError> {
         let progress = &self.options.progress;
-        let compute = |pass: &Pass| {
+        let mut outcomes = Vec::with_capacity(passes.len());
+        for pass in passes {
             if progress.is_cancelled() {
                 return Err(TrainError::Cancelled);
             }
-            let outcome = compute(pass)?;
+            outcomes.push(compute(pass)?);
             progress.add(pass.sequences().count());
-            Ok(outcome)
-        };
-        passes.iter().map(compute).collect()
+        }
+        Ok(outcomes)
     }
 }
 
@@ -392,21 +408,21 @@ impl Output {
             logprobs: vec![nothing.clone(); sequences.len()],
             ..Self::default()
         };
-        for (cut, outcome) in cuts.iter().zip(outcomes) {
+        for (micro_batch, outcome) in cuts.iter().zip(outcomes) {
             output.stats.add(&outcome.stats);
             output.entropy += outcome.entropy;
             output.rows += outcome.rows;
             output.seconds_forward += outcome.seconds_forward;
             output.seconds_backward += outcome.seconds_backward;
             let mut first = 0;
-            for index in cut.sequences() {
-                let own = first..first + sequences[index].target_count();
-                first = own.end;
-                output.logprobs[index] = outcome.logprobs[own.clone()].into();
+            for index in micro_batch.sequences() {
+                let range = first..first + sequences[index].target_count();
+                first = range.end;
+                output.logprobs[index] = outcome.logprobs[range.clone()].into();
                 if let Some(base) = &outcome.base_logprobs {
                     let all = output.base_logprobs.get_or_insert_default();
                     all.resize(sequences.len(), nothing.clone());
-                    all[index] = base[own].into();
+                    all[index] = base[range].into();
                 }
             }
         }

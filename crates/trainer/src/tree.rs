@@ -96,9 +96,9 @@ pub(crate) fn fold_from<T, E>(
     match node.halves() {
         None => leaf(node.start),
         Some((a, b)) => {
-            let a = fold_from(a, known, leaf, join)?;
-            let b = fold_from(b, known, leaf, join)?;
-            join(a, b)
+            let left = fold_from(a, known, leaf, join)?;
+            let right = fold_from(b, known, leaf, join)?;
+            join(left, right)
         }
     }
 }
@@ -117,41 +117,52 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
         before.push(sum + costs.get(*pass).copied().unwrap_or(1).max(1));
     }
     let total = before[passes.len()];
-    let ranks = ranks.min(passes.len()).max(1);
-    // The depth in the tree of a cut before the pass at this place, which is never the first or behind the last.
-    let depth = |place: usize| {
-        let (last, next) = (passes[place - 1], passes[place]);
-        let is_around =
-            |node: &&Node| node.passes().contains(&last) && node.passes().contains(&next);
-        let around = nodes.iter().find(is_around);
-        around.map_or(0, |node| 1 + node.depth_of_cut(next))
-    };
+    let shares = ranks.min(passes.len()).max(1);
     let mut cuts = vec![0];
-    for rank in 1..ranks {
-        // Places from one pass a rank before to one pass a rank after.
-        let (low, high) = (cuts[rank - 1] + 1, passes.len() - (ranks - rank));
-        let off = |place: &usize| (before[*place] * ranks).abs_diff(total * rank);
-        let nearest = (low..=high).map(|place| off(&place)).min().unwrap_or(0);
-        let fair = (low..=high).filter(|place| off(place) <= nearest.max(total / TOLERANCE));
-        let cut = fair.min_by_key(|place| (depth(*place), off(place)));
+    for rank in 1..shares {
+        // The cut must leave at least one micro-batch for every rank before it and after it.
+        let low = cuts[rank - 1] + 1;
+        let high = passes.len() - (shares - rank);
+        let imbalance = |place: &usize| (before[*place] * shares).abs_diff(total * rank);
+        let best = (low..=high)
+            .map(|place| imbalance(&place))
+            .min()
+            .unwrap_or(0);
+        let allowed = best.max(total / TOLERANCE);
+        let balanced = (low..=high).filter(|place| imbalance(place) <= allowed);
+        let cut = balanced.min_by_key(|place| {
+            let depth = depth_between(nodes, passes[place - 1], passes[*place]);
+            (depth, imbalance(place))
+        });
         cuts.push(cut.unwrap_or(low));
     }
     cuts.push(passes.len());
     cuts.windows(2)
-        .map(|cut| {
-            let mut own = Vec::new();
-            for node in nodes {
-                let inside = |place: &usize| node.passes().contains(&passes[*place]);
-                let mut places = (cut[0]..cut[1]).filter(inside);
-                let Some(first) = places.next() else {
-                    continue;
-                };
-                let last = places.next_back().unwrap_or(first);
-                node.within(passes[first], passes[last] + 1, &mut own);
-            }
-            own
-        })
+        .map(|cut| covering_nodes(nodes, &passes[cut[0]..cut[1]]))
         .collect()
+}
+
+/// Returns the depth of a cut between the micro-batches `last` and `next`. It is 0 if they are in
+/// different `nodes`.
+fn depth_between(nodes: &[Node], last: usize, next: usize) -> usize {
+    let parent = nodes
+        .iter()
+        .find(|node| node.passes().contains(&last) && node.passes().contains(&next));
+    parent.map_or(0, |node| 1 + node.depth_of_cut(next))
+}
+
+/// Returns the largest subtrees of `nodes` that together cover exactly `passes`.
+fn covering_nodes(nodes: &[Node], passes: &[usize]) -> Vec<Node> {
+    let mut covering = Vec::new();
+    for node in nodes {
+        let mut inside = passes.iter().filter(|pass| node.passes().contains(pass));
+        let Some(first) = inside.next() else {
+            continue;
+        };
+        let last = inside.next_back().unwrap_or(first);
+        node.within(*first, last + 1, &mut covering);
+    }
+    covering
 }
 
 #[cfg(test)]
@@ -228,7 +239,7 @@ mod tests {
         }
         assert!(
             differs_from_the_running_sum > 40,
-            "values whose order doesn't matter prove nothing"
+            "the test needs values whose sum depends on the order"
         );
     }
 

@@ -158,7 +158,7 @@ fn older_versions_count_when_they_are_announced_and_none_that_the_learner_did_no
     for (known, made) in [(older.clone(), vec![another]), (to_come, vec![])] {
         let error = batch(known, &made).unwrap_err();
         let error = error.to_string();
-        assert!(error.contains("never made"), "{error}");
+        assert!(error.contains("never produced"), "{error}");
     }
 }
 
@@ -170,16 +170,16 @@ fn missing_surplus_and_repeated_groups_are_refused() {
         assembly.finish(&EndStep { step: 5 }).unwrap_err()
     };
     for (announced, ids, expected) in [
-        (2, &[1][..], "1 groups came; BeginStep announced 2"),
-        (1, &[1, 2], "2 groups came; BeginStep announced 1"),
-        (0, &[], "0 groups came; BeginStep announced 0"),
+        (2, &[1][..], "1 groups were received; BeginStep announced 2"),
+        (1, &[1, 2], "2 groups were received; BeginStep announced 1"),
+        (0, &[], "0 groups were received; BeginStep announced 0"),
     ] {
         assert_eq!(finish(announced, ids).to_string(), expected);
     }
     let mut assembly = begin(1);
     assembly.push(group(1));
     let error = assembly.finish(&EndStep { step: 6 }).unwrap_err();
-    let expected = "EndStep is for step 6; the batch makes step 5";
+    let expected = "EndStep is for step 6; the batch is for step 5";
     assert_eq!(error.to_string(), expected);
 }
 
@@ -298,7 +298,7 @@ fn the_conversations_of_an_episode_are_trained_on_where_the_model_spoke() {
     };
     assert!(
         Arc::ptr_eq(&alike.prompt, &first.prompt),
-        "it is computed once"
+        "the shared prompt is computed once"
     );
     assert_eq!(
         (alike.is_target.clone(), &other.prompt[..]),
@@ -307,7 +307,7 @@ fn the_conversations_of_an_episode_are_trained_on_where_the_model_spoke() {
 
     for (tokens, says) in [
         (&[4, 5][..], "too few tokens"),
-        (&[4, 5, 6, 7], "1 tokens are of no"),
+        (&[4, 5, 6, 7], "1 tokens belong to no"),
     ] {
         let error = refusal(played(vec![episode(0, tokens, &[&two])]));
         assert!(error.contains(says), "{error}");

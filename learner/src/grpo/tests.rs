@@ -104,7 +104,7 @@ fn the_gradient_is_the_finite_difference_of_the_steps_loss() {
         };
         let (_, gradient, _) = evaluate(&decoder, &settings, &adapter, &batch, None);
         let size = norm(&gradient);
-        assert!(size > 1e-3, "a gradient of nothing proves nothing");
+        assert!(size > 1e-3, "the test needs a non-zero gradient");
 
         // Along the gradient itself: every parameter takes part.
         let along: Vec<f32> = gradient
@@ -210,7 +210,7 @@ fn what_was_sampled_and_what_is_computed_agree_to_the_last_bit() {
         let result = trainer.step(&batch, &Progress::default()).unwrap();
         assert!(
             result.apart.is_empty(),
-            "nothing is sent of what is the same"
+            "identical log-probs are not reported"
         );
         let metrics = result.metrics.unwrap();
         assert_eq!(
@@ -262,7 +262,7 @@ fn a_run_that_was_cut_and_restored_ends_in_the_same_bytes() {
 }
 
 #[test]
-fn a_warm_up_minimises_the_cross_entropy_of_its_examples() {
+fn sft_minimises_the_cross_entropy_of_its_examples() {
     let mut settings = settings();
     settings.warmup_steps = 1;
     // The right completions of the model's own, and a given answer for each prompt.
@@ -319,7 +319,7 @@ fn a_warm_up_minimises_the_cross_entropy_of_its_examples() {
         if given {
             assert!(
                 (metrics.tokens_forwarded as usize) < prompts + rest,
-                "a common beginning is computed once"
+                "a shared prefix is computed once"
             );
         }
     }
@@ -391,7 +391,7 @@ fn the_base_is_computed_only_where_kl_has_a_weight_and_once_a_batch() {
 }
 
 #[test]
-fn masked_and_unjudged_completions_are_as_if_they_were_not_there() {
+fn masked_and_unscored_completions_are_as_if_they_were_not_there() {
     let decoder = decoder();
     let fresh = trainer(settings());
     let adapter = lively(fresh.trainer.adapter());
@@ -452,7 +452,7 @@ fn a_batch_without_any_signal_still_makes_a_step() {
 }
 
 #[test]
-fn a_step_that_is_called_off_changes_nothing() {
+fn a_step_that_is_cancelled_changes_nothing() {
     let mut trainer = trainer(settings());
     let batch = batch_for(&trainer);
     let progress = Progress::default();
@@ -616,7 +616,7 @@ fn a_step_without_a_finite_gradient_leaves_the_adapter_and_the_third_in_a_row_en
 }
 
 #[test]
-fn what_the_learner_finds_otherwise_than_the_sampler_is_told_token_by_token() {
+fn logprob_mismatches_are_reported_token_by_token() {
     let mut trainer = trainer(settings());
     let mut batch = batch_for(&trainer);
     let (id, sample) = (batch.groups[1].id, &mut batch.groups[1].samples[1]);
@@ -625,10 +625,16 @@ fn what_the_learner_finds_otherwise_than_the_sampler_is_told_token_by_token() {
     logprobs[0] -= 0.25;
     logprobs[last] += 0.002;
     let index = sample.index;
-    let apart = trainer.step(&batch, &Progress::default()).unwrap().apart;
-    assert_eq!(apart.len(), 1, "{apart:?}");
-    assert_eq!((apart[0].group_id, apart[0].sample_index), (id, index));
-    let values = apart[0].thousandths.as_chunks::<2>().0.iter();
+    let logprob_mismatch = trainer.step(&batch, &Progress::default()).unwrap().apart;
+    assert_eq!(logprob_mismatch.len(), 1, "{logprob_mismatch:?}");
+    assert_eq!(
+        (
+            logprob_mismatch[0].group_id,
+            logprob_mismatch[0].sample_index
+        ),
+        (id, index)
+    );
+    let values = logprob_mismatch[0].thousandths.as_chunks::<2>().0.iter();
     let mut expected = vec![0; tokens];
     (expected[0], expected[last]) = (250, -2);
     assert_eq!(

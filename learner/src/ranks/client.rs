@@ -28,7 +28,7 @@ use tina_net::{
 use tina_proto::v1::{
     RankFailed, RankHello, RankMessage, RankReady, rank_command::Command, rank_message::Message,
 };
-use tina_trainer::TrainError;
+use tina_trainer::{TrainError, ranks::RankAnswer};
 use tokio::{sync::mpsc::Sender, task::JoinHandle};
 use tonic::{Status, transport::Channel};
 use tracing::info;
@@ -92,7 +92,8 @@ pub async fn run(
     // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
     // have to compile all kernels whenever it is opened.
     let _device = parse_device(&options.device)?;
-    let (id, give_up_after) = (options.rank_id.clone(), options.give_up_after);
+    let id = options.rank_id.clone();
+    let give_up_after = options.give_up_after;
     let mut rank = Rank {
         options,
         model: Arc::default(),
@@ -168,7 +169,8 @@ impl Role for Rank {
                     continue;
                 }
             };
-            let (model, outgoing) = (self.model.clone(), session.sender());
+            let model = self.model.clone();
+            let outgoing = session.sender();
             match command {
                 Command::Welcome(welcome) => {
                     let spec = welcome.spec.unwrap_or_default();
@@ -188,7 +190,7 @@ impl Role for Rank {
                     }
                 }
                 Command::Stop(stop) => return Err(End::Stopped(stop.reason)),
-                _ => return Err(End::lost("a command that has no place here")),
+                _ => return Err(End::lost("received an unexpected command")),
             }
         }
     }
@@ -201,17 +203,17 @@ impl Role for Rank {
 
 /// Loads the run's model unless it is there, and reports Ready. This blocks.
 fn load(
-    held: &Mutex<Option<Arc<Model>>>,
+    cached: &Mutex<Option<Arc<Model>>>,
     settings: Settings,
     device: &str,
     outgoing: &Sender<Message>,
 ) -> Result<(), End> {
-    let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut loaded = cached.lock().unwrap_or_else(PoisonError::into_inner);
     // Drop the model of an earlier run first, to free its memory.
-    held.take_if(|model| !model.settings.serve(&settings));
-    let model = match &*held {
+    loaded.take_if(|model| !model.settings.serve(&settings));
+    let model = match &*loaded {
         Some(model) => model,
-        None => held.insert(Arc::new(Model::load(settings, device)?)),
+        None => loaded.insert(Arc::new(Model::load(settings, device)?)),
     };
     let ready = RankReady {
         model_digest: model.digest.clone(),
@@ -226,43 +228,46 @@ fn load(
 
 /// Computes a job, and sends its answers. This blocks. `held` is the adapter of the last job.
 fn work(
-    model: &Mutex<Option<Arc<Model>>>,
-    job: &[u8],
-    held: &Mutex<Option<Adapter>>,
+    cached_model: &Mutex<Option<Arc<Model>>>,
+    encoded_job: &[u8],
+    cached_adapter: &Mutex<Option<Adapter>>,
     outgoing: &Sender<Message>,
 ) -> Result<(), End> {
     let started = Instant::now();
-    let model = model.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let model = model.ok_or_else(|| End::lost("a job came before the model was loaded"))?;
-    let (file, job): SentJob<'_> = decode(job).map_err(End::Lost)?;
+    let loaded = cached_model
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone();
+    let model = loaded.ok_or_else(|| End::lost("a job arrived before the model was loaded"))?;
+    let (file, job): SentJob<'_> = decode(encoded_job).map_err(End::Lost)?;
     job.check(&model.limits()).map_err(End::Lost)?;
-    let (train, decoder) = (&model.settings.train, &model.decoder);
-    let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
+    let train = &model.settings.train;
+    let decoder = &model.decoder;
+    let mut latest = cached_adapter
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     if let Some(file) = file {
-        let (config, device) = (decoder.config(), decoder.device());
-        let adapter = Adapter::from_safetensors(file, &train.lora, config, device);
-        *held = Some(adapter.map_err(LearnerError::from)?);
+        let received =
+            Adapter::from_safetensors(file, &train.lora, decoder.config(), decoder.device());
+        *latest = Some(received.map_err(LearnerError::from)?);
     }
-    let adapter = held.as_ref();
-    let adapter = adapter.ok_or_else(|| End::lost("the adapter of a job was never sent"))?;
-    let grammars = model.grammars.as_deref();
-    let answer = |answer| {
-        for frame in frames(&encode(&answer)) {
+
+    /// Sends a reply to rank 0, frame by frame. A closed stream cancels the job.
+    fn send_reply(outgoing: &Sender<Message>, reply: &RankAnswer) -> Result<(), TrainError> {
+        for frame in frames(&encode(reply)) {
             let sent = outgoing.blocking_send(Message::Frame(frame));
             sent.map_err(|_| TrainError::Cancelled)?;
         }
         Ok(())
+    }
+    let Some(adapter) = latest.as_ref() else {
+        return Err(End::lost("the adapter for a job was never sent"));
     };
-    match job.compute(
-        decoder,
-        adapter,
-        &train.loss,
-        train.memory,
-        grammars,
-        answer,
-    ) {
+    let grammars = model.grammars.as_deref();
+    let send = |reply| send_reply(outgoing, &reply);
+    match job.compute(decoder, adapter, &train.loss, train.memory, grammars, send) {
         Ok(()) => {}
-        Err(TrainError::Cancelled) => return Err(End::lost("rank 0 takes no answer")),
+        Err(TrainError::Cancelled) => return Err(End::lost("rank 0 no longer accepts replies")),
         Err(error) => return Err(LearnerError::from(error).into()),
     }
     info!(

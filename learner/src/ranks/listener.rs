@@ -95,7 +95,7 @@ impl RankListener {
         match written {
             Ok(()) => self.file = Some(file),
             Err(error) => {
-                warn!(%error, file = %file.display(), "the address can't be written down")
+                warn!(%error, file = %file.display(), "can't write the address file")
             }
         }
     }

@@ -21,18 +21,18 @@ pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, String> {
     rmp_serde::from_slice(bytes).map_err(|error| {
-        format!("a message that can't be read ({error}): use one build for all ranks")
+        format!("can't decode a message ({error}): use the same build for all ranks")
     })
 }
 
 /// Cuts an encoded message into frames.
 pub(super) fn frames(message: &[u8]) -> impl Iterator<Item = RankFrame> {
     let count = message.len().div_ceil(FRAME_BYTES);
-    let frame = move |(index, data): (usize, &[u8])| RankFrame {
+    let chunks = message.chunks(FRAME_BYTES).enumerate();
+    chunks.map(move |(index, data)| RankFrame {
         data: data.to_vec(),
         is_last: index + 1 == count,
-    };
-    message.chunks(FRAME_BYTES).enumerate().map(frame)
+    })
 }
 
 /// Puts the frames of a stream together again.
@@ -45,7 +45,7 @@ impl FrameReader {
     /// Returns the message that this frame completes.
     pub(super) fn push(&mut self, frame: &RankFrame) -> Result<Option<Vec<u8>>, String> {
         if (self.message.len() + frame.data.len()) as u64 > MAX_MESSAGE_BYTES {
-            return Err(format!("a message of more than {MAX_MESSAGE_BYTES} bytes"));
+            return Err(format!("a message exceeds {MAX_MESSAGE_BYTES} bytes"));
         }
         self.message.extend_from_slice(&frame.data);
         Ok(frame.is_last.then(|| std::mem::take(&mut self.message)))

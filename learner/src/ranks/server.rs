@@ -38,16 +38,19 @@ impl Identity {
     /// Why rank 0, which is `self`, can't work with a rank that computes with `theirs`.
     fn refusal_of(&self, theirs: &Self) -> Option<String> {
         if self.model_digest != theirs.model_digest {
-            let (own, theirs) = (&self.model_digest, &theirs.model_digest);
-            return Some(format!("rank 0 has model {own}, this rank {theirs}"));
+            return Some(format!(
+                "rank 0 has model {}, but this rank has {}",
+                self.model_digest, theirs.model_digest
+            ));
         }
-        (self.numerics != theirs.numerics).then(|| {
-            format!(
-                "rank 0 computes as {}, this rank as {}: their sums differ in the last bits; use \
-                 processors or GPUs of one kind",
+        if self.numerics != theirs.numerics {
+            return Some(format!(
+                "rank 0 uses numerics {}, but this rank uses {}: their gradients would differ in \
+                 the last bits; use the same kind of CPU or GPU for all ranks",
                 self.numerics, theirs.numerics
-            )
-        })
+            ));
+        }
+        None
     }
 }
 
@@ -137,7 +140,9 @@ impl RankServer {
         tina_config::check_release(&hello.version).map_err(Status::failed_precondition)?;
         let name = hello.rank_id;
         if !(1..=256).contains(&name.len()) {
-            return Err(Status::invalid_argument("a rank's name has 1 to 256 bytes"));
+            return Err(Status::invalid_argument(
+                "a rank's name must have 1 to 256 bytes",
+            ));
         }
         let mut members = self.members();
         if let Some(reason) = &members.closed {
@@ -147,11 +152,11 @@ impl RankServer {
         match connected.find_map(|(rank, member)| (member.name == name).then_some(*rank)) {
             Some(older) => {
                 members.by_id.remove(&older);
-                let _ = (self.events).send(RankEvent::Lost(older, format!("{name} came back")));
+                let _ = (self.events).send(RankEvent::Lost(older, format!("{name} reconnected")));
             }
             None if members.by_id.len() >= self.most => {
                 return Err(Status::resource_exhausted(format!(
-                    "all {} ranks beside rank 0 are there (learner.ranks)",
+                    "all {} ranks other than rank 0 are already connected (learner.ranks)",
                     self.most
                 )));
             }
@@ -190,7 +195,7 @@ impl RankServer {
                     Some(answer) => self.take(rank, decode(&answer)?),
                     None => Ok(()),
                 }),
-                _ => Err("a message that has no place here".to_owned()),
+                _ => Err("it sent an unexpected message".to_owned()),
             };
             if let Err(problem) = taken {
                 break problem;
@@ -205,11 +210,15 @@ impl RankServer {
             numerics: ready.device.unwrap_or_default().numerics,
         };
         let mut members = self.members();
-        let member = members.by_id.get_mut(&rank).ok_or("it was sent away")?;
-        let (name, numerics) = (&member.name, &identity.numerics);
+        let member = members
+            .by_id
+            .get_mut(&rank)
+            .ok_or("it was already disconnected")?;
+        let name = &member.name;
+        let numerics = &identity.numerics;
         info!(rank = name, numerics, "a rank is ready");
         match member.ready.replace(identity) {
-            Some(_) => Err("a second Ready".to_owned()),
+            Some(_) => Err("it sent Ready twice".to_owned()),
             None => Ok(()),
         }
     }
@@ -217,10 +226,13 @@ impl RankServer {
     /// Passes an answer on to the step, which checks it.
     fn take(&self, rank: RankId, answer: RankAnswer) -> Result<(), String> {
         let mut members = self.members();
-        let member = members.by_id.get_mut(&rank).ok_or("it was sent away")?;
+        let member = members
+            .by_id
+            .get_mut(&rank)
+            .ok_or("it was already disconnected")?;
         // Between steps nothing would take the answers, and they would pile up.
         if member.sums_due == 0 {
-            return Err("an answer that nobody asked for".to_owned());
+            return Err("it sent a reply without having a job".to_owned());
         }
         member.sums_due -= usize::from(matches!(answer, RankAnswer::Sum(_)));
         let _ = self.events.send(RankEvent::Answered(rank, answer));
@@ -229,7 +241,7 @@ impl RankServer {
 
     fn lose(&self, rank: RankId, why: &str) {
         if let Some(member) = self.members().by_id.remove(&rank) {
-            warn!(rank = member.name, why, "a rank has gone");
+            warn!(rank = member.name, why, "a rank disconnected");
             member.end(Status::aborted(why));
             let _ = self.events.send(RankEvent::Lost(rank, why.to_owned()));
         }
@@ -247,8 +259,9 @@ impl Ranks for RankServer {
         request: Request<Streaming<RankMessage>>,
     ) -> Result<Response<Self::JoinStream>, Status> {
         let mut messages = request.into_inner();
-        let first = timeout(HELLO_DEADLINE, messages.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no Hello came"))?;
+        let received = timeout(HELLO_DEADLINE, messages.message()).await;
+        let first =
+            received.map_err(|_| Status::deadline_exceeded("timed out waiting for Hello"))?;
         let Some(Message::Hello(hello)) = first?.and_then(|message| message.message) else {
             return Err(Status::invalid_argument("the first message must be Hello"));
         };

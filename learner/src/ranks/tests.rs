@@ -261,7 +261,10 @@ fn train(mut trainer: LearnerRun) -> Made {
             .as_ref()
             .is_some_and(|metrics| metrics.skipped);
         assert_eq!(skipped, step == SKIPPED);
-        assert!(done == total || skipped, "what was lost is counted once");
+        assert!(
+            done == total || skipped,
+            "recomputed sequences are counted once"
+        );
         let metrics = StepMetrics {
             seconds_forward: 0.0,
             seconds_backward: 0.0,
@@ -369,7 +372,7 @@ async fn a_rank_that_dies_in_the_middle_of_a_step_changes_no_byte_and_is_welcome
     };
     timeout(Duration::from_secs(20), back)
         .await
-        .expect("it is back");
+        .expect("the rank reconnects");
     lives.abort();
 }
 
@@ -386,7 +389,7 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
     assert_eq!(
         watch.assigned.lock().unwrap().len(),
         1,
-        "it is given nothing more"
+        "the silent rank gets no further job"
     );
     let end = loop {
         match mute.receive().await {
@@ -414,7 +417,7 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_step_that_is_called_off_while_it_waits_ends_and_changes_nothing() {
+async fn a_step_that_is_cancelled_while_it_waits_ends_and_changes_nothing() {
     let mut stage = Stage::new(1);
     let mut ranks = stage.open(rank_timeout()).await;
     let _mute = stage.by_hand("mute", stage.alike()).await;
@@ -508,7 +511,7 @@ async fn a_rank_finds_the_next_rank_0_and_one_too_many_waits_for_room() {
     let second = stage.start("second");
     sleep(Duration::from_millis(300)).await;
     assert_eq!(stage.listener.as_ref().unwrap().ranks.count(), 1);
-    assert!(!second.is_finished(), "it asks again");
+    assert!(!second.is_finished(), "the second rank keeps retrying");
     let first = ranks.idle();
     rank.abort();
     let changed = async {
@@ -525,6 +528,9 @@ async fn a_rank_finds_the_next_rank_0_and_one_too_many_waits_for_room() {
         .unwrap()
         .unwrap()
         .unwrap();
-    assert!(!stage.address_file().exists(), "no address of nobody");
+    assert!(
+        !stage.address_file().exists(),
+        "the address file is removed"
+    );
     assert!(stage.folder.path().exists());
 }

@@ -2,7 +2,7 @@
 
 use serde_bytes::Bytes;
 use tina_trainer::{
-    SequenceLimits, TrainingSequence,
+    Loss, SequenceLimits, TrainingSequence,
     loss::LossStats,
     ranks::{Node, NodeSum, Pass, PassGroup, PassOutcome, RankAnswer, RankJob},
 };
@@ -66,7 +66,7 @@ pub fn try_answer(bytes: &[u8]) -> bool {
         Ok(RankAnswer::Sum(sum)) => {
             let job = two_passes();
             let passes = job.passes.get(&sum.node.start).cloned();
-            job.nodes.contains(&sum.node) && sum.values(passes.as_slice(), 4, false).is_ok()
+            job.nodes.contains(&sum.node) && sum.values(passes.as_slice(), 4, &Loss::PPO).is_ok()
         }
         Err(_) => false,
     }

@@ -485,7 +485,7 @@ async fn a_run_begins_with_the_adapter_that_it_is_given_and_needs_its_folder_no_
     peer.hello().await;
     peer.welcome(&spec, Some(start)).await;
     let told = peer.failed().await;
-    assert!(told.contains("holds no checkpoint"), "{told}");
+    assert!(told.contains("has no checkpoint"), "{told}");
     drop(peer);
     assert!(running.end().await.is_err());
 }

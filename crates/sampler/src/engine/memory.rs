@@ -53,7 +53,7 @@ impl Engine {
                 if limit.kv_bytes.is_none_or(|limit| bytes < limit) {
                     warn!(
                         bytes,
-                        "the GPU has no more memory for keys and values; fewer sequences run at a time"
+                        "the GPU is out of memory for the KV cache; fewer sequences will run concurrently"
                     );
                 }
                 limit.lower_memory(bytes);
@@ -74,10 +74,12 @@ impl Engine {
         let most = self.options.kv_bytes;
         self.cache
             .grow_for_conversations(most.unwrap_or_default() / CONVERSATION_SHARE);
-        let Some(limit) = (self.scheduler.limit.kv_bytes).filter(|limit| Some(*limit) != most)
-        else {
+        let Some(limit) = self.scheduler.limit.kv_bytes else {
             return;
         };
+        if Some(limit) == most {
+            return;
+        }
         let samples = self.scheduler.running() + self.scheduler.waiting();
         let kv = self.kv_usage();
         if kv.sequences.len() == samples {

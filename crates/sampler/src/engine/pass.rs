@@ -2,31 +2,46 @@
 
 use std::{collections::HashMap, sync::atomic::Ordering};
 
-use tina_model::{Draw, KvCache, ModelError, Next, PromptKv, each_row};
+use tina_model::{Decoder, Draw, KvCache, ModelError, Next, PromptKv, each_row};
 use tina_proto::v1::PolicyVersion;
 
-use super::{Engine, prompts::same_prompt};
+use super::{Engine, prompt_error, prompts::same_prompt};
 use crate::{scheduler::PassPlan, sequence::Sequence, stop::TokenText};
+
+/// A sequence that was just attached to its prefilled prompt, and needs its first token.
+pub(super) struct StartedSequence {
+    pub(super) slot: usize,
+    pub(super) prompt: PromptKv,
+}
+
+/// The model's prediction for the sequence in one slot.
+struct SlotPrediction<'a> {
+    slot: usize,
+    next: Next<'a>,
+}
 
 /// Gives sequences their next token, on all threads, if the cache has all tokens before it. Returns the number of
 /// tokens.
 fn extend<'a>(
     sequences: &mut [Option<Sequence>],
     cache: &KvCache,
-    next: impl Iterator<Item = (usize, Next<'a>)>,
+    predictions: impl Iterator<Item = SlotPrediction<'a>>,
     version: &PolicyVersion,
     tokenizer: &dyn TokenText,
 ) -> u64 {
     let mut by_slot = vec![None; sequences.len()];
-    next.for_each(|(slot, next)| by_slot[slot] = Some(next));
-    let complete = sequences.iter_mut().zip(by_slot).enumerate();
-    let mut complete: Vec<_> = complete
-        .filter_map(|(slot, (sequence, next))| {
-            let (sequence, next) = (sequence.as_mut()?, next?);
-            let uncached = sequence.uncached(cache.len(slot));
-            uncached.is_empty().then_some((sequence, next))
-        })
-        .collect();
+    for prediction in predictions {
+        by_slot[prediction.slot] = Some(prediction.next);
+    }
+    let mut complete = Vec::new();
+    for (slot, (sequence, next)) in sequences.iter_mut().zip(by_slot).enumerate() {
+        if let Some(sequence) = sequence
+            && let Some(next) = next
+            && sequence.uncached(cache.len(slot)).is_empty()
+        {
+            complete.push((sequence, next));
+        }
+    }
     each_row(&mut complete, |(sequence, next), scratch| {
         sequence.extend(*next, version, tokenizer, scratch);
     });
@@ -47,17 +62,19 @@ fn rows_of<'a>(
     batch: &PassPlan,
     sequences: &'a [Option<Sequence>],
     cache: &KvCache,
-    share: bool,
+    decoder: &Decoder,
 ) -> Rows<'a> {
-    let (mut slots, mut row_of) = (Vec::new(), Vec::new());
-    let mut first = HashMap::new();
+    let mut slots = Vec::new();
+    let mut row_of = Vec::new();
+    let mut row_by_text = HashMap::new();
+    let can_share = decoder.supports_branches();
     for &(slot, rows) in &batch.sequences {
         let sequence = sequences[slot].as_ref();
         let uncached = sequence.map_or(&[][..], |s| s.uncached(cache.len(slot)));
-        let shares = share && uncached.len() == 1 && cache.is_current(slot);
-        let row = match sequence.filter(|_| shares) {
-            Some(sequence) => *first.entry(sequence.text()).or_insert(slots.len()),
-            None => slots.len(),
+        let shares = can_share && uncached.len() == 1 && cache.is_current(slot);
+        let row = match sequence {
+            Some(sequence) if shares => *row_by_text.entry(sequence.text()).or_insert(slots.len()),
+            _ => slots.len(),
         };
         if row == slots.len() {
             slots.push((slot, &uncached[..rows.min(uncached.len())]));
@@ -95,8 +112,7 @@ impl Engine {
     /// Computes a batch, and returns the number of sampled tokens. Completions of prompts that end in the batch can
     /// then start, and sequences whose tokens are all in the cache get the next one. An error changes nothing.
     fn run(&mut self, batch: &PassPlan) -> Result<u64, ModelError> {
-        let share = self.decoder.supports_branches();
-        let Rows { slots, row_of } = rows_of(batch, &self.sequences, &self.cache, share);
+        let Rows { slots, row_of } = rows_of(batch, &self.sequences, &self.cache, &self.decoder);
         let mut wanted = batch.prompts.iter().peekable();
         let mut prompts = Vec::with_capacity(batch.prompts.len());
         for (which, prompt) in self.prompts.open.iter_mut().enumerate() {
@@ -104,8 +120,11 @@ impl Engine {
                 prompts.push((&mut prompt.rows, *rows));
             }
         }
-        let draw = |(slot, _): &(usize, &[u32])| Some(self.sequences[*slot].as_ref()?.draw());
-        let draws: Vec<Draw> = slots.iter().filter_map(draw).collect();
+        let draws: Vec<Draw> = slots
+            .iter()
+            .filter_map(|(slot, _)| self.sequences[*slot].as_ref())
+            .map(Sequence::draw)
+            .collect();
         let next = self.decoder.next_tokens(
             &mut self.cache,
             &mut prompts,
@@ -130,33 +149,56 @@ impl Engine {
                 self.cache.copy_last(slots[*row].0, slot)?;
             }
         }
-        let next = all().zip(row_of.iter().map(|row| next[*row]));
-        let (version, tokenizer) = (self.adapter.version(), &*self.options.tokenizer);
+        let predictions = all().zip(&row_of).map(|(slot, row)| SlotPrediction {
+            slot,
+            next: next[*row],
+        });
+        let version = self.adapter.version();
+        let tokenizer = &*self.options.tokenizer;
         let sequences = &mut self.sequences;
-        Ok(extend(sequences, &self.cache, next, version, tokenizer))
+        Ok(extend(
+            sequences,
+            &self.cache,
+            predictions,
+            version,
+            tokenizer,
+        ))
     }
 
     /// Samples the first tokens of the sequences in these slots from their prompts, and returns the number of tokens.
-    pub(super) fn first_tokens(&mut self, started: &[(usize, PromptKv)]) -> u64 {
+    pub(super) fn first_tokens(&mut self, started: &[StartedSequence]) -> u64 {
         if started.is_empty() {
             return 0;
         }
-        let from = started
-            .iter()
-            .filter_map(|(slot, prompt)| Some((prompt, self.sequences[*slot].as_ref()?.draw())));
-        let tokens = match self.decoder.first_tokens(&from.collect::<Vec<_>>()) {
-            Ok(next) => {
-                let next = started.iter().map(|(slot, _)| *slot).zip(next);
-                let (version, tokenizer) = (self.adapter.version(), &*self.options.tokenizer);
-                extend(&mut self.sequences, &self.cache, next, version, tokenizer)
+        let slots = || started.iter().map(|sequence| sequence.slot);
+        let mut inputs = Vec::with_capacity(started.len());
+        for StartedSequence { slot, prompt } in started {
+            if let Some(sequence) = &self.sequences[*slot] {
+                inputs.push((prompt, sequence.draw()));
+            }
+        }
+        let tokens = match self.decoder.first_tokens(&inputs) {
+            Ok(first) => {
+                let predictions = slots()
+                    .zip(first)
+                    .map(|(slot, next)| SlotPrediction { slot, next });
+                let version = self.adapter.version();
+                let tokenizer = &*self.options.tokenizer;
+                extend(
+                    &mut self.sequences,
+                    &self.cache,
+                    predictions,
+                    version,
+                    tokenizer,
+                )
             }
             Err(error) => {
-                self.fail_sequences(started.iter().map(|(slot, _)| *slot), &error);
+                self.fail_sequences(slots(), &error);
                 0
             }
         };
-        for (slot, _) in started {
-            self.report(*slot);
+        for slot in slots() {
+            self.report(slot);
         }
         tokens
     }
@@ -185,8 +227,8 @@ impl Engine {
                 let sample = self.scheduler.slots()[slot].as_ref();
                 let affected = sample.is_some_and(|s| same_prompt(&s.request, &request));
                 if affected && self.waits_for_prompt(slot) {
-                    let error = format!("prompt of group {}: {error}", request.id);
-                    self.fail_sample(slot, error);
+                    let message = prompt_error(&request, &error);
+                    self.fail_sample(slot, message);
                 }
             }
         }

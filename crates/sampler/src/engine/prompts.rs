@@ -44,11 +44,13 @@ impl Prompts {
         cache: &mut KvCache,
     ) -> Result<Option<&PromptKv>, ModelError> {
         if !self.has(request) {
-            let rows = decoder.open_prompt(cache, &request.prompt)?;
+            let prompt = decoder.open_prompt(cache, &request.prompt)?;
             // Evaluations are greedy.
-            let rows = rows.for_learning(request.params.temperature > 0.0);
-            let request = Arc::clone(request);
-            self.open.push(Open { request, rows });
+            let rows = prompt.for_learning(request.params.temperature > 0.0);
+            self.open.push(Open {
+                request: Arc::clone(request),
+                rows,
+            });
         }
         let mut computed = self.computed.iter();
         let found = computed.find(|prompt| same_prompt(&prompt.request, request));

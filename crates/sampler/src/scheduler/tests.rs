@@ -18,7 +18,8 @@ fn request(id: u64) -> Arc<Request> {
 /// With so many samples in slots.
 fn running(samples: u32) -> BatchScheduler {
     let slots = samples.max(1) as usize;
-    let mut scheduler = BatchScheduler::new(limit(slots, slots, Some(1000)), false);
+    let mut scheduler =
+        BatchScheduler::new(limit(slots, slots, Some(1000)), SchedulingMode::Throughput);
     let indices: Vec<u32> = (0..samples).collect();
     scheduler.add(&request(1), &indices).unwrap();
     scheduler.fill_slots();
@@ -42,7 +43,7 @@ fn cached(slot: usize, uncached: usize) -> CachedSequence {
 
 #[test]
 fn samples_get_slots_in_order_of_arrival() {
-    let mut scheduler = BatchScheduler::new(limit(2, 3, None), false);
+    let mut scheduler = BatchScheduler::new(limit(2, 3, None), SchedulingMode::Throughput);
     scheduler.add(&request(1), &[0, 1]).unwrap();
     scheduler.add(&request(2), &[0, 1]).unwrap();
     scheduler.fill_slots();
@@ -55,7 +56,7 @@ fn samples_get_slots_in_order_of_arrival() {
 
 #[test]
 fn cancelled_samples_free_their_slots() {
-    let mut scheduler = BatchScheduler::new(limit(2, 2, None), false);
+    let mut scheduler = BatchScheduler::new(limit(2, 2, None), SchedulingMode::Throughput);
     scheduler.add(&request(1), &[0, 1, 2]).unwrap();
     scheduler.add(&request(2), &[0]).unwrap();
     scheduler.fill_slots();
@@ -101,7 +102,7 @@ fn every_sequence_decodes_beside_a_chunk_however_much_waits() {
 
 #[test]
 fn for_a_low_latency_a_short_prompt_is_computed_beside_a_long_one() {
-    let scheduler = BatchScheduler::new(limit(64, 64, None), true);
+    let scheduler = BatchScheduler::new(limit(64, 64, None), SchedulingMode::LowLatency);
     // Nothing decodes: the long prompt gets what the short one leaves over.
     let batch = scheduler.schedule(&[], &[3000, 20]);
     assert_eq!(batch.prompts, [(0, MIN_PROMPT_ROWS - 20), (1, 20)]);
@@ -168,11 +169,11 @@ fn slots_that_are_all_in_use_become_more_while_there_is_memory() {
 fn slots_shrink_to_what_runs_when_memory_is_tight_and_come_back() {
     let mut limit = limit(8, 16, Some(1000));
     limit.adjust(900, 6, 4);
-    assert_eq!(limit.slots, 8, "tight begins above nine tenths");
+    assert_eq!(limit.slots, 8, "slots only shrink above 90% memory use");
     limit.adjust(901, 6, 4);
     assert_eq!(limit.slots, 6);
     limit.adjust(950, 0, 4);
-    assert_eq!(limit.slots, 1, "never none");
+    assert_eq!(limit.slots, 1, "at least one slot remains");
     limit.adjust(300, 1, 4);
     assert_eq!(limit.slots, 2);
 }

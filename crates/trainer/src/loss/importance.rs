@@ -47,28 +47,31 @@ impl Importance {
 
     /// The weight of each token, from `proximal - behaviour`, and how many were cut or left out.
     pub(super) fn weights(&self, diffs: &[f64]) -> (Vec<f64>, u64) {
-        let raw: Vec<f64> = if self.sequence {
+        let log_ratios: Vec<f64> = if self.sequence {
             vec![diffs.iter().sum(); diffs.len()]
         } else {
             diffs.to_vec()
         };
-        let mut cut = 0;
-        let weigh = |log: f64| {
-            let weight = log.clamp(-LOG_CEILING, LOG_CEILING).exp();
-            let low = match self.mode {
-                ImportanceMode::Truncate => 0.0,
-                ImportanceMode::Mask => 1.0 / self.cap,
-            };
-            if (low..=self.cap).contains(&weight) {
-                return weight;
-            }
-            cut += 1;
-            match self.mode {
-                ImportanceMode::Truncate => self.cap,
-                ImportanceMode::Mask => 0.0,
-            }
+        let lowest = match self.mode {
+            ImportanceMode::Truncate => 0.0,
+            ImportanceMode::Mask => 1.0 / self.cap,
         };
-        (raw.into_iter().map(weigh).collect(), cut)
+        let replacement = match self.mode {
+            ImportanceMode::Truncate => self.cap,
+            ImportanceMode::Mask => 0.0,
+        };
+        let mut weights = Vec::with_capacity(log_ratios.len());
+        let mut corrected = 0;
+        for log_ratio in log_ratios {
+            let weight = log_ratio.clamp(-LOG_CEILING, LOG_CEILING).exp();
+            if (lowest..=self.cap).contains(&weight) {
+                weights.push(weight);
+            } else {
+                weights.push(replacement);
+                corrected += 1;
+            }
+        }
+        (weights, corrected)
     }
 }
 

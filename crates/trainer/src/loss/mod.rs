@@ -295,8 +295,8 @@ impl Loss {
         let (old, corrections) = match self.importance {
             None => (sampled, None),
             Some(importance) => {
-                let (mut weights, cut) = importance.weights(&differences(start, sampled));
-                stats.corrected += cut;
+                let (mut weights, corrected) = importance.weights(&differences(start, sampled));
+                stats.corrected += corrected;
                 if self.objective == Objective::SequenceClipped {
                     // All tokens share one term, so it counts with the mean of their weights.
                     let mean = weights.iter().sum::<f64>() / new.len().max(1) as f64;
@@ -311,13 +311,13 @@ impl Loss {
             _ => 0.0,
         };
         let mut slopes = Vec::with_capacity(new.len());
-        for (token, &p) in new.iter().enumerate() {
+        for (token, &logprob) in new.iter().enumerate() {
             let weight = sequence.weight.at(token);
             if weight == 0.0 {
                 slopes.push(0.0);
                 continue;
             }
-            let p = f64::from(p);
+            let p = f64::from(logprob);
             stats.tokens += 1;
             stats.compare(p, f64::from(sampled[token]));
             let advantage = sequence.advantage.at(token);

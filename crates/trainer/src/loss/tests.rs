@@ -212,7 +212,7 @@ fn the_decoupled_objective_in_closed_form() {
     close(f64::from(gradient[1]), -w[1]);
     assert_eq!(
         stats.clipped, 0,
-        "by the sampler's log-probs the first would be"
+        "the clip is relative to the proximal policy, not the sampler"
     );
     // Raw ratios are of the sampler, whatever is clipped.
     close(stats.ratio, 1.1f64.exp() + (-0.5f64).exp());

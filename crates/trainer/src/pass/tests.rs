@@ -166,7 +166,7 @@ fn gradients_reach_the_host_once_a_step() -> Result<(), String> {
         let (sum, _) = ranks::gradient(&computer, &passes, None, &Progress::default()).unwrap();
         let found = sum.unwrap().to_values().unwrap();
         let copied = copied_to_host().unwrap() - before;
-        assert!(found == expected, "other bits");
+        assert!(found == expected, "the sum is not bit-identical");
         // Log-probs are copied, too.
         let gradient = 4 * found.len() as u64;
         assert!(copied < gradient * 3 / 2, "{copied} of {gradient} bytes");

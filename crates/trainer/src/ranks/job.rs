@@ -51,16 +51,19 @@ pub struct NodeSum {
 impl RankJob {
     /// Says why the job can't be computed.
     pub fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
-        let root = Node::root(self.all_passes).ok_or("a gradient without passes")?;
+        let root = Node::root(self.all_passes).ok_or("the job has no micro-batches")?;
         for node in &self.nodes {
             let is_complete = || node.passes().all(|pass| self.passes.contains_key(&pass));
             if !node.is_below(root) || !is_complete() {
-                return Err(format!("{node:?} of {} passes", self.all_passes));
+                return Err(format!(
+                    "{node:?} is incomplete, or invalid for {} micro-batches",
+                    self.all_passes
+                ));
             }
         }
         for (number, pass) in &self.passes {
             let checked = pass.check(limits);
-            checked.map_err(|problem| format!("pass {number}: {problem}"))?;
+            checked.map_err(|problem| format!("micro-batch {number}: {problem}"))?;
         }
         Ok(())
     }
@@ -90,18 +93,17 @@ impl RankJob {
         };
         for &node in &self.nodes {
             let mut outcomes = Vec::new();
-            let leaf = &mut |pass: usize| {
-                let (gradients, outcome) = computer.run(&self.passes[&pass])?;
-                outcomes.push(PassOutcome {
-                    // The trainer reports how long it took itself.
-                    seconds_forward: 0.0,
-                    seconds_backward: 0.0,
-                    ..outcome
-                });
-                answer(RankAnswer::Passed(pass))?;
-                Ok(gradients)
-            };
-            let values = fold(node, leaf, &mut join)?.to_values()?;
+            let sum = fold(
+                node,
+                &mut |pass| {
+                    let (gradients, outcome) = computer.run(&self.passes[&pass])?;
+                    outcomes.push(outcome.without_timings());
+                    answer(RankAnswer::Passed(pass))?;
+                    Ok(gradients)
+                },
+                &mut join,
+            )?;
+            let values = sum.to_values()?;
             let bytes: Vec<[u8; 4]> = values.into_iter().map(f32::to_le_bytes).collect();
             answer(RankAnswer::Sum(NodeSum {
                 node,
@@ -117,7 +119,7 @@ impl Pass {
     /// Says why a pass that another process has sent can't be computed.
     fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
         if self.groups.is_empty() || !self.is_of_completions() {
-            return Err("it isn't of completions".to_owned());
+            return Err("it is empty, or has sequences that are not plain completions".to_owned());
         }
         let distribution = self.distribution().check();
         distribution.map_err(|error| error.to_string())?;
@@ -144,18 +146,19 @@ impl NodeSum {
         &self,
         passes: &[Pass],
         parameters: usize,
-        needs_base: bool,
+        loss: &Loss,
     ) -> Result<Vec<f32>, String> {
         let mut pairs = self.outcomes.iter().zip(passes);
-        if self.outcomes.len() != passes.len() || !pairs.all(|(one, of)| one.is_of(of, needs_base))
+        if self.outcomes.len() != passes.len()
+            || !pairs.all(|(outcome, pass)| outcome.is_of(pass, loss))
         {
-            return Err("the outcomes of other passes".to_owned());
+            return Err("the results don't match the assigned micro-batches".to_owned());
         }
         let (values, rest) = self.gradient.as_chunks::<4>();
         if values.len() != parameters || !rest.is_empty() {
             let found = self.gradient.len();
             return Err(format!(
-                "{found} bytes of a gradient of {parameters} values"
+                "received {found} bytes for a gradient of {parameters} values"
             ));
         }
         Ok(values.iter().map(|v| f32::from_le_bytes(*v)).collect())
@@ -163,11 +166,20 @@ impl NodeSum {
 }
 
 impl PassOutcome {
+    /// Clears the timings, because the metrics only report the time that rank 0 spent.
+    fn without_timings(self) -> Self {
+        Self {
+            seconds_forward: 0.0,
+            seconds_backward: 0.0,
+            ..self
+        }
+    }
+
     /// Whether another rank can have found this in `pass`. `needs_base`: whether the loss needs the base model.
-    fn is_of(&self, pass: &Pass, needs_base: bool) -> bool {
+    fn is_of(&self, pass: &Pass, loss: &Loss) -> bool {
         let targets = pass.target_count();
         let is_whole = |values: &[f32]| values.len() == targets && are_log_probs(values);
-        let has_base = needs_base && pass.sequences().any(|one| one.base_logprobs.is_none());
+        let has_base = loss.kl.in_loss() && pass.sequences().any(|one| one.base_logprobs.is_none());
         self.stats.tokens == targets as u64
             && is_whole(&self.logprobs)
             && self.base_logprobs.is_some() == has_base

@@ -76,7 +76,7 @@ fn a_completion_has_the_log_probs_that_it_has_as_a_text() {
 }
 
 #[test]
-fn texts_that_begin_alike_give_the_same_bits_in_fewer_rows() {
+fn texts_with_a_shared_prefix_give_the_same_bits_in_fewer_rows() {
     let of = |own: &[u32]| {
         let tokens: Vec<u32> = (0..20).chain(own.iter().copied()).collect();
         let targets = tokens[1..].iter().copied().chain([0]).collect();
@@ -184,9 +184,9 @@ fn what_is_only_read_has_no_log_prob_and_no_gradient() {
     assert_eq!(steps[0].0.logprobs[0][..], expected);
     assert_eq!(steps[0].0.stats, steps[1].0.stats);
     let pairs = steps[0].1.iter().zip(&steps[1].1);
-    let apart = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+    let difference = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
     assert!(
-        steps[0].1.iter().any(|value| *value != 0.0) && apart < 1e-4,
-        "{apart}"
+        steps[0].1.iter().any(|value| *value != 0.0) && difference < 1e-4,
+        "{difference}"
     );
 }

@@ -41,7 +41,7 @@ impl RankPool for ConnectedRanks {
             let Some(why) = ready.and_then(|theirs| self.own.refusal_of(theirs)) else {
                 return true;
             };
-            warn!(rank = member.name, why, "a rank is refused");
+            warn!(rank = member.name, why, "rejecting a rank");
             member.end(Status::failed_precondition(why));
             false
         });

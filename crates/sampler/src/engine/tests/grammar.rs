@@ -55,7 +55,7 @@ pub(super) fn a_completion_is_one_of_the_choices_and_their_probabilities_add_up_
 }
 
 #[test]
-fn without_a_compiler_a_form_is_refused() {
+fn without_a_compiler_a_grammar_is_refused() {
     let mut bench = Bench::new(&decoder(), 2);
     let params = SamplingParams {
         form: "\"a\"".to_owned(),
@@ -63,5 +63,7 @@ fn without_a_compiler_a_form_is_refused() {
     };
     bench.sample(1, &[0], params);
     bench.finish();
-    assert!(matches!(&bench.events[..], [Event::Failed { error, .. }] if error.contains("form")));
+    assert!(
+        matches!(&bench.events[..], [Event::Failed { error, .. }] if error.contains("constrained decoding"))
+    );
 }

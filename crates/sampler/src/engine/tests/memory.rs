@@ -50,7 +50,7 @@ pub(super) fn sequences_that_make_room_end_with_the_same_tokens_and_bits() {
             set_back |= decoding + done < before;
             before = decoding + done;
         }
-        assert!(set_back, "{pages} pages: nobody had to make room");
+        assert!(set_back, "{pages} pages: no sequence was preempted");
         // Four prompts are held, and the last sequence goes on whatever it takes.
         let allowed = pages.max(4 + 3) * page_bytes();
         assert!(most <= allowed, "{most} of {allowed} bytes were held");
@@ -89,6 +89,6 @@ pub(super) fn slots_grow_while_all_are_in_use_and_shrink_when_memory_is_tight() 
     assert_eq!(
         gauges.kv_bytes.load(Ordering::Relaxed),
         0,
-        "all is given back"
+        "all KV cache memory is released"
     );
 }

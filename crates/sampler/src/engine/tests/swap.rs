@@ -169,7 +169,7 @@ pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() 
         let completion = completion.as_ref().unwrap();
         let spans = spans(completion);
         if spans.last().unwrap().1 != new {
-            continue; // it had ended before
+            continue; // The completion finished before the swap.
         }
         let prompt: Vec<u32> = match group {
             4 => bench.request(4, params(1)).prompt,

@@ -56,10 +56,10 @@ fn a_job_that_can_t_be_is_refused() {
         spoil(&mut job);
         job.check(&LIMITS).unwrap_err()
     };
-    assert!(refused(|job| job.all_passes = 0).contains("without passes"));
-    assert!(refused(|job| job.nodes[0].end = 3).contains("of 3 passes"));
-    assert!(refused(|job| job.nodes[0].start = 1 << 31).contains("of 3 passes"));
-    assert!(refused(|job| drop(job.passes.remove(&2))).contains("of 3 passes"));
+    assert!(refused(|job| job.all_passes = 0).contains("no micro-batches"));
+    assert!(refused(|job| job.nodes[0].end = 3).contains("for 3 micro-batches"));
+    assert!(refused(|job| job.nodes[0].start = 1 << 31).contains("for 3 micro-batches"));
+    assert!(refused(|job| drop(job.passes.remove(&2))).contains("for 3 micro-batches"));
 }
 
 #[test]
@@ -95,6 +95,12 @@ fn outcome() -> PassOutcome {
     }
 }
 
+fn loss_with_kl() -> Loss {
+    let mut loss = Loss::PPO;
+    loss.kl.beta = 0.1;
+    loss
+}
+
 fn sum() -> NodeSum {
     NodeSum {
         node: Node { start: 1, end: 2 },
@@ -105,7 +111,7 @@ fn sum() -> NodeSum {
 
 #[test]
 fn the_values_of_a_sum_arrive_to_the_bit() {
-    let values = sum().values(&[pass()], 3, true).unwrap();
+    let values = sum().values(&[pass()], 3, &loss_with_kl()).unwrap();
     let bits: Vec<u32> = values.iter().map(|value| value.to_bits()).collect();
     assert_eq!(bits, [1.5, -0.0, f32::NAN].map(f32::to_bits));
 }
@@ -115,11 +121,11 @@ fn a_sum_of_something_else_is_refused() {
     let refused = |spoil: fn(&mut NodeSum)| {
         let mut sum = sum();
         spoil(&mut sum);
-        sum.values(&[pass()], 3, true).unwrap_err()
+        sum.values(&[pass()], 3, &loss_with_kl()).unwrap_err()
     };
     assert!(refused(|sum| sum.gradient.truncate(11)).contains("11 bytes"));
-    assert!(refused(|sum| sum.outcomes.clear()).contains("other passes"));
-    assert!(refused(|sum| sum.outcomes[0].stats.tokens = 2).contains("other passes"));
-    assert!(refused(|sum| sum.outcomes[0].logprobs[0] = f32::NAN).contains("other passes"));
-    assert!(refused(|sum| sum.outcomes[0].base_logprobs = None).contains("other passes"));
+    assert!(refused(|sum| sum.outcomes.clear()).contains("don't match"));
+    assert!(refused(|sum| sum.outcomes[0].stats.tokens = 2).contains("don't match"));
+    assert!(refused(|sum| sum.outcomes[0].logprobs[0] = f32::NAN).contains("don't match"));
+    assert!(refused(|sum| sum.outcomes[0].base_logprobs = None).contains("don't match"));
 }
