@@ -28,11 +28,11 @@ use tina_reward::{
 use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
 
-use self::judge::{JudgeClient, Judged};
+use self::judge::{JudgeClient, JudgeScore};
 use crate::programs::{ProgramFailed, ProgramSpec, Programs};
 
 /// How many completions wait for programs at a time, if all are there from the start.
-const AT_ONCE: usize = 512;
+const MAX_PENDING_REQUESTS: usize = 512;
 
 /// How long a program may take to start, if its reward doesn't say.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,19 +47,19 @@ pub struct Total {
 }
 
 /// What gives a reward that isn't computed here.
-enum Asked {
+enum ExternalScorer {
     Program(Programs),
     Judge(Box<JudgeClient>),
 }
 
-struct Rule {
+struct ConfiguredReward {
     name: Arc<str>,
     reward: Reward,
-    asked: Option<Asked>,
+    asked: Option<ExternalScorer>,
 }
 
 /// What programs and judges are told about a completion.
-struct Question {
+struct ScoringInput {
     /// A line for programs.
     request: Value,
     /// The prompt without special tokens.
@@ -68,7 +68,7 @@ struct Question {
     completion: String,
 }
 
-impl Rule {
+impl ConfiguredReward {
     fn value(&self, finding: Finding) -> RewardValue {
         let (value, share, reason) = match finding {
             Finding::Share(share) => (None, Some(share), None),
@@ -89,7 +89,7 @@ impl Rule {
         }
     }
 
-    fn judged(&self, Judged { verdict, usd }: Judged) -> RewardValue {
+    fn judged(&self, JudgeScore { verdict, usd }: JudgeScore) -> RewardValue {
         let (value, reason) = match verdict {
             Ok((value, reason)) => (Some(value), reason),
             Err(reason) => (None, reason),
@@ -105,7 +105,7 @@ impl Rule {
 
     fn judge(&self) -> Option<&JudgeClient> {
         match &self.asked {
-            Some(Asked::Judge(judge)) => Some(judge),
+            Some(ExternalScorer::Judge(judge)) => Some(judge),
             _ => None,
         }
     }
@@ -127,7 +127,7 @@ fn start(name: &str, program: &External, log: Option<PathBuf>) -> Programs {
 
 #[derive(Clone)]
 pub struct Scorer {
-    rules: Arc<[Rule]>,
+    rules: Arc<[ConfiguredReward]>,
     eval: usize,
 }
 
@@ -136,17 +136,17 @@ impl Scorer {
     /// Their standard error goes to `reward-N.log` in the folder `logs` (N is the place in the
     /// config, starting with 0), or to that of this process.
     pub fn start(config: &RunConfig, logs: Option<&Path>) -> Self {
-        let rule = |(at, reward): (usize, &Reward)| Rule {
+        let rule = |(at, reward): (usize, &Reward)| ConfiguredReward {
             name: reward.name.as_str().into(),
             reward: reward.clone(),
             asked: match &reward.kind {
                 RewardKind::External(program) => {
                     let log = logs.map(|folder| folder.join(format!("reward-{at}.log")));
-                    Some(Asked::Program(start(&reward.name, program, log)))
+                    Some(ExternalScorer::Program(start(&reward.name, program, log)))
                 }
                 RewardKind::LlmJudge(judge) => {
                     let client = JudgeClient::new(&reward.name, judge);
-                    Some(Asked::Judge(Box::new(client)))
+                    Some(ExternalScorer::Judge(Box::new(client)))
                 }
                 _ => None,
             },
@@ -167,18 +167,18 @@ impl Scorer {
     }
 
     /// Whether programs or judges give rewards. The rewards of completions then arrive one by one.
-    fn asks_others(&self) -> bool {
+    fn has_external_scorers(&self) -> bool {
         self.rules.iter().any(|rule| rule.asked.is_some())
     }
 
     /// What judges have cost since this scorer was made.
     pub fn judge_usd(&self) -> f64 {
-        let judges = self.rules.iter().filter_map(Rule::judge);
+        let judges = self.rules.iter().filter_map(ConfiguredReward::judge);
         judges.map(JudgeClient::usd).sum()
     }
 
     /// The verdicts of the built-in rewards on one completion. The others have no value until
-    /// [`Scorer::ask_others`].
+    /// [`Scorer::score_externally`].
     fn judge(&self, completion: &CompletionView<'_>) -> Vec<RewardValue> {
         let rules = self.rules.iter();
         rules
@@ -186,20 +186,20 @@ impl Scorer {
             .collect()
     }
 
-    async fn ask_others(
+    async fn score_externally(
         &self,
         rewards: &mut [RewardValue],
-        question: &Question,
+        input: &ScoringInput,
     ) -> Result<(), ProgramFailed> {
         let asked = self.rules.iter().zip(rewards).map(async |(rule, reward)| {
             match &rule.asked {
-                Some(Asked::Program(program)) => {
-                    let request = question.request.clone();
+                Some(ExternalScorer::Program(program)) => {
+                    let request = input.request.clone();
                     let answer = program.ask(Box::new(move |_| request.clone())).await?;
                     *reward = rule.value(answer.verdict.into());
                 }
-                Some(Asked::Judge(judge)) if reward.share.is_none() => {
-                    let judged = judge.judge(question.task(), &question.completion);
+                Some(ExternalScorer::Judge(judge)) if reward.share.is_none() => {
+                    let judged = judge.judge(input.task(), &input.completion);
                     *reward = rule.judged(judged.await?);
                 }
                 _ => {}
@@ -219,16 +219,19 @@ impl Scorer {
         completions: &[(CompletionView<'_>, Option<&str>)],
     ) -> Result<Vec<Vec<RewardValue>>, ProgramFailed> {
         let judged = completions.iter().map(|(completion, row)| {
-            let question = || Question::new(completion, *row, completion.prompt.to_owned());
-            (self.judge(completion), self.asks_others().then(question))
+            let input = || ScoringInput::new(completion, *row, completion.prompt.to_owned());
+            (
+                self.judge(completion),
+                self.has_external_scorers().then(input),
+            )
         });
-        let asked = stream::iter(judged).map(async |(mut rewards, question)| {
-            if let Some(question) = question {
-                self.ask_others(&mut rewards, &question).await?;
+        let asked = stream::iter(judged).map(async |(mut rewards, input)| {
+            if let Some(input) = input {
+                self.score_externally(&mut rewards, &input).await?;
             }
             Ok(rewards)
         });
-        asked.buffered(AT_ONCE).try_collect().await
+        asked.buffered(MAX_PENDING_REQUESTS).try_collect().await
     }
 
     /// The weighted sum, and whether it counts. A reward with weight 0 isn't in the sum, and
@@ -323,7 +326,7 @@ impl Scorer {
             reference: prompt.as_ref().map_or("", |prompt| prompt.reference.text()),
         };
         self.rank(task, &texts, &mut rewards).await?;
-        own.iter_mut().for_each(|one| self.sum_up(one));
+        own.iter_mut().for_each(|one| self.set_total(one));
         Ok(own.into_iter().map(Arc::new).collect())
     }
 
@@ -339,7 +342,7 @@ impl Scorer {
             let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();
             let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
             self.finish(&mut rewards);
-            own.iter_mut().for_each(|one| self.sum_up(one));
+            own.iter_mut().for_each(|one| self.set_total(one));
             let group: Group = own.into_iter().map(Arc::new).collect();
             changed.extend(group.iter().cloned());
             group
@@ -360,8 +363,8 @@ impl Scorer {
     ) -> Result<(), ProgramFailed> {
         let done = |mut scored: Vec<Completion>, took| {
             for completion in &mut scored {
-                self.sum_up(completion);
-                log_not_judged(completion);
+                self.set_total(completion);
+                log_unscored(completion);
             }
             done(scored, took);
         };
@@ -371,7 +374,7 @@ impl Scorer {
             let (mut ready, mut to_ask) = (Vec::new(), Vec::new());
             for (mut completion, prompt) in arrived {
                 match scorer.score_text(&tokenizer, &mut completion, prompt.as_deref()) {
-                    Some(question) => to_ask.push((completion, question)),
+                    Some(input) => to_ask.push((completion, input)),
                     None => ready.push(completion),
                 }
             }
@@ -380,8 +383,9 @@ impl Scorer {
         let failed = |error| ProgramFailed(format!("scoring: {error}"));
         let (ready, to_ask, took) = judging.await.map_err(failed)?;
         done(ready, took);
-        let asked = to_ask.into_iter().map(async |(mut completion, question)| {
-            self.ask_others(&mut completion.rewards, &question).await?;
+        let asked = to_ask.into_iter().map(async |(mut completion, input)| {
+            self.score_externally(&mut completion.rewards, &input)
+                .await?;
             done(vec![completion], Duration::ZERO);
             Ok(())
         });
@@ -395,7 +399,7 @@ impl Scorer {
         tokenizer: &Tokenizer,
         completion: &mut Completion,
         prompt: Option<&Prompt>,
-    ) -> Option<Question> {
+    ) -> Option<ScoringInput> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         // In some models the marks around calls are special tokens.
         let text = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
@@ -406,34 +410,35 @@ impl Scorer {
         let text = match text {
             Ok(text) => text,
             Err(error) => {
-                let not_judged =
-                    |rule: &Rule| rule.value(Verdict::NotJudged(error.to_string()).into());
+                let not_judged = |rule: &ConfiguredReward| {
+                    rule.value(Verdict::NotJudged(error.to_string()).into())
+                };
                 completion.rewards = self.rules.iter().map(not_judged).collect();
                 return None;
             }
         };
-        let no_gold = ReferenceAnswer::default();
+        let no_reference = ReferenceAnswer::default();
         let view = CompletionView {
             text: &text,
             tokens: Tokens::Ids(completion.tokens()),
-            reference: prompt.map_or(&no_gold, |prompt| &prompt.reference),
+            reference: prompt.map_or(&no_reference, |prompt| &prompt.reference),
             prompt: prompt.map_or("", |prompt| &prompt.text),
             truncated: completion.is_truncated(),
             outcomes: OutcomeCache::default(),
         };
         let row = prompt.and_then(|prompt| prompt.row.as_deref());
-        let question = || Question::new(&view, row, plain(tokenizer, prompt));
-        let question = self.asks_others().then(question);
+        let input = || ScoringInput::new(&view, row, plain(tokenizer, prompt));
+        let input = self.has_external_scorers().then(input);
         let judge = self.rules.get(self.eval);
         let judge = judge.and_then(|rule| rule.reward.kind.rule().judge());
         let (rewards, answer) = (self.judge(&view), judge.and_then(|by| view.answer(by)));
         (completion.rewards, completion.answer) = (rewards, answer);
         completion.text = text;
-        question
+        input
     }
 
     /// Sets the fields that follow from a completion's rewards.
-    fn sum_up(&self, completion: &mut Completion) {
+    fn set_total(&self, completion: &mut Completion) {
         let total = self.total(&completion.rewards);
         completion.reward = total.reward;
         completion.judged = total.judged;
@@ -441,7 +446,7 @@ impl Scorer {
     }
 }
 
-fn log_not_judged(completion: &Completion) {
+fn log_unscored(completion: &Completion) {
     for reward in &completion.rewards {
         if let Some(reason) = &reward.reason {
             let sample = completion.id();
@@ -456,7 +461,7 @@ fn plain(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
     prompt.and_then(text).unwrap_or_default()
 }
 
-impl Question {
+impl ScoringInput {
     /// `row` is the problem's row as JSON.
     fn new(completion: &CompletionView<'_>, row: Option<&str>, prompt: String) -> Self {
         let reference = completion.reference.text();

@@ -76,7 +76,7 @@ fn a_group_is_finished_when_it_is_complete_and_only_once() {
     let scored = |(index, rewards)| {
         let mut one = completion(RoundId::train(1).group(0), index);
         one.rewards = rewards;
-        scorer.sum_up(&mut one);
+        scorer.set_total(&mut one);
         Arc::new(one)
     };
     let group = (0..).zip(judged).map(scored).collect();
