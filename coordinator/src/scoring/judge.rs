@@ -28,7 +28,7 @@ const MAX_REMEMBERED: usize = 100_000;
 
 /// What a judge said about one completion.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Judged {
+pub(super) struct JudgeScore {
     /// The value and the reason for it, or why there is no value.
     pub(super) verdict: Result<(f64, String), String>,
     pub(super) usd: f64,
@@ -101,7 +101,7 @@ impl JudgeClient {
         &self,
         task: Task<'_>,
         completion: &str,
-    ) -> Result<Judged, ProgramFailed> {
+    ) -> Result<JudgeScore, ProgramFailed> {
         let criteria = &self.config.criteria;
         let asked = criteria.iter().map(async |criterion| {
             let (reply, usd) = self.ask(task.question(completion, criterion)).await?;
@@ -121,7 +121,7 @@ impl JudgeClient {
         }
         let all: f64 = criteria.iter().map(|criterion| criterion.weight).sum();
         let verdict = failure.map_or_else(|| Ok((met / all, reasons.join("\n"))), Err);
-        Ok(Judged { verdict, usd })
+        Ok(JudgeScore { verdict, usd })
     }
 
     /// Ranks the completions of a prompt, in one question.
@@ -132,7 +132,7 @@ impl JudgeClient {
         &self,
         task: Task<'_>,
         completions: &[&str],
-    ) -> Result<Vec<Judged>, ProgramFailed> {
+    ) -> Result<Vec<JudgeScore>, ProgramFailed> {
         let ranking = Ranking::new(completions);
         let (read, usd) = match ranking.question(task, &self.config.criteria) {
             Some(question) => {
@@ -144,7 +144,7 @@ impl JudgeClient {
                 (Ok((ranking.all_equal(), reason)), 0.0)
             }
         };
-        let judged = |at: usize| Judged {
+        let judged = |at: usize| JudgeScore {
             verdict: match &read {
                 Ok((values, reason)) => Ok((values[at], reason.clone())),
                 Err(reason) => Err(reason.clone()),
