@@ -15,17 +15,17 @@ use tokio::{
 };
 
 /// The most bytes of results that are kept. Clients ask for a result again if an answer was lost.
-const KEPT_BYTES: usize = 256 << 20;
-const KEPT: usize = 100_000;
+const MAX_RESULT_BYTES: usize = 256 << 20;
+const MAX_RESULTS: usize = 100_000;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum Reply {
     Json(Value),
     Proto(Vec<u8>),
     File(Vec<u8>),
 }
 
-impl Answer {
+impl Reply {
     fn bytes(&self) -> usize {
         match self {
             Self::Json(_) => 1024,
@@ -34,11 +34,11 @@ impl Answer {
     }
 }
 
-type Told = Option<Arc<Answer>>;
+type MaybeReply = Option<Arc<Reply>>;
 
 #[derive(Debug, Default)]
-struct Kept {
-    by_id: HashMap<String, watch::Receiver<Told>>,
+struct ReplyTable {
+    by_id: HashMap<String, watch::Receiver<MaybeReply>>,
     /// The calls that have a result, oldest first, with its size.
     done: VecDeque<(String, usize)>,
     bytes: usize,
@@ -48,46 +48,46 @@ struct Kept {
 
 /// Calls by their id: those that are running, and the results of the last ones.
 #[derive(Debug, Default)]
-pub(crate) struct Answers {
-    kept: Mutex<Kept>,
+pub(crate) struct Futures {
+    table: Mutex<ReplyTable>,
     /// Wakes those who wait for results.
-    news: Notify,
+    completed: Notify,
 }
 
 /// The obligation to answer a call. If it is dropped, the call fails.
 #[derive(Debug)]
 pub(crate) struct Promise {
     id: String,
-    teller: watch::Sender<Told>,
-    answers: Arc<Answers>,
+    sender: watch::Sender<MaybeReply>,
+    futures: Arc<Futures>,
 }
 
 impl Promise {
-    pub(crate) fn keep(mut self, result: Result<Answer, HttpError>) {
-        self.tell(result);
+    pub(crate) fn keep(mut self, result: Result<Reply, HttpError>) {
+        self.send_result(result);
     }
 
-    fn tell(&mut self, result: Result<Answer, HttpError>) {
+    fn send_result(&mut self, result: Result<Reply, HttpError>) {
         // A failure becomes part of the result, because clients would misunderstand any HTTP status.
-        let answer = result.unwrap_or_else(|error| {
+        let reply = result.unwrap_or_else(|error| {
             let category = if error.status < 500 { "user" } else { "server" };
-            Answer::Json(json!({"error": error.message, "category": category}))
+            Reply::Json(json!({"error": error.message, "category": category}))
         });
-        let mut kept = self.answers.kept();
-        let bytes = answer.bytes();
-        kept.bytes += bytes;
-        kept.done.push_back((std::mem::take(&mut self.id), bytes));
-        while kept.bytes > KEPT_BYTES || kept.done.len() > KEPT {
-            let Some((id, bytes)) = kept.done.pop_front() else {
+        let mut table = self.futures.table();
+        let bytes = reply.bytes();
+        table.bytes += bytes;
+        table.done.push_back((std::mem::take(&mut self.id), bytes));
+        while table.bytes > MAX_RESULT_BYTES || table.done.len() > MAX_RESULTS {
+            let Some((id, bytes)) = table.done.pop_front() else {
                 break;
             };
-            kept.by_id.remove(&id);
-            kept.bytes -= bytes;
-            kept.gone += 1;
+            table.by_id.remove(&id);
+            table.bytes -= bytes;
+            table.gone += 1;
         }
-        drop(kept);
-        self.teller.send_replace(Some(Arc::new(answer)));
-        self.answers.news.notify_waiters();
+        drop(table);
+        self.sender.send_replace(Some(Arc::new(reply)));
+        self.futures.completed.notify_waiters();
     }
 }
 
@@ -96,38 +96,38 @@ impl Drop for Promise {
         if !self.id.is_empty() {
             // The task that had to answer has ended without doing so.
             let lost = "this call was lost; the log says why";
-            self.tell(Err(HttpError::internal(lost)));
+            self.send_result(Err(HttpError::internal(lost)));
         }
     }
 }
 
-impl Answers {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+impl Futures {
+    fn table(&self) -> MutexGuard<'_, ReplyTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins a call. Returns `None` if the call was begun before.
     pub(crate) fn begin(self: &Arc<Self>, id: &str) -> Option<Promise> {
-        let mut kept = self.kept();
-        if kept.by_id.contains_key(id) {
+        let mut table = self.table();
+        if table.by_id.contains_key(id) {
             return None;
         }
-        let (teller, told) = watch::channel(None);
-        kept.by_id.insert(id.to_owned(), told);
+        let (sender, told) = watch::channel(None);
+        table.by_id.insert(id.to_owned(), told);
         Some(Promise {
             id: id.to_owned(),
-            teller,
-            answers: Arc::clone(self),
+            sender,
+            futures: Arc::clone(self),
         })
     }
 
     /// Waits for the result of a call, for at most `most`. `Err` means that there is no such call,
     /// or that its result isn't kept any more.
-    pub(crate) async fn wait(&self, id: &str, most: Duration) -> Result<Told, ()> {
-        let told = self.kept().by_id.get(id).cloned();
+    pub(crate) async fn wait(&self, id: &str, most: Duration) -> Result<MaybeReply, ()> {
+        let told = self.table().by_id.get(id).cloned();
         let mut told = told.ok_or(())?;
-        let answer = timeout(most, told.wait_for(Option::is_some)).await;
-        Ok(answer.ok().and_then(|answer| answer.ok()?.clone()))
+        let reply = timeout(most, told.wait_for(Option::is_some)).await;
+        Ok(reply.ok().and_then(|reply| reply.ok()?.clone()))
     }
 
     /// The calls that `is_wanted` and that ended after the first `seen` of all calls, with the
@@ -141,15 +141,15 @@ impl Answers {
     ) -> (Vec<(String, usize)>, u64) {
         let late = Instant::now() + most;
         loop {
-            let news = self.news.notified();
+            let completed = self.completed.notified();
             let (found, all) = {
-                let kept = self.kept();
-                let known = seen.saturating_sub(kept.gone) as usize;
-                let new = kept.done.iter().skip(known);
+                let table = self.table();
+                let known = seen.saturating_sub(table.gone) as usize;
+                let new = table.done.iter().skip(known);
                 let found: Vec<_> = new.filter(|(id, _)| is_wanted(id)).cloned().collect();
-                (found, kept.gone + kept.done.len() as u64)
+                (found, table.gone + table.done.len() as u64)
             };
-            if !found.is_empty() || timeout_at(late, news).await.is_err() {
+            if !found.is_empty() || timeout_at(late, completed).await.is_err() {
                 return (found, all);
             }
         }
@@ -158,12 +158,12 @@ impl Answers {
 
 /// Puts a model's calls into the order of their numbers, whatever order they arrive in.
 #[derive(Debug)]
-pub(crate) struct Order<T> {
+pub(crate) struct CallQueue<T> {
     next: u64,
     waiting: BTreeMap<u64, T>,
 }
 
-impl<T> Order<T> {
+impl<T> CallQueue<T> {
     /// Numbers begin at 1.
     pub(crate) fn new() -> Self {
         Self {
@@ -211,7 +211,7 @@ mod tests {
             let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
             let mut arriving: Vec<u64> = (1..=20).chain(5..15).collect();
             arriving.shuffle(&mut rng);
-            let (mut order, mut made) = (Order::new(), Vec::new());
+            let (mut order, mut made) = (CallQueue::new(), Vec::new());
             for number in arriving {
                 order.push(number, number);
                 made.extend(std::iter::from_fn(|| order.pop()));
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_call_that_never_comes_is_skipped() {
-        let mut order = Order::new();
+        let mut order = CallQueue::new();
         assert!(order.push(3, 'c').is_none() && order.push(4, 'd').is_none());
         assert_eq!((order.pop(), order.missing()), (None, Some(1)));
         order.skip_missing();
@@ -235,36 +235,36 @@ mod tests {
 
     #[tokio::test]
     async fn a_result_can_be_asked_for_again_and_a_repeated_call_begins_nothing() {
-        let answers = Arc::new(Answers::default());
-        let promise = answers.begin("a").unwrap();
-        assert!(answers.begin("a").is_none());
-        assert_eq!(answers.wait("a", Duration::ZERO).await, Ok(None));
-        assert_eq!(answers.wait("b", Duration::ZERO).await, Err(()));
-        promise.keep(Ok(Answer::Json(json!(1))));
+        let futures = Arc::new(Futures::default());
+        let promise = futures.begin("a").unwrap();
+        assert!(futures.begin("a").is_none());
+        assert_eq!(futures.wait("a", Duration::ZERO).await, Ok(None));
+        assert_eq!(futures.wait("b", Duration::ZERO).await, Err(()));
+        promise.keep(Ok(Reply::Json(json!(1))));
         for _ in 0..2 {
-            let answer = answers.wait("a", Duration::ZERO).await.unwrap().unwrap();
-            assert_eq!(*answer, Answer::Json(json!(1)));
+            let reply = futures.wait("a", Duration::ZERO).await.unwrap().unwrap();
+            assert_eq!(*reply, Reply::Json(json!(1)));
         }
-        let ended = |seen| answers.ended(seen, Duration::ZERO, |id| id == "a");
+        let ended = |seen| futures.ended(seen, Duration::ZERO, |id| id == "a");
         assert_eq!(ended(0).await, (vec![("a".to_owned(), 1024)], 1));
         assert_eq!(ended(1).await, (vec![], 1));
-        drop(answers.begin("c"));
-        let lost = answers
+        drop(futures.begin("c"));
+        let lost = futures
             .wait("c", Duration::from_secs(9))
             .await
             .unwrap()
             .unwrap();
-        assert!(matches!(&*lost, Answer::Json(lost) if lost["category"] == "server"));
+        assert!(matches!(&*lost, Reply::Json(lost) if lost["category"] == "server"));
     }
 
     #[test]
     fn old_results_make_room() {
-        let answers = Arc::new(Answers::default());
+        let futures = Arc::new(Futures::default());
         for id in ["a", "b", "c"] {
-            let large = Answer::Proto(vec![0; KEPT_BYTES / 2 - 2048]);
-            answers.begin(id).unwrap().keep(Ok(large));
+            let large = Reply::Proto(vec![0; MAX_RESULT_BYTES / 2 - 2048]);
+            futures.begin(id).unwrap().keep(Ok(large));
         }
-        let kept = answers.kept();
-        assert!(!kept.by_id.contains_key("a") && kept.by_id.len() == 2);
+        let table = futures.table();
+        assert!(!table.by_id.contains_key("a") && table.by_id.len() == 2);
     }
 }

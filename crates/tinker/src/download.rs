@@ -9,10 +9,10 @@ use tina_http::{HttpError, now};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tina_proto::version::hex;
 
-use crate::{calls::Answer, listing::date, service::Service, store::TinkerPath};
+use crate::{calls::Reply, listing::date, service::Service, store::TinkerPath};
 
 /// How many seconds an address is valid.
-const GOOD_FOR: u64 = 3600;
+const URL_TTL_SECONDS: u64 = 3600;
 
 /// Signs addresses with a random key that only this process has.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Service {
     /// this server.
     pub(crate) fn addresses(&self, place: &TinkerPath, server: &str) -> Result<Value, HttpError> {
         self.store.about(place)?;
-        let expires = now() + GOOD_FOR;
+        let expires = now() + URL_TTL_SECONDS;
         let address = |file: &'static str| {
             let kind = place.kind.folder();
             let path = format!("{expires}/{}/{kind}/{}/{file}", place.run, place.name);
@@ -47,7 +47,7 @@ impl Service {
     }
 
     /// Returns a checkpoint's file if the address was signed.
-    pub(crate) fn file(&self, signature: &str, path: &str) -> Result<Answer, HttpError> {
+    pub(crate) fn file(&self, signature: &str, path: &str) -> Result<Reply, HttpError> {
         let refused = || HttpError::new(403, "this address isn't good, or not any more");
         let expected = self.signer.sign(path);
         if !bool::from(expected.as_bytes().ct_eq(signature.as_bytes())) {
@@ -63,7 +63,7 @@ impl Service {
         let folder = self.store.folder(&TinkerPath::checked(run, kind, name)?);
         let bytes = fs::read(folder.join(file));
         bytes
-            .map(Answer::File)
+            .map(Reply::File)
             .map_err(|_| HttpError::new(404, "this checkpoint is gone"))
     }
 }

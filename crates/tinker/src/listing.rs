@@ -6,7 +6,7 @@ use tina_model::LoraModule;
 
 use crate::{
     service::Service,
-    store::{About, TinkerPath},
+    store::{CheckpointInfo, TinkerPath},
 };
 
 impl Service {
@@ -42,7 +42,7 @@ impl Service {
     }
 
     fn listed(&self, run: &str) -> Vec<Value> {
-        let one = |(place, about, bytes): (TinkerPath, About, u64)| {
+        let one = |(place, about, bytes): (TinkerPath, CheckpointInfo, u64)| {
             json!({
                 "checkpoint_id": format!("{}/{}", place.kind.folder(), place.name),
                 "checkpoint_type": place.kind.names().0,

@@ -12,22 +12,22 @@ use tina_trainer::{Output, TrainingSequence};
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
-    calls::{Answer, Order, Promise},
+    calls::{CallQueue, Promise, Reply},
     loss::NamedLoss,
-    record::Record,
+    record::StepJournal,
     sequences,
     service::Service,
-    store::{About, SaveKind, TinkerPath},
+    store::{CheckpointInfo, SaveKind, TinkerPath},
     training::{AdamParams, TrainingRun},
     wire,
 };
 
 /// How long calls wait for a missing one before them. A client sends the calls of a model one after
 /// the other. If one is missing, it failed before it was sent, and its caller knows that.
-const GAP: Duration = Duration::from_secs(10);
+const MISSING_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum Operation {
     Pass {
         data: Vec<wire::Datum>,
         loss: NamedLoss,
@@ -41,46 +41,46 @@ pub(crate) enum Work {
     },
     Save {
         place: TinkerPath,
-        about: About,
+        about: CheckpointInfo,
         overwrite: bool,
     },
     Snapshot {
         sampler: String,
-        about: About,
+        about: CheckpointInfo,
     },
     /// The client has got the reason already. The call only uses up its number.
     Refused(HttpError),
 }
 
 /// The call's number among those of the model, what to do, and the promise to answer.
-pub(crate) type Call = (u64, Work, Promise);
+pub(crate) type QueuedCall = (u64, Operation, Promise);
 
 /// Makes a model and executes its calls, until nobody can send any more.
 pub(crate) async fn train(
     service: Arc<Service>,
     id: String,
     make: impl FnOnce() -> Result<TrainingRun, HttpError> + Send + 'static,
-    (created, answer): (Promise, Value),
-    mut inbox: mpsc::UnboundedReceiver<Call>,
+    (created, reply): (Promise, Value),
+    mut inbox: mpsc::UnboundedReceiver<QueuedCall>,
 ) {
     let (host, name) = (Arc::clone(&service), id.clone());
     let make = move || {
         let training = make()?;
         let config = host.store.config(&name, training.lora())?;
-        Ok((training, Record::new(host.store.run(&name), config)))
+        Ok((training, StepJournal::new(host.store.run(&name), config)))
     };
     let mut model = match compute(&service, make).await.flatten() {
         Ok(made) => made,
-        Err(fault) => {
+        Err(error) => {
             service.forget_model(&id);
             while let Ok((_, _, promise)) = inbox.try_recv() {
-                promise.keep(Err(fault.clone()));
+                promise.keep(Err(error.clone()));
             }
-            return created.keep(Err(fault));
+            return created.keep(Err(error));
         }
     };
-    created.keep(Ok(Answer::Json(answer)));
-    let mut order = Order::<(Work, Promise)>::new();
+    created.keep(Ok(Reply::Json(reply)));
+    let mut order = CallQueue::<(Operation, Promise)>::new();
     loop {
         while let Some((work, promise)) = order.pop() {
             let host = Arc::clone(&service);
@@ -93,15 +93,15 @@ pub(crate) async fn train(
                     model = back;
                     promise.keep(result);
                 }
-                Err(fault) => {
+                Err(error) => {
                     service.forget_model(&id);
-                    return promise.keep(Err(fault));
+                    return promise.keep(Err(error));
                 }
             }
         }
         let call = match order.missing() {
             None => inbox.recv().await,
-            Some(number) => match timeout(GAP, inbox.recv()).await {
+            Some(number) => match timeout(MISSING_CALL_TIMEOUT, inbox.recv()).await {
                 Ok(call) => call,
                 Err(_) => {
                     tracing::warn!(model = %id, number, "a call never came; later calls go on without it");
@@ -132,12 +132,12 @@ async fn compute<T: Send + 'static>(
     done.map_err(HttpError::internal)
 }
 
-impl Work {
+impl Operation {
     fn make(
         self,
-        (training, record): &mut (TrainingRun, Record),
+        (training, record): &mut (TrainingRun, StepJournal),
         service: &Service,
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<Reply, HttpError> {
         let json = match self {
             Self::Pass {
                 data,
@@ -151,7 +151,7 @@ impl Work {
                 let sequences = data.iter().enumerate().map(read);
                 let data = sequences.collect::<Result<Vec<_>, _>>()?;
                 let output = training.forward_backward(&data, &loss.loss, forward_only)?;
-                return Ok(Answer::Proto(answer(&data, &output).encode_to_vec()));
+                return Ok(Reply::Proto(reply(&data, &output).encode_to_vec()));
             }
             Self::Step(params) => {
                 let (update, metrics) = training.step(params)?;
@@ -174,7 +174,7 @@ impl Work {
             } => {
                 let weights = training.save(place.kind == SaveKind::Training)?;
                 let updates = weights.optimiser.as_ref().map_or(0, |of| of.0);
-                let about = About { updates, ..about };
+                let about = CheckpointInfo { updates, ..about };
                 let folder = service.store.folder(&place);
                 service.store.write(&folder, &weights, &about, overwrite)?;
                 let (_, call) = place.kind.names();
@@ -190,13 +190,13 @@ impl Work {
                 json!({"type": "save_weights_for_sampler", "sampling_session_id": sampler})
             }
         };
-        Ok(Answer::Json(json))
+        Ok(Reply::Json(json))
     }
 }
 
 /// The log-probs in the form that the SDK reads: those of all sequences in a row, and the offset of
 /// each sequence.
-fn answer(data: &[TrainingSequence], output: &Output) -> wire::ForwardBackwardOutput {
+fn reply(data: &[TrainingSequence], output: &Output) -> wire::ForwardBackwardOutput {
     let (mut bytes, mut offsets) = (Vec::new(), 0i64.to_le_bytes().to_vec());
     for logprobs in &output.logprobs {
         bytes.extend(wire::f32_bytes(logprobs));

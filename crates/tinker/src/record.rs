@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// A model's journal. It only serves to show curves, so a model can do without.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct StepJournal {
     folder: PathBuf,
     config: String,
     journal: Option<Journal>,
@@ -26,7 +26,7 @@ pub(crate) struct Record {
     step: u64,
 }
 
-impl Record {
+impl StepJournal {
     /// `folder` is the model's folder, and `config` is written into it.
     pub(crate) fn new(folder: PathBuf, config: String) -> Self {
         let now = Instant::now();
@@ -72,7 +72,7 @@ impl Record {
     }
 }
 
-impl Drop for Record {
+impl Drop for StepJournal {
     fn drop(&mut self) {
         // Without this file the run counts as ended.
         let _ = fs::remove_file(self.folder.join(ADDRESS_FILE));

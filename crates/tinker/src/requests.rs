@@ -12,19 +12,19 @@ pub(crate) struct CreateModel {
     pub(crate) model_seq_id: u64,
     pub(crate) base_model: String,
     #[serde(default)]
-    pub(crate) lora_config: LoraAsked,
+    pub(crate) lora_config: LoraRequest,
 }
 
 #[derive(Deserialize)]
 #[serde(default)]
-pub(crate) struct LoraAsked {
+pub(crate) struct LoraRequest {
     pub(crate) rank: usize,
     pub(crate) seed: Option<u64>,
     pub(crate) train_mlp: bool,
     pub(crate) train_attn: bool,
 }
 
-impl Default for LoraAsked {
+impl Default for LoraRequest {
     fn default() -> Self {
         Self {
             rank: 32,

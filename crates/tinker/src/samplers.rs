@@ -16,7 +16,7 @@ use tina_proto::{
 use tina_serve::engines::EngineHandle;
 
 use crate::{
-    calls::Answer,
+    calls::Reply,
     requests::EndedSamples,
     service::{POLL, SNAPSHOTS, Service},
     wire,
@@ -31,11 +31,11 @@ const CLONE: u64 = 1_000_000_000;
 
 /// The body of `asample`.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Ask {
+pub(crate) struct SampleRequest {
     pub(crate) sampling_session_id: String,
     pub(crate) seq_id: u64,
     pub(crate) num_samples: u32,
-    prompt: Prompt,
+    prompt: ModelInput,
     #[serde(default)]
     sampling_params: Params,
     #[serde(default)]
@@ -47,7 +47,7 @@ pub(crate) struct Ask {
 }
 
 #[derive(Debug, Deserialize)]
-struct Prompt {
+struct ModelInput {
     chunks: Vec<Chunk>,
 }
 
@@ -77,7 +77,7 @@ enum Stop {
     Texts(Vec<String>),
 }
 
-impl Ask {
+impl SampleRequest {
     /// The checked prompt and sampling parameters.
     pub(crate) fn plan(&self, service: &Service) -> Result<(Vec<u32>, SamplingParams), HttpError> {
         let refuse = |problem: String| Err(HttpError::refused(problem));
@@ -105,9 +105,9 @@ impl Ask {
         if let Some(id) = prompt.iter().find(|id| **id as usize >= vocabulary) {
             return refuse(format!("token id {id} in a vocabulary of {vocabulary}"));
         }
-        let asked = &self.sampling_params;
+        let request = &self.sampling_params;
         let ends = || service.served.format.text.stop_token_ids.clone();
-        let (stop_token_ids, stop) = match &asked.stop {
+        let (stop_token_ids, stop) = match &request.stop {
             None => (ends(), Vec::new()),
             Some(Stop::Ids(ids)) => (ids.clone(), Vec::new()),
             Some(Stop::Text(text)) => (ends(), vec![text.clone()]),
@@ -120,9 +120,9 @@ impl Ask {
             return refuse(format!("stop: {MAX_STOPS} at most, and none of them empty"));
         }
         let distribution = Distribution {
-            temperature: asked.temperature.unwrap_or(1.0),
-            top_p: asked.top_p.unwrap_or(1.0),
-            top_k: asked.top_k.unwrap_or(-1).max(0) as u32,
+            temperature: request.temperature.unwrap_or(1.0),
+            top_p: request.top_p.unwrap_or(1.0),
+            top_k: request.top_k.unwrap_or(-1).max(0) as u32,
             min_p: 0.0,
         };
         let checked = distribution.check().map_err(ModelError::from);
@@ -132,7 +132,7 @@ impl Ask {
             top_p: distribution.top_p,
             top_k: distribution.top_k,
             min_p: distribution.min_p,
-            max_tokens: asked.max_tokens.unwrap_or(room).clamp(1, room),
+            max_tokens: request.max_tokens.unwrap_or(room).clamp(1, room),
             stop_token_ids,
             stop,
             form: String::new(),
@@ -154,11 +154,11 @@ impl Ask {
     }
 
     /// Samples completions, and computes the prompt's log-probs if the client wants them.
-    pub(crate) async fn answer(
+    pub(crate) async fn reply(
         &self,
         service: &Arc<Service>,
         (prompt, params): (Vec<u32>, SamplingParams),
-    ) -> Result<Answer, HttpError> {
+    ) -> Result<Reply, HttpError> {
         let adapter = service.adapter_of(&self.sampling_session_id)?;
         let engine = service.engines.get(adapter).await?;
         let (prompts, key) = (std::slice::from_ref(&prompt), self.key(&prompt));
@@ -177,12 +177,13 @@ impl Ask {
             response.sequences.push(sequence(&completion, ranked));
         }
         if self.prompt_logprobs == Some(true) || self.topk_prompt_logprobs > 0 {
-            self.look_at(&prompt, &engine, &mut response).await?;
+            self.add_prompt_logprobs(&prompt, &engine, &mut response)
+                .await?;
         }
-        Ok(Answer::Proto(response.encode_to_vec()))
+        Ok(Reply::Proto(response.encode_to_vec()))
     }
 
-    async fn look_at(
+    async fn add_prompt_logprobs(
         &self,
         prompt: &[u32],
         engine: &EngineHandle,
@@ -230,17 +231,17 @@ impl Service {
 
     /// Which samples of a sampler have ended since the client last asked. This saves it from asking
     /// for each one.
-    pub(crate) async fn ended_samples(&self, asked: EndedSamples) -> Value {
-        let prefix = format!("{}#", asked.target.sampling_session_id);
+    pub(crate) async fn ended_samples(&self, request: EndedSamples) -> Value {
+        let prefix = format!("{}#", request.target.sampling_session_id);
         let is_its = |call: &str| {
             let number = call.strip_prefix(&prefix).map(str::parse::<u64>);
-            matches!(number, Some(Ok(number)) if number / CLONE == asked.target.cloned_sampler_id)
+            matches!(number, Some(Ok(number)) if number / CLONE == request.target.cloned_sampler_id)
         };
-        let most = match asked.timeout.map(Duration::try_from_secs_f64) {
+        let most = match request.timeout.map(Duration::try_from_secs_f64) {
             Some(Ok(most)) => most.min(POLL),
             _ => POLL,
         };
-        let (ended, cursor) = self.answers.ended(asked.prev_cursor, most, is_its).await;
+        let (ended, cursor) = self.futures.ended(request.prev_cursor, most, is_its).await;
         let completion = |(id, bytes)| json!({"state": "finished", "request_id": id, "response_payload_uncompressed_size": bytes});
         json!({"completions": ended.into_iter().map(completion).collect::<Vec<_>>(), "cursor": cursor})
     }

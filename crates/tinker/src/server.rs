@@ -19,7 +19,7 @@ use tina_net::{
 
 use crate::{
     ServeError,
-    calls::Answer,
+    calls::Reply,
     requests::{field, read, unsupported},
     service::{Host, Service},
     store::{SaveKind, TinkerPath, expiry},
@@ -50,7 +50,7 @@ pub async fn serve(
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(SESSION_CHECK).await;
-            checked.end_silent();
+            checked.end_idle_sessions();
         }
     });
     Ok(tina_http::serve(listener, |admission| {
@@ -136,17 +136,17 @@ type Json = Result<Value, HttpError>;
 
 /// A POST route. `f` turns the body into JSON.
 fn call(f: fn(&Arc<Service>, &[u8]) -> Json) -> MethodRouter<Arc<Service>> {
-    post(async move |State(api): Api, body: Bytes| f(&api, &body).map(Answer::Json))
+    post(async move |State(api): Api, body: Bytes| f(&api, &body).map(Reply::Json))
 }
 
 /// A GET route whose answer is JSON.
 fn show(f: fn(&Service) -> Json) -> MethodRouter<Arc<Service>> {
-    get(async move |State(api): Api| f(&api).map(Answer::Json))
+    get(async move |State(api): Api| f(&api).map(Reply::Json))
 }
 
 /// A GET route whose path names what is asked for.
 fn show_one(f: fn(&Service, &str) -> Json) -> MethodRouter<Arc<Service>> {
-    get(async move |State(api): Api, Path(name): Path<String>| f(&api, &name).map(Answer::Json))
+    get(async move |State(api): Api, Path(name): Path<String>| f(&api, &name).map(Reply::Json))
 }
 
 /// The SDK asks for this before anything else.
@@ -158,19 +158,19 @@ fn client_config() -> Value {
     })
 }
 
-async fn finish_session(State(api): Api, Path(id): Path<String>) -> Answer {
+async fn finish_session(State(api): Api, Path(id): Path<String>) -> Reply {
     api.finish_session(&id);
-    Answer::Json(json!({}))
+    Reply::Json(json!({}))
 }
 
-type Answered = Result<Answer, HttpError>;
+type ReplyResult = Result<Reply, HttpError>;
 
-async fn retrieve(State(api): Api, body: Bytes) -> Answered {
+async fn retrieve(State(api): Api, body: Bytes) -> ReplyResult {
     api.retrieve(&field(&body, "request_id")?).await
 }
 
-async fn retrieve_ended(State(api): Api, body: Bytes) -> Answered {
-    Ok(Answer::Json(api.ended_samples(read(&body)?).await))
+async fn retrieve_ended(State(api): Api, body: Bytes) -> ReplyResult {
+    Ok(Reply::Json(api.ended_samples(read(&body)?).await))
 }
 
 /// The path of a checkpoint: its run, kind and name.
@@ -180,25 +180,27 @@ fn place(Path((run, kind, name)): &Named) -> Result<TinkerPath, HttpError> {
     TinkerPath::checked(run, kind, name)
 }
 
-async fn remove(State(api): Api, named: Named) -> Answered {
+async fn remove(State(api): Api, named: Named) -> ReplyResult {
     api.store.remove(&place(&named)?)?;
-    Ok(Answer::Json(json!({})))
+    Ok(Reply::Json(json!({})))
 }
 
-async fn expire(State(api): Api, named: Named, body: Bytes) -> Answered {
-    let asked: Value = read(&body)?;
-    let expires = asked["ttl_seconds"].as_u64().map(|ttl| expiry(now(), ttl));
+async fn expire(State(api): Api, named: Named, body: Bytes) -> ReplyResult {
+    let request: Value = read(&body)?;
+    let expires = request["ttl_seconds"]
+        .as_u64()
+        .map(|ttl| expiry(now(), ttl));
     api.store.expire(&place(&named)?, expires)?;
-    Ok(Answer::Json(json!({})))
+    Ok(Reply::Json(json!({})))
 }
 
-async fn addresses(State(api): Api, named: Named, request: Request) -> Answered {
+async fn addresses(State(api): Api, named: Named, request: Request) -> ReplyResult {
     let host = host_of(&request).unwrap_or("localhost");
     let server = format!("{}://{host}", api.scheme);
-    api.addresses(&place(&named)?, &server).map(Answer::Json)
+    api.addresses(&place(&named)?, &server).map(Reply::Json)
 }
 
-async fn download(State(api): Api, Path((signature, path)): Path<(String, String)>) -> Answered {
+async fn download(State(api): Api, Path((signature, path)): Path<(String, String)>) -> ReplyResult {
     api.file(&signature, &path)
 }
 
@@ -212,7 +214,7 @@ async fn elsewhere(uri: Uri) -> HttpError {
     HttpError::new(404, problem)
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for Reply {
     fn into_response(self) -> Response {
         match self {
             Self::Json(json) => typed(200, "application/json", json.to_string()),

@@ -21,18 +21,18 @@ use tokio::{
 };
 
 use crate::{
-    calls::{Answer, Answers},
+    calls::{Futures, Reply},
     download::Signer,
-    models::{self, Call, Work},
+    models::{self, Operation, QueuedCall},
     requests::{CreateModel, CreateSampler, LoadWeights, ModelCall, Save, Step, read, unsupported},
-    samplers::{Ask, MAX_SAMPLES},
-    store::{About, Checkpoints, SaveKind, TinkerPath, expiry},
+    samplers::{MAX_SAMPLES, SampleRequest},
+    store::{CheckpointInfo, Checkpoints, SaveKind, TinkerPath, expiry},
     training::TrainingRun,
     wire,
 };
 
 /// A session ends after this time without a request.
-const SILENCE: Duration = Duration::from_secs(600);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many snapshots without a name a session keeps.
 pub(crate) const SNAPSHOTS: usize = 16;
 /// How long a request waits for a result before the client has to ask again.
@@ -50,13 +50,13 @@ pub struct Host {
 }
 
 struct Session {
-    heard: Instant,
+    last_seen: Instant,
     /// Samplers without a name, oldest first.
     snapshots: VecDeque<String>,
 }
 
-struct Model {
-    calls: mpsc::UnboundedSender<Call>,
+struct ModelHandle {
+    calls: mpsc::UnboundedSender<QueuedCall>,
     lora: LoraConfig,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct Sampler {
 #[derive(Default)]
 pub(crate) struct State {
     sessions: HashMap<String, Session>,
-    models: HashMap<String, Model>,
+    models: HashMap<String, ModelHandle>,
     pub(crate) samplers: HashMap<String, Sampler>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct Service {
     /// Only one training pass is computed at a time.
     pub(crate) training: Semaphore,
     pub(crate) signer: Signer,
-    pub(crate) answers: Arc<Answers>,
+    pub(crate) futures: Arc<Futures>,
     pub(crate) names: Vec<String>,
     /// `http` or `https`, as clients see this server.
     pub(crate) scheme: &'static str,
@@ -100,7 +100,7 @@ impl Service {
             served,
             training: Semaphore::new(1),
             signer: Signer::new()?,
-            answers: Arc::default(),
+            futures: Arc::default(),
             names: host.names,
             scheme,
             state: Mutex::default(),
@@ -111,10 +111,10 @@ impl Service {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn retrieve(&self, id: &str) -> Result<Answer, HttpError> {
-        match self.answers.wait(id, POLL).await {
-            Ok(Some(answer)) => Ok((*answer).clone()),
-            Ok(None) => Ok(Answer::Json(
+    pub(crate) async fn retrieve(&self, id: &str) -> Result<Reply, HttpError> {
+        match self.futures.wait(id, POLL).await {
+            Ok(Some(reply)) => Ok((*reply).clone()),
+            Ok(None) => Ok(Reply::Json(
                 json!({"type": "try_again", "request_id": id, "queue_state": "active"}),
             )),
             Err(()) => Err(HttpError::new(
@@ -137,7 +137,7 @@ impl Service {
     pub(crate) fn create_session(&self) -> Value {
         let id = format!("s{:016x}", RandomState::new().build_hasher().finish());
         let session = Session {
-            heard: Instant::now(),
+            last_seen: Instant::now(),
             snapshots: VecDeque::new(),
         };
         self.state().sessions.insert(id.clone(), session);
@@ -149,15 +149,15 @@ impl Service {
 
     pub(crate) fn heartbeat(&self, id: &str) -> Result<Value, HttpError> {
         match self.state().sessions.get_mut(id) {
-            Some(session) => session.heard = Instant::now(),
+            Some(session) => session.last_seen = Instant::now(),
             None => return Err(HttpError::new(410, format!("session {id} is over"))),
         }
         Ok(json!({"type": "session_heartbeat"}))
     }
 
-    pub(crate) fn end_silent(&self) {
+    pub(crate) fn end_idle_sessions(&self) {
         let mut state = self.state();
-        let is_silent = |session: &Session| session.heard.elapsed() > SILENCE;
+        let is_silent = |session: &Session| session.last_seen.elapsed() > SESSION_TIMEOUT;
         let silent = state.sessions.iter().filter(|(_, one)| is_silent(one));
         let silent: Vec<String> = silent.map(|(id, _)| id.clone()).collect();
         silent.iter().for_each(|id| self.end(&mut state, id));
@@ -190,9 +190,12 @@ impl Service {
         )))
     }
 
-    pub(crate) fn create_model(self: &Arc<Self>, asked: &CreateModel) -> Result<Value, HttpError> {
-        self.known(&asked.base_model)?;
-        let wanted = &asked.lora_config;
+    pub(crate) fn create_model(
+        self: &Arc<Self>,
+        request: &CreateModel,
+    ) -> Result<Value, HttpError> {
+        self.known(&request.base_model)?;
+        let wanted = &request.lora_config;
         let module = |module: &LoraModule| match module {
             LoraModule::Gate | LoraModule::Up | LoraModule::Down => wanted.train_mlp,
             _ => wanted.train_attn,
@@ -204,24 +207,24 @@ impl Service {
             rslora: false,
             target_modules: LoraModule::ALL.into_iter().filter(module).collect(),
         };
-        let seed = wanted.seed.unwrap_or(asked.model_seq_id);
+        let seed = wanted.seed.unwrap_or(request.model_seq_id);
         let (shape, decoder) = (lora.clone(), Arc::clone(&self.served.decoder));
         let make = move || TrainingRun::new(decoder, &shape, seed);
-        self.begin(&asked.session_id, asked.model_seq_id, lora, None, make)
+        self.begin(&request.session_id, request.model_seq_id, lora, None, make)
     }
 
     pub(crate) fn load_weights(self: &Arc<Self>, body: &[u8]) -> Result<Value, HttpError> {
-        let asked: LoadWeights = read(body)?;
-        let place = asked.path.parse::<TinkerPath>();
-        let (Some(session), Some(number)) = (&asked.session_id, asked.model_seq_id) else {
-            let optimiser = asked.optimizer;
-            let work = place.map(|place| Work::Load { place, optimiser });
+        let request: LoadWeights = read(body)?;
+        let place = request.path.parse::<TinkerPath>();
+        let (Some(session), Some(number)) = (&request.session_id, request.model_seq_id) else {
+            let optimiser = request.optimizer;
+            let work = place.map(|place| Operation::Load { place, optimiser });
             return self.send(&read(body)?, work);
         };
-        let (weights, _) = self.store.read(&place?, asked.optimizer)?;
+        let (weights, _) = self.store.read(&place?, request.optimizer)?;
         let (lora, decoder) = (weights.lora.clone(), Arc::clone(&self.served.decoder));
         let make = move || TrainingRun::load(decoder, &weights);
-        self.begin(session, number, lora, Some(&asked.path), make)
+        self.begin(session, number, lora, Some(&request.path), make)
     }
 
     /// Begins a model. Its name is the one that the client expects.
@@ -236,16 +239,16 @@ impl Service {
         self.heartbeat(session)?;
         let id = format!("{session}:train:{number}");
         let call = format!("{id}#0");
-        if let Some(promise) = self.answers.begin(&call) {
+        if let Some(promise) = self.futures.begin(&call) {
             let (calls, inbox) = mpsc::unbounded_channel();
-            let model = Model { calls, lora };
+            let model = ModelHandle { calls, lora };
             self.state().models.insert(id.clone(), model);
-            let answer = match path {
+            let reply = match path {
                 Some(path) => json!({"type": "load_weights", "model_id": id, "path": path}),
                 None => json!({"type": "create_model", "model_id": id}),
             };
             let (service, id) = (Arc::clone(self), id.clone());
-            tokio::spawn(models::train(service, id, make, (promise, answer), inbox));
+            tokio::spawn(models::train(service, id, make, (promise, reply), inbox));
         }
         Ok(json!({"request_id": call, "model_id": id}))
     }
@@ -267,16 +270,20 @@ impl Service {
 
     /// Passes a call to its model, once. A refused call is passed on too: it uses up its number,
     /// and without it the model would wait before it makes later calls.
-    fn send(&self, call: &ModelCall, work: Result<Work, HttpError>) -> Result<Value, HttpError> {
+    fn send(
+        &self,
+        call: &ModelCall,
+        work: Result<Operation, HttpError>,
+    ) -> Result<Value, HttpError> {
         let (model, number) = (&*call.model_id, call.seq_id);
         let call = format!("{model}#{number}");
         let refusal = work.as_ref().err().cloned();
-        let work = work.unwrap_or_else(Work::Refused);
+        let work = work.unwrap_or_else(Operation::Refused);
         let calls = match self.state().models.get(model) {
             Some(model) => model.calls.clone(),
             None => return Err(no_model(model)),
         };
-        if let Some(promise) = self.answers.begin(&call) {
+        if let Some(promise) = self.futures.begin(&call) {
             calls
                 .send((number, work, promise))
                 .map_err(|_| no_model(model))?;
@@ -288,52 +295,52 @@ impl Service {
     }
 
     pub(crate) fn forward_backward(&self, body: &[u8]) -> Result<Value, HttpError> {
-        let asked = wire::ForwardBackwardRequest::decode(body);
-        let asked = asked.map_err(|error| HttpError::new(422, error.to_string()))?;
+        let request = wire::ForwardBackwardRequest::decode(body);
+        let request = request.map_err(|error| HttpError::new(422, error.to_string()))?;
         let call = ModelCall {
-            model_id: asked.model_id.clone(),
-            seq_id: asked.seq_id.max(0) as u64,
+            model_id: request.model_id.clone(),
+            seq_id: request.seq_id.max(0) as u64,
         };
-        let work = asked.loss().map(|loss| Work::Pass {
+        let work = request.loss().map(|loss| Operation::Pass {
             loss,
-            data: asked.data,
-            forward_only: asked.forward_only,
+            data: request.data,
+            forward_only: request.forward_only,
         });
         self.send(&call, work)
     }
 
     pub(crate) fn optim_step(&self, body: &[u8]) -> Result<Value, HttpError> {
-        let work = read::<Step>(body).map(|step| Work::Step(step.adam_params));
+        let work = read::<Step>(body).map(|step| Operation::Step(step.adam_params));
         self.send(&read(body)?, work)
     }
 
     pub(crate) fn save(&self, body: &[u8], kind: SaveKind) -> Result<Value, HttpError> {
         let call: ModelCall = read(body)?;
-        let work = read(body).and_then(|asked| self.saving(&call.model_id, asked, kind));
+        let work = read(body).and_then(|request| self.saving(&call.model_id, request, kind));
         self.send(&call, work)
     }
 
-    fn saving(&self, model: &str, asked: Save, kind: SaveKind) -> Result<Work, HttpError> {
-        if asked.age_encryption_recipients.is_some() {
+    fn saving(&self, model: &str, request: Save, kind: SaveKind) -> Result<Operation, HttpError> {
+        if request.age_encryption_recipients.is_some() {
             return Err(unsupported("encrypted files"));
         }
         let created = now();
-        let about = About {
+        let about = CheckpointInfo {
             base_model: self.names.first().cloned().unwrap_or_default(),
             updates: 0,
             created,
-            expires: asked.ttl_seconds.map(|ttl| expiry(created, ttl)),
-            user_metadata: asked.user_metadata,
+            expires: request.ttl_seconds.map(|ttl| expiry(created, ttl)),
+            user_metadata: request.user_metadata,
         };
-        match (&asked.path, asked.sampling_session_seq_id) {
-            (Some(name), _) => Ok(Work::Save {
+        match (&request.path, request.sampling_session_seq_id) {
+            (Some(name), _) => Ok(Operation::Save {
                 place: TinkerPath::checked(model, kind.folder(), name)?,
                 about,
-                overwrite: asked.overwrite,
+                overwrite: request.overwrite,
             }),
             (None, Some(number)) if kind == SaveKind::Sampler => {
                 let (session, _) = model.split_once(":train:").ok_or_else(|| no_model(model))?;
-                Ok(Work::Snapshot {
+                Ok(Operation::Snapshot {
                     sampler: format!("{session}:sample:{number}"),
                     about,
                 })
@@ -366,9 +373,9 @@ impl Service {
         }
     }
 
-    pub(crate) fn create_sampler(&self, asked: CreateSampler) -> Result<Value, HttpError> {
-        self.heartbeat(&asked.session_id)?;
-        let folder = match (&asked.model_path, &asked.base_model) {
+    pub(crate) fn create_sampler(&self, request: CreateSampler) -> Result<Value, HttpError> {
+        self.heartbeat(&request.session_id)?;
+        let folder = match (&request.model_path, &request.base_model) {
             (Some(path), _) => {
                 let place: TinkerPath = path.parse()?;
                 self.store.about(&place)?;
@@ -380,32 +387,31 @@ impl Service {
             }
             (None, None) => return Err(HttpError::new(422, "base_model or model_path is missing")),
         };
-        let (session, number) = (&asked.session_id, asked.sampling_session_seq_id);
+        let (session, number) = (&request.session_id, request.sampling_session_seq_id);
         let id = format!("{session}:sample:{number}");
         let sampler = Sampler {
             folder,
-            path: asked.model_path,
+            path: request.model_path,
             clones: 0,
         };
         self.state().samplers.insert(id.clone(), sampler);
         Ok(json!({"type": "create_sampling_session", "sampling_session_id": id}))
     }
 
-    pub(crate) fn sample(self: &Arc<Self>, ask: Ask) -> Result<Value, HttpError> {
+    pub(crate) fn sample(self: &Arc<Self>, ask: SampleRequest) -> Result<Value, HttpError> {
         let call = format!("{}#{}", ask.sampling_session_id, ask.seq_id);
         // More samples are refused in the call's result, so they must not take memory here.
         let samples = (0..ask.num_samples.min(MAX_SAMPLES)).map(|at| format!("{call}-{at}"));
-        let answer =
-            json!({"request_id": call, "sample_sequence_ids": samples.collect::<Vec<_>>()});
+        let reply = json!({"request_id": call, "sample_sequence_ids": samples.collect::<Vec<_>>()});
         self.adapter_of(&ask.sampling_session_id)?;
-        if let Some(promise) = self.answers.begin(&call) {
+        if let Some(promise) = self.futures.begin(&call) {
             let service = Arc::clone(self);
             tokio::spawn(async move {
-                let sampled = async { ask.answer(&service, ask.plan(&service)?).await };
+                let sampled = async { ask.reply(&service, ask.plan(&service)?).await };
                 promise.keep(sampled.await);
             });
         }
-        Ok(answer)
+        Ok(reply)
     }
 }
 

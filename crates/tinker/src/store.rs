@@ -70,7 +70,7 @@ pub(crate) struct TinkerPath {
 
 /// What is written beside the weights.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct About {
+pub(crate) struct CheckpointInfo {
     pub(crate) base_model: String,
     pub(crate) updates: u64,
     /// Seconds since 1970.
@@ -189,7 +189,7 @@ impl Checkpoints {
         &self,
         folder: &Path,
         weights: &SavedTrainer,
-        about: &About,
+        about: &CheckpointInfo,
         overwrite: bool,
     ) -> Result<(), HttpError> {
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
@@ -218,7 +218,7 @@ impl Checkpoints {
         &self,
         place: &TinkerPath,
         optimiser: bool,
-    ) -> Result<(SavedTrainer, About), HttpError> {
+    ) -> Result<(SavedTrainer, CheckpointInfo), HttpError> {
         let folder = self.folder(place);
         let about = self.about(place)?;
         let missing = |error: &dyn fmt::Display| {
@@ -237,7 +237,7 @@ impl Checkpoints {
         Ok((weights, about))
     }
 
-    pub(crate) fn about(&self, place: &TinkerPath) -> Result<About, HttpError> {
+    pub(crate) fn about(&self, place: &TinkerPath) -> Result<CheckpointInfo, HttpError> {
         let text = fs::read(self.folder(place).join(ABOUT));
         let text =
             text.map_err(|_| HttpError::refused(format!("there is no checkpoint {place}")))?;
@@ -247,7 +247,7 @@ impl Checkpoints {
 
     /// Sets the time after which a checkpoint may be deleted.
     pub(crate) fn expire(&self, place: &TinkerPath, expires: Option<u64>) -> Result<(), HttpError> {
-        let about = About {
+        let about = CheckpointInfo {
             expires,
             ..self.about(place)?
         };
@@ -266,7 +266,11 @@ impl Checkpoints {
 
     /// A model's checkpoints with their sizes in bytes, oldest first. Those that have expired are
     /// deleted.
-    pub(crate) fn checkpoints(&self, run: &str, now: u64) -> Vec<(TinkerPath, About, u64)> {
+    pub(crate) fn checkpoints(
+        &self,
+        run: &str,
+        now: u64,
+    ) -> Vec<(TinkerPath, CheckpointInfo, u64)> {
         let mut found = Vec::new();
         for kind in SaveKind::ALL {
             let place = |name| TinkerPath {
