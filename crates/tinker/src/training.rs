@@ -60,7 +60,7 @@ fn explain(error: TrainError) -> HttpError {
         TrainError::InfiniteLoss(_)
         | TrainError::InfiniteGradient { .. }
         | TrainError::NoRoom { .. }
-        | TrainError::ModelHandle(ModelError::OutOfRange(_) | ModelError::Adapter(_)) => {
+        | TrainError::Model(ModelError::OutOfRange(_) | ModelError::Adapter(_)) => {
             HttpError::refused(error.to_string())
         }
         _ => HttpError::internal(error),
