@@ -11,13 +11,14 @@
 //! - [`RowFormat`] maps fields to an example. [`read_example`] converts one row, and `stream`
 //!   converts a whole source. [`Filter`] selects rows, and `template` fills in `{field}`
 //!   placeholders. [`QuestionTemplate`] applies a run's prompt template at inference time.
-//! - [`answer_kinds`]: what problems are answered with. [`instruction`]: what a model is told of it. `decisions`: what annotators said of the answers. `warnings`: what
-//!   looks wrong. [`looks`]: dates and addresses.
+//! - [`answer_kinds`] classifies the reference answers, and [`instruction`] derives a default
+//!   instruction from the result. `decisions` handles annotation exports, `warnings` reports likely
+//!   mistakes, and [`looks`] recognizes dates and addresses.
 //! - [`ToolReader`] reads function-calling conversations.
 //! - `check` validates the config before any file is read.
 //! - [`PromptRenderer`] applies the chat template and tokenizes.
-//! - `prompt_filter`: from the problems of all sources to their prompts, without repeats. `packed` keeps them in little memory,
-//!   `cache` from one command to the next.
+//! - `prompt_filter` deduplicates prompts and filters them by length. `packed` stores them
+//!   compactly, and `cache` keeps them on disk between commands.
 //! - [`sft_schedule`] builds the targets for supervised fine-tuning (SFT).
 //! - [`Dataset`] holds the tokenized prompts. [`Dataset::prompts_of_step`] depends only on the seed
 //!   and the step. `spec` resolves the sources of a config, `mixture` samples from them by weight,

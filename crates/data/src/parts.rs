@@ -157,12 +157,7 @@ impl Parts {
         conversation
             .earlier
             .splice(at..at, turns.unwrap_or_default());
-        if let Some(system) = self
-            .system
-            .as_ref()
-            .and_then(text_of)
-            .filter(|_| !has_system)
-        {
+        if !has_system && let Some(system) = self.system.as_ref().and_then(text_of) {
             conversation.earlier.insert(0, turn("system", system));
         }
         Ok(conversation)

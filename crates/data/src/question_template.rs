@@ -65,7 +65,7 @@ impl QuestionTemplate {
         self.cut(message, str::to_owned)
     }
 
-    /// The question in a message whose text went through `normalize`.
+    /// Extracts the question from a message to which `normalize` has already been applied.
     fn cut<'a>(&self, message: &'a str, normalize: impl Fn(&str) -> String) -> Option<&'a str> {
         let fill = |question| normalize(&self.fill(question));
         let (words, begin) = (fill("").len(), fill("\0").find('\0')?);

@@ -198,7 +198,8 @@ impl<R: BufRead> Records<R> {
     fn close(&mut self, text: &mut Vec<u8>, open: usize) -> Result<Option<usize>> {
         let Marks { end, lone } = self.dialect.marks(text, open + 1);
         if let (Some(end), Some(first)) = (end, lone.first()) {
-            // `"Great" film, they "message_text"` is quoted in part, `"They message_text "great" to me"` as a whole.
+            // Distinguish a partly quoted cell (`"Great" film, they "said"`) from a fully quoted
+            // one (`"They said "great" to me"`).
             let is_end = !text[*first - 1].is_ascii_whitespace()
                 && !text[*first + 1].is_ascii_alphanumeric();
             let is_fully_quoted = lone.len() % 2 == 1 || !is_end;
