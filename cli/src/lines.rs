@@ -49,7 +49,7 @@ impl Line {
             None => {
                 let names: Vec<&str> = self.0.keys().map(String::as_str).collect();
                 format!(
-                    "there is no {name:?}, {wanted}; the line has {}",
+                    "missing field {name:?} ({wanted}); the line has {}",
                     names.join(", ")
                 )
             }
@@ -64,7 +64,7 @@ impl Line {
 
     pub(crate) fn completion(&self) -> Result<String, String> {
         self.text("completion")?
-            .ok_or_else(|| self.wrong("completion", "the text to judge"))
+            .ok_or_else(|| self.wrong("completion", "the text to score"))
     }
 
     /// Reads the reference answer from the `gold` field. A list means that any of its items is
@@ -74,7 +74,7 @@ impl Line {
             Some(Value::String(text)) => return Ok(ReferenceAnswer::read(text)),
             value => value.and_then(answers),
         };
-        let wanted = "the right answer as text or a number, or a list of them";
+        let wanted = "the reference answer as text or a number, or a list of them";
         let answers = answers.ok_or_else(|| self.wrong("gold", wanted))?;
         Ok(ReferenceAnswer::any_of(&answers, Comma::Unknown))
     }
@@ -95,13 +95,13 @@ impl Line {
         let id = |value| u32::try_from(whole(value)?).ok();
         let ids: Option<Vec<u32>> = items.iter().map(id).collect();
         ids.map(Some)
-            .ok_or_else(|| format!("{name:?} must hold the ids of tokens, as [1, 2]"))
+            .ok_or_else(|| format!("{name:?} must be a list of token ids, such as [1, 2]"))
     }
 
     pub(crate) fn count(&self, name: &str) -> Result<Option<usize>, String> {
         let read = |value| {
             let count = whole(value).and_then(|count| usize::try_from(count).ok());
-            count.ok_or_else(|| self.wrong(name, "a whole number"))
+            count.ok_or_else(|| self.wrong(name, "a non-negative integer"))
         };
         self.get(name).map(read).transpose()
     }
@@ -141,16 +141,16 @@ mod tests {
         for (text, word) in [
             (
                 r#"{"gold": null}"#,
-                "\"gold\" is null; it must be the right answer",
+                "\"gold\" is null; it must be the reference answer",
             ),
-            (r#"{"answer": 1}"#, "there is no \"gold\""),
+            (r#"{"answer": 1}"#, "missing field \"gold\""),
         ] {
             let error = line(text).reference().unwrap_err();
             assert!(error.contains(word), "{error}");
         }
         let error = line(r#"{"tokens": -1}"#).count("tokens").unwrap_err();
         assert!(
-            error.contains("\"tokens\" is -1; it must be a whole number"),
+            error.contains("\"tokens\" is -1; it must be a non-negative integer"),
             "{error}"
         );
         assert!(

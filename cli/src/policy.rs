@@ -131,7 +131,7 @@ impl Policy {
             (Some(source), _, _) => source.clone(),
             (None, Some(config), _) => config.model.source.clone(),
             (None, None, Some(lora)) => lora.base_model()?,
-            (None, None, None) => return Err("name a model: --model SOURCE".into()),
+            (None, None, None) => return Err("specify a model with --model SOURCE".into()),
         };
         let compute = config.as_ref().map(|config| args.compute.as_in_run(config));
         let compute = compute.as_ref().unwrap_or(&args.compute);

@@ -65,7 +65,7 @@ impl Progress {
     fn evaluation(&self, eval: &v1::EvalRecord) -> String {
         let name = || self.names.as_ref()?.get()?.get(eval.step as usize);
         match name() {
-            Some(name) => words::evaluation_of(name, "problems", eval),
+            Some(name) => words::evaluation_of(name, "examples", eval),
             None => words::evaluation(eval),
         }
     }
@@ -155,7 +155,7 @@ impl Progress {
         let seconds = eval.seconds / evaluated * f64::from(status.phase_total);
         (seconds >= LONG_STEP).then(|| {
             format!(
-                "it will take about {} to sample the {} completions of a step, and then some time to learn from them; \
+                "it will take about {} to sample the {} completions of a step, plus the time to train on them; \
                  for shorter steps, lower sampling.max_tokens or algorithm.prompts_per_step",
                 words::clock(seconds),
                 status.phase_total

@@ -156,11 +156,11 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
             match error {
                 CoordinatorError::Failed { steps: 1.., .. } => {
                     eprintln!(
-                        "Once the error below is mended, go on with: {}",
+                        "After fixing the error below, resume with: {}",
                         resume_command()
                     );
                 }
-                CoordinatorError::Interrupted(_) => eprintln!("Go on with: {}", resume_command()),
+                CoordinatorError::Interrupted(_) => eprintln!("Resume with: {}", resume_command()),
                 _ => {}
             }
             if error.is_stop() {
@@ -176,7 +176,7 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
 fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Failure> {
     if let Some(why) = &summary.unsaved {
         eprintln!(
-            "The last state of the run is only on this machine, not in run.store: {why}\n\
+            "The run's latest state is only on this machine, not in run.store: {why}\n\
              When that is fixed, save it with: {}",
             resume_command()
         );
@@ -382,7 +382,7 @@ fn tell_results(summary: &RunSummary) {
     let tell = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
         let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
         let problems = summary.problems;
-        println!("{what} on {problems} held-out problems: {before} before training, {after} after");
+        println!("{what} on {problems} held-out examples: {before} before training, {after} after");
     };
     let accuracies = [summary.accuracy_before, summary.accuracy_after];
     let is_graded = summary.reward_before.or(summary.reward_after).is_some();
@@ -398,7 +398,7 @@ fn tell_results(summary: &RunSummary) {
         tell("Accuracy", accuracies, words::percent);
     }
     if let Some(labels) = labels_text(&summary.labels) {
-        println!("Right for each label: {labels}");
+        println!("Correct per label: {labels}");
     }
 }
 

@@ -77,7 +77,7 @@ pub(crate) async fn requested(parent: Option<u32>) {
             let _interrupts = signal(SignalKind::interrupt());
             tokio::select! {
                 () = terminated => {}
-                () = parent_gone(parent) => tracing::warn!("the process that started this one has exited"),
+                () = parent_gone(parent) => tracing::warn!("the parent process has exited"),
             }
         }
     }
@@ -109,7 +109,7 @@ async fn next(kind: SignalKind) {
     let is_heard = match signal(kind) {
         Ok(mut stream) => stream.recv().await.is_some(),
         Err(error) => {
-            tracing::warn!("signals can't be watched: {error}");
+            tracing::warn!("can't install a signal handler: {error}");
             false
         }
     };

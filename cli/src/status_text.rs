@@ -156,7 +156,7 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
     lines.extend(status.evals.iter().map(words::evaluation));
     let labels = status.evals.last().map(|eval| &*eval.labels);
     if let Some(labels) = labels_text(labels.unwrap_or_default()) {
-        lines.push(format!("right for each label: {labels}"));
+        lines.push(format!("correct per label: {labels}"));
     }
 }
 

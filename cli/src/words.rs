@@ -171,7 +171,7 @@ fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
     for reward in &record.rewards {
         let mut field = format!("{} {:.2}", reward.name, reward.mean);
         if reward.not_judged > 0 {
-            field += &format!(" [{} not judged]", reward.not_judged);
+            field += &format!(" [{} unscored]", reward.not_judged);
         }
         fields.push(field);
     }
@@ -181,7 +181,7 @@ fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
 /// Formats the duration of each phase of a step, which doesn't fit on the step's own line.
 pub(crate) fn step_timing(record: &v1::StepRecord) -> String {
     format!(
-        "{GAP}sample {:.1} s, score {:.2} s, learn {:.1} s, sync {:.2} s",
+        "{GAP}sample {:.1} s, score {:.2} s, train {:.1} s, sync {:.2} s",
         record.seconds_sample, record.seconds_score, record.seconds_learn, record.seconds_sync,
     )
 }
@@ -190,9 +190,10 @@ pub(crate) fn step_timing(record: &v1::StepRecord) -> String {
 /// tokens compared.
 pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
     match metrics.tokens_trained {
-        0 => "log-prob difference of learner and workers: - (no group had a signal)".to_owned(),
+        0 => "log-prob mismatch between learner and workers: - (no group had a learning signal)"
+            .to_owned(),
         tokens => format!(
-            "log-prob difference of learner and workers: at most {:.2e}, over {tokens} tokens",
+            "log-prob mismatch between learner and workers: at most {:.2e}, over {tokens} tokens",
             metrics.logprob_diff_max
         ),
     }
@@ -204,7 +205,7 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
         Some(_) => format!("reward after step {}", record.step),
         None => format!("accuracy after step {}", record.step),
     };
-    evaluation_of(&what, "held-out problems", record)
+    evaluation_of(&what, "held-out examples", record)
 }
 
 /// Formats an evaluation's line. `what` is its label, and `examples` is the noun for what was
@@ -294,11 +295,11 @@ mod tests {
         assert_eq!(
             step(&record, 30, 130.0),
             "step  3/30  reward 0.125 ± 0.331  no signal 38 %  length 22.9  412 tok/s  7.6 s  $0.0012  2:10 left\n  \
-             rewards:  numeric 0.12 [2 not judged]  format 1.00"
+             rewards:  numeric 0.12 [2 unscored]  format 1.00"
         );
         assert_eq!(
             step_timing(&record),
-            "  sample 3.6 s, score 0.00 s, learn 4.0 s, sync 0.05 s"
+            "  sample 3.6 s, score 0.00 s, train 4.0 s, sync 0.05 s"
         );
         record.rewards = vec![reward("numeric", 0.125, 0)];
         assert_eq!(step(&record, 30, 130.0).lines().count(), 1);
@@ -377,7 +378,7 @@ mod tests {
         assert_fits(&evaluation(&record), &["100.0 % correct"]);
         for length in 1..250 {
             let adapter = "a".repeat(length);
-            assert_fits(&evaluation_of(&adapter, "problems", &record), &fields);
+            assert_fits(&evaluation_of(&adapter, "examples", &record), &fields);
         }
     }
 
@@ -388,7 +389,7 @@ mod tests {
         (metrics.tokens_trained, metrics.logprob_diff_max) = (12, 0.0025);
         assert_eq!(
             log_prob_difference(&metrics),
-            "log-prob difference of learner and workers: at most 2.50e-3, over 12 tokens"
+            "log-prob mismatch between learner and workers: at most 2.50e-3, over 12 tokens"
         );
     }
 

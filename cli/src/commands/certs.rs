@@ -29,13 +29,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     let folder = args.out.display();
     println!(
-        "\nIn the config of the coordinator, [cluster]:\n\
+        "\nAdd this to [cluster] in the coordinator's config:\n\
          tls_cert = \"{folder}/coordinator.pem\"\n\
          tls_key = \"{folder}/coordinator.key\"\n\
          tls_ca = \"{folder}/ca.pem\"\n\
          tls_client_ca = \"{folder}/ca.pem\"   # mutual TLS\n\
-         Copy ca.pem, worker.pem and worker.key to machines with workers. Keep {folder}/ca.key off the \
-         cluster: it can sign further certificates."
+         Copy ca.pem, worker.pem and worker.key to the worker machines. Keep {folder}/ca.key off the \
+         cluster: anyone who has it can issue certificates."
     );
     Ok(())
 }

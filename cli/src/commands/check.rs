@@ -70,24 +70,26 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             if config.learner.lr.is_none() || config.sampling.max_tokens.is_none() {
                 println!(
                     "\n# learner.lr and sampling.max_tokens, if unset, are derived from the model and the \
-                     problems; `tina data` shows them."
+                     dataset; `tina data` shows them."
                 );
             }
             if config.data.pass_rate.is_some() {
                 println!(
-                    "\n# data.pass_rate: before step 1, the base model answers every training problem a few \
-                     times, unless an earlier run measured this."
+                    "\n# data.pass_rate: before step 1, the base model is sampled a few times on every \
+                     training example, unless an earlier run cached the pass rates."
                 );
             }
             if !gpus(&config).is_empty() {
                 let found = memory(config, args);
-                let unknown = |error| format!("# Memory on GPUs: {error}");
+                let unknown = |error| format!("# GPU memory can't be estimated: {error}");
                 println!("\n{}", found.unwrap_or_else(unknown));
             }
         }
         (None, _) => match args.find.as_deref().map(RunConfig::find_keys) {
             Some(found) if found.is_empty() => {
-                return Err("no key has this text; `tina check --keys` prints all".into());
+                return Err(
+                    "no config key matches this text; `tina check --keys` lists all keys".into(),
+                );
             }
             Some(found) => print!("{found}"),
             None => print!("{}", RunConfig::reference()),
@@ -126,7 +128,7 @@ fn this_gpu() -> Result<GpuKind, Failure> {
         return Err("no GPU found".into());
     };
     Ok(GpuKind {
-        name: Some("the one here"),
+        name: Some("this machine's"),
         memory: gpu_bytes(&device).unwrap_or_default(),
         speed: Some(gpu.measure(MEASURED)?),
     })
@@ -163,7 +165,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     let found = Forecast::new(&run.config, &run.model, speed, run.lengths, sequences);
     let step = found.sampling + found.learning;
     println!(
-        "a step   {step:.2} s: sampling {:.2}, learning {:.2} (at least {:.2})",
+        "per step {step:.2} s: sampling {:.2}, training {:.2} (at least {:.2})",
         found.sampling, found.learning, found.learning_floor
     );
     let steps = run.config.run.steps;
@@ -173,7 +175,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         hourly => words::dollars(hourly * seconds / 3600.0),
     };
     println!(
-        "the run  {} in {}, {price}; without evaluations and data.pass_rate",
+        "total    {} in {}, {price}; excluding evaluations and data.pass_rate",
         words::steps(steps),
         words::clock(seconds)
     );

@@ -149,16 +149,20 @@ fn same_lines(a: &str, b: &str) -> usize {
 impl fmt::Display for Shown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, prompt, .. } = self;
-        write!(f, "\n--- problem {id} ({} tokens)\n", self.tokens)?;
+        write!(f, "\n--- example {id} ({} tokens)\n", self.tokens)?;
         match self.known {
-            LONG.. => write!(f, "[begins like the first]\n{}", &prompt[self.known..])?,
+            LONG.. => write!(
+                f,
+                "[same prefix as the first prompt]\n{}",
+                &prompt[self.known..]
+            )?,
             _ => write!(f, "{prompt}")?,
         }
         // An environment's task has no reference answer.
         if self.reference.is_empty() {
             return Ok(());
         }
-        write!(f, "\n--- right answer: {}", shown_gold(&self.reference))
+        write!(f, "\n--- reference answer: {}", shown_gold(&self.reference))
     }
 }
 
@@ -193,22 +197,22 @@ fn words(page: &Page) -> String {
         lines.extend(about(source, " (held out)"));
     }
     lines.push(format!(
-        "total: {} to train on, {} held out; steps per epoch: {:.1}, steps of the run: {}",
+        "total: {} to train on, {} held out; steps per epoch: {:.1}, total steps: {}",
         page.train, page.held_out, page.steps_per_epoch, page.steps
     ));
     let all = &page.prompt_tokens;
     lines.push(format!(
-        "prompt length in tokens: {} to {}, mean {:.1}; 50 % have at most {}, 90 % {}, 95 % {}, 99 % {}",
+        "prompt length in tokens: {} to {}, mean {:.1}; p50 {}, p90 {}, p95 {}, p99 {}",
         all.min, all.max, all.mean, all.p50, all.p90, all.p95, all.p99
     ));
     let kinds = page.answers.kinds.iter();
     if kinds.len() > 0 {
-        lines.push("right answers by kind, with the first of each:".to_owned());
+        lines.push("reference answers by kind, with the first of each:".to_owned());
     }
     lines.extend(kinds.map(|(name, kind)| format!("{:>9}  {name}: {}", kind.count, kind.example)));
     if let Some(first) = &page.answers.first_unjudged {
         lines.push(format!(
-            "reward {:?} can't judge with {} of them; the first is in problem {}, {:?}: {}; {}",
+            "reward {:?} can't score against {} of them; the first is in example {}, {:?}: {}; {}",
             first.reward,
             page.answers.unjudged,
             first.problem,
@@ -235,26 +239,31 @@ fn about(report: &SourceReport, note: &str) -> Vec<String> {
         }
     };
     count(report.rows, "rows");
-    count(report.bad, "bad, skipped");
-    count(report.filtered, "left out by data.filter");
+    count(report.bad, "invalid, skipped");
+    count(report.filtered, "dropped by data.filter");
     count(
         report.unfit_answer,
-        "left out for their answer (data.answer)",
+        "dropped for their answer (data.answer)",
     );
-    count(report.in_held_out, "left out: also in data.held_out_source");
+    count(report.in_held_out, "dropped: also in data.held_out_source");
     match report.conflicting {
-        0 => count(report.repeated, "left out: asked before"),
+        0 => count(report.repeated, "dropped: duplicate prompt"),
         other => count(
             report.repeated,
-            &format!("left out: asked before, {other} of them with another answer"),
+            &format!("dropped: duplicate prompt, {other} of them with a different answer"),
         ),
     }
     count(report.too_short, "shorter than data.min_prompt_tokens");
     count(report.too_long, "longer than data.max_prompt_tokens");
-    count(report.over_limit, "left out by data.limit");
+    count(report.over_limit, "dropped by data.limit");
     count(report.held_out, "held out");
     count(report.train, "to train on");
-    lines.extend(report.first_bad.iter().map(|row| format!("    bad: {row}")));
+    lines.extend(
+        report
+            .first_bad
+            .iter()
+            .map(|row| format!("    invalid: {row}")),
+    );
     lines.extend(report.notes().iter().map(|note| format!("    {note}")));
     if report.is_windows {
         lines.push(format!("    {WINDOWS_NOTE}"));
@@ -300,7 +309,7 @@ mod tests {
             [
                 "x.jsonl (question: \"Question\" with Body, answer: \"Answer\"), 25.0 % of the prompts",
                 "       10  rows",
-                "        2  left out: asked before, 1 of them with another answer",
+                "        2  dropped: duplicate prompt, 1 of them with a different answer",
                 "        8  to train on",
                 "    not asked: Equation, Type"
             ]

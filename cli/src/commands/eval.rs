@@ -40,7 +40,7 @@ enum Prompt {
 /// runs/NAME/evals/ID as report.json and report.md.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Suites: aime24, aime25, amc23, math500, minerva, gpqa, gsm8k, held-out (the run's own problems), or \
+Suites: aime24, aime25, amc23, math500, minerva, gpqa, gsm8k, held-out (the run's held-out examples), or \
 a .jsonl or .parquet file.
 Adapters: base (the model without an adapter), a step of the run, best, latest, or a folder in PEFT's format.")]
 pub(crate) struct Args {
@@ -156,7 +156,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
 
 /// Evaluates the remote model. A shutdown signal cancels the evaluation.
 async fn ask(rival: Rival, evaluated: Evaluated) -> Result<Vec<against::Results>, Failure> {
-    eprintln!("asking the other model");
+    eprintln!("evaluating the remote model (--against)");
     tokio::select! {
         results = tokio::task::spawn_blocking(move || rival.ask(&evaluated)) => Ok(results??),
         () = shutdown::requested(None) => Err(Stopped.into()),
@@ -181,7 +181,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     if !args.json {
         println!("\n{}", evaluated.report.markdown());
         let folder = run::shortest(&evaluated.folder);
-        println!("The report: {}/report.md", folder.display());
+        println!("Report: {}/report.md", folder.display());
     }
     let mut json = serde_json::to_value(&evaluated.report)?;
     if let Some(rival) = rival.filter(|_| !evaluated.stopped_early) {

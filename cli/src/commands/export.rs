@@ -86,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let gguf = target.is_gguf();
     if args.format == Format::Peft && (gguf || run.adapter.is_none()) {
         return Err("--format peft exports an adapter to a folder: --to must be a folder, and --adapter can't be base. \
-                    llama.cpp's convert_lora_to_gguf.py makes a GGUF file of that folder"
+                    llama.cpp's convert_lora_to_gguf.py converts that folder to GGUF"
             .into());
     }
     let form = match (args.format, gguf) {

@@ -61,7 +61,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let config = policy::run_config(&run, args.model.as_deref())?;
     let remedy = |error| {
         format!(
-            "{error}; improving needs a run that can be written to, and that nothing else trains or improves"
+            "{error}; `tina improve` needs a writable run folder that no other process is training or improving"
         )
     };
     let _lock = folder::lock(&run).map_err(remedy)?;
@@ -88,12 +88,12 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let file = run.join(CORRECTIONS_FILE);
     if config.has_environment() {
         return Err(
-            "a run with an [environment] has no held-out answers to check an improvement by".into(),
+            "a run with an [environment] can't be improved: it has no held-out reference answers to validate the result".into(),
         );
     }
     if folder::count_corrections(run) == 0 {
         let (file, run) = (file.display(), run.display());
-        return Err(format!("{file} has no corrections; `tina serve {run}` takes them, on its page or by /v1/feedback").into());
+        return Err(format!("{file} has no corrections; run `tina serve {run}` and submit some in the dashboard or to /v1/feedback").into());
     }
     let best = tina_coordinator::evaluation::adapter_folder("best", run)?;
     let compute = args.compute.as_in_run(config);
@@ -150,7 +150,7 @@ async fn learn(
     let (problems, before) = (improver.held_out_len(), improver.right_held_out().await?);
     let mut most_met = met(first);
     say(format!(
-        "before: {most_met} of {} corrections met, {before} of {problems} held-out problems right",
+        "before: {most_met} of {} corrections satisfied, {before} of {problems} held-out examples correct",
         first.len()
     ));
     let held_out = |after| HeldOut {
@@ -171,7 +171,7 @@ async fn learn(
         let answers = improver.answer_corrections()?;
         let after = improver.right_held_out().await?;
         say(format!(
-            "round {round}: {} corrections met, {after} held-out problems right",
+            "round {round}: {} corrections satisfied, {after} held-out examples correct",
             met(&answers)
         ));
         let has_passed = met(&answers) > most_met && after + args.tolerance >= before;

@@ -80,7 +80,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     match &args.writer.writer {
         Some(url) => write_config(&writer::write(args, url)?, &source, &out),
         None if writer::tools_in(&args.problems).is_some() => Err(format!(
-            "{0} lists functions, but no requests for them. A larger model can write some: tina init {0} --writer URL \
+            "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --writer URL \
              --writer-model NAME. If you have requests: tina init REQUESTS --tools {0}",
             args.problems
         )
@@ -108,7 +108,7 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
     }
     let fields = problems.report().sources.iter();
     for fields in fields.filter_map(SourceReport::fields) {
-        println!("{fields} (--question and --answer choose others)");
+        println!("{fields} (--question and --answer select other columns)");
     }
     println!("{}", problems.summary());
     for row in problems.report().first_bad() {

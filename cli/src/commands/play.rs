@@ -97,7 +97,7 @@ fn load(args: &Args) -> Result<Game, Failure> {
     };
     if !config.has_environment() {
         let name = args.target.display();
-        return Err(format!("{name} has no [environment] to play in: docs/environments.md").into());
+        return Err(format!("{name} has no [environment]; see docs/environments.md").into());
     }
     config.check_programs_and_keys(&config_file)?;
     // Processes beyond the number of episodes would stay idle.
@@ -131,7 +131,7 @@ async fn answer(engine: EngineHandle, call: ModelCall) {
                 let _ = call.answer.send(answer); // the episode may be over
             }
         }
-        Err(error) => tracing::warn!(%error, "the model can't answer"),
+        Err(error) => tracing::warn!(%error, "sampling a completion failed"),
     }
 }
 
@@ -146,7 +146,7 @@ fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
     let episode = played.completion.episode.iter();
     for (at, conversation) in episode.flat_map(|one| &one.conversations).enumerate() {
         if at > 0 {
-            text += "-- another conversation\n";
+            text += "-- next conversation\n";
         }
         for turn in &conversation.turns {
             let (own, behind) = rest.split_at(turn.sampled_tokens as usize);
@@ -159,7 +159,7 @@ fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
     text += &match (&played.answer.verdict, &played.answer.reason) {
         (Verdict::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
         (Verdict::Scored(reward), None) => format!("reward {reward}"),
-        (Verdict::NotJudged(reason), _) => format!("not judged: {reason}"),
+        (Verdict::NotJudged(reason), _) => format!("unscored: {reason}"),
     };
     for (name, value) in &played.answer.metrics {
         text += &format!(", {name} {value}");

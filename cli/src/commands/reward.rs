@@ -42,7 +42,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     if config.has_environment() {
         let name = args.config.display();
         return Err(format!(
-            "{name} has an [environment], whose program gives the reward: try `tina play {name}`"
+            "{name} has an [environment], which computes the reward itself; try `tina play {name}`"
         )
         .into());
     }

@@ -181,7 +181,7 @@ impl Talk {
         let context = text.config.max_positions;
         if prompt.len() >= context {
             return Err(format!(
-                "the prompt has {} tokens, and the model's context {context}",
+                "the prompt has {} tokens, but the model's context length is {context}",
                 prompt.len()
             )
             .into());

@@ -124,20 +124,20 @@ impl Usage {
                 message,
             ),
             (None, Ok(_)) => (
-                "Messages are not changed. Training asked like this:".to_owned(),
+                "Messages are passed on unchanged. Training used prompts like this:".to_owned(),
                 message,
             ),
             (Some(ask), Ok(template)) => {
                 let which = if ask.every_turn {
                     "Each question"
                 } else {
-                    "A question by itself"
+                    "A single-turn question"
                 };
                 let rule = match template.ask("{question}") {
                     words if words == "{question}" => "For example:".to_owned(),
                     words => {
                         format!(
-                            "{which} is asked as in training: {words:?}. Send only the question:"
+                            "{which} is wrapped in the training prompt template: {words:?}. Send only the question:"
                         )
                     }
                 };

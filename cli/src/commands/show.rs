@@ -91,8 +91,8 @@ impl OwnPage {
         };
         let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
         match serve().await {
-            Ok(url) => format!("watch it: {url}/#run={name}"),
-            Err(error) => format!("the run's web page can't be served: {error}"),
+            Ok(url) => format!("dashboard: {url}/#run={name}"),
+            Err(error) => format!("the dashboard can't be served: {error}"),
         }
     }
 

@@ -80,9 +80,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 /// Reconstructs the status from the folder of a run that has no live coordinator.
 fn ended_run(run: &Path) -> Result<v1::RunStatus, Failure> {
     let config = load_run_config(run, &[])
-        .map_err(|error| format!("{}: not a run's folder? {error}", run.display()))?;
+        .map_err(|error| format!("{}: can't be read as a run folder: {error}", run.display()))?;
     let status = of_ended_run(run, &config)?;
-    status.ok_or_else(|| format!("{}: the run hasn't begun", run.display()).into())
+    status.ok_or_else(|| format!("{}: the run hasn't started", run.display()).into())
 }
 
 fn show(status: &v1::RunStatus, json: bool) -> Result<(), Failure> {
@@ -100,7 +100,7 @@ async fn watch(channel: Channel, options: &ClientOptions, json: bool) -> Result<
     let request = Request::new(v1::WatchStatusRequest { interval_ms: 1000 });
     let mut stream = timeout(STREAM_OPEN_DEADLINE, client.watch_status(request))
         .await
-        .map_err(|_| "the coordinator doesn't answer")?
+        .map_err(|_| "the coordinator isn't responding")?
         .map_err(|status| reason(&status))?
         .into_inner();
     let mut progress = Progress::new(json);

@@ -68,8 +68,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     if config.has_environment() {
         let name = args.config.display();
         return Err(format!(
-            "{name} has an [environment], whose program asks the questions: `tina play {name}` shows what the model \
-             makes of them"
+            "{name} has an [environment], which creates the prompts itself; use `tina play {name}` to see \
+             sample episodes"
         )
         .into());
     }
@@ -141,27 +141,26 @@ fn text(report: &Report, args: &Args) -> String {
         format!("likely {low:.0} to {high:.0} %")
     };
     let (problems, samples) = (report.problems, trial.samples);
-    let mut text = format!("{problems} problems, {samples} answers each:\n");
-    let right = format!("right ({})", likely(trial.right));
+    let mut text = format!("{problems} examples, {samples} completions each:\n");
+    let right = format!("correct ({})", likely(trial.right));
     text += &line(trial.right.mean, &right);
-    let limit = format!("cut off by sampling.max_tokens = {}", trial.max_tokens);
+    let limit = format!("truncated by sampling.max_tokens = {}", trial.max_tokens);
     text += &line(trial.truncated_share, &limit);
-    text += &line(trial.unreadable_share, "unreadable: no answer was found");
+    text += &line(
+        trial.unreadable_share,
+        "unparsable: no answer could be extracted",
+    );
     if let Some(signal) = trial.groups_with_signal {
         let is_warmed_up = trial.warmup_steps > 0;
-        let when = if is_warmed_up {
-            " after the warm-up"
-        } else {
-            ""
-        };
+        let when = if is_warmed_up { " after SFT" } else { "" };
         let (likely, all) = (likely(signal), trial.completions_per_prompt);
         let what = format!(
-            "of the groups will teach what is right in the first ten steps{when} ({likely}); in the others all {all} \
-             answers are as good"
+            "of groups will give a learning signal in the first ten steps{when} ({likely}); in the others, \
+             all {all} completions score the same"
         );
         text += &line(signal.mean, &what);
     } else {
-        text += "Training would ask none of these problems: data.pass_rate leaves them out\n";
+        text += "Training would use none of these examples: data.pass_rate filters them out\n";
     }
     for shown in &report.answers {
         text += &format!("\n{shown}\n");
@@ -184,7 +183,7 @@ fn advice(advice: &Advice, args: &Args) -> String {
             let command = if changes_answers { "try" } else { "up" };
             let quoted = value.replace('\'', "'\\''");
             format!(
-                "Advice: {key} = {value}\n{reason}.\nSee what it does: tina {command} {config} --set '{key}={quoted}'"
+                "Advice: {key} = {value}\n{reason}.\nTry it with: tina {command} {config} --set '{key}={quoted}'"
             )
         }
         (Some(key), None) => format!("Advice: change {key}\n{reason}."),
@@ -195,10 +194,10 @@ fn advice(advice: &Advice, args: &Args) -> String {
 impl std::fmt::Display for Shown {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let verdict = match (self.correct, self.truncated, self.readable) {
-            (true, ..) => "right",
-            (_, true, _) => "cut off",
-            (.., false) => "unreadable",
-            _ => "wrong",
+            (true, ..) => "correct",
+            (_, true, _) => "truncated",
+            (.., false) => "unparsable",
+            _ => "incorrect",
         };
         let one_line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let question = one_line(&self.question);
@@ -216,7 +215,7 @@ impl std::fmt::Display for Shown {
         write!(f, "{question}\n  {verdict}: {answer}")?;
         match self.correct {
             true => Ok(()),
-            false => write!(f, "\n  right answer: {right}"),
+            false => write!(f, "\n  reference answer: {right}"),
         }
     }
 }

@@ -257,7 +257,7 @@ impl Runs {
         // Filtering the training set by pass rate shifts every curve, so a note points it out.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
             let problems = fs::read_to_string(run.folder.join(PROBLEMS_FILE));
-            notes.extend(problems.map(|text| format!("Problems: {text}.")));
+            notes.extend(problems.map(|text| format!("Dataset: {text}.")));
         }
         let turn = notes::transition(&steps, config);
         let about =
@@ -398,7 +398,7 @@ impl Run {
 /// The time since something was written to the journal of the run in `folder`.
 #[allow(
     clippy::disallowed_methods,
-    reason = "files have the wall clock's time"
+    reason = "file timestamps use the wall clock"
 )]
 fn age(folder: &Path) -> Duration {
     // Empty files are ignored, because merely reading the journal can create an empty WAL file.

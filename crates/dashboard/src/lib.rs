@@ -29,11 +29,11 @@ pub use server::{router, serve, serve_beside};
 #[derive(Debug, thiserror::Error)]
 pub enum PageError {
     #[error(
-        "{0}: no run was begun here (it has no run.db, or an empty one); name a run's folder, like runs/NAME, or one \
-         of runs"
+        "{0}: no run found (run.db is missing or empty); give a run's folder, such as runs/NAME, or a folder \
+             that contains runs"
     )]
     NoRun(PathBuf),
-    #[error("there is no {0}")]
+    #[error("not found: {0}")]
     Unknown(String),
     #[error(transparent)]
     Journal(#[from] JournalError),
@@ -41,7 +41,7 @@ pub enum PageError {
     Tokenizer(#[from] ModelError),
     #[error("{path}: can't be read: {source}")]
     File { path: PathBuf, source: io::Error },
-    #[error("no JSON: {0}")]
+    #[error("JSON serialization failed: {0}")]
     Json(#[from] serde_json::Error),
 }
 

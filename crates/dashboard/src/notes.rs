@@ -24,8 +24,7 @@ pub(crate) fn early_end(
         State::Running | State::Finished => return None,
     };
     let of = planned.map_or_else(String::new, |planned| format!(" of {planned}"));
-    let words =
-        last_words.map_or_else(String::new, |words| format!(" The end of its log: {words}"));
+    let words = last_words.map_or_else(String::new, |words| format!(" Last log line: {words}"));
     Some(format!(
         "{how}. Step {step}{of} is saved; the same command with --resume continues from there.{words}"
     ))

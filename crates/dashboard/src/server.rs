@@ -52,7 +52,7 @@ pub fn router(runs: Runs, admission: Admission) -> Router {
             get(async || typed(200, "text/html; charset=utf-8", document(None))),
         )
         .route("/healthz", get(async || typed(200, TEXT, "ok\n")))
-        .fallback(async |uri: Uri| HttpError::new(404, format!("there is no {}", uri.path())));
+        .fallback(async |uri: Uri| HttpError::new(404, format!("not found: {}", uri.path())));
     let closed = Router::new()
         .route("/metrics", get(metrics))
         .route("/data/runs", data("runs"))
@@ -70,7 +70,8 @@ pub fn router(runs: Runs, admission: Admission) -> Router {
 
 async fn metrics(State(runs): State<Arc<Runs>>) -> Result<Response, HttpError> {
     let text = runs.metrics();
-    let text = text.ok_or_else(|| HttpError::new(404, "no run goes on here"))?;
+    let text = text
+        .ok_or_else(|| HttpError::new(404, "no metrics: this process isn't coordinating a run"))?;
     Ok(typed(200, "text/plain; version=0.0.4", text))
 }
 

@@ -368,7 +368,7 @@ async fn a_saved_page_brings_its_answers_along_and_no_folders() {
 fn a_folder_without_a_run_is_refused_and_one_that_is_damaged_is_told() {
     let folder = tempfile::tempdir().unwrap();
     let error = Runs::open(folder.path()).unwrap_err().to_string();
-    assert!(error.contains("no run was begun here"), "{error}");
+    assert!(error.contains("no run found"), "{error}");
     assert!(matches!(save(folder.path()), Err(PageError::NoRun(_))));
     fs::write(
         folder.path().join(JOURNAL_FILE),

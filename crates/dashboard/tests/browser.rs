@@ -74,7 +74,7 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
         0
     );
     browser.eval(&choose("Colour", "logprob"));
-    browser.wait("document.querySelector('.sample .token')?.title.includes('chance')");
+    browser.wait("document.querySelector('.sample .token')?.title.includes('probability')");
     browser.eval("document.querySelector('nav a[href*=problems]').click()");
     browser.wait("document.querySelectorAll('tbody tr').length === 3");
     browser.eval("document.querySelector('tbody button').click()");

@@ -41,7 +41,7 @@ async fn the_page_and_its_data_are_served_and_a_taken_port_is_no_trouble() {
     assert!(status == 200 && page.contains("<title>Tina</title>") && page.contains("uPlot"));
     assert!(
         !page.contains("src=") && !page.contains("@import"),
-        "all is in it"
+        "the dashboard must be self-contained"
     );
     let (status, runs_there) = get(&url, "/data/runs", "").await;
     assert!(

@@ -44,7 +44,7 @@ function shownCall(call) {
 async function exampleOf(run) {
   const { problems } = await ask('problems', run.name);
   const question = problems[0]?.question.slice(0, 300);
-  return question ? `Ask both models, for example:\n${question}` : 'Ask both models';
+  return question ? `Prompt both models, for example:\n${question}` : 'Prompt both models';
 }
 
 /**
@@ -67,7 +67,7 @@ async function offerAdapters(run, select) {
 async function asking(root, run) {
   if (!run.api) {
     const command = el('code', {}, `tina serve runs/${run.name}`);
-    return root.replaceChildren(el('p', { class: 'soft' }, 'To ask the model here, run ', command, '.'));
+    return root.replaceChildren(el('p', { class: 'soft' }, 'To chat with the model here, run ', command, '.'));
   }
   const trained = el('select', { 'aria-label': 'adapter' }, run.done > 0 && el('option', {}, 'latest'));
   // To list the adapters loads the model in `tina show`, so it waits until somebody wants to choose.
@@ -76,7 +76,7 @@ async function asking(root, run) {
   const rows = Math.min(placeholder.split('\n').length + 1, 12);
   const question = el('textarea', { name: 'question', required: true, rows, 'aria-label': 'question', placeholder });
   const asked = el('div', {});
-  const form = el('form', { class: 'controls' }, question, trained, el('button', {}, 'Ask'));
+  const form = el('form', { class: 'controls' }, question, trained, el('button', {}, 'Send'));
   submitOnEnter(question, form);
   form.onsubmit = (/** @type {SubmitEvent} */ event) => {
     event.preventDefault();

@@ -12,16 +12,16 @@ const ORDERS = {
 };
 const KINDS = {
   '': ['all', () => true],
-  right: ['right', (one) => one.correct],
-  wrong: ['not right', (one) => !one.correct],
-  cut: ['cut off', (one) => one.truncated],
-  unjudged: ['not judged', (one) => !one.judged],
+  right: ['correct', (one) => one.correct],
+  wrong: ['incorrect', (one) => !one.correct],
+  cut: ['truncated', (one) => one.truncated],
+  unjudged: ['unscored', (one) => !one.judged],
 };
 const COLOURS = {
   '': ['none'],
-  logprob: ['how unlikely it was'],
+  logprob: ['log-prob'],
   version: ['policy version'],
-  apart: ['learner against sampler'],
+  apart: ['learner/sampler mismatch'],
 };
 
 function passes(one) {
@@ -54,11 +54,11 @@ function controls(redraw) {
   };
   return [
     choice('Show', KINDS, look.which, set('which')),
-    choice('in order', ORDERS, look.order, set('order')),
+    choice('Sort', ORDERS, look.order, set('order')),
     range('reward'),
     range('tokens'),
     el('input', {
-      type: 'search', placeholder: 'text in them', 'aria-label': 'text in them', value: look.text,
+      type: 'search', placeholder: 'search completions', 'aria-label': 'search completions', value: look.text,
       oninput: (event) => set('text')(event.target.value),
     }),
     choice('Colour tokens by', COLOURS, look.colour, set('colour')),
@@ -76,7 +76,7 @@ async function completions(root, run, purpose, step) {
       .map((group) => ({ group, shown: group.samples.filter(passes).sort((a, b) => value(a) - value(b)) }))
       .filter(({ shown }) => shown.length)
       .sort((a, b) => mean(a) - mean(b));
-    const none = el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completion has come yet.');
+    const none = el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completions yet.');
     list.replaceChildren(...(kept.length ? kept.map(({ group, shown }) => section(run, group, shown)) : [none]));
     const paint = (group) => ask('tokens', run.name, purpose, step, group);
     if (look.colour) paintSeen(list, paint);
@@ -101,8 +101,8 @@ function section(run, group, shown) {
       'header',
       {},
       el('h3', {}, folded(group.question)),
-      !isTask && el('span', {}, 'answer: ', el('b', {}, group.gold)),
-      el('span', { class: 'soft' }, isTask ? `mean reward ${figure(mean)}` : `${right} of ${group.samples.length} right`),
+      !isTask && el('span', {}, 'reference answer: ', el('b', {}, group.gold)),
+      el('span', { class: 'soft' }, isTask ? `mean reward ${figure(mean)}` : `${right} of ${group.samples.length} correct`),
       toggle,
     ),
     prompt,
@@ -132,8 +132,8 @@ function card(one) {
   const { episode } = one;
   // The first of an episode is its reward itself, the others are metrics.
   const parts = Object.entries(one.rewards).slice(episode ? 1 : 0);
-  const each = parts.map(([name, value]) => `${name} ${value == null ? 'not judged' : figure(value)}`).join(', ');
-  const verdict = episode ? episode.reason : one.correct ? 'right' : (one.why ?? 'not right');
+  const each = parts.map(([name, value]) => `${name} ${value == null ? 'unscored' : figure(value)}`).join(', ');
+  const verdict = episode ? episode.reason : one.correct ? 'correct' : (one.why ?? 'incorrect');
   const answers = episode?.conversations.flat().length;
   const box = el(
     'article',
@@ -141,14 +141,14 @@ function card(one) {
     el(
       'p',
       {},
-      el('b', {}, episode && !one.judged ? 'not judged' : figure(one.reward)),
+      el('b', {}, episode && !one.judged ? 'unscored' : figure(one.reward)),
       parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
-      el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} answer${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', cut off' : ''}`),
+      el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} turn${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', truncated' : ''}`),
     ),
     el(
       'p',
       { class: episode ? null : one.correct ? 'right' : 'wrong' },
-      one.answer == null ? '' : `understood as ${one.answer}: `,
+      one.answer == null ? '' : `extracted answer ${one.answer}: `,
       verdict,
     ),
     ...Object.entries(episode ? {} : one.reasons).map(([name, reason]) => el('p', { class: 'soft reason' }, `${name}: ${reason}`)),
@@ -182,8 +182,8 @@ function paint(group, all) {
         version: `hsl(${(version * 67) % 360} 70% 50% / 0.3)`,
         apart: `hsl(${apart > 0 ? 140 : 0} 80% 45% / ${Math.min(0.75, 4 * Math.abs(apart)).toFixed(2)})`,
       }[look.colour];
-      const learner = apart ? `, to the learner ${percent(Math.exp(tokens.logprobs[at] + apart))}` : '';
-      const title = `chance ${percent(chance)}${learner}, version ${version}`;
+      const learner = apart ? ` (learner: ${percent(Math.exp(tokens.logprobs[at] + apart))})` : '';
+      const title = `probability ${percent(chance)}${learner}, policy version ${version}`;
       return el('span', { class: 'token', title, style: `background: ${back}` }, text);
     });
     for (const answer of box.querySelectorAll('.said')) answer.replaceChildren(...spans.splice(0, answer.tokens ?? spans.length));

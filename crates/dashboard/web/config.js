@@ -28,7 +28,7 @@ function config(root, runs) {
     type: 'checkbox', checked: onlyChanged, onchange: () => config(root, runs, (onlyChanged = box.checked)),
   });
   root.replaceChildren(
-    el('label', { class: 'controls' }, box, 'only what differs from the defaults'),
+    el('label', { class: 'controls' }, box, 'only keys that differ from their defaults'),
     el(
       'div',
       { class: 'scroll' },

@@ -9,7 +9,7 @@ let token = saved ? null : sessionStorage.getItem('token');
 async function ask(...parts) {
   if (saved) {
     const answer = saved[parts.join('/')];
-    if (!answer) throw new Error('This saved page has no such completions.');
+    if (!answer) throw new Error('This saved report does not include these completions.');
     return answer;
   }
   const headers = token ? { authorization: `Bearer ${token}` } : {};

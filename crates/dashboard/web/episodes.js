@@ -26,7 +26,7 @@ function calledTools(answer) {
 
 /** @param {Message} message */
 function readMessage({ role, text }) {
-  const head = el('small', {}, role || 'read');
+  const head = el('small', {}, role || 'input');
   if (text.length <= LONG_MESSAGE) return el('div', { class: 'read' }, head, el('pre', {}, text));
   const summary = el('summary', {}, `${text.slice(0, 120).trim()} … (${figure(text.length)} characters)`);
   return el('div', { class: 'read' }, head, el('details', {}, summary, el('pre', {}, text)));

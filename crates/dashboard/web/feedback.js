@@ -55,8 +55,8 @@ function feedback(run, answer) {
   };
   const rate = (/** @type {string} */ name, /** @type {number} */ reward) =>
     el('button', { type: 'button', onclick: () => send({ reward }) }, name);
-  const right = el('textarea', { required: true, rows: 1, placeholder: 'the right answer', 'aria-label': 'the right answer' });
-  const form = el('form', { class: 'feedback' }, rate('Right', 1), rate('Wrong', 0), right, el('button', {}, 'Save'), status);
+  const right = el('textarea', { required: true, rows: 1, placeholder: 'the correct answer', 'aria-label': 'the correct answer' });
+  const form = el('form', { class: 'feedback' }, rate('Correct', 1), rate('Incorrect', 0), right, el('button', {}, 'Save'), status);
   submitOnEnter(right, form);
   form.onsubmit = (/** @type {SubmitEvent} */ event) => {
     event.preventDefault();
@@ -99,7 +99,7 @@ function showImprove(run) {
     const outcome = el('div', { role: 'status' });
     const start = async (/** @type {boolean} */ undo) => {
       buttons.forEach((button) => (button.disabled = true));
-      outcome.replaceChildren(undo ? '' : 'The model learns. This takes minutes; meanwhile it answers as before.');
+      outcome.replaceChildren(undo ? '' : 'Fine-tuning on the corrections takes a few minutes. The current adapter is served meanwhile.');
       try {
         const { message, corrections } = await (await callApi(run, 'improve', { undo })).json();
         outcome.replaceChildren(el('p', {}, message), beforeAndAfterTable(corrections));

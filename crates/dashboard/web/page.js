@@ -1,6 +1,6 @@
 // The page: which runs, which view, and that it stays up to date.
 
-const VIEWS = { curves: 'Curves', completions: 'Completions', problems: 'Problems', config: 'Config', logs: 'Logs', ask: 'Ask' };
+const VIEWS = { curves: 'Curves', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
 const MOST = 4; // runs over each other
 const EVERY = 2000; // ms between looks at a run
 const byId = (id) => document.getElementById(id);
@@ -42,7 +42,7 @@ async function pick() {
     const cells = [steps, run.state ?? '', percent(run.accuracy), `${duration(run.age)} ago`];
     return el('tr', {}, el('td', {}, el('label', {}, box, ' ', name)), cells.map((cell) => el('td', {}, cell)));
   };
-  const head = ['Run', 'Done', 'State', 'Accuracy', 'Written'].map((name) => el('th', {}, name));
+  const head = ['Run', 'Progress', 'State', 'Accuracy', 'Updated'].map((name) => el('th', {}, name));
   byId('runs').hidden = all.length < 2;
   byId('runs').querySelector('summary').textContent = `${all.length} runs: choose up to ${MOST}`;
   byId('runs').querySelector('table').replaceChildren(el('tr', {}, head), ...all.map(row));
@@ -65,7 +65,7 @@ function line(run, at) {
     phase,
     reward && `held-out reward ${interval(reward)}`,
     last && !reward && `accuracy ${percent(last.accuracy)} (${percent(last.accuracy_low)} to ${percent(last.accuracy_high)})`,
-    run.labels && `right for each label: ${run.labels}`,
+    run.labels && `correct per label: ${run.labels}`,
     run.best && `best after step ${run.best}`,
     duration(run.seconds),
     run.cost_usd > 0 && `$${run.cost_usd.toFixed(run.cost_usd < 1 ? 4 : 2)}`,
@@ -112,7 +112,7 @@ function showCurves(root, runs) {
       type: 'range', min: 0, max: 20, value: smoothing, 'aria-label': 'smoothing',
       oninput: () => showCurves(root, chosenRuns(), (smoothing = +slider.value)),
     });
-    const help = 'drag to zoom, double click for all, click for the completions of a step';
+    const help = 'drag to zoom, double-click to reset, click a step to see its completions';
     root.replaceChildren(
       el('div', { class: 'controls' }, el('label', {}, 'Smoothing ', slider), el('b', { id: 'at' }), el('span', { class: 'soft' }, help)),
       el('div', { id: 'workers' }),
@@ -175,7 +175,7 @@ async function show(fresh) {
   if (moved) document.querySelector('nav').replaceChildren(...links.map(link));
   if (moved && view !== 'curves') root.replaceChildren();
   byId('whose').hidden = runs.length < 2 || ['curves', 'config'].includes(view);
-  byId('whose').textContent = `of ${runs[0].name}`;
+  byId('whose').textContent = `Showing ${runs[0].name}`;
   const reading = !moved && (!fresh || place().round);
   shown = location.hash;
   if (view === 'curves') showCurves(root, runs);
@@ -199,7 +199,7 @@ async function update(whole) {
     trouble(null);
   } catch (error) {
     const gone = error instanceof TypeError && !saved;
-    trouble(gone ? new Error('Nobody answers: the program that served this page has ended. `tina show RUNS` shows the run again.') : error);
+    trouble(gone ? new Error('The dashboard server has stopped. Start `tina show RUNS` to see the run again.') : error);
   }
   if (!saved) looking = setTimeout(() => update(document.hidden ? false : ++looks % 15 === 0), EVERY);
 }

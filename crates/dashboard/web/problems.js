@@ -6,15 +6,15 @@ const beforeAndAfter = { order: '', text: '' };
 async function problems(root, run) {
   const { steps, problems, change } = await ask('problems', run.name);
   if (!steps.length) {
-    root.replaceChildren(el('p', { class: 'soft' }, 'No evaluation is done yet.'));
+    root.replaceChildren(el('p', { class: 'soft' }, 'No evaluation has finished yet.'));
     return;
   }
   const ends = ({ right }) => [right.find((share) => share != null), right.findLast((share) => share != null)];
   const gain = (problem) => ends(problem)[1] - ends(problem)[0];
   const orders = {
-    '': ['as asked', () => 0],
-    gained: ['most gained first', (problem) => -gain(problem)],
-    lost: ['most lost first', gain],
+    '': ['in evaluation order', () => 0],
+    gained: ['most improved first', (problem) => -gain(problem)],
+    lost: ['most regressed first', gain],
     hard: ['hardest first', (problem) => problem.right.reduce((sum, share) => sum + share, 0)],
   };
   // The tasks of an environment have none.
@@ -31,11 +31,11 @@ async function problems(root, run) {
   const points = (share) => `${share > 0 ? '+' : ''}${(100 * share).toFixed(1)}`;
   const told = change
     ? `From step ${steps[0]} to step ${steps.at(-1)}: ${points(change.value)} points (95 % interval ${points(change.low)} to ` +
-      `${points(change.high)}); ${problems.filter((one) => gain(one) > 0).length} problems gained, ` +
-      `${problems.filter((one) => gain(one) < 0).length} lost.`
+      `${points(change.high)}); ${problems.filter((one) => gain(one) > 0).length} examples improved, ` +
+      `${problems.filter((one) => gain(one) < 0).length} regressed.`
     : '';
   const after = steps.length > 6 ? `${steps[0]} to ${steps.at(-1)}` : steps.join(', ');
-  const head = ['Problem', haveAnswers && 'Answer', `Correct after step ${after}`, 'First', 'Last'];
+  const head = ['Example', haveAnswers && 'Reference answer', `Correct after step ${after}`, 'First', 'Last'];
   root.replaceChildren(
     el('p', {}, told),
     el(
@@ -43,7 +43,7 @@ async function problems(root, run) {
       { class: 'controls' },
       choice('Show', orders, beforeAndAfter.order, (value) => draw((beforeAndAfter.order = value))),
       el('input', {
-        type: 'search', placeholder: 'text in the problem', 'aria-label': 'text in the problem',
+        type: 'search', placeholder: 'search examples', 'aria-label': 'search examples',
         value: beforeAndAfter.text, oninput: (event) => draw((beforeAndAfter.text = event.target.value)),
       }),
     ),

@@ -30,21 +30,19 @@ const MAX_DAYS: u32 = 3650;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CertsError {
-    #[error(
-        "{0} is there already, and is not overwritten: name another folder, or move that one away"
-    )]
+    #[error("{0} already exists and won't be overwritten; choose another folder with --out")]
     Exists(PathBuf),
-    #[error("certificates for {0} days: 1 to {MAX_DAYS} are possible")]
+    #[error("--days is {0}; it must be between 1 and {MAX_DAYS}")]
     Days(u32),
     #[error("{path}: can't be written")]
     File {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("a certificate can't be made")]
+    #[error("can't generate a certificate")]
     Certificate(#[from] rcgen::Error),
     #[error(
-        "{0:?} is no host: give a name like trainer.example.org or an IP address, without port"
+        "{0:?} is not a valid host; give a name like trainer.example.org or an IP address, without a port"
     )]
     Host(String),
 }
@@ -209,7 +207,10 @@ mod tests {
             "{error}"
         );
         assert_eq!(fs::read_to_string(&key).unwrap(), "mine");
-        assert!(!folder.path().join("ca.key").exists(), "half a set");
+        assert!(
+            !folder.path().join("ca.key").exists(),
+            "a partial set was written"
+        );
     }
 
     #[test]

@@ -94,11 +94,11 @@ impl GpuRun {
         }
         let help = match run.remedy(device, bytes)? {
             Some(keys) => format!("fits with {keys}"),
-            None => "take a smaller model".to_owned(),
+            None => "use a smaller model".to_owned(),
         };
         let (least_gb, total_gb) = (plan.least() as f64 / 1e9, total / 1e9);
         Ok(format!(
-            "doesn't fit: it takes at least {least_gb:.1} GB of {total_gb:.1}; {help}"
+            "doesn't fit: it needs at least {least_gb:.1} GB and has {total_gb:.1}; {help}"
         ))
     }
 
@@ -181,15 +181,15 @@ impl GpuRun {
         let mut parts = vec![format!("weights in {dtype}")];
         if plan.workers > 0 {
             parts.push(format!(
-                "room for {} of {} full-length completions at a time",
+                "KV cache for {} of {} full-length completions at a time",
                 plan.sequences(total),
                 plan.slots
             ));
         }
         if let Some(share) = plan.layers_kept(total) {
             parts.push(match (100.0 * share).round() {
-                100.0 => "no activations computed twice".to_owned(),
-                kept => format!("{} % of activations computed twice", 100.0 - kept),
+                100.0 => "no activation checkpointing".to_owned(),
+                kept => format!("activation checkpointing in {} % of layers", 100.0 - kept),
             });
         }
         parts.join(", ")
@@ -250,6 +250,6 @@ mod tests {
             assert!(verdict(&sets).starts_with("fits"), "{refused}");
         }
         let tiny = run(&[]).verdict("cuda:0", 1.5e9).unwrap();
-        assert!(tiny.ends_with("take a smaller model"), "{tiny}");
+        assert!(tiny.ends_with("use a smaller model"), "{tiny}");
     }
 }

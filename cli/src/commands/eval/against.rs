@@ -72,7 +72,7 @@ impl Rival {
             false => Some(Judge::Answer),
         };
         let judge = judge.ok_or(
-            "--against: the run's evaluations (eval.reward) must compare with right answers, as accuracy and tool_call do",
+            "--against: the run's evaluations (eval.reward) must use a reward that checks reference answers, such as accuracy or tool_call",
         )?;
         let model = args.against_model.as_deref();
         let server = OpenAiServer::new(url, model, args.against_key_env.as_deref())
@@ -95,7 +95,7 @@ impl Rival {
             let (replies, error) = model.ask_all(requests);
             if let Some(error) = error {
                 return Err(format!(
-                    "--against: {error}. The same command goes on where it was"
+                    "--against: {error}. Run the same command again to resume"
                 ));
             }
             let mut right = Vec::new();
@@ -143,7 +143,7 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
 
 /// Renders a Markdown table that compares the adapters with the remote model.
 pub(super) fn table(report: &EvaluationReport, others: &[Results]) -> String {
-    let mut table = "| model | suite | right (95 % interval) | ms an answer | 1,000 answers |\n| --- | --- | --- | --- | --- |\n".to_owned();
+    let mut table = "| model | suite | accuracy (95 % interval) | ms per answer | cost per 1,000 answers |\n| --- | --- | --- | --- | --- |\n".to_owned();
     let own = report.adapters.iter().flat_map(|adapter| {
         adapter.suites.iter().map(|suite| {
             let answers = (suite.problems * report.samples as usize).max(1) as f64;
@@ -166,6 +166,6 @@ pub(super) fn table(report: &EvaluationReport, others: &[Results]) -> String {
         );
     }
     table
-        + "\nAdapters answer many problems at once, and their time is divided among these. The other model's is that of one \
-           request. Prices follow from cost.usd_per_hour and --against-price.\n"
+        + "\nAdapters run batched, so their time is the total divided by the number of answers. The remote model's \
+             time is the latency of one request. Costs come from cost.usd_per_hour and --against-price.\n"
 }

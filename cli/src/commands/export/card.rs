@@ -41,7 +41,7 @@ impl Card<'_> {
             .unwrap_or_else(|| shown(&config.model.source));
         let adapter = format!("a LoRA adapter of rank {}", config.lora.rank);
         let made = match self.step {
-            Some(0) => format!("{base}, as it was before training.\n"),
+            Some(0) => format!("{base}, the base model without training.\n"),
             _ if !self.is_of_training() => format!("{base} with {adapter}.\n"),
             _ if (1..=config.sft.steps).contains(&config.run.steps) => {
                 format!("{base}, trained with Tina: supervised fine-tuning of {adapter}.\n")
@@ -57,7 +57,7 @@ impl Card<'_> {
             .map(|(name, value)| format!("| {name} | {} |\n", value.replace('|', "\\|")))
             .collect();
         Ok(format!(
-            "{}# {}\n\n{made}\n| | |\n|---|---|\n{rows}\n## Use it\n\n{}",
+            "{}# {}\n\n{made}\n| | |\n|---|---|\n{rows}\n## Usage\n\n{}",
             self.front(),
             config.run.name,
             self.usage()
@@ -85,14 +85,14 @@ impl Card<'_> {
         let mut text = match (&teacher.url, &teacher.model) {
             // The server's URL is useless to readers of the card, so only the model is named.
             (Some(_), Some(name)) => shown(name),
-            (Some(_), None) => "a model behind a server".to_owned(),
+            (Some(_), None) => "a remote model".to_owned(),
             (None, _) => shown(teacher.source.as_ref().unwrap_or(&config.model.source)),
         };
         if teacher.adapter.is_some() {
             text += ", with an adapter";
         }
         if teacher.system_prompt.is_some() {
-            text += ", with a system message of its own";
+            text += ", with its own system message";
         }
         text
     }
@@ -134,7 +134,7 @@ impl Card<'_> {
         });
         let mut rows = vec![
             ("base model", shown(&config.model.source)),
-            ("problems", sources.join(", ")),
+            ("dataset", sources.join(", ")),
             ("rewards", rewards.collect::<Vec<_>>().join(", ")),
             ("environment", self.environment()),
             ("teacher", self.teacher()),
@@ -145,7 +145,7 @@ impl Card<'_> {
                 let eval = evals.iter().find(|eval| Some(eval.step) == step);
                 let right = eval.map(|eval| {
                     let percent = words::percent(accuracy_of(eval));
-                    format!("{percent} of {} held-out problems", eval.problems)
+                    format!("{percent} of {} held-out examples", eval.problems)
                 });
                 rows.push((accuracy, right.unwrap_or_else(|| "not measured".to_owned())));
                 // Binary rewards have no separate mean, because it equals the accuracy.
@@ -160,11 +160,11 @@ impl Card<'_> {
             let cost = words::cost(", ", seconds / 3600.0 * config.cost.usd_per_hour);
             let steps = words::steps(journal.steps_done()?);
             let time = words::clock(seconds);
-            rows.push(("the run", format!("{steps} in {time}{cost}")));
+            rows.push(("training", format!("{steps} in {time}{cost}")));
         }
         let adapter = match (self.step, self.journal) {
-            (Some(step @ 1..), _) => format!("of step {step}"),
-            (None, Some(_)) => "changed since the run, as by `tina improve`".to_owned(),
+            (Some(step @ 1..), _) => format!("from step {step}"),
+            (None, Some(_)) => "modified after the run, for example by `tina improve`".to_owned(),
             _ => String::new(),
         };
         rows.push(("this adapter", adapter));
@@ -185,7 +185,7 @@ impl Card<'_> {
         }
         let program = self.environment();
         format!(
-            "It was trained to talk with a program, `{program}`: send it messages as that does.\n\n{code}"
+            "The model was trained in the environment `{program}`. Prompt it in the same way.\n\n{code}"
         )
     }
 
@@ -233,8 +233,8 @@ impl Card<'_> {
         let mut first = String::new();
         if is_adapter && repository.is_none() {
             first = format!(
-                "Write the base model to a folder first: `tina export {} --adapter base --to base`. llama.cpp's \
-                 `convert_lora_to_gguf.py` takes it by `--base base`.\n\n",
+                "Export the base model to a folder first: `tina export {} --adapter base --to base`. llama.cpp's \
+                 `convert_lora_to_gguf.py` reads it with `--base base`.\n\n",
                 config.run.name
             );
         }
@@ -287,7 +287,7 @@ mod tests {
             "model.gguf, trained with Tina",
             "| environment | python3 game.py |",
             "| teacher | model.gguf, with an adapter |",
-            "to talk with a program, `python3 game.py`",
+            "trained in the environment `python3 game.py`",
         ] {
             assert!(text.contains(words), "{words}: {text}");
         }

@@ -23,7 +23,7 @@ impl Target {
     /// Fails if the destination exists, unless `force` is set.
     pub(super) fn new(to: &Path, force: bool) -> Result<Self, Failure> {
         let to = std::path::absolute(to)?;
-        let parent = to.parent().ok_or("--to names no file or folder")?;
+        let parent = to.parent().ok_or("--to must name a file or folder")?;
         fs::create_dir_all(parent).map_err(|error| format!("{}: {error}", parent.display()))?;
         let work = tempfile::Builder::new()
             .prefix(".exporting-")

@@ -46,7 +46,7 @@ impl TokenizedCorrection {
         let (length, context) = (prompt.len() + tokens.len(), model.config.max_positions);
         if length > context {
             let question: String = correction.question.chars().take(60).collect();
-            return Err(format!("the correction of {question:?} has {length} tokens, and the model takes {context}; shorten or delete it").into());
+            return Err(format!("the correction of {question:?} has {length} tokens, but the model's context length is {context}; shorten or delete it").into());
         }
         let sequence = TrainingSequence {
             // Rewards from 0 to 1 map to advantages from -1 to 1, so 0.5 gives no gradient.
@@ -103,7 +103,7 @@ impl<'a> Improver<'a> {
         held_out.retain(is_left);
         if held_out.is_empty() || !data.train().any(|problem| is_left(&problem)) {
             return Err(
-                "the run has no held-out problems (data.held_out) to check an improvement by"
+                "the run has no held-out examples (data.held_out) to validate an improvement on"
                     .into(),
             );
         }

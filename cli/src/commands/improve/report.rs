@@ -62,22 +62,22 @@ impl Report {
         } = held_out;
         let (met_before, met_after, all) = (met(&first), met(&last), corrections.len());
         let figures = format!(
-            "{met_after} of {all} corrections are met ({met_before} before), and {after} of {problems} held-out problems are \
-             right ({before} before)"
+            "{met_after} of {all} corrections are satisfied ({met_before} before), and {after} of {problems} held-out \
+             examples are correct ({before} before)"
         );
         let message = match &adapter {
             Some(name) => format!(
-                "The adapter {name} is now `best` and `latest`: {figures}. `tina improve RUN --undo` goes back."
+                "The adapter {name} is now `best` and `latest`: {figures}. `tina improve RUN --undo` reverts this."
             ),
             None if met_before == all => {
-                "The model meets all corrections already, so it stays as it is.".to_owned()
+                "The model already satisfies all corrections, so it is unchanged.".to_owned()
             }
             None if met_after <= met_before => format!(
-                "The model stays as it was: after learning, {figures}. More --rounds may help, or more corrections of the same kind."
+                "The model is unchanged: after training, {figures}. Try more --rounds, or add similar corrections."
             ),
             None => format!(
-                "The model stays as it was: after learning, {figures}. Look for corrections that contradict the run's own \
-                 problems, or accept the loss with `tina improve RUN --tolerance {}`.",
+                "The model is unchanged: after training, {figures}. Look for corrections that contradict the run's \
+                 dataset, or accept the regression with `tina improve RUN --tolerance {}`.",
                 before.saturating_sub(after)
             ),
         };
@@ -116,7 +116,7 @@ impl Report {
         let mut text = String::new();
         for one in &self.corrections {
             let said = if one.reward >= 1.0 {
-                "right".to_owned()
+                "target".to_owned()
             } else {
                 format!("rated {}", one.reward)
             };

@@ -214,8 +214,8 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
 }
 
 /// Advice for datasets without reference answers.
-const NO_ANSWERS: &str = "\nWhere a pattern, a program or another model judges instead, no answers are needed: write a \
-                          config with such a [[reward]] (docs/rewards.md)";
+const NO_ANSWERS: &str = "\nReference answers aren't needed if a regex, a program or an LLM judge scores the completions: \
+                          write a config with such a [[reward]] (docs/rewards.md)";
 
 /// Builds the error for ambiguous columns, with a command that the user can copy.
 fn unclear(args: &Args, names: &[String], question: Option<String>) -> String {
@@ -230,11 +230,11 @@ fn unclear(args: &Args, names: &[String], question: Option<String>) -> String {
     let answer = args.answer.as_ref().or(first(question));
     let (Some(question), Some(answer)) = (question, answer) else {
         return format!(
-            "{file}: the only column is {columns}; each row needs a question and its right answer{NO_ANSWERS}"
+            "{file}: the only column is {columns}; each row needs a question and a reference answer{NO_ANSWERS}"
         );
     };
     format!(
-        "{file}: it isn't clear which column has {missing}; there are {columns}. Name them, for example: \
+        "{file}: can't detect which column has {missing}; the columns are {columns}. Specify them, for example: \
          tina init {} --question {} --answer {}{NO_ANSWERS}",
         argument(file),
         argument(question),

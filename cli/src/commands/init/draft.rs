@@ -173,7 +173,7 @@ impl Draft {
             "# All keys: docs/keys.md or `tina check --keys`. Unset keys have defaults or are derived from the model.\n\n\
              [run]\nname = {}\n# Ctrl-C stops the run early and saves it; the same command with --resume continues it.\n\
              steps = {}\n\n\
-             [model]\n# Larger models can learn harder problems, but are slower.\nsource = {}\n\n\
+             [model]\n# Larger models can learn harder tasks, but are slower.\nsource = {}\n\n\
              [data]\n{}\n{}{}\
              [[reward]]\n{}\n{}",
             text(&self.name),
@@ -196,11 +196,11 @@ impl Draft {
         );
         if !self.contexts.is_empty() {
             let contexts = Value::from(self.contexts.clone());
-            data += "# The question is about these, and comes after them. []: it is asked alone.\n";
+            data += "# Columns that are put before the question as context. Set [] to use the question alone.\n";
             data += &format!("context_fields = {contexts}\n");
         }
         if let Some(tools) = &self.tools {
-            data += "# Functions that the model may call. They are part of each prompt.\n";
+            data += "# Tools that the model may call (function calling). They are included in every prompt.\n";
             data += &format!("tools = {}\n", text(tools));
         }
         if self.has_one_tool_list {
@@ -209,15 +209,16 @@ impl Draft {
         }
         let template = text(self.template.trim_end());
         if self.template != "{question}" {
-            data += "# What the model is asked: the row's question and what to do with it.\n";
+            data +=
+                "# The prompt: an instruction, and the row's question in place of {question}.\n";
             data += &format!("prompt_template = {template}\n");
         }
         if let Some(most) = self.max_prompt_tokens {
-            data += "# Room for the longest question. A lower limit leaves long ones out, and saves memory and time.\n";
+            data += "# Fits the longest prompt. A lower limit drops long examples, and saves memory and time.\n";
             data += &format!("max_prompt_tokens = {most}\n");
         }
         if self.skips_thinking {
-            data += "# Answers as short as these need no thoughts before them.\n\
+            data += "# These short answers need no reasoning, so thinking mode is off.\n\
                      chat_template_kwargs = { enable_thinking = false }\n";
         }
         if let Some(row) = &self.bad_row {
@@ -225,7 +226,7 @@ impl Draft {
             data +=
                 &format!("# Invalid rows are skipped, for example {row}\nbad_rows = \"skip\"\n");
         }
-        data += "# Problems that are reserved for evaluation and never trained on.\n";
+        data += "# Number of examples that are reserved for evaluation and never trained on.\n";
         data + &format!("held_out = {}\n", self.held_out)
     }
 
@@ -238,13 +239,13 @@ impl Draft {
         let every = match schedule.eval_every {
             0 => String::new(),
             every => format!(
-                "[eval]\nevery = {every}\n# The run ends early if all held-out answers are right, or if they got no better this often in a row.\npatience = {PATIENCE}\n\n"
+                "[eval]\nevery = {every}\n# Early stopping: end at 100 % held-out accuracy, or after this many evaluations without improvement.\npatience = {PATIENCE}\n\n"
             ),
         };
         format!(
             "[algorithm]\nprompts_per_step = {prompts}\n\n\
-             [sft]\n# All steps learn from the right answers. With more run.steps than these the others learn from rewards.\n\
-             steps = {steps}\n# The learning rate falls to this fraction, which makes the last answers better.\n\
+             [sft]\n# Steps of supervised fine-tuning on the reference answers. Any further run.steps use RL (GRPO).\n\
+             steps = {steps}\n# The learning rate decays to this fraction of its peak, which improves final accuracy.\n\
              min_lr_ratio = 0.02\n\n{every}"
         )
     }
@@ -255,14 +256,14 @@ impl Draft {
         if self.answers == AnswerKind::Choice && self.from_answers.is_none() {
             // With few possible answers, the policy collapses to one of them unless it keeps
             // exploring.
-            sampling += "# High enough that the model also tries answers that it finds unlikely.\ntemperature = 1.0\n";
+            sampling += "# High enough for the model to keep exploring unlikely answers.\ntemperature = 1.0\n";
         }
         if let Some(max_tokens) = self.max_tokens {
             sampling += match self.answers {
                 AnswerKind::Number => {
-                    "# Enough for a short calculation. A small model rarely gets a long one right.\n"
+                    "# Enough for a short calculation. Small models rarely finish a long one correctly.\n"
                 }
-                _ => "# Enough for the longest right answer in a short sentence.\n",
+                _ => "# Enough for the longest reference answer in a short sentence.\n",
             };
             sampling += &format!("max_tokens = {max_tokens}\n");
         }
@@ -277,7 +278,7 @@ impl Draft {
         };
         sampling
             + &format!(
-                "[algorithm]\n# Short answers are quick to sample, and a step learns more from many.\n\
+                "[algorithm]\n# Short answers are quick to sample, and a larger batch gives a better gradient.\n\
                  prompts_per_step = {MANY}\ncompletions_per_prompt = {completions}\n\n"
             )
     }
@@ -299,17 +300,17 @@ impl Draft {
     fn reward(&self) -> String {
         match self.judge() {
             Some(judge) => format!(
-                "# The share of the row's tests that the code passes.\n\
+                "# The fraction of the row's unit tests that the code passes.\n\
                  kind = \"external\"\nname = \"tests\"\ncommand = [\"python3\", {}]\ntimeout_s = 30.0",
                 text(&judge.display().to_string())
             ),
             None if self.answers == AnswerKind::Calls => {
-                "# 1 where the functions and their arguments are the right ones, and less where some are.\n\
+                "# 1 if all tool calls and their arguments are correct, with partial credit if only some are.\n\
                  kind = \"tool_call\""
                     .to_owned()
             }
-            None => "# 1 where the answer is the right one, else 0. docs/rewards.md leads to other kinds, and to rewards in any \
-                     language.\nkind = \"accuracy\""
+            None => "# 1 if the answer matches the reference answer, else 0. See docs/rewards.md for other kinds and \
+                     custom rewards.\nkind = \"accuracy\""
                 .to_owned(),
         }
     }

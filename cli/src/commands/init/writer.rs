@@ -17,7 +17,7 @@ use crate::{Failure, run::same_command, words};
 
 /// The options of the synthetic data generator.
 #[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Problems that a larger model writes")]
+#[command(next_help_heading = "Synthetic data generation")]
 pub(super) struct WriterArgs {
     /// URL of an OpenAI-compatible API whose model generates the examples, e.g.
     /// http://127.0.0.1:11434/v1. PROBLEMS is then a tool list, or a few seed examples
@@ -93,24 +93,24 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     let cost = |input: u64, output: u64| {
         let usd = own.writer_price.map(|price| price.usd(input, output));
         let usd = words::cost(", ", usd.unwrap_or(0.0));
-        format!("{input} tokens to read and {output} to write{usd}")
+        format!("{input} input tokens and {output} output tokens{usd}")
     };
     let (input, output) = writer.estimate();
     println!(
-        "Writing {rows} problems to {}: about {}",
+        "Generating {rows} examples in {}: about {}",
         file.display(),
         cost(input, output)
     );
     let report = writer.run(|kept| println!("{kept} of {rows}"));
     println!(
-        "{} has {} problems by the writer. That took {}",
+        "{} has {} generated examples. Usage: {}",
         file.display(),
         report.kept,
         cost(report.input_tokens, report.output_tokens)
     );
     for (what, items) in [
-        ("Left out", report.left_out()),
-        ("Less than their share", report.short),
+        ("Dropped", report.left_out()),
+        ("Underrepresented", report.short),
     ] {
         if !items.is_empty() {
             println!("{what}: {}", items.join("; "));
@@ -134,7 +134,7 @@ fn task_of_rows(args: &Args) -> Result<Task, Failure> {
     let problems = draft::read(args, &source, &columns)?.problems;
     if problems.is_empty() {
         let file = &args.problems;
-        return Err(format!("{file}: there are neither functions nor problems in it").into());
+        return Err(format!("{file}: the file contains neither tools nor examples").into());
     }
     let fields = [columns.question.as_str(), &columns.answer];
     Ok(Task::of_rows(&problems, fields, args.tools.is_some()))
@@ -142,8 +142,8 @@ fn task_of_rows(args: &Args) -> Result<Task, Failure> {
 
 fn stopped(failure: &str, file: &Path) -> String {
     format!(
-        "the writer was given up: {failure}. What it wrote is kept, and its replies are in {}. The same command goes on from \
-         there, also with other --writer options:\n  {}",
+        "data generation stopped: {failure}. The examples so far are kept, and the responses are cached in {}. \
+             To resume, run the same command (the --writer options may change):\n  {}",
         Writer::state_dir(file).display(),
         same_command()
     )
