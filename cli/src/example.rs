@@ -28,8 +28,12 @@ impl UsageExample {
         text: Option<&TextModel>,
     ) -> Self {
         let template = QuestionTemplate::of(config).ok();
-        let asked = journal.filter(|_| !config.has_environment()).zip(text);
-        let asked = asked.and_then(|(journal, text)| asked_message(journal, config, text));
+        let asked = match (journal, text) {
+            (Some(journal), Some(text)) if !config.has_environment() => {
+                asked_message(journal, config, text)
+            }
+            _ => None,
+        };
         let Some(message) = asked else {
             let question = "Your question".to_owned();
             let message = template.map_or_else(|| question.clone(), |own| own.ask(&question));

@@ -86,10 +86,10 @@ impl Progress {
                 Some(_) => (status.phase_done.into(), status.phase_total.into()),
             };
             let done = WIDTH * position.min(length) / length.max(1);
-            let (done, left) = (done as usize, (WIDTH - done) as usize);
-            let (done, left) = ("█".repeat(done), "░".repeat(left));
+            let filled = "█".repeat(done as usize);
+            let empty = "░".repeat((WIDTH - done) as usize);
             let now = now(status).replace('\n', " ");
-            self.bar = Some(format!("{done}{left} {position}/{length} {now}"));
+            self.bar = Some(format!("{filled}{empty} {position}/{length} {now}"));
         }
         self.print(lines.iter().map(|line| &**line));
     }
@@ -100,9 +100,10 @@ impl Progress {
         for record in &status.tail {
             if record.step > self.last_step {
                 self.last_step = record.step;
-                let left = match record.step == status.step {
-                    true => status.remaining_seconds,
-                    false => 0.0,
+                let left = if record.step == status.step {
+                    status.remaining_seconds
+                } else {
+                    0.0
                 };
                 lines.push((2 * record.step, words::step(record, status.steps, left)));
             }

@@ -51,9 +51,10 @@ pub(crate) fn dollars(usd: f64) -> String {
 
 /// Formats a cost after a separator. Returns an empty string if no price is set.
 pub(crate) fn cost(separator: &str, usd: f64) -> String {
-    match usd > 0.0 {
-        true => format!("{separator}{}", dollars(usd)),
-        false => String::new(),
+    if usd > 0.0 {
+        format!("{separator}{}", dollars(usd))
+    } else {
+        String::new()
     }
 }
 
@@ -210,9 +211,9 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
 
 /// Formats an evaluation's line. `what` is its label, and `examples` is the noun for what was
 /// evaluated.
-pub(crate) fn evaluation_of(what: &str, problems: &str, record: &v1::EvalRecord) -> String {
+pub(crate) fn evaluation_of(what: &str, examples: &str, record: &v1::EvalRecord) -> String {
     let mean = reward_of(record).map_or_else(|| percent(accuracy_of(record)), number);
-    let result = format!("{mean} of {} {problems}", record.problems);
+    let result = format!("{mean} of {} {examples}", record.problems);
     let heading = format!("{what}: {result}");
     let mut fields = if heading.chars().count() <= MAX_COLUMNS - GAP.len() {
         vec![heading]

@@ -155,7 +155,10 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         println!("{device}   {}", run.verdict(device, kind.memory)?);
         fits &= run.plan(device)?.least() <= kind.memory as usize;
     }
-    let Some(speed) = kind.speed.filter(|_| fits) else {
+    if !fits {
+        return Ok(());
+    }
+    let Some(speed) = kind.speed else {
         return Ok(());
     };
     let sequences = |device: &str| {

@@ -100,9 +100,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 fn page(config: &RunConfig, data: &Dataset, tokenizer: &Tokenizer) -> Result<Page, Failure> {
-    let answers = match config.has_environment() {
-        true => ReferenceReport::default(),
-        false => ReferenceReport::of(config, data, true),
+    let answers = if config.has_environment() {
+        ReferenceReport::default()
+    } else {
+        ReferenceReport::of(config, data, true)
     };
     let per_step = f64::from(config.algorithm.prompts_per_step);
     Ok(Page {

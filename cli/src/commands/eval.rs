@@ -111,8 +111,11 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         load_config(&args.config, &sets)?
     };
     // A run defaults to its own evaluation settings, and a config to those of the paper.
-    let (mut samples, mut temperature, mut top_p) = (1, 0.6, 0.95);
-    let (mut max_tokens, mut prompt) = (32_768, Prompt::Paper);
+    let mut samples = 1;
+    let mut temperature = 0.6;
+    let mut top_p = 0.95;
+    let mut max_tokens = 32_768;
+    let mut prompt = Prompt::Paper;
     if is_run {
         samples = config.eval.samples;
         temperature = config.eval.temperature;
@@ -184,7 +187,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         println!("Report: {}/report.md", folder.display());
     }
     let mut json = serde_json::to_value(&evaluated.report)?;
-    if let Some(rival) = rival.filter(|_| !evaluated.stopped_early) {
+    if let Some(rival) = rival
+        && !evaluated.stopped_early
+    {
         let results = ask(rival, evaluated.clone()).await?;
         if !args.json {
             println!("\n{}", against::table(&evaluated.report, &results));

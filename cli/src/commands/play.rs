@@ -48,8 +48,8 @@ struct Game {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let asked = args.clone();
-    let game = tokio::task::spawn_blocking(move || load(&asked)).await??;
+    let load_args = args.clone();
+    let game = tokio::task::spawn_blocking(move || load(&load_args)).await??;
     let format = || ChatFormat::of_run(&game.config, game.text.clone());
     let served = Served::new(format(), game.decoder);
     let engine = Engines::new(Arc::new(served), false)
@@ -91,9 +91,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 fn load(args: &Args) -> Result<Game, Failure> {
     let folder = report::folder(&args.target);
     let is_run = folder.join(CONFIG_FILE).exists();
-    let (mut config, config_file) = match is_run {
-        true => (policy::run_config(&folder, None)?, folder.join(CONFIG_FILE)),
-        false => (load_config(&args.target, &args.sets)?, args.target.clone()),
+    let (mut config, config_file) = if is_run {
+        (policy::run_config(&folder, None)?, folder.join(CONFIG_FILE))
+    } else {
+        (load_config(&args.target, &args.sets)?, args.target.clone())
     };
     if !config.has_environment() {
         let name = args.target.display();
@@ -128,7 +129,7 @@ async fn answer(engine: EngineHandle, call: ModelCall) {
     match completed.await {
         Ok(mut completions) => {
             if let Some(Ok(answer)) = completions.pop().map(Completion::new) {
-                let _ = call.answer.send(answer); // the episode may be over
+                let _ = call.answer.send(answer); // The episode may already have ended.
             }
         }
         Err(error) => tracing::warn!(%error, "sampling a completion failed"),
@@ -137,9 +138,10 @@ async fn answer(engine: EngineHandle, call: ModelCall) {
 
 /// Formats an episode's transcript, with the model's turns highlighted, followed by its reward.
 fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
-    let (mark, end) = match std::io::stdout().is_terminal() {
-        true => ("\x1b[1m", "\x1b[0m"),
-        false => ("", ""),
+    let (mark, end) = if std::io::stdout().is_terminal() {
+        ("\x1b[1m", "\x1b[0m")
+    } else {
+        ("", "")
     };
     let mut text = String::new();
     let mut rest = &played.completion.tokens[..];

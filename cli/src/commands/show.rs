@@ -84,7 +84,7 @@ impl OwnPage {
     /// run.
     pub(crate) async fn open(&self, run_dir: &Path) -> String {
         // Sibling runs are shown only on loopback, so that remote users see just this run.
-        let all = run_dir.parent().filter(|_| self.local);
+        let all = if self.local { run_dir.parent() } else { None };
         let serve = async || -> Result<String, Failure> {
             let runs = Runs::open(all.unwrap_or(run_dir))?.with_status(self.status.subscribe());
             Ok(serve(runs, &self.options, self.token.as_deref()).await?.0)

@@ -86,9 +86,10 @@ fn ended_run(run: &Path) -> Result<v1::RunStatus, Failure> {
 }
 
 fn show(status: &v1::RunStatus, json: bool) -> Result<(), Failure> {
-    match json {
-        true => println!("{}", status_text::to_json(status)?),
-        false => print!("{}", status_text::page(status)),
+    if json {
+        println!("{}", status_text::to_json(status)?);
+    } else {
+        print!("{}", status_text::page(status));
     }
     Ok(())
 }

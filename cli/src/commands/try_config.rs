@@ -90,9 +90,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         answers: answers(&trial),
         trial,
     };
-    match args.json {
-        true => println!("{}", serde_json::to_string(&report)?),
-        false => println!("\n{}", text(&report, args)),
+    if args.json {
+        println!("{}", serde_json::to_string(&report)?);
+    } else {
+        println!("\n{}", text(&report, args));
     }
     Ok(())
 }
@@ -213,9 +214,9 @@ impl std::fmt::Display for Shown {
         };
         let right = one_line(&shown_gold(&self.right_answer));
         write!(f, "{question}\n  {verdict}: {answer}")?;
-        match self.correct {
-            true => Ok(()),
-            false => write!(f, "\n  reference answer: {right}"),
+        if self.correct {
+            return Ok(());
         }
+        write!(f, "\n  reference answer: {right}")
     }
 }

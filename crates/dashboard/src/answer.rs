@@ -404,7 +404,10 @@ fn age(folder: &Path) -> Duration {
     // Empty files are ignored, because merely reading the journal can create an empty WAL file.
     let written = |name: &str| {
         let file = fs::metadata(folder.join(name)).ok()?;
-        file.modified().ok().filter(|_| file.len() > 0)
+        if file.len() == 0 {
+            return None;
+        }
+        file.modified().ok()
     };
     let newest = written(JOURNAL_FILE).max(written("run.db-wal"));
     let since = newest.and_then(|newest| SystemTime::now().duration_since(newest).ok());

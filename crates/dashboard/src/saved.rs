@@ -30,11 +30,14 @@ pub fn save(folder: &Path) -> Result<String, PageError> {
     saved.take_of_run("run", &["0"])?;
     saved.take_of_run("problems", &[])?;
     let ends = [evals.last(), evals.first()].into_iter().flatten();
-    let evals = ends.map(|eval| ("eval", eval.step.to_string()));
-    let eighths = [8, 0, 4, 2, 6, 1, 3, 5, 7].map(|eighth| (done * eighth / 8).max(1));
-    let steps = eighths.iter().filter(|_| done > 0);
-    let steps = steps.map(|step| ("train", step.to_string()));
-    let rounds: Vec<_> = evals.chain(steps).unique().collect();
+    let mut candidates: Vec<_> = ends.map(|eval| ("eval", eval.step.to_string())).collect();
+    if done > 0 {
+        for eighth in [8, 0, 4, 2, 6, 1, 3, 5, 7] {
+            let step = (done * eighth / 8).max(1);
+            candidates.push(("train", step.to_string()));
+        }
+    }
+    let rounds: Vec<_> = candidates.into_iter().unique().collect();
     for (purpose, step) in &rounds {
         saved.take_of_run("batch", &[purpose, step])?;
     }

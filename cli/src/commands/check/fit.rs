@@ -43,9 +43,11 @@ impl GpuRun {
             let source: ModelSource = source.parse()?;
             Ok(open_text(&source)?.config)
         };
-        let (model, teacher) = (shape(&config.model.source)?, &config.teacher);
-        let teacher = teacher.source.as_deref().filter(|_| teacher.url.is_none());
-        let teacher = teacher.map(shape).transpose()?;
+        let model = shape(&config.model.source)?;
+        let teacher = match (&config.teacher.source, &config.teacher.url) {
+            (Some(source), None) => Some(shape(source)?),
+            _ => None,
+        };
         Ok(Self {
             config,
             model,

@@ -67,9 +67,12 @@ impl Rival {
         let Some(url) = &args.against else {
             return Ok(None);
         };
-        let judge = match own_rewards {
-            true => config.eval_judge().filter(|_| !config.has_environment()),
-            false => Some(Judge::Answer),
+        let judge = if !own_rewards {
+            Some(Judge::Answer)
+        } else if config.has_environment() {
+            None
+        } else {
+            config.eval_judge()
         };
         let judge = judge.ok_or(
             "--against: the run's evaluations (eval.reward) must use a reward that checks reference answers, such as accuracy or tool_call",

@@ -17,8 +17,10 @@ const CONTEXT: usize = 4096;
 
 /// Returns the Modelfile's text. `file` is the name of the GGUF file in the same folder.
 pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String {
-    let chat = model.chat.as_ref().filter(|_| config.data.chat);
-    let turns = chat.and_then(|chat| Turns::of(chat, &first_token(model)));
+    let turns = match &model.chat {
+        Some(chat) if config.data.chat => Turns::of(chat, &first_token(model)),
+        _ => None,
+    };
     let question = QuestionTemplate::of(config).map_or(PROMPT.to_owned(), |own| own.ask(PROMPT));
     let prompt: Vec<String> = question.split(PROMPT).map(literal).collect();
     let prompt = prompt.join("{{ .Prompt }}");
@@ -29,9 +31,11 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
     let with_tools = functions.and_then(|list| tools::template(model, list.functions()));
     // With tools, the chat template either omits its default system message or includes it in the
     // tool list.
-    let default = turns
-        .and_then(|turns| turns.default_system)
-        .filter(|_| with_tools.is_none());
+    let default = if with_tools.is_some() {
+        None
+    } else {
+        turns.and_then(|turns| turns.default_system)
+    };
     let template = with_tools.unwrap_or(template);
     let system = config.data.system_prompt.clone().or(default);
     let system = system.map_or_else(String::new, |text| format!("SYSTEM \"\"\"{text}\"\"\"\n"));
@@ -57,9 +61,10 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
 /// Escapes text for a Go template, in which `{{` starts an action. Triple quotes are escaped too,
 /// because they end a string in a Modelfile.
 fn literal(text: &str) -> String {
-    match text.contains("{{") || text.ends_with('{') || text.contains("\"\"\"") {
-        true => format!("{{{{ {} }}}}", json!(text)),
-        false => text.to_owned(),
+    if text.contains("{{") || text.ends_with('{') || text.contains("\"\"\"") {
+        format!("{{{{ {} }}}}", json!(text))
+    } else {
+        text.to_owned()
     }
 }
 

@@ -78,10 +78,12 @@ impl Target {
     /// Returns a file's final path. The model card of a GGUF file gets a prefix, because the folder
     /// may have a README.md of its own.
     fn goes_to(&self, name: &str) -> PathBuf {
-        match self.is_gguf() {
-            true if name == "README.md" => self.to.with_file_name(self.beside(name)),
-            true => self.to.with_file_name(name),
-            false => self.to.join(name),
+        if !self.is_gguf() {
+            self.to.join(name)
+        } else if name == "README.md" {
+            self.to.with_file_name(self.beside(name))
+        } else {
+            self.to.with_file_name(name)
         }
     }
 

@@ -155,9 +155,9 @@ impl<'a> Improver<'a> {
             .take(steps * PROBLEMS_PER_STEP)
             .collect();
         self.engine.load_adapter(self.first.clone());
-        let own = self.right_answers(&problems).await?;
+        let replay = self.right_answers(&problems).await?;
         for step in 0..steps {
-            self.learn(&own, step, steps)?;
+            self.learn(&replay, step, steps)?;
         }
         let adapter = self.trainer.adapter().clone();
         self.engine
@@ -170,11 +170,11 @@ impl<'a> Improver<'a> {
     /// is evaluated.
     fn learn(
         &mut self,
-        own: &[TrainingSequence],
+        replay: &[TrainingSequence],
         step: usize,
         steps: usize,
     ) -> Result<(), Failure> {
-        let mut batch: Vec<_> = own.iter().skip(step).step_by(steps).cloned().collect();
+        let mut batch: Vec<_> = replay.iter().skip(step).step_by(steps).cloned().collect();
         let count = self.corrections.len().min(CORRECTIONS_PER_STEP);
         for at in (0..count).map(|offset| (self.steps * count + offset) % self.corrections.len()) {
             let one = &self.corrections[at];
@@ -272,7 +272,11 @@ impl<'a> Improver<'a> {
     fn compare(&self, correction: &Correction, text: &str) -> Answer {
         let wanted = WantedCall::of_gold(&correction.answer);
         let calls = calls_of_answer(text, &wanted, &correction.prompt);
-        let judge = self.config.eval_judge().filter(|_| correction.is_right());
+        let judge = if correction.is_right() {
+            self.config.eval_judge()
+        } else {
+            None
+        };
         let is_same = if wanted.is_empty() {
             let judged = |judge: tina_reward::Judge| {
                 judge.explain(

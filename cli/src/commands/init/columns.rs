@@ -135,10 +135,7 @@ fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<Strin
     };
     let others = names.iter().filter(|name| answer != Some(name.as_str()));
     let lengths = others.filter_map(|name| Some((length(name)?, name)));
-    let longest = lengths.reduce(|best, next| match 2 * next.0 > 3 * best.0 {
-        true => next,
-        false => best,
-    });
+    let longest = lengths.reduce(|best, next| if 2 * next.0 > 3 * best.0 { next } else { best });
     longest.map(|(_, name)| name.clone())
 }
 
@@ -207,9 +204,10 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
     if are_numbers && numbers.is_sorted() || is_id {
         return Fit::None;
     }
-    match asks_itself(questions.iter().map(String::as_str)) {
-        true => Fit::Good,
-        false => Fit::Possible,
+    if asks_itself(questions.iter().map(String::as_str)) {
+        Fit::Good
+    } else {
+        Fit::Possible
     }
 }
 

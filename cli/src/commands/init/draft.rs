@@ -99,13 +99,15 @@ impl Draft {
     ) -> Result<Self, Failure> {
         let read = read(args, source, &columns)?;
         let asks = asks_itself(read.problems.iter().map(|one| one.question.as_str()));
-        let subject = subject(&columns.answer).filter(|_| !asks);
+        let subject = if asks { None } else { subject(&columns.answer) };
         let references = read.problems.iter();
         let references: Vec<_> = references.map(|one| (&*one.prompt, &one.answer)).collect();
-        let answers = match columns.has_tests {
-            true => AnswerKind::Code,
-            false if read.has_choices => AnswerKind::Choice,
-            false => AnswerKind::of(&references, subject.is_none()),
+        let answers = if columns.has_tests {
+            AnswerKind::Code
+        } else if read.has_choices {
+            AnswerKind::Choice
+        } else {
+            AnswerKind::of(&references, subject.is_none())
         };
         let is_small = model.config.is_small();
         let own = || instruction(&answers, subject.as_deref(), !is_small);
@@ -130,14 +132,7 @@ impl Draft {
         let from_answers = is_given.then(|| facts.schedule());
         let held_out = from_answers.as_ref().map(|schedule| schedule.held_out);
         let held_out = held_out.unwrap_or(HELD_OUT.min(problems.len() / 4));
-        let instruction = PromptTemplate::escaped(&instruction);
-        // A leading instruction benefits from prefix caching, but after a long text the model
-        // follows a trailing one better.
-        let template = match is_given && !facts.are_long() {
-            _ if instruction.is_empty() => "{question}".to_owned(),
-            true => format!("{instruction}\n\n{{question}}"),
-            false => format!("{{question}}\n{instruction}"),
-        };
+        let template = prompt_template(&instruction, is_given && !facts.are_long());
         Ok(Self {
             name: plain(source.name()),
             model: from_folder_of(out, &args.model)?,
@@ -313,6 +308,19 @@ impl Draft {
                      custom rewards.\nkind = \"accuracy\""
                 .to_owned(),
         }
+    }
+}
+
+/// Puts the instruction before or after the question. A leading instruction benefits from prefix
+/// caching, but after a long text the model follows a trailing one better.
+fn prompt_template(instruction: &str, instruction_first: bool) -> String {
+    let instruction = PromptTemplate::escaped(instruction);
+    if instruction.is_empty() {
+        "{question}".to_owned()
+    } else if instruction_first {
+        format!("{instruction}\n\n{{question}}")
+    } else {
+        format!("{{question}}\n{instruction}")
     }
 }
 

@@ -64,9 +64,10 @@ impl Problems<'_> {
             _ => clamp(EXAMPLES_PER_ANSWER * self.different_answers, EXAMPLES),
         };
         let examples = wanted.min(PASSES * trained_on);
-        let prompts_per_step = match self.are_long() {
-            true => *PER_STEP.start(),
-            false => clamp((examples / STEPS).next_power_of_two() / 2, PER_STEP),
+        let prompts_per_step = if self.are_long() {
+            *PER_STEP.start()
+        } else {
+            clamp((examples / STEPS).next_power_of_two() / 2, PER_STEP)
         };
         let steps = examples.div_ceil(prompts_per_step).max(1);
         // Evaluating an example costs two fifths of training on one, so this limits evaluation to a
