@@ -1,7 +1,7 @@
 //! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
 //! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`).
 
-mod cards;
+mod datasheets;
 mod fit;
 mod forecast;
 
@@ -12,7 +12,7 @@ use tina_coordinator::{explain_config, load_config};
 use tina_model::{Device, parse_device};
 
 use self::{
-    cards::GpuKind,
+    datasheets::GpuKind,
     fit::{GpuRun, gpus},
     forecast::{Forecast, Lengths},
 };

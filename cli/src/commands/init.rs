@@ -7,7 +7,7 @@
 mod columns;
 mod draft;
 mod schedule;
-mod writer;
+mod synthetic;
 
 use std::{
     fs::File,
@@ -59,7 +59,7 @@ pub(crate) struct Args {
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
-    writer: writer::WriterArgs,
+    writer: synthetic::WriterArgs,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
@@ -78,8 +78,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         return Err(message.into());
     }
     match &args.writer.writer {
-        Some(url) => write_config(&writer::write(args, url)?, &source, &out),
-        None if writer::tools_in(&args.problems).is_some() => Err(format!(
+        Some(url) => write_config(&synthetic::write(args, url)?, &source, &out),
+        None if synthetic::tools_in(&args.problems).is_some() => Err(format!(
             "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --writer URL \
              --writer-model NAME. If you have requests: tina init REQUESTS --tools {0}",
             args.problems

@@ -11,7 +11,7 @@ use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
     PageError,
-    answer::Run,
+    api::Run,
     episode::{Episode, EpisodeReader},
 };
 

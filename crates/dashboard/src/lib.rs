@@ -7,22 +7,22 @@
 //!   routes for another server. [`save`] writes a standalone HTML file with the data embedded.
 //! - `web/` has the HTML, CSS and scripts, which are concatenated into one document.
 
-mod answer;
+mod api;
 mod completions;
 mod episode;
+mod examples;
 mod metrics;
 mod notes;
-mod problems;
 mod saved;
 mod server;
-mod turn;
+mod turning_point;
 
 use std::{io, path::PathBuf};
 
 use tina_model_files::ModelError;
 use tina_run_state::journal::JournalError;
 
-pub use answer::{ModelApi, Runs};
+pub use api::{ModelApi, Runs};
 pub use saved::save;
 pub use server::{router, serve, serve_beside};
 

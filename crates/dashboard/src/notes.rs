@@ -6,8 +6,8 @@ use tina_proto::v1::StepRecord;
 use tina_run_state::notes::reward_mean;
 
 use crate::{
-    answer::State,
-    turn::{self, Shape},
+    api::State,
+    turning_point::{self, Shape},
 };
 
 /// Describes how an unfinished run ended: after which step, and with which error or last log line.
@@ -43,10 +43,10 @@ pub(crate) fn transition(steps: &[StepRecord], config: Option<&RunConfig>) -> Op
     });
     let peak = format.and_then(|format| {
         let of_step = |step: &StepRecord| reward_mean(step, &format.name).unwrap_or(f64::NAN);
-        turn::find(&curve(&of_step), Shape::Peak)
+        turning_point::find(&curve(&of_step), Shape::Peak)
     });
     let length = curve(&|step| step.completion_tokens_mean);
-    let trough = turn::find(&length, Shape::Trough);
+    let trough = turning_point::find(&length, Shape::Trough);
     Some(match (peak, trough) {
         (Some(peak), Some(trough)) => format!(
             "The phase transition that the Tina paper describes: the format reward peaked at step {peak}, \

@@ -9,7 +9,7 @@ use std::{
 use tina_dashboard::{ModelApi, Runs, save, serve};
 use tina_net::listener::ListenOptions;
 
-use crate::{answers::LOOKED_UP, chromium::Browser, made_up::MadeUp};
+use crate::{api::LOOKED_UP, chromium::Browser, fake_run::MadeUp};
 
 /// This script counts the displayed completions. One card can represent several identical ones.
 const COMPLETIONS: &str = "[...document.querySelectorAll('.sample')]\

@@ -6,8 +6,8 @@
     reason = "tests fail by panicking"
 )]
 
-mod answers;
+mod api;
 mod browser;
 mod chromium;
-mod made_up;
+mod fake_run;
 mod server;

@@ -10,7 +10,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::made_up::MadeUp;
+use crate::fake_run::MadeUp;
 
 /// Sends a GET request, and returns the response's status and body.
 async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {

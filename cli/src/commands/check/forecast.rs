@@ -106,7 +106,7 @@ mod tests {
 
     use tina_coordinator::parse_config;
 
-    use super::{super::cards::GpuKind, *};
+    use super::{super::datasheets::GpuKind, *};
 
     /// The paper's recipe on two GPUs: 8 prompts x 4 completions of 3,584 tokens.
     const PAPER: &str = "

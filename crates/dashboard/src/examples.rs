@@ -9,7 +9,7 @@ use tina_run_state::{
     statistics::{Estimate, Tally, difference},
 };
 
-use crate::{PageError, answer::Run};
+use crate::{PageError, api::Run};
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Problems {

@@ -11,7 +11,7 @@ use tina_run_state::{
     journal::Write,
 };
 
-use crate::made_up::MadeUp;
+use crate::fake_run::MadeUp;
 
 fn ask(runs: &Runs, path: &str) -> Value {
     let parts: Vec<&str> = path.split('/').collect();

@@ -28,7 +28,7 @@ use tina_run_state::{
 };
 use tokio::sync::watch;
 
-use crate::{PageError, completions, episode::task_text, metrics, notes, problems};
+use crate::{PageError, completions, episode::task_text, examples, metrics, notes};
 
 /// A live run writes to its journal at least every ten seconds, so it counts as dead after this
 /// long without a write.
@@ -154,7 +154,7 @@ impl Runs {
                 }
                 serde_json::to_string(&answer)
             }
-            ["problems", run] => serde_json::to_string(&problems::problems(&self.find(run)?)?),
+            ["problems", run] => serde_json::to_string(&examples::problems(&self.find(run)?)?),
             ["batch", run, purpose, step] => {
                 let round = round(purpose, step)?;
                 let run = self.find(run)?;
