@@ -28,23 +28,23 @@ use crate::Failure;
 /// out a quarter instead.
 const HELD_OUT: usize = 200;
 /// The number of RL steps. With the quickstart's model they take a few minutes on two cores.
-const STEPS: u64 = 50;
+const RL_STEPS: u64 = 50;
 /// Early stopping ends a run after this many evaluations without improvement. Fewer would stop it
 /// before learning rate decay pays off.
 const PATIENCE: usize = 5;
 /// An RL step has this many prompts if the answers are short.
-const MANY: usize = 16;
+const SHORT_ANSWER_PROMPTS: usize = 16;
 /// This many tokens are enough for a short calculation.
-const CALCULATION: usize = 24;
+const CALCULATION_TOKENS: usize = 24;
 /// Completions get this many tokens beyond the longest reference answer, because an untrained model
 /// wraps its answer in a sentence.
-const SENTENCE: usize = 12;
+const SENTENCE_TOKENS: usize = 12;
 /// This many prompt tokens are reserved for the instruction and the chat template.
-const AROUND: usize = 128;
+const TEMPLATE_TOKENS: usize = 128;
 /// The default of `data.max_prompt_tokens`.
-const DEFAULT_ROOM: usize = 512;
+const DEFAULT_MAX_PROMPT_TOKENS: usize = 512;
 /// At most this many texts are tokenized to estimate the maximum or mean length.
-const SAMPLE: usize = 100;
+const SAMPLE_SIZE: usize = 100;
 
 /// The values from which the config file is rendered.
 pub(super) struct Draft {
@@ -56,7 +56,7 @@ pub(super) struct Draft {
     trained_on: usize,
     held_out: usize,
     /// The schedule of supervised fine-tuning (SFT), or `None` if the run uses RL.
-    from_answers: Option<Schedule>,
+    sft: Option<Schedule>,
     /// The first invalid row, which the config quotes in a comment.
     bad_row: Option<String>,
     answers: AnswerKind,
@@ -118,7 +118,7 @@ impl Draft {
         let thinks = template.contains("</think>") && !skips_thinking;
         let texts = references.iter().map(|(_, reference)| reference.text());
         let max_tokens = max_tokens(&answers, texts.clone(), thinks, model)?;
-        let prompt_tokens = longest_prompt(&read.problems, model)? + AROUND;
+        let prompt_tokens = longest_prompt(&read.problems, model)? + TEMPLATE_TOKENS;
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
         // Duplicate examples count once.
         let problems: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
@@ -128,11 +128,11 @@ impl Draft {
             different_answers: texts.collect::<HashSet<_>>().len(),
             question_tokens: mean_length(&references, model)?,
         };
-        let is_given = is_short || matches!(answers, AnswerKind::Choice) && !thinks;
-        let from_answers = is_given.then(|| facts.schedule());
-        let held_out = from_answers.as_ref().map(|schedule| schedule.held_out);
+        let uses_sft = is_short || matches!(answers, AnswerKind::Choice) && !thinks;
+        let sft = uses_sft.then(|| facts.schedule());
+        let held_out = sft.as_ref().map(|schedule| schedule.held_out);
         let held_out = held_out.unwrap_or(HELD_OUT.min(problems.len() / 4));
-        let template = prompt_template(&instruction, is_given && !facts.are_long());
+        let template = prompt_template(&instruction, uses_sft && !facts.are_long());
         Ok(Self {
             name: plain(source.name()),
             model: from_folder_of(out, &args.model)?,
@@ -141,7 +141,7 @@ impl Draft {
             answer: columns.answer,
             trained_on: problems.len() - held_out,
             held_out,
-            from_answers,
+            sft,
             bad_row: read.report.first_bad.first().map(ToString::to_string),
             answers,
             contexts: read.parts.contexts,
@@ -149,7 +149,7 @@ impl Draft {
                 .map(|file| from_folder_of(out, file))
                 .transpose()?,
             has_one_tool_list: has_one_tool_list(&read.problems),
-            max_prompt_tokens: (prompt_tokens > DEFAULT_ROOM).then_some(prompt_tokens),
+            max_prompt_tokens: (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens),
             template,
             max_tokens,
             skips_thinking,
@@ -172,11 +172,11 @@ impl Draft {
              [data]\n{}\n{}{}\
              [[reward]]\n{}\n{}",
             text(&self.name),
-            (self.from_answers.as_ref()).map_or(STEPS, |schedule| schedule.steps as u64),
+            (self.sft.as_ref()).map_or(RL_STEPS, |schedule| schedule.steps as u64),
             text(&self.model),
             self.data(),
             self.sampling(),
-            self.learning_from_answers(),
+            self.sft_sections(),
             self.reward(),
             self.length_reward(),
         )
@@ -226,8 +226,8 @@ impl Draft {
     }
 
     /// Renders the sections for SFT, which is used if the answers need no reasoning.
-    fn learning_from_answers(&self) -> String {
-        let Some(schedule) = &self.from_answers else {
+    fn sft_sections(&self) -> String {
+        let Some(schedule) = &self.sft else {
             return String::new();
         };
         let (steps, prompts) = (schedule.steps, schedule.prompts_per_step);
@@ -248,7 +248,7 @@ impl Draft {
     /// Renders sampling and batch settings, if the defaults don't suit the answers.
     fn sampling(&self) -> String {
         let mut sampling = String::new();
-        if self.answers == AnswerKind::Choice && self.from_answers.is_none() {
+        if self.answers == AnswerKind::Choice && self.sft.is_none() {
             // With few possible answers, the policy collapses to one of them unless it keeps
             // exploring.
             sampling += "# High enough for the model to keep exploring unlikely answers.\ntemperature = 1.0\n";
@@ -266,7 +266,7 @@ impl Draft {
             sampling = format!("[sampling]\n{sampling}\n");
         }
         let completions = match self.answers {
-            _ if self.trained_on < MANY || self.from_answers.is_some() => return sampling,
+            _ if self.trained_on < SHORT_ANSWER_PROMPTS || self.sft.is_some() => return sampling,
             AnswerKind::Choice => 16,
             AnswerKind::Number if self.max_tokens.is_some() => 8,
             _ => return sampling,
@@ -274,7 +274,7 @@ impl Draft {
         sampling
             + &format!(
                 "[algorithm]\n# Short answers are quick to sample, and a larger batch gives a better gradient.\n\
-                 prompts_per_step = {MANY}\ncompletions_per_prompt = {completions}\n\n"
+                 prompts_per_step = {SHORT_ANSWER_PROMPTS}\ncompletions_per_prompt = {completions}\n\n"
             )
     }
 
@@ -284,7 +284,7 @@ impl Draft {
         match self.answers {
             AnswerKind::Number if self.max_tokens.is_some() => "",
             // SFT already teaches the model to stop.
-            _ if self.from_answers.is_some() => "",
+            _ if self.sft.is_some() => "",
             _ => {
                 "\n[[reward]]\n# Penalty of up to 1 for completions that reach the token limit, so that the model learns to finish.\n\
                  kind = \"soft_overlong\"\n"
@@ -395,8 +395,8 @@ fn max_tokens<'a>(
         AnswerKind::Code => None,
         _ if thinks => None,
         AnswerKind::Number | AnswerKind::Formula if !model.config.is_small() => None,
-        AnswerKind::Number => Some(CALCULATION),
-        _ => Some(longest(references, model)? * 4 / 3 + SENTENCE),
+        AnswerKind::Number => Some(CALCULATION_TOKENS),
+        _ => Some(longest(references, model)? * 4 / 3 + SENTENCE_TOKENS),
     })
 }
 
@@ -406,7 +406,7 @@ fn longest<'a>(texts: impl Iterator<Item = &'a str>, model: &TextModel) -> Resul
     texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
     texts.dedup();
     let mut longest = 0;
-    for text in texts.into_iter().take(SAMPLE) {
+    for text in texts.into_iter().take(SAMPLE_SIZE) {
         longest = longest.max(model.tokenizer.encode(text)?.len());
     }
     Ok(longest)
@@ -414,7 +414,7 @@ fn longest<'a>(texts: impl Iterator<Item = &'a str>, model: &TextModel) -> Resul
 
 /// Estimates the mean number of tokens per question.
 fn mean_length(problems: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Result<usize, Failure> {
-    let every = problems.len().div_ceil(SAMPLE).max(1);
+    let every = problems.len().div_ceil(SAMPLE_SIZE).max(1);
     let sample = problems.iter().step_by(every);
     let (mut tokens, count) = (0, sample.len());
     for (question, _) in sample {
@@ -449,7 +449,7 @@ mod tests {
             answer: "answer".to_owned(),
             trained_on: 300,
             held_out: 100,
-            from_answers: None,
+            sft: None,
             bad_row: None,
             answers,
             contexts: Vec::new(),
