@@ -11,18 +11,18 @@ const EXAMPLES_PER_ANSWER: usize = 50;
 /// SmolLM2-135M ten minutes on two cores.
 const EXAMPLES: RangeInclusive<usize> = 2_500..=7_500;
 /// Extraction tasks, whose answer occurs in the question, need only this many examples.
-const EXTRACTS: usize = 480;
+const EXTRACTION_EXAMPLES: usize = 480;
 /// Tool calls need this many examples, because arguments are harder to learn than labels. This
 /// takes SmolLM2-135M half an hour on two cores.
-const CALLS: usize = 6_400;
+const TOOL_CALL_EXAMPLES: usize = 6_400;
 /// A small dataset is trained for at most this many epochs.
-const PASSES: usize = 3;
+const MAX_EPOCHS: usize = 3;
 /// The bounds on the batch size. Within them, batches shrink so that a run has at least `MIN_STEPS`
 /// steps.
-const PER_STEP: RangeInclusive<usize> = 8..=32;
-const STEPS: usize = 20;
+const BATCH_SIZES: RangeInclusive<usize> = 8..=32;
+const MIN_STEPS: usize = 20;
 /// Questions with at least this many tokens get smaller batches and a trailing instruction.
-const LONG: usize = 100;
+const LONG_QUESTION_TOKENS: usize = 100;
 /// The bounds on the number of held-out examples. 200 give a confidence interval of at most 14
 /// points.
 const HELD_OUT: RangeInclusive<usize> = 100..=200;
@@ -31,7 +31,7 @@ const EVALUATIONS: RangeInclusive<usize> = 2..=9;
 
 /// The properties of a dataset that determine its schedule.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Problems<'a> {
+pub(super) struct DatasetStats<'a> {
     pub(super) answers: &'a AnswerKind,
     /// The total number of examples, including those that will be held out.
     pub(super) count: usize,
@@ -49,31 +49,31 @@ pub(super) struct Schedule {
     pub(super) eval_every: usize,
 }
 
-impl Problems<'_> {
+impl DatasetStats<'_> {
     pub(super) fn are_long(&self) -> bool {
-        self.question_tokens >= LONG
+        self.question_tokens >= LONG_QUESTION_TOKENS
     }
 
     /// Returns the schedule of a run that uses only SFT.
     pub(super) fn schedule(&self) -> Schedule {
-        let most_held_out = self.count / 4;
-        let trained_on = self.count - most_held_out.min(*HELD_OUT.end());
+        let max_held_out = self.count / 4;
+        let trained_on = self.count - max_held_out.min(*HELD_OUT.end());
         let wanted = match self.answers {
-            AnswerKind::Extract => EXTRACTS,
-            AnswerKind::Calls => CALLS,
+            AnswerKind::Extract => EXTRACTION_EXAMPLES,
+            AnswerKind::Calls => TOOL_CALL_EXAMPLES,
             _ => clamp(EXAMPLES_PER_ANSWER * self.different_answers, EXAMPLES),
         };
-        let examples = wanted.min(PASSES * trained_on);
+        let examples = wanted.min(MAX_EPOCHS * trained_on);
         let prompts_per_step = if self.are_long() {
-            *PER_STEP.start()
+            *BATCH_SIZES.start()
         } else {
-            clamp((examples / STEPS).next_power_of_two() / 2, PER_STEP)
+            clamp((examples / MIN_STEPS).next_power_of_two() / 2, BATCH_SIZES)
         };
         let steps = examples.div_ceil(prompts_per_step).max(1);
         // Evaluating an example costs two fifths of training on one, so this limits evaluation to a
         // fifth of the training time.
         let answered = examples / 2;
-        let held_out = clamp(answered / EVALUATIONS.end(), HELD_OUT).min(most_held_out);
+        let held_out = clamp(answered / EVALUATIONS.end(), HELD_OUT).min(max_held_out);
         let evaluations = clamp(answered / held_out.max(1), EVALUATIONS);
         Schedule {
             steps,
@@ -97,7 +97,7 @@ mod tests {
 
     fn schedule(answers: AnswerKind, numbers: [usize; 3]) -> [usize; 4] {
         let [count, different_answers, question_tokens] = numbers;
-        let problems = Problems {
+        let stats = DatasetStats {
             answers: &answers,
             count,
             different_answers,
@@ -108,7 +108,7 @@ mod tests {
             prompts_per_step,
             held_out,
             eval_every,
-        } = problems.schedule();
+        } = stats.schedule();
         [steps, prompts_per_step, held_out, eval_every]
     }
 
