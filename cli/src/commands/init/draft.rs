@@ -20,7 +20,7 @@ use toml::Value;
 use super::{
     Args,
     columns::Columns,
-    schedule::{Problems, Schedule},
+    schedule::{DatasetStats, Schedule},
 };
 use crate::Failure;
 
@@ -122,7 +122,7 @@ impl Draft {
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
         // Duplicate examples count once.
         let problems: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
-        let facts = Problems {
+        let facts = DatasetStats {
             answers: &answers,
             count: problems.len(),
             different_answers: texts.collect::<HashSet<_>>().len(),
