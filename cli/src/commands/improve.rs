@@ -107,7 +107,7 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
         template: template.as_ref(),
     }
     .read(&file)?;
-    spell_as_the_run(&mut corrections, &data);
+    normalize_label_case(&mut corrections, &data);
     let corrections = corrections
         .into_iter()
         .map(|one| TokenizedCorrection::new(one, &format.text));
@@ -116,7 +116,7 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let mut improver = Improver::new(config, &format, &data, &corrections, decoder, adapter)?;
 
     let first = improver.answer_corrections()?;
-    let last = learn(args, &mut improver, &first).await?;
+    let last = train(args, &mut improver, &first).await?;
     let mut name = None;
     if let Some(weights) = &last.weights {
         let peft = std::fs::read(best.join(ADAPTER_CONFIG))?;
@@ -137,7 +137,7 @@ struct Round {
 
 /// Trains for up to `--rounds` rounds. Returns the passing round that satisfies the most
 /// corrections, or the last round if none passes. `first` holds the responses from before training.
-async fn learn(
+async fn train(
     args: &Args,
     improver: &mut Improver<'_>,
     first: &[Answer],
@@ -147,10 +147,13 @@ async fn learn(
             eprintln!("{text}");
         }
     };
-    let (problems, before) = (improver.held_out_len(), improver.right_held_out().await?);
-    let mut most_met = met(first);
+    let (problems, before) = (
+        improver.held_out_len(),
+        improver.count_correct_held_out().await?,
+    );
+    let mut best_satisfied = count_satisfied(first);
     say(format!(
-        "before: {most_met} of {} corrections satisfied, {before} of {problems} held-out examples correct",
+        "before: {best_satisfied} of {} corrections satisfied, {before} of {problems} held-out examples correct",
         first.len()
     ));
     let held_out = |after| HeldOut {
@@ -164,19 +167,20 @@ async fn learn(
         weights: None,
     };
     for round in 1..=args.rounds {
-        if most_met == first.len() {
+        if best_satisfied == first.len() {
             break;
         }
-        improver.learn_a_round().await?;
+        improver.train_round().await?;
         let answers = improver.answer_corrections()?;
-        let after = improver.right_held_out().await?;
+        let after = improver.count_correct_held_out().await?;
         say(format!(
             "round {round}: {} corrections satisfied, {after} held-out examples correct",
-            met(&answers)
+            count_satisfied(&answers)
         ));
-        let has_passed = met(&answers) > most_met && after + args.tolerance >= before;
+        let has_passed =
+            count_satisfied(&answers) > best_satisfied && after + args.tolerance >= before;
         if has_passed {
-            most_met = met(&answers);
+            best_satisfied = count_satisfied(&answers);
         }
         if has_passed || chosen.weights.is_none() {
             let weights = has_passed.then(|| improver.adapter_file()).transpose()?;
@@ -192,7 +196,7 @@ async fn learn(
 
 /// Replaces a correction's label with the dataset's spelling if they differ only in case, so that
 /// it doesn't become a new label.
-fn spell_as_the_run(corrections: &mut [Correction], data: &Dataset) {
+fn normalize_label_case(corrections: &mut [Correction], data: &Dataset) {
     let known: BTreeSet<String> = data
         .train()
         .map(|problem| problem.reference.text().to_owned())
@@ -209,6 +213,6 @@ fn spell_as_the_run(corrections: &mut [Correction], data: &Dataset) {
     }
 }
 
-fn met(answers: &[Answer]) -> usize {
+fn count_satisfied(answers: &[Answer]) -> usize {
     answers.iter().filter(|answer| answer.meets).count()
 }

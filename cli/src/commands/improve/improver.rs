@@ -21,14 +21,14 @@ use crate::Failure;
 
 /// A step has at most this many corrections, and this many replayed training examples.
 const CORRECTIONS_PER_STEP: usize = 12;
-const PROBLEMS_PER_STEP: usize = 12;
+const REPLAY_PER_STEP: usize = 12;
 /// A round has at least this many steps, and makes at least two passes over the corrections.
 const STEPS_PER_ROUND: usize = 10;
 /// The learning rate, as a multiple of the run's `learner.lr`.
 const LR_FACTOR: f64 = 3.0;
 /// The learning rate warms up for this many steps, because a fresh AdamW moves every weight by the
 /// full rate at first.
-const RAMP_STEPS: usize = 3;
+const WARMUP_STEPS: usize = 3;
 
 /// A correction with its tokenized training sequence.
 pub(super) struct TokenizedCorrection {
@@ -146,18 +146,18 @@ impl<'a> Improver<'a> {
         Ok(self.trainer.adapter_file()?)
     }
 
-    pub(super) async fn learn_a_round(&mut self) -> Result<(), Failure> {
+    pub(super) async fn train_round(&mut self) -> Result<(), Failure> {
         let steps =
             STEPS_PER_ROUND.max((2 * self.corrections.len()).div_ceil(CORRECTIONS_PER_STEP));
         let problems: Vec<_> = self
             .problems
             .by_ref()
-            .take(steps * PROBLEMS_PER_STEP)
+            .take(steps * REPLAY_PER_STEP)
             .collect();
         self.engine.load_adapter(self.first.clone());
-        let replay = self.right_answers(&problems).await?;
+        let replay = self.correct_completions(&problems).await?;
         for step in 0..steps {
-            self.learn(&replay, step, steps)?;
+            self.train(&replay, step, steps)?;
         }
         let adapter = self.trainer.adapter().clone();
         self.engine
@@ -168,7 +168,7 @@ impl<'a> Improver<'a> {
     /// Runs optimizer step `step` of a round of `steps`, on corrections and a slice of the `replay`
     /// sequences. The learning rate decays within the round, so that the adapter is stable when it
     /// is evaluated.
-    fn learn(
+    fn train(
         &mut self,
         replay: &[TrainingSequence],
         step: usize,
@@ -193,12 +193,12 @@ impl<'a> Improver<'a> {
         self.trainer
             .forward_backward(&batch, &Loss::CROSS_ENTROPY)?;
         self.steps += 1;
-        let risen = (self.steps as f64 / (RAMP_STEPS + 1) as f64).min(1.0);
-        let fallen = (2.0 * (steps - step) as f64 / steps as f64).min(1.0);
+        let warmup = (self.steps as f64 / (WARMUP_STEPS + 1) as f64).min(1.0);
+        let decay = (2.0 * (steps - step) as f64 / steps as f64).min(1.0);
         let run_lr = self.config.learner.lr;
         let lr = LR_FACTOR * run_lr.ok_or("the run's config.toml has no learner.lr")?;
         self.trainer.step(&AdamW {
-            lr: lr * risen * fallen,
+            lr: lr * warmup * decay,
             ..AdamW::default()
         })?;
         Ok(())
@@ -220,13 +220,16 @@ impl<'a> Improver<'a> {
         ))
     }
 
-    pub(super) async fn right_held_out(&mut self) -> Result<usize, Failure> {
-        Ok(self.right_answers(&self.held_out.clone()).await?.len())
+    pub(super) async fn count_correct_held_out(&mut self) -> Result<usize, Failure> {
+        Ok(self
+            .correct_completions(&self.held_out.clone())
+            .await?
+            .len())
     }
 
     /// Generates a completion for each example, and returns those that the run's rewards score as
     /// correct.
-    async fn right_answers(
+    async fn correct_completions(
         &mut self,
         problems: &[Arc<Prompt>],
     ) -> Result<Vec<TrainingSequence>, Failure> {
@@ -247,13 +250,13 @@ impl<'a> Improver<'a> {
                 (view, problem.row.as_deref())
             });
         let rewards = self.scorer.judge_all(&views.collect::<Vec<_>>()).await?;
-        let mut right = Vec::new();
+        let mut correct = Vec::new();
         for ((problem, answer), rewards) in problems.iter().zip(completions).zip(rewards) {
             if self.scorer.total(&rewards).correct {
-                right.push(TrainingSequence::new(problem.tokens.clone(), answer.tokens));
+                correct.push(TrainingSequence::new(problem.tokens.clone(), answer.tokens));
             }
         }
-        Ok(right)
+        Ok(correct)
     }
 
     pub(super) fn answer_corrections(&mut self) -> Result<Vec<Answer>, Failure> {

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use tina_reward::calls::shown_gold;
 
-use super::{improver::TokenizedCorrection, met};
+use super::{count_satisfied, improver::TokenizedCorrection};
 
 /// Questions and answers are truncated to this many characters in the terminal.
 const SHOWN: usize = 100;
@@ -60,19 +60,23 @@ impl Report {
             before,
             after,
         } = held_out;
-        let (met_before, met_after, all) = (met(&first), met(&last), corrections.len());
+        let (satisfied_before, satisfied_after, all) = (
+            count_satisfied(&first),
+            count_satisfied(&last),
+            corrections.len(),
+        );
         let figures = format!(
-            "{met_after} of {all} corrections are satisfied ({met_before} before), and {after} of {problems} held-out \
+            "{satisfied_after} of {all} corrections are satisfied ({satisfied_before} before), and {after} of {problems} held-out \
              examples are correct ({before} before)"
         );
         let message = match &adapter {
             Some(name) => format!(
                 "The adapter {name} is now `best` and `latest`: {figures}. `tina improve RUN --undo` reverts this."
             ),
-            None if met_before == all => {
+            None if satisfied_before == all => {
                 "The model already satisfies all corrections, so it is unchanged.".to_owned()
             }
-            None if met_after <= met_before => format!(
+            None if satisfied_after <= satisfied_before => format!(
                 "The model is unchanged: after training, {figures}. Try more --rounds, or add similar corrections."
             ),
             None => format!(
@@ -115,14 +119,14 @@ impl Report {
     pub(super) fn table(&self) -> String {
         let mut text = String::new();
         for one in &self.corrections {
-            let said = if one.reward >= 1.0 {
+            let label = if one.reward >= 1.0 {
                 "target".to_owned()
             } else {
                 format!("rated {}", one.reward)
             };
             let _ = writeln!(
                 text,
-                "{}\n  {said:8}   {}",
+                "{}\n  {label:8}   {}",
                 line(&one.question),
                 line(&one.answer)
             );
