@@ -75,7 +75,7 @@ pub(super) struct Improver<'a> {
     /// answer have `None`.
     first_logprobs: Vec<Option<f32>>,
     held_out: Vec<Arc<Prompt>>,
-    problems: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
+    examples: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
     first: PolicyAdapter,
     engine: Engine,
     trainer: Trainer,
@@ -94,14 +94,14 @@ impl<'a> Improver<'a> {
     ) -> Result<Self, Failure> {
         // Corrected examples are excluded: they would leak into the evaluation, and their old
         // reference answer may be wrong.
-        let is_left = move |problem: &Arc<Prompt>| {
+        let is_left = move |example: &Arc<Prompt>| {
             corrections
                 .iter()
-                .all(|one| one.correction.prompt != problem.text)
+                .all(|one| one.correction.prompt != example.text)
         };
         let mut held_out = data.held_out(config.eval_problems());
         held_out.retain(is_left);
-        if held_out.is_empty() || !data.train().any(|problem| is_left(&problem)) {
+        if held_out.is_empty() || !data.train().any(|example| is_left(&example)) {
             return Err(
                 "the run has no held-out examples (data.held_out) to validate an improvement on"
                     .into(),
@@ -116,14 +116,14 @@ impl<'a> Improver<'a> {
         };
         let first = PolicyAdapter::from_weights(0, adapter.clone())?;
         let trainer = Trainer::new(Arc::clone(&decoder), adapter, TrainerOptions::default())?;
-        let problems = (1..).flat_map(|step| data.prompts_of_step(step));
+        let examples = (1..).flat_map(|step| data.prompts_of_step(step));
         let mut improver = Self {
             config,
             format,
             corrections,
             first_logprobs: Vec::new(),
             held_out,
-            problems: Box::new(problems.filter(is_left)),
+            examples: Box::new(examples.filter(is_left)),
             first,
             engine: Engine::new(decoder, options)?,
             trainer,
@@ -149,13 +149,13 @@ impl<'a> Improver<'a> {
     pub(super) async fn train_round(&mut self) -> Result<(), Failure> {
         let steps =
             STEPS_PER_ROUND.max((2 * self.corrections.len()).div_ceil(CORRECTIONS_PER_STEP));
-        let problems: Vec<_> = self
-            .problems
+        let examples: Vec<_> = self
+            .examples
             .by_ref()
             .take(steps * REPLAY_PER_STEP)
             .collect();
         self.engine.load_adapter(self.first.clone());
-        let replay = self.correct_completions(&problems).await?;
+        let replay = self.correct_completions(&examples).await?;
         for step in 0..steps {
             self.train(&replay, step, steps)?;
         }
@@ -231,29 +231,29 @@ impl<'a> Improver<'a> {
     /// correct.
     async fn correct_completions(
         &mut self,
-        problems: &[Arc<Prompt>],
+        examples: &[Arc<Prompt>],
     ) -> Result<Vec<TrainingSequence>, Failure> {
-        let prompts = problems.iter().map(|problem| problem.tokens.clone());
+        let prompts = examples.iter().map(|example| example.tokens.clone());
         let completions = self.complete(prompts.collect(), self.config.eval_max_tokens())?;
-        let views = problems
+        let views = examples
             .iter()
             .zip(&completions)
-            .map(|(problem, completion)| {
+            .map(|(example, completion)| {
                 let view = CompletionView {
                     text: &completion.text,
                     tokens: Tokens::Ids(&completion.tokens),
-                    reference: &problem.reference,
-                    prompt: &problem.text,
+                    reference: &example.reference,
+                    prompt: &example.text,
                     truncated: completion.is_truncated,
                     outcomes: OutcomeCache::default(),
                 };
-                (view, problem.row.as_deref())
+                (view, example.row.as_deref())
             });
         let rewards = self.scorer.judge_all(&views.collect::<Vec<_>>()).await?;
         let mut correct = Vec::new();
-        for ((problem, answer), rewards) in problems.iter().zip(completions).zip(rewards) {
+        for ((example, answer), rewards) in examples.iter().zip(completions).zip(rewards) {
             if self.scorer.total(&rewards).correct {
-                correct.push(TrainingSequence::new(problem.tokens.clone(), answer.tokens));
+                correct.push(TrainingSequence::new(example.tokens.clone(), answer.tokens));
             }
         }
         Ok(correct)
