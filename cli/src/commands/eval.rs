@@ -13,7 +13,7 @@ use tina_coordinator::{
 };
 use tina_run_state::folder::CONFIG_FILE;
 
-use self::against::{AgainstArgs, Rival};
+use self::against::{AgainstArgs, Baseline};
 use super::report;
 use crate::{
     Failure, run,
@@ -158,18 +158,18 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
 }
 
 /// Evaluates the remote model. A shutdown signal cancels the evaluation.
-async fn ask(rival: Rival, evaluated: Evaluated) -> Result<Vec<against::Results>, Failure> {
+async fn ask(baseline: Baseline, evaluated: Evaluated) -> Result<Vec<against::Results>, Failure> {
     eprintln!("evaluating the remote model (--against)");
     tokio::select! {
-        results = tokio::task::spawn_blocking(move || rival.ask(&evaluated)) => Ok(results??),
+        results = tokio::task::spawn_blocking(move || baseline.ask(&evaluated)) => Ok(results??),
         () = shutdown::requested(None) => Err(Stopped.into()),
     }
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = options(args)?;
-    let rival = Rival::of(&args.against, &options.config, options.own_rewards)?;
-    options.keeps_problems = rival.is_some();
+    let baseline = Baseline::of(&args.against, &options.config, options.own_rewards)?;
+    options.keeps_problems = baseline.is_some();
     let names = Arc::new(OnceLock::new());
     let view = run::View::of_evaluation(args.json, names.clone(), options.launch);
     let plan = |adapters: &[String]| drop(names.set(adapters.to_vec()));
@@ -187,10 +187,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         println!("Report: {}/report.md", folder.display());
     }
     let mut json = serde_json::to_value(&evaluated.report)?;
-    if let Some(rival) = rival
+    if let Some(baseline) = baseline
         && !evaluated.stopped_early
     {
-        let results = ask(rival, evaluated.clone()).await?;
+        let results = ask(baseline, evaluated.clone()).await?;
         if !args.json {
             println!("\n{}", against::table(&evaluated.report, &results));
         }

@@ -18,7 +18,7 @@ const SLOTS: usize = 4;
 /// The remote model may generate at least this many tokens, because large models are more verbose
 /// than a fine-tuned one and may reason first.
 const MAX_TOKENS: u32 = 2048;
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Comparison with another model")]
@@ -38,7 +38,7 @@ pub(super) struct AgainstArgs {
 }
 
 /// The remote model to compare with, and the verifier that scores its completions.
-pub(super) struct Rival {
+pub(super) struct Baseline {
     name: String,
     server: OpenAiServer,
     price: Option<Price>,
@@ -56,7 +56,7 @@ pub(super) struct Results {
     usd_per_thousand: Option<f64>,
 }
 
-impl Rival {
+impl Baseline {
     /// Returns the model that `--against` names, if any. With `own_rewards`, its completions are
     /// scored by the config's verifier instead of the default one.
     pub(super) fn of(
@@ -82,7 +82,7 @@ impl Rival {
             .map_err(|error| format!("--against-key-env: {error}"))?;
         Ok(Some(Self {
             name: model.unwrap_or(url).to_owned(),
-            server: server.with_patience(PATIENCE),
+            server: server.with_patience(TIMEOUT),
             price: args.against_price,
             judge,
         }))
@@ -101,11 +101,11 @@ impl Rival {
                     "--against: {error}. Run the same command again to resume"
                 ));
             }
-            let mut right = Vec::new();
+            let mut correct = Vec::new();
             for ((problem, _), reply) in suite.problems.iter().zip(&replies) {
                 let (reference, prompt) = (&problem.answer, &problem.prompt);
                 let judged = self.judge.explain(reference, &reply.text, prompt);
-                right.push(f64::from(judged.outcome.verdict() == Some(true)));
+                correct.push(f64::from(judged.outcome.verdict() == Some(true)));
             }
             let mean = |of: &dyn Fn(&Reply) -> f64| {
                 replies.iter().map(of).sum::<f64>() / replies.len().max(1) as f64
@@ -115,7 +115,7 @@ impl Rival {
             Ok(Results {
                 model: self.name.clone(),
                 suite: suite.name.clone(),
-                pass_at_1: mean_share(&right),
+                pass_at_1: mean_share(&correct),
                 ms_per_answer: 1000.0 * mean(&|reply| reply.seconds),
                 usd_per_thousand: self.price.map(|price| 1000.0 * usd(price)),
             })
@@ -161,10 +161,10 @@ pub(super) fn table(report: &EvaluationReport, others: &[Results]) -> String {
     });
     for row in own.collect::<Vec<_>>().iter().chain(others) {
         let price = row.usd_per_thousand.map_or("-".to_owned(), words::dollars);
-        let (model, suite, right) = (&row.model, &row.suite, words::percent(row.pass_at_1));
+        let (model, suite, correct) = (&row.model, &row.suite, words::percent(row.pass_at_1));
         let _ = writeln!(
             table,
-            "| {model} | {suite} | {right} | {:.0} | {price} |",
+            "| {model} | {suite} | {correct} | {:.0} | {price} |",
             row.ms_per_answer
         );
     }
