@@ -20,7 +20,7 @@ use crate::{Failure, words};
 use tina_trainer::gpu_plan::CONTEXT;
 
 /// The size of the square matrices in the GPU benchmark, large enough to saturate a big GPU.
-const MEASURED: usize = 4096;
+const BENCHMARK_MATRIX_SIZE: usize = 4096;
 
 /// Validate a config without running it: print all resolved values, or all errors
 #[derive(Debug, clap::Args)]
@@ -130,7 +130,7 @@ fn this_gpu() -> Result<GpuKind, Failure> {
     Ok(GpuKind {
         name: Some("this machine's"),
         memory: gpu_bytes(&device).unwrap_or_default(),
-        speed: Some(gpu.measure(MEASURED)?),
+        speed: Some(gpu.measure(BENCHMARK_MATRIX_SIZE)?),
     })
 }
 
@@ -166,10 +166,10 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         plan.map_or(1, |plan| plan.sequences(kind.memory as usize))
     };
     let found = Forecast::new(&run.config, &run.model, speed, run.lengths, sequences);
-    let step = found.sampling + found.learning;
+    let step = found.sampling + found.training;
     println!(
         "per step {step:.2} s: sampling {:.2}, training {:.2} (at least {:.2})",
-        found.sampling, found.learning, found.learning_floor
+        found.sampling, found.training, found.min_training
     );
     let steps = run.config.run.steps;
     let seconds = steps as f64 * step;

@@ -11,7 +11,7 @@ use crate::Failure;
 /// Common GPU memory sizes, in GB.
 const SIZES: [f64; 9] = [6.0, 8.0, 12.0, 16.0, 24.0, 32.0, 48.0, 80.0, 141.0];
 /// Suggestions never lower the completion length below this many tokens.
-const SHORTEST: usize = 128;
+const MIN_COMPLETION_TOKENS: usize = 128;
 /// This LoRA rank is suggested if the adapter and its gradients take too much memory.
 const SMALL_RANK: u32 = 8;
 
@@ -134,7 +134,7 @@ impl GpuRun {
                 }
             }
             tokens /= 2;
-            if tokens < SHORTEST {
+            if tokens < MIN_COMPLETION_TOKENS {
                 return Ok(None);
             }
         }

@@ -22,9 +22,9 @@ pub(super) struct Forecast {
     /// The time to sample the step's completions.
     pub(super) sampling: f64,
     /// The time to train on the step's completions.
-    pub(super) learning: f64,
+    pub(super) training: f64,
     /// The training time at the GPU's peak FLOP/s, which is a lower bound.
-    pub(super) learning_floor: f64,
+    pub(super) min_training: f64,
 }
 
 impl Forecast {
@@ -47,8 +47,8 @@ impl Forecast {
         let parts = samples.div_ceil(fitting.clamp(1, samples));
         let in_pass = samples.div_ceil(parts);
         let passes = prompts * parts * config.algorithm.iterations as usize;
-        let operations = learning_operations(model, lengths, in_pass);
-        let learning_floor = passes as f64 * operations / speed.flops;
+        let flops = training_flops(model, lengths, in_pass);
+        let min_training = passes as f64 * flops / speed.flops;
 
         let mut sampling = 0.0;
         let workers = &config.rollout.workers;
@@ -57,13 +57,13 @@ impl Forecast {
             let slots = worker.slots.unwrap_or(config.rollout.slots) as usize;
             let batch = slots.min(share).min(sequences(&worker.device)).max(1);
             let rounds = share.div_ceil(batch) as f64;
-            let round = decoding(model, config.model.dtype, speed, lengths, batch);
+            let round = decode_seconds(model, config.model.dtype, speed, lengths, batch);
             sampling = f64::max(sampling, rounds * round);
         }
         Self {
             sampling,
-            learning: learning_floor / EFFICIENCY,
-            learning_floor,
+            training: min_training / EFFICIENCY,
+            min_training,
         }
     }
 }
@@ -71,7 +71,7 @@ impl Forecast {
 /// Estimates the seconds to decode a batch of completions. Each decode step reads all weights once,
 /// and the KV cache of each sequence, which on average holds half of its completion. Prefill is
 /// ignored, because it costs less than training on the same prompts.
-fn decoding(
+fn decode_seconds(
     model: &ModelConfig,
     dtype: Dtype,
     speed: GpuSpeed,
@@ -90,14 +90,14 @@ fn decoding(
 /// Counts the FLOPs of training on one prompt with `completions` completions. Each weight costs two
 /// FLOPs per token in the forward pass and two for the input gradient. The weights are frozen, so
 /// they need no gradient, and the adapter is negligible.
-fn learning_operations(model: &ModelConfig, lengths: Lengths, completions: usize) -> f64 {
+fn training_flops(model: &ModelConfig, lengths: Lengths, completions: usize) -> f64 {
     let [prompt, completion] = [lengths.prompt, lengths.completion].map(|tokens| tokens as f64);
     let count = completions as f64;
-    let products = 4.0 * model.parameter_count() as f64 * (prompt + count * completion);
+    let matmul_flops = 4.0 * model.parameter_count() as f64 * (prompt + count * completion);
     // For each causal pair of tokens, attention takes two matmuls forward and four backward.
     let pairs = prompt * prompt / 2.0 + count * completion * (prompt + completion / 2.0);
     let attention = 12.0 * pairs * (model.layers * model.heads * model.head_dim) as f64;
-    products + attention
+    matmul_flops + attention
 }
 
 #[cfg(test)]
@@ -148,7 +148,7 @@ mod tests {
             Forecast::new(&config, &model(), speed, LENGTHS, |_| usize::MAX)
         };
         let (h100, l40s) = (on("h100"), on("L40S"));
-        assert!(h100.sampling + h100.learning < 20.0, "{h100:?}");
+        assert!(h100.sampling + h100.training < 20.0, "{h100:?}");
         assert!(l40s.sampling > 2.0 * h100.sampling);
     }
 
@@ -163,7 +163,7 @@ mod tests {
             prompt: 1,
             completion: 1,
         };
-        let seconds = |speed, batch| decoding(&model(), Dtype::Bf16, speed, lengths, batch);
+        let seconds = |speed, batch| decode_seconds(&model(), Dtype::Bf16, speed, lengths, batch);
         let gain = |batch| seconds(slow, batch) / seconds(fast, batch);
         assert!((gain(1) - 2.0).abs() < 1e-9);
         assert!((gain(1000) - 1.0).abs() < 1e-9);
