@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     Failure,
-    commands::show::OwnPage,
+    commands::show::RunDashboard,
     logging::{self, RunLog},
     progress::Progress,
     shutdown::{self, Stopped},
@@ -141,7 +141,7 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
             &["learner", "rollout-worker"]
         },
         resumed: resume,
-        page: OwnPage::of(&config)?,
+        dashboard: RunDashboard::of(&config)?,
     };
     let options = CoordinatorOptions {
         config: config.clone(),
@@ -204,7 +204,7 @@ pub(crate) struct View {
     /// The roles that the user starts manually. A join command is printed for each.
     joining: &'static [&'static str],
     resumed: bool,
-    page: Option<OwnPage>,
+    dashboard: Option<RunDashboard>,
 }
 
 impl View {
@@ -220,7 +220,7 @@ impl View {
             progress: Progress::of_evaluation(quiet, names),
             joining: if launch { &[] } else { &["rollout-worker"] },
             resumed: false,
-            page: None,
+            dashboard: None,
         }
     }
 
@@ -262,8 +262,8 @@ impl View {
                     self.begin(&address.to_string(), &run_dir).await;
                 }
                 Some(RunEvent::Status(status)) => {
-                    if let Some(page) = &self.page {
-                        page.tell(status.clone());
+                    if let Some(dashboard) = &self.dashboard {
+                        dashboard.tell(status.clone());
                     }
                     if status.phase() != Phase::Stopping {
                         step_under_way =
@@ -289,8 +289,8 @@ impl View {
         }
         let place = shortest(run_dir);
         say(&format!("{}; coordinator at {address}", place.display()));
-        if let Some(page) = &self.page {
-            say(&page.open(run_dir).await);
+        if let Some(dashboard) = &self.dashboard {
+            say(&dashboard.open(run_dir).await);
         }
         for role in self.joining {
             say(&format!(

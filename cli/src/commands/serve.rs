@@ -74,8 +74,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     // models.
     let runs = served_run.then(|| Runs::open(Path::new(&args.served)));
     let runs = runs.transpose()?.map(|runs| runs.with_api(ModelApi::Own));
-    let page = |admission| runs.map(|runs| tina_dashboard::router(runs, admission));
-    let (url, _) = tina_serve::serve(served, &options, token.as_deref(), page).await?;
+    let dashboard = |admission| runs.map(|runs| tina_dashboard::router(runs, admission));
+    let (url, _) = tina_serve::serve(served, &options, token.as_deref(), dashboard).await?;
     println!("{url}/v1  (Ctrl-C stops it)");
     if served_run {
         println!("Chat in a browser: {url}/#view=ask");

@@ -49,7 +49,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 }
 
 /// The dashboard of the run that this process coordinates.
-pub(crate) struct OwnPage {
+pub(crate) struct RunDashboard {
     options: ListenOptions,
     token: Option<String>,
     /// Whether the dashboard listens only on loopback.
@@ -57,7 +57,7 @@ pub(crate) struct OwnPage {
     status: watch::Sender<Arc<RunStatus>>,
 }
 
-impl OwnPage {
+impl RunDashboard {
     /// Uses the coordinator's host, TLS and token settings. Returns `None` if the config disables
     /// the dashboard.
     pub(crate) fn of(config: &RunConfig) -> Result<Option<Self>, Failure> {
