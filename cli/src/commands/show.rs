@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_dashboard::{ModelApi, Runs, serve, serve_beside};
+use tina_dashboard::{ModelApi, Runs, serve, serve_with_routes};
 use tina_net::listener::{ListenOptions, ServerTls};
 use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
@@ -42,7 +42,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         Ok(loaded.map_err(|error| error.to_string())?.0)
     };
     let models = |admission| tina_serve::on_demand(load, admission);
-    let (url, _) = serve_beside(runs, &options, token.as_deref(), models).await?;
+    let (url, _) = serve_with_routes(runs, &options, token.as_deref(), models).await?;
     println!("{url}  (Ctrl-C stops it)");
     shutdown::requested(None).await;
     Ok(())

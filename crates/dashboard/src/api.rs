@@ -28,13 +28,13 @@ use tina_run_state::{
 };
 use tokio::sync::watch;
 
-use crate::{PageError, completions, episode::task_text, examples, metrics, notes};
+use crate::{DashboardError, completions, episode::task_text, examples, metrics, notes};
 
 /// A live run writes to its journal at least every ten seconds, so it counts as dead after this
 /// long without a write.
 const SILENCE: Duration = Duration::from_secs(60);
 /// How many bytes of a log are shown, counted from its end.
-const LOG: u64 = 200_000;
+const LOG_TAIL_BYTES: u64 = 200_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -102,7 +102,7 @@ impl Runs {
     }
 
     /// Opens the run in `folder`, or all runs in its subfolders.
-    pub fn open(folder: &Path) -> Result<Self, PageError> {
+    pub fn open(folder: &Path) -> Result<Self, DashboardError> {
         let runs = Self {
             folder: folder.to_owned(),
             api: None,
@@ -110,7 +110,7 @@ impl Runs {
             tokenizer: Arc::default(),
         };
         if runs.folders()?.is_empty() {
-            return Err(PageError::NoRun(folder.to_owned()));
+            return Err(DashboardError::NoRun(folder.to_owned()));
         }
         Ok(runs)
     }
@@ -129,15 +129,15 @@ impl Runs {
     }
 
     /// The folder of the run with this name.
-    pub fn folder_of(&self, name: &str) -> Result<PathBuf, PageError> {
+    pub fn folder_of(&self, name: &str) -> Result<PathBuf, DashboardError> {
         let found = self.folders()?.into_iter().find(|(known, _)| known == name);
-        let (_, folder) = found.ok_or_else(|| PageError::Unknown(format!("run {name}")))?;
+        let (_, folder) = found.ok_or_else(|| DashboardError::Unknown(format!("run {name}")))?;
         Ok(folder)
     }
 
     /// Returns the JSON response for a request path, given as its segments.
-    pub fn answer(&self, path: &[&str]) -> Result<String, PageError> {
-        let unknown = || PageError::Unknown(path.join("/"));
+    pub fn answer(&self, path: &[&str]) -> Result<String, DashboardError> {
+        let unknown = || DashboardError::Unknown(path.join("/"));
         let number = |text: &str| text.parse::<u64>().map_err(|_| unknown());
         let round = |purpose: &str, step: &str| match purpose {
             "train" => Ok(RoundId::train(number(step)?)),
@@ -178,12 +178,12 @@ impl Runs {
     }
 
     /// Returns the first run's data as JSON, without its completions.
-    pub fn only(&self) -> Result<String, PageError> {
+    pub fn only(&self) -> Result<String, DashboardError> {
         let folders = self.folders()?;
         self.answer(&["run", folders.first().map_or("", |(name, _)| name), "0"])
     }
 
-    pub(crate) fn folders(&self) -> Result<Vec<(String, PathBuf)>, PageError> {
+    pub(crate) fn folders(&self) -> Result<Vec<(String, PathBuf)>, DashboardError> {
         let is_run = |folder: &Path| folder.join(JOURNAL_FILE).exists();
         let named = |path: &Path| {
             let name = path.file_name().unwrap_or_default();
@@ -195,7 +195,7 @@ impl Runs {
             let name = named(whole.as_ref().unwrap_or(&self.folder));
             return Ok(vec![(name, self.folder.clone())]);
         }
-        let entries = fs::read_dir(&self.folder).map_err(|source| PageError::File {
+        let entries = fs::read_dir(&self.folder).map_err(|source| DashboardError::File {
             path: self.folder.clone(),
             source,
         })?;
@@ -204,12 +204,12 @@ impl Runs {
         Ok(runs.map(|path| (named(&path), path)).sorted().collect())
     }
 
-    fn find(&self, name: &str) -> Result<Run, PageError> {
+    fn find(&self, name: &str) -> Result<Run, DashboardError> {
         Run::open(name.to_owned(), self.folder_of(name)?)
     }
 
-    fn list(&self) -> Result<Vec<Listed>, PageError> {
-        let read = |name: &str, folder: PathBuf| -> Result<_, PageError> {
+    fn list(&self) -> Result<Vec<Listed>, DashboardError> {
+        let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
             let run = Run::open(name.to_owned(), folder)?;
             let done = run.reader.steps_done()?;
             Ok(Listed {
@@ -233,7 +233,7 @@ impl Runs {
 
     /// Returns a run's data without completions, including the steps after `after`. Static data,
     /// such as the config, is sent only if `after` is 0.
-    fn run(&self, name: &str, after: u64) -> Result<Value, PageError> {
+    fn run(&self, name: &str, after: u64) -> Result<Value, DashboardError> {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
         let done = reader.steps_done()?;
@@ -243,7 +243,7 @@ impl Runs {
         let counters = reader.counters()?;
         let why = match state {
             State::Failed => messages::failure(&run.folder),
-            State::Killed | State::Stopped => run.last_words(),
+            State::Killed | State::Stopped => run.last_log_line(),
             State::Running | State::Finished => None,
         };
         let end = notes::early_end(state, done, run.planned(), why);
@@ -295,7 +295,7 @@ impl Runs {
         Ok(answer)
     }
 
-    fn tokenizer(&self, run: &Run) -> Result<Tokenizer, PageError> {
+    fn tokenizer(&self, run: &Run) -> Result<Tokenizer, DashboardError> {
         let lock = self.tokenizer.lock();
         let mut kept = lock.unwrap_or_else(|lock| lock.into_inner());
         if let Some((folder, tokenizer)) = &*kept
@@ -304,7 +304,7 @@ impl Runs {
             return Ok(tokenizer.clone());
         }
         let path = run.folder.join(TOKENIZER_FILE);
-        let json = fs::read(&path).map_err(|source| PageError::File { path, source })?;
+        let json = fs::read(&path).map_err(|source| DashboardError::File { path, source })?;
         let tokenizer = Tokenizer::from_json(&json)?;
         *kept = Some((run.folder.clone(), tokenizer.clone()));
         Ok(tokenizer)
@@ -312,12 +312,12 @@ impl Runs {
 }
 
 impl Run {
-    fn open(name: String, folder: PathBuf) -> Result<Self, PageError> {
+    fn open(name: String, folder: PathBuf) -> Result<Self, DashboardError> {
         let reader = Reader::open(&folder.join(JOURNAL_FILE))?;
         let config = fs::read_to_string(folder.join(CONFIG_FILE)).ok();
         Ok(Self {
             name,
-            reader: reader.ok_or_else(|| PageError::NoRun(folder.clone()))?,
+            reader: reader.ok_or_else(|| DashboardError::NoRun(folder.clone()))?,
             config: config.and_then(|text| RunConfig::from_toml(&text).ok()),
             folder,
         })
@@ -325,7 +325,10 @@ impl Run {
 
     /// Returns a round's prompts, each with its question: the part that differs from the other
     /// prompts. An environment's task is shown with one line per field.
-    pub(crate) fn prompts(&self, round: RoundId) -> Result<Vec<(PromptRow, String)>, PageError> {
+    pub(crate) fn prompts(
+        &self,
+        round: RoundId,
+    ) -> Result<Vec<(PromptRow, String)>, DashboardError> {
         let mut prompts = self.reader.prompts(round)?;
         if self.config.as_ref().is_some_and(RunConfig::has_environment) {
             for prompt in &mut prompts {
@@ -384,7 +387,7 @@ impl Run {
     }
 
     /// The last line of the coordinator's log, if it may say why the run ended.
-    fn last_words(&self) -> Option<String> {
+    fn last_log_line(&self) -> Option<String> {
         let text = end_of(&self.folder.join("logs/coordinator.log")).ok()?;
         // An INFO or DEBUG line doesn't explain why the run ended.
         let is_usual = |line: &&str| line.contains(" INFO ") || line.contains(" DEBUG ");
@@ -414,8 +417,8 @@ fn age(folder: &Path) -> Duration {
     since.unwrap_or_default()
 }
 
-fn end_of(path: &Path) -> Result<String, PageError> {
-    end_of_log(path, LOG).map_err(|source| PageError::File {
+fn end_of(path: &Path) -> Result<String, DashboardError> {
+    end_of_log(path, LOG_TAIL_BYTES).map_err(|source| DashboardError::File {
         path: path.to_owned(),
         source,
     })

@@ -10,7 +10,7 @@ use tina_reward::{Judge, ReferenceAnswer, calls::shown_gold};
 use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
-    PageError,
+    DashboardError,
     api::Run,
     episode::{Episode, EpisodeReader},
 };
@@ -67,8 +67,8 @@ pub(crate) struct Tokens {
 pub(crate) fn batch(
     run: &Run,
     round: RoundId,
-    tokenizer: impl FnOnce() -> Result<Tokenizer, PageError>,
-) -> Result<Vec<Group>, PageError> {
+    tokenizer: impl FnOnce() -> Result<Tokenizer, DashboardError>,
+) -> Result<Vec<Group>, DashboardError> {
     let prompts = run.prompts(round)?;
     let judge = run.config.as_ref().and_then(|config| config.eval_judge());
     let scored = run.reader.batch(round)?;
@@ -134,7 +134,7 @@ pub(crate) fn tokens(
     run: &Run,
     group: GroupId,
     tokenizer: &Tokenizer,
-) -> Result<Vec<Tokens>, PageError> {
+) -> Result<Vec<Tokens>, DashboardError> {
     let scored = run.reader.batch(group.round())?;
     let own = scored.iter().filter(|one| one.id().group == group);
     let mut apart = run.reader.logprob_mismatch(group)?;

@@ -9,7 +9,7 @@ use tina_run_state::{
     statistics::{Estimate, Tally, difference},
 };
 
-use crate::{PageError, api::Run};
+use crate::{DashboardError, api::Run};
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Problems {
@@ -32,7 +32,7 @@ struct Problem {
     right: Vec<Option<f64>>,
 }
 
-pub(crate) fn problems(run: &Run) -> Result<Problems, PageError> {
+pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
     let mut all = Problems::default();
     let mut places = HashMap::<String, usize>::new();
     let mut tallies = Vec::new();

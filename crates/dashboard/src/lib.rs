@@ -24,10 +24,10 @@ use tina_run_state::journal::JournalError;
 
 pub use api::{ModelApi, Runs};
 pub use saved::save;
-pub use server::{router, serve, serve_beside};
+pub use server::{router, serve, serve_with_routes};
 
 #[derive(Debug, thiserror::Error)]
-pub enum PageError {
+pub enum DashboardError {
     #[error(
         "{0}: no run found (run.db is missing or empty); give a run's folder, such as runs/NAME, or a folder \
              that contains runs"

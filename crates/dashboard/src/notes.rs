@@ -15,16 +15,21 @@ pub(crate) fn early_end(
     state: State,
     step: u64,
     planned: Option<u64>,
-    last_words: Option<String>,
+    last_log_line: Option<String>,
 ) -> Option<String> {
     let how = match state {
         State::Killed => "The run was killed, or its machine went down",
         State::Stopped => "The run ended before its last step",
-        State::Failed => return Some(format!("The run failed after step {step}: {}", last_words?)),
+        State::Failed => {
+            return Some(format!(
+                "The run failed after step {step}: {}",
+                last_log_line?
+            ));
+        }
         State::Running | State::Finished => return None,
     };
     let of = planned.map_or_else(String::new, |planned| format!(" of {planned}"));
-    let words = last_words.map_or_else(String::new, |words| format!(" Last log line: {words}"));
+    let words = last_log_line.map_or_else(String::new, |words| format!(" Last log line: {words}"));
     Some(format!(
         "{how}. Step {step}{of} is saved; the same command with --resume continues from there.{words}"
     ))

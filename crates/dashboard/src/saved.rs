@@ -5,17 +5,17 @@ use std::path::Path;
 use itertools::Itertools as _;
 use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
 
-use crate::{PageError, Runs, document};
+use crate::{DashboardError, Runs, document};
 
 /// No more completions are embedded once the responses reach this many bytes.
-const MOST: usize = 8_000_000;
+const MAX_EMBEDDED_BYTES: usize = 8_000_000;
 
 /// Returns the standalone dashboard of the run in `folder`, with its metrics, config and examples.
 /// Completions are included for the first and last evaluation, and for evenly spaced steps from the
 /// first to the last.
-pub fn save(folder: &Path) -> Result<String, PageError> {
+pub fn save(folder: &Path) -> Result<String, DashboardError> {
     let reader = Reader::open(&folder.join(JOURNAL_FILE))?;
-    let reader = reader.ok_or_else(|| PageError::NoRun(folder.to_owned()))?;
+    let reader = reader.ok_or_else(|| DashboardError::NoRun(folder.to_owned()))?;
     let (done, evals) = (reader.steps_done()?, reader.evals()?);
     drop(reader);
 
@@ -61,20 +61,20 @@ struct Saved<'a> {
 }
 
 impl Saved<'_> {
-    fn take_of_run(&mut self, what: &str, rest: &[&str]) -> Result<bool, PageError> {
+    fn take_of_run(&mut self, what: &str, rest: &[&str]) -> Result<bool, DashboardError> {
         self.take(&[&[what, self.run], rest].concat())
     }
 
     /// Embeds the response for a path. Returns false if it is empty, unavailable or over the size
     /// limit.
-    fn take(&mut self, path: &[&str]) -> Result<bool, PageError> {
+    fn take(&mut self, path: &[&str]) -> Result<bool, DashboardError> {
         let answer = match self.runs.answer(path) {
             // The folders of older runs have no tokenizer.
-            Err(PageError::File { .. }) => return Ok(false),
+            Err(DashboardError::File { .. }) => return Ok(false),
             answer => answer?,
         };
         let needed = path.len() <= 3;
-        if answer == "[]" || !needed && self.json.len() + answer.len() > MOST {
+        if answer == "[]" || !needed && self.json.len() + answer.len() > MAX_EMBEDDED_BYTES {
             return Ok(false);
         }
         let comma = if self.json.is_empty() { "" } else { "," };

@@ -16,7 +16,7 @@ use tina_net::{
     platform,
 };
 
-use crate::{PageError, Runs, document};
+use crate::{DashboardError, Runs, document};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -28,11 +28,11 @@ pub async fn serve(
     options: &ListenOptions,
     token: Option<&str>,
 ) -> Result<tina_http::Served, ListenError> {
-    serve_beside(runs, options, token, |_| Router::new()).await
+    serve_with_routes(runs, options, token, |_| Router::new()).await
 }
 
 /// Like [`serve`], but also serves the routes that `more` creates.
-pub async fn serve_beside(
+pub async fn serve_with_routes(
     runs: Runs,
     options: &ListenOptions,
     token: Option<&str>,
@@ -85,7 +85,9 @@ fn data(name: &'static str) -> MethodRouter<Arc<Runs>> {
             });
             match answer.await.map_err(HttpError::internal)? {
                 Ok(json) => Ok(typed(200, "application/json", json)),
-                Err(error @ PageError::Unknown(_)) => Err(HttpError::new(404, error.to_string())),
+                Err(error @ DashboardError::Unknown(_)) => {
+                    Err(HttpError::new(404, error.to_string()))
+                }
                 Err(error) => Err(HttpError::internal(error)),
             }
         },

@@ -22,7 +22,7 @@
 //! No other point counts as a turning point.
 
 /// Shorter curves are too noisy to have a turning point.
-const FEWEST: usize = 20;
+const MIN_VALUES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
@@ -61,7 +61,7 @@ pub(crate) fn find(curve: &[(u64, f64)], shape: Shape) -> Option<u64> {
     };
     let finite = curve.iter().filter(|(_, value)| value.is_finite());
     let (steps, values): (Vec<u64>, Vec<f64>) = finite.map(|&(s, v)| (s, sign * v)).unzip();
-    if values.len() < FEWEST {
+    if values.len() < MIN_VALUES {
         return None;
     }
     let window = window(values.len());

@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use serde_json::Value;
-use tina_dashboard::{PageError, Runs, save};
+use tina_dashboard::{DashboardError, Runs, save};
 use tina_proto::v1;
 use tina_run_state::{
     RoundId,
@@ -11,7 +11,7 @@ use tina_run_state::{
     journal::Write,
 };
 
-use crate::fake_run::MadeUp;
+use crate::fake_run::FakeRun;
 
 fn ask(runs: &Runs, path: &str) -> Value {
     let parts: Vec<&str> = path.split('/').collect();
@@ -30,7 +30,7 @@ fn runs(folder: &std::path::Path) -> (Runs, String) {
 
 #[tokio::test]
 async fn a_run_is_told_with_its_numbers() {
-    let run = MadeUp::begin((2, 4));
+    let run = FakeRun::begin((2, 4));
     run.evaluation(0, &[false, false, true, false]);
     for step in 1..=100 {
         run.step(step);
@@ -76,7 +76,7 @@ async fn a_run_is_told_with_its_numbers() {
 
 #[tokio::test]
 async fn completions_come_with_what_was_understood_and_their_tokens() {
-    let run = MadeUp::begin((2, 3));
+    let run = FakeRun::begin((2, 3));
     run.step(1);
     run.write(Write::LogprobMismatch(vec![v1::LogprobsApart {
         group_id: RoundId::train(1).group(1).to_wire(),
@@ -129,7 +129,7 @@ pub(crate) const LOOKED_UP: [(&str, &str); 2] = [
 
 #[tokio::test]
 async fn an_episode_comes_as_its_conversations() {
-    let run = MadeUp::begin_environment((1, 2));
+    let run = FakeRun::begin_environment((1, 2));
     let again = [("<|user|>Sure?<|end|><|assistant|>", "yes")];
     run.episode(1, 0, &[&LOOKED_UP, &again]);
     run.flush().await;
@@ -165,7 +165,7 @@ async fn an_episode_comes_as_its_conversations() {
 
 #[tokio::test]
 async fn notes_on_episodes_name_the_keys_of_their_environment() {
-    let run = MadeUp::begin_environment((1, 4));
+    let run = FakeRun::begin_environment((1, 4));
     for step in 1..=4 {
         run.record(step, |record| {
             record.groups_without_signal = 0.9;
@@ -191,7 +191,7 @@ async fn notes_on_episodes_name_the_keys_of_their_environment() {
 
 #[tokio::test]
 async fn a_run_is_watched_while_it_goes_on_and_is_not_disturbed() {
-    let run = MadeUp::begin((1, 2));
+    let run = FakeRun::begin((1, 2));
     run.flush().await;
     let (runs, name) = runs(run.folder.path());
     let begun = ask(&runs, &format!("run/{name}/0"));
@@ -208,7 +208,7 @@ async fn a_run_is_watched_while_it_goes_on_and_is_not_disturbed() {
 
 #[tokio::test]
 async fn a_killed_run_is_known_by_its_silence_however_often_it_is_looked_at() {
-    let run = MadeUp::begin((1, 1));
+    let run = FakeRun::begin((1, 1));
     run.step(1);
     let folder = run.end().await;
     fs::write(folder.path().join(ADDRESS_FILE), "127.0.0.1:1\n").unwrap();
@@ -233,7 +233,7 @@ async fn a_killed_run_is_known_by_its_silence_however_often_it_is_looked_at() {
 
 #[tokio::test]
 async fn numbers_that_are_none_and_a_config_that_is_gone_are_no_zeros() {
-    let run = MadeUp::begin((1, 2));
+    let run = FakeRun::begin((1, 2));
     run.record(1, |record| {
         record.reward_mean = f64::NAN;
         record.learner = Some(v1::StepMetrics {
@@ -256,7 +256,7 @@ async fn numbers_that_are_none_and_a_config_that_is_gone_are_no_zeros() {
 
 #[tokio::test]
 async fn what_is_wrong_is_said_in_sentences() {
-    let run = MadeUp::begin((1, 4));
+    let run = FakeRun::begin((1, 4));
     for step in 1..=25 {
         run.record(step, |record| {
             record.groups_without_signal = 0.87;
@@ -294,7 +294,7 @@ async fn what_is_wrong_is_said_in_sentences() {
 
 #[tokio::test]
 async fn a_collapse_is_told_with_what_was_right_for_each_label() {
-    let run = MadeUp::begin((8, 4));
+    let run = FakeRun::begin((8, 4));
     let label = |label: &str, correct| v1::LabelRecord {
         label: label.to_owned(),
         completions: 9,
@@ -336,7 +336,7 @@ async fn a_collapse_is_told_with_what_was_right_for_each_label() {
 
 #[tokio::test]
 async fn a_saved_page_brings_its_answers_along_and_no_folders() {
-    let run = MadeUp::begin((2, 2));
+    let run = FakeRun::begin((2, 2));
     run.evaluation(0, &[true, false]);
     (1..=20).for_each(|step| run.step(step));
     let folder = run.end().await;
@@ -369,7 +369,7 @@ fn a_folder_without_a_run_is_refused_and_one_that_is_damaged_is_told() {
     let folder = tempfile::tempdir().unwrap();
     let error = Runs::open(folder.path()).unwrap_err().to_string();
     assert!(error.contains("no run found"), "{error}");
-    assert!(matches!(save(folder.path()), Err(PageError::NoRun(_))));
+    assert!(matches!(save(folder.path()), Err(DashboardError::NoRun(_))));
     fs::write(
         folder.path().join(JOURNAL_FILE),
         "no database, and long enough to say so",
@@ -390,7 +390,7 @@ fn a_folder_without_a_run_is_refused_and_one_that_is_damaged_is_told() {
         &[""],
     ] {
         assert!(
-            matches!(runs.answer(path), Err(PageError::Unknown(_))),
+            matches!(runs.answer(path), Err(DashboardError::Unknown(_))),
             "{path:?}"
         );
     }

@@ -9,7 +9,7 @@ use std::{
 use tina_dashboard::{ModelApi, Runs, save, serve};
 use tina_net::listener::ListenOptions;
 
-use crate::{api::LOOKED_UP, chromium::Browser, fake_run::MadeUp};
+use crate::{api::LOOKED_UP, chromium::Browser, fake_run::FakeRun};
 
 /// This script counts the displayed completions. One card can represent several identical ones.
 const COMPLETIONS: &str = "[...document.querySelectorAll('.sample')]\
@@ -36,7 +36,7 @@ fn choose(label: &str, value: &str) -> String {
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_is_watched_and_its_completions_are_sifted() {
-    let run = MadeUp::begin((3, 4));
+    let run = FakeRun::begin((3, 4));
     run.evaluation(0, &[true, false, false]);
     (1..=30).for_each(|step| run.step(step));
     run.flush().await;
@@ -89,7 +89,7 @@ async fn a_run_is_watched_and_its_completions_are_sifted() {
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_episode_is_read_as_a_conversation_and_its_answers_are_coloured() {
-    let run = MadeUp::begin_environment((1, 2));
+    let run = FakeRun::begin_environment((1, 2));
     let again = [("<|user|>Sure?<|end|><|assistant|>", "yes")];
     run.episode(1, 0, &[&LOOKED_UP, &again]);
     run.episode(1, 1, &[&again]);
@@ -133,7 +133,7 @@ async fn an_episode_is_read_as_a_conversation_and_its_answers_are_coloured() {
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
 async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
-    let run = MadeUp::begin((3, 4));
+    let run = FakeRun::begin((3, 4));
     run.evaluation(0, &[true, false, false]);
     run.step(1);
     run.flush().await;
@@ -184,7 +184,7 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_thousand_steps_are_quick_and_light() {
-    let run = MadeUp::begin((8, 8));
+    let run = FakeRun::begin((8, 8));
     for step in 1..=2000 {
         if step % 100 == 1 {
             run.evaluation(step - 1, &[true; 100]);
@@ -224,7 +224,7 @@ async fn two_thousand_steps_are_quick_and_light() {
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
 async fn an_evaluation_holds_until_the_next_and_opens_its_own_completions() {
-    let run = MadeUp::begin((2, 2));
+    let run = FakeRun::begin((2, 2));
     run.evaluation(0, &[false, false]);
     (1..=7).for_each(|step| run.step(step));
     run.evaluation(7, &[true, false]);
@@ -257,7 +257,7 @@ async fn an_evaluation_holds_until_the_next_and_opens_its_own_completions() {
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_selected_in_a_log_stays_so_while_the_log_grows() {
-    let run = MadeUp::begin((2, 2));
+    let run = FakeRun::begin((2, 2));
     run.step(1);
     run.flush().await;
     let log = run.folder.path().join("logs/coordinator.log");

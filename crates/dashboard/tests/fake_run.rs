@@ -21,7 +21,7 @@ const ENVIRONMENT: &str = "[run]\nname = \"played\"\nsteps = 100\n[model]\nsourc
     source = \"tasks.jsonl\"\nheld_out = 4\n[environment]\ncommand = [\"python3\", \"game.py\"]\n";
 
 /// A fake run whose journal is still open for writing.
-pub(crate) struct MadeUp {
+pub(crate) struct FakeRun {
     pub(crate) folder: TempDir,
     journal: Journal,
     tokenizer: Tokenizer,
@@ -57,7 +57,7 @@ fn tokenizer() -> String {
     .to_string()
 }
 
-impl MadeUp {
+impl FakeRun {
     /// Starts a run with no steps. `batch` is the number of prompts per step and completions per
     /// prompt.
     pub(crate) fn begin(batch: (u32, u32)) -> Self {

@@ -10,7 +10,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::fake_run::MadeUp;
+use crate::fake_run::FakeRun;
 
 /// Sends a GET request, and returns the response's status and body.
 async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {
@@ -31,7 +31,7 @@ async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {
 
 #[tokio::test]
 async fn the_page_and_its_data_are_served_and_a_taken_port_is_no_trouble() {
-    let run = MadeUp::begin((1, 1));
+    let run = FakeRun::begin((1, 1));
     run.flush().await;
     let runs = || Runs::open(run.folder.path()).unwrap();
     let (url, _) = serve(runs(), &ListenOptions::default(), None)
@@ -71,7 +71,7 @@ async fn the_page_and_its_data_are_served_and_a_taken_port_is_no_trouble() {
 
 #[tokio::test]
 async fn with_a_token_the_data_is_for_readers() {
-    let run = MadeUp::begin((1, 1));
+    let run = FakeRun::begin((1, 1));
     run.flush().await;
     let runs = Runs::open(run.folder.path()).unwrap();
     let (url, _) = serve(runs, &ListenOptions::default(), Some("s3cret"))
