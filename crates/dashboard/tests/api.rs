@@ -13,7 +13,7 @@ use tina_run_state::{
 
 use crate::fake_run::FakeRun;
 
-fn ask(runs: &Runs, path: &str) -> Value {
+fn get_json(runs: &Runs, path: &str) -> Value {
     let parts: Vec<&str> = path.split('/').collect();
     let answer = runs
         .answer(&parts)
@@ -24,7 +24,10 @@ fn ask(runs: &Runs, path: &str) -> Value {
 /// Opens a folder with a single run, and returns the API and the run's name.
 fn runs(folder: &std::path::Path) -> (Runs, String) {
     let runs = Runs::open(folder).unwrap();
-    let name = ask(&runs, "runs")[0]["name"].as_str().unwrap().to_owned();
+    let name = get_json(&runs, "runs")[0]["name"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     (runs, name)
 }
 
@@ -41,15 +44,15 @@ async fn a_run_is_told_with_its_numbers() {
     run.evaluation(100, &[true, true, false, false]);
     let folder = run.end().await;
     let (runs, name) = runs(folder.path());
-    let told = ask(&runs, &format!("run/{name}/0"));
+    let response = get_json(&runs, &format!("run/{name}/0"));
     assert_eq!(
-        (&told["state"], &told["done"], &told["best"]),
+        (&response["state"], &response["done"], &response["best"]),
         (&"finished".into(), &100.into(), &50.into())
     );
-    assert_eq!(told["steps"].as_array().unwrap().len(), 100);
-    assert!((told["cost_usd"].as_f64().unwrap() - 1.0).abs() < 1e-12);
-    assert_eq!(told["notes"], Value::Array(Vec::new()));
-    let config = told["about"]["config"].as_array().unwrap();
+    assert_eq!(response["steps"].as_array().unwrap().len(), 100);
+    assert!((response["cost_usd"].as_f64().unwrap() - 1.0).abs() < 1e-12);
+    assert_eq!(response["notes"], Value::Array(Vec::new()));
+    let config = response["about"]["config"].as_array().unwrap();
     let model = config
         .iter()
         .find(|key| key["key"] == "model.source")
@@ -59,11 +62,11 @@ async fn a_run_is_told_with_its_numbers() {
         (&"\"model.gguf\"".into(), &true.into())
     );
     // An incremental request omits what the client already has.
-    let later = ask(&runs, &format!("run/{name}/98"));
+    let later = get_json(&runs, &format!("run/{name}/98"));
     assert_eq!(later["steps"].as_array().unwrap().len(), 2);
     assert!(later["about"].is_null());
 
-    let problems = ask(&runs, &format!("problems/{name}"));
+    let problems = get_json(&runs, &format!("problems/{name}"));
     assert_eq!(problems["steps"], serde_json::json!([0, 50, 100]));
     assert_eq!(problems["change"]["value"], 0.25);
     let first = &problems["problems"][0];
@@ -85,7 +88,7 @@ async fn completions_come_with_what_was_understood_and_their_tokens() {
     }]));
     run.flush().await;
     let (runs, name) = runs(run.folder.path());
-    let groups = ask(&runs, &format!("batch/{name}/train/1"));
+    let groups = get_json(&runs, &format!("batch/{name}/train/1"));
     assert_eq!(groups.as_array().unwrap().len(), 2);
     let group = &groups[1];
     assert_eq!(
@@ -101,7 +104,7 @@ async fn completions_come_with_what_was_understood_and_their_tokens() {
         sample["rewards"],
         serde_json::json!({"numeric": 0.0, "format": null})
     );
-    let tokens = ask(&runs, &format!("tokens/{name}/train/1/1"));
+    let tokens = get_json(&runs, &format!("tokens/{name}/train/1/1"));
     let texts = tokens[2]["texts"].as_array().unwrap();
     let text: String = texts.iter().map(|text| text.as_str().unwrap()).collect();
     assert_eq!(text, sample["text"]);
@@ -110,7 +113,7 @@ async fn completions_come_with_what_was_understood_and_their_tokens() {
     let apart = [1, 2].map(|sample| tokens[sample]["apart"].to_string());
     assert_eq!(apart, ["[]", "[-0.25,0.002]"]);
     assert_eq!(
-        ask(&runs, &format!("batch/{name}/train/2")),
+        get_json(&runs, &format!("batch/{name}/train/2")),
         serde_json::json!([])
     );
 }
@@ -134,7 +137,7 @@ async fn an_episode_comes_as_its_conversations() {
     run.episode(1, 0, &[&LOOKED_UP, &again]);
     run.flush().await;
     let (runs, name) = runs(run.folder.path());
-    let group = &ask(&runs, &format!("batch/{name}/train/1"))[0];
+    let group = &get_json(&runs, &format!("batch/{name}/train/1"))[0];
     assert_eq!(group["prompt"], "thing: door\ncolours: [\"blue\",\"red\"]");
     let sample = &group["samples"][0];
     assert_eq!(
@@ -159,7 +162,7 @@ async fn an_episode_comes_as_its_conversations() {
         ])
     );
     assert_eq!(second[0]["said"], "yes");
-    let tokens = &ask(&runs, &format!("tokens/{name}/train/1/0"))[0];
+    let tokens = &get_json(&runs, &format!("tokens/{name}/train/1/0"))[0];
     assert_eq!(tokens["texts"].as_array().unwrap().len(), said.len() + 9);
 }
 
@@ -175,7 +178,7 @@ async fn notes_on_episodes_name_the_keys_of_their_environment() {
     }
     run.flush().await;
     let (runs, name) = runs(run.folder.path());
-    let notes = ask(&runs, &format!("run/{name}/0"))["notes"].to_string();
+    let notes = get_json(&runs, &format!("run/{name}/0"))["notes"].to_string();
     for words in [
         "all episodes of a task got the same reward",
         "environment.max_calls",
@@ -194,7 +197,7 @@ async fn a_run_is_watched_while_it_goes_on_and_is_not_disturbed() {
     let run = FakeRun::begin((1, 2));
     run.flush().await;
     let (runs, name) = runs(run.folder.path());
-    let begun = ask(&runs, &format!("run/{name}/0"));
+    let begun = get_json(&runs, &format!("run/{name}/0"));
     assert_eq!(
         (&begun["state"], &begun["done"]),
         (&"running".into(), &0.into())
@@ -202,7 +205,7 @@ async fn a_run_is_watched_while_it_goes_on_and_is_not_disturbed() {
     for step in 1..=3 {
         run.step(step);
         run.flush().await;
-        assert_eq!(ask(&runs, &format!("run/{name}/0"))["done"], step);
+        assert_eq!(get_json(&runs, &format!("run/{name}/0"))["done"], step);
     }
 }
 
@@ -220,10 +223,10 @@ async fn a_killed_run_is_known_by_its_silence_however_often_it_is_looked_at() {
     journal.set_modified(before).unwrap();
     let (runs, name) = runs(folder.path());
     for _ in 0..2 {
-        let told = ask(&runs, &format!("run/{name}/0"));
-        assert_eq!(told["state"], "killed");
+        let response = get_json(&runs, &format!("run/{name}/0"));
+        assert_eq!(response["state"], "killed");
         assert!(
-            told["notes"][0]
+            response["notes"][0]
                 .as_str()
                 .unwrap()
                 .starts_with("The run was killed")
@@ -244,13 +247,15 @@ async fn numbers_that_are_none_and_a_config_that_is_gone_are_no_zeros() {
     let folder = run.end().await;
     fs::remove_file(folder.path().join(CONFIG_FILE)).unwrap();
     let (runs, name) = runs(folder.path());
-    let told = ask(&runs, &format!("run/{name}/0"));
-    assert!(told["steps"][0]["reward_mean"].is_null() && told["planned"].is_null());
-    assert!(told["steps"][0]["learner"]["grad_norm"].is_null());
+    let response = get_json(&runs, &format!("run/{name}/0"));
+    assert!(response["steps"][0]["reward_mean"].is_null() && response["planned"].is_null());
+    assert!(response["steps"][0]["learner"]["grad_norm"].is_null());
     assert!(
-        told["notes"].to_string().contains("config.toml is missing"),
+        response["notes"]
+            .to_string()
+            .contains("config.toml is missing"),
         "{}",
-        told["notes"]
+        response["notes"]
     );
 }
 
@@ -269,8 +274,8 @@ async fn what_is_wrong_is_said_in_sentences() {
     }
     let folder = run.end().await;
     let (runs, name) = runs(folder.path());
-    let told = ask(&runs, &format!("run/{name}/0"));
-    let notes: Vec<&str> = told["notes"]
+    let response = get_json(&runs, &format!("run/{name}/0"));
+    let notes: Vec<&str> = response["notes"]
         .as_array()
         .unwrap()
         .iter()
@@ -322,9 +327,9 @@ async fn a_collapse_is_told_with_what_was_right_for_each_label() {
     });
     run.flush().await;
     let (runs, name) = runs(run.folder.path());
-    let told = ask(&runs, &format!("run/{name}/0"));
-    assert_eq!(told["labels"], "Billing 9 of 9, Sales 0 of 9");
-    let notes = told["notes"].as_array().unwrap();
+    let response = get_json(&runs, &format!("run/{name}/0"));
+    assert_eq!(response["labels"], "Billing 9 of 9, Sales 0 of 9");
+    let notes = response["notes"].as_array().unwrap();
     assert_eq!(notes.len(), 1, "{notes:?}");
     assert!(
         notes[0]
@@ -376,7 +381,7 @@ fn a_folder_without_a_run_is_refused_and_one_that_is_damaged_is_told() {
     )
     .unwrap();
     let runs = Runs::open(folder.path()).unwrap();
-    let listed = ask(&runs, "runs");
+    let listed = get_json(&runs, "runs");
     assert!(
         listed[0]["error"].as_str().unwrap().contains("damaged"),
         "{listed}"
