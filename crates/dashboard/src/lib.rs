@@ -74,11 +74,11 @@ const SCRIPTS: &str = concat!(
 
 /// Builds the HTML document. `responses` is a JSON object that maps paths to API responses, for a
 /// dashboard that works without a server.
-fn document(answers: Option<&str>) -> String {
+fn document(responses: Option<&str>) -> String {
     // Escaping `<` keeps text in the responses from closing the script element.
-    let answers = answers.map_or_else(String::new, |json| {
+    let responses = responses.map_or_else(String::new, |json| {
         let json = json.replace('<', "\\u003c");
         format!("<script type=\"application/json\" id=\"saved\">{json}</script>\n")
     });
-    [HEAD, &answers, SCRIPTS].concat()
+    [HEAD, &responses, SCRIPTS].concat()
 }
