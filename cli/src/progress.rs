@@ -33,7 +33,7 @@ pub(crate) struct Progress {
     /// The notes of the previous status update, with their digits removed.
     notes: BTreeSet<String>,
     /// Whether the step time has already been estimated.
-    step_time_told: bool,
+    step_time_printed: bool,
     last_line: Instant,
     /// The adapter names for `tina eval`, set once they are resolved.
     names: Option<Arc<OnceLock<Vec<String>>>>,
@@ -49,7 +49,7 @@ impl Progress {
             evals: BTreeSet::new(),
             message: String::new(),
             notes: BTreeSet::new(),
-            step_time_told: false,
+            step_time_printed: false,
             last_line: Instant::now(),
             names: None,
         }
@@ -147,11 +147,11 @@ impl Progress {
     /// Returns a notice if sampling a step will be slow, extrapolating from the last evaluation.
     fn step_time(&mut self, status: &v1::RunStatus) -> Option<String> {
         let is_first = !status.tail.iter().any(has_completions);
-        if self.step_time_told || !is_first || status.phase() != v1::Phase::Sampling {
+        if self.step_time_printed || !is_first || status.phase() != v1::Phase::Sampling {
             return None;
         }
         let eval = status.evals.last()?;
-        self.step_time_told = true;
+        self.step_time_printed = true;
         let evaluated = f64::from(eval.problems * eval.samples.max(1));
         let seconds = eval.seconds / evaluated * f64::from(status.phase_total);
         (seconds >= LONG_STEP).then(|| {
@@ -216,25 +216,25 @@ mod tests {
     #[test]
     fn a_note_is_told_once_until_it_changes() {
         let mut progress = Progress::new(true);
-        let mut told = |notes: &[&str]| {
+        let mut printed = |notes: &[&str]| {
             let notes = notes.iter().map(ToString::to_string).collect();
             progress.new_notes(&v1::RunStatus {
                 notes,
                 ..Default::default()
             })
         };
-        assert_eq!(told(&["90 % say \"A\""]), ["note: 90 % say \"A\""]);
-        assert_eq!(told(&["5 wait", "99 % say \"A\""]), ["note: 5 wait"]);
-        assert_eq!(told(&["99 % say \"B\""]).len(), 1);
-        assert_eq!(told(&[]).len(), 0);
-        assert_eq!(told(&["99 % say \"B\""]).len(), 1);
+        assert_eq!(printed(&["90 % say \"A\""]), ["note: 90 % say \"A\""]);
+        assert_eq!(printed(&["5 wait", "99 % say \"A\""]), ["note: 5 wait"]);
+        assert_eq!(printed(&["99 % say \"B\""]).len(), 1);
+        assert_eq!(printed(&[]).len(), 0);
+        assert_eq!(printed(&["99 % say \"B\""]).len(), 1);
     }
 
     #[test]
     fn a_log_file_hears_of_a_long_step() {
         let mut progress = Progress::new(true);
         let begin = progress.last_line;
-        let mut told = |done, seconds| {
+        let mut printed = |done, seconds| {
             let status = v1::RunStatus {
                 phase: v1::Phase::Sampling.into(),
                 phase_done: done,
@@ -248,13 +248,13 @@ mod tests {
             };
             progress.new_lines(&status, begin + Duration::from_secs(seconds))
         };
-        let first = told(0, 1).join("\n");
+        let first = printed(0, 1).join("\n");
         assert!(
             first.contains("about 5:20 to sample the 256 completions"),
             "{first}"
         );
-        assert_eq!(told(20, 50), [""; 0]);
-        assert_eq!(told(30, 61), ["sampling 30/256"]);
-        assert_eq!(told(40, 90), [""; 0]);
+        assert_eq!(printed(20, 50), [""; 0]);
+        assert_eq!(printed(30, 61), ["sampling 30/256"]);
+        assert_eq!(printed(40, 90), [""; 0]);
     }
 }
