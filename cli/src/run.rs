@@ -229,10 +229,10 @@ impl View {
         self,
         work: impl FnOnce(mpsc::UnboundedSender<RunEvent>, watch::Receiver<u32>) -> F,
     ) -> F::Output {
-        let (events, heard) = mpsc::unbounded_channel();
+        let (events, receiver) = mpsc::unbounded_channel();
         let (stop, stops) = watch::channel(0);
         let signals = tokio::spawn(count_signals(stop));
-        let shown = tokio::spawn(self.show(heard, stops.clone()));
+        let shown = tokio::spawn(self.show(receiver, stops.clone()));
         let outcome = work(events, stops).await;
         signals.abort();
         let _ = shown.await;
@@ -241,7 +241,7 @@ impl View {
 
     async fn show(
         mut self,
-        mut heard: mpsc::UnboundedReceiver<RunEvent>,
+        mut receiver: mpsc::UnboundedReceiver<RunEvent>,
         mut stops: watch::Receiver<u32>,
     ) {
         let mut step_under_way = false;
@@ -254,7 +254,7 @@ impl View {
                     }
                     continue;
                 }
-                event = heard.recv() => event,
+                event = receiver.recv() => event,
             };
             match event {
                 None => return,
@@ -354,7 +354,7 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
             words::cost(", ", summary.cost_usd)
         );
         if summary.problems > 0 {
-            tell_results(summary);
+            print_results(summary);
         }
     }
     let Some(adapter) = &summary.adapter else {
@@ -378,7 +378,7 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
 }
 
 /// Prints the results on the held-out examples before and after training.
-fn tell_results(summary: &RunSummary) {
+fn print_results(summary: &RunSummary) {
     let tell = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
         let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
         let problems = summary.problems;
