@@ -88,7 +88,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    shutdown::when_nobody_reads();
+    shutdown::exit_on_broken_pipe();
     let command = Cli::parse().command;
     let checked = tina_model::kernels::check_level().map_err(Failure::from);
     match checked.and_then(|_| execute(command)) {

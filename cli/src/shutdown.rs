@@ -13,7 +13,7 @@ use crate::Failure;
 const PARENT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The exit status that shells report for a process killed by SIGPIPE.
-const UNREAD: i32 = 128 + 13;
+const SIGPIPE_STATUS: i32 = 128 + 13;
 
 /// The process was stopped before its work was done. The reason has already been printed.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ impl Stopped {
 }
 
 /// Exits silently when standard output is a closed pipe, as in `tina ... | head`.
-pub(crate) fn when_nobody_reads() {
+pub(crate) fn exit_on_broken_pipe() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         // `println!` panics with this message on a broken pipe.
@@ -34,7 +34,7 @@ pub(crate) fn when_nobody_reads() {
         if text
             .is_some_and(|text| text.starts_with("failed printing") && text.contains("Broken pipe"))
         {
-            std::process::exit(UNREAD);
+            std::process::exit(SIGPIPE_STATUS);
         }
         report(panic);
     }));
@@ -50,13 +50,13 @@ where
     R: Future<Output = Result<(), E>>,
     Failure: From<E>,
 {
-    let (asked, mut was_asked) = oneshot::channel();
+    let (notify, mut notified) = oneshot::channel();
     let shutdown = async move {
         requested(parent).await;
-        let _ = asked.send(());
+        let _ = notify.send(());
     };
     role(Box::pin(shutdown)).await?;
-    match was_asked.try_recv() {
+    match notified.try_recv() {
         Ok(()) => Err(Stopped.into()),
         Err(_) => Ok(()),
     }
@@ -106,14 +106,14 @@ fn ignores_hangups() -> bool {
 }
 
 async fn next(kind: SignalKind) {
-    let is_heard = match signal(kind) {
+    let received = match signal(kind) {
         Ok(mut stream) => stream.recv().await.is_some(),
         Err(error) => {
             tracing::warn!("can't install a signal handler: {error}");
             false
         }
     };
-    if !is_heard {
+    if !received {
         std::future::pending::<()>().await;
     }
 }
