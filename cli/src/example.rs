@@ -28,13 +28,13 @@ impl UsageExample {
         text: Option<&TextModel>,
     ) -> Self {
         let template = QuestionTemplate::of(config).ok();
-        let asked = match (journal, text) {
+        let recorded = match (journal, text) {
             (Some(journal), Some(text)) if !config.has_environment() => {
-                asked_message(journal, config, text)
+                recorded_message(journal, config, text)
             }
             _ => None,
         };
-        let Some(message) = asked else {
+        let Some(message) = recorded else {
             let question = "Your question".to_owned();
             let message = template.map_or_else(|| question.clone(), |own| own.ask(&question));
             return Self { message, question };
@@ -45,7 +45,7 @@ impl UsageExample {
     }
 }
 
-fn asked_message(journal: &Reader, config: &RunConfig, text: &TextModel) -> Option<String> {
+fn recorded_message(journal: &Reader, config: &RunConfig, text: &TextModel) -> Option<String> {
     let evals = journal.evals().unwrap_or_default();
     let held_out = evals.last().map(|eval| RoundId::eval(eval.step));
     let rounds = held_out.into_iter().chain([RoundId::train(1)]);
@@ -61,9 +61,9 @@ fn asked_message(journal: &Reader, config: &RunConfig, text: &TextModel) -> Opti
     let system = system.map(|text| turn("system", text));
     let turns = system.into_iter().chain([turn("user", MESSAGE)]);
     let frame = chat.render(&turns.collect::<Vec<_>>(), true).ok()?;
-    let (before, behind) = frame.split_once(MESSAGE)?;
-    let message = prompt.strip_prefix(before)?.strip_suffix(behind)?;
+    let (before, after) = frame.split_once(MESSAGE)?;
+    let message = prompt.strip_prefix(before)?.strip_suffix(after)?;
     // A second end-of-turn marker means that the prompt is a multi-turn conversation, which can't
     // be used.
-    (!message.contains(behind)).then(|| message.to_owned())
+    (!message.contains(after)).then(|| message.to_owned())
 }

@@ -57,15 +57,15 @@ fn of_texts(text: &str, with_system: &str) -> Option<String> {
     let call = call
         .strip_prefix(rest)
         .filter(|call| !call.contains("{{"))?;
-    let (before_system, behind_system) =
+    let (before_system, after_system) =
         with_system.split_once(MARKS[0])?.0.split_once("@system@")?;
-    let [start, before_system, behind_system, assistant] =
-        [start, before_system, behind_system, rest].map(literal);
+    let [start, before_system, after_system, assistant] =
+        [start, before_system, after_system, rest].map(literal);
     let [arguments, next_call, result, next_result, answer, user] =
         [arguments, next_call, result, next_result, answer, user].map(literal);
     Some(format!(
         "{{{{ if .Tools }}}}{{{{ end }}}}\
-         {{{{ if .System }}}}{before_system}{{{{ .System }}}}{behind_system}{{{{ else }}}}{start}{{{{ end }}}}\
+         {{{{ if .System }}}}{before_system}{{{{ .System }}}}{after_system}{{{{ else }}}}{start}{{{{ end }}}}\
          {{{{ $last := \"\" }}}}{{{{ range .Messages }}}}{{{{ if ne .Role \"system\" }}}}\
          {{{{ if eq .Role \"user\" }}}}{{{{ if $last }}}}{user}{{{{ end }}}}{{{{ .Content }}}}\
          {{{{ else if eq .Role \"tool\" }}}}{{{{ if eq $last \"tool\" }}}}{next_result}{{{{ else }}}}{result}{{{{ end }}}}{{{{ .Content }}}}\
