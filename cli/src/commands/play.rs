@@ -38,7 +38,7 @@ pub(crate) struct Args {
     compute: policy::Compute,
 }
 
-struct Game {
+struct LoadedEnvironment {
     config: RunConfig,
     text: TextModel,
     decoder: Decoder,
@@ -49,23 +49,23 @@ struct Game {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let load_args = args.clone();
-    let game = tokio::task::spawn_blocking(move || load(&load_args)).await??;
-    let format = || ChatFormat::of_run(&game.config, game.text.clone());
-    let served = Served::new(format(), game.decoder);
+    let loaded = tokio::task::spawn_blocking(move || load(&load_args)).await??;
+    let format = || ChatFormat::of_run(&loaded.config, loaded.text.clone());
+    let served = Served::new(format(), loaded.decoder);
     let engine = Engines::new(Arc::new(served), false)
-        .get(game.adapter)
+        .get(loaded.adapter)
         .await?;
-    let (calls, mut asked) = mpsc::unbounded_channel();
+    let (calls, mut requests) = mpsc::unbounded_channel();
     tokio::spawn(async move {
-        while let Some(call) = asked.recv().await {
+        while let Some(call) = requests.recv().await {
             tokio::spawn(answer(engine.clone(), call));
         }
     });
-    let section = &game.config.environment;
+    let section = &loaded.config.environment;
     let longest = section.max_tokens as usize;
     let environment = Environment::start(section, longest, format(), None, calls).await?;
     let params = format().sampling;
-    let episodes = game.tasks.iter().enumerate().map(|(number, task)| {
+    let episodes = loaded.tasks.iter().enumerate().map(|(number, task)| {
         let key = sha256(&number.to_le_bytes());
         let row = task.row.as_deref().unwrap_or_default();
         let spec = EpisodeSpec {
@@ -78,17 +78,17 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         environment.play(spec)
     });
     let mut played = stream::iter(episodes).buffered(section.processes as usize);
-    let mut tasks = game.tasks.iter().zip(1..);
+    let mut tasks = loaded.tasks.iter().zip(1..);
     while let (Some(episode), Some((task, number))) = (played.next().await, tasks.next()) {
         let row = task.row.as_deref().unwrap_or_default();
         println!("== episode {number}: {row}");
-        println!("{}\n", describe(&episode?, &game.text.tokenizer)?);
+        println!("{}\n", describe(&episode?, &loaded.text.tokenizer)?);
     }
     Ok(())
 }
 
 /// Loads the config, its tasks and its model. This function blocks.
-fn load(args: &Args) -> Result<Game, Failure> {
+fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     let folder = report::folder(&args.target);
     let is_run = folder.join(CONFIG_FILE).exists();
     let (mut config, config_file) = if is_run {
@@ -112,7 +112,7 @@ fn load(args: &Args) -> Result<Game, Failure> {
     let steps = (1..).map(|step| data.prompts_of_step(step));
     let tasks = steps.flatten().take(args.episodes).collect();
     let adapter = is_run.then(|| folder.join("adapters/latest"));
-    Ok(Game {
+    Ok(LoadedEnvironment {
         config,
         text,
         decoder,
@@ -151,11 +151,11 @@ fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
             text += "-- next conversation\n";
         }
         for turn in &conversation.turns {
-            let (own, behind) = rest.split_at(turn.sampled_tokens as usize);
-            rest = behind;
+            let (own, remaining) = rest.split_at(turn.sampled_tokens as usize);
+            rest = remaining;
             let read = tokenizer.decode(&turn.context_tokens, true)?;
-            let said = tokenizer.decode(own, true)?;
-            text += &format!("{}\n{mark}> {}{end}\n", read.trim(), said.trim());
+            let response = tokenizer.decode(own, true)?;
+            text += &format!("{}\n{mark}> {}{end}\n", read.trim(), response.trim());
         }
     }
     text += &match (&played.answer.verdict, &played.answer.reason) {
