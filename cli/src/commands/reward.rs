@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let scorer = Scorer::start(&config, None);
     let mut tokenizer = None;
     let compares = |reward: &Reward| reward.kind.rule().judge().is_some();
-    let needs_gold = config.reward.iter().any(compares);
+    let needs_reference = config.reward.iter().any(compares);
     let (mut completions, mut group_of) = (Vec::new(), Vec::new());
     let mut groups = Groups::default();
     for (at, line) in lines::open(None)?.split(b'\n').enumerate() {
@@ -59,24 +59,29 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         let Some(line) = lines::Line::read(&line?).map_err(|error| fail(error.into()))? else {
             continue;
         };
-        let read = || Ok((line.text("group")?, Given::read(&line, needs_gold)?));
-        let (group, mut given) = read().map_err(|error: String| fail(error.into()))?;
-        count_tokens(&scorer, &config, args.fetch, &mut tokenizer, &mut given).map_err(fail)?;
-        group_of.push(groups.find(group, &given));
-        completions.push(given);
+        let read = || {
+            Ok((
+                line.text("group")?,
+                InputCompletion::read(&line, needs_reference)?,
+            ))
+        };
+        let (group, mut input) = read().map_err(|error: String| fail(error.into()))?;
+        count_tokens(&scorer, &config, args.fetch, &mut tokenizer, &mut input).map_err(fail)?;
+        group_of.push(groups.find(group, &input));
+        completions.push(input);
     }
-    let views: Vec<_> = completions.iter().map(Given::view).collect();
+    let views: Vec<_> = completions.iter().map(InputCompletion::view).collect();
     let mut judged = scorer.judge_all(&views).await?;
     let mut members = BTreeMap::<usize, Vec<_>>::new();
-    for ((group, given), rewards) in group_of.into_iter().zip(&completions).zip(&mut judged) {
-        members.entry(group).or_default().push((given, rewards));
+    for ((group, input), rewards) in group_of.into_iter().zip(&completions).zip(&mut judged) {
+        members.entry(group).or_default().push((input, rewards));
     }
     for group in members.into_values() {
-        let (given, mut rewards): (Vec<&Given>, Vec<_>) = group.into_iter().unzip();
-        let texts: Vec<&str> = given.iter().map(|given| &*given.text).collect();
+        let (input, mut rewards): (Vec<&InputCompletion>, Vec<_>) = group.into_iter().unzip();
+        let texts: Vec<&str> = input.iter().map(|input| &*input.text).collect();
         let task = Task {
-            prompt: &given[0].prompt,
-            reference: given[0].reference.text(),
+            prompt: &input[0].prompt,
+            reference: input[0].reference.text(),
         };
         scorer.rank(task, &texts, &mut rewards).await?;
         scorer.finish(&mut rewards);
@@ -89,7 +94,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 }
 
 /// A completion parsed from one input line.
-struct Given {
+struct InputCompletion {
     text: String,
     tokens: Option<Vec<u32>>,
     /// The token count, if the line gives a number instead of token ids.
@@ -101,10 +106,10 @@ struct Given {
     row: String,
 }
 
-impl Given {
+impl InputCompletion {
     /// Without a `row` field, reward programs get the whole line as the row. The reference answer
     /// is required only if a reward compares with it.
-    fn read(line: &lines::Line, needs_gold: bool) -> Result<Self, String> {
+    fn read(line: &lines::Line, needs_reference: bool) -> Result<Self, String> {
         let row = match line.get("row") {
             Some(Value::Object(row)) => row,
             _ => &line.0,
@@ -117,7 +122,7 @@ impl Given {
                 None => line.count("tokens")?,
             },
             tokens,
-            reference: if needs_gold || line.get("gold").is_some() {
+            reference: if needs_reference || line.get("gold").is_some() {
                 line.reference()?
             } else {
                 ReferenceAnswer::default()
@@ -161,8 +166,8 @@ struct Groups {
 
 impl Groups {
     /// Returns the group index of the next line.
-    fn find(&mut self, name: Option<String>, given: &Given) -> usize {
-        let like = (given.reference.clone(), given.prompt.clone());
+    fn find(&mut self, name: Option<String>, input: &InputCompletion) -> usize {
+        let like = (input.reference.clone(), input.prompt.clone());
         let group = match name {
             Some(name) => {
                 self.last = None;
@@ -185,12 +190,12 @@ fn count_tokens(
     config: &RunConfig,
     fetch: bool,
     tokenizer: &mut Option<Tokenizer>,
-    given: &mut Given,
+    input: &mut InputCompletion,
 ) -> Result<(), Failure> {
     let Some((needs, name)) = scorer.needs() else {
         return Ok(());
     };
-    if given.tokens().suffice(needs) {
+    if input.tokens().suffice(needs) {
         return Ok(());
     }
     let tokenizer = match tokenizer {
@@ -209,7 +214,7 @@ fn count_tokens(
             tokenizer.insert(tina_model::open_text(&source)?.tokenizer)
         }
     };
-    given.tokens = Some(tokenizer.encode(&given.text)?);
+    input.tokens = Some(tokenizer.encode(&input.text)?);
     Ok(())
 }
 
@@ -246,7 +251,7 @@ mod tests {
     #[test]
     fn lines_of_a_name_belong_together_and_so_do_neighbours_alike() {
         let mut groups = Groups::default();
-        let given = |reference: &str| Given {
+        let input = |reference: &str| InputCompletion {
             text: String::new(),
             tokens: None,
             count: None,
@@ -265,7 +270,7 @@ mod tests {
             (name("a"), "3"),
             (None, "1"),
         ];
-        let found = lines.map(|(group, reference)| groups.find(group, &given(reference)));
+        let found = lines.map(|(group, reference)| groups.find(group, &input(reference)));
         assert_eq!(found, [0, 0, 1, 2, 3, 2, 4]);
     }
 }
