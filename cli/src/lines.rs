@@ -92,7 +92,7 @@ impl Line {
         let Some(Value::Array(items)) = self.get(name) else {
             return Ok(None);
         };
-        let id = |value| u32::try_from(whole(value)?).ok();
+        let id = |value| u32::try_from(parse_integer(value)?).ok();
         let ids: Option<Vec<u32>> = items.iter().map(id).collect();
         ids.map(Some)
             .ok_or_else(|| format!("{name:?} must be a list of token ids, such as [1, 2]"))
@@ -100,7 +100,7 @@ impl Line {
 
     pub(crate) fn count(&self, name: &str) -> Result<Option<usize>, String> {
         let read = |value| {
-            let count = whole(value).and_then(|count| usize::try_from(count).ok());
+            let count = parse_integer(value).and_then(|count| usize::try_from(count).ok());
             count.ok_or_else(|| self.wrong(name, "a non-negative integer"))
         };
         self.get(name).map(read).transpose()
@@ -108,7 +108,7 @@ impl Line {
 }
 
 /// Parses a non-negative integer, also if it is written as `9.0` or as a string.
-fn whole(value: &Value) -> Option<u64> {
+fn parse_integer(value: &Value) -> Option<u64> {
     let number: f64 = text(value)?.trim().parse().ok()?;
     (number >= 0.0 && number.fract() == 0.0 && number < 2f64.powi(53)).then_some(number as u64)
 }
