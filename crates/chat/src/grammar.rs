@@ -1,4 +1,5 @@
-//! The form of calls that fit the schemas of their functions.
+//! Grammars for constrained decoding of tool calls, so that the arguments match the tool's JSON
+//! schema.
 
 use serde_json::{Value, json};
 use tina_grammar::{Grammar, GrammarError};
@@ -7,7 +8,7 @@ use tina_reward::calls;
 
 use crate::{Renderer, order::sort_properties};
 
-/// Why calls can't be held to their schemas.
+/// An error in building the grammar of a tool call.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolCallGrammarError {
     #[error("the parameters of {name}: {error}")]
@@ -16,21 +17,23 @@ pub enum ToolCallGrammarError {
     Text(#[from] ModelError),
 }
 
-/// Writes the form of calls as the model's chat template writes them.
+/// Builds grammars for tool calls in the format of the model's chat template.
 #[derive(Clone)]
 pub struct ToolCallGrammar<'a> {
     tokenizer: &'a Tokenizer,
-    /// What stands before the function's name, between the name and the arguments, and after them.
+    /// The text before the function name, between the name and the arguments, and after the
+    /// arguments.
     parts: [String; 3],
 }
 
 impl<'a> ToolCallGrammar<'a> {
-    /// Finds out how the `renderer`'s template writes calls for this model.
+    /// Detects the tool call format of the `renderer`'s chat template.
     pub fn new(renderer: &Renderer<'_>, text: &'a TextModel) -> Result<Self, ToolCallGrammarError> {
         let stops = text.stop_token_ids.iter();
         let stops = stops.map(|stop| text.tokenizer.decode(&[*stop], false));
         let parts = renderer.parts_of_call(&stops.collect::<Result<Vec<_>, _>>()?);
-        // Some models write arguments that aren't JSON. They know this form, too, and it can be read from all.
+        // Some templates write arguments that aren't JSON. Those models also know the Hermes format
+        // below, and the tool call parser accepts it from any model.
         let usual = [
             "<tool_call>\n{\"name\": \"",
             "\", \"arguments\": ",
@@ -42,7 +45,7 @@ impl<'a> ToolCallGrammar<'a> {
         })
     }
 
-    /// One call of any of these functions.
+    /// A grammar for exactly one call to any of these tools.
     pub fn calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let calls = tools.iter().map(|tool| self.call(&tool["function"]));
         Ok(Grammar::any_of(&calls.collect::<Result<Vec<_>, _>>()?))
@@ -54,7 +57,7 @@ impl<'a> ToolCallGrammar<'a> {
         let mut schema = parameters.cloned().unwrap_or_default();
         schema.entry("type").or_insert_with(|| "object".into());
         if schema.len() == 1 {
-            // It takes nothing.
+            // The function has no parameters.
             schema.insert("properties".to_owned(), json!({}));
         }
         let mut schema = Value::from(schema);
@@ -73,7 +76,7 @@ impl<'a> ToolCallGrammar<'a> {
         Ok(Grammar::sequence(&parts))
     }
 
-    /// Any text, in which calls of these functions have their form.
+    /// A grammar for free text in which every tool call must match one of these tools.
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let [before, ..] = &self.parts;
         let marker = calls::mark_of_call(before).unwrap_or(before);
@@ -84,7 +87,7 @@ impl<'a> ToolCallGrammar<'a> {
         Ok(Grammar::sequence(&[call.repeated(), Grammar::any_text()]))
     }
 
-    /// This text, in which special tokens are tokens.
+    /// Grammars that match this literal text. Special tokens in the text are matched by token id.
     fn text(&self, text: &str) -> Result<Vec<Grammar>, ToolCallGrammarError> {
         let mut grammars = Vec::new();
         let mut plain = Vec::new();
@@ -101,7 +104,7 @@ impl<'a> ToolCallGrammar<'a> {
         Ok(grammars)
     }
 
-    /// The text of these tokens, which are then gone.
+    /// Drains `tokens` and returns a grammar that matches their text, if there is any.
     fn plain(&self, tokens: &mut Vec<u32>) -> Result<Option<Grammar>, ToolCallGrammarError> {
         let text = self.tokenizer.decode(&std::mem::take(tokens), false)?;
         Ok((!text.is_empty()).then(|| Grammar::text(&text)))

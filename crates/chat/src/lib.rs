@@ -1,10 +1,13 @@
-//! Conversations with tools, written as each model's chat template has them, so that a model is trained as it is asked.
+//! Renders conversations with tool calls (function calling) through each model's chat template, so
+//! that prompts have the same format in training and in inference.
 //!
-//! - [`Renderer`]: a chat template that writes any conversation. `words` has what some templates can't write.
-//! - [`template_with_tools`]: the same for programs that read the model's files.
-//! - [`ToolCallGrammar`]: calls that fit the schemas of their functions.
-//! - [`sort_arguments`]: the order in which a model writes arguments.
-//! - [`text_with_marks`]: an answer's text, in which [`tina_reward::calls`] finds the calls.
+//! - [`Renderer`] renders any conversation. `tool_text` has fallbacks for chat templates without
+//!   tool support.
+//! - [`template_with_tools`] adds the same fallbacks to an exported chat template.
+//! - [`ToolCallGrammar`] constrains tool calls to the JSON schemas of their tools.
+//! - [`sort_arguments`] puts arguments in the order in which a model has to generate them.
+//! - [`decode_with_tool_markers`] decodes a completion for the tool call parser,
+//!   [`tina_reward::calls`].
 
 mod grammar;
 mod marks;

@@ -1,15 +1,15 @@
-//! Special tokens that are marks of calls.
+//! Keeps the special tokens that delimit tool calls when a completion is decoded.
 
 use tina_model_files::{ModelError, Tokenizer};
 use tina_reward::calls;
 
-/// The text of an answer in which calls are looked for. In some models the marks around calls are
-/// special tokens. These stay, and other special tokens are left out.
+/// Decodes a completion for the tool call parser. Some models delimit tool calls with special
+/// tokens. Those are kept, and all other special tokens are skipped.
 pub fn text_with_marks(tokens: &[u32], tokenizer: &Tokenizer) -> Result<String, ModelError> {
     tokenizer.decode(&without_other_specials(tokens, tokenizer)?, false)
 }
 
-/// Removes the special tokens that aren't marks of calls.
+/// Removes all special tokens except those that delimit tool calls.
 pub fn without_other_specials(
     tokens: &[u32],
     tokenizer: &Tokenizer,
@@ -18,7 +18,7 @@ pub fn without_other_specials(
     for &token in tokens {
         let text = tokenizer.decode(&[token], false)?;
         let is_special = !text.is_empty() && tokenizer.decode(&[token], true)?.is_empty();
-        // The token may be the beginning of a mark.
+        // A marker may consist of several tokens, so matching its start is enough.
         if !is_special || calls::begins_mark(&text) {
             left.push(token);
         }

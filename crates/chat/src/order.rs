@@ -1,11 +1,12 @@
-//! The order of a call's arguments: the required ones first, and otherwise as the schema lists them.
+//! The order of a tool call's arguments: required ones first, and otherwise in schema order.
 //!
-//! llama.cpp lets a model write arguments in this order only. A model that learned another one would lose all that it
-//! had meant to write later, so right answers and Tina's own grammars have this order, too.
+//! llama.cpp's constrained decoding allows only this order. A model that was fine-tuned on another
+//! order would lose the arguments that it skips over, so SFT targets and Tina's own grammars use
+//! this order too.
 
 use serde_json::{Map, Value};
 
-/// Sorts the fields of a value that fits `schema`, at every depth. Unknown fields come last.
+/// Recursively sorts the fields of a value that matches `schema`. Unknown fields come last.
 pub fn sort_arguments(value: &mut Value, schema: &Value) {
     match value {
         Value::Object(fields) => {
@@ -23,7 +24,7 @@ pub fn sort_arguments(value: &mut Value, schema: &Value) {
     }
 }
 
-/// Sorts the properties of a schema, at every depth.
+/// Recursively sorts the properties of a schema.
 pub(crate) fn sort_properties(schema: &mut Value) {
     let original = schema.clone();
     if let Some(Value::Object(properties)) = schema.get_mut("properties") {

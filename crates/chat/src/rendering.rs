@@ -1,6 +1,5 @@
 //! Renders a conversation with the model's chat template. Templates differ in the roles and tool
-//! messages that they accept. Messages that a template can't write are changed into ones that it
-//! can.
+//! messages that they accept, so unsupported messages are rewritten into supported ones.
 
 use std::sync::OnceLock;
 
@@ -10,32 +9,35 @@ use tina_reward::calls;
 
 use crate::words;
 
-/// A chat template, and the variables that all renderings of a request have in common.
+/// A chat template with the template variables that are the same throughout a request.
 #[derive(Clone, Debug)]
 pub struct Renderer<'a> {
     template: &'a ChatTemplate,
     tokenizer: &'a Tokenizer,
     arguments: Map<String, Value>,
     add_generation_prompt: bool,
-    /// Whether the template tells the model about the tools: without a system message, and with one.
+    /// Caches whether the template lists the tools in the prompt. Index 0 is for conversations
+    /// without a system message, and index 1 for those with one.
     tells_of_tools: [OnceLock<bool>; 2],
-    /// The tools in words, for a template that doesn't tell of them.
+    /// A plain-text description of the tools, for templates that don't list them.
     description: OnceLock<String>,
 }
 
-/// Which tool messages a template writes without an error.
+/// The kinds of tool messages that a chat template can render.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ToolSupport {
-    /// Whether it writes the `tool_calls` of the assistant.
+    /// Whether the template renders an assistant message's `tool_calls`.
     pub(crate) calls: bool,
-    /// Whether it writes messages with the role `tool`.
+    /// Whether the template renders messages with the role `tool`.
     pub(crate) results: bool,
 }
 
-/// The variable for tools in SmolLM3's template. Its calls have the usual form.
+/// SmolLM3's template takes its tools from this variable, and then uses the Hermes tool call
+/// format.
 const XML_TOOLS: &str = "xml_tools";
 
-// The conversation that shows how a template writes calls. Mistral's templates only accept ids of this length.
+// A probe conversation that reveals how a template renders tool calls. Mistral's templates only
+// accept call ids of this length.
 const QUESTION: &str = "How is the weather in Bern?";
 const NAME: &str = "look_up_the_weather";
 const CALL_ID: &str = "123456789";
@@ -50,7 +52,8 @@ fn question_and_call() -> Vec<Value> {
 }
 
 impl<'a> Renderer<'a> {
-    /// Writes prompts, for a model that may call these `tools`. `arguments` are further variables of the template.
+    /// Creates a renderer for prompts that offer these `tools`. `arguments` are extra template
+    /// variables.
     pub fn new(
         template: &'a ChatTemplate,
         tokenizer: &'a Tokenizer,
@@ -72,15 +75,15 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// Says whether a text ends where the model's next turn begins.
+    /// Sets whether the rendered text ends with the start of an assistant turn.
     #[must_use]
     pub fn with_generation_prompt(mut self, add_generation_prompt: bool) -> Self {
         self.add_generation_prompt = add_generation_prompt;
         self
     }
 
-    /// The text of a conversation. `system` is the system message of one that has none. If the template doesn't tell the
-    /// model about the tools, the system message describes them.
+    /// Renders a conversation. `system` is the default system message, used if the conversation has
+    /// none. If the template doesn't list the tools, they are described in the system message.
     pub fn conversation(
         &self,
         mut messages: Vec<Value>,
@@ -88,14 +91,15 @@ impl<'a> Renderer<'a> {
     ) -> Result<String, ModelError> {
         let is_system = |message: &Value| message["role"] == "system";
         let begins_with_system = messages.first().is_some_and(is_system);
-        let mut system = system.filter(|_| !begins_with_system);
-        let tells = || self.tells_of_tools(messages.first().filter(|_| begins_with_system));
+        let mut system = if begins_with_system { None } else { system };
+        let own_system = messages.first().filter(|message| is_system(message));
+        let lists_tools = || self.tells_of_tools(own_system);
         let tools = self.arguments.get("tools").and_then(Value::as_array);
         if let Some(tools) = tools
-            && !self.tells_of_tools[usize::from(begins_with_system)].get_or_init(tells)
+            && !self.tells_of_tools[usize::from(begins_with_system)].get_or_init(lists_tools)
         {
             tracing::debug!(
-                "the chat template tells of no tools: the system message describes them"
+                "the chat template has no tool support, so the system message describes the tools"
             );
             if begins_with_system {
                 system = messages.remove(0)["content"].as_str().map(str::to_owned);
@@ -111,8 +115,8 @@ impl<'a> Renderer<'a> {
         self.render(messages)
     }
 
-    /// Whether the template tells the model about the request's tools, if the conversation begins
-    /// with this system message.
+    /// Whether the template lists the request's tools in a conversation that begins with this
+    /// system message.
     pub(crate) fn tells_of_tools(&self, system: Option<&Value>) -> bool {
         let user = json!({"role": "user", "content": "?"});
         let messages: Vec<Value> = system.cloned().into_iter().chain([user]).collect();
@@ -131,14 +135,15 @@ impl<'a> Renderer<'a> {
         }
         let mut text = self.render_somehow(messages.clone());
         if text.is_err() && messages.iter().any(has_calls) {
-            // Mistral's templates refuse a question after a result, unless both are texts.
+            // Mistral's templates reject a user message after a tool result, so retry with tool
+            // calls and results as plain text.
             self.put_into_words(&mut messages, ToolSupport::default());
             text = self.render_somehow(messages).or(text);
         }
         text
     }
 
-    /// Renders a short conversation to find out what the template can write.
+    /// Renders a probe conversation to detect which tool messages the template supports.
     pub(crate) fn tool_support(&self) -> ToolSupport {
         const RESULT: &str = "It rains.";
         let mut trial = question_and_call();
@@ -153,23 +158,24 @@ impl<'a> Renderer<'a> {
         ToolSupport { calls, results }
     }
 
-    /// What the template writes before a function's name, between the name and the arguments, and after them. `None` if
-    /// it doesn't write the arguments as JSON.
+    /// Returns the text that the template puts before a function name, between the name and the
+    /// arguments, and after the arguments. Returns `None` if the arguments aren't rendered as JSON.
     pub fn parts_of_call(&self, stops: &[String]) -> Option<[String; 3]> {
         let text = self.render(question_and_call()).ok()?;
         let (_, answer) = text.rsplit_once(QUESTION)?;
-        let (before, behind) = answer.rsplit_once(NAME)?;
-        let begin = behind.find('{')?;
-        let mut values = serde_json::Deserializer::from_str(&behind[begin..]).into_iter::<Value>();
+        let (before, rest) = answer.rsplit_once(NAME)?;
+        let begin = rest.find('{')?;
+        let mut values = serde_json::Deserializer::from_str(&rest[begin..]).into_iter::<Value>();
         let is_json = values.next()?.ok()? == json!({"city": "Bern"});
-        let between = &behind[..begin];
-        let after = until_stop(&behind[begin + values.byte_offset()..], stops);
+        let between = &rest[..begin];
+        let after = until_stop(&rest[begin + values.byte_offset()..], stops);
         let call = &before[calls::begin_of_call(before)?..];
         is_json.then(|| [call, between, after].map(str::to_owned))
     }
 
-    /// What the model writes to call these functions, each `{"name": …, "arguments": {…}}`: its turn up to the text that ends
-    /// it, or up to one of the `stops`. `None` if the template refuses the conversation that this is tried with.
+    /// Returns the completion with which the model would call these functions, each given as
+    /// `{"name": …, "arguments": {…}}`. The text stops before the end-of-turn marker or any of
+    /// `stops`. Returns `None` if the template rejects the probe conversation.
     pub fn calls_as_written(&self, functions: Vec<Value>, stops: &[String]) -> Option<String> {
         const WORDS: &str = "Forty-two";
         let renderer = self.clone().with_generation_prompt(false);
@@ -190,8 +196,8 @@ impl<'a> Renderer<'a> {
         Some(turn.trim().to_owned())
     }
 
-    /// If the template can't write calls, they become texts. If it can't write results, they become
-    /// messages of the user.
+    /// Rewrites tool messages that the template doesn't support: tool calls become assistant text,
+    /// and tool results become user messages.
     fn put_into_words(&self, messages: &mut [Value], known: ToolSupport) {
         for message in messages {
             let content = message["content"].as_str().unwrap_or_default();
@@ -208,7 +214,7 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// Tries the changes that a template may need, one after the other.
+    /// Renders the messages, and tries a series of workarounds if the template rejects them.
     fn render_somehow(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
         let render = |messages: &[Value]| {
             let begins = self.add_generation_prompt;
@@ -217,8 +223,8 @@ impl<'a> Renderer<'a> {
         if let Ok(text) = render(&messages) {
             return Ok(text);
         }
-        // Some templates only join texts. For them, arguments stay as they came, and a missing
-        // content becomes an empty text.
+        // Some templates can only concatenate strings. Pass them the arguments as a JSON string,
+        // and an empty string for missing content.
         for message in &mut messages {
             if message["content"].is_null() {
                 message["content"] = "".into();
@@ -232,8 +238,8 @@ impl<'a> Renderer<'a> {
             }
         }
         render(&messages).or_else(|error| {
-            // Some templates want user and assistant to alternate, and some of these don't know
-            // system messages.
+            // Some templates require alternating user and assistant turns, and some of those don't
+            // support system messages.
             if let Ok(text) = render(&alternating(&messages)) {
                 return Ok(text);
             }
@@ -245,14 +251,14 @@ impl<'a> Renderer<'a> {
     }
 }
 
-/// The text before the first of the `stops` in it.
+/// Truncates the text at the first stop string.
 fn until_stop<'t>(text: &'t str, stops: &[String]) -> &'t str {
     let ends = stops.iter().filter_map(|stop| text.find(stop.as_str()));
     &text[..ends.min().unwrap_or(text.len())]
 }
 
-/// Makes objects of arguments that came as JSON text, which is how OpenAI's clients send them, because templates write
-/// objects. False if a call lacks its arguments.
+/// Parses tool call arguments that are JSON strings, as OpenAI clients send them, because chat
+/// templates expect objects. Returns false if a call has no arguments.
 pub fn read_arguments(calls: &mut [Value]) -> bool {
     calls.iter_mut().all(|call| {
         let Some(arguments) = call.pointer_mut("/function/arguments") else {
@@ -266,8 +272,7 @@ pub fn read_arguments(calls: &mut [Value]) -> bool {
     })
 }
 
-/// The same conversation with neighbours of the same role merged into one message. Calls and their
-/// results stay as they are.
+/// Merges consecutive messages of the same role. Tool calls and tool results are never merged.
 fn alternating(messages: &[Value]) -> Vec<Value> {
     let mut joined: Vec<Value> = Vec::new();
     for message in messages {

@@ -1,11 +1,11 @@
-//! A chat template that writes functions, calls and results, made of one that doesn't.
+//! Adds tool call support to a chat template that lacks it.
 
 use serde_json::{Map, Value, json};
 use tina_model_files::{ChatTemplate, Tokenizer};
 
 use crate::{Renderer, words};
 
-/// Turns what the model's own template can't write into messages that it can, as [`Renderer`] does for Tina itself.
+/// A Jinja prelude that rewrites unsupported tool messages, as [`Renderer`] does inside Tina.
 const BEFORE: &str = r#"{%- set told = namespace(tools="", turns=[]) %}
 {%- if tools %}
 {%- set told.tools = @before@ %}
@@ -38,11 +38,11 @@ const BEFORE: &str = r#"{%- set told = namespace(tools="", turns=[]) %}
 {%- set messages = told.turns %}
 "#;
 
-/// Writes a function as its JSON schema.
+/// Renders a tool as its JSON schema.
 const SCHEMA: &str =
     r#"{%- set told.tools = told.tools + (tool | tojson(separators=(",", ":"))) + "\n" %}"#;
 
-/// Writes a function as `set_light(room, level: integer, mode: "warm"|"cold") Turns a light on.`
+/// Renders a tool as `set_light(room, level: integer, mode: "warm"|"cold") Turns a light on.`
 const SIGNATURE: &str = r#"{%- set told.tools = told.tools + tool.function.name + "(" %}
 {%- if tool.function.parameters and tool.function.parameters.properties %}
 {%- for name in tool.function.parameters.properties %}
@@ -60,24 +60,24 @@ const SIGNATURE: &str = r#"{%- set told.tools = told.tools + tool.function.name 
 {%- set purpose = (tool.function.description or "").strip().split("\n")[0].split(". ")[0] %}
 {%- set told.tools = told.tools + (") " + purpose).strip() + "\n" %}"#;
 
-/// The texts before and behind the signatures.
+/// The text before and after the list of signatures.
 const AROUND_SIGNATURES: (&str, &str) = (
     "Functions:\n",
     "To call one, answer:\n<tool_call>\n{\"name\": ..., \"arguments\": {...}}\n</tool_call>",
 );
 
-/// How a system message describes functions.
+/// How the system message describes the tools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ToolDescription {
-    /// Whole JSON schemas, as [`Renderer`] writes them.
+    /// Full JSON schemas, as [`Renderer`] renders them.
     Schemas,
-    /// Names, arguments and the first sentence of each description. That takes a fraction of the tokens, and is enough for
-    /// a model that is trained on these functions.
+    /// Names, parameters and the first sentence of each description. This takes far fewer tokens,
+    /// and is enough for a model that is fine-tuned on these tools.
     Signatures,
 }
 
-/// The source of a chat template that adds functions to `template`. `None` if that describes them itself, or if the model
-/// has marks of its own for them.
+/// Returns the Jinja source of `template` with tool support added. Returns `None` if the template
+/// already lists tools, or if the model has its own special tokens for tool definitions.
 pub fn template_with_tools(
     template: &ChatTemplate,
     tokenizer: &Tokenizer,

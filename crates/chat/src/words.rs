@@ -1,5 +1,6 @@
-//! Describes functions to a model, and writes its earlier calls, if the chat template can't. It
-//! uses the format that the model was trained on if the tokenizer shows it, and Qwen's otherwise.
+//! Renders tool definitions and earlier tool calls as plain text, for chat templates without tool
+//! support. It uses the model's native format if the special tokens reveal it, and otherwise the
+//! Hermes format of Qwen.
 
 use serde_json::Value;
 use tina_model_files::Tokenizer;
@@ -49,12 +50,12 @@ pub(super) fn calls(calls: &[Value], tokenizer: &Tokenizer) -> String {
     calls.collect::<Vec<_>>().join("\n")
 }
 
-/// The result of a call, for a template that has no role for it.
+/// Renders a tool result for a template without a `tool` role.
 pub(super) fn result(content: &str) -> String {
     format!("<tool_response>\n{content}\n</tool_response>")
 }
 
-/// Whether the model has a token for this mark. If it has, it was trained to use it.
+/// Whether the marker is a single token, which implies that the model was trained to use it.
 fn is_token(mark: &str, tokenizer: &Tokenizer) -> bool {
     tokenizer.encode(mark).is_ok_and(|tokens| tokens.len() == 1)
 }
@@ -67,7 +68,7 @@ fn python_call(function: &Value) -> String {
     format!("{name}({})", arguments.collect::<Vec<_>>().join(", "))
 }
 
-/// Writes JSON with Python's spaces, which models know from their training.
+/// Serializes JSON with the spacing of Python's `json.dumps`, which models have seen in training.
 pub(super) fn json(value: &Value) -> String {
     written(value, Style::Json)
 }

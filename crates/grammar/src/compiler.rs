@@ -1,4 +1,4 @@
-//! Compiles forms for the tokens of a model.
+//! Compiles grammars against a model's vocabulary.
 
 use std::{
     fmt,
@@ -18,30 +18,32 @@ use crate::{
     thoughts::{ReasoningBlock, token},
 };
 
-/// Compiled forms that are kept. Each problem of a run may have its own.
+/// The size of the LRU cache of compiled grammars. Each example of a dataset may have its own
+/// grammar.
 const KEPT: usize = 128;
 
-/// Compiles forms for the tokens of one model.
+/// Compiles and caches grammars for one model's vocabulary.
 pub struct GrammarCompiler {
     tokenizer: Tokenizer,
     /// The number of logits.
     vocab: usize,
-    /// The tokens that end an answer.
+    /// The end-of-sequence token ids.
     ends: Vec<u32>,
-    /// Made for the first form, because it reads the whole vocabulary.
+    /// Created lazily, because building it reads the whole vocabulary.
     factory: OnceLock<Result<ParserFactory, GrammarError>>,
-    /// Compiled grammars, the latest at the end.
+    /// The cache of compiled grammars, most recently used last.
     compiled: Mutex<Vec<(String, Matcher)>>,
 }
 
 impl fmt::Debug for GrammarCompiler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FormCompiler").finish_non_exhaustive()
+        f.debug_struct("GrammarCompiler").finish_non_exhaustive()
     }
 }
 
 impl GrammarCompiler {
-    /// A compiler for this model. It reads the vocabulary with the first form.
+    /// Creates a compiler for this model. The vocabulary is read when the first grammar is
+    /// compiled.
     pub fn new(model: &TextModel) -> Self {
         Self {
             tokenizer: model.tokenizer.clone(),
@@ -52,7 +54,8 @@ impl GrammarCompiler {
         }
     }
 
-    /// The state of an answer to this prompt before its first token. If the model thinks, it does so freely first.
+    /// Returns the initial decoding state for a completion of this prompt. A reasoning model may
+    /// first generate an unconstrained reasoning block.
     pub fn start(&self, grammar: &Grammar, prompt: &[u32]) -> Result<GrammarState, GrammarError> {
         let lark = format!("{}\nform: {}", self.start_rule(prompt)?, grammar.as_str());
         let mut compiled = self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
@@ -74,7 +77,8 @@ impl GrammarCompiler {
         Ok(state)
     }
 
-    /// The tokens among which each token of an answer was chosen. An error says that the answer doesn't have the form.
+    /// Returns the token mask that applied at each position of a completion. Fails if the
+    /// completion doesn't match the grammar.
     pub fn allowed(
         &self,
         grammar: &Grammar,
@@ -90,7 +94,7 @@ impl GrammarCompiler {
         answer.iter().map(next).collect()
     }
 
-    /// The rule for the whole answer: the form, and thoughts before it if the model thinks.
+    /// Builds the Lark start rule: the grammar, preceded by a reasoning block for reasoning models.
     fn start_rule(&self, prompt: &[u32]) -> Result<String, GrammarError> {
         let thoughts = ReasoningBlock::after(prompt, &self.tokenizer).map_err(GrammarError::new)?;
         let Some(ReasoningBlock { markers, is_open }) = thoughts else {
@@ -99,16 +103,18 @@ impl GrammarCompiler {
         let [open, close] = markers.map(|marker| token(marker, &self.tokenizer));
         let text = Grammar::text_up_to(markers[1], close);
         let text = text.as_str();
-        Ok(match open.filter(|_| !is_open) {
-            Some(open) => format!("start: (<[{open}]> {text} SPACE)? form\nSPACE: /\\n{{0,2}}/"),
-            None => format!("start: {text} SPACE form\nSPACE: /\\n{{0,2}}/"),
+        Ok(match open {
+            Some(open) if !is_open => {
+                format!("start: (<[{open}]> {text} SPACE)? form\nSPACE: /\\n{{0,2}}/")
+            }
+            _ => format!("start: {text} SPACE form\nSPACE: /\\n{{0,2}}/"),
         })
     }
 
     fn factory(&self) -> Result<ParserFactory, GrammarError> {
         let mut words = self.tokenizer.token_bytes().map_err(GrammarError::new)?;
         words.resize(self.vocab, Vec::new());
-        let no_end = || GrammarError::new("the model has no token that ends an answer");
+        let no_end = || GrammarError::new("the model has no end-of-sequence token");
         let first_end = self.ends.first().ok_or_else(no_end)?;
         let info = TokRxInfo::new(self.vocab as u32, *first_end);
         let trie = TokTrie::from(&info, &words).with_eos_tokens(&self.ends);

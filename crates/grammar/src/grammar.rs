@@ -1,4 +1,4 @@
-//! Forms as text.
+//! Builds grammars from JSON schemas, regular expressions and lists of choices.
 
 use llguidance::{
     api::{GrammarInit, ParserLimits, TopLevelGrammar, ValidationResult},
@@ -9,25 +9,27 @@ use serde_json::{Value, json};
 
 use crate::GrammarError;
 
-/// Spaces between the parts of JSON. Without a limit a model may go on with them for ever.
+/// The whitespace allowed between JSON tokens. Without a limit, a model may generate whitespace
+/// forever.
 const JSON_SPACE: &str = r" |\n{1,2}[ \t]{0,20}";
 
-/// The form that an answer must have.
+/// A constraint that a completion must match.
 ///
-/// It is the right side of a rule in llguidance's variant of Lark, so forms can be put together.
+/// The string is the right-hand side of a rule in llguidance's Lark dialect, so grammars can be
+/// composed.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Grammar(String);
 
 impl Grammar {
-    /// JSON that fits this schema. Properties come in the schema's order, and objects have no others than it names, unless
-    /// it allows them expressly.
+    /// Matches JSON that is valid under this schema. Properties come in schema order, and
+    /// additional properties are forbidden unless the schema explicitly allows them.
     pub fn schema(schema: &Value) -> Result<Self, GrammarError> {
         let mut schema = schema.clone();
         if !is_combined(&schema) {
             close(&mut schema);
         }
         let Value::Object(mut fields) = schema else {
-            let message = r#"an object is needed, such as {"type": "object"}"#;
+            let message = r#"the schema must be a JSON object, such as {"type": "object"}"#;
             return Err(GrammarError::new(message));
         };
         let options = fields.entry("x-guidance").or_insert_with(|| json!({}));
@@ -38,11 +40,12 @@ impl Grammar {
         Self(format!("%json {}", Value::Object(fields))).checked()
     }
 
-    /// [`Grammar::schema`], but what the grammar has no words for is an error only if `is_strict`; else it isn't promised.
+    /// Like [`Grammar::schema`], but unsupported schema keywords are an error only if `is_strict`.
+    /// Otherwise they aren't enforced.
     pub fn schema_as(schema: &Value, is_strict: bool) -> Result<Self, GrammarError> {
         let mut schema = schema.clone();
         drop_unsupported(&mut schema, is_strict);
-        if let Some(fields) = schema.as_object_mut().filter(|_| !is_strict) {
+        if !is_strict && let Some(fields) = schema.as_object_mut() {
             fields.insert("x-guidance".to_owned(), json!({"lenient": true}));
         }
         Self::schema(&schema)
@@ -50,14 +53,15 @@ impl Grammar {
 
     pub fn schema_text(text: &str) -> Result<Self, GrammarError> {
         let schema = serde_json::from_str(text);
-        let schema =
-            schema.map_err(|error| GrammarError::new(format!("{text:.60} is no JSON: {error}")))?;
+        let schema = schema
+            .map_err(|error| GrammarError::new(format!("{text:.60} is not valid JSON: {error}")))?;
         Self::schema(&schema)
     }
 
-    /// A text that matches this regular expression as a whole. It has the syntax of Rust's `regex`.
+    /// Matches text that this regular expression matches in full. The syntax is that of the `regex`
+    /// crate.
     pub fn regex(pattern: &str) -> Result<Self, GrammarError> {
-        // The whole text has to match anyway.
+        // Anchors are redundant, because the whole text has to match.
         let inner = pattern.strip_prefix('^').unwrap_or(pattern);
         let inner = match inner.strip_suffix('$') {
             Some(before) if !before.ends_with('\\') => before,
@@ -66,11 +70,11 @@ impl Grammar {
         Self(format!("/{}/", regex_to_lark(inner, "d"))).checked()
     }
 
-    /// One of these texts.
+    /// Matches exactly one of these strings.
     pub fn choices<T: AsRef<str>>(choices: &[T]) -> Result<Self, GrammarError> {
         if choices.is_empty() || choices.iter().any(|choice| choice.as_ref().is_empty()) {
             return Err(GrammarError::new(
-                "one text or more is needed, and none may be empty",
+                "at least one choice is required, and no choice may be empty",
             ));
         }
         let texts = choices.iter().map(|choice| Self::text(choice.as_ref()).0);
@@ -85,12 +89,13 @@ impl Grammar {
         Self(format!("<[{token}]>"))
     }
 
-    /// Any text, also none.
+    /// Matches any text, including the empty string.
     pub fn any_text() -> Self {
         Self("/(?s:.*)/".to_owned())
     }
 
-    /// Any text up to the first such mark, which belongs to it. `token` is the mark's own token, if the model has one.
+    /// Matches any text up to and including the first `marker`. `token` is the marker's token id,
+    /// if the marker is a single token.
     pub fn text_up_to(marker: &str, token: Option<u32>) -> Self {
         if let Some(token) = token {
             return Self::sequence(&[Self::any_text(), Self::token(token)]);
@@ -101,12 +106,12 @@ impl Grammar {
         ))
     }
 
-    /// This form any number of times, also none.
+    /// Matches this grammar zero or more times.
     pub fn repeated(self) -> Self {
         Self(format!("({})*", self.0))
     }
 
-    /// All of these, one behind the other.
+    /// Matches the concatenation of these grammars.
     pub fn sequence(parts: &[Self]) -> Self {
         Self::joined(parts, " ")
     }
@@ -120,12 +125,12 @@ impl Grammar {
         Self(parts.join(by))
     }
 
-    /// The text by which a form is sent to other processes. It is empty if there is none.
+    /// Serializes a grammar for other processes. `None` becomes the empty string.
     pub fn to_wire(grammar: Option<Self>) -> String {
         grammar.map(|grammar| grammar.0).unwrap_or_default()
     }
 
-    /// The form that another process has sent.
+    /// The inverse of [`Grammar::to_wire`].
     pub fn from_wire(text: &str) -> Option<Self> {
         (!text.is_empty()).then(|| Self(text.to_owned()))
     }
@@ -134,10 +139,10 @@ impl Grammar {
         &self.0
     }
 
-    /// The form, if the library can follow it.
+    /// Validates the grammar with llguidance.
     fn checked(self) -> Result<Self, GrammarError> {
         let grammar = TopLevelGrammar::from_lark(format!("start: {}", self.0));
-        // The library panics on some schemas.
+        // llguidance panics on some schemas.
         let checked = catch_unwind(|| {
             let grammar = GrammarInit::Serialized(grammar);
             Ok(grammar.validate(None, ParserLimits::default()))
@@ -149,13 +154,14 @@ impl Grammar {
     }
 }
 
-/// Keys of a schema whose values are data.
+/// Schema keywords whose values are plain data rather than subschemas.
 const DATA: [&str; 4] = ["const", "default", "enum", "examples"];
 
-/// The values of `format` that the grammar can follow.
+/// The values of the `format` keyword that llguidance can enforce.
 const FORMATS: &str = "date-time time date duration email hostname ipv4 ipv6 uuid uri";
 
-/// Removes unknown formats, which JSON Schema takes for annotations. Unless `is_strict`, patterns with lookarounds go too.
+/// Removes unknown formats, which JSON Schema treats as annotations. Unless `is_strict`, it also
+/// removes patterns with lookarounds.
 fn drop_unsupported(schema: &mut Value, is_strict: bool) {
     const LOOKAROUNDS: [&str; 4] = ["(?=", "(?!", "(?<=", "(?<!"];
     let looks_around = |pattern: &str| LOOKAROUNDS.iter().any(|start| pattern.contains(start));
@@ -177,7 +183,8 @@ fn drop_unsupported(schema: &mut Value, is_strict: bool) {
     }
 }
 
-/// Whether a schema puts an object together from several parts. None of these names all properties.
+/// Whether a schema composes an object from several subschemas. No single subschema then lists all
+/// properties, so none may forbid additional ones.
 fn is_combined(schema: &Value) -> bool {
     match schema {
         Value::Object(fields) => {
@@ -194,7 +201,8 @@ fn is_combined(schema: &Value) -> bool {
     }
 }
 
-/// Forbids the properties that a schema doesn't name. A model that may add others often never ends.
+/// Forbids properties that the schema doesn't list. A model that may add more properties often
+/// never stops.
 fn close(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {

@@ -1,11 +1,12 @@
-//! Answers of a given form: one of some choices, a text that matches a regular expression, or JSON that fits a schema.
+//! Constrained decoding (structured output, guided decoding): restricts a completion to a list of
+//! choices, a regular expression or a JSON schema.
 //!
-//! - `grammar`: [`Grammar`] says which form is wanted. It is a short text, which is sent and compared as it is.
-//! - `compiler`: [`GrammarCompiler`] compiles forms for the tokens of a model.
-//! - `state`: [`GrammarState`] follows one answer, and says which tokens may come next.
-//! - `thoughts`: what a model may think before it; [`ThoughtReader`] separates it from the answer.
+//! - [`Grammar`] describes the constraint. It is a short string that can be sent and compared.
+//! - [`GrammarCompiler`] compiles grammars against a model's vocabulary.
+//! - [`GrammarState`] tracks one completion and computes the mask of allowed next tokens.
+//! - [`ReasoningParser`] separates a reasoning block from the constrained answer after it.
 //!
-//! The grammars are those of the crate `llguidance`.
+//! The grammar engine is the `llguidance` crate.
 
 mod compiler;
 mod grammar;
@@ -19,21 +20,21 @@ pub use grammar::Grammar;
 pub use state::GrammarState;
 pub use thoughts::ThoughtReader;
 
-/// Why a form can't be followed.
+/// A grammar is invalid or unsupported, or a token doesn't match it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct GrammarError(String);
 
 impl GrammarError {
-    /// An error with what this message says in its first line, or behind `error:`.
+    /// Keeps only the line that starts with `error:`, or else the first line of the message.
     ///
-    /// The library also writes its state, an excerpt of the grammar and the place there.
+    /// llguidance's messages also contain the parser state, a grammar excerpt and a position.
     pub fn new(error: impl std::fmt::Display) -> Self {
         let text = error.to_string();
         let marked = text.lines().find_map(|line| line.strip_prefix("error: "));
-        let said = marked.or_else(|| text.lines().next()).unwrap_or_default();
-        let place = said.strip_prefix("at ");
+        let line = marked.or_else(|| text.lines().next()).unwrap_or_default();
+        let place = line.strip_prefix("at ");
         let place = place.and_then(|rest| rest.split_once("): "));
-        Self(place.map_or(said, |(_, message)| message).to_owned())
+        Self(place.map_or(line, |(_, message)| message).to_owned())
     }
 }

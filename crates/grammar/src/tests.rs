@@ -1,18 +1,20 @@
-//! Random answers, token by token: whatever the model prefers, they get their form.
+//! Samples random completions under a grammar, and checks that they always match it.
 
 use serde_json::{Value, json};
 use tina_model_files::{ModelConfig, TextModel, Tokenizer};
 
 use super::*;
 
-/// The 256 bytes, some longer tokens, the end of a turn and the marks around thoughts.
+/// The test vocabulary has the 256 bytes, these longer tokens, an end-of-turn token and the
+/// reasoning markers.
 const LONGER: [&str; 6] = ["yes", "no", "\":", "},", "true", "12"];
 const END: u32 = 262;
 const OPEN: u32 = 263;
 const CLOSE: u32 = 264;
 
 fn model() -> TextModel {
-    // GPT-2's alphabet: printable bytes stand for themselves, others for characters from U+0100 on.
+    // In GPT-2's byte-level alphabet, printable bytes map to themselves and the others to code
+    // points from U+0100.
     let mut others = 0x100..;
     let mut character = |byte: u8| match byte {
         b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff => char::from(byte),
@@ -48,7 +50,7 @@ fn model() -> TextModel {
     }
 }
 
-/// An answer whose tokens are drawn among those that are allowed, each as likely as the others.
+/// Generates a completion by sampling uniformly from the allowed tokens.
 fn answer(grammars: &GrammarCompiler, grammar: &Grammar, prompt: &[u32], seed: u64) -> Vec<u32> {
     let mut state = grammars.start(grammar, prompt).unwrap();
     let mut random = seed;
@@ -68,7 +70,7 @@ fn answer(grammars: &GrammarCompiler, grammar: &Grammar, prompt: &[u32], seed: u
             break;
         }
         state.push(token).unwrap();
-        assert!(tokens.len() < 5000, "it has no end");
+        assert!(tokens.len() < 5000, "the completion does not end");
     }
     tokens
 }
@@ -102,7 +104,7 @@ fn random_answers_have_their_form() {
         "name": {"type": "string", "maxLength": 8}, "age": {"type": "integer", "minimum": 0, "maximum": 150},
         "tags": {"type": "array", "items": {"enum": ["a", "b"]}, "maxItems": 3},
     }});
-    // It doesn't say that there are no other properties.
+    // This schema doesn't forbid additional properties.
     let inner = json!({"type": "object", "properties": {"c": {"const": {"properties": {}}}}});
     let open = json!({"$defs": {"b": inner}, "type": "object", "required": ["a"], "properties": {"a": {"$ref": "#/$defs/b"}}});
     type Fits<'a> = &'a dyn Fn(&str) -> bool;
@@ -172,14 +174,14 @@ fn a_model_that_thinks_does_so_before_the_form() {
             assert!(thinks || reader.thoughts(true).is_none());
         }
     }
-    assert!(thought > 40, "no answer began with a thought");
+    assert!(thought > 40, "no completion opened a reasoning block");
 }
 
 #[test]
 fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
     let schema = |schema: Value| Grammar::schema(&schema).unwrap_err().to_string();
     for (error, words) in [
-        (schema(json!([])), "an object is needed"),
+        (schema(json!([])), "must be a JSON object"),
         (
             schema(
                 json!({"type": "object", "properties": {"when": {"type": "string", "format": "week"}}}),
@@ -194,7 +196,7 @@ fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
         (Grammar::regex("(?=a)b").unwrap_err().to_string(), "look"),
         (
             Grammar::choices::<&str>(&[]).unwrap_err().to_string(),
-            "one text or more",
+            "at least one choice",
         ),
         (
             Grammar::schema_text("schema.json").unwrap_err().to_string(),

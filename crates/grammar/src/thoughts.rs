@@ -1,8 +1,8 @@
-//! What a model thinks before an answer of a given form.
+//! Handles the reasoning block (`<think>…</think>`) that may precede a constrained answer.
 
 use tina_model_files::{ModelError, TextStream, Tokenizer};
 
-/// The marks around thoughts, of all models that this crate knows.
+/// The opening and closing markers of reasoning blocks in the supported models.
 const MARKERS: [[&str; 2]; 4] = [
     ["<think>", "</think>"],
     ["[THINK]", "[/THINK]"],
@@ -10,20 +10,20 @@ const MARKERS: [[&str; 2]; 4] = [
     ["<|START_THINKING|>", "<|END_THINKING|>"],
 ];
 
-/// Tokens at the end of a prompt in which a mark is looked for.
+/// How many tokens at the end of a prompt are searched for a reasoning marker.
 const PROMPT_END: usize = 16;
 
-/// The thoughts with which an answer may begin.
+/// The reasoning block with which a completion may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReasoningBlock {
     pub(crate) markers: [&'static str; 2],
-    /// Whether the prompt has opened them already. Otherwise the model may do so.
+    /// Whether the prompt has already opened the block. Otherwise the model may open it.
     pub(crate) is_open: bool,
 }
 
 impl ReasoningBlock {
-    /// The thoughts that may follow a prompt. There are none if the model has no token that opens them, or if the prompt
-    /// has closed them.
+    /// Returns the reasoning block that may follow a prompt, or `None` if the model has no opening
+    /// token or the prompt has already closed the block.
     pub(crate) fn after(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Option<Self>, ModelError> {
         let end = tokenizer.decode(&prompt[prompt.len().saturating_sub(PROMPT_END)..], false)?;
         let end = end.trim_end();
@@ -45,7 +45,7 @@ pub(crate) fn token(marker: &str, tokenizer: &Tokenizer) -> Option<u32> {
     }
 }
 
-/// Separates the thoughts before an answer of a given form from the answer.
+/// A streaming parser that separates the reasoning block from the constrained answer after it.
 #[derive(Clone, Debug)]
 pub struct ThoughtReader {
     stage: Stage,
@@ -55,16 +55,16 @@ pub struct ThoughtReader {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The first token decides whether the model thinks.
+    /// The first token decides whether there is a reasoning block.
     Undecided(ReasoningBlock),
     Thinking(ReasoningBlock),
-    /// Line breaks may stand before the answer.
+    /// Whitespace between the reasoning block and the answer is skipped.
     Space,
     Answer,
 }
 
 impl ThoughtReader {
-    /// Reads the answer to a prompt.
+    /// Creates a parser for a completion of this prompt.
     pub fn new(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Self, ModelError> {
         let stage = match ReasoningBlock::after(prompt, tokenizer)? {
             None => Stage::Answer,
@@ -78,14 +78,15 @@ impl ThoughtReader {
         })
     }
 
-    /// Takes the thoughts from the next tokens. Returns the tokens that belong to the answer, and text that stands before
-    /// them.
+    /// Consumes the reasoning part of the next tokens. Returns any answer text that shared a token
+    /// with the closing marker, and the remaining tokens, which belong to the answer.
     pub fn take<'a>(
         &mut self,
         mut tokens: &'a [u32],
         tokenizer: &Tokenizer,
     ) -> Result<(String, &'a [u32]), ModelError> {
-        while let Some((next, rest)) = tokens.split_first().filter(|_| self.stage != Stage::Answer)
+        while self.stage != Stage::Answer
+            && let Some((next, rest)) = tokens.split_first()
         {
             let text = self.stream.push(tokenizer, &[*next], false)?;
             match self.stage {
@@ -115,7 +116,8 @@ impl ThoughtReader {
         Ok((String::new(), tokens))
     }
 
-    /// The thoughts, once they have ended or `is_last` says that the answer has.
+    /// Returns the reasoning text once the block is closed, or once `is_last` says that the
+    /// completion has ended.
     pub fn thoughts(&self, is_last: bool) -> Option<&str> {
         let is_over = is_last || !matches!(self.stage, Stage::Undecided(_) | Stage::Thinking(_));
         (is_over && !self.text.is_empty()).then_some(&self.text)

@@ -1,6 +1,6 @@
-//! The cache that Hugging Face's tools share: `blobs/` has contents by their ETag, `snapshots/` a
-//! commit's files as links to them, `refs/` the commit of each revision, `.no_exist/` what a commit
-//! is known not to have.
+//! The Hugging Face cache, shared with `huggingface_hub`. `blobs/` stores contents by ETag,
+//! `snapshots/` has each commit's files as links to blobs, `refs/` maps revisions to commits, and
+//! `.no_exist/` records files that a commit doesn't have.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
@@ -13,9 +13,10 @@ use tracing::info;
 
 use crate::{Error, Result, client::FileMetadata, environment::Environment};
 
-/// A download that is still going on writes at least this often, even while the Hub makes it wait.
+/// A partial download that hasn't been written to for this long is abandoned. An active one writes
+/// more often, even when it is rate limited.
 const ABANDONED: Duration = Duration::from_secs(600);
-/// The Hub keeps larger files outside Git.
+/// The Hub stores larger files in Git LFS.
 const MAX_IN_GIT: u64 = 10 << 20;
 
 /// One repository's part of the cache.
@@ -39,19 +40,19 @@ impl Cache {
         self.root.join(&self.name).join(folder)
     }
 
-    /// The path of a commit's file, if the cache has it.
+    /// The path at which a commit's file is cached. The file may not exist yet.
     pub(super) fn file(&self, commit: &str, name: &str) -> PathBuf {
         self.at("snapshots").join(commit).join(name)
     }
 
-    /// The commit that a revision stood for when the Hub was last asked.
+    /// The commit that a revision resolved to the last time the Hub was queried.
     pub(super) fn commit(&self, revision: &str) -> Option<String> {
         let text = fs::read_to_string(self.at("refs").join(revision)).ok()?;
         Some(text.trim().to_owned())
     }
 
     pub(super) fn save_commit(&self, revision: &str, commit: &str) -> Result<()> {
-        // There may be nothing to write, and the cache may be read-only.
+        // Skip the write if nothing changed, because the cache may be read-only.
         if self.commit(revision).as_deref() == Some(commit) {
             return Ok(());
         }
@@ -64,17 +65,17 @@ impl Cache {
         self.at(".no_exist").join(commit).join(name).exists()
     }
 
-    /// Remembers that a commit has no such file. Where that fails, the Hub is asked again.
+    /// Records that a commit has no such file. A failure only means that the Hub is queried again.
     pub(super) fn mark_absent(&self, commit: &str, name: &str) {
         let path = self.at(".no_exist").join(commit).join(name);
         let _ = with_folder(&path).map(|()| fs::write(&path, ""));
     }
 
-    /// Has a content written by `download`, unless it is here, and checks it. The file that `download` is given begins
-    /// with what an earlier attempt got.
+    /// Downloads and verifies a blob, unless it is cached. The file passed to `download` already
+    /// contains the bytes of any earlier partial download.
     ///
-    /// Other processes wait meanwhile. Not all file systems tell other machines of a lock, so nothing but time depends
-    /// on that: each process writes a file of its own.
+    /// A file lock makes other processes wait. Locks don't work across machines on every file
+    /// system, so correctness doesn't depend on the lock: each process writes to its own file.
     pub(super) fn fill(
         &self,
         found: &FileMetadata,
@@ -84,11 +85,11 @@ impl Cache {
         let lock = lock.join(format!("{}.lock", found.etag));
         let held = with_folder(&lock).and_then(|()| File::create(&lock).map_err(Error::io(&lock)));
         let held = held.map_err(|mut error| {
-            error.message += "; set HF_HOME to a folder that can be written to";
+            error.message += "; set HF_HOME to a writable folder";
             error
         })?;
         if let Err(TryLockError::WouldBlock) = held.try_lock() {
-            info!(path = %lock.display(), "another process is fetching it, waiting");
+            info!(path = %lock.display(), "waiting for another process to download this file");
             held.lock().map_err(Error::io(&lock))?;
         }
         self.fill_unlocked(found, download)
@@ -110,10 +111,10 @@ impl Cache {
         let done = begin(&own, &unfinished).and_then(|mut file| {
             let is_resumed = file.metadata().map_err(Error::io(&own))?.len() > 0;
             download(&mut file)?;
-            // The ETag of a mirror need not be the hash of the content. If it looks like a hash, it
-            // is checked only if the download continued an earlier attempt.
+            // A mirror's ETag may look like a hash without being one, so it is verified only if the
+            // download was resumed.
             if found.is_hub_etag || is_resumed {
-                // The content of the earlier attempt may be wrong, so it is removed.
+                // The earlier partial download may be corrupt, so remove it on a mismatch.
                 check(&mut file, &own, &found.etag).inspect_err(|_| remove(&unfinished))?;
             }
             fs::rename(&own, &blob).map_err(Error::io(&blob))
@@ -121,12 +122,12 @@ impl Cache {
         if done.is_err() && !blob.exists() {
             return done;
         }
-        // The whole content is there, from this process or from a faster one.
+        // The blob is complete, written either by this process or by a faster one.
         remove(&self.unfinished(&found.etag));
         Ok(())
     }
 
-    /// What attempts at a content have left, or are writing now.
+    /// Lists the partial downloads of a blob, whether abandoned or still in progress.
     fn unfinished(&self, etag: &str) -> Vec<PathBuf> {
         let files = fs::read_dir(self.at("blobs")).into_iter().flatten();
         let paths = files.flatten().map(|file| file.path());
@@ -138,14 +139,15 @@ impl Cache {
         paths.filter(is_of_it).collect()
     }
 
-    /// Gives a content its name in a commit.
+    /// Links a blob into a commit's snapshot under the file's name.
     pub(super) fn link(&self, commit: &str, name: &str, etag: &str) -> Result<()> {
         let path = self.file(commit, name);
         with_folder(&path)?;
         let up = "../".repeat(2 + name.matches('/').count());
         match std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                // Where a file system has no links, Hugging Face's own tools move the content to its name, too.
+                // On file systems without symlinks, move the blob instead, as `huggingface_hub`
+                // does.
                 fs::rename(self.at("blobs").join(etag), &path).map_err(|_| Error::io(&path)(error))
             }
             _ => Ok(()),
@@ -153,12 +155,12 @@ impl Cache {
     }
 }
 
-/// Creates a file that only this process writes to. It begins with what the longest unfinished
-/// download has: all of them are written from the start on.
+/// Creates this process's own download file, starting from the longest partial download. Every
+/// partial download is a prefix of the blob.
 fn begin(path: &Path, unfinished: &[PathBuf]) -> Result<File> {
     let length = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
     if let Some(longest) = unfinished.iter().max_by_key(|path| length(path)) {
-        // If neither works, the download begins at the start.
+        // If the rename or copy fails, the download starts from scratch.
         let _ = if is_abandoned(longest) {
             fs::rename(longest, path)
         } else {
@@ -175,7 +177,7 @@ fn begin(path: &Path, unfinished: &[PathBuf]) -> Result<File> {
 
 fn remove(paths: &[PathBuf]) {
     for path in paths {
-        // It may be gone already.
+        // Another process may have removed the file already.
         let _ = fs::remove_file(path);
     }
 }
@@ -190,9 +192,9 @@ fn is_abandoned(path: &Path) -> bool {
     written.is_ok_and(|written| written.elapsed().is_ok_and(|since| since > ABANDONED))
 }
 
-/// Removes a file whose content isn't what its ETag says.
+/// Verifies a file against its ETag, and removes the file on a mismatch.
 fn check(file: &mut File, path: &Path, etag: &str) -> Result<()> {
-    // An ETag may also be Git's SHA-1, or any name that a mirror chose. These can't be checked.
+    // An ETag may also be a Git SHA-1, or an arbitrary string from a mirror. Those aren't verified.
     if etag.len() != 64 || !etag.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
     }
@@ -202,13 +204,14 @@ fn check(file: &mut File, path: &Path, etag: &str) -> Result<()> {
     }
     fs::remove_file(path).map_err(Error::io(path))?;
     let message = format!(
-        "what came from the Hub has SHA-256 {found}, expected that of its name; it is removed, try again"
+        "the downloaded file has SHA-256 {found}, which doesn't match its ETag. It was removed; \
+         try again"
     );
     Err(Error::new(path.display(), message))
 }
 
-/// Git's name for a small file in a repository whose hashes are SHA-256. A large file isn't in Git
-/// and has none.
+/// Computes the Git object id of a small file in a SHA-256 repository. Returns `None` for large
+/// files, which aren't stored in Git.
 fn git_sha256(file: &mut File) -> io::Result<Option<String>> {
     let size = file.metadata()?.len();
     if size > MAX_IN_GIT {
@@ -228,7 +231,7 @@ pub(super) fn sha256(file: &mut File) -> io::Result<String> {
     finish(Context::new(&SHA256), file)
 }
 
-/// The hash, in hex, after the whole file was added.
+/// Feeds the whole file into the hash and returns the digest in hex.
 fn finish(mut hash: Context, file: &mut File) -> io::Result<String> {
     file.rewind()?;
     let mut buffer = vec![0; 1 << 20];

@@ -17,27 +17,26 @@ use crate::{
     retry::{MAX_RETRY_WAIT, pause, retried, retry_after},
 };
 
-/// How long it may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// A server that is silent for this long is given up, unless the user's variables allow more.
+/// The default read timeout. `HF_HUB_ETAG_TIMEOUT` and `HF_HUB_DOWNLOAD_TIMEOUT` can raise it.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same limit where the cache has an answer, too.
+/// A shorter timeout for requests that can fall back to the cache.
 const TIMEOUT_WITH_CACHE: Duration = Duration::from_secs(10);
-/// Where a mirror may send on what it doesn't have.
+/// The hosts to which a mirror may redirect requests.
 const HUBS: [&str; 2] = ["https://huggingface.co", "https://hf.co"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HubError {
-    #[error("{url} answers with status {status}{detail}")]
+    #[error("{url} returned status {status}{detail}")]
     Status {
         url: String,
         status: u16,
-        /// The Hub's own words, behind a colon. Often there are none.
+        /// The server's error message, prefixed with a colon, or an empty string.
         detail: String,
         retry_after: Option<Duration>,
     },
-    /// The commit has no such file. If `is_definite` is false, a mirror didn't name the commit and may
-    /// yet get the file.
+    /// The commit has no such file. `is_definite` is false if a mirror's response didn't name the
+    /// commit, in which case the mirror may get the file later.
     #[error("{url}: no such file")]
     NoFile { url: String, is_definite: bool },
     #[error("{url}: {source}")]
@@ -46,8 +45,8 @@ pub(super) enum HubError {
     Network { url: String, source: Error },
     #[error("{url}: {message}")]
     Answer { url: String, message: String },
-    /// A file on this machine can't be read or written.
-    #[error("writing what comes from {url}: {source}")]
+    /// A local file can't be read or written.
+    #[error("can't save the download of {url}: {source}")]
     Disk { url: String, source: io::Error },
 }
 
@@ -60,7 +59,7 @@ impl HubError {
         }
     }
 
-    /// The Hub's answer makes no sense.
+    /// Creates the error for a malformed response.
     pub(super) fn response(url: &str, message: impl ToString) -> Self {
         Self::Answer {
             url: url.to_owned(),
@@ -68,7 +67,7 @@ impl HubError {
         }
     }
 
-    /// Tells at an I/O error what was being written.
+    /// Returns a function that adds the URL being transferred to an I/O error.
     pub(super) fn disk(url: &str) -> impl Fn(io::Error) -> Self {
         move |source| Self::Disk {
             url: url.to_owned(),
@@ -83,7 +82,7 @@ impl HubError {
         }
     }
 
-    /// How long the server wants to be left alone, if it says so.
+    /// The delay that the server requested before a retry, if any.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Status { retry_after, .. } => *retry_after,
@@ -91,11 +90,11 @@ impl HubError {
         }
     }
 
-    /// Whether another try may succeed.
+    /// Whether a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Network { .. } => true,
-            // 501 is missing, because it means that the server doesn't know such requests.
+            // 501 isn't retried, because it means that the server doesn't implement the request.
             Self::Status { status, .. } => matches!(status, 408 | 429 | 500 | 502..),
             _ => false,
         }
@@ -111,22 +110,22 @@ pub(super) struct Client {
     pub(super) repo: String,
     pub(super) token: Option<String>,
     pub(super) agent: Agent,
-    /// How long a server may take to answer.
+    /// How long to wait for a response.
     timeout: Duration,
-    /// For how long the Hub may put a request off.
+    /// The longest `Retry-After` delay that this client will wait for.
     max_retry_wait: Duration,
 }
 
-/// What the Hub says about a file.
+/// The Hub's metadata for a file.
 #[derive(Debug)]
 pub(super) struct FileMetadata {
     url: String,
-    /// Names the content. For large files it is their SHA-256.
+    /// Identifies the content. For LFS files it is the SHA-256.
     pub(super) etag: String,
-    /// Whether the ETag is the Hub's own. Those of mirrors may look like a SHA-256 without being
-    /// one.
+    /// Whether the ETag comes from the Hub itself. A mirror's ETag may look like a SHA-256 without
+    /// being one.
     pub(super) is_hub_etag: bool,
-    /// The commit that the answer was about, if it says so.
+    /// The commit that the response refers to, if it names one.
     commit: Option<String>,
     size: Option<u64>,
 }
@@ -144,13 +143,14 @@ impl FileMetadata {
     }
 }
 
-/// HTTP with deadlines, the cryptography that tonic uses and the system's certificates. Proxies are those that the
-/// usual environment variables name. An answer with an error's status is an answer.
+/// Creates an HTTP client with timeouts, the same TLS provider as tonic, and the system's root
+/// certificates. It honours the usual proxy environment variables. 4xx and 5xx responses are
+/// returned as responses, not as errors.
 pub fn agent() -> Agent {
     agent_with(READ_TIMEOUT)
 }
 
-/// As [`agent`], for servers that may take so long to answer.
+/// Like [`agent`], with a custom read timeout.
 pub(super) fn agent_with(read_timeout: Duration) -> Agent {
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -182,7 +182,8 @@ impl Client {
         }
     }
 
-    /// A client that asks once and gives up soon, for a question that the cache can answer as well.
+    /// Returns a client with a short timeout and no retries, for requests that can fall back to the
+    /// cache.
     pub(super) fn without_retries(&self) -> Self {
         Self {
             agent: agent_with(self.timeout.min(TIMEOUT_WITH_CACHE)),
@@ -191,7 +192,7 @@ impl Client {
         }
     }
 
-    /// The commit that a revision stands for. `file` is one that the commit should have.
+    /// Resolves a revision to a commit hash. `file` is any file that the commit should contain.
     pub(super) fn commit(&self, revision: &str, file: &str) -> Result<String, HubError> {
         let error = match self.commit_from_api(revision) {
             Err(error @ (HubError::Status { .. } | HubError::Answer { .. }))
@@ -201,12 +202,12 @@ impl Client {
             }
             other => return other,
         };
-        // Some mirrors only have files. Their answer for any file names the commit.
+        // Some mirrors serve files but no API. Their response for any file names the commit.
         let found = self.find(revision, file).ok();
         found.and_then(|found| found.commit).ok_or(error)
     }
 
-    /// Like [`Client::commit`], but asks only the Hub's API.
+    /// Like [`Client::commit`], but without the fallback for mirrors.
     pub(super) fn commit_from_api(&self, revision: &str) -> Result<String, HubError> {
         #[derive(Deserialize)]
         struct Info {
@@ -227,7 +228,7 @@ impl Client {
             .map_err(|error| HubError::response(&url, error))
     }
 
-    /// Looks a file up, by its path in the repository, at a commit or another revision.
+    /// Fetches the metadata of the file `name` at a revision.
     pub(super) fn find(&self, revision: &str, name: &str) -> Result<FileMetadata, HubError> {
         let repo = match self.kind {
             "models" => self.repo.clone(),
@@ -236,7 +237,7 @@ impl Client {
         let revision = revision.replace('/', "%2F");
         let mut url = format!("{}/{repo}/resolve/{revision}/{name}", self.endpoint);
         let mut response = self.ask(&Method::HEAD, &mut url)?;
-        // Some mirrors only answer GET. If the Hub itself refuses, it says why.
+        // Some mirrors only support GET. The Hub's own errors have one of these headers.
         let is_refused = response.status().is_client_error() || response.status().is_server_error();
         let says_why = |name| response.headers().contains_key(name);
         if is_refused && !says_why("x-error-code") && !says_why("x-repo-commit") {
@@ -249,42 +250,44 @@ impl Client {
             return Err(HubError::NoFile { url, is_definite });
         }
         check(&url, &response)?;
-        // Large files are stored elsewhere. The Hub's own answer has their ETag and size.
+        // Large files redirect to LFS storage. The Hub's redirect response has their ETag and size.
         let linked = text(headers, "x-linked-etag");
         let etag = linked.or_else(|| text(headers, "etag"));
         let etag = etag.map(|tag| tag.trim_start_matches("W/").trim_matches('"'));
         let size = text(headers, "x-linked-size").or_else(|| text(headers, "content-length"));
         let Some(etag) = etag.filter(|tag| is_plain(tag, "-_.")) else {
-            let message = "the answer has no ETag that could name a file";
+            let message = "the response has no usable ETag";
             return Err(HubError::response(&url, message));
         };
         Ok(FileMetadata {
             etag: etag.to_owned(),
             is_hub_etag: linked.is_some(),
             commit: text(headers, "x-repo-commit").map(str::to_owned),
-            // Some servers say 0 if they don't know the length.
+            // Some servers report a length of 0 when they don't know it.
             size: size.and_then(|size| size.parse().ok().filter(|size| *size > 0)),
             url,
         })
     }
 
-    /// Sends a request with the token and follows redirects that stay on the Hub, to where `url` then
-    /// points. One that leads elsewhere is returned as the answer, so that the token stays with the Hub.
+    /// Sends an authenticated request, follows redirects within the Hub, and updates `url` to the
+    /// final location. A redirect to another host is returned instead, so that the token isn't
+    /// leaked.
     fn ask(&self, method: &Method, url: &mut String) -> Result<Response<Body>, HubError> {
         for _ in 0..10 {
             let response = retried(self.max_retry_wait, || self.send(method, url))?;
-            // If the answer describes the file, the redirect isn't followed: its address may be
-            // signed for GET alone.
+            // Don't follow a redirect that already has the file's metadata, because its URL may be
+            // signed for GET only.
             let is_known = response.headers().contains_key("x-linked-etag");
-            let to = text(response.headers(), "location")
-                .filter(|_| response.status().is_redirection() && !is_known)
-                .and_then(|to| self.redirected(url, to));
+            if is_known || !response.status().is_redirection() {
+                return Ok(response);
+            }
+            let to = text(response.headers(), "location").and_then(|to| self.redirected(url, to));
             match to {
                 Some(to) => *url = to,
                 None => return Ok(response),
             }
         }
-        Err(HubError::response(url, "redirected again and again"))
+        Err(HubError::response(url, "too many redirects"))
     }
 
     fn send(&self, method: &Method, url: &str) -> Result<Response<Body>, HubError> {
@@ -301,7 +304,7 @@ impl Client {
         }
     }
 
-    /// The address that a redirect leads to, if it is one of the Hub's.
+    /// Resolves a redirect's URL. Returns `None` unless it points to the same origin or to the Hub.
     pub(super) fn redirected(&self, from: &str, to: &str) -> Option<String> {
         let own = origin(from);
         if to.starts_with('/') && !to.starts_with("//") {
@@ -320,8 +323,7 @@ impl Client {
         }
     }
 
-    /// Downloads a file's bytes. What an earlier attempt has written stays, and the rest follows
-    /// it.
+    /// Downloads a file, resuming after the bytes that `file` already contains.
     pub(super) fn download(
         &self,
         found: &FileMetadata,
@@ -350,13 +352,13 @@ impl Client {
             warn!(
                 file = name,
                 bytes = have_now,
-                "the download broke off, trying again"
+                "the download was interrupted, retrying"
             );
             std::thread::sleep(pause);
         }
     }
 
-    /// One request for what follows the first `have` bytes.
+    /// Sends one request for the rest of the file after the first `have` bytes.
     fn attempt(
         &self,
         found: &FileMetadata,
@@ -379,7 +381,7 @@ impl Client {
         }
         let mut body = response.into_body().into_reader();
         let mut buffer = vec![0; 1 << 17];
-        let mut detail = Instant::now();
+        let mut last_logged = Instant::now();
         loop {
             let count = match body.read(&mut buffer) {
                 Ok(0) => return Ok(()),
@@ -389,8 +391,8 @@ impl Client {
             };
             file.write_all(&buffer[..count]).map_err(&disk)?;
             done += count as u64;
-            if detail.elapsed() > Duration::from_secs(10) {
-                detail = Instant::now();
+            if last_logged.elapsed() > Duration::from_secs(10) {
+                last_logged = Instant::now();
                 let of = found.size.unwrap_or(0) >> 20;
                 info!(file = name, megabytes = done >> 20, of, "fetching");
             }
@@ -402,7 +404,7 @@ pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Reads the whole body of an answer.
+/// Reads the whole response body as text.
 pub(super) fn body_text(url: &str, response: Response<Body>) -> Result<String, HubError> {
     let text = io::read_to_string(response.into_body().into_reader());
     text.map_err(|error| HubError::new(url, Error::Io(error)))
@@ -422,7 +424,7 @@ pub(super) fn check(url: &str, response: &Response<Body>) -> Result<(), HubError
     Ok(())
 }
 
-/// `https://HOST[:PORT]` of a URL.
+/// Returns the `https://HOST[:PORT]` part of a URL.
 fn origin(url: &str) -> String {
     let uri: Uri = url.parse().unwrap_or_default();
     let host = uri.authority().map_or("", |authority| authority.as_str());

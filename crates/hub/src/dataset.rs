@@ -15,7 +15,7 @@ pub struct DatasetFile {
 }
 
 impl DatasetFile {
-    /// Gives the file's path on this machine. It is fetched if it is not in the cache.
+    /// Returns the file's local path, and downloads it first if it isn't cached.
     pub fn fetch(&self) -> Result<PathBuf> {
         let (environment, path) = (Environment::from_process(), &self.path);
         let revision = self.revision.as_deref();
@@ -30,7 +30,8 @@ impl FromStr for DatasetFile {
         let bad = |message: &str| Error {
             place: format!("`{text}`"),
             message: format!(
-                "not a dataset's file ({message}); write hf:ORG/NAME[@REVISION]:PATH with the file's \
+                "not a valid dataset file ({message}); write hf:ORG/NAME[@REVISION]:PATH with the \
+                 file's \
                  path in the repository, e.g. hf:openai/gsm8k:main/train-00000-of-00001.parquet"
             ),
         };
@@ -39,12 +40,12 @@ impl FromStr for DatasetFile {
             .ok_or_else(|| bad("it does not begin with hf:"))?;
         let (name, path) = rest
             .split_once(':')
-            .ok_or_else(|| bad("there is no file's path after the repository"))?;
+            .ok_or_else(|| bad("the file path after the repository is missing"))?;
         let (repo, revision) = repository_name(name).map_err(bad)?;
-        // It becomes part of a URL and of a path in the cache.
+        // The path becomes part of a URL and of a cache path, so it must be safe in both.
         if !path.split('/').all(|part| is_plain(part, "-_.=+")) {
             return Err(bad(
-                "a path is names of letters, digits, `-`, `_`, `.`, `=` and `+`, with `/` between",
+                "a path may contain only letters, digits, `-`, `_`, `.`, `=`, `+` and `/`",
             ));
         }
         Ok(Self {

@@ -13,10 +13,10 @@ use crate::client::READ_TIMEOUT;
 pub(super) struct Environment {
     pub(super) endpoint: String,
     pub(super) token: Option<String>,
-    /// The cache's folder, or `None` where no variable says where it could be.
+    /// The cache directory, or `None` if no environment variable determines it.
     pub(super) cache: Option<PathBuf>,
     pub(super) offline: bool,
-    /// How long a server may take to answer. Caches that fetch a large file before they answer need minutes.
+    /// How long to wait for a response. Caching proxies that first fetch a large file need minutes.
     pub(super) timeout: Duration,
 }
 
@@ -38,8 +38,8 @@ impl Environment {
             let value = text(name).unwrap_or_default().to_lowercase();
             ["1", "on", "yes", "true"].contains(&value.as_str())
         };
-        // If no shell starts the program, as for services and containers, `~` and `$NAME` are still
-        // in the values.
+        // Services and containers start without a shell, so `~` and `$NAME` may still be
+        // unexpanded.
         let folder = |name: &str| {
             let value = with_variables(path(name)?, variable);
             match (value.strip_prefix("~"), path("HOME")) {
@@ -52,6 +52,9 @@ impl Environment {
             .or_else(|| folder("HOME").map(|home| home.join(".cache/huggingface")));
         let in_home = |name: &str| home.as_deref().map(|home: &Path| home.join(name));
         let token = || {
+            if is_set("HF_HUB_DISABLE_IMPLICIT_TOKEN") {
+                return None;
+            }
             let saved = || {
                 let path = folder("HF_TOKEN_PATH").or_else(|| in_home("token"))?;
                 let token = fs::read_to_string(path).ok()?;
@@ -66,7 +69,7 @@ impl Environment {
         let timeout = seconds("HF_HUB_ETAG_TIMEOUT").max(seconds("HF_HUB_DOWNLOAD_TIMEOUT"));
         Self {
             endpoint: text("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".to_owned()),
-            token: token().filter(|_| !is_set("HF_HUB_DISABLE_IMPLICIT_TOKEN")),
+            token: token(),
             cache: folder("HF_HUB_CACHE")
                 .or_else(|| folder("HUGGINGFACE_HUB_CACHE"))
                 .or_else(|| in_home("hub")),
@@ -76,7 +79,7 @@ impl Environment {
     }
 }
 
-/// Puts in the values of `$NAME` and `${NAME}`, as Python's `expandvars` does: unknown names stay as they are.
+/// Expands `$NAME` and `${NAME}` like Python's `expandvars`. Unset variables are left unchanged.
 fn with_variables(path: PathBuf, variable: &dyn Fn(&str) -> Option<OsString>) -> PathBuf {
     let Some((before, rest)) = path.to_str().and_then(|text| text.split_once('$')) else {
         return path;

@@ -1,12 +1,14 @@
-//! Fetches repositories of the Hugging Face Hub into its usual cache, and uploads files
+//! Downloads files from the Hugging Face Hub into the standard cache, and uploads files
 //! ([`upload()`]).
+//!
+//! The `hf-hub` crate isn't used, because its dependencies lengthen the first build.
 //!
 //! `HF_HOME`, `HF_TOKEN` and the other variables have the same meaning as for Hugging Face's own
 //! tools (`environment`), and both share the cache. A revision is first resolved to its commit, and
 //! all files are taken from that commit. So files of two commits are never mixed, even if somebody
 //! pushes meanwhile.
 //!
-//! [`OpenAiServer`] sends requests to other servers, with the same HTTP client.
+//! [`OpenAiServer`] is a client for OpenAI-compatible servers, built on the same HTTP client.
 
 use std::path::{Path, PathBuf};
 
@@ -31,7 +33,7 @@ pub use dataset::DatasetFile;
 pub use openai::{OpenAiServer, ScoredText, ServerError};
 pub use upload::upload;
 
-/// Names what was asked for, or a file of the cache, and says what happened and what to do.
+/// An error that names the requested resource or cache file, the cause, and the remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("{place}: {message}")]
 pub struct Error {
@@ -55,12 +57,12 @@ impl Error {
 
 /// A repository at one commit.
 pub struct Repository {
-    /// What was asked for, in the words that errors use.
+    /// The requested resource, as error messages name it.
     place: String,
     client: Client,
     cache: Cache,
     offline: bool,
-    /// Whether the Hub didn't answer, so that the commit is the one that the cache has.
+    /// Whether the Hub was unreachable, so that the commit came from the cache.
     is_hub_unreachable: bool,
     commit: String,
 }
@@ -71,7 +73,7 @@ impl Repository {
         Self::open(&Environment::from_process(), "models", repo, revision, None)
     }
 
-    /// `file` is set where only one file is wanted.
+    /// `file` is `Some` if the caller needs only that one file.
     fn open(
         environment: &Environment,
         kind: &'static str,
@@ -97,8 +99,8 @@ impl Repository {
         Error::new(&self.place, message)
     }
 
-    /// The commit that a revision stands for, from the Hub, or from the cache where the Hub doesn't
-    /// say. `file` is one that the commit should have.
+    /// Resolves a revision to a commit hash through the Hub, and falls back to the cache. `file` is
+    /// any file that the commit should contain.
     fn resolve(&mut self, revision: &str, file: &str) -> Result<String> {
         if is_commit(revision) {
             return Ok(revision.to_owned());
@@ -123,36 +125,38 @@ impl Repository {
         {
             // The Hub refuses an expired token even for public repositories.
             warn!(
-                "the Hub doesn't accept the token (HF_TOKEN, or that of `hf auth login`), asking without it"
+                "the Hub rejected the token (from HF_TOKEN or `hf auth login`), retrying without it"
             );
             self.client.token = None;
             response = ask(&self.client);
         }
         let error = match response {
             Ok(commit) if is_commit(&commit) => {
-                // Hugging Face's tools do the same, so that the revision is found offline.
+                // Cache the commit as `huggingface_hub` does, so that the revision resolves
+                // offline.
                 if let Err(error) = self.cache.save_commit(revision, &commit) {
-                    warn!(%error, "revision not kept in the cache");
+                    warn!(%error, "can't save the revision in the cache");
                 }
                 return Ok(commit);
             }
-            Ok(_) => return Err(self.failed("the Hub names no commit for it")),
+            Ok(_) => return Err(self.failed("the Hub returned no commit hash for this revision")),
             Err(error) => error,
         };
-        // The user has to correct a revision that the Hub doesn't have, or a wrong address.
+        // Don't hide an unknown revision or an invalid endpoint by using the cache. The user has to
+        // fix those.
         let is_mistake = error.status() == Some(404) || matches!(error, HubError::Request { .. });
-        match cached.filter(|_| !is_mistake) {
-            Some(commit) => {
-                warn!(source = self.place, %error, "no answer from the Hub, using the cache");
+        match cached {
+            Some(commit) if !is_mistake => {
+                warn!(source = self.place, %error, "the request to the Hub failed, using the cache");
                 self.is_hub_unreachable = true;
                 Ok(commit)
             }
-            None => Err(self.explain(&error)),
+            _ => Err(self.explain(&error)),
         }
     }
 
-    /// A file's path on this machine, by its path in the repository. It is fetched if it is not in the
-    /// cache; `None` where the commit has no such file.
+    /// Returns the local path of the repository's file `name`, and downloads it first if it isn't
+    /// cached. Returns `None` if the commit has no such file.
     pub fn file(&self, name: &str) -> Result<Option<PathBuf>> {
         let path = self.cache.file(&self.commit, name);
         if path.exists() {
@@ -186,7 +190,7 @@ impl Repository {
         self.file(name)?.ok_or_else(|| self.lacks(name))
     }
 
-    /// Fetches a file that the repository may lack. Where the Hub has just given no answer, what the cache has is enough.
+    /// Downloads an optional file. If the Hub was just unreachable, only the cache is used.
     pub fn fetch_if_there(&self, name: &str) -> Result<()> {
         if !self.is_hub_unreachable {
             self.file(name)?;
@@ -202,15 +206,16 @@ impl Repository {
         })
     }
 
-    /// What happened, and what to do about it.
+    /// Adds advice for the user to an HTTP error.
     fn explain(&self, error: &HubError) -> Error {
         let advice = match error {
             HubError::Status { status: 401, .. } => {
-                "the Hub wants to know who asks (401): there is no such repository, or it is private \
-                 or gated. Check the name, or set HF_TOKEN to a token that may read it"
+                "authentication is required (401): there is no such repository, or it is private \
+                 or gated. Check the name, or set HF_TOKEN to a token with read access"
             }
             HubError::Status { status: 403, .. } => {
-                "the token may not read it (403): accept the terms on the repository's page, or set \
+                "the token has no read access (403): accept the terms on the repository's page, \
+                 or set \
                  HF_TOKEN to another token"
             }
             HubError::Status { status: 404, .. } => {
@@ -219,15 +224,16 @@ impl Repository {
             HubError::Status { status: 429, .. } => {
                 "too many requests (429): wait a while, or set HF_TOKEN"
             }
-            HubError::Request { .. } => "HF_ENDPOINT or HF_TOKEN is not what it should be",
+            HubError::Request { .. } => "HF_ENDPOINT or HF_TOKEN is malformed",
             HubError::Disk { .. } => {
-                "it can't be written to the cache: make room, or set HF_HOME to a folder on another disk"
+                "can't write to the cache: free some disk space, or set HF_HOME to a folder on \
+                 another disk"
             }
             _ if error.is_transient() => {
-                "the Hub is out of reach, and the cache does not have it: check the network, or \
-                 HF_ENDPOINT, and try again; what has been fetched is kept"
+                "the Hub is unreachable and the file isn't cached: check the network and \
+                 HF_ENDPOINT, then try again; partial downloads are resumed"
             }
-            _ => "the Hub's answer is not what was expected",
+            _ => "unexpected response from the Hub",
         };
         let (endpoint, cache) = (&self.client.endpoint, self.cache.root.display());
         self.failed(format!(
@@ -236,13 +242,13 @@ impl Repository {
     }
 }
 
-/// Whether a text is the whole name of a commit: SHA-1, or SHA-256 in newer repositories.
+/// Whether the text is a full commit hash: SHA-1, or SHA-256 in newer repositories.
 fn is_commit(text: &str) -> bool {
     matches!(text.len(), 40 | 64) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether a text may become part of a URL, a path or an argument of a command: letters, digits and
-/// `extra`, a letter or digit first, no `..`.
+/// Whether the text is safe in a URL, a path or a command-line argument. It may contain only
+/// letters, digits and `extra`, must start with a letter or digit, and must not contain `..`.
 pub fn is_plain(text: &str, extra: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text
@@ -252,20 +258,20 @@ pub fn is_plain(text: &str, extra: &str) -> bool {
         && text.len() <= 128
 }
 
-/// Reads `ORG/NAME[@REVISION]`: repository and revision.
+/// Parses `ORG/NAME[@REVISION]` into the repository and the revision.
 pub fn repository_name(text: &str) -> Result<(String, Option<String>), &'static str> {
     let (repo, revision) = match text.split_once('@') {
         Some((repo, revision)) => (repo, Some(revision)),
         None => (text, None),
     };
     let Some((org, name)) = repo.split_once('/') else {
-        return Err("after hf: comes ORG/NAME");
+        return Err("expected ORG/NAME after hf:");
     };
     if !is_plain(org, "-_.") || !is_plain(name, "-_.") {
-        return Err("ORG and NAME are letters, digits, `-`, `_` and `.`");
+        return Err("ORG and NAME may contain only letters, digits, `-`, `_` and `.`");
     }
     if revision.is_some_and(|revision| !is_plain(revision, "-_./")) {
-        return Err("a revision is letters, digits, `-`, `_`, `.` and `/`");
+        return Err("a revision may contain only letters, digits, `-`, `_`, `.` and `/`");
     }
     Ok((repo.to_owned(), revision.map(str::to_owned)))
 }

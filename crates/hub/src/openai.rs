@@ -1,4 +1,4 @@
-//! Requests to a server with OpenAI's API: one of the user's, such as vLLM or `tina serve`, or a paid one.
+//! A client for OpenAI-compatible servers, such as vLLM, `tina serve` or a paid API.
 
 use std::{
     env, fmt,
@@ -17,17 +17,19 @@ use crate::{
     retry::retry_after,
 };
 
-/// How long a server may take, retries included. It can be started anew meanwhile.
+/// The time limit of a request, including retries. It is long enough for the server to restart.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The pause before another try, if an error may pass. Each further one is twice as long, up to the longest.
+/// The delay before the first retry of a transient error. It doubles with each retry, up to
+/// [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The status of an answer that has to be paid for first.
+/// HTTP 402, Payment Required.
 const NO_CREDIT: u16 = 402;
 
-/// Fields of a chat that some servers refuse, each with the word that their error has. Some models that think take no other
-/// temperature than their own, and OpenAI has a newer name for `max_tokens`. A schema may be refused in any words.
+/// Chat request fields that some servers reject, each with a keyword that identifies the error.
+/// Some reasoning models accept only their default temperature, and OpenAI has renamed
+/// `max_tokens`. Errors about `response_format` have no common keyword.
 const OPTIONAL_FIELDS: [(&str, &str); 4] = [
     ("max_tokens", "max_completion_tokens"),
     ("temperature", "temperature"),
@@ -35,13 +37,13 @@ const OPTIONAL_FIELDS: [(&str, &str); 4] = [
     ("response_format", ""),
 ];
 
-/// A server gives no usable answer. The text names the URL.
+/// A request to the server failed. The message includes the URL.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct ServerError(#[from] HubError);
 
 impl ServerError {
-    /// The status by which the server refused the request.
+    /// The HTTP status, if the server rejected the request.
     pub fn status(&self) -> Option<u16> {
         self.0.status()
     }
@@ -55,21 +57,21 @@ impl ServerError {
             || matches!(source, ureq::Error::Io(error) if timed_out(error))
     }
 
-    /// Whether nothing is answered any more until somebody pays.
+    /// Whether the account is out of credit, so that all further requests will fail.
     pub fn lacks_credit(&self) -> bool {
         self.status() == Some(NO_CREDIT)
     }
 }
 
 pub struct OpenAiServer {
-    /// The URL up to `/v1`.
+    /// The base URL, including `/v1`.
     base: String,
     model: Option<String>,
     key: Option<String>,
     agent: Agent,
     timeout: Duration,
     pause: Duration,
-    /// Which of [`OPTIONAL_FIELDS`] the server has refused.
+    /// Which of [`OPTIONAL_FIELDS`] the server has rejected.
     refuses: [AtomicBool; OPTIONAL_FIELDS.len()],
 }
 
@@ -82,15 +84,15 @@ impl fmt::Display for OpenAiServer {
 
 impl fmt::Debug for OpenAiServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key is a secret.
+        // The API key must not appear in logs.
         write!(f, "OpenAiServer({})", self.base)
     }
 }
 
-/// What a server says about a given text.
+/// The tokens and log-probs that a server returns for a prompt.
 #[derive(Debug, Deserialize)]
 pub struct ScoredText {
-    /// What each token is as text.
+    /// The text of each token.
     #[serde(default)]
     pub tokens: Vec<String>,
     /// The log-prob of each token at temperature 1. The first has none.
@@ -99,7 +101,8 @@ pub struct ScoredText {
 }
 
 impl OpenAiServer {
-    /// `url` may end with `/v1` or leave it out. `key_env` is the environment variable that has the key.
+    /// The `/v1` suffix of `url` is optional. `key_env` names the environment variable that holds
+    /// the API key.
     pub fn new(url: &str, model: Option<&str>, key_env: Option<&str>) -> Result<Self, String> {
         let url = url.trim_end_matches('/');
         let has_path = url.parse::<Uri>().is_ok_and(|uri| uri.path() != "/");
@@ -118,8 +121,7 @@ impl OpenAiServer {
         })
     }
 
-    /// The same server, for whose answer this is the time, retries included. `Duration::ZERO` means that there are
-    /// none.
+    /// Sets the time limit of a request, including retries. `Duration::ZERO` disables retries.
     pub fn with_patience(self, timeout: Duration) -> Self {
         let read_timeout = if timeout.is_zero() {
             READ_TIMEOUT
@@ -133,13 +135,16 @@ impl OpenAiServer {
         }
     }
 
-    /// Asks for a chat completion. If the server refuses a field that others need, this and later requests do without it.
+    /// Requests a chat completion. If the server rejects an optional field, this and all later
+    /// requests omit the field.
     pub fn chat(&self, mut body: Value) -> Result<Value, ServerError> {
         loop {
             let fields = || OPTIONAL_FIELDS.iter().zip(&self.refuses);
             for ((field, _), _) in fields().filter(|(_, is_refused)| is_refused.load(Relaxed)) {
                 let value = body.as_object_mut().and_then(|body| body.remove(*field));
-                if let Some(value) = value.filter(|_| *field == "max_tokens") {
+                if *field == "max_tokens"
+                    && let Some(value) = value
+                {
                     body["max_completion_tokens"] = value;
                 }
             }
@@ -154,8 +159,8 @@ impl OpenAiServer {
         }
     }
 
-    /// Posts a request, such as `chat/completions`, and adds the model to it. Errors that may pass are
-    /// waited out.
+    /// Posts a request to an endpoint such as `chat/completions`, with the model name added.
+    /// Transient errors are retried with exponential backoff.
     pub fn ask(&self, path: &str, mut body: Value) -> Result<Value, ServerError> {
         if let Some(model) = &self.model {
             body["model"] = json!(model);
@@ -171,7 +176,7 @@ impl OpenAiServer {
             if began.elapsed() + wait >= self.timeout {
                 return Err(error.into());
             }
-            warn!(%error, "asking again in {wait:?}");
+            warn!(%error, "retrying in {wait:?}");
             thread::sleep(wait);
             pause = MAX_BACKOFF.min(2 * pause);
         }
@@ -193,7 +198,8 @@ impl OpenAiServer {
         let value = value.unwrap_or_default();
         let mut places = ["/error/message", "/message", "/detail", "/error"].iter();
         let detail = places.find_map(|place| value.pointer(place)?.as_str());
-        // Without credit OpenAI answers 429, as it does to too many requests, and Anthropic 400. Others have a status for it.
+        // When credit runs out, OpenAI returns 429, as for rate limits, and Anthropic returns 400.
+        // Both are mapped to 402, which other providers use.
         let error = &value["error"];
         let is_spent = [&error["type"], &error["code"]].contains(&&json!("insufficient_quota"))
             || detail.is_some_and(|detail| detail.contains("credit balance is too low"));
@@ -205,17 +211,17 @@ impl OpenAiServer {
         })
     }
 
-    /// The log-probs of these texts, given as token ids.
+    /// Returns the prompt log-probs of these token sequences.
     ///
     /// # Errors
-    /// As for [`OpenAiServer::ask`], or the server only has log-probs of what it writes itself.
+    /// Fails like [`OpenAiServer::request`], or if the server doesn't return prompt log-probs.
     pub fn score(&self, texts: &[Vec<u32>]) -> Result<Vec<ScoredText>, ServerError> {
         #[derive(Deserialize)]
         struct Choice {
             index: usize,
             logprobs: ScoredText,
         }
-        // One token more than needed: vLLM can't answer with none.
+        // vLLM rejects `max_tokens = 0`, so generate one unused token.
         let request = json!({
             "prompt": texts, "echo": true, "logprobs": 1, "max_tokens": 1, "temperature": 0,
         });
@@ -230,7 +236,8 @@ impl OpenAiServer {
         if choices.len() != texts.len() || !choices.iter().zip(texts).all(is_whole) {
             return Err(ServerError(HubError::response(
                 &self.base,
-                "the server gives no log-probs of a prompt (`echo` with `logprobs`); vLLM, SGLang and `tina serve` do",
+                "the server returns no prompt log-probs (`echo` with `logprobs`); vLLM, SGLang \
+                 and `tina serve` do",
             )));
         }
         Ok(choices.into_iter().map(|choice| choice.logprobs).collect())
@@ -244,7 +251,8 @@ mod tests {
     use super::*;
     use crate::upload::tests::{Request, read};
 
-    /// A server that answers one request after the other, and returns them at its end.
+    /// Starts a mock server that sends these responses in order. Joining its thread returns the
+    /// requests that it received.
     fn serve(answers: Vec<(u16, Value)>) -> (String, thread::JoinHandle<Vec<Request>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -289,10 +297,10 @@ mod tests {
         let second: Vec<_> = scored.iter().map(|text| text.logprobs[1]).collect();
         assert_eq!(second, [Some(-0.25), Some(-0.5)]);
         let requests = served.join().unwrap();
-        let asked = requests[1].json();
+        let body = requests[1].json();
         assert_eq!(requests[1].line, "POST /v1/completions");
         assert_eq!(
-            (&asked["model"], &asked["prompt"]),
+            (&body["model"], &body["prompt"]),
             (&json!("large"), &json!([[1, 2], [3, 4]]))
         );
     }
@@ -306,7 +314,7 @@ mod tests {
             let (url, served) = serve(vec![(400, body)]);
             let error = server(&url).score(&[vec![1, 2]]).unwrap_err().to_string();
             assert!(
-                error.ends_with("/v1/completions answers with status 400: too long"),
+                error.ends_with("/v1/completions returned status 400: too long"),
                 "{error}"
             );
             served.join().unwrap();
@@ -333,7 +341,7 @@ mod tests {
 
     #[test]
     fn a_server_without_log_probs_of_prompts_is_recognised() {
-        // llama.cpp gives those of its own token alone, others none.
+        // llama.cpp returns log-probs only for generated tokens, and other servers return none.
         for choices in [
             json!([choice(0, json!([-0.5]))]),
             json!([{"index": 0, "logprobs": null}]),
@@ -344,7 +352,7 @@ mod tests {
                 .score(&[vec![1, 2, 3]])
                 .unwrap_err()
                 .to_string();
-            assert!(error.contains("no log-probs of a prompt"), "{error}");
+            assert!(error.contains("no prompt log-probs"), "{error}");
             served.join().unwrap();
         }
     }

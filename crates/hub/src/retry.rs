@@ -1,4 +1,4 @@
-//! Repeats requests that may succeed later.
+//! Retries requests after transient errors.
 
 use std::{thread, time::Duration};
 
@@ -8,12 +8,13 @@ use ureq::http::HeaderMap;
 use crate::client::{HubError, text};
 
 const RETRIES: u32 = 2;
-/// How often it is tried again where the Hub itself says how long to wait.
+/// More retries are allowed if the Hub says how long to wait.
 const RETRIES_WITH_RETRY_AFTER: u32 = 5;
-/// The longest wait that the Hub may ask for. Its rate limits are counted over five minutes.
+/// The longest delay that the Hub may request. Its rate limits use five-minute windows.
 pub(super) const MAX_RETRY_WAIT: Duration = Duration::from_secs(300);
 
-/// Sends a request again while it fails for a reason that may pass, unless the Hub wants a longer wait than this.
+/// Retries a request after transient errors, unless the Hub requests a delay above
+/// `max_retry_wait`.
 pub(super) fn retried<T>(
     max_retry_wait: Duration,
     mut request: impl FnMut() -> Result<T, HubError>,
@@ -32,8 +33,8 @@ pub(super) fn retried<T>(
     }
 }
 
-/// How long to wait after so many failures in a row. `None` means that another try isn't worth it,
-/// or that the Hub wants a longer wait than `max_retry_wait`.
+/// Returns the delay after `failures` consecutive failures. Returns `None` if the retries are used
+/// up or the delay would exceed `max_retry_wait`.
 pub(super) fn pause(error: &HubError, failures: u32, max_retry_wait: Duration) -> Option<Duration> {
     let Some(requested) = error.retry_after() else {
         let pause = Duration::from_millis(300) * failures;
@@ -42,11 +43,11 @@ pub(super) fn pause(error: &HubError, failures: u32, max_retry_wait: Duration) -
     if failures > RETRIES_WITH_RETRY_AFTER || requested > max_retry_wait {
         return None;
     }
-    warn!(%error, seconds = requested.as_secs(), "the Hub asks for a pause");
+    warn!(%error, seconds = requested.as_secs(), "rate limited by the Hub, waiting before a retry");
     Some(requested)
 }
 
-/// How long the Hub wants to be left alone: `Retry-After: 55`, or `RateLimit: "api";r=0;t=55`.
+/// Parses the requested delay from `Retry-After: 55` or `RateLimit: "api";r=0;t=55`.
 pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let limit = text(headers, "ratelimit").and_then(|limit| {
         let mut parts = limit.split(';').map(str::trim);

@@ -1,4 +1,4 @@
-//! A Hub on loopback that answers as each test says.
+//! Tests against a mock Hub on loopback, whose responses each test defines.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use super::*;
 const SHA1: &str = "0123456789abcdef0123456789abcdef01234567";
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// Status, headers (each with its line end) and body.
+/// The status, the headers (each ending in CRLF) and the body.
 type Answer = (u16, String, String);
 
 struct Hub {
@@ -24,7 +24,7 @@ struct Hub {
 }
 
 impl Hub {
-    /// `response` gets `METHOD PATH` and how many requests before were the same.
+    /// `response` receives `METHOD PATH` and the number of identical earlier requests.
     fn start(response: impl Fn(&str, usize) -> Answer + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -36,7 +36,7 @@ impl Hub {
                 let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 let Some(line) = lines.next() else { continue };
                 let headers = lines.take_while(|line| !line.is_empty());
-                // All are read, or else the client would see its request refused.
+                // Read all headers, or the client would see a connection reset.
                 let headers: Vec<String> = headers.map(|line| line.to_lowercase()).collect();
                 let has_token = headers.iter().any(|line| line.starts_with("authorization"));
                 let line = line.trim_end_matches(" HTTP/1.1").to_owned();
@@ -83,7 +83,7 @@ fn commit(name: &str) -> Answer {
     (200, String::new(), format!(r#"{{"sha": "{name}"}}"#))
 }
 
-/// A small file, as the Hub sends it.
+/// The Hub's response for a small file.
 fn file(contents: &str) -> Answer {
     (200, "ETag: \"one\"\r\n".to_owned(), contents.to_owned())
 }
@@ -146,7 +146,7 @@ fn commits_may_be_named_by_sha_256() {
     repository.need("config.json").unwrap();
 }
 
-/// A mirror whose files lie behind addresses on the same host that are signed for GET.
+/// The mirror redirects to URLs on the same host that are signed for GET only.
 #[test]
 fn a_file_is_not_looked_up_beyond_what_names_it() {
     let hub = Hub::start(|line, _| match line {
@@ -164,7 +164,7 @@ fn a_file_is_not_looked_up_beyond_what_names_it() {
     assert!(!asked.contains(&"HEAD /signed".to_owned()), "{asked:?}");
 }
 
-/// A mirror without an API, which answers GET alone, and whose names for contents look like hashes and are none.
+/// The mirror has no API and supports only GET, and its ETags look like hashes but aren't.
 #[test]
 fn a_mirror_may_know_less_than_the_hub() {
     let headers = format!("X-Repo-Commit: {SHA1}\r\nETag: \"{SHA256}\"\r\n");
@@ -203,10 +203,10 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
     let (short, long) = (Duration::from_millis(100), hub.environment.timeout);
     hub.environment.timeout = short;
     let error = hub.open().err().unwrap().to_string();
-    assert!(error.contains("the Hub is out of reach"), "{error}");
+    assert!(error.contains("the Hub is unreachable"), "{error}");
     hub.environment.timeout = long;
     assert!(!hub.open().unwrap().is_hub_unreachable);
-    // Now the cache has the commit, and nobody waits for what a model may lack.
+    // Now that the commit is cached, optional files are skipped instead of timing out.
     hub.environment.timeout = short;
     let repository = hub.open().unwrap();
     assert!(repository.is_hub_unreachable);
@@ -221,7 +221,10 @@ fn a_full_disk_is_not_taken_for_an_answer_of_the_hub() {
         source: std::io::ErrorKind::StorageFull.into(),
     };
     let detail = hub.open().unwrap().explain(&error).to_string();
-    assert!(detail.contains("make room, or set HF_HOME"), "{detail}");
+    assert!(
+        detail.contains("free some disk space, or set HF_HOME"),
+        "{detail}"
+    );
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! Uploads files to a model's repository. This is the way of Hugging Face's tools without chunks
-//! (Xet).
+//! Uploads files to a model repository, with the protocol that `huggingface_hub` uses when Xet is
+//! disabled.
 //!
-//! 1. It creates the repository, if there is none.
-//! 2. The Hub says which files are large.
-//! 3. Large files go to the Hub's store by Git LFS, in parts if the store asks for them.
-//! 4. One commit names the large files and contains the small ones.
+//! 1. Create the repository if it doesn't exist.
+//! 2. Ask the Hub which files need Git LFS.
+//! 3. Upload those files to LFS storage, as multipart uploads if the server requests it.
+//! 4. Create one commit that refers to the LFS files and contains the small ones.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,14 +29,14 @@ use crate::{
 
 const JSON: &str = "application/json";
 const LFS: &str = "application/vnd.git-lfs+json";
-/// The content type of a commit, which has a line of JSON for each thing in it.
+/// The content type of a commit request, which has one JSON line per operation.
 const LINES: &str = "application/x-ndjson";
-/// The Hub looks at this many bytes of a file to say whether it is large.
+/// The Hub decides from this many leading bytes of a file whether it needs Git LFS.
 const SAMPLE: u64 = 512;
 
-/// Uploads files, each under its name in the repository `ORG/NAME`, in one commit, and returns the
-/// URL of the repository's page. If the repository has to be made, `private` makes it private;
-/// otherwise the organisation's default applies.
+/// Uploads files to the repository `ORG/NAME` in one commit, and returns the repository's URL. If
+/// the repository has to be created, `private` makes it private; otherwise the organisation's
+/// default applies.
 pub fn upload(
     repo: &str,
     files: &[(String, PathBuf)],
@@ -56,14 +56,17 @@ fn upload_by(
     let failed = |message: &str| Error::new(format!("hf:{}", client.repo), message);
     if client.token.is_none() {
         return Err(failed(
-            "an upload needs a token that may write: set HF_TOKEN, or log in with `hf auth login`",
+            "an upload needs a token with write access: set HF_TOKEN, or log in with `hf auth \
+             login`",
         ));
     }
     let explain = |error: HubError| {
         let advice = match error.status() {
-            Some(401 | 403) => "the token may not write there: set HF_TOKEN to one that may",
-            _ if error.is_transient() => "the Hub is out of reach: try again later",
-            _ => "the Hub's answer is not what was expected",
+            Some(401 | 403) => {
+                "the token has no write access to this repository: set HF_TOKEN to one that does"
+            }
+            _ if error.is_transient() => "the Hub is unreachable: try again later",
+            _ => "unexpected response from the Hub",
         };
         failed(&format!("{advice}: {error}"))
     };
@@ -90,7 +93,7 @@ struct LocalFile {
     /// Base64 of the first bytes.
     sample: String,
     large: bool,
-    /// Only large files need it.
+    /// Computed only for LFS files.
     sha256: String,
 }
 
@@ -134,11 +137,11 @@ fn commit(files: &mut [LocalFile], summary: &str) -> Result<Vec<u8>> {
     Ok(lines.into_bytes())
 }
 
-/// The store's answer for a file.
+/// One object in the response of the Git LFS batch API.
 #[derive(Deserialize)]
 struct Object {
     oid: String,
-    /// `upload` and `verify`. There are none where the store has the file already.
+    /// The `upload` and `verify` actions. They are absent if the server already has the file.
     actions: Option<HashMap<String, Action>>,
     error: Option<Value>,
 }
@@ -146,13 +149,13 @@ struct Object {
 #[derive(Deserialize)]
 struct Action {
     href: String,
-    /// Where the file goes in parts: `chunk_size`, and the address of each part by its number.
+    /// For a multipart upload, this has `chunk_size` and the URL of each part by part number.
     #[serde(default)]
     header: BTreeMap<String, Value>,
 }
 
 impl Client {
-    /// Makes the repository, unless it is there.
+    /// Creates the repository unless it exists.
     fn create(&self, private: bool) -> Result<(), HubError> {
         let (organization, name) = self.repo.split_once('/').unwrap_or(("", &self.repo));
         let mut repo = json!({"name": name, "organization": organization, "type": "model"});
@@ -166,8 +169,8 @@ impl Client {
         match error.status() {
             // The repository exists, or somebody is creating it right now.
             Some(409) => Ok(()),
-            // A token for this repository alone may not create one, and neither may an organisation
-            // without a plan.
+            // A token that is scoped to this repository can't create repositories, and neither can
+            // an organisation without a plan. That is fine if the repository exists.
             Some(401..=403) if self.commit_from_api("main").is_ok() => Ok(()),
             _ => Err(error),
         }
@@ -192,13 +195,13 @@ impl Client {
         let response: Answer = self.post(&url, JSON, question.as_bytes())?;
         for file in files {
             let mode = response.files.iter().find(|mode| mode.path == file.name);
-            // The store refuses empty files.
+            // LFS storage rejects empty files.
             file.large = file.size > 0 && mode.is_some_and(|mode| mode.upload_mode == "lfs");
         }
         Ok(())
     }
 
-    /// Brings large files to where the Hub stores them.
+    /// Uploads the large files to Git LFS storage.
     fn store(&self, files: &mut [LocalFile]) -> Result<(), HubError> {
         #[derive(Deserialize)]
         struct Batch {
@@ -222,7 +225,8 @@ impl Client {
             let object = batch.objects.iter().find(is_its);
             let refused =
                 |message: &str| HubError::response(&url, format!("{}: {message}", file.name));
-            let object = object.ok_or_else(|| refused("the store's answer leaves it out"))?;
+            let object =
+                object.ok_or_else(|| refused("the file is missing from the Git LFS response"))?;
             if let Some(error) = &object.error {
                 return Err(refused(&error.to_string()));
             }
@@ -239,7 +243,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a file whole, or in the parts that the store asks for.
+    /// Uploads a file in one request, or as a multipart upload if the server requests it.
     fn send_large(&self, file: &mut LocalFile, upload: &Action) -> Result<(), HubError> {
         let chunk = match upload.header.get("chunk_size") {
             None => return self.put(&upload.href, file, 0, file.size).map(|_| ()),
@@ -253,7 +257,11 @@ impl Client {
         let chunk =
             chunk.filter(|chunk| *chunk > 0 && file.size.div_ceil(*chunk) == parts.len() as u64);
         let Some(chunk) = chunk else {
-            let message = format!("{} parts don't make up {}", parts.len(), file.name);
+            let message = format!(
+                "the server requested {} parts, which doesn't match the size of {}",
+                parts.len(),
+                file.name
+            );
             return Err(HubError::response(&upload.href, message));
         };
         let mut done = Vec::with_capacity(parts.len());
@@ -267,8 +275,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends `size` bytes of a file, starting at `from`, and returns the ETag that the store gives
-    /// them.
+    /// Uploads `size` bytes of a file, starting at `from`, and returns their ETag.
     fn put(
         &self,
         url: &str,
@@ -277,7 +284,7 @@ impl Client {
         size: u64,
     ) -> Result<String, HubError> {
         let disk = HubError::disk(url);
-        // The address itself gives access, so the store must not see the token.
+        // The URL is presigned, and the storage server must not see the token.
         let response = retried(MAX_RETRY_WAIT, || {
             let contents = &mut file.contents;
             contents.seek(SeekFrom::Start(from)).map_err(&disk)?;
@@ -297,8 +304,8 @@ impl Client {
         self.post::<Value>(&url, LINES, lines).map(|_| ())
     }
 
-    /// Posts a body and reads the answer. The token goes along only where the address is the Hub's.
-    /// An empty answer is read as null.
+    /// Posts a body and parses the JSON response. The token is sent only to the Hub's own URLs. An
+    /// empty response is parsed as `null`.
     fn post<T: DeserializeOwned>(&self, url: &str, kind: &str, body: &[u8]) -> Result<T, HubError> {
         retried(MAX_RETRY_WAIT, || {
             let mut request = self.agent.post(url).header("content-type", kind);

@@ -1,7 +1,7 @@
 //! Chat templates turn messages into the text that a model was trained to continue.
 //!
-//! Templates are Jinja with the extensions of `transformers`: trimmed blocks, Python's string methods,
-//! `raise_exception`, `strftime_now`, and a `tojson` that writes as Python does.
+//! Templates are Jinja with the extensions of `transformers`: trimmed blocks, Python's string
+//! methods, `raise_exception`, `strftime_now`, and a `tojson` that matches Python's output.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -30,14 +30,15 @@ pub struct ChatTemplate {
     environment: Environment<'static>,
 }
 
-/// The most instructions that one rendering may take. Templates take some tens for each message.
+/// The instruction limit of one rendering. Typical templates take a few dozen instructions per
+/// message.
 const FUEL: u64 = 10_000_000;
 const NAME: &str = "chat template";
 
 impl ChatTemplate {
-    /// Compiles a template that may use the names of `special_tokens`, such as `bos_token`, which come with their
-    /// texts. `strftime_now` always returns the time of this call, so that a template renders the same messages the
-    /// same way; see [`ChatTemplate::at`].
+    /// Compiles a template. `special_tokens` maps variables such as `bos_token` to their text.
+    /// `strftime_now` always returns the time of this call, so that rendering is deterministic; see
+    /// [`ChatTemplate::at`].
     ///
     /// # Errors
     /// When the template is not valid; the error names the line.
@@ -85,8 +86,8 @@ impl ChatTemplate {
         &self.text
     }
 
-    /// The same template at another time, in seconds since 1970. A resumed run needs it, because it must render the
-    /// same prompts on another day.
+    /// Sets the Unix time that `strftime_now` returns. A resumed run needs this to render the same
+    /// prompts on a later day.
     #[must_use]
     pub fn at(mut self, unix_seconds: u64) -> Self {
         self.environment
@@ -96,7 +97,7 @@ impl ChatTemplate {
         self
     }
 
-    /// The same template with arguments for every rendering, such as Qwen3's `enable_thinking`. `transformers` calls
+    /// Sets variables for every rendering, such as Qwen3's `enable_thinking`. `transformers` calls
     /// them `chat_template_kwargs`.
     #[must_use]
     pub fn with_arguments(mut self, arguments: &serde_json::Map<String, Json>) -> Self {
@@ -106,8 +107,8 @@ impl ChatTemplate {
         self
     }
 
-    /// The text after the assistant's words at the end of a turn, such as `<|im_end|>`, without leading white space.
-    /// `None` if the template refuses the conversation that this is tried with.
+    /// Returns the text that ends an assistant turn, such as `<|im_end|>`, without leading
+    /// whitespace. Returns `None` if the template rejects the probe conversation.
     pub fn end_of_turn(&self) -> Option<String> {
         const WORDS: &str = "Forty-two";
         let turns = [("user", "?"), ("assistant", WORDS)].map(|(role, content)| ChatMessage {
@@ -131,8 +132,8 @@ impl ChatTemplate {
         self.render_values(context! { messages, add_generation_prompt })
     }
 
-    /// Like [`ChatTemplate::render`], for messages with any fields, such as `tool_calls`. `arguments` are for this
-    /// rendering alone, such as `tools`.
+    /// Like [`ChatTemplate::render`], for messages with arbitrary fields such as `tool_calls`.
+    /// `arguments` are template variables for this call only, such as `tools`.
     pub fn render_json(
         &self,
         messages: &[Json],
@@ -166,7 +167,8 @@ fn without_generation_marks(template: &str) -> Result<String> {
 fn failed(error: Error) -> ModelError {
     let mut message = match error.kind() {
         ErrorKind::OutOfFuel => format!(
-            "did not end within {FUEL} instructions: the conversation or its list of functions is far too long, or the template loops"
+            "did not end within {FUEL} instructions: the conversation or its list of tools is far \
+             too long, or the template loops"
         ),
         _ => error
             .detail()
@@ -198,7 +200,7 @@ fn from_json(value: &Json) -> Value {
 /// Formats a time in UTC as Python's `strftime` does.
 fn strftime(format: &str, unix_seconds: u64) -> Result<String, Error> {
     let bad = || {
-        let message = format!("strftime_now: {format:?} can't be written");
+        let message = format!("strftime_now: invalid format {format:?}");
         Error::new(ErrorKind::InvalidOperation, message)
     };
     let time = i64::try_from(unix_seconds).ok();
@@ -214,10 +216,12 @@ mod tests {
 
     use super::*;
 
-    /// As DeepSeek-R1-Distill-Qwen's: a namespace, Python's split, what was thought left out.
+    /// Modelled on DeepSeek-R1-Distill-Qwen's template, which uses a namespace and Python's
+    /// `split`, and strips earlier reasoning.
     const R1: &str = r"{% if not add_generation_prompt is defined %}{% set add_generation_prompt = false %}{% endif %}{% set ns = namespace(is_tool=false, system_prompt='') %}{%- for message in messages %}{%- if message['role'] == 'system' %}{% set ns.system_prompt = message['content'] %}{%- endif %}{%- endfor %}{{bos_token}}{{ns.system_prompt}}{%- for message in messages %}{%- if message['role'] == 'user' %}{%- set ns.is_tool = false -%}{{'<｜User｜>' + message['content']}}{%- endif %}{%- if message['role'] == 'assistant' and message['content'] is not none %}{% set content = message['content'] %}{% if '</think>' in content %}{% set content = content.split('</think>')[-1] %}{% endif %}{{'<｜Assistant｜>' + content + '<｜end▁of▁sentence｜>'}}{%- endif %}{%- endfor -%}{% if add_generation_prompt and not ns.is_tool %}{{'<｜Assistant｜><think>\n'}}{% endif %}";
 
-    /// One statement a line, indented: what trimming of blocks is for.
+    /// A template with one indented statement per line, which needs `trim_blocks` and
+    /// `lstrip_blocks`.
     const BLOCKS: &str = r#"{{- bos_token }}
 {%- if messages[0]['role'] == 'system' %}
     {%- set system = messages[0]['content'] | trim %}

@@ -1,4 +1,4 @@
-//! The shape of a model, checked before memory is allocated for it.
+//! A model's hyperparameters, validated before any memory is allocated for it.
 
 use crate::{
     error::{ModelError, Result},
@@ -24,7 +24,7 @@ pub use names::{Names, StoredMatrix, StoredTensor, is_left_out};
 pub use rope::{RopeScaling, Rotation};
 pub use tina_kernels::rows::Activation;
 
-/// The shape of a model: everything that a decoder is built from, except weights.
+/// Everything that is needed to build a decoder, except its weights.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ModelConfig {
     pub architecture: Architecture,
@@ -40,38 +40,39 @@ pub struct ModelConfig {
     pub kv_heads: usize,
     /// The width of a head, an even number.
     pub head_dim: usize,
-    /// How many of a head's first values are rotated, an even number.
+    /// The number of leading dimensions of each head that RoPE applies to. It is even.
     pub rotary_dim: usize,
     /// The longest context the model is meant for, in tokens.
     pub max_positions: usize,
-    /// The number that every RMS norm adds to the mean square.
+    /// The epsilon of every RMSNorm.
     pub rms_eps: f32,
-    /// The base of the rotary frequencies.
+    /// The base of the RoPE frequencies.
     pub rope_theta: f32,
     pub rope_scaling: RopeScaling,
-    /// Whether the embedding serves as output projection, too.
+    /// Whether the LM head shares its weights with the embedding.
     pub tied_embeddings: bool,
     pub qkv_bias: bool,
-    /// Whether each head's q and k pass an RMS norm of their own before the rotation.
+    /// Whether each head's q and k go through an RMSNorm before RoPE (QK norm).
     pub qk_norm: bool,
-    /// Whether the q projection also computes gates for the result of attention.
+    /// Whether the q projection also computes gates for the attention output.
     pub attention_gate: bool,
     /// The layers that have a convolution or a gated delta net in place of attention.
     pub recurrent: Option<Recurrent>,
-    /// The layers whose attention sees only the last tokens.
+    /// The layers that use sliding-window attention.
     pub window: Option<SlidingWindow>,
     /// The activation function of the MLP's gate.
     pub activation: Activation,
-    /// Whether the results of attention and MLP pass a norm before they are added to the residual stream.
+    /// Whether the outputs of attention and MLP are normalized before they are added to the
+    /// residual stream.
     pub result_norms: bool,
     pub unrotated_layers: Vec<usize>,
-    /// How queries grow with their position.
+    /// The position-dependent scaling of queries, if the model has it.
     pub query_scaling: Option<QueryScaling>,
     pub multipliers: Multipliers,
 }
 
 impl ModelConfig {
-    /// The same model without its image encoder.
+    /// Returns the config of the same model without its vision encoder.
     pub fn for_text(&self) -> Self {
         let architecture = match self.architecture {
             Architecture::Mistral3 => Architecture::Ministral3,
@@ -84,18 +85,18 @@ impl ModelConfig {
         }
     }
 
-    /// Whether the model is so small that it rarely gets a calculation right that it writes out.
+    /// Whether the model is so small that its step-by-step arithmetic is rarely correct.
     pub fn is_small(&self) -> bool {
         self.parameter_count() < 400_000_000
     }
 
-    /// The number of weights. A tied output projection is not counted again.
+    /// The number of parameters. A tied LM head isn't counted twice.
     pub fn parameter_count(&self) -> u64 {
         let size = |shape: &[usize]| shape.iter().map(|n| *n as u64).product::<u64>();
         self.tensors().iter().map(|(_, shape)| size(shape)).sum()
     }
 
-    /// Name and shape of every weight. The names are Llama's, whatever the model's own files say.
+    /// The name and shape of every weight. Llama's tensor names are used for every architecture.
     pub fn tensors(&self) -> Vec<(String, Vec<usize>)> {
         let mut tensors = self.non_layer_tensors();
         tensors.extend((0..self.layers).flat_map(|layer| self.tensors_of(layer)));
@@ -151,7 +152,7 @@ impl ModelConfig {
         tensors
     }
 
-    /// The widths of a module's input and output.
+    /// The input and output dimensions of a linear layer.
     pub fn widths(&self, layer: usize, module: LoraModule) -> (usize, usize) {
         let hidden = self.hidden_size;
         let (heads, kv_heads) = (self.heads * self.head_dim, self.kv_heads * self.head_dim);
@@ -182,20 +183,20 @@ impl ModelConfig {
         }
     }
 
-    /// The index of a layer among the layers of its kind. Each kind has its own memory of a sequence: keys and values,
-    /// or states.
+    /// The index of a layer among the layers of its kind. Attention layers index the KV cache with
+    /// it, and recurrent layers their states.
     pub fn index_in_kind(&self, layer: usize) -> usize {
         let kind = self.kind_of(layer);
         let before = (0..layer).filter(|other| self.kind_of(*other) == kind);
         before.count()
     }
 
-    /// The heads of the delta nets, if the model has any.
+    /// The head configuration of the gated delta nets, if the model has any.
     pub fn delta_heads(&self) -> Option<DeltaHeads> {
         self.recurrent.as_ref()?.heads
     }
 
-    /// The number of tokens that a token sees in a layer with attention, itself included.
+    /// The sliding window size of an attention layer, including the current token, or `NO_WINDOW`.
     pub fn window_of(&self, layer: usize) -> usize {
         let window = self.window_at(layer);
         window.map_or(NO_WINDOW, |window| window.tokens)
@@ -211,21 +212,23 @@ impl ModelConfig {
         self.layers - others
     }
 
-    /// How many numbers the keys and values of one token have in all layers. Recurrent layers have none: they keep a
-    /// state of fixed size.
+    /// The number of KV cache elements per token, over all layers. Recurrent layers have a
+    /// fixed-size state instead, and don't count.
     pub fn kv_numbers(&self) -> usize {
         2 * self.kv_heads * self.head_dim * self.attention_layers()
     }
 
-    /// The factor on the embedding of a token.
+    /// The factor by which token embeddings are scaled.
     ///
-    /// The decoder keeps the residual stream divided by the residual multiplier, so that attention and MLP add to it
-    /// without a factor, as in other models. RMS norms ignore the scale of their input, except for `rms_eps`.
+    /// The decoder stores the residual stream divided by the residual multiplier, so that attention
+    /// and MLP outputs are added unscaled, as in other models. RMSNorm is invariant to that scale,
+    /// except for its epsilon.
     pub fn embedding_scale(&self) -> f32 {
         self.multipliers.embedding / self.multipliers.residual
     }
 
-    /// The number that RMS norms of the residual stream add to the mean square; see [`ModelConfig::embedding_scale`].
+    /// The epsilon for RMSNorms of the rescaled residual stream; see
+    /// [`ModelConfig::embedding_scale`].
     pub fn stream_eps(&self) -> f32 {
         self.rms_eps / self.multipliers.residual.powi(2)
     }
@@ -238,10 +241,11 @@ impl ModelConfig {
         }
     }
 
-    /// Refuses shapes that no model has, so that later sizes neither overflow nor exhaust memory.
+    /// Rejects implausible sizes, so that later size computations neither overflow nor exhaust
+    /// memory.
     ///
     /// # Errors
-    /// Names the first impossible value.
+    /// The error names the first invalid value.
     pub fn check(self) -> Result<Self> {
         within("vocab_size", self.vocab_size, 1 << 24)?;
         within("hidden_size", self.hidden_size, 1 << 17)?;
@@ -263,7 +267,8 @@ impl ModelConfig {
         }
         if rotary == 0 || rotary > head || !rotary.is_multiple_of(2) {
             return bad(format!(
-                "{rotary} of {head} values of a head are rotated, expected an even number"
+                "RoPE applies to {rotary} of {head} head dimensions, expected an even number from \
+                 2 to head_dim"
             ));
         }
         if let RopeScaling::Long { factors, .. } = &self.rope_scaling

@@ -4,16 +4,16 @@ use tina_kernels::blocks::BlockFormat;
 
 use crate::error::{ModelError, Result};
 
-/// The type in which frozen weights are computed.
+/// The dtype in which the frozen base weights are held.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dtype {
-    /// bf16 on a GPU, which has no other type. On a CPU f32 if the model is stored in f32 or f16, and else bf16.
+    /// Always bf16 on a GPU. On a CPU, f32 if the checkpoint is in f32 or f16, and otherwise bf16.
     #[default]
     Auto,
     F32,
-    /// 16 bits with the range of f32. Sums are computed in f32.
+    /// bfloat16 weights, with accumulation in f32.
     Bf16,
-    /// Blocks of 32 weights with one scale, as in GGUF files. Sums are computed in f32.
+    /// GGUF-style block quantization with one scale per 32 weights, and accumulation in f32.
     Blocks(BlockFormat),
 }
 
@@ -43,7 +43,7 @@ impl FromStr for Dtype {
         let named = Self::NAMED.into_iter().find(|(_, name)| *name == text);
         named.map(|(dtype, _)| dtype).ok_or_else(|| {
             let known = Self::NAMED.map(|(_, name)| name).join(", ");
-            ModelError::Unsupported(format!("dtype {text:?}; known are {known}"))
+            ModelError::Unsupported(format!("dtype {text:?}; supported dtypes: {known}"))
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Errors of loading and running a model. Each message says what a person can do about it.
+//! Errors of loading and running a model. Each message says what the user can do about it.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use tina_kernels::distribution::OutOfRange;
 
 pub type Result<T, E = ModelError> = std::result::Result<T, E>;
 
-/// What can go wrong between a model's source and its logits.
+/// An error in fetching, loading or running a model.
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
     /// A model's configuration lacks a value or has an impossible one.
@@ -47,7 +47,7 @@ pub enum ModelError {
     /// An argument is outside of the range that the model accepts.
     #[error("out of range: {0}")]
     OutOfRange(String),
-    /// The Hub refuses or lacks a model.
+    /// A download from the Hugging Face Hub failed.
     #[error(transparent)]
     Hub(#[from] tina_hub::Error),
     #[error("GPU: {}{}", .0, self.gpu_remedy())]
@@ -61,10 +61,10 @@ pub enum ModelError {
 }
 
 impl ModelError {
-    /// Whether the GPU had no room for what was asked of it. A smaller request may succeed.
+    /// Whether the GPU ran out of memory (OOM). A smaller request may succeed.
     ///
-    /// On WSL2 the driver calls that "not ready". cuBLASLt says that its execution failed if there is no room for a kernel
-    /// that it loads late.
+    /// On WSL2 the driver reports OOM as "not ready". cuBLASLt reports "execution failed" if there
+    /// is no memory for a lazily loaded kernel.
     pub fn is_out_of_memory(&self) -> bool {
         use {CUresult::*, cublasStatus_t::*};
         matches!(
@@ -79,8 +79,9 @@ impl ModelError {
     fn gpu_remedy(&self) -> &'static str {
         match self {
             _ if self.is_out_of_memory() => {
-                ". Its memory is probably full. End other programs that use the GPU, or take a smaller model, shorter \
-                 completions (sampling.max_tokens) or fewer at a time (rollout.slots); `tina check CONFIG --gpu` says what fits"
+                ". The GPU is probably out of memory. Stop other programs that use it, or use a \
+                 smaller model, shorter completions (sampling.max_tokens) or a smaller batch \
+                 (rollout.slots); `tina check CONFIG --gpu` says what fits"
             }
             Self::Gpu(DriverError(CUresult::CUDA_ERROR_SYSTEM_NOT_READY)) => {
                 ". GPUs with NVSwitch need their fabric manager: `systemctl status nvidia-fabricmanager` says whether it runs"

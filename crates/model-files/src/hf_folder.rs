@@ -24,7 +24,7 @@ pub fn write(
     weights: &dyn Weights,
     dtype: DType,
 ) -> Result<()> {
-    // A model that reads images is written without its image encoder.
+    // A multimodal model is exported without its vision encoder.
     let shape = text.config.for_text();
     let mut config = match place {
         Place::Folder(source) => {
@@ -60,7 +60,8 @@ pub fn write(
     // Newer files say `dtype`, older ones `torch_dtype`, which all versions of `transformers` read.
     config.remove("dtype");
     config.insert("torch_dtype".to_owned(), json!(torch_name(dtype)));
-    // The model's own file may contradict its weights, and LFM2 has another name for this key.
+    // The original config may contradict the weights about tying, and LFM2 has another name for the
+    // key.
     config.remove("tie_embedding");
     config.insert("tie_word_embeddings".into(), shape.tied_embeddings.into());
     save(folder, CONFIG, &pretty(&config.into()))?;
@@ -100,7 +101,8 @@ fn write_weights(
     let failed = |error: String| ModelError::bad_file(&path, format!("can't be written: {error}"));
     safetensors::serialize_to_file(tensors, Some(metadata), &path)
         .map_err(|error| failed(error.to_string()))?;
-    // The library makes the file readable for this user alone. It gets the permissions of the other files.
+    // `safetensors` makes the file readable only by its owner, so copy the permissions of
+    // `config.json`.
     fs::metadata(folder.join(CONFIG))
         .and_then(|config| fs::set_permissions(&path, config.permissions()))
         .map_err(|error| failed(error.to_string()))

@@ -1,12 +1,14 @@
-//! A model as it is stored: where its files come from, and what they say. Layers, adapters and
-//! devices are in `crates/model`.
+//! Finds, reads and writes model files. The forward pass, adapters and devices are in
+//! `crates/model`.
 //!
-//! - [`ModelSource`], [`open()`]: find a model's files: a folder, a GGUF file, the Hub, a package.
-//! - [`config`]: the architecture, from `config.json` or GGUF; [`config::FAMILIES`]: what decoders differ in.
-//! - [`Tokenizer`], [`ChatTemplate`]: text to tokens and back.
-//! - [`weights`]: tensors by name; [`gguf`]: the same from llama.cpp's format, and back to it;
-//!   [`hf_folder`]: a folder as `transformers` loads it.
-//! - [`LoraConfig`]: the shape of an adapter.
+//! - [`ModelSource`] and [`open()`] locate a model in a folder, a GGUF file, the Hub or a Python
+//!   package.
+//! - [`config`] reads hyperparameters from `config.json` or GGUF. [`config::FAMILIES`] lists the
+//!   supported architectures.
+//! - [`Tokenizer`] and [`ChatTemplate`] convert between messages, text and tokens.
+//! - [`weights`] loads tensors by name. [`gguf`] reads and writes llama.cpp's format, and
+//!   [`hf_folder`] writes a folder for `transformers`.
+//! - [`LoraConfig`] has the hyperparameters of a LoRA adapter.
 
 mod chat;
 pub mod config;

@@ -1,4 +1,4 @@
-//! The shape of a LoRA adapter: rank, scale, target modules, and PEFT's `adapter_config.json`.
+//! LoRA hyperparameters (rank, alpha, target modules) and PEFT's `adapter_config.json`.
 
 use std::{fmt, str::FromStr};
 
@@ -77,19 +77,19 @@ impl FromStr for LoraModule {
         found.ok_or_else(|| {
             let known = Self::ALL.map(Self::name).join(", ");
             ModelError::Adapter(format!(
-                "`{text}` is not a target module; known are {known}"
+                "`{text}` is not a target module; valid modules: {known}"
             ))
         })
     }
 }
 
-/// The shape of an adapter.
+/// The hyperparameters of a LoRA adapter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoraConfig {
     pub rank: usize,
     /// The update is multiplied by alpha / rank, or by alpha / √rank with [`LoraConfig::rslora`].
     pub alpha: f32,
-    /// The probability that training drops an input value of A.
+    /// The dropout probability on the input of A during training.
     pub dropout: f32,
     /// Whether scaling is rank-stabilised (arXiv 2312.03732).
     pub rslora: bool,
@@ -97,7 +97,7 @@ pub struct LoraConfig {
     pub target_modules: Vec<LoraModule>,
 }
 
-/// The modules in PEFT's `target_modules`, which names them by their names or whole paths, such as
+/// Parses PEFT's `target_modules`, whose entries are module names or full paths such as
 /// `model.layers.0.self_attn.q_proj`.
 fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
     let names = names.as_array().ok_or_else(|| {
@@ -119,14 +119,14 @@ fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
 }
 
 impl LoraConfig {
-    /// The factor on `B A x`.
+    /// The factor by which the update `B A x` is scaled.
     pub fn scale(&self) -> f32 {
         let rank = self.rank as f32;
         self.alpha / if self.rslora { rank.sqrt() } else { rank }
     }
 
-    /// Writes PEFT's `adapter_config.json` for an adapter of this model. A model of the Hub gets the name that Hugging
-    /// Face's tools understand.
+    /// Builds PEFT's `adapter_config.json` for an adapter of this base model. A Hub model is named
+    /// `ORG/NAME`, without the `hf:` prefix.
     pub fn peft_json(&self, base_model: &ModelSource, architecture: Architecture) -> String {
         let stored = architecture.family().names.all_matrices();
         let holding = |module| stored.iter().filter(move |m| m.modules.contains(module));
@@ -136,7 +136,7 @@ impl LoraConfig {
             ModelSource::Hub { repo, revision } => (repo.clone(), revision.as_deref()),
             other => (other.to_string(), None),
         };
-        // Some programs accept only whole numbers, as PEFT's own type says.
+        // PEFT types `lora_alpha` as an integer, and some programs accept nothing else.
         let whole = self.alpha as i32;
         let alpha = if whole as f32 == self.alpha {
             json!(whole)
@@ -165,9 +165,10 @@ impl LoraConfig {
     /// Reads PEFT's `adapter_config.json`.
     ///
     /// # Errors
-    /// When it is damaged, or needs a feature that Tina doesn't have: DoRA, biases, ranks by pattern, modules saved
-    /// whole, modules with other names, or an activated LoRA. Also when `init_lora_weights` changes the base model's
-    /// weights (PiSSA and others), because PEFT would change them again when it loads the adapter.
+    /// Fails if the file is malformed or needs an unsupported feature: DoRA, biases,
+    /// `rank_pattern`, `modules_to_save`, unknown target modules or activated LoRA. Also fails if
+    /// `init_lora_weights` modifies the base weights (PiSSA and others), because PEFT would repeat
+    /// that when it loads the adapter.
     pub fn from_peft_json(text: &str) -> Result<Self> {
         let bad = |what: String| ModelError::Adapter(format!("adapter_config.json: {what}"));
         let json: serde_json::Value =
@@ -198,13 +199,13 @@ impl LoraConfig {
             if !empty(&json[key]) {
                 return Err(bad(format!(
                     "{key} = {} is not supported; merge the adapter in PEFT (merge_and_unload, then save_pretrained), and \
-                     take that model",
+                     use the merged model",
                     json[key]
                 )));
             }
         }
-        // All other starts (pissa, pissa_niter_N, olora, corda, loftq, ...) subtract the adapter's first values from
-        // the base model's weights.
+        // All other initializations (pissa, pissa_niter_N, olora, corda, loftq, ...) subtract the
+        // initial adapter from the base weights.
         let start = &json["init_lora_weights"];
         let keeps_base_model = ["gaussian", "eva", "orthogonal", "nora", "mica"];
         if let Some(name) = start.as_str()
@@ -212,7 +213,7 @@ impl LoraConfig {
         {
             return Err(bad(format!(
                 "init_lora_weights = {start} changes the base model's weights as PEFT loads the adapter, \
-                 and Tina does not; save it from PEFT as a plain one \
+                 and Tina does not; save it from PEFT as a plain LoRA adapter \
                  (save_pretrained(..., path_initial_model_for_weight_conversion=...))"
             )));
         }
@@ -233,10 +234,10 @@ impl LoraConfig {
         Ok(config)
     }
 
-    /// Refuses an adapter whose shape differs from a config's `[lora]`. Dropout doesn't belong to the shape.
+    /// Checks that this adapter matches the `[lora]` section of a config. Dropout isn't compared.
     ///
     /// # Errors
-    /// Names the first key that differs, and the value to set it to.
+    /// The error names the first key that differs and the value to set it to.
     pub fn check_is(&self, config: &Self) -> Result<()> {
         let keys = |lora: &Self| {
             let modules = lora.target_modules.iter().sorted();
@@ -257,7 +258,7 @@ impl LoraConfig {
         }
     }
 
-    /// The number of parameters of an adapter of this shape.
+    /// The number of trainable parameters.
     pub fn parameter_count(&self, model: &ModelConfig) -> usize {
         let layers = (0..model.layers).flat_map(|layer| {
             let modules = self.target_modules.iter();
@@ -266,11 +267,12 @@ impl LoraConfig {
         self.rank * layers.map(|(inner, outer)| inner + outer).sum::<usize>()
     }
 
-    /// Refuses impossible ranks, scales and modules.
+    /// Validates the rank, alpha, dropout and target modules.
     pub fn check(&self) -> Result<()> {
-        let (rank, most) = (self.rank, 1 << 14);
-        if rank == 0 || rank > most {
-            let message = format!("rank is {rank}, expected 1 to {most}");
+        const MAX_RANK: usize = 1 << 14;
+        let rank = self.rank;
+        if rank == 0 || rank > MAX_RANK {
+            let message = format!("rank is {rank}, expected 1 to {MAX_RANK}");
             return Err(ModelError::Adapter(message));
         }
         if self.target_modules.is_empty() {
@@ -278,7 +280,7 @@ impl LoraConfig {
         }
         if !self.alpha.is_finite() || !(0.0..1.0).contains(&self.dropout) {
             return Err(ModelError::Adapter(format!(
-                "alpha {} must be finite, and dropout {} in 0 to below 1",
+                "alpha {} must be finite, and dropout {} must be at least 0 and below 1",
                 self.alpha, self.dropout
             )));
         }

@@ -1,4 +1,4 @@
-//! The types in which an exported model's matrices are stored.
+//! The dtypes in which a model's weights can be exported.
 
 use std::{fmt, str::FromStr};
 
@@ -9,15 +9,16 @@ use crate::{
     tensors::{in_bf16, in_f32, with_slices},
 };
 
-/// How the matrices of an exported model are stored.
+/// The dtype of an exported model's weight matrices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoredAs {
     F32,
-    /// 16 bits with 11 significant ones; the largest number is 65504.
+    /// Half precision, with 11 significant bits. The largest value is 65504.
     F16,
-    /// 16 bits with 8 significant ones, and the range of f32.
+    /// bfloat16, with 8 significant bits and the range of f32.
     Bf16,
-    /// 8.5 bits a weight, in GGUF alone: each block of 32 weights has its own scale.
+    /// 8-bit quantization with one scale per 32 weights (8.5 bits per weight). Only GGUF supports
+    /// it.
     Q8_0,
 }
 
@@ -61,10 +62,11 @@ impl FromStr for StoredAs {
         if let Some((stored, _)) = Self::NAMED.into_iter().find(|(_, own)| *own == name) {
             return Ok(stored);
         }
-        let mut message = format!("type {text:?}; known are f32, f16, bf16, q8_0");
+        let mut message = format!("type {text:?}; supported types: f32, f16, bf16, q8_0");
         if name.starts_with('q') || name.starts_with("iq") {
             message += &format!(
-                ". llama.cpp makes smaller ones of a GGUF file: export to model.gguf, then llama-quantize model.gguf \
+                ". For other quantizations use llama.cpp: export to model.gguf, then run \
+                 llama-quantize model.gguf \
                  model-{name}.gguf {name}"
             );
         }
@@ -83,7 +85,7 @@ pub fn rounded(name: &str, tensor: &Tensor, dtype: DType) -> Result<Tensor> {
         let wide = in_f32(&rounded)?;
         if !with_slices(&[&wide], |s| s[0].iter().all(|value| value.is_finite()))? {
             return unsupported(format!(
-                "tensor `{name}` in f16: a weight is too large; say bf16"
+                "tensor `{name}` in f16: a weight is too large; use bf16"
             ));
         }
     }

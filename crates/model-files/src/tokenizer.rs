@@ -13,16 +13,17 @@ use crate::error::{ModelError, Result};
 #[derive(Clone, Debug)]
 pub struct Tokenizer {
     inner: Arc<tokenizers::Tokenizer>,
-    /// The text of each token, computed at the first use. It is `None` if the library has to decode each text.
+    /// A lazily built table of token bytes for fast decoding. It is `None` if the tokenizer isn't
+    /// byte-level, in which case `tokenizers` decodes.
     pieces: Arc<OnceLock<Option<Pieces>>>,
-    /// The number of rows of the model's embedding. The model can't read tokens beyond them.
+    /// The number of rows of the model's embedding. Larger token ids are rejected.
     rows: usize,
 }
 
 impl Tokenizer {
     /// Reads a `tokenizer.json`.
     pub fn from_json(bytes: &[u8]) -> Result<Self> {
-        // The library panics on some files, such as one whose merges make tokens that are not there.
+        // `tokenizers` panics on some files, for example if a merge produces an unknown token.
         let mut inner = std::panic::catch_unwind(|| tokenizers::Tokenizer::from_bytes(bytes))
             .map_err(|_| ModelError::Tokenizer("tokenizer.json: its model is broken".to_owned()))?
             .map_err(|error| ModelError::Tokenizer(format!("tokenizer.json: {error}")))?;
@@ -45,11 +46,11 @@ impl Tokenizer {
         }
     }
 
-    /// Fits the tokenizer to an embedding with `rows` rows. Texts with tokens beyond these rows, such as an added
-    /// `[PAD]`, are refused.
+    /// Limits the tokenizer to an embedding with `rows` rows. Encoding then fails for text with a
+    /// larger token id, such as an added `[PAD]`.
     ///
     /// # Errors
-    /// When the vocabulary itself is larger, because then it belongs to another model.
+    /// Fails if the base vocabulary is larger, because the tokenizer then belongs to another model.
     pub fn for_rows(self, rows: usize) -> Result<Self> {
         let ids = self.inner.get_vocab(false).into_values();
         match ids.max() {
@@ -60,13 +61,13 @@ impl Tokenizer {
         }
     }
 
-    /// Whether every token has the same id in both.
+    /// Whether both tokenizers have the same vocabulary and token ids.
     pub fn has_same_tokens(&self, other: &Self) -> bool {
         self.inner.get_vocab(true) == other.inner.get_vocab(true)
     }
 
-    /// The token ids of a text, with nothing added. Special tokens in the text are recognised, as in the result of a
-    /// chat template.
+    /// Encodes text without adding BOS or EOS tokens. Special tokens in the text, such as those
+    /// from a chat template, are recognised.
     ///
     /// # Errors
     /// When the tokenizer can't represent the text, or the model has no embedding for a token.
@@ -82,7 +83,8 @@ impl Tokenizer {
         let ids = encoding.get_ids();
         match ids.iter().find(|id| **id as usize >= self.rows) {
             Some(id) => Err(ModelError::Tokenizer(format!(
-                "`{}` is token {id}, but the model's embedding has {} rows: it was never trained on it",
+                "`{}` is token {id}, but the model's embedding has {} rows, so the model was \
+                 never trained on this token",
                 self.inner.id_to_token(*id).unwrap_or_default(),
                 self.rows
             ))),
@@ -90,8 +92,8 @@ impl Tokenizer {
         }
     }
 
-    /// The token ids of a text outside of a chat template, with the tokens that the model expects around it, such as
-    /// Llama 3's `<|begin_of_text|>`. If the text begins with that token, no second one is added.
+    /// Encodes raw text and adds the special tokens that the model expects, such as Llama 3's
+    /// `<|begin_of_text|>`. If the text already begins with the BOS token, it isn't duplicated.
     pub fn encode_document(&self, text: &str) -> Result<Vec<u32>> {
         let mut ids = self.ids(text, true)?;
         if let [first, second, ..] = ids[..]
@@ -104,16 +106,16 @@ impl Tokenizer {
         Ok(ids)
     }
 
-    /// Whether a token is recognised in a text before all others, such as the tokens that begin and end turns.
+    /// Whether this is an added token, such as those that begin and end turns.
     fn is_added(&self, id: u32) -> bool {
         let added = self.inner.get_added_vocabulary();
         added.get_added_tokens_decoder().contains_key(&id)
     }
 
-    /// An estimate of a text's tokens if a beginning of it has more than `most` already. The work is bounded by `most`,
-    /// however long the text is. `None` means that the text may fit.
+    /// Returns an estimate of the text's token count if a prefix already exceeds `most` tokens, or
+    /// `None` if the text may fit. The cost depends on `most`, not on the length of the text.
     pub fn tokens_beyond(&self, text: &str, most: usize) -> Option<usize> {
-        // A cut may turn one token into a few.
+        // Truncating the text may split one token into several, so allow some slack.
         const CUT: usize = 16;
         let mut bytes = 8 * (most + CUT);
         while 2 * bytes <= text.len() {
@@ -141,17 +143,19 @@ impl Tokenizer {
         }
     }
 
-    /// The bytes of every token, by its id. Those of a special token begin with 0xff, which no text has.
+    /// Returns the bytes of every token, indexed by id. Special tokens are prefixed with 0xff,
+    /// which never occurs in UTF-8.
     ///
     /// # Errors
-    /// When the tokenizer writes its tokens in a way that this crate doesn't know.
+    /// Fails if the tokenizer's decoder isn't supported.
     pub fn token_bytes(&self) -> Result<Vec<Vec<u8>>> {
         pieces::token_bytes(&self.inner).ok_or_else(|| {
-            ModelError::Tokenizer("its tokens have no bytes of their own".to_owned())
+            ModelError::Tokenizer("can't map its tokens to bytes, because its decoder isn't byte-level or SentencePiece".to_owned())
         })
     }
 
-    /// The text of each token, including special tokens. A character of several tokens comes with the last of them.
+    /// Returns the text of each token, including special tokens. A character that spans several
+    /// tokens is assigned to the last of them.
     pub fn split(&self, ids: &[u32]) -> Result<Vec<String>> {
         let mut text = TextStream::new(false);
         let last = ids.len().saturating_sub(1);
@@ -161,11 +165,12 @@ impl Tokenizer {
     }
 }
 
-/// Decodes tokens as they arrive. A character comes as soon as it is complete.
+/// An incremental detokenizer, which emits each character as soon as it is complete.
 #[derive(Clone, Debug)]
 pub struct TextStream {
     skip_special: bool,
-    /// The tokens whose text was returned last, because the text of the next token may depend on them.
+    /// The previously emitted tokens, kept as context because they can affect the next token's
+    /// text.
     before: Vec<u32>,
     /// The tokens whose text was not yet returned.
     new: Vec<u32>,
@@ -181,8 +186,8 @@ impl TextStream {
         }
     }
 
-    /// The text that these tokens add. A character of several tokens (four at most) comes with the last of them, or
-    /// when these are the `last` tokens of the stream.
+    /// Returns the text that these tokens add. An incomplete character is held back for up to four
+    /// tokens, unless `last` marks the end of the stream.
     pub fn push(&mut self, tokenizer: &Tokenizer, ids: &[u32], last: bool) -> Result<String> {
         self.new.extend(ids);
         let before = tokenizer.decode(&self.before, self.skip_special)?;
@@ -232,7 +237,8 @@ mod tests {
         let tokenizer = vocabulary("smollm").unwrap();
         assert_eq!(tokenizer.encode("ab").unwrap(), [3, 4]);
         assert_eq!(tokenizer.encode_document("ab").unwrap(), [0, 3, 4]);
-        // It stands there already; a second one that was written is kept.
+        // The BOS token isn't added if the text begins with one, but a second one in the text is
+        // kept.
         assert_eq!(tokenizer.encode_document("<s>ab").unwrap(), [0, 3, 4]);
         assert_eq!(tokenizer.encode_document("<s><s>a").unwrap(), [0, 0, 3]);
         assert_eq!(tokenizer.encode_document("").unwrap(), [0]);

@@ -1,4 +1,4 @@
-//! Tensors by name, whatever files they are stored in.
+//! Loads tensors by name, independently of the file format.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -19,15 +19,16 @@ pub mod safetensors;
 
 /// A model's weights. Their names are those of Llama's files, such as `model.layers.0.self_attn.q_proj.weight`.
 pub trait Weights: Send + Sync {
-    /// Loads a contiguous tensor on the CPU, in the type in which it is stored: F32, BF16 or F16. Quantised types are
-    /// converted to F32.
+    /// Loads a contiguous CPU tensor in its stored dtype: F32, BF16 or F16. Quantized tensors are
+    /// dequantized to F32.
     ///
     /// # Errors
     /// When there is no such tensor, its shape is not `expected`, or its file is damaged; the error
     /// names the tensor, what was expected and what was found.
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor>;
 
-    /// Loads a matrix as it is stored, or `None` if it isn't stored in blocks that the kernels read.
+    /// Loads a quantized matrix without dequantizing it. Returns `None` if the kernels don't
+    /// support its format.
     fn blocks(&self, _name: &str, _expected: &[usize]) -> Result<Option<Blocks>> {
         Ok(None)
     }
@@ -90,7 +91,8 @@ pub(crate) fn check_tensors(
             None => return Err(missing(name, shape, &place)),
         }
     }
-    // A tied model may store its embedding twice, and old Llamas store their rotary frequencies.
+    // A tied model may store its embedding twice, and old Llama checkpoints store their RoPE
+    // frequencies.
     let ignored = |name: &str| {
         name.ends_with("lm_head.weight")
             || name.ends_with("rotary_emb.inv_freq")
@@ -100,7 +102,7 @@ pub(crate) fn check_tensors(
     match found.keys().copied().find(is_unknown) {
         None => Ok(()),
         Some(name) => unsupported(format!(
-            "tensor `{name}` in {place}: the architecture {} as configured has none of that name",
+            "tensor `{name}` in {place}: the architecture {} as configured has no such tensor",
             config.architecture.model_type()
         )),
     }

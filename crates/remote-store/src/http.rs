@@ -13,7 +13,7 @@ use ureq::{
     http::{Method, Request, request::Parts},
 };
 
-/// The largest answer that is read. S3 takes no larger object in one piece.
+/// The size limit of a response. It equals S3's limit for a single PUT.
 const MAX_RESPONSE_BYTES: u64 = 5 << 30;
 
 #[derive(Debug)]
@@ -39,11 +39,11 @@ impl HttpService for Client {
     }
 }
 
-/// Sends a request and reads the whole answer. It blocks the thread.
+/// Sends a request and reads the whole response. This blocks the thread.
 fn send(agent: &Agent, parts: Parts, body: &[u8]) -> Result<HttpResponse, HttpError> {
     let bare = [Method::GET, Method::HEAD, Method::DELETE].contains(&parts.method);
-    // Redirects aren't followed, because a signature is valid for one host alone. `object_store`
-    // knows what a redirect means, which is mostly a wrong region.
+    // Redirects aren't followed, because a signature is valid for only one host. `object_store`
+    // explains them instead; the usual cause is a wrong region.
     let response = if bare && body.is_empty() {
         let request = agent.configure_request(Request::from_parts(parts, ()));
         agent.run(request.max_redirects(0).build())
@@ -60,7 +60,7 @@ fn send(agent: &Agent, parts: Parts, body: &[u8]) -> Result<HttpResponse, HttpEr
     Ok(HttpResponse::from_parts(parts, body.into()))
 }
 
-/// Makes the store's error. Its kind decides whether the request is sent again.
+/// Converts an error for `object_store`, which decides by its kind whether to retry.
 fn failed(error: Error) -> HttpError {
     let kind = match &error {
         Error::Timeout(_) => HttpErrorKind::Timeout,
@@ -86,8 +86,7 @@ mod tests {
 
     use super::*;
 
-    /// Where a bucket is in another region than `AWS_REGION` says, S3 answers with a redirect that
-    /// has no address.
+    /// If a bucket isn't in `AWS_REGION`, S3 returns a redirect without a `Location` header.
     #[tokio::test]
     async fn a_wrong_region_is_named() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,13 +1,14 @@
-//! Stores a run's files outside of its machine: in S3, in Google's or Azure's storage, or in a
-//! folder that machines share.
+//! Remote storage for a run's checkpoints and other files: S3, Google Cloud Storage, Azure Blob
+//! Storage or a shared folder.
 //!
-//! A run has a place of its own there:
-//! - `blobs/SHA256`: files, or parts of them, by their content. An adapter's blob has the digest of its version.
-//! - `run.json`: the [`Manifest`], which files the newest state has and of which blobs. It is written last, so a
-//!   death at any byte of an upload leaves the state before.
+//! Each run has its own prefix, which contains:
+//! - `blobs/SHA256`: content-addressed files or chunks of files. An adapter's blob is named by the
+//!   digest of its policy version.
+//! - `run.json`: the [`Manifest`], which lists the files of the latest snapshot and their blobs. It
+//!   is written last, so a crash during an upload leaves the previous snapshot intact.
 //!
-//! [`Store`]: the place, adapters, and bringing a state back. [`Saver`]: saving states, one after the other.
-//! `http`: how clouds are spoken to.
+//! [`Store`] publishes adapters and restores snapshots. [`SnapshotWriter`] saves snapshots. `http`
+//! is the HTTP client for cloud storage.
 
 mod http;
 mod manifest;
@@ -45,35 +46,34 @@ pub use self::{
     saver::{Before, Saver},
 };
 
-/// The deadline of an answer without content, retries included. Content gets more time: one second
-/// for each MiB.
+/// The base timeout of a request, including retries. Each MiB transferred adds one second.
 const DEADLINE: Duration = Duration::from_secs(90);
 /// No retry begins after this time.
 const RETRY: Duration = Duration::from_secs(60);
-/// How many blobs are sent or fetched at a time.
+/// How many blobs are uploaded or downloaded concurrently.
 const PARALLEL: usize = 4;
-/// How many of the adapters published last stay, whatever the newest state names: workers may still
-/// fetch them.
+/// This many of the most recently published adapters are never deleted, because workers may still
+/// be downloading them.
 const RECENT: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The store refuses, or doesn't answer.
+    /// The store rejected a request or didn't respond.
     #[error(
         "run.store, {place}: {message} (credentials and endpoints come from the environment, docs/clusters.md)"
     )]
     Store { place: String, message: String },
-    /// What is in the store is not what was written.
+    /// The stored data is missing or corrupt.
     #[error("run.store, {place}: {message}")]
     Damaged { place: String, message: String },
     #[error(
-        "run.store, {place}: another coordinator, {writer}, has saved this run since, so two machines run it. This \
-         one ends and leaves the store alone. End the one that is too many; --resume goes on from whichever state \
-         has more steps"
+        "run.store, {place}: another coordinator, {writer}, has saved this run in the meantime, \
+         so it is running on two machines. This coordinator exits without changing the store. \
+         Stop the one that you don't need; --resume continues from the snapshot with more steps"
     )]
     Taken {
         place: String,
-        /// The name that the other coordinator has for itself.
+        /// The other coordinator's unique name.
         writer: String,
     },
     #[error("{path}: {source}")]
@@ -90,23 +90,23 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> StoreError + '_ {
     }
 }
 
-/// The place of one run in a bucket or folder.
+/// One run's storage in a bucket or shared folder.
 #[derive(Debug)]
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
     /// The run's folder in the bucket.
     folder: Name,
-    /// The run's place as errors name it.
+    /// The run's location, for error messages.
     place: String,
-    /// The adapters published last, newest last.
+    /// The digests of the most recently published adapters, newest last.
     recent: Mutex<VecDeque<String>>,
     /// Whether the last request failed.
     is_down: AtomicBool,
 }
 
 impl Store {
-    /// The place of the run `run` in `s3://BUCKET/PREFIX`, `gs://`, `az://` or a folder. Nothing is
-    /// sent yet.
+    /// Opens the storage of `run` under `s3://BUCKET/PREFIX`, `gs://`, `az://` or a folder. No
+    /// request is sent yet.
     pub fn open(root: &str, run: &str) -> Result<Self> {
         let place = format!("{}/{run}", root.trim_end_matches('/'));
         let (scheme, rest) = root.split_once("://").unwrap_or_default();
@@ -138,8 +138,8 @@ impl Store {
                 .with_http_connector(Http)
                 .build()
                 .map(|store| Arc::new(store) as _),
-            // The folder must exist. Otherwise a share that isn't mounted would become a folder on
-            // this machine.
+            // The folder must exist. Otherwise an unmounted network share would silently become a
+            // local folder.
             _ => LocalFileSystem::new_with_prefix(root)
                 .map(|store| Arc::new(store.with_fsync(true)) as _),
         };
@@ -180,10 +180,10 @@ impl Store {
     }
 
     fn no_bucket(&self) -> StoreError {
-        self.failed("there is no such bucket or container: make it first".to_owned())
+        self.failed("there is no such bucket or container: create it first".to_owned())
     }
 
-    /// Runs work that blocks on a thread of its own.
+    /// Runs blocking work on a separate thread.
     async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -192,8 +192,8 @@ impl Store {
         done.map_err(|error| self.damaged(error.to_string()))
     }
 
-    /// Waits for an answer. `bytes` is the size of the content, in either direction. `None` means
-    /// that there is no such object.
+    /// Awaits a request with a timeout that grows with the transfer size `bytes`. Returns `None` if
+    /// the object doesn't exist.
     async fn with_deadline<T>(
         &self,
         bytes: usize,
@@ -204,7 +204,7 @@ impl Store {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(object_store::Error::NotFound { .. })) => Ok(None),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("no answer within {} s", deadline.as_secs())),
+            Err(_) => Err(format!("no response within {} s", deadline.as_secs())),
         };
         self.is_down.store(response.is_err(), Ordering::Relaxed);
         response.map_err(|message| self.failed(message))
@@ -235,8 +235,9 @@ impl Store {
         Ok(bytes)
     }
 
-    /// Uploads an adapter under its digest for workers to fetch. It does nothing if the adapter has
-    /// been uploaded, or if the last request to the store failed, because a learner waits for this.
+    /// Uploads an adapter under its digest, for weight sync to the workers. It does nothing if the
+    /// adapter is already uploaded, or if the last request failed, because the learner is blocked
+    /// meanwhile.
     pub async fn publish(&self, digest: &[u8], adapter: &[u8]) -> Result<()> {
         let digest = hex(digest);
         {
@@ -249,8 +250,8 @@ impl Store {
             }
             recent.push_back(digest.clone());
         }
-        // The store counts as down until it answers, because the caller may stop waiting before
-        // that.
+        // Mark the store as down until it responds, because the caller may cancel this future
+        // first.
         self.is_down.store(true, Ordering::Relaxed);
         self.put(&self.blob(&digest), adapter.to_vec()).await
     }
@@ -263,8 +264,8 @@ impl Store {
         names.ok_or_else(|| self.no_bucket())
     }
 
-    /// Removes blobs, except those that workers may still fetch. What can't be removed is tried
-    /// again with the next state.
+    /// Deletes blobs, except adapters that workers may still download. Failed deletions are retried
+    /// after the next snapshot.
     async fn remove(&self, blobs: impl Iterator<Item = &String>) {
         let lock = self.recent.lock();
         let recent = lock.unwrap_or_else(PoisonError::into_inner).clone();
@@ -272,11 +273,11 @@ impl Store {
         let stale: Vec<_> = stale.map(|digest| Ok(self.blob(digest))).collect();
         let removed = self.objects.delete_stream(stream::iter(stale).boxed());
         if let Err(error) = self.with_deadline(0, removed.try_collect::<Vec<_>>()).await {
-            tracing::info!("old blobs stay: {error}");
+            tracing::info!("can't delete old blobs: {error}");
         }
     }
 
-    /// The newest state, if there is one.
+    /// Returns the manifest of the latest snapshot, if there is one.
     pub async fn latest(&self) -> Result<Option<Manifest>> {
         let Some(json) = self.get(&self.manifest(), 0).await? else {
             // This lists the blobs to find out whether only the run is missing, or the whole
@@ -292,8 +293,8 @@ impl Store {
         self.folder.clone().join("run.json")
     }
 
-    /// Writes a state's files to `folder`, in place of whatever is there. After an error only some
-    /// of them are written.
+    /// Restores a snapshot into `folder`, replacing its contents. After an error the folder may be
+    /// incomplete.
     pub async fn restore(&self, state: &Manifest, folder: &Path) -> Result<()> {
         match fs::remove_dir_all(folder) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(folder)(error)),

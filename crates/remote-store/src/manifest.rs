@@ -1,4 +1,4 @@
-//! Which files a state has, and of which blobs.
+//! The manifest of a snapshot, which lists its files and their blobs.
 
 use std::{
     collections::BTreeMap,
@@ -13,14 +13,14 @@ const FORMAT: u32 = 1;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     format: u32,
-    /// The id that the run gave itself.
+    /// The run's unique id.
     pub run_id: String,
-    /// How many steps are done.
+    /// The number of completed training steps.
     pub step: u64,
-    /// The name of the coordinator that saved the state.
+    /// The name of the coordinator that saved the snapshot.
     pub writer: String,
     pub(crate) files: Vec<Stored>,
-    /// Symbolic links, each with what it points to.
+    /// Maps each symbolic link to its target.
     pub(crate) links: BTreeMap<String, String>,
 }
 
@@ -50,17 +50,20 @@ impl Manifest {
         sizes.fold(0, u64::saturating_add)
     }
 
-    /// Reads a manifest that came from a store.
+    /// Parses and validates a manifest.
     pub fn read(json: &[u8]) -> Result<Self, String> {
         let read: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         if read.format != FORMAT {
-            return Err(format!("format {} is not known here", read.format));
+            return Err(format!(
+                "manifest format {} is not supported by this version of Tina",
+                read.format
+            ));
         }
-        // Paths must not lead out of the run's folder.
+        // Paths must not escape the run's folder.
         let files = read.files.iter().map(|file| &file.path);
         let mut paths = files.chain(read.links.iter().flat_map(|(link, to)| [link, to]));
         if let Some(path) = paths.find(|path| !is_below(path)) {
-            return Err(format!("{path:?} leads out of the run's folder"));
+            return Err(format!("{path:?} points outside the run's folder"));
         }
         drop(paths);
         Ok(read)

@@ -1,4 +1,4 @@
-//! Saving the states of a run, one after the other.
+//! Saves successive snapshots of a run's folder to the remote store.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,16 +14,16 @@ use tina_proto::version::{hex, sha256};
 
 use crate::{Manifest, PARALLEL, Result, Store, StoreError, at, manifest::Stored};
 
-/// A file's inode, time of change and size.
+/// A file's inode, modification time (seconds and nanoseconds) and size.
 type Stamp = (u64, i64, i64, u64);
 
 /// What was in the store when this process began.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Before {
-    /// The store didn't answer.
+    /// The store was unreachable.
     Unknown,
     Nothing,
-    /// There was a state of this writer, which this process continues or replaces.
+    /// There was a snapshot by this writer, which this process resumes or replaces.
     SavedBy(String),
 }
 
@@ -37,15 +37,15 @@ impl From<&Option<Manifest>> for Before {
 #[derive(Debug)]
 pub struct Saver {
     pub store: Arc<Store>,
-    /// The name of this process, unlike any other's.
+    /// This process's unique name.
     writer: String,
     pub(crate) before: Before,
-    /// The blobs of the last state's files, so that files that didn't change aren't read again.
+    /// The blobs of the previous snapshot's files, so that unchanged files aren't read again.
     known: HashMap<Stamp, Vec<String>>,
 }
 
-/// How many bytes of this file go into one blob. A database changes in few places, so it is cut up.
-/// An adapter is one blob, so that the blob's digest is that of its policy version.
+/// The chunk size for a file. A database changes in few places, so it gets small chunks. An adapter
+/// is one blob, so that the blob's digest equals that of its policy version.
 fn part_size(path: &Path) -> u64 {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match &*name {
@@ -56,7 +56,7 @@ fn part_size(path: &Path) -> u64 {
 }
 
 impl Saver {
-    /// `writer` is a name that no other process has.
+    /// `writer` must be unique to this process.
     pub fn new(store: Arc<Store>, writer: String, before: Before) -> Self {
         Self {
             store,
@@ -66,12 +66,12 @@ impl Saver {
         }
     }
 
-    /// Saves everything in `folder` as the state of `run_id` after `step`. Nothing in the folder
-    /// may change meanwhile. What the store has already isn't sent again. Afterwards blobs that
-    /// this state doesn't need are removed.
+    /// Saves `folder` as the snapshot of `run_id` after `step`. The folder must not change
+    /// meanwhile. Only new blobs are uploaded, and blobs that the snapshot doesn't refer to are
+    /// deleted afterwards.
     ///
     /// # Errors
-    /// The previous state stays as it was.
+    /// After an error the previous snapshot is still intact.
     pub async fn save(&mut self, folder: &Path, run_id: &str, step: u64) -> Result<()> {
         let held = self.store.blobs().await?;
         let mut state = Manifest::new(run_id, step, &self.writer);
@@ -113,7 +113,8 @@ impl Saver {
         Ok(())
     }
 
-    /// Sends the parts of a file that the store lacks, and returns all of its blobs.
+    /// Uploads the chunks of a file that the store lacks, and returns the digests of all its
+    /// chunks.
     async fn upload(&self, path: &Path, size: u64, held: &HashSet<String>) -> Result<Vec<String>> {
         let part = part_size(path);
         let starts = (0..size).step_by(usize::try_from(part).unwrap_or(usize::MAX));
@@ -129,7 +130,8 @@ impl Saver {
         parts.buffered(PARALLEL).try_collect().await
     }
 
-    /// Makes this the run's newest state, unless another process has saved one since.
+    /// Commits the manifest as the latest snapshot, unless another process has saved one in the
+    /// meantime.
     async fn replace(&mut self, state: &Manifest) -> Result<()> {
         if let Some(found) = self.store.latest().await?
             && found.writer != self.writer
@@ -167,7 +169,7 @@ pub(crate) fn files(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Reads `length` bytes of a file from `start` on, and returns them behind their digest.
+/// Reads `length` bytes of a file at offset `start`, and returns their digest and the bytes.
 fn read(path: &Path, start: u64, length: u64) -> io::Result<(String, Vec<u8>)> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(start))?;

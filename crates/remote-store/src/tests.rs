@@ -12,7 +12,7 @@ use object_store::{
 
 use super::*;
 
-/// A store in memory that counts writes, and fails for good after a set number of them.
+/// An in-memory store that counts writes and fails permanently after a set number of them.
 #[derive(Debug, Default)]
 struct FailingStore {
     objects: InMemory,
@@ -22,7 +22,7 @@ struct FailingStore {
 
 impl fmt::Display for FailingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Mortal")
+        f.write_str("FailingStore")
     }
 }
 
@@ -33,7 +33,7 @@ impl FailingStore {
             return Ok(());
         }
         Err(object_store::Error::Generic {
-            store: "Mortal",
+            store: "FailingStore",
             source: "dead".into(),
         })
     }
@@ -122,7 +122,7 @@ impl Fixture {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) {
-        // As the run does: another file takes the old one's place.
+        // Replace the file by renaming, as a real run does.
         let fresh = self.folder.path().join("fresh");
         fs::write(&fresh, bytes).unwrap();
         fs::rename(fresh, self.run().join(name)).unwrap();
@@ -139,7 +139,7 @@ impl Fixture {
         Saver::new(self.store.clone(), writer.to_owned(), before.into())
     }
 
-    /// Restores the newest state, and returns its step and files.
+    /// Restores the latest snapshot, and returns its step and files.
     async fn restored(&self) -> (u64, Vec<(String, Vec<u8>)>) {
         let state = self.store.latest().await.unwrap().unwrap();
         let back = self.folder.path().join("back");
@@ -164,7 +164,7 @@ fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
-/// The content of a database that takes three blobs and a bit.
+/// Returns fake database contents that are slightly larger than three chunks.
 fn database(changed: u8) -> Vec<u8> {
     let mut bytes: Vec<u8> = (0..(3 << 20) + 17).map(|at| (at >> 20) as u8).collect();
     bytes[1 << 20] = changed;
@@ -189,11 +189,12 @@ async fn an_upload_that_dies_at_any_write_leaves_the_state_before() {
     );
     assert_eq!(fixture.restored().await, (1, first.clone()));
 
-    // One block and the adapter are new; then come the state and the removal of two blobs.
+    // One chunk and the adapter have changed. Their uploads are followed by the manifest and the
+    // deletion of two blobs.
     fixture.write("run.db", &database(101));
     fixture.write(adapter, b"two");
     for writes in [0, 1, 1] {
-        // What came stays for the next attempt.
+        // Blobs that were uploaded before the failure are reused by the next attempt.
         fixture.fail_after(writes);
         saver.save(&fixture.run(), "id", 2).await.unwrap_err();
         fixture.fail_after(usize::MAX);
@@ -202,7 +203,7 @@ async fn an_upload_that_dies_at_any_write_leaves_the_state_before() {
             (1, first.clone()),
             "{writes} writes"
         );
-        // As another process would, which knows of nothing.
+        // Continue with a new writer, as a restarted process would.
         let state = fixture.store.latest().await.unwrap();
         saver = fixture.saver("b", &state);
     }
@@ -211,7 +212,7 @@ async fn an_upload_that_dies_at_any_write_leaves_the_state_before() {
     assert_eq!(
         fixture.fail_after(usize::MAX),
         2,
-        "both blobs had come: the state, the removal"
+        "both blobs were already uploaded, so only the manifest and the deletion remain"
     );
     assert_eq!(fixture.restored().await, (2, contents(&fixture.run())));
     assert_eq!(fixture.store.blobs().await.unwrap().len(), 5);
@@ -265,7 +266,7 @@ async fn what_is_damaged_or_leads_elsewhere_is_not_restored() {
             .await
             .unwrap();
         let error = fixture.store.latest().await.unwrap_err();
-        assert!(error.to_string().contains("leads out"), "{error}");
+        assert!(error.to_string().contains("points outside"), "{error}");
     }
 }
 
@@ -285,7 +286,7 @@ async fn of_two_coordinators_with_one_run_the_one_that_was_there_first_ends() {
     second.save(&fixture.run(), "id", 2).await.unwrap();
     assert_eq!(fixture.restored().await.0, 2);
 
-    // The store didn't answer when these began.
+    // These writers started while the store was unreachable.
     for (run, step, is_ours) in [("other", 3, false), ("id", 1, false), ("id", 2, true)] {
         let mut late = fixture.saver("late", &None);
         late.before = Before::Unknown;

@@ -1,5 +1,5 @@
-//! Handles calls that take long. Each is answered at once with a promise, and the client asks for
-//! the result later. A call that is sent twice is made once.
+//! Futures for long-running calls. The server replies at once with a request id, and the client
+//! polls for the result. A call that is sent twice is executed only once.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -14,7 +14,8 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// The most bytes of results that are kept. Clients ask for a result again if an answer was lost.
+/// The memory limit for stored results. They are kept because clients poll again if a response is
+/// lost.
 const MAX_RESULT_BYTES: usize = 256 << 20;
 const MAX_RESULTS: usize = 100_000;
 
@@ -39,22 +40,22 @@ type MaybeReply = Option<Arc<Reply>>;
 #[derive(Debug, Default)]
 struct ReplyTable {
     by_id: HashMap<String, watch::Receiver<MaybeReply>>,
-    /// The calls that have a result, oldest first, with its size.
+    /// The ids and result sizes of finished calls, oldest first.
     done: VecDeque<(String, usize)>,
     bytes: usize,
-    /// How many results have been dropped.
+    /// How many results have been evicted.
     gone: u64,
 }
 
-/// Calls by their id: those that are running, and the results of the last ones.
+/// The running calls and the most recent results, by request id.
 #[derive(Debug, Default)]
 pub(crate) struct Futures {
     table: Mutex<ReplyTable>,
-    /// Wakes those who wait for results.
+    /// Notified whenever a call finishes.
     completed: Notify,
 }
 
-/// The obligation to answer a call. If it is dropped, the call fails.
+/// The sending half of a call's future. Dropping it unfulfilled makes the call fail.
 #[derive(Debug)]
 pub(crate) struct Promise {
     id: String,
@@ -68,7 +69,8 @@ impl Promise {
     }
 
     fn send_result(&mut self, result: Result<Reply, HttpError>) {
-        // A failure becomes part of the result, because clients would misunderstand any HTTP status.
+        // A failure is reported in the result's body, because the SDK would misinterpret an HTTP
+        // error status.
         let reply = result.unwrap_or_else(|error| {
             let category = if error.status < 500 { "user" } else { "server" };
             Reply::Json(json!({"error": error.message, "category": category}))
@@ -94,8 +96,8 @@ impl Promise {
 impl Drop for Promise {
     fn drop(&mut self) {
         if !self.id.is_empty() {
-            // The task that had to answer has ended without doing so.
-            let lost = "this call was lost; the log says why";
+            // The task that was responsible for the call ended without a result.
+            let lost = "the call ended without a result; see the server's log";
             self.send_result(Err(HttpError::internal(lost)));
         }
     }
@@ -106,14 +108,14 @@ impl Futures {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a call. Returns `None` if the call was begun before.
+    /// Registers a call. Returns `None` if it is a duplicate.
     pub(crate) fn begin(self: &Arc<Self>, id: &str) -> Option<Promise> {
         let mut table = self.table();
         if table.by_id.contains_key(id) {
             return None;
         }
-        let (sender, told) = watch::channel(None);
-        table.by_id.insert(id.to_owned(), told);
+        let (sender, receiver) = watch::channel(None);
+        table.by_id.insert(id.to_owned(), receiver);
         Some(Promise {
             id: id.to_owned(),
             sender,
@@ -121,18 +123,17 @@ impl Futures {
         })
     }
 
-    /// Waits for the result of a call, for at most `most`. `Err` means that there is no such call,
-    /// or that its result isn't kept any more.
+    /// Waits up to `most` for a call's result. `Err` means that the call is unknown or its result
+    /// was evicted.
     pub(crate) async fn wait(&self, id: &str, most: Duration) -> Result<MaybeReply, ()> {
-        let told = self.table().by_id.get(id).cloned();
-        let mut told = told.ok_or(())?;
-        let reply = timeout(most, told.wait_for(Option::is_some)).await;
+        let receiver = self.table().by_id.get(id).cloned();
+        let mut receiver = receiver.ok_or(())?;
+        let reply = timeout(most, receiver.wait_for(Option::is_some)).await;
         Ok(reply.ok().and_then(|reply| reply.ok()?.clone()))
     }
 
-    /// The calls that `is_wanted` and that ended after the first `seen` of all calls, with the
-    /// sizes of their results in bytes, and how many have ended by now. It waits for the first for
-    /// at most `most`.
+    /// Returns the ids and result sizes of the calls that match `is_wanted` and finished after the
+    /// cursor `seen`, and the new cursor. Waits up to `most` for the first such call.
     pub(crate) async fn ended(
         &self,
         seen: u64,
@@ -156,7 +157,7 @@ impl Futures {
     }
 }
 
-/// Puts a model's calls into the order of their numbers, whatever order they arrive in.
+/// Reorders a model's calls by sequence number, because they may arrive out of order.
 #[derive(Debug)]
 pub(crate) struct CallQueue<T> {
     next: u64,
@@ -164,7 +165,7 @@ pub(crate) struct CallQueue<T> {
 }
 
 impl<T> CallQueue<T> {
-    /// Numbers begin at 1.
+    /// Sequence numbers start at 1.
     pub(crate) fn new() -> Self {
         Self {
             next: 1,
@@ -172,7 +173,7 @@ impl<T> CallQueue<T> {
         }
     }
 
-    /// Adds a call. Returns it if a later one has been made already.
+    /// Queues a call. Returns it back if its sequence number is a duplicate or has already passed.
     pub(crate) fn push(&mut self, number: u64, call: T) -> Option<T> {
         if number < self.next || self.waiting.contains_key(&number) {
             return Some(call);
@@ -188,7 +189,7 @@ impl<T> CallQueue<T> {
         Some(call)
     }
 
-    /// The missing number that blocks later calls.
+    /// The missing sequence number that blocks the queued calls, if any.
     pub(crate) fn missing(&self) -> Option<u64> {
         (!self.waiting.is_empty()).then_some(self.next)
     }

@@ -1,4 +1,4 @@
-//! Reads the bodies of requests without a model, for the project's fuzz targets.
+//! Parses request bodies without a model, for the fuzz targets.
 
 use prost::Message as _;
 use tina_http::HttpError;

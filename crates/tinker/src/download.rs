@@ -1,4 +1,4 @@
-//! Lets clients download checkpoints. Each file has a signed address, which needs no token.
+//! Checkpoint downloads. Each file gets a signed URL, which works without the API key.
 
 use std::{collections::BTreeMap, fs, io};
 
@@ -11,10 +11,9 @@ use tina_proto::version::hex;
 
 use crate::{calls::Reply, listing::date, service::Service, store::TinkerPath};
 
-/// How many seconds an address is valid.
 const URL_TTL_SECONDS: u64 = 3600;
 
-/// Signs addresses with a random key that only this process has.
+/// Signs URLs with a random key that is private to this process.
 #[derive(Debug)]
 pub(crate) struct Signer(hmac::Key);
 
@@ -22,7 +21,7 @@ impl Signer {
     pub(crate) fn new() -> io::Result<Self> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
         key.map(Self)
-            .map_err(|_| io::Error::other("the system has no random numbers"))
+            .map_err(|_| io::Error::other("the system's random number generator is unavailable"))
     }
 
     fn sign(&self, path: &str) -> String {
@@ -31,8 +30,8 @@ impl Signer {
 }
 
 impl Service {
-    /// The addresses of a checkpoint's files. `server` is the address by which the client reaches
-    /// this server.
+    /// Returns signed URLs for a checkpoint's files. `server` is this server's base URL as the
+    /// client sees it.
     pub(crate) fn addresses(&self, place: &TinkerPath, server: &str) -> Result<Value, HttpError> {
         self.store.about(place)?;
         let expires = now() + URL_TTL_SECONDS;
@@ -46,9 +45,9 @@ impl Service {
         Ok(json!({"urls": urls, "expires": date(expires)}))
     }
 
-    /// Returns a checkpoint's file if the address was signed.
+    /// Returns a checkpoint's file if the URL's signature is valid and hasn't expired.
     pub(crate) fn file(&self, signature: &str, path: &str) -> Result<Reply, HttpError> {
-        let refused = || HttpError::new(403, "this address isn't good, or not any more");
+        let refused = || HttpError::new(403, "this download URL is invalid or has expired");
         let expected = self.signer.sign(path);
         if !bool::from(expected.as_bytes().ct_eq(signature.as_bytes())) {
             return Err(refused());
@@ -64,6 +63,6 @@ impl Service {
         let bytes = fs::read(folder.join(file));
         bytes
             .map(Reply::File)
-            .map_err(|_| HttpError::new(404, "this checkpoint is gone"))
+            .map_err(|_| HttpError::new(404, "this checkpoint no longer exists"))
     }
 }

@@ -1,15 +1,17 @@
-//! The Tinker API over one model, for `tina tinker`: people's own training loops, in Python.
+//! A Tinker API server for one base model (`tina tinker`), for custom training loops in Python.
 //!
-//! Pure modules first:
-//! - [`wire`]: what the SDK sends and reads in protobuf; `requests`: in JSON. [`check`]: both, for fuzzing.
-//! - `loss`: the losses by their names. `sequences`: what is trained on.
-//! - `calls`: order, repeats and results of calls.
+//! These modules need no model:
+//! - [`wire`] has the SDK's protobuf messages, and `requests` its JSON bodies. [`check`] parses
+//!   both for fuzzing.
+//! - `loss` maps loss names to objectives. `sequences` converts the SDK's training data.
+//! - `calls` orders and deduplicates calls, and stores their results.
 //!
-//! On a model and on disk:
-//! - `training`: an adapter in training, by `tina-trainer`. `store`: checkpoints.
-//! - `models`: each model's calls, made in their order; `record`: its steps, for `tina show`.
-//! - `samplers`: snapshots, and what is sampled from them.
-//! - `service`: what the API offers, by path; `listing`, `download`: of that, checkpoints; `server`: HTTP.
+//! These modules use the model or the disk:
+//! - `training` wraps `tina-trainer` for one LoRA adapter. `store` saves checkpoints.
+//! - `models` executes each model's calls in order. `record` logs its steps for `tina show`.
+//! - `samplers` generates completions from adapter snapshots.
+//! - `service` implements the API's operations, with `listing` and `download` for checkpoints.
+//!   `server` has the HTTP routes.
 
 mod calls;
 pub mod check;
@@ -39,6 +41,6 @@ pub use store::remove_snapshots;
 pub enum ServeError {
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error("{folder}: checkpoints can't be kept there: {source}")]
+    #[error("{folder}: can't store checkpoints in this folder: {source}")]
     Folder { folder: PathBuf, source: io::Error },
 }

@@ -31,7 +31,7 @@ impl Service {
         json!({"cursor": cursor(all.len()), "checkpoints": all})
     }
 
-    /// What a client has to know about a checkpoint to go on with it.
+    /// Returns the LoRA settings that a client needs to resume training from a checkpoint.
     pub(crate) fn weights_info(&self, place: &TinkerPath) -> Result<Value, HttpError> {
         let (weights, about) = self.store.read(place, false)?;
         let has = |module| weights.lora.target_modules.contains(&module);
@@ -54,7 +54,7 @@ impl Service {
         all.into_iter().map(one).collect()
     }
 
-    /// What its checkpoints say about a model.
+    /// Describes a training run, based on its latest checkpoint.
     fn run(&self, run: &str) -> Option<Value> {
         let (place, about, _) = self.store.checkpoints(run, now()).pop()?;
         let (weights, _) = self.store.read(&place, false).ok()?;

@@ -1,4 +1,4 @@
-//! The API's losses by their names, as the trainer has them ([`tina_trainer::loss`]).
+//! Maps the Tinker API's loss names to the trainer's losses ([`tina_trainer::loss`]).
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use tina_trainer::{
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct NamedLoss {
     pub(crate) loss: Loss,
-    /// The names of the inputs. Each has one value for each target.
+    /// The required keys of `loss_fn_inputs`. Each has one value per target token.
     pub(crate) inputs: &'static [&'static str],
 }
 
@@ -45,13 +45,13 @@ impl NamedLoss {
             }
             _ => {
                 return Err(format!(
-                    "there is no loss {name:?}; there are cross_entropy, importance_sampling, ppo, cispo, gspo, dro, \
-                     and forward_backward_custom for one of your own"
+                    "unknown loss {name:?}; use cross_entropy, importance_sampling, ppo, cispo, \
+                     gspo or dro, or forward_backward_custom for a custom loss"
                 ));
             }
         };
         if let Some(unknown) = left.first() {
-            return Err(format!("{name} has no constant {unknown:?}"));
+            return Err(format!("{name} has no loss_fn_config key {unknown:?}"));
         }
         Ok(Self {
             loss: Loss::new(objective, clip),

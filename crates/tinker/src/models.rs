@@ -1,5 +1,5 @@
-//! Runs the models in training. Each has a task that makes its calls in order. Only one pass is
-//! computed at a time, over all models.
+//! Executes training calls. Each model has a task that runs its calls in order, and only one pass
+//! runs at a time across all models.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,8 +22,8 @@ use crate::{
     wire,
 };
 
-/// How long calls wait for a missing one before them. A client sends the calls of a model one after
-/// the other. If one is missing, it failed before it was sent, and its caller knows that.
+/// How long queued calls wait for a missing earlier call. Clients send a model's calls in sequence,
+/// so a gap means that a call failed on the client, which already knows that.
 const MISSING_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) enum Operation {
         forward_only: bool,
     },
     Step(AdamParams),
-    /// Replaces the weights. With `optimiser` it replaces Adam's moments too.
+    /// Loads weights from a checkpoint. With `optimiser` it also loads Adam's moments.
     Load {
         place: TinkerPath,
         optimiser: bool,
@@ -48,14 +48,14 @@ pub(crate) enum Operation {
         sampler: String,
         about: CheckpointInfo,
     },
-    /// The client has got the reason already. The call only uses up its number.
+    /// A rejected call, whose error the client already has. It only consumes its sequence number.
     Refused(HttpError),
 }
 
-/// The call's number among those of the model, what to do, and the promise to answer.
+/// A call's sequence number, its operation, and the promise for its result.
 pub(crate) type QueuedCall = (u64, Operation, Promise);
 
-/// Makes a model and executes its calls, until nobody can send any more.
+/// Creates a model and executes its calls until the channel closes.
 pub(crate) async fn train(
     service: Arc<Service>,
     id: String,
@@ -104,7 +104,7 @@ pub(crate) async fn train(
             Some(number) => match timeout(MISSING_CALL_TIMEOUT, inbox.recv()).await {
                 Ok(call) => call,
                 Err(_) => {
-                    tracing::warn!(model = %id, number, "a call never came; later calls go on without it");
+                    tracing::warn!(model = %id, number, "a call never arrived; continuing with the later calls");
                     order.skip_missing();
                     continue;
                 }
@@ -115,19 +115,19 @@ pub(crate) async fn train(
         };
         if let Some((_, promise)) = order.push(number, (work, promise)) {
             promise.keep(Err(HttpError::refused(format!(
-                "call {number} was made, and its result isn't kept any more"
+                "call {number} was already processed, and its result has been evicted"
             ))));
         }
     }
 }
 
-/// Waits for its turn, then runs a long computation on a thread of its own.
+/// Acquires the training semaphore, then runs a long computation on a blocking thread.
 async fn compute<T: Send + 'static>(
     service: &Service,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpError> {
-    let turn = service.training.acquire().await;
-    let _turn = turn.map_err(HttpError::internal)?;
+    let permit = service.training.acquire().await;
+    let _permit = permit.map_err(HttpError::internal)?;
     let done = platform::run_blocking(work).await;
     done.map_err(HttpError::internal)
 }
@@ -155,11 +155,11 @@ impl Operation {
             }
             Self::Step(params) => {
                 let (update, metrics) = training.step(params)?;
-                let told = json!({"unclipped_grad_l2:mean": metrics.grad_norm});
+                let reported = json!({"unclipped_grad_l2:mean": metrics.grad_norm});
                 if metrics.tokens_trained > 0 {
                     record.step(update, metrics);
                 }
-                json!({"type": "optim_step", "metrics": told})
+                json!({"type": "optim_step", "metrics": reported})
             }
             Self::Load { place, optimiser } => {
                 let (weights, _) = service.store.read(&place, optimiser)?;
@@ -194,8 +194,8 @@ impl Operation {
     }
 }
 
-/// The log-probs in the form that the SDK reads: those of all sequences in a row, and the offset of
-/// each sequence.
+/// Encodes the log-probs as the SDK expects them: concatenated over all sequences, with each
+/// sequence's byte offset.
 fn reply(data: &[TrainingSequence], output: &Output) -> wire::ForwardBackwardOutput {
     let (mut bytes, mut offsets) = (Vec::new(), 0i64.to_le_bytes().to_vec());
     for logprobs in &output.logprobs {

@@ -1,4 +1,4 @@
-//! Writes a model's steps to a journal like that of any run, so that `tina show` can draw its
+//! Logs a model's optimizer steps to a run journal, so that `tina show` can plot its training
 //! curves.
 
 use std::{
@@ -13,7 +13,7 @@ use tina_run_state::{
 };
 use tokio::time::Instant;
 
-/// A model's journal. It only serves to show curves, so a model can do without.
+/// A model's journal. It is only used for plots, so training continues if it can't be written.
 #[derive(Debug)]
 pub(crate) struct StepJournal {
     folder: PathBuf,
@@ -41,8 +41,8 @@ impl StepJournal {
         }
     }
 
-    /// Records update `update`. If an older checkpoint was loaded, the count of steps goes on
-    /// nevertheless.
+    /// Records optimizer step `update`. The step number keeps increasing even after an older
+    /// checkpoint is loaded.
     pub(crate) fn step(&mut self, update: u64, metrics: StepMetrics) {
         let step = update.max(self.step + 1);
         self.step = step;
@@ -51,7 +51,7 @@ impl StepJournal {
             None => match begin(&self.folder, &self.config) {
                 Ok(journal) => self.journal.insert(journal),
                 Err(error) => {
-                    return tracing::warn!(%error, "this model's steps aren't written down");
+                    return tracing::warn!(%error, "can't open the journal, so this step isn't logged");
                 }
             },
         };
@@ -74,7 +74,7 @@ impl StepJournal {
 
 impl Drop for StepJournal {
     fn drop(&mut self) {
-        // Without this file the run counts as ended.
+        // Removing the address file marks the run as finished.
         let _ = fs::remove_file(self.folder.join(ADDRESS_FILE));
     }
 }

@@ -35,14 +35,15 @@ impl Default for LoraRequest {
     }
 }
 
-/// The model that a call is for, and the call's number among those of that model.
+/// The model that a call is for, and the call's sequence number within that model.
 #[derive(Deserialize)]
 pub(crate) struct ModelCall {
     pub(crate) model_id: String,
     pub(crate) seq_id: u64,
 }
 
-/// Makes a new model in a session, or replaces the weights of the model that [`ModelCall`] names.
+/// Creates a model from a checkpoint, or replaces the weights of the model that [`ModelCall`]
+/// names.
 #[derive(Deserialize)]
 pub(crate) struct LoadWeights {
     pub(crate) session_id: Option<String>,
@@ -77,13 +78,13 @@ pub(crate) struct CreateSampler {
     pub(crate) model_path: Option<String>,
 }
 
-/// What a client already knows about the samples of a sampler, or of one of its clones.
+/// A long poll for the finished sample requests of one sampling client.
 #[derive(Deserialize)]
 pub(crate) struct EndedSamples {
     pub(crate) target: Sampler,
     #[serde(default)]
     pub(crate) prev_cursor: u64,
-    /// How many seconds to wait for the next one.
+    /// How many seconds to wait for the next request to finish.
     pub(crate) timeout: Option<f64>,
 }
 

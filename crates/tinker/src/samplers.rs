@@ -1,5 +1,5 @@
-//! Snapshots of adapters, and samples from them. Each snapshot has an engine of its own, of the
-//! kind that training uses.
+//! Samples from adapter snapshots. Each snapshot has its own inference engine, the same kind that
+//! generates rollouts in training.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -22,11 +22,10 @@ use crate::{
     wire,
 };
 
-/// The most completions of one call.
+/// The limit of `num_samples` in one call.
 pub(crate) const MAX_SAMPLES: u32 = 1024;
 
-/// The first client of a sampler numbers its calls from 0. Its n-th clone begins at n times this
-/// number.
+/// A sampler's first client numbers its calls from 0, and its n-th clone from n times this value.
 const CLONE: u64 = 1_000_000_000;
 
 /// The body of `asample`.
@@ -53,7 +52,7 @@ struct ModelInput {
 
 #[derive(Debug, Deserialize)]
 struct Chunk {
-    /// Set if the prompt is text alone.
+    /// `None` if the chunk is an image or audio.
     #[serde(default)]
     tokens: Option<Vec<u32>>,
 }
@@ -78,32 +77,37 @@ enum Stop {
 }
 
 impl SampleRequest {
-    /// The checked prompt and sampling parameters.
+    /// Validates the request, and returns the prompt and the sampling parameters.
     pub(crate) fn plan(&self, service: &Service) -> Result<(Vec<u32>, SamplingParams), HttpError> {
         let refuse = |problem: String| Err(HttpError::refused(problem));
         let samples = self.num_samples;
         if !(1..=MAX_SAMPLES).contains(&samples) {
-            return refuse(format!("num_samples {samples}: 1 to {MAX_SAMPLES} go"));
+            return refuse(format!(
+                "num_samples is {samples}, expected 1 to {MAX_SAMPLES}"
+            ));
         }
         let mut prompt = Vec::new();
         for chunk in &self.prompt.chunks {
             match &chunk.tokens {
                 Some(tokens) => prompt.extend(tokens),
-                None => return refuse("images and sound are not supported by Tina".to_owned()),
+                None => return refuse("images and audio are not supported by Tina".to_owned()),
             }
         }
         let config = &service.served.format.text.config;
         let room = config.max_positions.saturating_sub(prompt.len()) as u32;
         if prompt.is_empty() || room == 0 {
             return refuse(format!(
-                "a prompt of {} tokens: the model's context is {}",
+                "the prompt has {} tokens; it must be non-empty and shorter than the model's \
+                 context of {}",
                 prompt.len(),
                 config.max_positions
             ));
         }
         let vocabulary = config.vocab_size;
         if let Some(id) = prompt.iter().find(|id| **id as usize >= vocabulary) {
-            return refuse(format!("token id {id} in a vocabulary of {vocabulary}"));
+            return refuse(format!(
+                "token id {id} is outside the vocabulary of {vocabulary} tokens"
+            ));
         }
         let request = &self.sampling_params;
         let ends = || service.served.format.text.stop_token_ids.clone();
@@ -117,7 +121,9 @@ impl SampleRequest {
             || stop_token_ids.len() > MAX_STOPS
             || stop.iter().any(String::is_empty)
         {
-            return refuse(format!("stop: {MAX_STOPS} at most, and none of them empty"));
+            return refuse(format!(
+                "stop may have at most {MAX_STOPS} entries, and none may be empty"
+            ));
         }
         let distribution = Distribution {
             temperature: request.temperature.unwrap_or(1.0),
@@ -140,7 +146,8 @@ impl SampleRequest {
         Ok((prompt, params))
     }
 
-    /// Without a seed, the same call on the same weights gives the same completions.
+    /// Derives the sampling RNG key. Even without a seed, the same call on the same weights gives
+    /// the same completions.
     fn key(&self, prompt: &[u32]) -> [u8; 32] {
         let mut key = Sha256::default();
         match self.sampling_params.seed {
@@ -209,8 +216,8 @@ impl Service {
         let folder = found.map(|sampler| sampler.folder.clone());
         folder.ok_or_else(|| {
             HttpError::refused(format!(
-                "there is no sampler {sampler}: its session is over, or {SNAPSHOTS} newer snapshots were made (a name \
-                 keeps one)"
+                "there is no sampler {sampler}: its session has ended, or {SNAPSHOTS} newer \
+                 snapshots replaced it (save with a name to keep one)"
             ))
         })
     }
@@ -221,7 +228,8 @@ impl Service {
         Ok(json!({"sampler_id": id, "base_model": self.names.first(), "model_path": sampler.path}))
     }
 
-    /// Gives another client of a sampler its number, from which the numbers of its calls follow.
+    /// Registers another client of a sampler, and returns the index that determines its sequence
+    /// numbers.
     pub(crate) fn join(&self, id: &str) -> Result<Value, HttpError> {
         let mut state = self.state();
         let sampler = state.samplers.get_mut(id).ok_or_else(|| no_sampler(id))?;
@@ -229,8 +237,8 @@ impl Service {
         Ok(json!({"type": "join_sampling_session", "client_counter": sampler.clones}))
     }
 
-    /// Which samples of a sampler have ended since the client last asked. This saves it from asking
-    /// for each one.
+    /// Lists the sample requests that have finished since the client's last poll, so that it
+    /// needn't poll each one.
     pub(crate) async fn ended_samples(&self, request: EndedSamples) -> Value {
         let prefix = format!("{}#", request.target.sampling_session_id);
         let is_its = |call: &str| {

@@ -1,17 +1,18 @@
-//! Sequences as the SDK sends them, turned into the trainer's.
+//! Converts the SDK's `Datum` to the trainer's [`TrainingSequence`].
 
 use tina_trainer::{PerToken, TrainingSequence, loss::Objective};
 
 use crate::{loss::NamedLoss, wire};
 
-/// The most targets in one row. There are several where a teacher's likeliest tokens are learnt.
+/// The limit of targets per position. Distillation from a teacher's top-k tokens uses more than
+/// one.
 const MAX_COLUMNS: usize = 64;
 
 pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequence, String> {
     let mut tokens = Vec::new();
     for chunk in &datum.model_input {
         let Some(text) = &chunk.encoded_text else {
-            return Err("images and sound are not supported by Tina".to_owned());
+            return Err("images and audio are not supported by Tina".to_owned());
         };
         let (ids, _) = text.tokens.as_chunks::<4>();
         tokens.extend(ids.iter().map(|id| u32::from_le_bytes(*id)));
@@ -25,14 +26,14 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
         if values.len() != tokens.len() * columns {
             let rows = values.len() / columns.max(1);
             return Err(format!(
-                "{name} has {rows} rows, the sequence {} tokens",
+                "{name} has {rows} rows, but the sequence has {} tokens",
                 tokens.len()
             ));
         }
         Ok((values, columns))
     };
     let (targets, columns) = read("target_tokens")?;
-    // An invalid id must stay invalid.
+    // A negative id must stay invalid, but the cast would turn it into 0.
     let id = |id: f64| if id < 0.0 { u32::MAX } else { id as u32 };
     let mut sequence = TrainingSequence {
         targets: Some(targets.into_iter().map(id).collect()),
@@ -41,7 +42,9 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
     for name in loss.inputs {
         let (values, own) = read(name)?;
         if own != columns {
-            return Err(format!("{name} has {own} columns, target_tokens {columns}"));
+            return Err(format!(
+                "{name} has {own} columns, but target_tokens has {columns}"
+            ));
         }
         let values = values.into_iter().map(|value| value as f32);
         match *name {
@@ -51,8 +54,8 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
             _ => sequence.ratio_mask = Some(values.map(|value| value != 0.0).collect()),
         }
     }
-    // The tokens of prompts have an advantage of 0, and their log-probs mean nothing. They must not
-    // be part of statistics.
+    // Prompt tokens have an advantage of 0 and meaningless log-probs, so mask them out of the
+    // statistics.
     if let PerToken::Each(advantages) = &sequence.advantage
         && !matches!(loss.loss.objective, Objective::Quadratic { .. })
     {

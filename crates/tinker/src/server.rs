@@ -25,16 +25,16 @@ use crate::{
     store::{SaveKind, TinkerPath, expiry},
 };
 
-/// The largest request. Clients send 5 MB at a time.
+/// The size limit of a request body. The SDK sends chunks of 5 MB.
 const MAX_BODY: usize = 64 << 20;
-/// How often the server looks for silent sessions.
+/// How often the server checks for idle sessions.
 const SESSION_CHECK: Duration = Duration::from_secs(60);
 
 type Api = State<Arc<Service>>;
 type Routes = Router<Arc<Service>>;
 
-/// Serves the API for as long as the process lives, and returns its URL. `token` is what callers
-/// have to show, with `tml-` before it.
+/// Serves the API until the process exits, and returns its URL. Clients must send `token`, prefixed
+/// with `tml-`, as their API key.
 pub async fn serve(
     host: Host,
     options: &ListenOptions,
@@ -61,7 +61,7 @@ pub async fn serve(
 fn router(service: Arc<Service>, admission: Admission) -> Router {
     let open = Router::new()
         .route("/healthz", show(|_| Ok(json!({"status": "ok"}))))
-        // This route needs no token, because its addresses are signed.
+        // This route needs no token, because its URLs are signed.
         .route("/download/{signature}/{*path}", get(download));
     let closed = sessions()
         .merge(models())
@@ -74,7 +74,7 @@ fn router(service: Arc<Service>, admission: Admission) -> Router {
     let closed = read_bodies(at(closed), MAX_BODY);
     let routes = guard(admission, at(open).fallback(elsewhere), closed);
     write_errors(routes, |error| {
-        // The SDK would repeat the request after a status of 500.
+        // The SDK retries after a 5xx status, so internal errors are reported as 404.
         let is_final = error.status < 500;
         let status = if is_final { error.status } else { 404 };
         let detail = json!({"detail": error.message});
@@ -82,7 +82,7 @@ fn router(service: Arc<Service>, admission: Admission) -> Router {
     })
 }
 
-// Each route has one line.
+// Formatting is disabled to keep each route on one line.
 #[rustfmt::skip]
 fn sessions() -> Routes {
     Router::new()
@@ -139,17 +139,17 @@ fn call(f: fn(&Arc<Service>, &[u8]) -> Json) -> MethodRouter<Arc<Service>> {
     post(async move |State(api): Api, body: Bytes| f(&api, &body).map(Reply::Json))
 }
 
-/// A GET route whose answer is JSON.
+/// A GET route with a JSON response.
 fn show(f: fn(&Service) -> Json) -> MethodRouter<Arc<Service>> {
     get(async move |State(api): Api| f(&api).map(Reply::Json))
 }
 
-/// A GET route whose path names what is asked for.
+/// A GET route with one path parameter and a JSON response.
 fn show_one(f: fn(&Service, &str) -> Json) -> MethodRouter<Arc<Service>> {
     get(async move |State(api): Api, Path(name): Path<String>| f(&api, &name).map(Reply::Json))
 }
 
-/// The SDK asks for this before anything else.
+/// The client settings, which the SDK requests before anything else.
 fn client_config() -> Value {
     json!({
         "parallel_fwdbwd_chunks": false,

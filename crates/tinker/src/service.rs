@@ -1,5 +1,5 @@
-//! The operations of the API: sessions, models, samplers and checkpoints. Those that take long are
-//! answered with the id of a call, and the client asks for its result later.
+//! The API's operations on sessions, models, samplers and checkpoints. Long-running operations
+//! return a request id, and the client polls for the result.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -33,25 +33,25 @@ use crate::{
 
 /// A session ends after this time without a request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many snapshots without a name a session keeps.
+/// How many unnamed snapshots a session keeps.
 pub(crate) const SNAPSHOTS: usize = 16;
-/// How long a request waits for a result before the client has to ask again.
+/// The timeout of a long poll, after which the client has to poll again.
 pub(crate) const POLL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct Host {
     /// The base model. Its adapters and sampling parameters aren't used.
     pub served: Served,
-    /// The model's source, which adapters name.
+    /// The model's source, which is recorded as the base model of saved adapters.
     pub source: ModelSource,
-    /// The names by which clients may ask for the model.
+    /// The `base_model` names that clients may use.
     pub names: Vec<String>,
     pub folder: PathBuf,
 }
 
 struct Session {
     last_seen: Instant,
-    /// Samplers without a name, oldest first.
+    /// The ids of the session's unnamed snapshots, oldest first.
     snapshots: VecDeque<String>,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Sampler {
     /// The folder of the adapter, or `None` for the base model.
     pub(crate) folder: Option<PathBuf>,
     pub(crate) path: Option<String>,
-    /// How many clients have joined the first one.
+    /// How many additional clients have joined this sampler.
     pub(crate) clones: u64,
 }
 
@@ -119,7 +119,7 @@ impl Service {
             )),
             Err(()) => Err(HttpError::new(
                 410,
-                format!("there is no call {id}, or its result isn't kept any more"),
+                format!("there is no call {id}, or its result has been evicted"),
             )),
         }
     }
@@ -150,7 +150,7 @@ impl Service {
     pub(crate) fn heartbeat(&self, id: &str) -> Result<Value, HttpError> {
         match self.state().sessions.get_mut(id) {
             Some(session) => session.last_seen = Instant::now(),
-            None => return Err(HttpError::new(410, format!("session {id} is over"))),
+            None => return Err(HttpError::new(410, format!("session {id} has ended"))),
         }
         Ok(json!({"type": "session_heartbeat"}))
     }
@@ -167,7 +167,7 @@ impl Service {
         self.end(&mut self.state(), id);
     }
 
-    /// Frees what a session holds. Its checkpoints stay.
+    /// Frees a session's models and samplers. Its checkpoints stay on disk.
     fn end(&self, state: &mut State, id: &str) {
         let Some(session) = state.sessions.remove(id) else {
             return;
@@ -227,7 +227,7 @@ impl Service {
         self.begin(session, number, lora, Some(&request.path), make)
     }
 
-    /// Begins a model. Its name is the one that the client expects.
+    /// Starts the task of a new model. The model id has the format that the SDK expects.
     fn begin(
         self: &Arc<Self>,
         session: &str,
@@ -268,8 +268,8 @@ impl Service {
         }))
     }
 
-    /// Passes a call to its model, once. A refused call is passed on too: it uses up its number,
-    /// and without it the model would wait before it makes later calls.
+    /// Forwards a call to its model's task, unless it is a duplicate. Rejected calls are forwarded
+    /// too, because later calls would otherwise wait for their sequence number.
     fn send(
         &self,
         call: &ModelCall,
@@ -349,8 +349,7 @@ impl Service {
         }
     }
 
-    /// Makes a sampler from a snapshot. If there is a sampler with this name, it gets the new
-    /// weights.
+    /// Creates a sampler from a snapshot, replacing any sampler with the same name.
     pub(crate) fn add_snapshot(&self, name: &str, folder: PathBuf) {
         let state = &mut *self.state();
         let sampler = Sampler {
@@ -400,7 +399,8 @@ impl Service {
 
     pub(crate) fn sample(self: &Arc<Self>, ask: SampleRequest) -> Result<Value, HttpError> {
         let call = format!("{}#{}", ask.sampling_session_id, ask.seq_id);
-        // More samples are refused in the call's result, so they must not take memory here.
+        // An excessive `num_samples` is only rejected later, so cap it here to bound the
+        // allocation.
         let samples = (0..ask.num_samples.min(MAX_SAMPLES)).map(|at| format!("{call}-{at}"));
         let reply = json!({"request_id": call, "sample_sequence_ids": samples.collect::<Vec<_>>()});
         self.adapter_of(&ask.sampling_session_id)?;
@@ -416,7 +416,7 @@ impl Service {
 }
 
 fn no_model(id: &str) -> HttpError {
-    let why = "its session is over, or it failed; load_weights goes on";
+    let why = "its session has ended, or it failed; resume from a checkpoint with load_weights";
     HttpError::new(404, format!("there is no model {id}: {why}"))
 }
 
@@ -424,8 +424,8 @@ fn drop_snapshot(state: &mut State, name: &str) {
     let sampler = state.samplers.remove(name);
     let folder = sampler.and_then(|sampler| sampler.folder);
     let is_used = state.samplers.values().any(|other| other.folder == folder);
-    if let Some(folder) = folder.filter(|_| !is_used) {
-        // Engines keep what they have read, so the folder can go.
+    if !is_used && let Some(folder) = folder {
+        // Engines have already loaded the adapter into memory, so the folder can be deleted.
         let _ = fs::remove_dir_all(folder);
     }
 }

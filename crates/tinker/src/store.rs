@@ -1,5 +1,5 @@
-//! Checkpoints on disk, under the names that the API gives them: `tinker://RUN/weights/NAME` is the folder
-//! `RUN/weights/NAME`, an adapter in PEFT's format with Adam's moments beside it.
+//! Stores checkpoints on disk. `tinker://RUN/weights/NAME` is the folder `RUN/weights/NAME`, which
+//! has an adapter in PEFT format and the optimizer state.
 
 use std::{
     fmt, fs, io,
@@ -19,12 +19,12 @@ use tina_trainer::SavedTrainer;
 
 const MOMENTS: &str = "optimizer.safetensors";
 const ABOUT: &str = "checkpoint.json";
-/// The folder of snapshots without a name.
+/// The folder of unnamed snapshots.
 const SNAPSHOTS: &str = ".snapshots";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SaveKind {
-    /// Training goes on from it, so it has Adam's moments too.
+    /// A checkpoint for resuming training, which includes the optimizer state.
     Training,
     Sampler,
     External,
@@ -43,7 +43,8 @@ impl SaveKind {
         }
     }
 
-    /// The name of this kind in lists, and the call that saves such a checkpoint.
+    /// Returns the `checkpoint_type` in listings, and the name of the API call that saves this kind
+    /// of checkpoint.
     pub(crate) fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Training => ("training", "save_weights"),
@@ -68,7 +69,7 @@ pub(crate) struct TinkerPath {
     pub(crate) name: String,
 }
 
-/// What is written beside the weights.
+/// The contents of `checkpoint.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CheckpointInfo {
     pub(crate) base_model: String,
@@ -93,12 +94,13 @@ impl TinkerPath {
             .find(|known| known.folder() == kind)
         else {
             return Err(HttpError::refused(format!(
-                "{kind:?}: checkpoints are weights, sampler_weights or external_weights"
+                "{kind:?}: the checkpoint type must be weights, sampler_weights or external_weights"
             )));
         };
         if !is_name(run) || !is_name(name) {
             let problem = format!(
-                "{name:?}: a checkpoint's name has letters, digits and -_.:=+@, 128 at most"
+                "{name:?}: a checkpoint's name must have 1 to 128 characters from letters, digits \
+                 and -_.:=+@"
             );
             return Err(HttpError::refused(problem));
         }
@@ -127,7 +129,7 @@ impl FromStr for TinkerPath {
         match parts.as_deref() {
             Some([run, kind, name]) => Self::checked(run, kind, name),
             _ => Err(HttpError::refused(format!(
-                "{path:?} is no tinker://RUN/weights/NAME"
+                "{path:?} is not a path of the form tinker://RUN/weights/NAME"
             ))),
         }
     }
@@ -142,15 +144,15 @@ pub(crate) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Opens the folder of checkpoints, whose adapters are for the model of `source`. Snapshots of
-    /// an earlier process are removed.
+    /// Opens the folder of checkpoints for the base model `source`, and removes the snapshots of
+    /// earlier processes.
     pub(crate) fn open(
         folder: &Path,
         source: ModelSource,
         architecture: Architecture,
     ) -> io::Result<Self> {
-        // The path must be absolute, because the process may change its folder before engines read
-        // from it.
+        // The path must be absolute, because the working directory may change before an engine
+        // reads from it.
         let folder = std::path::absolute(folder)?;
         remove_snapshots(&folder)?;
         for run in names(&folder) {
@@ -169,7 +171,8 @@ impl Checkpoints {
         self.folder.join(run)
     }
 
-    /// The config in a run's folder. It has only the keys that are known here.
+    /// Builds the config file for a run's folder. It has only the run name, the model and the LoRA
+    /// settings.
     pub(crate) fn config(&self, run: &str, lora: &LoraConfig) -> Result<String, HttpError> {
         let config = RunConfig::of_adapter(run, &self.source.to_string(), lora);
         Ok(config.map_err(HttpError::internal)?.to_toml())
@@ -184,7 +187,7 @@ impl Checkpoints {
         self.folder.join(SNAPSHOTS).join(digest)
     }
 
-    /// Writes a checkpoint completely or not at all.
+    /// Writes a checkpoint atomically.
     pub(crate) fn write(
         &self,
         folder: &Path,
@@ -213,7 +216,8 @@ impl Checkpoints {
         })
     }
 
-    /// Reads a checkpoint. With `optimiser` it must have Adam's moments, which are read too.
+    /// Reads a checkpoint. With `optimiser` it also reads Adam's moments, and fails if they are
+    /// missing.
     pub(crate) fn read(
         &self,
         place: &TinkerPath,
@@ -297,8 +301,7 @@ impl Checkpoints {
     }
 }
 
-/// Removes the snapshots from which samplers without a name were made. No server may still use
-/// them.
+/// Removes all unnamed snapshots. No server may be using them.
 pub fn remove_snapshots(folder: &Path) -> io::Result<()> {
     remove_folder(&folder.join(SNAPSHOTS))
 }

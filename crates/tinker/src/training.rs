@@ -1,4 +1,4 @@
-//! A model in training, around the trainer. It also makes the metrics for the run's record.
+//! Wraps the trainer for one Tinker model, and collects the metrics of its steps.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use tina_trainer::{
     loss::LossStats,
 };
 
-/// How many copies of an adapter training needs: packed in two ways, gradients, and moments old and
-/// new.
+/// The memory that training needs, in copies of the adapter: two packed layouts, the gradients, and
+/// Adam's old and new moments.
 const COPIES: usize = 9;
 
 #[derive(Clone, Copy, Debug, PartialEq, serde::Deserialize)]
@@ -51,7 +51,7 @@ impl From<AdamParams> for AdamW {
     }
 }
 
-/// Clients can do something about some errors. These are refusals.
+/// Maps errors that the client can fix to status 400, and all others to internal errors.
 fn explain(error: TrainError) -> HttpError {
     match error {
         TrainError::Sequence { index, problem } => {
@@ -69,12 +69,12 @@ fn explain(error: TrainError) -> HttpError {
 
 pub(crate) struct TrainingRun {
     trainer: Trainer,
-    /// Sums over the tokens since the last step.
+    /// Loss statistics, summed over the tokens since the last optimizer step.
     stats: LossStats,
 }
 
 impl TrainingRun {
-    /// Begins with a new adapter.
+    /// Starts training a freshly initialized adapter.
     pub(crate) fn new(
         decoder: Arc<Decoder>,
         lora: &LoraConfig,
@@ -97,13 +97,13 @@ impl TrainingRun {
         })
     }
 
-    /// Continues with the weights of a checkpoint, and with its optimiser if that was read.
+    /// Loads a checkpoint's weights, and its optimizer state if `saved` has one.
     pub(crate) fn replace(&mut self, saved: &SavedTrainer) -> Result<(), HttpError> {
         let (own, other) = (self.lora(), &saved.lora);
         if (own.rank, &own.target_modules) != (other.rank, &other.target_modules) {
             return Err(HttpError::refused(format!(
-                "the checkpoint's adapter has rank {} or other layers than this model's, whose rank is {}; \
-                 create_training_client_from_state makes a model of it",
+                "the checkpoint's adapter (rank {}) differs in rank or target modules from this \
+                 model's (rank {}); load it with create_training_client_from_state",
                 other.rank, own.rank
             )));
         }
@@ -116,7 +116,8 @@ impl TrainingRun {
         self.trainer.adapter().config()
     }
 
-    /// Makes a checkpoint. One to sample from doesn't need the optimiser.
+    /// Serializes the adapter, and the optimizer state if `optimiser` is set. Sampling doesn't need
+    /// that state.
     pub(crate) fn save(&self, optimiser: bool) -> Result<SavedTrainer, HttpError> {
         if optimiser {
             return self.trainer.save().map_err(explain);
@@ -128,8 +129,8 @@ impl TrainingRun {
         })
     }
 
-    /// Computes loss and log-probs of sequences. Unless `forward_only` is set, it adds their
-    /// gradient to that of the next step.
+    /// Computes the loss and log-probs of the sequences. Unless `forward_only` is set, it also
+    /// accumulates their gradients for the next optimizer step (gradient accumulation).
     pub(crate) fn forward_backward(
         &mut self,
         data: &[TrainingSequence],
@@ -145,8 +146,8 @@ impl TrainingRun {
         Ok(output)
     }
 
-    /// Updates the adapter with the gradients since the last update. Returns the number of the
-    /// update and its metrics. If no token counted, nothing changes.
+    /// Applies the accumulated gradients, and returns the step number and its metrics. It does
+    /// nothing if no token contributed to the loss.
     pub(crate) fn step(&mut self, params: AdamParams) -> Result<(u64, StepMetrics), HttpError> {
         let stats = std::mem::take(&mut self.stats);
         if stats.tokens == 0 {
@@ -170,7 +171,8 @@ fn check_memory(decoder: &Decoder, lora: &LoraConfig) -> Result<(), HttpError> {
     let bytes = COPIES * 4 * lora.parameter_count(decoder.config());
     match decoder.available_bytes() {
         Some(room) if room < bytes => Err(HttpError::refused(format!(
-            "training a model of rank {} takes {} MB, and {} are free: end another session, or take a lower rank",
+            "training an adapter of rank {} needs {} MB, but only {} MB are free: end another \
+             session, or use a lower rank",
             lora.rank,
             bytes / 1_000_000,
             room / 1_000_000

@@ -1,4 +1,5 @@
-//! What the SDK sends and reads in protobuf (package `tinker_public`, numbers as its wheel has them), and tensors in it.
+//! The SDK's protobuf messages and tensor encoding. Field numbers are those of the `tinker_public`
+//! package in the SDK's wheel.
 
 use std::collections::HashMap;
 
@@ -13,27 +14,27 @@ use crate::loss::NamedLoss;
 pub struct ForwardBackwardRequest {
     #[prost(string, tag = "1")]
     pub model_id: String,
-    /// The call's number among those of the model.
+    /// The call's sequence number within its model.
     #[prost(int32, tag = "2")]
     pub seq_id: i32,
     #[prost(message, repeated, tag = "3")]
     pub data: Vec<Datum>,
     #[prost(string, tag = "4")]
     pub loss_fn: String,
-    /// An older copy of `loss_fn_config_v2`.
+    /// The legacy version of `loss_fn_config_v2`.
     #[prost(map = "string, double", tag = "5")]
     pub loss_fn_config: HashMap<String, f64>,
     /// The client wants log-probs, but no gradient.
     #[prost(bool, tag = "6")]
     pub forward_only: bool,
-    /// The constants of the loss, by name.
+    /// The hyperparameters of the loss, by name.
     #[prost(map = "string, message", tag = "7")]
     pub loss_fn_config_v2: HashMap<String, Setting>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Setting {
-    /// Missing if the value is a text.
+    /// `None` if the value is a string.
     #[prost(double, optional, tag = "1")]
     pub number: Option<f64>,
 }
@@ -51,7 +52,7 @@ pub struct Datum {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Chunk {
-    /// Missing if the chunk is an image or a sound.
+    /// `None` if the chunk is an image or audio.
     #[prost(message, optional, tag = "1")]
     pub encoded_text: Option<EncodedText>,
 }
@@ -69,10 +70,10 @@ pub struct EncodedText {
 pub struct Tensor {
     #[prost(bytes = "vec", optional, tag = "1")]
     pub dense: Option<Vec<u8>>,
-    /// Stands in place of `dense`. It has the values that aren't 0, by rows.
+    /// The nonzero values in CSR format, as an alternative to `dense`.
     #[prost(message, optional, tag = "2")]
     pub sparse_csr: Option<SparseCsr>,
-    /// 1 f32, 2 i64, 3 i32, 4 bf16.
+    /// The element type: 1 is f32, 2 is i64, 3 is i32 and 4 is bf16.
     #[prost(int32, tag = "3")]
     pub dtype: i32,
     /// `[N]` or `[N, K]`.
@@ -140,14 +141,14 @@ pub struct SampleResponse {
     /// One f32 for each token of the prompt. NaN means that there is none, as for the first token.
     #[prost(bytes = "vec", optional, tag = "2")]
     pub prompt_logprobs: Option<Vec<u8>>,
-    /// The likeliest tokens at each place of the prompt.
+    /// The top-k log-probs at each position of the prompt.
     #[prost(message, optional, tag = "3")]
     pub topk_prompt_logprobs: Option<TopkLogprobs>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct SampledSequence {
-    /// 0 means an end token or a stop text, and 1 the length limit.
+    /// 0 means a stop token or stop string, and 1 means the length limit.
     #[prost(int32, tag = "1")]
     pub stop_reason: i32,
     /// The tokens as i32.
@@ -156,12 +157,12 @@ pub struct SampledSequence {
     /// The log-probs as f32.
     #[prost(bytes = "vec", optional, tag = "3")]
     pub logprobs: Option<Vec<u8>>,
-    /// The likeliest tokens at each place.
+    /// The top-k log-probs at each position of the completion.
     #[prost(message, optional, tag = "4")]
     pub topk_sampled_logprobs: Option<TopkLogprobs>,
 }
 
-/// The likeliest tokens at each place, in `length` x `k` cells.
+/// The top-k tokens and log-probs at each position, as `length` × `k` matrices.
 #[derive(Clone, PartialEq, Message)]
 pub struct TopkLogprobs {
     /// The tokens as i32. Empty cells have 0.
@@ -182,7 +183,7 @@ impl ForwardBackwardRequest {
         for (name, setting) in &self.loss_fn_config_v2 {
             let Some(value) = setting.number else {
                 return Err(HttpError::refused(format!(
-                    "loss_fn_config: {name} is no number"
+                    "loss_fn_config: {name} is not a number"
                 )));
             };
             constants.insert(name.clone(), value);
@@ -207,7 +208,10 @@ fn numbers<const N: usize>(
 ) -> Result<Vec<f64>, String> {
     let (values, rest) = bytes.as_chunks::<N>();
     if !rest.is_empty() {
-        return Err(format!("{} bytes for values of {N}", bytes.len()));
+        return Err(format!(
+            "{} bytes are not a multiple of the element size {N}",
+            bytes.len()
+        ));
     }
     Ok(values.iter().map(|value| read(*value)).collect())
 }
@@ -220,11 +224,13 @@ impl Tensor {
     /// Rows and columns. The shape `[N]` counts as `[N, 1]`.
     fn size(&self) -> Result<(usize, usize), String> {
         let shape = &self.shape;
-        let of = |size: i64| usize::try_from(size).map_err(|_| format!("a shape of {shape:?}"));
+        let of = |size: i64| usize::try_from(size).map_err(|_| format!("invalid shape {shape:?}"));
         match shape[..] {
             [rows] => Ok((of(rows)?, 1)),
             [rows, columns] => Ok((of(rows)?, of(columns)?)),
-            _ => Err(format!("a shape of {shape:?}; [N] and [N, K] are served")),
+            _ => Err(format!(
+                "unsupported shape {shape:?}; expected [N] or [N, K]"
+            )),
         }
     }
 
@@ -234,17 +240,19 @@ impl Tensor {
             2 => indices(bytes),
             3 => numbers(bytes, |value| i32::from_le_bytes(value).into()),
             4 => numbers(bytes, |value| bf16::from_le_bytes(value).into()),
-            other => Err(format!("values of type {other}")),
+            other => Err(format!("unsupported element type {other}")),
         }
     }
 
-    /// The values, row by row, and the number of columns. `most` limits the number of values, so
-    /// that a few bytes can't take much memory.
+    /// Returns the values in row-major order, and the number of columns. `most` limits the number
+    /// of values, so that a small sparse tensor can't cause a huge allocation.
     pub(crate) fn read(&self, most: usize) -> Result<(Vec<f64>, usize), String> {
         let shape = &self.shape;
         let (rows, columns) = self.size()?;
         let size = rows.checked_mul(columns).filter(|size| *size <= most);
-        let size = size.ok_or_else(|| format!("a shape of {shape:?}: {most} values at most"))?;
+        let size = size.ok_or_else(|| {
+            format!("shape {shape:?} is too large: at most {most} values are allowed")
+        })?;
         let values = match (&self.dense, &self.sparse_csr) {
             (None, None) => Vec::new(),
             (Some(bytes), _) => self.values(bytes)?,
@@ -258,14 +266,17 @@ impl Tensor {
                             .get(at)
                             .filter(|at| (0.0..columns as f64).contains(at));
                         let cell = column.and_then(|at| all.get_mut(row * columns + *at as usize));
-                        *cell.ok_or("a sparse tensor's index lies outside")? = values[at];
+                        *cell.ok_or("a sparse tensor's index is out of bounds")? = values[at];
                     }
                 }
                 all
             }
         };
         if values.len() != size {
-            return Err(format!("{} values for a shape of {shape:?}", values.len()));
+            return Err(format!(
+                "{} values don't match the shape {shape:?}",
+                values.len()
+            ));
         }
         Ok((values, columns))
     }

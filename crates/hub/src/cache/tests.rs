@@ -9,14 +9,14 @@ fn cache(folder: &Path) -> Cache {
     }
 }
 
-/// The Hub's answer for a file with these contents.
+/// The metadata that the Hub would return for a file with these contents.
 fn found(contents: &[u8]) -> FileMetadata {
     let digest = ring::digest::digest(&SHA256, contents);
     let etag = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));
     FileMetadata::named(etag.collect())
 }
 
-/// Some file systems don't tell the other machines that share the cache of a lock.
+/// On some shared file systems, locks don't work across machines.
 #[test]
 fn several_may_fetch_the_same_at_once_without_a_lock() {
     let folder = tempfile::tempdir().unwrap();
@@ -88,7 +88,8 @@ fn a_damaged_beginning_is_not_gone_on_from_twice() {
     fetch().unwrap();
 }
 
-/// `printf 'blob 4\0tiny' | sha256sum`: Git's name for a file in a repository whose hashes are SHA-256.
+/// The ETag is the file's Git object id in a SHA-256 repository: `printf 'blob 4\0tiny' |
+/// sha256sum`.
 #[test]
 fn a_small_file_may_have_gits_name() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Uploads to a stand-in for the Hub and its store, on loopback.
+//! Tests uploads against a mock of the Hub and its LFS storage on loopback.
 
 use std::{
     io::{BufRead, BufReader, Write as _},
@@ -8,7 +8,7 @@ use std::{
 
 use super::*;
 
-/// A request: method and path, the token that came with it, and its body.
+/// A request that the mock server received. `line` has its method and path.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) line: String,
@@ -25,8 +25,7 @@ impl Request {
 
 type Log = Arc<Mutex<Vec<Request>>>;
 
-/// Answers until the test is over. `known` says whether the repository and its large file are there
-/// already.
+/// Starts a mock Hub. `known` says whether the repository and its LFS files already exist.
 fn hub(known: bool) -> (String, Log) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -68,7 +67,7 @@ pub(crate) fn read(stream: &TcpStream) -> Option<Request> {
             "authorization" => token = Some(value.to_owned()),
             "content-type" => kind = value.to_owned(),
             "content-length" => size = value.parse().unwrap(),
-            // The Hub's store takes nothing of unknown length.
+            // The Hub's LFS storage doesn't accept chunked transfer encoding.
             "transfer-encoding" => panic!("{value}"),
             _ => {}
         }
@@ -94,7 +93,7 @@ fn response(
     match request.line.as_str() {
         "POST /api/repos/create" if known => ("409 Conflict", String::new(), String::new()),
         "POST /api/repos/create" => fine(json!({"url": format!("{hub}/acme/tiny")})),
-        // Once out of order, as it may be.
+        // Fail once, to test the retry.
         "POST /api/models/acme/tiny/preupload/main" if earlier == 1 => {
             ("503 Service Unavailable", String::new(), String::new())
         }
@@ -119,7 +118,7 @@ fn response(
                     object["size"].as_u64().unwrap(),
                 );
                 let verify = json!({"href": format!("{hub}/verify")});
-                // The store is another place than the Hub.
+                // LFS storage has a different host name than the Hub.
                 let store = hub.replace("127.0.0.1", "localhost");
                 let upload = match size {
                     0..=1000 => json!({"href": format!("{store}/whole")}),
@@ -154,7 +153,7 @@ fn response(
     }
 }
 
-/// Three files, of which two are large.
+/// Creates three files, two of which need Git LFS.
 fn files(folder: &Path) -> Vec<(String, PathBuf)> {
     let long: Vec<u8> = (0..2500u32).map(|at| (at % 251) as u8).collect();
     [
@@ -236,7 +235,7 @@ fn files_are_stored_and_named_by_one_commit() {
         commit[1]["value"],
         json!({"content": "IyBUaW55Cg==", "path": "README.md", "encoding": "base64"})
     );
-    // Of `abc`.
+    // This is the SHA-256 of `abc`.
     let oid = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     let small = json!({"path": "small.safetensors", "algo": "sha256", "oid": oid, "size": 3});
     assert_eq!(
@@ -252,7 +251,7 @@ fn what_the_hub_has_is_not_sent_again() {
     let client = client(&endpoint, "acme/tiny", Some("sesame"));
     upload_by(&client, &files(folder.path()), false, "Again").unwrap();
     let log = log.lock().unwrap();
-    // An organisation may have its new repositories private unless told otherwise.
+    // The visibility is omitted, because an organisation may default to private repositories.
     assert_eq!(log[0].json().get("visibility"), None);
     assert!(
         log.iter().all(|request| !request.line.starts_with("PUT")),
@@ -281,6 +280,6 @@ fn who_may_not_write_is_told_what_to_do() {
     );
     assert!(log.lock().unwrap().is_empty());
     let error = upload("acme/other", Some("sesame"));
-    assert!(error.contains("may not write there"), "{error}");
+    assert!(error.contains("has no write access"), "{error}");
     assert!(error.contains("you are no member of acme"), "{error}");
 }

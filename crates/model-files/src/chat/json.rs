@@ -1,9 +1,9 @@
-//! The `tojson` of chat templates: Python's `json.dumps`, as `transformers` has it.
+//! The `tojson` filter of chat templates, which matches Python's `json.dumps` as in `transformers`.
 
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind};
 
-/// The deepest nesting that is written. Deeper values are refused.
+/// Values that are nested more deeply are rejected.
 const MAX_DEPTH: usize = 64;
 
 /// The arguments of `json.dumps`.
@@ -54,7 +54,7 @@ impl Style {
         }
         match value.kind() {
             ValueKind::Undefined | ValueKind::None => out.push_str("null"),
-            // `Display` writes booleans as Python's `str` does, with a capital.
+            // `Display` would capitalize booleans, as Python's `str` does.
             ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
             ValueKind::Number if value.is_integer() => out.push_str(&value.to_string()),
             ValueKind::Number => out.push_str(&float(f64::try_from(value.clone())?)),
@@ -76,7 +76,7 @@ impl Style {
                     self.write(out, &value.get_item(key)?, depth + 1)
                 })?;
             }
-            other => return Err(invalid(format!("a value of kind {other}"))),
+            other => return Err(invalid(format!("can't serialize a value of type {other}"))),
         }
         Ok(())
     }
@@ -133,7 +133,7 @@ fn float(value: f64) -> String {
 mod tests {
     use minijinja::{Environment, context};
 
-    /// The filter's answer for a value that is written as in Python.
+    /// Evaluates a Jinja expression that uses the `tojson` filter.
     fn dumped(expression: &str) -> String {
         let mut environment = Environment::new();
         environment.add_filter("tojson", super::dumps);

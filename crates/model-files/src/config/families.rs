@@ -1,7 +1,7 @@
-//! The decoder families that Tina runs.
+//! The model architectures that Tina supports.
 //!
-//! One decoder computes all of them. A [`Family`] says which parts its models have; `config.json` says how large they
-//! are.
+//! One decoder implementation runs all of them. A [`Family`] describes an architecture's components
+//! and defaults, and `config.json` gives the sizes.
 
 use itertools::Itertools as _;
 
@@ -15,29 +15,31 @@ pub enum Architecture {
     Llama,
     /// Qwen2, Qwen2.5 and DeepSeek-R1-Distill-Qwen, with biases on queries, keys and values.
     Qwen2,
-    /// Qwen3 without experts, with norms on each head's queries and keys.
+    /// Dense Qwen3, with QK norm.
     Qwen3,
-    /// SmolLM3, where every fourth layer is not rotated.
+    /// SmolLM3, where every fourth layer has no RoPE (NoPE).
     SmolLm3,
-    /// Mistral 7B from v0.2 on, and others without a sliding window. They compute what a Llama does.
+    /// Mistral 7B from v0.2 on, and others without a sliding window. They are equivalent to Llama.
     Mistral,
-    /// Ministral 3, where queries grow with their position.
+    /// Ministral 3, which scales queries by their position.
     Ministral3,
-    /// Ministral 3 with its image encoder, as the Hub has it. Tina doesn't load the encoder.
+    /// Ministral 3 with its vision encoder, as published on the Hub. Tina doesn't load the encoder.
     Mistral3,
-    /// Phi-4-mini, which rotates a part of each head. Queries, keys and values are one matrix, and so are gate and up.
+    /// Phi-4-mini, with partial RoPE and fused QKV and gate/up projections.
     Phi3,
     /// Granite 3, with four multipliers.
     Granite,
-    /// Granite 4 without recurrent layers and experts: a Granite 3 that stores the MLP's gate and up as one matrix.
+    /// Granite 4 without Mamba layers or experts. It equals Granite 3 with a fused gate/up
+    /// projection.
     GraniteHybrid,
-    /// Qwen3.5 with its image encoder, as the Hub has it. Tina doesn't load the encoder.
+    /// Qwen3.5 with its vision encoder, as published on the Hub. Tina doesn't load the encoder.
     Qwen35,
     /// Qwen3.5, with gated attention in every fourth layer and gated delta nets in the others.
     Qwen35Text,
     /// LFM2 and LFM2.5, with short convolutions in most layers.
     Lfm2,
-    /// Gemma 3 without images. Five of six layers have a sliding window, and norms stand before and after each part.
+    /// Text-only Gemma 3. Five of every six layers use sliding-window attention, and attention and
+    /// MLP have norms both before and after them.
     Gemma3,
 }
 
@@ -50,23 +52,25 @@ pub struct Family {
     pub class: &'static str,
     /// `general.architecture` in a GGUF file, or `None` if Tina neither reads nor writes such files.
     pub gguf: Option<&'static str>,
-    /// Whether llama.cpp rotates neighbouring values of a head instead of its halves, and stores q and k in that order.
+    /// Whether llama.cpp uses interleaved RoPE instead of half-split RoPE, and permutes the rows of
+    /// q and k to match.
     pub interleaved: bool,
-    /// `max_position_embeddings` where `config.json` leaves it out.
+    /// The default of `max_position_embeddings`.
     pub max_positions: usize,
-    /// Every so many layers one isn't rotated. `no_rope_layer_interval` of `config.json` overrides it.
+    /// Every n-th layer has no RoPE. `no_rope_layer_interval` in `config.json` overrides this
+    /// value.
     pub unrotated_interval: Option<usize>,
-    /// `tie_word_embeddings` where `config.json` leaves it out.
+    /// The default of `tie_word_embeddings`.
     pub tied_embeddings: bool,
-    /// `rms_norm_eps` where `config.json` leaves it out.
+    /// The default of `rms_norm_eps`.
     pub rms_eps: f32,
-    /// `rope_theta` where `config.json` leaves it out.
+    /// The default of `rope_theta`.
     pub rope_theta: f32,
     pub names: Names,
 }
 
 impl Family {
-    /// The layers that aren't rotated, unless the model's files say otherwise; `layers` is the number of all layers.
+    /// The indices of the layers that have no RoPE by default, in a model with `layers` layers.
     pub fn unrotated_layers(&self, layers: usize) -> Vec<usize> {
         let last = |interval| (0..layers).skip(interval - 1).step_by(interval).collect();
         self.unrotated_interval.map_or_else(Vec::new, last)
@@ -214,17 +218,21 @@ pub const FAMILIES: [Family; 14] = [
     },
 ];
 
-/// Families that people ask for and that Tina doesn't run: how their `model_type` begins, what they need, and a model
-/// of about the same size that runs.
+/// Popular architectures that Tina doesn't support. Each entry has the `model_type` prefix, the
+/// missing feature, and a supported model of about the same size.
 const MISSING: [(&str, &str, &str); 5] = [
     ("qwen3_5_moe", "mixtures of experts", "Qwen/Qwen3.5-4B"),
     ("qwen3_next", "mixtures of experts", "Qwen/Qwen3.5-4B"),
     (
         "gemma",
-        "softcaps, images or embeddings a layer",
+        "logit softcapping, vision or per-layer embeddings",
         "google/gemma-3-1b-it",
     ),
-    ("lfm", "experts, images or windows", "LiquidAI/LFM2-1.2B"),
+    (
+        "lfm",
+        "mixtures of experts, vision or sliding windows",
+        "LiquidAI/LFM2-1.2B",
+    ),
     ("qwen3_moe", "mixtures of experts", "Qwen/Qwen3-4B"),
 ];
 
@@ -237,7 +245,7 @@ impl Architecture {
     /// Finds the architecture of a `config.json` by its `model_type`.
     ///
     /// # Errors
-    /// When Tina doesn't run that architecture; the error names those that it runs.
+    /// Fails if the architecture isn't supported. The error lists the supported ones.
     pub fn from_model_type(model_type: &str) -> Result<Self> {
         Self::find(model_type, |family| Some(family.model_type))
     }
@@ -254,18 +262,21 @@ impl Architecture {
         if let Some((_, part, nearest)) = MISSING.iter().find(|(start, ..)| name.starts_with(start))
         {
             return unsupported(format!(
-                "architecture `{name}`, which needs {part}; the nearest model that runs is hf:{nearest}"
+                "architecture `{name}`, which needs {part}; the closest supported model is \
+                 hf:{nearest}"
             ));
         }
         let known = FAMILIES.iter().filter_map(own).dedup().join(", ");
-        unsupported(format!("architecture `{name}`; served are {known}"))
+        unsupported(format!(
+            "architecture `{name}`; supported architectures: {known}"
+        ))
     }
 
     pub(crate) fn is_qwen35(self) -> bool {
         matches!(self, Self::Qwen35 | Self::Qwen35Text)
     }
 
-    /// Whether each head's q and k pass an RMS norm of their own.
+    /// Whether each head's q and k go through an RMSNorm (QK norm).
     pub(crate) fn has_qk_norm(self) -> bool {
         self.is_qwen35() || matches!(self, Self::Qwen3 | Self::Lfm2 | Self::Gemma3)
     }
@@ -279,26 +290,26 @@ impl Architecture {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct QueryScaling {
     pub beta: f32,
-    /// The context that the model was first trained on.
+    /// The context length of the model before it was extended.
     pub original_max_positions: usize,
 }
 
 impl QueryScaling {
-    /// The factor on the queries of a position.
+    /// The factor by which the queries at a position are scaled.
     pub fn at(&self, position: u32) -> f32 {
         let times = position as usize / self.original_max_positions;
         1.0 + self.beta * (1.0 + times as f32).ln()
     }
 }
 
-/// Granite's fixed factors on parts of the decoder. In other families they are 1.
+/// Granite's constant multipliers. In other families they are 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Multipliers {
-    /// The factor on the embedding of each token.
+    /// Scales the token embeddings.
     pub embedding: f32,
-    /// The factor on a query's product with a key; `None` stands for 1 / √`head_dim`.
+    /// The softmax scale of attention. `None` means 1 / √`head_dim`.
     pub attention: Option<f32>,
-    /// The factor on what attention and MLP add to the residual stream.
+    /// Scales the outputs of attention and MLP before they are added to the residual stream.
     pub residual: f32,
     /// The divisor of logits.
     pub logits: f32,
@@ -316,7 +327,7 @@ impl Default for Multipliers {
 }
 
 impl Multipliers {
-    /// Refuses impossible factors.
+    /// Checks that all multipliers are positive and finite.
     pub(super) fn check(&self) -> Result<()> {
         positive("embedding_multiplier", self.embedding)?;
         positive("attention_multiplier", self.attention.unwrap_or(1.0))?;

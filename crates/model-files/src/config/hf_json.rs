@@ -36,7 +36,7 @@ impl ModelConfig {
             return bad("config.json has no model_type".to_owned());
         };
         let architecture = Architecture::from_model_type(model_type)?;
-        // A model that reads images has its sizes in `text_config`, and the other keys outside of it.
+        // Multimodal models have their sizes in `text_config`, and these keys at the top level.
         if let Some(Value::Object(mut inner)) = json.get_mut("text_config").map(Value::take) {
             for key in [
                 "architectures",
@@ -55,8 +55,8 @@ impl ModelConfig {
         raw.resolve(architecture)
     }
 
-    /// Writes a `config.json` that [`ModelConfig::from_hf_json`] reads. It fails if that file has no key for a part of
-    /// the model.
+    /// Builds a `config.json` that [`ModelConfig::from_hf_json`] reads back. Fails if the format
+    /// can't express a feature of the model.
     pub fn to_hf_json(&self) -> Result<Map<String, Value>> {
         let family = self.architecture.family();
         // Hugging Face's Llama with `attention_bias` also has a bias on the output projection.
@@ -96,16 +96,16 @@ impl ModelConfig {
         mixers::write(self, &mut json);
         match json {
             Value::Object(map) => Ok(map),
-            _ => bad("config.json is no object".to_owned()),
+            _ => bad("config.json is not a JSON object".to_owned()),
         }
     }
 }
 
-/// The ids that end a completion: every `eos_token_id`, a number or a list, of `config.json` and of
-/// `generation_config.json`, sorted.
+/// Returns the sorted token ids that end a completion: every `eos_token_id`, a number or a list, in
+/// `config.json` and `generation_config.json`.
 ///
 /// # Errors
-/// When one is not a token id.
+/// Fails if a value isn't a token id.
 pub fn stop_token_ids(config: &str, generation_config: Option<&str>) -> Result<Vec<u32>> {
     let mut ids = BTreeSet::new();
     let files = [
@@ -160,20 +160,21 @@ struct HfConfig {
     sliding_window: Option<Option<usize>>,
     max_window_layers: Option<usize>,
     layer_types: Option<Vec<String>>,
-    /// SmolLM3 has 0 here for each layer that isn't rotated, and 1 for the others.
+    /// In SmolLM3, this has 0 for each layer without RoPE and 1 for the others.
     no_rope_layers: Option<Vec<u8>>,
     no_rope_layer_interval: Option<usize>,
     embedding_multiplier: Option<f32>,
     attention_multiplier: Option<f32>,
     residual_multiplier: Option<f32>,
     logits_scaling: Option<f32>,
-    /// Granite 4 has the width of the MLP here, and that of its experts in `intermediate_size`.
+    /// Granite 4 stores the MLP size here, and the size of its experts in `intermediate_size`.
     shared_intermediate_size: Option<usize>,
     num_local_experts: Option<usize>,
     position_embedding_type: Option<String>,
-    /// Qwen3.5 has attention in every so many layers.
+    /// In Qwen3.5, every n-th layer has full attention.
     full_attention_interval: Option<usize>,
-    /// Gemma 3 sees all tokens in every so many layers. Files that `transformers` saved again have both keys.
+    /// In Gemma 3, every n-th layer has full attention. Files that `transformers` has re-saved have
+    /// both this key and the next.
     sliding_window_pattern: Option<usize>,
     #[serde(rename = "_sliding_window_pattern")]
     private_sliding_window_pattern: Option<usize>,
@@ -199,7 +200,7 @@ struct HfConfig {
     linear_key_head_dim: Option<usize>,
     linear_value_head_dim: Option<usize>,
     linear_conv_kernel_dim: Option<usize>,
-    /// Phi has this key here, other models have it among the parameters of rotation.
+    /// Phi has this key at the top level. Other models have it among the RoPE parameters.
     original_max_position_embeddings: Option<usize>,
     quantization_config: Option<Value>,
 }
@@ -216,8 +217,8 @@ impl HfConfig {
         let head_dim = self.head_width(architecture)?;
         let family = architecture.family();
         let mut max_positions = self.max_position_embeddings.unwrap_or(family.max_positions);
-        // Newer files describe the rotation in `rope_parameters`. People who want longer contexts add the older
-        // `rope_scaling`, which then takes precedence.
+        // Newer files configure RoPE in `rope_parameters`. Users who extend the context add the
+        // older `rope_scaling`, which then takes precedence.
         let newer = self.rope_parameters.as_ref();
         let rope = (self.rope_scaling.as_ref())
             .filter(|rope| rope.kind().is_some())
@@ -329,7 +330,7 @@ impl HfConfig {
         }
     }
 
-    /// The share of a head's values that is rotated.
+    /// The fraction of each head's dimensions that RoPE applies to.
     fn rotary_fraction(&self, architecture: Architecture) -> f32 {
         let default = if architecture.is_qwen35() { 0.25 } else { 1.0 };
         let share = |rope: &Option<Rope>| rope.as_ref()?.partial_rotary_factor;
@@ -346,7 +347,8 @@ impl HfConfig {
                 .any(|class| class.ends_with("ForCausalLM") || class == architecture.family().class)
         {
             return unsupported(format!(
-                "architectures is {classes:?}; only models for text generation (…ForCausalLM) are served"
+                "architectures is {classes:?}; only models for text generation (…ForCausalLM) are \
+                 supported"
             ));
         }
         let known: &[&str] = match architecture {
@@ -356,15 +358,16 @@ impl HfConfig {
         if let Some(act) = self.hidden_activation.as_ref().or(self.hidden_act.as_ref())
             && !known.contains(&act.as_str())
         {
-            return unsupported(format!("hidden_act `{act}`; only {} is served", known[0]));
+            return unsupported(format!(
+                "hidden_act `{act}`; only {} is supported",
+                known[0]
+            ));
         }
         if let Some(cap) = self.attn_logit_softcapping.or(self.final_logit_softcapping) {
             return unsupported(format!("softcapping of logits at {cap}"));
         }
         if self.use_bidirectional_attention == Some(true) {
-            return unsupported(
-                "use_bidirectional_attention: tokens must see those before them alone",
-            );
+            return unsupported("use_bidirectional_attention: only causal attention is supported");
         }
         if self.conv_bias == Some(true) {
             return unsupported("conv_bias: convolutions must have no bias");
@@ -379,19 +382,19 @@ impl HfConfig {
         }
         self.check_layer_types(architecture)?;
         if self.rope_interleaved == Some(true) {
-            return unsupported("rope_interleaved; only half-split rotary embeddings are served");
+            return unsupported("rope_interleaved; only half-split RoPE is supported");
         }
         let factor = self.rotary_fraction(architecture);
         if factor != 1.0 && architecture != Architecture::Phi3 && !architecture.is_qwen35() {
             return unsupported(format!(
-                "partial_rotary_factor is {factor}; only 1 is served"
+                "partial_rotary_factor is {factor}; only 1 is supported"
             ));
         }
         if let Some(quantization) = &self.quantization_config {
             let method = quantization["quant_method"].as_str();
             return unsupported(format!(
-                "quantization_config ({}): give the unquantised model or a .gguf file",
-                method.unwrap_or("of an unnamed method")
+                "quantization_config ({}): use the unquantized model or a .gguf file",
+                method.unwrap_or("unknown method")
             ));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! How the tokens of a layer see each other, where that isn't attention to all tokens before them.
+//! Token mixers other than full attention: recurrent layers and sliding-window attention.
 
 use super::{bad, within};
 use crate::{error::Result, kernels::delta_net::DeltaHeads};
@@ -6,7 +6,7 @@ use crate::{error::Result, kernels::delta_net::DeltaHeads};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayerKind {
     Attention,
-    /// The layer keeps a state of fixed size for each sequence, not the keys and values of its tokens.
+    /// The layer has a fixed-size state per sequence instead of a KV cache.
     Recurrent,
 }
 
@@ -18,14 +18,14 @@ pub enum LayerKind {
 pub struct Recurrent {
     /// The indices of these layers.
     pub layers: Vec<usize>,
-    /// The number of tokens that the convolution sees.
+    /// The kernel size of the causal convolution.
     pub taps: usize,
     /// The heads of the delta net, or `None` if there is only a convolution.
     pub heads: Option<DeltaHeads>,
 }
 
 impl Recurrent {
-    /// The widths of keys (and queries) and of values; `hidden` is the width of the residual stream.
+    /// The total dimensions of the keys (and queries) and of the values, given the hidden size.
     pub fn widths(&self, hidden: usize) -> (usize, usize) {
         match &self.heads {
             Some(heads) => (heads.key_row(), heads.value_row()),
@@ -40,7 +40,8 @@ impl Recurrent {
         }
     }
 
-    /// The size of a layer's state of one sequence: the last inputs of the convolution, and the states of the heads.
+    /// The number of floats in one layer's state for one sequence: the convolution's last inputs
+    /// and the recurrent state of each head.
     pub fn state_floats(&self, hidden: usize) -> usize {
         let states = self.heads.as_ref().map_or(0, DeltaHeads::state);
         (self.taps - 1) * self.channels(hidden) + states
@@ -64,9 +65,9 @@ impl Recurrent {
         ]
     }
 
-    /// Refuses impossible shapes.
+    /// Rejects invalid sizes.
     pub(super) fn check(&self) -> Result<()> {
-        within("the length of a convolution", self.taps, 64)?;
+        within("the convolution kernel size", self.taps, 64)?;
         let Some(heads) = &self.heads else {
             return Ok(());
         };
@@ -76,7 +77,8 @@ impl Recurrent {
         within("linear_value_head_dim", heads.value_width, 1 << 12)?;
         if !heads.values.is_multiple_of(heads.keys) || !heads.value_width.is_multiple_of(16) {
             return bad(format!(
-                "{} value heads of {} for {} key heads; expected a multiple of the key heads, of a multiple of 16",
+                "{} value heads of dimension {} for {} key heads; the number of value heads must \
+                 be a multiple of the key heads, and their dimension a multiple of 16",
                 heads.values, heads.value_width, heads.keys
             ));
         }
@@ -84,13 +86,13 @@ impl Recurrent {
     }
 }
 
-/// The layers whose attention sees only the last tokens.
+/// The layers that use sliding-window attention.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlidingWindow {
     /// The indices of these layers.
     pub layers: Vec<usize>,
-    /// The number of tokens that a token sees, itself included.
+    /// The window size, including the current token.
     pub tokens: usize,
-    /// The base of these layers' rotary frequencies, if it differs from that of the other layers.
+    /// The RoPE base of these layers, if it differs from that of the other layers.
     pub rope_theta: Option<f32>,
 }

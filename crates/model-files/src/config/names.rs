@@ -1,25 +1,25 @@
-//! The names that each family's files have for tensors. All other code uses Llama's names, such as
-//! `model.layers.0.mlp.gate_proj.weight`.
+//! Maps tensor names between each architecture's checkpoints and Llama's names, such as
+//! `model.layers.0.mlp.gate_proj.weight`, which all other code uses.
 
 use itertools::Itertools as _;
 
 use super::{LayerKind, ModelConfig};
 use crate::lora::LoraModule::{self, Down, Gate, K, O, Q, Up, V};
 
-/// PEFT puts this before the names of modules.
+/// The prefix of module names in PEFT adapters.
 const PEFT: &str = "base_model.model.";
-/// The name of the output projection.
 const HEAD: &str = "lm_head.weight";
 
-/// Whether a tensor belongs to a part that Tina doesn't load: the image encoder, or the prediction of a second token.
+/// Whether a tensor belongs to a component that Tina doesn't load: the vision encoder or the
+/// multi-token prediction head.
 pub fn is_left_out(stored: &str) -> bool {
     let bare = stored.strip_prefix("model.").unwrap_or(stored);
     let parts = ["vision_tower.", "multi_modal_projector.", "visual.", "mtp."];
     parts.iter().any(|start| bare.starts_with(start))
 }
 
-/// The part of a name from `layers`, `embed_tokens` or `norm` on. The part before it depends on the class that a model
-/// was loaded as when it was saved or adapted, and on the version of `transformers`.
+/// Strips everything before `layers`, `embed_tokens` or `norm` from a tensor name. That prefix
+/// depends on the model class that saved the file and on the version of `transformers`.
 fn without_prefix(name: &str) -> Option<&str> {
     let bodies = ["language_model.model.", "model.language_model.", "model."];
     let rest = bodies.iter().find_map(|body| name.strip_prefix(body))?;
@@ -34,41 +34,41 @@ type NamedMatrix = (&'static str, &'static [LoraModule]);
 /// How the names in a family's files differ from Llama's.
 #[derive(Clone, Copy, Debug)]
 pub struct Names {
-    /// The text before `layers`, `embed_tokens` and `norm`.
+    /// The prefix of `layers`, `embed_tokens` and `norm`.
     body: &'static str,
-    /// The text before `lm_head`.
+    /// The prefix of `lm_head`.
     head: &'static str,
-    /// The text before `layers` in the names of modules in `transformers`, which PEFT uses.
+    /// The prefix of `layers` in the module names of `transformers`, which PEFT uses.
     modules: &'static str,
-    /// Matrices of attention layers that are stored under other names, or that hold several modules one below the
-    /// other.
+    /// The matrices of attention layers that have other names, or that fuse several modules along
+    /// their rows.
     matrices: &'static [NamedMatrix],
-    /// The same for recurrent layers.
+    /// Like `matrices`, for recurrent layers.
     recurrent_matrices: &'static [NamedMatrix],
-    /// Pairs of Llama's and the family's word for other parts of names.
+    /// Other renamed path segments, as pairs of Llama's name and this family's name.
     words: &'static [(&'static str, &'static str)],
-    /// Whether the weights of norms are stored minus 1.
+    /// Whether norm weights are stored as `weight - 1` (zero-centred RMSNorm).
     norms_less_one: bool,
 }
 
 pub struct StoredTensor {
     pub name: String,
     pub shape: Vec<usize>,
-    /// The tensors that it holds one below the other, with Llama's names and their shapes.
+    /// The Llama names and shapes of the tensors that are concatenated along this tensor's rows.
     pub parts: Vec<(String, Vec<usize>)>,
 }
 
-/// A matrix of a layer in a model's files that LoRA can adapt.
+/// A weight matrix that LoRA can target, as a checkpoint stores it. It may fuse several modules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredMatrix {
     /// The path in a layer, such as `mlp.gate_proj`.
     pub path: String,
-    /// The modules whose weights the matrix holds, one below the other.
+    /// The modules whose weights are concatenated along the matrix's rows.
     pub modules: Vec<LoraModule>,
 }
 
 impl StoredMatrix {
-    /// The name by which PEFT's `target_modules` choose this matrix.
+    /// The name of this matrix in PEFT's `target_modules`.
     pub fn name(&self) -> &str {
         self.path.rsplit('.').next().unwrap_or(&self.path)
     }
@@ -84,7 +84,7 @@ impl Names {
         words: &[],
         norms_less_one: false,
     };
-    /// The names in a model with an image encoder.
+    /// The tensor names of a model with a vision encoder.
     pub const BESIDE_IMAGES: Self = Self {
         body: "language_model.model.",
         head: "language_model.",
@@ -153,12 +153,12 @@ impl Names {
         ..Self::LLAMA
     };
 
-    /// Whether the files store a tensor minus 1; `name` is Llama's name.
+    /// Whether checkpoints store a tensor as `weight - 1`. `name` is the Llama name.
     pub fn is_stored_minus_one(&self, name: &str) -> bool {
         self.norms_less_one && name.ends_with("norm.weight") && !name.contains("linear_attn")
     }
 
-    /// Gives a tensor of a model the prefix that its family usually has; see [`without_prefix`].
+    /// Normalizes the prefix of a model tensor's name; see [`without_prefix`].
     pub fn with_usual_prefix(&self, stored: &str) -> String {
         match without_prefix(stored) {
             Some(rest) => format!("{}{rest}", self.body),
@@ -169,7 +169,7 @@ impl Names {
         }
     }
 
-    /// Gives a tensor of an adapter the prefix that its family usually has; see [`without_prefix`].
+    /// Normalizes the prefix of an adapter tensor's name; see [`without_prefix`].
     pub fn with_usual_peft_prefix(&self, stored: &str) -> String {
         let rest = stored.strip_prefix(PEFT).and_then(without_prefix);
         rest.map_or(stored.to_owned(), |rest| {
@@ -177,7 +177,7 @@ impl Names {
         })
     }
 
-    /// The names of embedding and output projection in the family's files.
+    /// The names of the embedding and the LM head in this family's checkpoints.
     pub fn embedding_and_head(&self) -> [String; 2] {
         [
             format!("{}embed_tokens.weight", self.body),
@@ -191,7 +191,7 @@ impl Names {
                 Some((path, held)) => (path.to_owned(), held.to_vec()),
                 None => (module.path(), vec![module]),
             };
-            // A matrix with several modules is listed at the first of them.
+            // A fused matrix is listed once, at its first module.
             (modules[0] == module).then_some(StoredMatrix { path, modules })
         };
         LoraModule::ALL.into_iter().filter_map(matrix).collect()
@@ -256,7 +256,7 @@ impl ModelConfig {
         let mut all: Vec<StoredTensor> = Vec::new();
         for (kind, (part, shape)) in outside.chain(layers) {
             let name = names.stored(&part, kind);
-            // The parts of one stored tensor follow each other.
+            // The parts of a fused tensor are consecutive.
             match all.last_mut().filter(|last| last.name == name) {
                 Some(last) => {
                     last.shape[0] += shape[0];

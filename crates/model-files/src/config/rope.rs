@@ -1,11 +1,11 @@
-//! How queries and keys are rotated by their positions.
+//! Rotary position embeddings (RoPE): frequencies and scaling.
 
 use std::f32::consts::PI;
 
 use super::ModelConfig;
 
-/// How rotary position embeddings reach beyond the positions that a model was trained on. `factor` says how many times
-/// longer the context becomes.
+/// How RoPE is scaled to extend the context beyond the pretraining length. `factor` is the ratio of
+/// the new context length to the original one.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RopeScaling {
     None,
@@ -16,9 +16,11 @@ pub enum RopeScaling {
     /// Llama 3.1 divides low frequencies by `factor`, keeps high ones, and interpolates between them.
     Llama3 {
         factor: f32,
-        /// Wavelengths above `original_max_positions / low_freq_factor` are divided.
+        /// Frequencies with wavelengths above `original_max_positions / low_freq_factor` are
+        /// divided by `factor`.
         low_freq_factor: f32,
-        /// Wavelengths below `original_max_positions / high_freq_factor` are kept.
+        /// Frequencies with wavelengths below `original_max_positions / high_freq_factor` are
+        /// unchanged.
         high_freq_factor: f32,
         original_max_positions: usize,
     },
@@ -27,41 +29,44 @@ pub enum RopeScaling {
         /// One factor for each of the `head_dim / 2` frequencies.
         factors: Vec<f32>,
     },
-    /// LongRoPE (arXiv 2402.13753), limited to the context that the model was first trained on. Longer sequences need
-    /// other factors from their first token on, which would change keys that were computed before.
+    /// LongRoPE (arXiv 2402.13753), limited to the original context length. Longer sequences need
+    /// other factors from their first token on, which would invalidate the KV cache.
     Long {
         /// The divisor of each frequency.
         factors: Vec<f32>,
-        /// The factor on cosines and sines.
+        /// Scales the cosines and sines.
         attention_factor: f32,
     },
-    /// YaRN (arXiv 2309.00071) scales each dimension by how often it turns, and scales cosines and sines.
+    /// YaRN (arXiv 2309.00071) scales each frequency by how many rotations it makes within the
+    /// original context, and scales the cosines and sines.
     Yarn {
         factor: f32,
-        /// Dimensions that turn more often than this within the first context are kept.
+        /// Frequencies with more rotations than this within the original context are unchanged.
         beta_fast: f32,
-        /// Dimensions that turn less often than this within the first context are divided by `factor`.
+        /// Frequencies with fewer rotations than this within the original context are divided by
+        /// `factor`.
         beta_slow: f32,
-        /// The factor on cosines and sines.
+        /// Scales the cosines and sines.
         attention_factor: f32,
         original_max_positions: usize,
     },
 }
 
-/// How some layers of a model rotate their queries and keys.
+/// The RoPE parameters that a group of layers shares.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rotation {
-    /// `rotary_dim / 2` frequencies in radians per position; all are zero if the layers don't rotate.
+    /// `rotary_dim / 2` frequencies in radians per position. They are all zero for layers without
+    /// RoPE.
     pub frequencies: Vec<f32>,
-    /// The factor on cosines and sines.
+    /// Scales the cosines and sines.
     pub factor: f32,
 }
 
 impl ModelConfig {
-    /// The different rotations of the layers; [`ModelConfig::rotation_of`] says which one a layer has.
+    /// The model's distinct RoPE variants. [`ModelConfig::rope_index`] says which one a layer uses.
     pub fn rotations(&self) -> Vec<Rotation> {
-        // Attention divides a query's product with a key by the root of the head's width. A model with another
-        // multiplier gets the difference as a factor, half of it on queries and half on keys.
+        // The attention kernels scale scores by 1 / √head_dim. Any other softmax scale is folded
+        // into RoPE, half into the queries and half into the keys.
         let width = (self.head_dim as f32).sqrt();
         let share = (self.multipliers.attention).map_or(1.0, |own| (own * width).sqrt());
         let (frequencies, factor) = self.rope_frequencies();
@@ -84,7 +89,7 @@ impl ModelConfig {
         all
     }
 
-    /// The index in [`ModelConfig::rotations`] of a layer's rotation.
+    /// The index of a layer's RoPE variant in [`ModelConfig::rope_variants`].
     pub fn rotation_of(&self, layer: usize) -> usize {
         match self.window_at(layer).and_then(|window| window.rope_theta) {
             Some(_) => 1 + usize::from(!self.unrotated_layers.is_empty()),
@@ -92,14 +97,14 @@ impl ModelConfig {
         }
     }
 
-    /// The rotary frequencies for the base `theta`, before any [`RopeScaling`].
+    /// The RoPE frequencies for the base `theta`, before any [`RopeScaling`].
     pub(crate) fn unscaled_frequencies(&self, theta: f32) -> Vec<f32> {
         let frequency = |i| 1.0 / theta.powf(i as f32 / self.rotary_dim as f32);
         (0..self.rotary_dim).step_by(2).map(frequency).collect()
     }
 
-    /// The rotary frequencies, `rotary_dim / 2` of them in radians per position, and the factor on cosines and sines,
-    /// as `transformers` computes them.
+    /// Returns the `rotary_dim / 2` RoPE frequencies in radians per position, and the scale of the
+    /// cosines and sines, as `transformers` computes them.
     pub fn rope_frequencies(&self) -> (Vec<f32>, f32) {
         let dim = self.rotary_dim as f32;
         let plain = self.unscaled_frequencies(self.rope_theta);
@@ -140,7 +145,8 @@ impl ModelConfig {
                 attention_factor,
                 original_max_positions,
             } => {
-                // The dimension that makes `turns` full turns within the first context.
+                // Returns the dimension that makes `turns` full rotations within the original
+                // context.
                 let dimension = |turns: f32| {
                     dim * (original_max_positions as f32 / (turns * 2.0 * PI)).ln()
                         / (2.0 * self.rope_theta.ln())

@@ -123,7 +123,8 @@ fn families_have_parts_of_their_own() {
         (granite.embedding_scale(), granite.stream_eps()),
         (48.0, 16e-5)
     );
-    // A head of 64 is divided by 8 anyway.
+    // Attention already scales by 1/8 for a head size of 64, so only the remaining factor goes into
+    // RoPE.
     assert_eq!(granite.rotations()[0].factor, 0.125f32.sqrt());
 
     let phi = read(json!({
@@ -147,7 +148,7 @@ fn families_have_parts_of_their_own() {
         (&net.layers[..], net.heads.unwrap().values),
         (&[0, 1, 2, 4][..], 32)
     );
-    // Queries with gates, and the delta net's queries.
+    // Layer 3 projects to queries and gates. Layer 4 projects to the delta net's queries.
     assert_eq!(qwen35.widths(3, LoraModule::Q), (576, 2 * 9 * 256));
     assert_eq!(qwen35.widths(4, LoraModule::Q), (576, 16 * 128));
 
@@ -160,7 +161,7 @@ fn families_have_parts_of_their_own() {
 #[test]
 fn windows_are_read_with_the_layers_that_have_them() {
     let window = |change: Value| with(smollm2(), change).unwrap().window;
-    // Where nothing is said, Mistral has one of 4,096 tokens.
+    // Mistral's default window is 4,096 tokens.
     let mistral = window(json!({"model_type": "mistral"})).unwrap();
     assert_eq!(
         (mistral.layers.len(), mistral.tokens, mistral.rope_theta),
@@ -170,7 +171,7 @@ fn windows_are_read_with_the_layers_that_have_them() {
         window(json!({"model_type": "mistral", "sliding_window": null})),
         None
     );
-    // Llama's layers never look at the key.
+    // Llama ignores the `sliding_window` key.
     assert_eq!(window(json!({"sliding_window": 64})), None);
     assert_eq!(
         window(json!({"model_type": "phi3", "sliding_window": 8192})),
@@ -183,7 +184,7 @@ fn windows_are_read_with_the_layers_that_have_them() {
     switched_on["use_sliding_window"] = true.into();
     assert_eq!(window(switched_on).unwrap().layers, [28, 29]);
 
-    // As the Hub has Gemma 3, and as transformers 5 writes it.
+    // Gemma 3 is read both in the Hub's format and in that of transformers 5.
     let gemma = json!({
         "model_type": "gemma3_text", "hidden_act": null, "hidden_activation": "gelu_pytorch_tanh",
         "num_hidden_layers": 7, "sliding_window": 512, "head_dim": 256, "tie_word_embeddings": null,
@@ -241,7 +242,7 @@ fn the_text_part_of_a_model_that_reads_images_is_read() {
     let config = ModelConfig::from_hf_json(&outer.to_string()).unwrap();
     assert_eq!((config.hidden_size, config.tied_embeddings), (576, false));
     assert_eq!(stop_token_ids(&outer.to_string(), None).unwrap(), [2]);
-    // Without images it is a Ministral 3.
+    // Without its vision encoder, the model is a Ministral 3.
     text["tie_word_embeddings"] = false.into();
     let alone = ModelConfig::from_hf_json(&text.to_string()).unwrap();
     assert_eq!(config.for_text(), alone);
@@ -252,11 +253,14 @@ fn what_is_not_served_is_refused_by_name() {
     let cases = [
         (
             json!({"model_type": "qwen3_next"}),
-            "architecture `qwen3_next`, which needs mixtures of experts; the nearest model that runs is hf:Qwen/Qwen3.5-4B",
+            "architecture `qwen3_next`, which needs mixtures of experts; the closest supported \
+             model is hf:Qwen/Qwen3.5-4B",
         ),
         (
             json!({"model_type": "olmo"}),
-            "architecture `olmo`; served are llama, mistral, qwen2, qwen3, smollm3, ministral3, mistral3, phi3, granite, granitemoehybrid, qwen3_5_text, qwen3_5, lfm2, gemma3_text",
+            "architecture `olmo`; supported architectures: llama, mistral, qwen2, qwen3, smollm3, \
+             ministral3, mistral3, phi3, granite, granitemoehybrid, qwen3_5_text, qwen3_5, lfm2, \
+             gemma3_text",
         ),
         (
             json!({"layer_types": ["full_attention", "linear_attention"]}),
@@ -264,7 +268,8 @@ fn what_is_not_served_is_refused_by_name() {
         ),
         (
             json!({"model_type": "granitemoehybrid", "layer_types": ["attention", "mamba"]}),
-            "`mamba`, which models of type granitemoehybrid don't have here: take a Granite 4 without `h` in its name",
+            "`mamba`, which Tina can't run in granitemoehybrid models: use a Granite 4 without \
+             `h` in its name",
         ),
         (
             json!({"model_type": "granitemoehybrid", "num_local_experts": 62}),
@@ -382,7 +387,7 @@ fn stop_tokens_come_from_both_files_as_number_or_list() {
 
 #[test]
 fn rope_frequencies_are_those_of_transformers() {
-    // The frequencies 0, 10, 16 (on Llama 3's ramp) and 25 of 32.
+    // Compare frequencies 0, 10, 16 (on Llama 3's ramp) and 25 of 32.
     let cases = [
         (
             json!({"rope_type": "linear", "factor": 4.0, "rope_theta": 10000.0}),
@@ -417,7 +422,7 @@ fn rope_frequencies_are_those_of_transformers() {
             );
         }
     }
-    // What GGUF stores of the same: one divisor a frequency.
+    // GGUF files store RoPE scaling as one divisor per frequency.
     let mut config = with(smollm2(), json!({})).unwrap();
     let plain = config.rope_frequencies().0;
     config.rope_scaling = RopeScaling::Factors {

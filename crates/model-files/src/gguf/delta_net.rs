@@ -61,7 +61,8 @@ pub(super) fn converted(
     }
 }
 
-/// Sorts the value heads along `dim` into the order of `to`. They begin at `first`, and each is `width` wide.
+/// Permutes the value heads along `dim` into the layout `to`. The heads start at index `first`, and
+/// each has `width` elements.
 fn ordered(
     tensor: &Tensor,
     heads: &DeltaHeads,

@@ -1,4 +1,4 @@
-//! A mapped GGUF file with its metadata and the places of its tensors.
+//! A memory-mapped GGUF file, with its metadata and tensor offsets.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,7 +18,7 @@ use crate::{
     weights::mapped::MappedFile,
 };
 
-/// The type, shape and place of a tensor.
+/// The dtype, shape and byte range of a tensor.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct TensorInfo {
     pub(super) dtype: GgmlDType,
@@ -59,22 +59,22 @@ impl GgufFile {
     pub(super) fn open(path: &Path) -> Result<Self> {
         let file = Arc::new(MappedFile::open(path)?);
         let bad = |message: String| ModelError::bad_file(path, message);
-        // The library panics on an alignment of 0.
+        // candle panics on an alignment of 0.
         let content = catch_unwind(|| Content::read(&mut Cursor::new(&file[..])))
             .map_err(|_| bad("its GGUF header is broken".to_owned()))?
             .map_err(|error| {
                 let error = match error {
-                    // A backtrace of this program says nothing about the file.
+                    // Drop the backtrace, which doesn't help the user with a bad file.
                     candle_core::Error::WithBacktrace { inner, .. } => *inner,
                     other => other,
                 };
                 let error = error.to_string();
                 match error.split_once("unknown dtype for tensor ") {
                     Some((_, number)) => bad(format!(
-                        "its tensors have a quantisation that isn't read (ggml's type {number}): take the \
-                         model in Q4_K_M, Q8_0 or F16"
+                        "unsupported quantization (ggml type {number}): use the model in Q4_K_M, \
+                         Q8_0 or F16"
                     )),
-                    None => bad(format!("not a GGUF file, or cut short: {error}")),
+                    None => bad(format!("not a GGUF file, or truncated: {error}")),
                 }
             })?;
         let mut tensors = BTreeMap::new();
@@ -122,16 +122,16 @@ impl GgufFile {
     }
 
     pub(super) fn string(&self, key: &str) -> Result<Option<&str>> {
-        self.value(key, "a text", text)
+        self.value(key, "a string", text)
     }
 
     pub(super) fn need_string(&self, key: &str) -> Result<&str> {
         self.string(key)?.ok_or_else(|| self.lacks(key))
     }
 
-    /// A whole number. Some files repeat it for each layer.
+    /// Reads an integer. Some files store it as an array with the same value for each layer.
     pub(super) fn integer(&self, key: &str) -> Result<Option<i64>> {
-        self.value(key, "one whole number", |value| match value {
+        self.value(key, "a single integer", |value| match value {
             Value::Array(all) => {
                 let first = integer(all.first()?)?;
                 let is_same = |other| integer(other) == Some(first);
@@ -154,17 +154,17 @@ impl GgufFile {
     }
 
     pub(super) fn strings(&self, key: &str) -> Result<Vec<&str>> {
-        let list = self.value(key, "a list of texts", |value| list(value, text))?;
+        let list = self.value(key, "a list of strings", |value| list(value, text))?;
         list.ok_or_else(|| self.lacks(key))
     }
 
     pub(super) fn bools(&self, key: &str) -> Result<Option<Vec<bool>>> {
         let read = |value| list(value, |value| value.to_bool().ok());
-        self.value(key, "a list of true and false", read)
+        self.value(key, "a list of booleans", read)
     }
 
     pub(super) fn integers(&self, key: &str) -> Result<Option<Vec<i64>>> {
-        self.value(key, "a list of whole numbers", |value| list(value, integer))
+        self.value(key, "a list of integers", |value| list(value, integer))
     }
 
     /// The id of a special token, such as `bos`.
@@ -198,7 +198,8 @@ fn list<'a, T>(value: &'a Value, read: impl Fn(&'a Value) -> Option<T>) -> Optio
     value.to_vec().ok()?.iter().map(read).collect()
 }
 
-/// Locates a tensor that begins at `start` in a file of `file` bytes. The error says what is wrong with it.
+/// Computes the byte range of a tensor that begins at `start`, and validates it against the file
+/// size `file`.
 fn located(
     dtype: GgmlDType,
     shape: Vec<usize>,
@@ -216,7 +217,7 @@ fn located(
     let bytes = bytes.ok_or_else(|| format!("shape {shape:?} is larger than any file"))? / block;
     let start = start.and_then(|start| usize::try_from(start).ok());
     match start.and_then(|start| Some((start, start.checked_add(bytes)?))) {
-        // Blocks are read in place, which needs this alignment.
+        // Quantized blocks are read in place, which needs this alignment.
         Some((start, _)) if !start.is_multiple_of(8) => {
             Err(format!("begins at byte {start}, not a multiple of 8"))
         }
@@ -227,7 +228,7 @@ fn located(
             end,
         }),
         _ => Err(format!(
-            "shape {shape:?} needs {bytes} bytes, but the file ends before; it is cut short"
+            "shape {shape:?} needs {bytes} bytes, but the file is truncated"
         )),
     }
 }
@@ -255,7 +256,7 @@ mod tests {
         let mut out = Cursor::new(Vec::new());
         candle_core::quantized::gguf_file::write(&mut out, &metadata, &[("w", &w)]).unwrap();
         let mut bytes = out.into_inner();
-        // What comes after the last tensor is padding.
+        // Remove the padding after the last tensor.
         bytes.truncate(bytes.len() - 28);
         bytes
     }
@@ -285,7 +286,7 @@ mod tests {
         assert_eq!((w.start, w.end), (bytes.len() - 36, bytes.len()));
     }
 
-    /// The file with `from` (which is there once) made `to`.
+    /// Returns the test file with the first occurrence of `from` overwritten by `to`.
     fn changed(from: &[u8], to: &[u8]) -> Vec<u8> {
         let mut bytes = file();
         let at = bytes
@@ -304,7 +305,7 @@ mod tests {
                 whole[..whole.len() - 1].to_vec(),
                 "tensor `w`: shape [2, 32] needs 36 bytes",
             ),
-            (whole[..70].to_vec(), "cut short"),
+            (whole[..70].to_vec(), "truncated"),
             (b"PK\x03\x04".to_vec(), "not a GGUF file"),
             (changed(b"GGUF\x02", b"GGUF\x09"), "version"),
             (changed(b"\x02\0\0\0\x01", b"\x02\0\0\0\xff"), "255 tensors"),
@@ -326,7 +327,7 @@ mod tests {
             ),
             (
                 changed(b"\x02\0\0\0\0\0\0\0\0\0\0\0", b"\x13"),
-                "a quantisation that isn't read (ggml's type 19)",
+                "unsupported quantization (ggml type 19)",
             ),
         ];
         for (bytes, expected) in cases {

@@ -1,4 +1,5 @@
-//! A GGUF file, which has weights, tokenizer, chat template and the model's shape.
+//! Reads and writes GGUF files, which contain the weights, tokenizer, chat template and
+//! hyperparameters.
 
 use std::path::Path;
 
@@ -48,7 +49,7 @@ const ENDS: [&str; 8] = [
 
 pub fn open(path: &Path) -> Result<Model> {
     let gguf = GgufFile::open(path)?;
-    // Hashing takes about as long as reading a hundred thousand tokens and merges.
+    // Hashing the file takes about as long as building the tokenizer, so both run in parallel.
     let files = [gguf.file.clone()];
     let (text, digest) = rayon::join(|| text(&gguf), || digest("", &files));
     let text = text?;
@@ -84,7 +85,7 @@ fn text(gguf: &GgufFile) -> Result<TextModel> {
     text.complete(ENDS)
 }
 
-/// Reads the model's shape. The keys are those of llama.cpp's converter.
+/// Reads the hyperparameters from the metadata keys that llama.cpp's converter writes.
 fn config(gguf: &GgufFile) -> Result<ModelConfig> {
     let name = gguf.need_string("general.architecture")?;
     let architecture = Architecture::from_gguf(name)?;
@@ -96,8 +97,8 @@ fn config(gguf: &GgufFile) -> Result<ModelConfig> {
     metadata.config()
 }
 
-/// The metadata that describe the model's shape. Their keys begin with the name of the architecture, which the methods
-/// add.
+/// Reads hyperparameters from GGUF metadata. The methods prefix each key with the architecture
+/// name.
 struct ShapeMetadata<'a> {
     gguf: &'a GgufFile,
     name: &'a str,
@@ -136,7 +137,7 @@ impl ShapeMetadata<'_> {
         let hidden_size = self.need("embedding_length")?;
         let (head_dim, rotary_dim) = self.head_widths(hidden_size, heads)?;
         let heads_of_layers = self.key_heads_of_layers()?;
-        // The last layers may predict a second token. Tina doesn't load them.
+        // Trailing multi-token prediction layers aren't loaded.
         let extra_layers = self.size("nextn_predict_layers")?.unwrap_or(0);
         let layers = self.need("block_count")?.saturating_sub(extra_layers);
         let max_positions = self.need("context_length")?;
@@ -169,7 +170,7 @@ impl ShapeMetadata<'_> {
             activation: Activation::Silu,
             result_norms: false,
             recurrent: self.recurrent(layers, &heads_of_layers)?,
-            // The file doesn't say which, and llama.cpp uses the family's default.
+            // GGUF doesn't store which layers have no RoPE, so use the default, as llama.cpp does.
             unrotated_layers: architecture.family().unrotated_layers(layers),
             query_scaling: self.query_scaling()?,
             multipliers: self.multipliers()?,
@@ -198,13 +199,13 @@ impl ShapeMetadata<'_> {
         Ok(heads.unwrap_or_default())
     }
 
-    /// The width of a head, and how many of its values are rotated.
+    /// Returns the head dimension and the number of dimensions that RoPE applies to.
     fn head_widths(&self, hidden: usize, heads: usize) -> Result<(usize, usize)> {
         let head_dim = match self.size("attention.key_length")? {
             Some(head_dim) => head_dim,
             None if heads > 0 && hidden.is_multiple_of(heads) => hidden / heads,
             None => {
-                let message = format!("{hidden} values do not divide into {heads} heads");
+                let message = format!("the hidden size {hidden} is not divisible by {heads} heads");
                 return Err(self.gguf.bad(message));
             }
         };
@@ -216,7 +217,9 @@ impl ShapeMetadata<'_> {
         ] {
             if dim != head_dim && !(self.architecture.is_qwen35() && dim == rotary_dim) {
                 let key = self.key(key);
-                return unsupported(format!("{key} is {dim}, a head is {head_dim} wide"));
+                return unsupported(format!(
+                    "{key} is {dim}, but the head dimension is {head_dim}"
+                ));
             }
         }
         Ok((head_dim, rotary_dim))
@@ -310,14 +313,14 @@ impl ShapeMetadata<'_> {
                 })
             }
             other => unsupported(format!(
-                "{scaling_type} `{other}` in a GGUF file of {max_positions} positions; served are none, linear and \
-                 yarn, and Llama 3's factors"
+                "{scaling_type} `{other}` in a GGUF file of {max_positions} positions; supported \
+                 types: none, linear, yarn and Llama 3's frequency factors"
             )),
         }
     }
 }
 
-/// Reads the tensor with a divisor for each rotary frequency.
+/// Reads the tensor that has one divisor per RoPE frequency.
 fn rope_factors(gguf: &GgufFile, info: &TensorInfo, frequencies: usize) -> Result<RopeScaling> {
     if info.dtype != GgmlDType::F32 || info.shape != [frequencies] {
         return Err(gguf.bad(format!(
@@ -329,17 +332,20 @@ fn rope_factors(gguf: &GgufFile, info: &TensorInfo, frequencies: usize) -> Resul
     let factors: Vec<f32> = floats.iter().copied().map(f32::from_le_bytes).collect();
     let is_positive = |factor: &f32| factor.is_finite() && *factor > 0.0;
     if !factors.iter().all(is_positive) {
-        return Err(gguf.bad(format!("tensor `{ROPE_FACTORS}` holds what is not above 0")));
+        return Err(gguf.bad(format!(
+            "tensor `{ROPE_FACTORS}` has a value that is not positive"
+        )));
     }
     Ok(RopeScaling::Factors { factors })
 }
 
-/// YaRN's factor on cosines and sines, which grows with the factor on the context.
+/// YaRN's `mscale`, the scale of the cosines and sines for a context that is extended by `factor`.
 fn yarn_scale(factor: f32, multiplier: f32) -> f32 {
     0.1 * multiplier * factor.max(1.0).ln() + 1.0
 }
 
-/// The `rope.scaling.yarn_log_multiplier` that gives this factor on cosines and sines. 0 stands for YaRN's own factor.
+/// Computes the `rope.scaling.yarn_log_multiplier` that yields `attention_factor`. 0 selects YaRN's
+/// default.
 fn yarn_log_multiplier(factor: f32, attention_factor: f32) -> f32 {
     let by = yarn_scale(factor, 1.0) / attention_factor - 1.0;
     if by.abs() < 1e-5 {
@@ -352,13 +358,14 @@ fn tokenizer(gguf: &GgufFile) -> Result<Tokenizer> {
     let model = gguf.need_string("tokenizer.ggml.model")?;
     if model != "gpt2" {
         return unsupported(format!(
-            "tokenizer.ggml.model `{model}`: of GGUF files only those with byte-level BPE (`gpt2`) are read, and none \
-             with SentencePiece, which Llama 2 and Mistral 7B have. Use the model's repository or folder in Hugging \
+            "tokenizer.ggml.model `{model}`: only GGUF files with byte-level BPE (`gpt2`) can be \
+             loaded, not those with SentencePiece, such as Llama 2 and Mistral 7B. Use the \
+             model's repository or folder in Hugging \
              Face layout, which has a tokenizer.json"
         ));
     }
     let pre = gguf.need_string("tokenizer.ggml.pre")?;
-    // Older files of Llama 3 don't say whether to add the token. This is llama.cpp's default.
+    // Older Llama 3 files don't say whether to add a BOS token. llama.cpp adds one by default.
     let llama3 = ["llama-bpe", "llama3", "llama-v3"].contains(&pre);
     let added = |name: &str, default: bool| {
         let add = gguf.bool(&format!("tokenizer.ggml.add_{name}_token"))?;

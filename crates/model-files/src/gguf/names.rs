@@ -1,4 +1,4 @@
-//! Pairs of a tensor's names in GGUF's and Hugging Face's files.
+//! Maps tensor names between GGUF and Hugging Face checkpoints.
 
 use super::delta_net;
 use crate::config::Architecture;
@@ -8,7 +8,7 @@ const WHOLE: [(&str, &str); 4] = [
     ("token_embd.weight", "model.embed_tokens.weight"),
     ("output_norm.weight", "model.norm.weight"),
     ("output.weight", "lm_head.weight"),
-    // Both call LFM2's last norm after the embedding.
+    // Both formats name LFM2's final norm after the embedding.
     ("token_embd_norm.weight", "model.embedding_norm.weight"),
 ];
 

@@ -27,7 +27,7 @@ pub struct GgufVocabulary<'a> {
     pub pre: &'a str,
     /// The texts of all tokens in the byte-level alphabet of GPT-2. A token's index is its id.
     pub tokens: &'a [&'a str],
-    /// The kind of each token, or an empty list.
+    /// The `tokenizer.ggml.token_type` of each token, or an empty list.
     pub kinds: &'a [i64],
     /// Pairs of tokens to merge, best first, with a space between the two.
     pub merges: &'a [&'a str],
@@ -37,7 +37,7 @@ pub struct GgufVocabulary<'a> {
     pub eos: Option<u32>,
 }
 
-// Values of `tokenizer.ggml.token_type` for tokens that are recognised in a text before all others.
+// The values of `tokenizer.ggml.token_type` for added tokens, which are matched before BPE runs.
 const UNKNOWN: i64 = 2;
 pub(super) const CONTROL: i64 = 3;
 pub(super) const USER_DEFINED: i64 = 4;
@@ -80,7 +80,8 @@ pub(super) const PRE_TOKENIZERS: [(&str, Pattern); 17] = [
     ("dbrx", Pattern::Llama3),
 ];
 
-/// Pre-tokenizers after which a piece that is a token stays whole, whatever the merges would make of it.
+/// The pre-tokenizers that imply `ignore_merges`: a piece that is in the vocabulary becomes one
+/// token, regardless of the merges.
 const WHOLE_PIECES: [&str; 7] = [
     "llama-bpe",
     "llama3",
@@ -99,7 +100,7 @@ impl Tokenizer {
         let Some((_, split)) = known else {
             let names = PRE_TOKENIZERS.iter().map(|(name, _)| name).join(", ");
             return unsupported(format!(
-                "pre-tokenizer `{pre}` (tokenizer.ggml.pre); known are {names}"
+                "pre-tokenizer `{pre}` (tokenizer.ggml.pre); supported pre-tokenizers: {names}"
             ));
         };
         if !kinds.is_empty() && kinds.len() != tokens.len() {
@@ -112,12 +113,12 @@ impl Tokenizer {
         let ids: Vocab = tokens.iter().map(|t| (*t).to_owned()).zip(0u32..).collect();
         let longest = tokens.iter().map(|token| token.len()).max().unwrap_or(0);
         let pair = |merge: &&str| match merge.split_once(' ') {
-            // The library panics on a merge that makes a token longer than all others.
+            // `tokenizers` panics on a merge whose result is longer than every token.
             Some((left, right)) if left.len() + right.len() <= longest => {
                 Ok((left.to_owned(), right.to_owned()))
             }
             _ => Err(ModelError::Tokenizer(format!(
-                "merge `{merge}` is not two parts of a token"
+                "merge `{merge}` is not a valid pair of tokens"
             ))),
         };
         let bpe = BPE::builder()
@@ -156,7 +157,8 @@ impl Pattern {
             steps.push(bytes(false).into());
             Ok(Sequence::new(steps).into())
         };
-        // `letter` matches one of `letters`. The patterns of Llama 3 and Qwen2 must end as `tokenizer::words` expects.
+        // `letter` is a pattern that matches one of the classes in `letters`. The patterns of Llama
+        // 3 and Qwen2 must end as `tokenizer::words` expects.
         let by = |letter: &str, letters: &str, digits: &str| {
             format!(
                 r"(?:'[sS]|'[tT]|'[rR][eE]|'[vV][eE]|'[mM]|'[lL][lL]|'[dD])|[^\r\n\p{{L}}\p{{N}}]?{letter}+|{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -183,13 +185,13 @@ impl Pattern {
     }
 }
 
-/// Adds the first and last tokens to a document.
+/// Builds the post-processor that adds the BOS and EOS tokens.
 fn post_processor(vocabulary: &GgufVocabulary<'_>) -> Result<Option<PostProcessorWrapper>> {
     let tokens = vocabulary.tokens;
     let name = |id: u32| match tokens.get(id as usize) {
         Some(token) => Ok(((*token).to_owned(), id)),
         None => Err(ModelError::Tokenizer(format!(
-            "token {id} is to be added, but there are {}",
+            "the BOS or EOS token id {id} is outside the vocabulary of {} tokens",
             tokens.len()
         ))),
     };
@@ -215,7 +217,8 @@ fn post_processor(vocabulary: &GgufVocabulary<'_>) -> Result<Option<PostProcesso
 pub mod tests {
     use super::*;
 
-    /// Letters, digits and a space in the byte-level alphabet, one merge, and special tokens.
+    /// Builds a tiny byte-level tokenizer with letters, digits, a space, a few merges and special
+    /// tokens.
     pub fn vocabulary(pre: &str) -> Result<Tokenizer> {
         let mut tokens: Vec<String> = ["<s>", "<e>", "<tool>"].map(str::to_owned).to_vec();
         tokens.extend(('a'..='z').chain('0'..='9').map(String::from));
@@ -249,14 +252,16 @@ pub mod tests {
         assert_eq!(pieces("deepseek-r1-qwen", "a12"), ["a", "1", "2"]);
         assert_eq!(pieces("tekken", "he a12"), ["he", " a", "1", "2"]);
         assert_eq!(pieces("llama-bpe", "a12"), ["a", "12"]);
-        // `hel` is a token that no merge makes: Llama 3 takes it where it is the whole piece.
+        // No merge produces the token `hel`, but Llama 3 uses it when it is a whole piece.
         assert_eq!(pieces("llama-bpe", "hel"), ["hel"]);
         assert_eq!(pieces("minicpm5", "hel"), ["hel"]);
         assert_eq!(pieces("smaug-bpe", "hel"), ["he", "l"]);
-        // Both spaces belong to the piece before the digits, or one of them to that of the digits.
+        // MiniCPM5 keeps both spaces in one piece, whereas Llama 3 splits off the space before the
+        // digits.
         assert_eq!(pieces("minicpm5", "a  12"), ["a", "  ", "12"]);
         assert_eq!(pieces("llama-bpe", "a  12"), ["a", " ", " ", "12"]);
-        // An accent of its own belongs to the letter before it, or is a sign.
+        // Qwen3.5 groups a combining accent with its letter, whereas Qwen2 treats it as
+        // punctuation.
         let count = |pre| vocabulary(pre).unwrap().encode("e\u{301}").unwrap().len();
         assert_eq!([count("qwen35"), count("qwen2")], [2, 3]);
     }
@@ -278,7 +283,8 @@ pub mod tests {
             ..GgufVocabulary::default()
         };
         assert!(Tokenizer::from_gguf(&good).is_ok());
-        // `ab` is not a token; the merge is not a pair; kinds are too few; no such first token.
+        // The cases are a merge result that isn't a token, a merge that isn't a pair, too few token
+        // types, and a BOS id out of range.
         let cases = [
             GgufVocabulary {
                 merges: &["a b"],

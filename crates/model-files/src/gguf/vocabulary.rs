@@ -14,8 +14,8 @@ use crate::{
 const NORMAL: i64 = 1;
 const UNUSED: i64 = 5;
 
-/// A text that all pre-tokenizers split differently, with digits, contractions, spaces, signs, scripts and combining
-/// marks.
+/// A probe text that every pre-tokenizer splits differently. It has digits, contractions,
+/// whitespace, punctuation, several scripts and combining marks.
 const TRIAL: &str = "Hello World, it's 12345 + 3.14159 = x2\n\n  I'LL say:\treturn (a+b)**2;  \r\n don't  \
                      über naïve 日本語テスト мир 🙂👍🏽 !!! ___ ٣٤٥ ½ a1b22c333\n \
                      हिन्दी e\u{301} ❤\u{fe0f} a  12";
@@ -116,16 +116,20 @@ fn pre_tokenizer(
         }
     }
     unsupported(
-        "a GGUF file of this model: its tokenizer is none of the byte-level ones that Tina writes. Export a \
+        "a GGUF file of this model: its tokenizer isn't a byte-level BPE that Tina can write. \
+         Export a \
          folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
     )
 }
 
-/// The token that the tokenizer puts before a document.
+/// The BOS token that the tokenizer adds, if any.
 fn first_token(tokenizer: &Tokenizer) -> Result<Option<u32>> {
-    let (around, bare) = (tokenizer.encode_document("a")?, tokenizer.encode("a")?);
-    let more = around.len() > bare.len() && around.first() != bare.first();
-    Ok(around.first().copied().filter(|_| more))
+    let document = tokenizer.encode_document("a")?;
+    let bare = tokenizer.encode("a")?;
+    if document.len() > bare.len() && document.first() != bare.first() {
+        return Ok(document.first().copied());
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

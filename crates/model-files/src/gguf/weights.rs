@@ -31,7 +31,7 @@ pub(super) struct GgufWeights {
     gguf: GgufFile,
     /// The tensors by their Hugging Face names.
     tensors: BTreeMap<String, TensorInfo>,
-    /// The width of a head, if llama.cpp's converter has interleaved the rows of q and k.
+    /// The head dimension, if llama.cpp's converter has interleaved the rows of q and k.
     interleaved: Option<usize>,
     delta_net: Option<DeltaHeads>,
 }
@@ -45,12 +45,13 @@ impl GgufWeights {
         separate(&mut gguf, config)?;
         let mut tensors = BTreeMap::new();
         for (name, info) in &gguf.tensors {
-            // Tina doesn't use the layers after the last one of the config.
+            // Skip the RoPE factors and any multi-token prediction layers after the last decoder
+            // layer.
             if name == ROPE_FACTORS || layer_of(name).is_some_and(|at| at >= config.layers) {
                 continue;
             }
             let Some(hf) = hf_name(name, config.architecture) else {
-                let message = format!("tensor `{name}` is not part of any architecture served");
+                let message = format!("tensor `{name}` is not part of any supported architecture");
                 return Err(gguf.bad(message));
             };
             let mut info = info.clone();
@@ -104,12 +105,15 @@ impl GgufWeights {
         Ok(info)
     }
 
-    /// The bytes of a tensor with its rows in Hugging Face's order. llama.cpp rotates pairs of neighbours in a head,
-    /// and Hugging Face rotates its halves: row `2 j + half` there is row `half * head / 2 + j` here.
+    /// Returns a tensor's bytes with the rows in Hugging Face's order. llama.cpp uses interleaved
+    /// RoPE and Hugging Face half-split RoPE, so row `2 j + half` of a head in the file becomes row
+    /// `half * head / 2 + j`.
     fn bytes(&self, name: &str, info: &TensorInfo) -> Cow<'_, [u8]> {
         let (bytes, rows) = (self.gguf.bytes(info), info.shape[0]);
-        let interleaved = self.interleaved.filter(|head| rows.is_multiple_of(*head));
-        let Some(head) = interleaved.filter(|_| has_rope(name)) else {
+        if !has_rope(name) {
+            return Cow::Borrowed(bytes);
+        }
+        let Some(head) = self.interleaved.filter(|head| rows.is_multiple_of(*head)) else {
             return Cow::Borrowed(bytes);
         };
         let row = bytes.len() / rows;
@@ -123,14 +127,15 @@ impl GgufWeights {
     }
 }
 
-/// Tensors in which llama.cpp's converter may store several tensors, one below the other.
+/// Fused tensors that llama.cpp's converter may write, with the tensors that are concatenated along
+/// their rows.
 const MERGED: [(&str, &[&str]); 3] = [
     ("attn_qkv_gate.", &["attn_qkv.", "attn_gate."]),
     ("ssm_beta_alpha.", &["ssm_beta.", "ssm_alpha."]),
     ("attn_qkv.", &["attn_q.", "attn_k.", "attn_v."]),
 ];
 
-/// Splits merged tensors into those that the model has.
+/// Splits fused tensors into the tensors that the model expects.
 pub(super) fn separate(gguf: &mut GgufFile, config: &ModelConfig) -> Result<()> {
     let expected = named_tensors(config)?;
     for (name, info) in std::mem::take(&mut gguf.tensors) {
@@ -160,7 +165,7 @@ pub(super) fn separate(gguf: &mut GgufFile, config: &ModelConfig) -> Result<()> 
     Ok(())
 }
 
-/// The divisors of the rotary frequencies, which are read as part of the configuration.
+/// The tensor of RoPE frequency divisors, which is read as part of the config.
 pub(super) const ROPE_FACTORS: &str = "rope_freqs.weight";
 
 impl Weights for GgufWeights {
@@ -192,17 +197,17 @@ impl Weights for GgufWeights {
             return Ok(tensor);
         };
         if name.ends_with("norm.weight") && !name.contains("linear_attn") {
-            // Hugging Face's files store these norms minus 1.
+            // Hugging Face checkpoints store these norms as `weight - 1`.
             return Ok((in_f32(&tensor)? - 1.0)?);
         }
         converted(name, &tensor, heads, Layout::HuggingFace)
     }
 }
 
-/// Rounds a matrix to blocks, as llama.cpp does.
+/// Applies llama.cpp's block quantization to a matrix.
 ///
 /// # Errors
-/// When its rows aren't whole blocks.
+/// Fails if the row length isn't a multiple of the block size.
 pub fn to_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
     let dtype = match format {
         BlockFormat::Q4_0 => GgmlDType::Q4_0,
@@ -210,12 +215,13 @@ pub fn to_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
         BlockFormat::Q8_0 => GgmlDType::Q8_0,
     };
     let (rows, inner) = matrix.dims2()?;
-    // A task of this size is worth its overhead.
+    // About a million weights per task outweigh the scheduling overhead.
     let task_rows = (1 << 20) / inner + 1;
     let parts: Vec<usize> = (0..rows).step_by(task_rows).collect();
     let part = |first: &usize| {
         let count = (rows - first).min(task_rows);
-        // Candle quantises the beginning of a tensor's memory, wherever the tensor itself begins.
+        // candle quantizes from the start of a tensor's storage and ignores its offset, so copy the
+        // slice.
         let part = matrix.narrow(0, *first, count)?.force_contiguous()?;
         Ok(QTensor::quantize(&part, dtype)?.data()?.into_owned())
     };
@@ -224,7 +230,7 @@ pub fn to_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
         .ok_or_else(|| ModelError::OutOfRange("a weight that isn't finite".into()))
 }
 
-/// The blocks of a tensor, or `None` if the kernels don't read its type or shape.
+/// Returns a tensor's quantized blocks, or `None` if the kernels don't support its dtype or shape.
 fn stored_blocks(bytes: &[u8], dtype: GgmlDType, rows: usize) -> Option<Blocks> {
     let format = match dtype {
         GgmlDType::Q4_0 => BlockFormat::Q4_0,
@@ -237,7 +243,7 @@ fn stored_blocks(bytes: &[u8], dtype: GgmlDType, rows: usize) -> Option<Blocks> 
 
 fn dequantise(bytes: &[u8], dtype: GgmlDType) -> Result<Vec<f32>> {
     let (weights, size) = (dtype.block_size(), dtype.type_size());
-    // A task of this size is worth its overhead and fits into a core's cache.
+    // A task of this size outweighs the scheduling overhead and fits in a core's cache.
     let blocks = (1 << 16) / weights;
     let mut values = vec![0f32; bytes.len() / size * weights];
     values
@@ -254,12 +260,13 @@ fn dequantise(bytes: &[u8], dtype: GgmlDType) -> Result<Vec<f32>> {
     Ok(values)
 }
 
-/// Whether positions rotate the rows of a tensor.
+/// Whether RoPE applies to a projection's output, which is true of q and k.
 pub(super) fn has_rope(name: &str) -> bool {
     name.contains("q_proj") || name.contains("k_proj")
 }
 
-/// Interleaves the halves of each head, as llama.cpp has the rows of q and k of Llamas. `head` is the width of a head.
+/// Permutes the rows of q or k from half-split to llama.cpp's interleaved RoPE layout. `head` is
+/// the head dimension.
 pub(super) fn interleaved(tensor: &Tensor, head: usize) -> Result<Tensor> {
     let rows = tensor.dims()[0];
     let halves = tensor.reshape((rows / head, 2, head / 2, ()))?;
@@ -274,7 +281,7 @@ mod tests {
     use super::*;
     use crate::config::Architecture;
 
-    /// A shape of which only the architecture and the heads matter.
+    /// Builds a config in which only the architecture and the head dimension matter.
     fn config(architecture: Architecture, head_dim: usize) -> ModelConfig {
         let json = serde_json::json!({
             "model_type": architecture.model_type(), "vocab_size": 8, "hidden_size": 8, "intermediate_size": 8,
@@ -295,7 +302,7 @@ mod tests {
         (folder, file)
     }
 
-    /// As llama.cpp's converter writes q and k of Llamas: the halves of each head interleaved.
+    /// Interleaves the halves of each head, as llama.cpp's converter does for Llama's q and k.
     fn interleave(tensor: &Tensor, heads: usize) -> Tensor {
         let rows = tensor.dims()[0];
         let halves = tensor.reshape((heads, 2, rows / heads / 2, ())).unwrap();
@@ -325,7 +332,7 @@ mod tests {
             GgmlDType::Q5K,
             GgmlDType::Q6K,
         ];
-        // Three heads of eight rows, 256 wide, and enough rows of v for more than one task.
+        // q has three heads of eight rows. v has enough rows for more than one parallel task.
         let q = Tensor::randn(0f32, 1f32, (24, 256), &Device::Cpu).unwrap();
         let v = Tensor::randn(0f32, 1f32, (600, 256), &Device::Cpu).unwrap();
         let f32s = |tensor: &Tensor| {
@@ -350,7 +357,7 @@ mod tests {
                 .load("model.layers.7.self_attn.v_proj.weight", &[600, 256])
                 .unwrap();
             assert_eq!(f32s(&found), expected_v, "{dtype:?}");
-            // What can be read as it is stored has the same weights.
+            // Reading the quantized blocks directly must give the same weights.
             let kept = matches!(dtype, GgmlDType::Q4_0 | GgmlDType::Q4_1 | GgmlDType::Q8_0);
             for (name, shape, expected) in [
                 (
@@ -457,9 +464,9 @@ mod tests {
             .map(|i| ((i * 7919 % 2003) as f32 - 1001.0) / 1001.0 * (i / inner + 1) as f32)
             .collect();
         let matrix = Tensor::from_slice(&values, (rows, inner), &Device::Cpu).unwrap();
-        // The largest distance between a weight and its level, as a share of the largest weight. Half a level is 0.004 with
-        // eight bits and 0.067 with four, to which the rounding of the scale comes. Q4_0 has no level for the largest weight if
-        // another one has the opposite value.
+        // The bounds are on the quantization error relative to the largest weight. Half a step is
+        // 0.004 with eight bits and 0.067 with four, plus the rounding error of the scale. Q4_0's
+        // range is asymmetric, so it clips a weight that is the negative of the block's maximum.
         for (format, most) in [
             (BlockFormat::Q8_0, 0.005),
             (BlockFormat::Q4_1, 0.07),

@@ -31,8 +31,8 @@ const ALIGNMENT: &str = "general.alignment";
 type Metadata = BTreeMap<String, Value>;
 type Tensors = BTreeMap<String, QTensor>;
 
-/// Writes a model that came from a GGUF file. Tensors that haven't changed stay as they were stored, and so do the
-/// metadata, except for the chat template.
+/// Writes a model that was loaded from a GGUF file. Unchanged tensors are copied byte for byte, and
+/// so is the metadata, except for the chat template.
 pub fn rewrite(
     path: &Path,
     source: &Path,
@@ -84,14 +84,17 @@ pub fn write(
     let usual = config.architecture.family().unrotated_layers(config.layers);
     if config.unrotated_layers != usual {
         return unsupported(format!(
-            "layers {:?} without rotation in a GGUF file, which takes {usual:?} for such a model; export a folder",
+            "layers {:?} without RoPE in a GGUF file, where llama.cpp assumes layers {usual:?}; \
+             export a folder",
             config.unrotated_layers
         ));
     }
     if let Some(heads) = config.delta_heads()
         && heads.key_width != heads.value_width
     {
-        return unsupported("keys and values of different widths in a GGUF file; export a folder");
+        return unsupported(
+            "different key and value head dimensions in a GGUF file; export a folder",
+        );
     }
     if config.window.is_some() {
         return unsupported("a sliding window in a GGUF file; export a folder");
@@ -123,7 +126,7 @@ pub(super) fn named_tensors(config: &ModelConfig) -> Result<BTreeMap<String, Sto
         let own = &tensor.name;
         let Some(name) = gguf_name(own, config.architecture) else {
             return unsupported(format!(
-                "tensor `{own}` in a GGUF file: it has no name there"
+                "tensor `{own}` in a GGUF file: GGUF has no name for it"
             ));
         };
         Ok((name, tensor))
@@ -154,7 +157,7 @@ fn matrix(
     let dtype = match (stored, weight.dims()) {
         (_, [_]) => GgmlDType::F32,
         _ if is_convolution(name) => GgmlDType::F32,
-        // These rows don't fill whole blocks.
+        // These rows aren't a multiple of the quantization block size.
         (StoredAs::Q8_0, [.., inner]) if !inner.is_multiple_of(BLOCK) => GgmlDType::F16,
         _ => stored.ggml(),
     };
@@ -168,13 +171,13 @@ fn size(value: usize) -> Value {
     Value::U32(u32::try_from(value).unwrap_or(u32::MAX))
 }
 
-/// The shape of delta nets, if the model has any.
+/// The metadata of the gated delta nets, if the model has any.
 fn delta_net(config: &ModelConfig) -> Vec<(&'static str, Value)> {
     let (Some(net), Some(heads)) = (&config.recurrent, config.delta_heads()) else {
         return Vec::new();
     };
     let recurrent = (0..config.layers).map(|layer| Value::Bool(net.layers.contains(&layer)));
-    // The positions of a text are the same in all three dimensions that an image has.
+    // M-RoPE splits the frequencies into three sections. For text, all three use the same position.
     let half = config.rotary_dim / 2;
     let sections = [half.div_ceil(3), (half + 1) / 3, half / 3, 0].map(|n| Value::I32(n as i32));
     vec![
@@ -191,7 +194,7 @@ fn delta_net(config: &ModelConfig) -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// The metadata of the model's shape, which [`super::config`] reads.
+/// The hyperparameter metadata, which [`super::config`] reads back.
 fn shape(config: &ModelConfig, name: &str) -> Metadata {
     let architecture = Value::String(name.to_owned());
     let mut metadata = Metadata::from([("general.architecture".to_owned(), architecture)]);
@@ -236,7 +239,7 @@ fn shape(config: &ModelConfig, name: &str) -> Metadata {
     metadata
 }
 
-/// Adds the metadata about scaled rotary frequencies. Returns the divisor of each frequency if they have to be a
+/// Adds the RoPE scaling metadata. Returns the per-frequency divisors if they must be stored as a
 /// tensor.
 fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Option<Vec<f32>>> {
     let mut set = |key: &str, value| metadata.insert(format!("{name}.rope.scaling.{key}"), value);
@@ -281,7 +284,7 @@ fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Opt
     }
 }
 
-/// llama.cpp's number for the type of most matrices.
+/// llama.cpp's `general.file_type` code for the dtype of most matrices.
 fn file_type(stored: StoredAs) -> Value {
     Value::U32(match stored {
         StoredAs::F32 => 0,

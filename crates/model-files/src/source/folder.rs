@@ -20,7 +20,8 @@ pub(super) fn open(folder: &Path) -> Result<Model> {
     let (mut text, config) = open_text(folder)?;
     let names = text.config.architecture.family().names;
     let weights = weights(folder, names)?;
-    // Some files say that the embedding is the output projection, and have another one. `transformers` then uses that.
+    // Some checkpoints claim tied embeddings but store a different LM head. `transformers` then
+    // uses that head, so do the same.
     let [embedding, head] = names.embedding_and_head();
     text.config.tied_embeddings &= !weights.differ([&embedding, &head]);
     check_tensors(&text.config, &weights.shapes(), folder)?;
@@ -32,7 +33,7 @@ pub(super) fn open(folder: &Path) -> Result<Model> {
     })
 }
 
-/// The weights of a folder, with the prefixes that the family's names usually have.
+/// Opens a folder's weights and normalizes the prefixes of their names.
 pub(super) fn weights(folder: &Path, names: Names) -> Result<SafetensorsWeights> {
     let single = folder.join("model.safetensors");
     let index = folder.join("model.safetensors.index.json");
@@ -43,7 +44,8 @@ pub(super) fn weights(folder: &Path, names: Names) -> Result<SafetensorsWeights>
     } else {
         return Err(ModelError::bad_file(
             folder,
-            "neither model.safetensors nor model.safetensors.index.json is there; weights in other \
+            "neither model.safetensors nor model.safetensors.index.json was found; weights in \
+             other \
              formats (such as pytorch_model.bin) must be saved as safetensors first",
         ));
     };
@@ -51,7 +53,8 @@ pub(super) fn weights(folder: &Path, names: Names) -> Result<SafetensorsWeights>
     Ok(weights)
 }
 
-/// Removes the parts that `torch.compile` and parallel training add to a tensor's name.
+/// Removes the segments that `torch.compile`, FSDP, DDP and activation checkpointing add to a
+/// tensor's name.
 fn without_wrappers(name: &str) -> String {
     let wrappers = [
         "_orig_mod.",
@@ -64,7 +67,8 @@ fn without_wrappers(name: &str) -> String {
     name.strip_prefix("module.").unwrap_or(&name).to_owned()
 }
 
-/// The subfolder that has such a file: the last checkpoint of a training, or a snapshot in the Hub's cache.
+/// Finds a subfolder that contains `file`: the latest training checkpoint, or a snapshot in the Hub
+/// cache.
 pub fn below(folder: &Path, file: &str) -> Option<PathBuf> {
     let step = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -85,19 +89,18 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).sorted().collect()
 }
 
-/// Tells users what to do about a folder without `config.json`.
+/// Builds the error message for a folder without `config.json`.
 fn no_config(folder: &Path) -> String {
     if folder.join(ADAPTER_CONFIG).exists() {
-        return "not there: this folder has an adapter and no model. Name the model that it was trained on as the model, \
-                and train on from the adapter with lora.init_from"
+        return "not found: this folder has an adapter and no model. Use the adapter's base model as the model, and continue training the adapter with lora.init_from"
             .to_owned();
     }
     let is_gguf = |path: &PathBuf| path.extension().is_some_and(|end| end == "gguf");
     let gguf = || entries(folder).into_iter().find(is_gguf);
     match below(folder, "config.json").or_else(gguf) {
-        Some(other) => format!("not there; take {}", other.display()),
+        Some(other) => format!("not found; use {}", other.display()),
         None => {
-            "not there; a model folder has config.json, tokenizer.json and *.safetensors".to_owned()
+            "not found; a model folder has config.json, tokenizer.json and *.safetensors".to_owned()
         }
     }
 }
@@ -116,7 +119,8 @@ pub(super) fn open_text(folder: &Path) -> Result<(TextModel, String)> {
         return Err(ModelError::bad_file(&config_path, no_config(folder)));
     }
     if !tokenizer_path.exists() {
-        let message = "not there; a trainer that saves the model alone leaves it with the base model: copy it from there";
+        let message =
+            "not found; some trainers save only the weights, so copy this file from the base model";
         return Err(ModelError::bad_file(&tokenizer_path, message));
     }
     let config = read_text(&config_path)?;
@@ -145,8 +149,8 @@ fn tokenizer_config(folder: &Path) -> Result<Value> {
     }
 }
 
-/// The template in `chat_template.jinja`, or else in `tokenizer_config.json`. There it is a text or a list of named
-/// templates, of which `default` is taken.
+/// Loads the template from `chat_template.jinja`, or else from `tokenizer_config.json`. The latter
+/// has either a string or a list of named templates, of which `default` is used.
 fn chat_template(
     folder: &Path,
     config: &Value,
@@ -179,7 +183,7 @@ fn special_tokens(config: &Value) -> Vec<(String, String)> {
         .collect()
 }
 
-/// A token in `tokenizer_config.json`, which is a text or an object with the text and matching rules.
+/// Reads a token from `tokenizer_config.json`, where it is a string or an `AddedToken` object.
 fn special_token<'a>(config: &'a Value, name: &str) -> Option<&'a str> {
     let token = &config[name];
     token.as_str().or_else(|| token["content"].as_str())

@@ -1,4 +1,4 @@
-//! The files that make a model in a repository on the Hugging Face Hub.
+//! Downloads a model's files from the Hugging Face Hub.
 
 use std::path::{Path, PathBuf};
 

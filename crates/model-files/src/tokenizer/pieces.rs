@@ -1,7 +1,7 @@
 //! The bytes of each token of a byte-level vocabulary.
 //!
-//! They are looked up once, and the text of a completion is their concatenation. The library would make a string of
-//! each token and look up every character again.
+//! The bytes are computed once, so that decoding is only concatenation. `tokenizers` would allocate
+//! a string per token and look up every character again.
 
 use tokenizers::{DecoderWrapper, Tokenizer};
 
@@ -14,7 +14,7 @@ pub(super) struct Pieces {
 }
 
 impl Pieces {
-    /// `None` if the tokenizer has another decoder, which only the library knows.
+    /// Returns `None` if the tokenizer's decoder isn't byte-level.
     pub(super) fn of(tokenizer: &Tokenizer) -> Option<Self> {
         let Some(DecoderWrapper::ByteLevel(_)) = tokenizer.get_decoder() else {
             return None;
@@ -30,7 +30,8 @@ impl Pieces {
             let begin = pieces.bytes.len();
             for character in token.chars() {
                 let Some(byte) = byte_of(character) else {
-                    // A token with other characters stands for its own text.
+                    // A token with characters outside the byte-level alphabet decodes to its
+                    // literal text.
                     pieces.bytes.truncate(begin);
                     pieces.bytes.extend(token.bytes());
                     break;
@@ -73,8 +74,8 @@ impl Pieces {
     }
 }
 
-/// The bytes of every token, by its id. Those of a special token begin with 0xff. `None` if only the library knows how the
-/// tokenizer decodes.
+/// Returns the bytes of every token, indexed by id. Special tokens are prefixed with 0xff. Returns
+/// `None` if the tokenizer's decoder isn't supported.
 pub(super) fn token_bytes(tokenizer: &Tokenizer) -> Option<Vec<Vec<u8>>> {
     if let Some(pieces) = Pieces::of(tokenizer) {
         return Some(pieces.split());
@@ -99,8 +100,8 @@ pub(super) fn token_bytes(tokenizer: &Tokenizer) -> Option<Vec<Vec<u8>>> {
     Some((0..=last).map(bytes).collect())
 }
 
-/// The byte that a character stands for in GPT-2's byte-level alphabet. Printable bytes stand for themselves, and the
-/// others follow in order from U+0100 on.
+/// Maps a character of GPT-2's byte-level alphabet to its byte. Printable bytes map to themselves,
+/// and the others follow in order from U+0100.
 fn byte_of(character: char) -> Option<u8> {
     match u32::from(character) {
         code @ (0x21..=0x7e | 0xa1..=0xac | 0xae..=0xff) => Some(code as u8),
@@ -121,7 +122,8 @@ mod tests {
 
     use super::*;
 
-    /// All 256 bytes, some tokens of several, one outside of the alphabet, two special, a gap.
+    /// Builds a tokenizer with all 256 bytes, some multi-byte tokens, one token outside the
+    /// alphabet, two special tokens and a gap in the ids.
     fn tokenizer() -> Tokenizer {
         let mut alphabet: Vec<char> = ByteLevel::alphabet().into_iter().collect();
         alphabet.sort_unstable();

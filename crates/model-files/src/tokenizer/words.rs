@@ -1,8 +1,8 @@
-//! Encodes many texts with the same words, and encodes each word once.
+//! Speeds up the tokenization of large datasets by caching the tokens of each word.
 //!
-//! Byte-level tokenizers cut a text into pieces before they look for tokens, and always cut between a character and a
-//! space after it. So the tokens of `two words` are those of `two` followed by those of ` words`. Most tokenizers also
-//! cut numbers into pieces of one or three digits, so that a million different numbers consist of few pieces.
+//! Byte-level pre-tokenizers always split between a character and a following space, so the tokens
+//! of `two words` are those of `two` followed by those of ` words`. Most also split numbers into
+//! groups of one or three digits, so a million different numbers need only a few cache entries.
 
 use std::{
     collections::HashMap,
@@ -16,15 +16,16 @@ use tokenizers::{
 use super::Tokenizer;
 use crate::error::Result;
 
-/// The number of words that are remembered, and the bytes of the longest. Together they take some megabytes.
+/// The cache holds at most this many words of at most `LONGEST_WORD` bytes, a few megabytes in all.
 const MAX_WORDS: usize = 1 << 16;
 const LONGEST_WORD: usize = 64;
-/// As long as fewer words than these are remembered, this is the longest one: prompts may begin with the same descriptions of functions,
-/// which are JSON without spaces.
+/// The first entries of the cache may be much longer, because prompts often begin with the same
+/// tool definitions, which are JSON without spaces.
 const FIRST_WORDS: usize = 1 << 10;
 const LONGEST_FIRST_WORD: usize = 1 << 14;
 
-/// The part after the contractions of GPT-4's pattern and its successors, with their two ways to cut numbers.
+/// The suffix of GPT-4-style pre-tokenizer patterns after the contractions, with digits split
+/// singly or in threes.
 const PATTERNS: [&str; 2] = [
     r"|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
     r"|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
@@ -32,29 +33,33 @@ const PATTERNS: [&str; 2] = [
 
 type Words = HashMap<Box<str>, Box<[u32]>>;
 
-/// A tokenizer that remembers words.
+/// A tokenizer with a per-word cache.
 #[derive(Debug)]
 pub struct WordEncoder<'a> {
     tokenizer: &'a Tokenizer,
     /// The tokens of each word, or `None` if texts can't be encoded word by word.
     words: Option<RwLock<Words>>,
-    /// `None` if numbers can't be cut.
+    /// `None` if numbers can't be split safely.
     numbers: Option<NumberCuts>,
 }
 
 #[derive(Debug)]
 struct NumberCuts {
-    /// A number is cut into pieces of this many digits, from its first digit on.
+    /// Numbers are split from the left into groups of this many digits.
     digits: usize,
-    /// The first characters of added tokens that contain digits, such as `<|reserved_7|>`. Words with such a character
-    /// aren't cut.
+    /// The first characters of added tokens that contain digits, such as `<|reserved_7|>`. Words
+    /// that contain such a character aren't split.
     added_starts: Vec<char>,
 }
 
 impl<'a> WordEncoder<'a> {
     pub fn new(tokenizer: &'a Tokenizer) -> Self {
         let words = cuts_at_spaces(&tokenizer.inner).then(RwLock::default);
-        let numbers = NumberCuts::of(&tokenizer.inner).filter(|_| words.is_some());
+        let numbers = if words.is_some() {
+            NumberCuts::of(&tokenizer.inner)
+        } else {
+            None
+        };
         Self {
             tokenizer,
             words,
@@ -63,7 +68,8 @@ impl<'a> WordEncoder<'a> {
     }
 
     /// The same tokens as [`Tokenizer::encode`] gives.
-    // Millions of prompts go through here. Inlined code gets the optimisation level of the crate that reads them.
+    // This runs for millions of prompts. Inlining compiles it at the calling crate's optimisation
+    // level.
     #[inline]
     pub fn encode(&self, text: &str) -> Result<Vec<u32>> {
         let Some(words) = &self.words else {
@@ -112,8 +118,8 @@ fn split(text: &str) -> impl Iterator<Item = &str> {
         let mut spaces = rest.match_indices(' ').map(|(at, _)| at);
         let is_end = |at: &usize| *at > 0 && rest.as_bytes()[at - 1].is_ascii_graphic();
         let end = spaces.find(is_end).unwrap_or(rest.len());
-        let (word, behind) = rest.split_at(end);
-        rest = behind;
+        let (word, after) = rest.split_at(end);
+        rest = after;
         (!word.is_empty()).then_some(word)
     })
 }
@@ -141,10 +147,11 @@ impl NumberCuts {
         })
     }
 
-    /// Cuts a word into its numbers and the text between them, or keeps it whole if cuts could change the tokens.
+    /// Splits a word into digit groups and the text between them, unless splitting could change the
+    /// tokens.
     #[inline]
     fn cut<'t>(&self, word: &'t str) -> WordPieces<'t> {
-        // Digits of other scripts would belong to the same number.
+        // Non-ASCII digits could be part of the same number, so only ASCII words are split.
         let is_cut = word.is_ascii() && !word.contains(&*self.added_starts);
         WordPieces {
             rest: word,
@@ -176,7 +183,8 @@ impl<'t> Iterator for WordPieces<'t> {
             bytes.len()
         } else {
             let number = until(0, u8::is_ascii_digit);
-            // Patterns separate the last of several spaces from the others if something follows.
+            // Pre-tokenizers split off the last of several spaces only if something follows, so
+            // keep the digits attached in that case.
             let takes_number = matches!(&bytes[..number], [] | [.., b'\t'..=b' ', b'\t'..=b' ']);
             if takes_number {
                 until(number, |byte| !byte.is_ascii_digit()).min(number + self.digits)
@@ -233,7 +241,7 @@ mod tests {
     use super::*;
     use crate::gguf::tokenizer::GgufVocabulary;
 
-    /// Merges across whatever the patterns may keep together or cut.
+    /// Builds a tokenizer whose merges cross every boundary at which a pre-tokenizer might split.
     fn tokenizer(pre: &str) -> Tokenizer {
         let merges = [
             "Ġ a", "Ġ Ġ", "Ċ Ċ", "Ġ Ċ", "Ċ Ġ", ". Ċ", ". .", "Ġ .", "1 2", "Ġ 1", "a b", "' s",
@@ -285,7 +293,7 @@ mod tests {
                 words.encode(&format!("a {number}?\nb")).unwrap();
             }
             let known = words.words.as_ref().unwrap().read().unwrap().len();
-            // Besides the digits: "a", " ", and what stands behind the number.
+            // Apart from the digit groups, the cache has "a", " " and the text after the number.
             assert!(known <= most + 3, "{pre}: {known}");
         }
     }

@@ -38,21 +38,22 @@ impl MappedFile {
         })
     }
 
-    /// Releases the memory of a part that was read, which the system counts as this process's. Later reads of the part
-    /// get it from the file again.
+    /// Drops a range that has been read from the process's resident memory. Later reads load it
+    /// from the file again.
     pub fn release(&self, part: Range<usize>) {
         let advice = UncheckedAdvice::DontNeed;
         #[allow(
             unsafe_code,
             reason = "this advice discards what was written to memory"
         )]
-        // SAFETY: nothing is written to the mapping.
+        // SAFETY: the mapping is read-only, so `MADV_DONTNEED` has no modified pages to discard,
+        // and later reads return the same bytes from the file.
         let advised = unsafe {
             self.bytes
                 .unchecked_advise_range(advice, part.start, part.len())
         };
         if let Err(error) = advised {
-            tracing::debug!(%error, "the memory of a file that was read stays in use");
+            tracing::debug!(%error, "can't release the pages of a memory-mapped file");
         }
     }
 

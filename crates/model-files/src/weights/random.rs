@@ -16,7 +16,7 @@ impl MapWeights {
             let (around, spread) = match shape[..] {
                 _ if name == "model.embed_tokens.weight" => (0.0, 1.0),
                 [_, inner] => (0.0, (3.0 / inner as f32).sqrt()),
-                // Convolutions.
+                // Tensors with three dimensions are convolution kernels.
                 [_, _, _] => (0.0, 0.8),
                 _ if name.ends_with("A_log") => (-1.0, 1.5),
                 _ if name.ends_with(".bias") => (0.0, 0.1),
@@ -29,7 +29,7 @@ impl MapWeights {
     }
 }
 
-/// A tensor of random numbers within `spread` of `around`. They depend on its name and the seed alone.
+/// Samples a tensor uniformly from `around ± spread`. The values depend only on `name` and `seed`.
 pub fn uniform(name: &str, shape: &[usize], around: f32, spread: f32, seed: u64) -> Result<Tensor> {
     let own_seed = name.bytes().fold(seed, |h, b| mix(h ^ u64::from(b)));
     let mut rng = ChaCha8Rng::seed_from_u64(own_seed);

@@ -1,4 +1,4 @@
-//! Gives the tensors of all families Llama's names.
+//! Exposes the tensors of every architecture under Llama's names.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::{
     tensors::in_f32,
 };
 
-/// Finds tensors by Llama's names in files that use other names, or that store several tensors as one.
+/// Looks up tensors by their Llama names in checkpoints that use other names or fused tensors.
 pub struct RenamedWeights {
     files: Box<dyn Weights>,
     places: BTreeMap<String, StoredRows>,
     names: Names,
 }
 
-/// The rows of a stored tensor that are one of Llama's tensors.
+/// The row range of a stored tensor that corresponds to one Llama tensor.
 #[derive(Debug)]
 struct StoredRows {
     stored: String,

@@ -50,7 +50,8 @@ impl SafetensorsWeights {
                 stored.is_some_and(|stored| Arc::ptr_eq(&stored.file, &file))
             };
             if let Some(name) = names.iter().find(|name| !here(name)) {
-                let message = format!("tensor `{name}` is not in it, where the index expects it");
+                let message =
+                    format!("tensor `{name}` is not in this shard, although the index says so");
                 return Err(ModelError::bad_file(&path, message));
             }
         }
@@ -86,7 +87,7 @@ impl SafetensorsWeights {
     fn add(&mut self, path: &Path) -> Result<Arc<MappedFile>> {
         let file = Arc::new(MappedFile::open(path)?);
         let (header, metadata) = SafeTensors::read_metadata(&file).map_err(|error| {
-            let message = format!("not a safetensors file, or cut short: {error}");
+            let message = format!("not a safetensors file, or truncated: {error}");
             ModelError::bad_file(path, message)
         })?;
         // The first eight bytes hold the length of the header.
@@ -149,11 +150,12 @@ pub fn shards(index: &Path) -> Result<BTreeMap<String, Vec<String>>> {
         .map_err(|error| ModelError::bad_file(index, format!("not an index of shards: {error}")))?;
     let mut shards = BTreeMap::<String, Vec<String>>::new();
     for (tensor, shard) in parsed.weight_map {
-        // This name becomes a path, which must stay in the folder.
+        // The shard name becomes a path, which must not escape the folder.
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if !shard.ends_with(".safetensors") || !shard.chars().all(plain) || shard.starts_with('.') {
-            let message =
-                format!("tensor `{tensor}` is said to be in `{shard}`, not a file beside it");
+            let message = format!(
+                "tensor `{tensor}` is mapped to `{shard}`, which is not a safetensors file in the same folder"
+            );
             return Err(ModelError::bad_file(index, message));
         }
         shards.entry(shard).or_default().push(tensor);
@@ -210,8 +212,8 @@ mod tests {
                 weights.load("n", &[1]).unwrap_err(),
                 "`n` is of type I64, expected F32",
             ),
-            (open(&file()[..file().len() - 20]).unwrap_err(), "cut short"),
-            (open(&file()[..20]).unwrap_err(), "cut short"),
+            (open(&file()[..file().len() - 20]).unwrap_err(), "truncated"),
+            (open(&file()[..20]).unwrap_err(), "truncated"),
             (open(b"hello").unwrap_err(), "not a safetensors file"),
             (open(&[255; 64]).unwrap_err(), "not a safetensors file"),
         ];
@@ -240,8 +242,14 @@ mod tests {
         let weights = SafetensorsWeights::open_sharded(&index).unwrap();
         assert!(weights.load("w", &[2, 3]).is_ok());
         let cases = [
-            (r#"{"x": "a.safetensors"}"#, "tensor `x` is not in it"),
-            (r#"{"x": "../a.safetensors"}"#, "not a file beside it"),
+            (
+                r#"{"x": "a.safetensors"}"#,
+                "tensor `x` is not in this shard",
+            ),
+            (
+                r#"{"x": "../a.safetensors"}"#,
+                "not a safetensors file in the same folder",
+            ),
             (r#"{"x": "b.safetensors"}"#, "b.safetensors: No such file"),
             ("{}", "weight_map is empty"),
             ("[]", "not an index"),

@@ -1,4 +1,4 @@
-//! The keys of `config.json` that describe recurrent layers, and layers whose attention sees a window.
+//! The keys of `config.json` that describe recurrent layers and sliding-window attention.
 
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ const SLIDING: &str = "sliding_attention";
 const DELTA_NET: &str = "linear_attention";
 const CONVOLUTION: &str = "conv";
 
-/// Newer files of Gemma 3 have a rotation for each kind of layer. This rewrites them to the keys of older files.
+/// Newer Gemma 3 configs have RoPE parameters per layer type. This rewrites them to the older keys.
 pub(super) fn flatten_rope_parameters(json: &mut Value) {
     let rotations = &json["rope_parameters"];
     if !rotations[FULL].is_object() {
@@ -30,7 +30,8 @@ pub(super) fn flatten_rope_parameters(json: &mut Value) {
 }
 
 impl HfConfig {
-    /// The layers that `layer_types` says are of a kind. Without `layer_types` `default` decides.
+    /// The indices of the layers whose `layer_types` entry is `kind`. If that key is absent,
+    /// `default` decides.
     fn layers_of(&self, kind: &str, default: impl Fn(usize) -> bool) -> Vec<usize> {
         let is_one = |layer: &usize| match &self.layer_types {
             Some(kinds) => kinds.get(*layer).is_some_and(|own| own == kind),
@@ -67,17 +68,19 @@ impl HfConfig {
         })
     }
 
-    /// The sliding window of some layers, if it is shorter than the context.
+    /// The sliding window configuration, or `None` if no layer's window is shorter than the
+    /// context.
     pub(super) fn window(&self, architecture: Architecture) -> Option<SlidingWindow> {
         use Architecture::{Gemma3, Ministral3, Mistral, Mistral3, Phi3, Qwen2, Qwen3, SmolLm3};
         let switched_on = self.use_sliding_window == Some(true);
         let given = self.sliding_window;
         let tokens = match architecture {
-            Qwen2 | Qwen3 | SmolLm3 => given.flatten().filter(|_| switched_on),
-            // `null` means that there is no window. Without the key transformers takes 4,096.
+            Qwen2 | Qwen3 | SmolLm3 if switched_on => given.flatten(),
+            // `null` means that there is no window. If the key is absent, `transformers` uses
+            // 4,096.
             Mistral | Gemma3 => given.unwrap_or(Some(4096)),
             Ministral3 | Mistral3 | Phi3 => given.flatten(),
-            // The other families ignore the key.
+            // The window is switched off, or the architecture ignores the key.
             _ => None,
         }?;
         let first = self.max_window_layers.unwrap_or(28);
@@ -103,7 +106,7 @@ impl HfConfig {
         })
     }
 
-    /// Refuses kinds of layers that Tina doesn't compute in models of this family.
+    /// Rejects layer types that Tina doesn't support for this architecture.
     pub(super) fn check_layer_types(&self, architecture: Architecture) -> Result<()> {
         let served = |kind: &str| match kind {
             // Granite 4 writes `attention`.
@@ -117,11 +120,11 @@ impl HfConfig {
             return Ok(());
         };
         let nearest = match architecture {
-            Architecture::GraniteHybrid => ": take a Granite 4 without `h` in its name",
+            Architecture::GraniteHybrid => ": use a Granite 4 without `h` in its name",
             _ => "",
         };
         unsupported(format!(
-            "layer_types holds `{kind}`, which models of type {} don't have here{nearest}",
+            "layer_types holds `{kind}`, which Tina can't run in {} models{nearest}",
             architecture.model_type()
         ))
     }
@@ -141,7 +144,7 @@ impl HfConfig {
         if architecture != Architecture::Lfm2 || self.block_auto_adjust_ff_dim == Some(false) {
             return Ok(given);
         }
-        // LFM2's files give the width that the MLP would have without a gate.
+        // LFM2's configs give the size of an equivalent MLP without a gate.
         let multiplier = self.block_ffn_dim_multiplier.unwrap_or(1.0);
         let size = (multiplier * (2 * given / 3) as f32) as usize;
         Ok(size.next_multiple_of(self.block_multiple_of.unwrap_or(256).max(1)))
@@ -183,7 +186,7 @@ pub(super) fn write(config: &ModelConfig, json: &mut Value) {
     json["linear_key_head_dim"] = heads.key_width.into();
     json["linear_value_head_dim"] = heads.value_width.into();
     json["linear_conv_kernel_dim"] = recurrent.taps.into();
-    // The rotated share of a head has no other place in the file.
+    // `partial_rotary_factor` can only be stored in `rope_parameters`.
     let share = config.rotary_dim as f32 / config.head_dim as f32;
     json["rope_parameters"] = json!({
         "rope_type": "default",

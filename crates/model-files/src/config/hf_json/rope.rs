@@ -1,4 +1,4 @@
-//! The keys of `config.json` that describe rotary position embeddings.
+//! The keys of `config.json` that configure rotary position embeddings (RoPE).
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -45,7 +45,8 @@ impl Rope {
         })
     }
 
-    /// `original` is the `original_max_position_embeddings` that stands beside these parameters, not among them.
+    /// `original` is the top-level `original_max_position_embeddings`, used if these parameters
+    /// lack their own.
     pub(super) fn resolve(
         &self,
         max_positions: usize,
@@ -80,7 +81,8 @@ impl Rope {
             "yarn" => self.yarn(original),
             "longrope" => self.long(max_positions, original),
             other => unsupported(format!(
-                "rope_scaling of type `{other}`; served are default, linear, llama3, yarn and longrope"
+                "rope_scaling of type `{other}`; supported types: default, linear, llama3, yarn \
+                 and longrope"
             )),
         }
     }
@@ -156,8 +158,8 @@ pub(super) fn write(config: &ModelConfig) -> Result<Value> {
             "original_max_position_embeddings": original_max_positions,
         }),
         RopeScaling::Factors { factors } => {
-            // A GGUF file has only the frequencies that follow from Llama 3's numbers. Only the first of these
-            // numbers differs between Llama's models.
+            // A GGUF file stores only the per-frequency divisors, so reconstruct Llama 3's scaling
+            // parameters. Only `factor` differs between Llama models.
             let llama3 = ModelConfig {
                 rope_scaling: RopeScaling::Llama3 {
                     factor: factors.iter().copied().fold(1.0, f32::max).round(),
@@ -171,13 +173,14 @@ pub(super) fn write(config: &ModelConfig) -> Result<Value> {
             let mut both = own.iter().zip(&theirs);
             if !both.all(|(own, theirs)| (own / theirs - 1.0).abs() < 1e-4) {
                 return unsupported(
-                    "rotary frequencies in Hugging Face's layout that are not Llama 3's; write a GGUF file",
+                    "exporting RoPE frequency factors other than Llama 3's in Hugging Face \
+                     layout; export a GGUF file",
                 );
             }
             write(&llama3)?
         }
         RopeScaling::Long { .. } => {
-            return unsupported("LongRoPE in a config.json that is not the model's own");
+            return unsupported("exporting LongRoPE without the model's original config.json");
         }
         RopeScaling::Yarn {
             factor,

@@ -1,21 +1,23 @@
-//! The keys that real files have, and lack: one model of each type, as on the Hub and as transformers 5 saves it again.
+//! Parses the real `config.json` of one model per architecture, both as published on the Hub and as
+//! re-saved by transformers 5.
 
 use serde_json::{Value, json};
 
 use crate::config::ModelConfig;
 
-/// A model's `config.json`, but for keys that say nothing of its shape.
+/// A model's `config.json`, without the keys that don't affect its architecture.
 #[derive(Clone)]
 struct File {
     name: &'static str,
     hub: Value,
-    /// What is different in it after transformers 5 has saved it; `null`: the key is gone.
+    /// The keys that change when transformers 5 re-saves the file. `null` means that the key is
+    /// removed.
     saved: Value,
-    /// Parameters without those that read images, as PyTorch counts them.
+    /// PyTorch's parameter count, without the vision encoder.
     parameters: u64,
 }
 
-/// Rotation as transformers 5 writes it where nothing is stretched.
+/// The `rope_parameters` that transformers 5 writes for unscaled RoPE.
 fn rope(theta: f64) -> Value {
     json!({"rope_theta": theta, "rope_type": "default"})
 }
@@ -122,7 +124,7 @@ fn qwen_files() -> Vec<File> {
             saved: json!({"vision_config": {"model_type": "qwen3_5_vision", "hidden_size": 1152}}),
             parameters: 752_393_024,
         },
-        // What is trained as a text model is saved as one.
+        // A model that is fine-tuned as a text-only model is also saved as one.
         File {
             name: "Qwen3.5 0.8B without images",
             hub: qwen35,
@@ -132,7 +134,7 @@ fn qwen_files() -> Vec<File> {
     ]
 }
 
-/// Ministral 3; `tied`: whether its text part says so.
+/// Builds a Ministral 3 config. `tied` is `tie_word_embeddings` in its `text_config`.
 fn ministral(name: &'static str, sizes: [usize; 3], tied: bool, parameters: u64) -> File {
     let [hidden, mlp, layers] = sizes;
     File {
@@ -152,10 +154,12 @@ fn ministral(name: &'static str, sizes: [usize; 3], tied: bool, parameters: u64)
             },
             "vision_config": {"model_type": "pixtral"},
         }),
-        // The outer key says `true` then, whatever the model has; `source::folder` looks at the weights.
-        saved: match tied {
-            true => json!({"tie_word_embeddings": true}),
-            false => json!({}),
+        // After re-saving, the top-level key is `true` even for untied models, so `source::folder`
+        // compares the weights instead.
+        saved: if tied {
+            json!({"tie_word_embeddings": true})
+        } else {
+            json!({})
         },
         parameters,
     }
