@@ -10,14 +10,14 @@
 //!   [`tina_reward::calls`].
 
 mod grammar;
-mod marks;
+mod markers;
 mod order;
 mod rendering;
 mod template;
-mod words;
+mod tool_text;
 
 pub use grammar::{ToolCallGrammar, ToolCallGrammarError};
-pub use marks::{text_with_marks, without_other_specials};
+pub use markers::{text_with_marks, without_other_specials};
 pub use order::sort_arguments;
 pub use rendering::{Renderer, read_arguments};
 pub use template::{ToolDescription, template_with_tools};

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use tina_model_files::{ChatTemplate, ModelError, Tokenizer};
 use tina_reward::calls;
 
-use crate::words;
+use crate::tool_text;
 
 /// A chat template with the template variables that are the same throughout a request.
 #[derive(Clone, Debug)]
@@ -104,7 +104,7 @@ impl<'a> Renderer<'a> {
             if begins_with_system {
                 system = messages.remove(0)["content"].as_str().map(str::to_owned);
             }
-            let description = || words::description(tools, self.tokenizer);
+            let description = || tool_text::description(tools, self.tokenizer);
             let described = self.description.get_or_init(description);
             system =
                 Some(system.map_or(described.clone(), |text| format!("{text}\n\n{described}")));
@@ -202,11 +202,11 @@ impl<'a> Renderer<'a> {
         for message in messages {
             let content = message["content"].as_str().unwrap_or_default();
             if !known.results && message["role"] == "tool" {
-                *message = json!({"role": "user", "content": words::result(content)});
+                *message = json!({"role": "user", "content": tool_text::result(content)});
             } else if !known.calls
                 && let Some(calls) = message["tool_calls"].as_array()
             {
-                let calls = words::calls(calls, self.tokenizer);
+                let calls = tool_text::calls(calls, self.tokenizer);
                 let between = if content.is_empty() { "" } else { "\n" };
                 *message =
                     json!({"role": "assistant", "content": format!("{content}{between}{calls}")});
@@ -233,7 +233,7 @@ impl<'a> Renderer<'a> {
             for call in calls.into_iter().flatten() {
                 let arguments = &mut call["function"]["arguments"];
                 if !arguments.is_string() {
-                    *arguments = words::json(arguments).into();
+                    *arguments = tool_text::json(arguments).into();
                 }
             }
         }

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use tina_model_files::{ChatTemplate, Tokenizer};
 
-use crate::{Renderer, words};
+use crate::{Renderer, tool_text};
 
 /// A Jinja prelude that rewrites unsupported tool messages, as [`Renderer`] does inside Tina.
 const BEFORE: &str = r#"{%- set told = namespace(tools="", turns=[]) %}
@@ -85,7 +85,7 @@ pub fn template_with_tools(
 ) -> Option<String> {
     let tools = [json!({"type": "function", "function": {"name": "@tool@"}})];
     let renderer = Renderer::new(template, tokenizer, &tools, Map::new());
-    let described = words::description(&tools, tokenizer);
+    let described = tool_text::description(&tools, tokenizer);
     let around_schemas = described.split_once(&format!("{}\n", tools[0]))?;
     if renderer.tells_of_tools(None) {
         return None;

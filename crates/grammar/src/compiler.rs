@@ -15,7 +15,7 @@ use tina_model_files::{TextModel, Tokenizer};
 
 use crate::{
     Grammar, GrammarError, GrammarState,
-    thoughts::{ReasoningBlock, token},
+    reasoning::{ReasoningBlock, token},
 };
 
 /// The size of the LRU cache of compiled grammars. Each example of a dataset may have its own

@@ -10,15 +10,15 @@
 
 mod compiler;
 mod grammar;
+mod reasoning;
 mod state;
 #[cfg(test)]
 mod tests;
-mod thoughts;
 
 pub use compiler::GrammarCompiler;
 pub use grammar::Grammar;
+pub use reasoning::ThoughtReader;
 pub use state::GrammarState;
-pub use thoughts::ThoughtReader;
 
 /// A grammar is invalid or unsupported, or a token doesn't match it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
