@@ -18,7 +18,7 @@ pub struct Renderer<'a> {
     add_generation_prompt: bool,
     /// Caches whether the template lists the tools in the prompt. Index 0 is for conversations
     /// without a system message, and index 1 for those with one.
-    tells_of_tools: [OnceLock<bool>; 2],
+    renders_tools: [OnceLock<bool>; 2],
     /// A plain-text description of the tools, for templates that don't list them.
     description: OnceLock<String>,
 }
@@ -70,7 +70,7 @@ impl<'a> Renderer<'a> {
             tokenizer,
             arguments,
             add_generation_prompt: true,
-            tells_of_tools: Default::default(),
+            renders_tools: Default::default(),
             description: OnceLock::new(),
         }
     }
@@ -93,10 +93,10 @@ impl<'a> Renderer<'a> {
         let begins_with_system = messages.first().is_some_and(is_system);
         let mut system = if begins_with_system { None } else { system };
         let own_system = messages.first().filter(|message| is_system(message));
-        let lists_tools = || self.tells_of_tools(own_system);
+        let lists_tools = || self.renders_tools(own_system);
         let tools = self.arguments.get("tools").and_then(Value::as_array);
         if let Some(tools) = tools
-            && !self.tells_of_tools[usize::from(begins_with_system)].get_or_init(lists_tools)
+            && !self.renders_tools[usize::from(begins_with_system)].get_or_init(lists_tools)
         {
             tracing::debug!(
                 "the chat template has no tool support, so the system message describes the tools"
@@ -117,7 +117,7 @@ impl<'a> Renderer<'a> {
 
     /// Whether the template lists the request's tools in a conversation that begins with this
     /// system message.
-    pub(crate) fn tells_of_tools(&self, system: Option<&Value>) -> bool {
+    pub(crate) fn renders_tools(&self, system: Option<&Value>) -> bool {
         let user = json!({"role": "user", "content": "?"});
         let messages: Vec<Value> = system.cloned().into_iter().chain([user]).collect();
         let mut without = self.arguments.clone();
@@ -129,16 +129,16 @@ impl<'a> Renderer<'a> {
 
     fn render(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
         let has_calls = |message: &Value| !message["tool_calls"].is_null();
-        let is_of_tools = |message: &Value| has_calls(message) || message["role"] == "tool";
-        if messages.iter().any(is_of_tools) {
-            self.put_into_words(&mut messages, self.tool_support());
+        let is_tool_message = |message: &Value| has_calls(message) || message["role"] == "tool";
+        if messages.iter().any(is_tool_message) {
+            self.rewrite_tool_messages(&mut messages, self.tool_support());
         }
-        let mut text = self.render_somehow(messages.clone());
+        let mut text = self.render_with_fallbacks(messages.clone());
         if text.is_err() && messages.iter().any(has_calls) {
             // Mistral's templates reject a user message after a tool result, so retry with tool
             // calls and results as plain text.
-            self.put_into_words(&mut messages, ToolSupport::default());
-            text = self.render_somehow(messages).or(text);
+            self.rewrite_tool_messages(&mut messages, ToolSupport::default());
+            text = self.render_with_fallbacks(messages).or(text);
         }
         text
     }
@@ -146,13 +146,15 @@ impl<'a> Renderer<'a> {
     /// Renders a probe conversation to detect which tool messages the template supports.
     pub(crate) fn tool_support(&self) -> ToolSupport {
         const RESULT: &str = "It rains.";
-        let mut trial = question_and_call();
-        trial.push(json!({"role": "tool", "content": RESULT, "tool_call_id": CALL_ID}));
-        let mut text = self.render_somehow(trial.clone()).unwrap_or_default();
+        let mut probe = question_and_call();
+        probe.push(json!({"role": "tool", "content": RESULT, "tool_call_id": CALL_ID}));
+        let mut text = self
+            .render_with_fallbacks(probe.clone())
+            .unwrap_or_default();
         let results = text.contains(RESULT);
         if !results {
-            trial.pop();
-            text = self.render_somehow(trial).unwrap_or_default();
+            probe.pop();
+            text = self.render_with_fallbacks(probe).unwrap_or_default();
         }
         let calls = text.contains(NAME);
         ToolSupport { calls, results }
@@ -198,7 +200,7 @@ impl<'a> Renderer<'a> {
 
     /// Rewrites tool messages that the template doesn't support: tool calls become assistant text,
     /// and tool results become user messages.
-    fn put_into_words(&self, messages: &mut [Value], known: ToolSupport) {
+    fn rewrite_tool_messages(&self, messages: &mut [Value], known: ToolSupport) {
         for message in messages {
             let content = message["content"].as_str().unwrap_or_default();
             if !known.results && message["role"] == "tool" {
@@ -215,7 +217,7 @@ impl<'a> Renderer<'a> {
     }
 
     /// Renders the messages, and tries a series of workarounds if the template rejects them.
-    fn render_somehow(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
+    fn render_with_fallbacks(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
         let render = |messages: &[Value]| {
             let begins = self.add_generation_prompt;
             self.template.render_json(messages, &self.arguments, begins)

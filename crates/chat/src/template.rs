@@ -87,7 +87,7 @@ pub fn template_with_tools(
     let renderer = Renderer::new(template, tokenizer, &tools, Map::new());
     let described = tool_text::description(&tools, tokenizer);
     let around_schemas = described.split_once(&format!("{}\n", tools[0]))?;
-    if renderer.tells_of_tools(None) {
+    if renderer.renders_tools(None) {
         return None;
     }
     let (function, (before, after)) = match description {

@@ -63,14 +63,14 @@ fn is_token(mark: &str, tokenizer: &Tokenizer) -> bool {
 fn python_call(function: &Value) -> String {
     let arguments = function["arguments"].as_object().into_iter().flatten();
     let arguments =
-        arguments.map(|(name, value)| format!("{name}={}", written(value, Style::Python)));
+        arguments.map(|(name, value)| format!("{name}={}", serialize(value, Style::Python)));
     let name = function["name"].as_str().unwrap_or_default();
     format!("{name}({})", arguments.collect::<Vec<_>>().join(", "))
 }
 
 /// Serializes JSON with the spacing of Python's `json.dumps`, which models have seen in training.
 pub(super) fn json(value: &Value) -> String {
-    written(value, Style::Json)
+    serialize(value, Style::Json)
 }
 
 #[derive(Clone, Copy)]
@@ -79,16 +79,20 @@ enum Style {
     Python,
 }
 
-fn written(value: &Value, style: Style) -> String {
+fn serialize(value: &Value, style: Style) -> String {
     match (value, style) {
         (Value::Object(fields), _) => {
             let fields = fields.iter().map(|(name, value)| {
-                format!("{}: {}", Value::from(name.as_str()), written(value, style))
+                format!(
+                    "{}: {}",
+                    Value::from(name.as_str()),
+                    serialize(value, style)
+                )
             });
             format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
         }
         (Value::Array(items), _) => {
-            let items: Vec<String> = items.iter().map(|item| written(item, style)).collect();
+            let items: Vec<String> = items.iter().map(|item| serialize(item, style)).collect();
             format!("[{}]", items.join(", "))
         }
         (Value::Null, Style::Python) => "None".to_owned(),
