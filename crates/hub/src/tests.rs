@@ -15,7 +15,7 @@ const SHA1: &str = "0123456789abcdef0123456789abcdef01234567";
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// The status, the headers (each ending in CRLF) and the body.
-type Answer = (u16, String, String);
+type MockResponse = (u16, String, String);
 
 struct Hub {
     environment: Environment,
@@ -25,7 +25,7 @@ struct Hub {
 
 impl Hub {
     /// `response` receives `METHOD PATH` and the number of identical earlier requests.
-    fn start(response: impl Fn(&str, usize) -> Answer + Send + 'static) -> Self {
+    fn start(response: impl Fn(&str, usize) -> MockResponse + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
@@ -79,12 +79,12 @@ impl Hub {
     }
 }
 
-fn commit(name: &str) -> Answer {
+fn commit(name: &str) -> MockResponse {
     (200, String::new(), format!(r#"{{"sha": "{name}"}}"#))
 }
 
 /// The Hub's response for a small file.
-fn file(contents: &str) -> Answer {
+fn file(contents: &str) -> MockResponse {
     (200, "ETag: \"one\"\r\n".to_owned(), contents.to_owned())
 }
 

@@ -178,7 +178,7 @@ impl Client {
 
     fn choose_large(&self, files: &mut [LocalFile]) -> Result<(), HubError> {
         #[derive(Deserialize)]
-        struct Answer {
+        struct PreuploadResponse {
             files: Vec<Mode>,
         }
         #[derive(Deserialize)]
@@ -192,7 +192,7 @@ impl Client {
             .map(|file| json!({"path": file.name, "sample": file.sample, "size": file.size}));
         let question = json!({"files": all.collect::<Vec<_>>()}).to_string();
         let url = format!("{}/api/models/{}/preupload/main", self.endpoint, self.repo);
-        let response: Answer = self.post(&url, JSON, question.as_bytes())?;
+        let response: PreuploadResponse = self.post(&url, JSON, question.as_bytes())?;
         for file in files {
             let mode = response.files.iter().find(|mode| mode.path == file.name);
             // LFS storage rejects empty files.
