@@ -1,5 +1,5 @@
-//! One benchmark a kernel. Throughput is in elements, and an element is a floating-point operation
-//! for products and a byte read or written for the rest: "Gelem/s" reads as GFLOP/s or GB/s.
+//! Benchmarks of the CPU kernels. Throughput counts floating-point operations for matmuls, and
+//! bytes read or written for other kernels, so "Gelem/s" means GFLOP/s or GB/s.
 //!
 //!     cargo bench -p tina-model --bench kernels -- product
 //!     RAYON_NUM_THREADS=1 cargo bench -p tina-model --bench kernels
@@ -21,7 +21,7 @@ use tina_model::{
     },
 };
 
-/// Hidden size, width of the feed-forward layer, vocabulary and rank of the smallest model.
+/// These are the hidden size, MLP width, vocabulary size and LoRA rank of the smallest model.
 const HIDDEN: usize = 576;
 const WIDE: usize = 1536;
 const VOCABULARY: usize = 49_152;
@@ -54,7 +54,7 @@ fn group<'a>(c: &'a mut Criterion, name: &str) -> BenchmarkGroup<'a, WallTime> {
     group
 }
 
-/// A matrix of this format; in blocks it is one of four bits.
+/// Creates a weight matrix in this format. A quantized matrix has 4 bits per weight.
 fn frozen(k: usize, n: usize, format: Format) -> Frozen {
     let w = values(k * n, 2);
     if format != Format::Blocks {

@@ -1,4 +1,5 @@
-//! The weights of an adapter: A and B of every layer, their packed forms, and PEFT's file.
+//! LoRA adapter weights: the matrices A and B of every layer, their packed copies for the matmul
+//! kernels, and loading and saving in PEFT's format.
 
 mod embeddings;
 mod folder;
@@ -29,7 +30,7 @@ use tina_model_files::{
     tensors::{cpu_tensor, with_slices},
 };
 
-/// A and B of one module. Their packed forms are made at the first use.
+/// The LoRA matrices A and B of one module. They are packed for the matmul kernels on first use.
 #[derive(Clone, Debug)]
 pub(crate) struct LoraPair {
     pub(crate) a: Tensor,
@@ -38,7 +39,7 @@ pub(crate) struct LoraPair {
     packed_backward: Arc<OnceLock<PackedPair>>,
 }
 
-/// A pair that is packed for `x Aᵀ` and `t Bᵀ`, or for `u A` and `dY B`.
+/// A and B, packed for the forward matmuls (`x Aᵀ`, `t Bᵀ`) or the backward ones (`u A`, `dY B`).
 #[derive(Debug)]
 pub(crate) struct PackedPair {
     pub(crate) a: Packed,
@@ -72,7 +73,7 @@ impl LoraPair {
             a: pack(s[0], rank, inner),
             b: pack(s[1], outer, rank),
         })?;
-        // If another thread was faster, its values are the same.
+        // If another thread has filled the cell first, it has stored the same values.
         Ok(cell.get_or_init(|| pair))
     }
 
@@ -85,14 +86,15 @@ impl LoraPair {
     }
 }
 
-/// The pairs of one layer, in the order of [`LoraModule::ALL`].
+/// The LoRA pairs (A and B) of one layer, in the order of [`LoraModule::ALL`].
 pub(crate) type LayerPairs = [Option<LoraPair>; 7];
 
-/// An adapter: f32 matrices A `[rank, inner]` and B `[outer, rank]` for the target modules of every layer. It never
-/// changes, and clones share the weights.
+/// A LoRA adapter: f32 matrices A `[rank, inner]` and B `[outer, rank]` for the target modules of
+/// every layer. An adapter is immutable, and clones share the weights.
 ///
-/// Its parameters are those of PEFT. If a model stores several modules as one matrix, that has one A and one B. Each of
-/// the modules' pairs then has this A, and its own rows of B.
+/// The parameters are the same as in PEFT. If a model fuses several modules into one matrix (such
+/// as `qkv_proj`), that matrix has one A and one B. Each module's pair then holds the shared A and
+/// its own rows of B.
 #[derive(Clone, Debug)]
 pub struct Adapter {
     pub(crate) config: Arc<LoraConfig>,
@@ -111,7 +113,7 @@ impl Adapter {
     pub fn init(lora: &LoraConfig, model: &ModelConfig, seed: u64) -> Result<Self> {
         Self::build(lora, model, |layer, module, matrix| {
             let (inner, outer) = model.widths(layer, module);
-            // Modules of one stored matrix have the same A.
+            // Modules that are fused into one matrix share the same A.
             let first = matrix.modules[0];
             let place = mix((layer as u64) << 8 | first as u64);
             let mut rng = ChaCha8Rng::seed_from_u64(seed ^ place);
@@ -128,8 +130,8 @@ impl Adapter {
     /// Reads PEFT's `adapter_model.safetensors`, and prepares it for sampling on `device`.
     ///
     /// # Errors
-    /// When a tensor is missing, unknown, has another shape, isn't F32, F16 or BF16, or has a number that is not
-    /// finite. The error names it.
+    /// Fails if a tensor is missing, is unexpected, has the wrong shape, isn't F32, F16 or BF16, or
+    /// contains NaN or infinity. The error names the tensor.
     pub fn from_safetensors(
         bytes: &[u8],
         lora: &LoraConfig,
@@ -139,7 +141,7 @@ impl Adapter {
         Self::read(bytes, lora, model, device, &Quirks::default())
     }
 
-    /// Like [`Adapter::from_safetensors`], for files of other programs.
+    /// Like [`Adapter::from_safetensors`], but tolerates the `quirks` of files from other programs.
     fn read(
         bytes: &[u8],
         lora: &LoraConfig,
@@ -200,7 +202,7 @@ impl Adapter {
         Ok(adapter)
     }
 
-    /// The weights in the memory of this process's GPU, copied there at the first use.
+    /// Returns the weights in GPU memory. They are uploaded on first use.
     pub(crate) fn on_gpu(&self, gpu: &Gpu, model: &ModelConfig) -> Result<Arc<CudaAdapter>> {
         if let Some(there) = self.on_gpu.get() {
             return Ok(Arc::clone(there));
@@ -209,8 +211,8 @@ impl Adapter {
         Ok(Arc::clone(self.on_gpu.get_or_init(|| made)))
     }
 
-    /// Creates an adapter. `pair` makes each pair, from its layer, its module and the matrix that holds the module. It
-    /// runs on all threads.
+    /// Creates an adapter by calling `pair` in parallel for each target module, with its layer and
+    /// the stored matrix that contains the module.
     fn build(
         lora: &LoraConfig,
         model: &ModelConfig,
@@ -278,7 +280,7 @@ impl Adapter {
                 };
                 all.push(first.a.clone());
                 let b: Vec<&Tensor> = own.iter().map(|pair| &pair.b).collect();
-                // Joining matrices of the same width can't fail.
+                // Concatenating matrices of the same width can't fail.
                 let joined = (!rest.is_empty())
                     .then(|| Tensor::cat(&b, 0).ok())
                     .flatten();
@@ -306,17 +308,18 @@ impl Adapter {
         sizes.map(|tensor| tensor.elem_count() as u64).sum()
     }
 
-    /// The number of values in a gradient as decoders compute it. Each module has its own pair there.
+    /// The length of a flat gradient. Fused modules each count their own copy of A, so this can
+    /// exceed [`Adapter::parameter_count`].
     pub fn gradient_count(&self) -> u64 {
         self.pairs()
             .map(|(_, _, p)| (p.a.elem_count() + p.b.elem_count()) as u64)
             .sum()
     }
 
-    /// The same adapter with other matrices, in the order of [`Adapter::parameters`].
+    /// Returns this adapter with new matrices, given in the order of [`Adapter::parameters`].
     ///
     /// # Errors
-    /// When their number or a shape differs.
+    /// Fails if the number of matrices or one of their shapes is wrong.
     pub fn with_parameters(&self, tensors: Vec<Tensor>) -> Result<Self> {
         let names = self.parameter_names();
         if tensors.len() != names.len() {
@@ -365,7 +368,7 @@ impl Adapter {
     }
 }
 
-/// The differences between a file and one that Tina writes.
+/// The ways in which an adapter file from another program may differ from Tina's own.
 #[derive(Default)]
 struct Quirks {
     /// Some layers have no adapter.
@@ -401,7 +404,7 @@ fn read_view(name: &str, view: &TensorView<'_>, shape: &[usize; 2]) -> Result<Te
     let dtype = float_type(name, view)?;
     let tensor = Tensor::from_raw_buffer(view.data(), dtype, shape, &candle_core::Device::Cpu)?
         .to_dtype(DType::F32)?;
-    // This has no branch for each value, so that the compiler can vectorise it.
+    // The fold doesn't short-circuit, so that the compiler can vectorize it.
     let finite = |values: &[f32]| values.iter().fold(true, |all, v| all & v.is_finite());
     if !with_slices(&[&tensor], |s| finite(s[0]))? {
         return Err(ModelError::Adapter(format!(

@@ -8,11 +8,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The names of a group's files about memory.
+/// The names of a cgroup's memory files, which differ between cgroup v1 and v2.
 struct MemoryFiles {
     limit: &'static str,
     used: &'static str,
-    /// The line of `memory.stat` with the part of the page cache that is freed first.
+    /// The key in `memory.stat` for the page cache that the kernel reclaims first.
     cache: &'static str,
     /// A file with a line `oom_kill COUNT`.
     kills: &'static str,
@@ -32,7 +32,7 @@ const VERSION_2: MemoryFiles = MemoryFiles {
     kills: "memory.events",
 };
 
-/// The groups of a process, as folders.
+/// The cgroup directories that limit a process.
 struct ControlGroups(Vec<(PathBuf, &'static MemoryFiles)>);
 
 impl ControlGroups {
@@ -41,7 +41,8 @@ impl ControlGroups {
         Self::of(&own, Path::new("/sys/fs/cgroup"))
     }
 
-    /// The groups in the text of a `/proc/PID/cgroup`, as folders below `root`, with all groups above them.
+    /// Parses the text of `/proc/PID/cgroup` into directories under `root`, including all
+    /// ancestors.
     fn of(own: &str, root: &Path) -> Self {
         let mut groups = Vec::new();
         for line in own.lines() {
@@ -65,7 +66,7 @@ impl ControlGroups {
         Self(groups)
     }
 
-    /// The free memory of the tightest group in bytes, or `None` without a limit.
+    /// The free bytes in the most constrained cgroup, or `None` if no cgroup has a limit.
     fn available(&self) -> Option<usize> {
         let room = |(group, files): &(PathBuf, &MemoryFiles)| {
             let number = |file: &str| {

@@ -1,8 +1,10 @@
-//! One decoder for all families, whose differences are in [`ModelConfig`].
+//! The decoder-only transformer. One implementation serves all model families, whose differences
+//! are in [`ModelConfig`].
 //!
-//! The same layers serve sampling ([`Decoder::advance`]) and training ([`Decoder::forward`], in [`crate::tape`]). Only
-//! the source of attention's keys differs. [`crate::cpu`] computes them on a CPU, and [`crate::cuda`] on a GPU. Both
-//! get sampling passes as a [`Pass`].
+//! The same layers serve sampling ([`Decoder::advance`]) and training ([`Decoder::forward`], in
+//! [`crate::training`]). They differ only in where attention finds its keys and values. The
+//! backends are [`crate::cpu`] and [`crate::cuda`], and both receive sampling work as a
+//! [`SamplingPass`].
 
 use std::sync::Mutex;
 
@@ -18,11 +20,11 @@ use crate::{
 };
 use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
 
-/// The number of prompt rows that are computed at a time. On a CPU it has no effect on results.
+/// The chunk size of chunked prefill, in tokens. On a CPU it has no effect on results.
 pub const PREFILL_ROWS: usize = 512;
 const SCORED_ROWS: usize = 64;
 
-/// A model's frozen weights, ready to compute.
+/// A model's frozen weights, loaded on a device.
 #[derive(Debug)]
 pub struct Decoder {
     config: ModelConfig,
@@ -32,7 +34,7 @@ pub struct Decoder {
     pub(crate) newest_adapter: Mutex<Option<(Vec<u8>, Adapter)>>,
 }
 
-/// The weights in the form of the device that computes them.
+/// The weights in the layout of the device that runs the model.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a process has one")]
 pub(crate) enum Backend {
@@ -40,28 +42,28 @@ pub(crate) enum Backend {
     Cuda(CudaModel),
 }
 
-/// The rows of a sampling pass: first those of prompts, then the tokens of slots.
+/// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of slots.
 pub(crate) struct SamplingPass<'a> {
     /// The prompts, each with its number of rows in this pass.
     pub(crate) prompts: &'a [(&'a OpenPrompt, usize)],
     pub(crate) slots: &'a SlotPlan,
     pub(crate) adapter: Option<&'a Adapter>,
-    /// How the next token of each slot is drawn, or `None` if the caller wants logits.
+    /// How to sample each slot's next token, or `None` if the caller wants logits.
     pub(crate) sampling_params: Option<&'a [Draw]>,
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
-    /// The text key of each row that learning needs.
+    /// The prefix hash of each row whose activations training can reuse.
     pub(crate) keys: Vec<Option<u64>>,
     /// The index of the last row of each prompt and slot.
     pub(crate) ends: Vec<usize>,
 }
 
-/// The result of a pass, except for logits. A GPU that draws tokens returns no logits of slots.
+/// The result of a sampling pass. If a GPU samples the tokens, it returns no logits for slots.
 #[derive(Default)]
 pub(crate) struct PassResult {
-    /// The logits of the last row of each prompt that ended in the pass.
+    /// The last token's logits for each prompt whose prefill finished in this pass.
     pub(crate) prompts: Vec<Floats>,
-    /// The next token of each slot, if a GPU draws it.
+    /// The next token of each slot, if it was sampled on a GPU.
     pub(crate) slots: Vec<Sampled>,
 }
 
@@ -100,7 +102,7 @@ impl<'a> SamplingPass<'a> {
         }
     }
 
-    /// The indices of the prompts that end in this pass.
+    /// The indices of the prompts whose prefill finishes in this pass.
     pub(crate) fn ended(&self) -> impl Iterator<Item = usize> {
         let prompts = self.prompts.iter().enumerate();
         let ended = prompts.filter(|(_, (prompt, rows))| prompt.rest() == *rows);
@@ -112,8 +114,8 @@ impl Decoder {
     /// Loads a model's weights.
     ///
     /// # Errors
-    /// When a tensor is missing or has another shape, which the error names, or when the device or type is not
-    /// available.
+    /// Fails if a tensor is missing or has the wrong shape (the error names it), or if the device
+    /// or dtype is not available.
     pub fn load(
         config: &ModelConfig,
         weights: &dyn Weights,
@@ -138,7 +140,8 @@ impl Decoder {
         &self.device
     }
 
-    /// A name for the arithmetic. Two decoders of the same model with the same name give the same bits.
+    /// Identifies the backend and dtype. Two decoders of one model with the same identifier give
+    /// bit-identical results.
     pub fn numerics(&self) -> String {
         match &self.backend {
             Backend::Cpu(model) => format!("cpu-{}-fused", matmul::numerics(model.format)),
@@ -146,13 +149,14 @@ impl Decoder {
         }
     }
 
-    /// Whether texts of a learning pass may share their beginnings with any others. Else only the completions of a prompt share
-    /// it: recurrent layers and GPUs have one state and one run of keys for them.
+    /// Whether sequences in a training pass can share arbitrary prefixes, as in a tree. Otherwise
+    /// only the completions of one prompt share a prefix, because the recurrent and GPU kernels
+    /// support only one contiguous prefix for each sequence.
     pub fn supports_branches(&self) -> bool {
         matches!(self.backend, Backend::Cpu(_)) && self.config.recurrent.is_none()
     }
 
-    /// Creates a cache for `slots` sequences of at most `max_tokens` tokens.
+    /// Creates a paged KV cache for `slots` sequences of at most `max_tokens` tokens.
     ///
     /// # Errors
     /// When the device has no memory.
@@ -168,7 +172,7 @@ impl Decoder {
         Ok(KvCache::new(heads, layers, slots, max_tokens, gpu)?.with_states(states))
     }
 
-    /// Checks that the vocabulary has these token ids, and the context these positions.
+    /// Checks that token IDs are within the vocabulary, and positions within the context length.
     pub(crate) fn check_tokens(&self, tokens: &[u32], positions: &[u32]) -> Result<()> {
         let size = self.config.vocab_size;
         if let Some(id) = tokens.iter().find(|id| **id as usize >= size) {
@@ -186,7 +190,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Allocates memory for a prompt, whose rows [`Decoder::advance`] computes.
+    /// Allocates KV cache pages for a prompt, which [`Decoder::advance`] then prefills.
     ///
     /// # Errors
     /// When the prompt is empty, too long for the cache or the model, or has an unknown id.
@@ -197,13 +201,13 @@ impl Decoder {
         cache.open_prompt(prompt)
     }
 
-    /// Computes one pass with the next rows of prompts, each with its number of rows, and the next tokens of slots.
-    /// `logits` gets `[prompts + slots, vocab]` for the last row of each, in that order. On a CPU the other rows of a
-    /// pass have no effect on the bits of a row.
+    /// Runs one continuous-batching step: a chunked prefill of each prompt by the given number of
+    /// tokens, and a decode step for each slot. `logits` receives `[prompts + slots, vocab]` for
+    /// the last token of each, in that order. On a CPU the results are batch-invariant.
     ///
     /// # Errors
-    /// When the pass is empty, a prompt has fewer rows, a slot is empty, full or named twice, or an id is unknown.
-    /// Prompts and slots then stay as they were.
+    /// Fails if the pass is empty, a prompt has too few tokens left, a slot is empty, full or
+    /// listed twice, or a token ID is unknown. Prompts and slots are then unchanged.
     pub fn advance(
         &self,
         cache: &mut KvCache,
@@ -216,8 +220,9 @@ impl Decoder {
             .map(drop)
     }
 
-    /// Like [`Decoder::advance`], but returns the next token of each slot, drawn as `draws` says. A GPU returns only
-    /// the tokens. On a CPU [`Next::token`] draws them from `logits`.
+    /// Like [`Decoder::advance`], but returns each slot's next token, sampled with
+    /// `sampling_params`. A GPU returns only the tokens. On a CPU, [`Next::token`] samples them
+    /// from `logits`.
     pub fn next_tokens<'a>(
         &self,
         cache: &mut KvCache,
@@ -243,7 +248,7 @@ impl Decoder {
         Ok(of_slots.map(Next::Logits).collect())
     }
 
-    /// Returns the first tokens of completions that begin with these prompts.
+    /// Samples the first completion token for each of these prefilled prompts.
     ///
     /// # Errors
     /// When a prompt belongs to another decoder.
@@ -266,8 +271,8 @@ impl Decoder {
         Ok(found)
     }
 
-    /// Computes one pass. With `draws` a GPU returns the tokens of slots and no logits. A prompt that ends stores the
-    /// logits of its last row.
+    /// Runs one sampling pass. With `sampling_params` a GPU returns the slots' tokens instead of
+    /// logits. A prompt whose prefill finishes stores the logits of its last token.
     fn pass(
         &self,
         cache: &mut KvCache,
@@ -298,7 +303,7 @@ impl Decoder {
         Ok(passed.slots)
     }
 
-    /// Refuses a pass without rows, and rows that a prompt doesn't have.
+    /// Rejects an empty pass, a prefill chunk that exceeds its prompt, and invalid tokens.
     fn check_pass(
         &self,
         cache: &KvCache,
@@ -317,7 +322,7 @@ impl Decoder {
             }
         }
         for (slot, tokens) in slots {
-            // This comes before the cache stores the tokens.
+            // The tokens must be checked before they are added to the cache.
             let end = (cache.len(*slot) + tokens.len()) as u32;
             self.check_tokens(tokens, &[end.saturating_sub(1)])?;
         }
@@ -345,8 +350,8 @@ impl Decoder {
         Ok(found)
     }
 
-    /// Computes one sequence on a GPU with sampling passes. `take` gets the result of each pass and its number of rows.
-    /// `asked` has one entry for each token, or is empty.
+    /// Prefills one sequence on a GPU in chunks, and calls `take` with each chunk's output and
+    /// length. `requests` has one entry for each token, or is empty.
     pub(crate) fn sampling_rows(
         &self,
         model: &CudaModel,
@@ -376,8 +381,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Computes whole prompts. Returns their keys and values, which all completions of a group share, and the logits
-    /// `[vocab]` of their last tokens.
+    /// Prefills whole prompts. Returns each prompt's KV cache entries, which all completions of its
+    /// group share, and the logits `[vocab]` of its last token.
     ///
     /// # Errors
     /// See [`Decoder::open_prompt`].
@@ -415,10 +420,11 @@ impl Decoder {
         kept.zip(last).map(|(kv, l)| Ok((kv?, l))).collect()
     }
 
-    /// Computes one decoding step, in which each slot gets one token. `logits` gets `[n, vocab]` in the same order.
+    /// Runs one decode step, in which each slot gets one token. `logits` receives `[n, vocab]` in
+    /// the same order.
     ///
     /// # Errors
-    /// When a slot is empty, full or named twice, or an id is unknown.
+    /// Fails if a slot is empty, full or listed twice, or a token ID is unknown.
     pub fn decode(
         &self,
         cache: &mut KvCache,

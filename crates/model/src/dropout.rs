@@ -1,8 +1,8 @@
-//! LoRA dropout whose mask depends on what is dropped, not on when it is computed.
+//! LoRA dropout with a deterministic mask that is independent of batching.
 //!
-//! Seed, row key, layer, module and column alone decide whether a value is dropped. So micro-batches of any size drop
-//! the same values, and so does a layer that is computed again in the backward pass. `cuda/drop.cu` computes the same
-//! mask.
+//! The mask is a hash of the seed, the row's token prefix, the layer, the module and the column.
+//! Micro-batches of any size therefore drop the same values, and so does a layer that is recomputed
+//! for activation checkpointing. `cuda/drop.cu` computes the same mask.
 
 use crate::kernels::{scatter::mix, thread_pool};
 
@@ -10,19 +10,19 @@ use crate::kernels::{scatter::mix, thread_pool};
 const TOGETHER: usize = 4;
 const ROWS: usize = 16;
 
-/// The dropout of one pass.
+/// The LoRA dropout settings of a training pass.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Dropout {
     /// The probability that a value is dropped, in [0, 1).
     pub p: f32,
-    /// The seed of the step.
+    /// The seed of the training step.
     pub seed: u64,
 }
 
-/// The dropout in front of one LoRA pair.
+/// The dropout mask on the input of one LoRA pair.
 #[derive(Clone, Debug)]
 pub(crate) struct DropMask<'a> {
-    /// A key for each row of the pass.
+    /// The prefix hash of each row in the pass.
     keys: &'a [u64],
     /// A seed made of the step's seed, the layer and the module.
     pub(crate) seed: u64,

@@ -29,11 +29,11 @@ pub struct Export {
 }
 
 impl Export {
-    /// Opens a model. `stored` is the type for its matrices. With `None` they keep their type, and quantised ones
-    /// become f16.
+    /// Opens a model. `stored` is the dtype in which to export its matrices. With `None` they keep
+    /// their dtype, and quantized ones become f16.
     ///
     /// # Errors
-    /// When the model or the adapter can't be read, or they don't fit each other.
+    /// Fails if the model or the adapter can't be read, or if they are incompatible.
     pub fn open(
         source: &ModelSource,
         adapter: Option<&AdapterFolder>,
@@ -67,7 +67,7 @@ impl Export {
         self.stored
     }
 
-    /// The model's shape, tokenizer and chat template. Changes to them are written.
+    /// The model's config, tokenizer and chat template. Changes to them are included in the export.
     pub fn text_mut(&mut self) -> &mut TextModel {
         &mut self.model.text
     }

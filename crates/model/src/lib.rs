@@ -1,12 +1,12 @@
 //! The policy: a frozen language model with a LoRA adapter, for sampling and for training.
 //!
 //! - [`ModelSource`], [`open()`], [`Tokenizer`], [`ChatTemplate`]: a model's files, read by `crates/model-files`.
-//! - [`Decoder`]: the layers. [`Decoder::advance`] samples over a [`KvCache`], and [`Decoder::forward`] stores a
-//!   [`Tape`] for gradients.
+//! - [`Decoder`]: the transformer. [`Decoder::advance`] runs prefill and decode steps over a paged
+//!   [`KvCache`], and [`Decoder::forward`] returns [`SavedActivations`] for the backward pass.
 //! - `cpu`: the layers on a CPU, with the functions of [`kernels`]. `cuda`: the layers on a GPU.
-//! - `mixers`: attention and recurrent layers, a folder for each kind. `rotary`: the angles of the rotary embedding.
+//! - `mixers`: attention and recurrent layers. `rotary`: the rotary position embedding (RoPE).
 //! - [`Export`]: a model with its adapter merged in, for other programs.
-//! - [`Adapter`]: the weights of LoRA. [`Distribution`]: how tokens are drawn from logits.
+//! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
 
 mod adapter;
 mod control_groups;

@@ -35,15 +35,15 @@ pub enum Device {
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
     pub device: Device,
-    /// The type of the frozen weights.
+    /// The dtype or quantization of the frozen weights.
     pub dtype: Dtype,
-    /// Whether the model is loaded for training. A CPU then packs the weights of a small model twice, which makes
-    /// gradients faster.
+    /// Whether the model is loaded for training. On a CPU a small model then also keeps transposed
+    /// weights, which makes the backward pass faster.
     pub train: bool,
 }
 
 impl LoadOptions {
-    /// Loads a model that only samples, in the type that suits `device`.
+    /// Options for inference only, with the default dtype for `device`.
     pub fn for_sampling(device: Device) -> Self {
         Self {
             device,
@@ -52,7 +52,7 @@ impl LoadOptions {
         }
     }
 
-    /// Loads a model that also trains, in the type that suits `device`.
+    /// Options for inference and training, with the default dtype for `device`.
     pub fn for_training(device: Device) -> Self {
         Self {
             train: true,
@@ -61,10 +61,11 @@ impl LoadOptions {
     }
 }
 
-/// Reads "cpu" or "cuda:N".
+/// Parses "cpu" or "cuda:N", and opens that device.
 ///
 /// # Errors
-/// When the text is neither, or there is no such GPU. The error says what is missing, and how to get it.
+/// Fails if the text has another format, or the GPU is unavailable. The error says what is missing,
+/// and how to install it.
 pub fn parse_device(text: &str) -> Result<Device> {
     if text == "cpu" {
         return Ok(Device::Cpu);
@@ -102,19 +103,19 @@ pub fn gpu_memory(device: &str) -> Option<crate::GpuMemory> {
     gpu_number(device).and_then(Gpu::memory_of)
 }
 
-/// Converts weights into the form that the device computes with.
+/// Converts weights into the layout that the device's kernels need.
 pub(crate) struct Loader<'a> {
     pub(crate) config: &'a ModelConfig,
     weights: &'a dyn Weights,
     pub(crate) options: &'a LoadOptions,
-    /// Whether weights are also packed for gradients.
+    /// Whether to keep transposed copies of the weights for the backward pass.
     pub(crate) pack_twice: bool,
 }
 
-/// The number of weights of the largest model that a learner on a CPU packs twice. Larger models pack each matrix for
-/// gradients when these are computed, which takes longer, but half the memory. This changes some bits of the gradients.
-/// So it depends only on the model and not on the machine's memory, and the same config gives the same adapter
-/// everywhere.
+/// On a CPU, models with up to this many parameters keep transposed weights for the backward pass.
+/// Larger models transpose each matrix when they need it, which is slower but halves the memory.
+/// The choice changes the rounding of gradients, so it depends only on the model and not on the
+/// machine's memory: the same config must give the same adapter everywhere.
 const MAX_PACKED_TWICE: u64 = 500_000_000;
 
 /// The name and size of a linear layer.
@@ -123,7 +124,7 @@ struct LinearSpec {
     outer: usize,
     inner: usize,
     bias: bool,
-    /// Whether the matrix is also packed for gradients.
+    /// Whether to keep a transposed copy for the backward pass.
     pack_twice: bool,
     is_vocabulary: bool,
 }
@@ -186,7 +187,7 @@ impl<'a> Loader<'a> {
             let mixer = self.mixer(index, format)?;
             if let CpuMixer::DeltaNet(net) = &mixer {
                 let width = net.heads.key_width;
-                // Attention divides its products by this root, and a delta net divides its queries.
+                // DeltaNet scales its queries by 1/√width, as attention scales its scores.
                 norms.q = Some(CpuNorm::to_length(width, 1.0 / (width as f32).sqrt()));
                 norms.k = Some(CpuNorm::to_length(width, 1.0));
             }
@@ -260,7 +261,8 @@ impl<'a> Loader<'a> {
         )
     }
 
-    /// The embedding. If it is tied, it is also the output projection, and gradients go through it.
+    /// Describes the embedding. With tied weights it is also the LM head, and gradients flow
+    /// through it.
     fn embedding(&self) -> LinearSpec {
         LinearSpec {
             path: "model.embed_tokens".into(),
@@ -285,17 +287,18 @@ impl<'a> Loader<'a> {
         Ok(CpuNorm { weight, eps })
     }
 
-    /// The norm before the output projection.
+    /// Loads the final RMSNorm, which precedes the LM head.
     fn final_norm(&self) -> Result<CpuNorm> {
         let config = self.config;
         let mut norm = self.norm("model.norm.weight", config.hidden_size, config.stream_eps())?;
-        // Dividing the last norm has the same effect as dividing the logits.
+        // Scaling the final norm's weight has the same effect as scaling the logits.
         let logits = config.multipliers.logits;
         norm.weight.iter_mut().for_each(|weight| *weight /= logits);
         Ok(norm)
     }
 
-    /// Loads the norms and linear layers of layer `index`. `linear` loads a linear layer in the form of the device.
+    /// Loads the norms and linear layers of layer `index`. `linear` loads one linear layer for the
+    /// device.
     fn layer<L>(
         &self,
         index: usize,
@@ -336,8 +339,8 @@ impl<'a> Loader<'a> {
         Ok((norms, linears))
     }
 
-    /// The matrix in blocks, if the config names a type that has them. Stored blocks with the same number of bits are taken as
-    /// they are.
+    /// Quantizes a matrix if the dtype is a quantized one. A matrix that is already stored with the
+    /// same number of bits isn't quantized again.
     fn rounded_to_blocks(&self, spec: &LinearSpec) -> Result<Option<Blocks>> {
         let Dtype::Blocks(format) = self.options.dtype else {
             return Ok(None);
@@ -347,7 +350,8 @@ impl<'a> Loader<'a> {
         if let Some(blocks) = stored.filter(fits) {
             return Ok(Some(blocks));
         }
-        // The vocabulary's rounding errors go directly into logits, so it keeps eight bits.
+        // The embedding and LM head keep 8 bits, because their rounding errors go directly into the
+        // logits.
         let format = if spec.is_vocabulary {
             BlockFormat::Q8_0
         } else {

@@ -1,5 +1,5 @@
-//! Computes the memory that a training pass takes, from the shapes of model and pass. `docs/performance.md` describes
-//! it in words.
+//! Estimates the memory of a training pass from the shapes of the model and the micro-batch, with
+//! or without activation checkpointing. See also `docs/performance.md`.
 
 use crate::{
     control_groups,
@@ -30,7 +30,7 @@ pub struct PassShape {
     pub rows: usize,
     /// The number of tokens whose log-probs are computed.
     pub targets: usize,
-    /// The number of keys that each row sees, summed over all rows.
+    /// The number of keys that each token attends to, summed over all tokens.
     pub seen: usize,
 }
 
@@ -57,16 +57,16 @@ impl PassShape {
 /// The memory in bytes that a forward and a backward pass take on their device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassMemory {
-    /// The frozen weights, in the form for this device.
+    /// The frozen weights, in this device's layout.
     pub weights: usize,
     pub layers: usize,
     /// The activations of one layer, including its input.
     pub layer: usize,
-    /// The input of one layer, which is stored if the layer is computed again for gradients.
+    /// The input of one layer, which is all that it saves with activation checkpointing.
     pub input: usize,
     /// The buffers that all layers share.
     pub working: usize,
-    /// The logits of a slice of targets, and the probabilities of all targets if they are stored.
+    /// The logits of one chunk of targets, and the probabilities of all targets if they are saved.
     pub vocabulary: usize,
 }
 
@@ -75,7 +75,7 @@ impl PassMemory {
     /// the frozen weights.
     ///
     /// # Errors
-    /// When the GPU's kernels are not made for the model's shapes.
+    /// Fails if the GPU kernels don't support the model's shapes.
     pub fn on_gpu(
         config: &ModelConfig,
         dtype: Dtype,
@@ -86,18 +86,19 @@ impl PassMemory {
         Ok(CudaModel::pass_memory(config, dtype, lora, shape))
     }
 
-    /// How many layers can store their activations if all layers together have `bytes`.
+    /// How many layers can save all their activations within a total budget of `bytes`.
     pub fn layers_kept(&self, bytes: usize) -> usize {
         let all = self.layers * self.layer;
         if bytes >= all {
             return self.layers;
         }
-        // The other layers store their inputs, and are computed again in the memory of one layer.
+        // The other layers save only their inputs, and need one layer's memory for recomputation.
         let least = self.activations(0);
         bytes.saturating_sub(least) / (self.layer - self.input).max(1)
     }
 
-    /// The memory for activations in bytes if `kept` layers store theirs.
+    /// The activation memory in bytes if `kept` layers save all activations and the rest are
+    /// checkpointed.
     pub fn activations(&self, kept: usize) -> usize {
         let kept = kept.min(self.layers);
         let again = if kept < self.layers { self.layer } else { 0 };
@@ -128,14 +129,14 @@ impl Decoder {
         }
     }
 
-    /// Gives the buffers of learning passes back to a GPU, so that sampling can use the memory.
+    /// Releases the GPU buffers of training passes, so that sampling can use the memory.
     pub fn free_learning_memory(&self) {
         if let Backend::Cuda(model) = &self.backend {
             model.free_learning_memory();
         }
     }
 
-    /// The number of bytes that could be allocated on the device now, or `None` if it doesn't say.
+    /// The number of bytes that could be allocated on the device now, or `None` if that is unknown.
     pub fn available_bytes(&self) -> Option<usize> {
         match self.device() {
             Device::Cpu => cpu_available(),
@@ -144,13 +145,14 @@ impl Decoder {
     }
 }
 
-/// The size of the frozen weights on a GPU in bytes, and of the matrix that is widened from blocks.
+/// The GPU memory in bytes for the frozen weights, including the dequantization buffer if they are
+/// quantized.
 pub(crate) fn gpu_weight_bytes(config: &ModelConfig, dtype: Dtype) -> usize {
     let all = config.parameter_count() as usize;
     let Dtype::Blocks(format) = dtype else {
         return BF16 * all;
     };
-    // A block has a scale in f16, and with four bits also the weight of level 0.
+    // Each quantization block has an f16 scale, and a 4-bit block also has an f16 offset.
     let bytes = |weights: usize, bits: Bits| match bits {
         Bits::Eight => weights / BLOCK * (BLOCK + 2),
         Bits::Four => weights / BLOCK * (BLOCK / 2 + 4),
@@ -162,7 +164,7 @@ pub(crate) fn gpu_weight_bytes(config: &ModelConfig, dtype: Dtype) -> usize {
         + BF16 * CudaModel::largest_matrix(config)
 }
 
-/// Refuses a model that doesn't fit into a GPU's free memory, before its weights are read.
+/// Rejects a model that doesn't fit into the GPU's free memory, before its weights are read.
 pub(crate) fn check_room(config: &ModelConfig, options: &LoadOptions) -> Result<()> {
     let Device::Cuda(gpu) = &options.device else {
         return Ok(());
@@ -179,12 +181,12 @@ pub(crate) fn check_room(config: &ModelConfig, options: &LoadOptions) -> Result<
     }
 }
 
-/// The number of floats in a row of x Aᵀ for all modules of a layer.
+/// The number of LoRA hidden activations (x Aᵀ) for one token, over all modules of a layer.
 fn lora_hidden_floats(lora: Option<&LoraConfig>) -> usize {
     lora.map_or(0, |lora| lora.rank * lora.target_modules.len())
 }
 
-/// Adds up all buffers on a CPU: those of `cpu::buffers`, of the tape and of the kernels.
+/// Adds up the CPU memory of the saved activations, the scratch buffers and the kernels.
 fn cpu_memory(
     config: &ModelConfig,
     model: &CpuModel,
@@ -196,11 +198,12 @@ fn cpu_memory(
         q, k, v, result, ..
     } = widths;
     let (hidden, inner) = (config.hidden_size, config.intermediate_size);
-    // The tape has input, middle, softmax statistics, gate, up, and the low-rank rows of LoRA.
+    // A layer also saves its input, the residual after attention, the softmax statistics, gate, up,
+    // and the LoRA hidden activations.
     let rest = 2 * hidden + heads.stats_row() + 2 * inner + lora_hidden_floats(lora);
     let layer = q + k + v + result + widths.raw + widths.gates + rest;
-    // The buffers have eight rows of the hidden width, four for the MLP's products and their gradients, the mixed rows,
-    // q, k, v, angles, and a row for LoRA.
+    // For each token the scratch buffers hold eight hidden-size vectors, four MLP-size vectors, the
+    // attention output, q, k, v, the RoPE angles, and one LoRA vector.
     let temp = match (config.qk_norm, config.result_norms) {
         (_, true) => q.max(hidden),
         (true, _) => q.max(v),
@@ -223,14 +226,15 @@ fn cpu_memory(
     if lora.is_some_and(|lora| lora.dropout > 0.0) {
         working += 3 * rows * widest * F32;
     }
-    // Attention needs the pages of a layer, and the parts of the queries' gradients.
+    // Attention needs one layer's KV pages, and the partial gradients of the queries.
     let pages = (rows.div_ceil(PAGE) + 1).next_power_of_two() * PAGE * 2 * heads.key_row();
     working += F32 * (pages + (rows + shape.seen.div_ceil(CHUNK)) * heads.query_row());
     if let Some(net) = &config.recurrent {
         let scratch = net.heads.map_or(0, |heads| heads.backward_scratch(rows));
         working += F32 * thread_pool::threads() * scratch;
     }
-    // Each thread has the exponentials of a row and the ids of kept tokens.
+    // Each thread has buffers for one row's exponentials and for the token IDs that survive top-k
+    // and top-p.
     let scratch = thread_pool::threads() * vocab * (F32 + size_of::<u32>());
     PassMemory {
         weights,
@@ -242,15 +246,15 @@ fn cpu_memory(
     }
 }
 
-/// The memory in which products convert their rows and a slice of logits. `rows` and `logits` are numbers of values,
-/// and `kept` is the size of the stored probabilities.
+/// The memory that matmuls need to convert their inputs and one chunk of logits to the weights'
+/// format. `rows` and `logits` count values, and `kept` is the size of the saved probabilities.
 fn converted_bytes(format: Format, rows: usize, logits: usize, kept: usize) -> usize {
     match format {
         Format::F32 => 0,
-        // Stored probabilities are bf16 already.
+        // Saved probabilities are already bf16, so the logits need no conversion.
         Format::Bf16 if kept > 0 => BF16 * rows,
         Format::Bf16 => BF16 * rows.max(logits),
-        // Rows become blocks of levels, and stored probabilities are converted to f32 first.
+        // Inputs are quantized in blocks, and saved probabilities are converted to f32 first.
         Format::Blocks => {
             let levels = rows.max(logits).div_ceil(BLOCK) * (BLOCK * BF16 + 2 * F32);
             levels + if kept > 0 { F32 * logits } else { 0 }
@@ -258,16 +262,17 @@ fn converted_bytes(format: Format, rows: usize, logits: usize, kept: usize) -> u
     }
 }
 
-/// The number of floats for a row in the buffers of a layer. All kinds of layers use the same buffers.
+/// The number of floats per token in a layer's buffers. Attention and recurrent layers use the same
+/// buffers.
 struct Widths {
     q: usize,
     k: usize,
     v: usize,
-    /// The result of attention or of a delta net.
+    /// The output of attention or DeltaNet.
     result: usize,
     /// Queries, keys and values before a norm or a convolution.
     raw: usize,
-    /// The gates, the result before its gate, and results before a norm.
+    /// The gates, the ungated output, and the inputs of the output norms.
     gates: usize,
 }
 
@@ -332,7 +337,7 @@ mod tests {
             input: 10,
             ..PassMemory::default()
         };
-        // 4 inputs and a layer to compute again in; each kept layer is 90 more.
+        // The minimum is 4 inputs plus one layer for recomputation. Each saved layer adds 90 bytes.
         for (bytes, kept) in [
             (0, 0),
             (140, 0),

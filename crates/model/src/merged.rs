@@ -1,4 +1,4 @@
-//! Weights with an adapter merged in.
+//! Merges a LoRA adapter into the base weights, one tensor at a time.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,8 @@ impl Weights for Merged<'_> {
     }
 }
 
-/// `weight + scale · b a` of matrices `[outer, inner]`, `[rank, inner]` and `[outer, rank]`.
+/// Computes `weight + scale · b a`. The shapes are weight `[outer, inner]`, a `[rank, inner]` and b
+/// `[outer, rank]`.
 fn merge(weight: &[f32], a: &[f32], b: &[f32], rank: usize, scale: f32) -> Vec<f32> {
     let inner = a.len() / rank;
     let mut merged = weight.to_vec();

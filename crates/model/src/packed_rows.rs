@@ -1,4 +1,4 @@
-//! The rows of one learning pass, packed without padding.
+//! Sequence packing: the sequences of a training pass are concatenated without padding.
 
 use std::ops::Range;
 
@@ -12,13 +12,15 @@ pub struct Target {
     pub token: u32,
 }
 
-/// The token rows of several texts. What texts have in common at their beginnings is computed once for all of them.
+/// Several sequences, packed with one row for each token. A shared prefix is stored and computed
+/// only once.
 #[derive(Clone, Debug, Default)]
 pub struct PackedRows {
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
     pub(crate) segments: Vec<Segment>,
-    /// The [`text_keys`] of the rows. Dropout uses them, so a text loses the same values in every pass.
+    /// The [`prefix_hashes`] of the rows. They seed dropout, so a sequence has the same mask in
+    /// every pass.
     pub(crate) keys: Vec<u64>,
 }
 
@@ -35,16 +37,16 @@ impl PackedRows {
         self.tokens.is_empty()
     }
 
-    /// Adds one text, and returns its rows.
+    /// Adds one sequence, and returns its rows.
     pub fn push_sequence(&mut self, tokens: &[u32]) -> Range<usize> {
         self.push(tokens, 0, Vec::new())
     }
 
-    /// Adds texts, and returns the row of each of their tokens. Texts may begin like any others
-    /// ([`Decoder::supports_branches`](crate::Decoder::supports_branches)).
+    /// Adds sequences, and returns the row of each of their tokens. All common prefixes are shared,
+    /// which requires [`Decoder::supports_branches`](crate::Decoder::supports_branches).
     pub fn push_texts(&mut self, texts: &[Vec<u32>]) -> Vec<Vec<u32>> {
         let mut order: Vec<usize> = (0..texts.len()).collect();
-        // Each text then has most in common with the one before it.
+        // After sorting, each sequence shares its longest prefix with the one before it.
         order.sort_by_key(|text| &texts[*text]);
         let mut rows = vec![Vec::new(); texts.len()];
         let mut before: (&[u32], Vec<(usize, usize)>) = (&[], Vec::new());
@@ -68,7 +70,8 @@ impl PackedRows {
         rows
     }
 
-    /// Adds texts whose first `shared` tokens are the same, and returns the row of each of their tokens.
+    /// Adds sequences whose first `shared` tokens are the same, and returns the row of each of
+    /// their tokens.
     pub fn push_alike(&mut self, texts: &[Vec<u32>], shared: usize) -> Vec<Vec<u32>> {
         let prefix = texts.first().map_or(&[][..], |text| &text[..shared]);
         let prefix_rows = self.push_sequence(prefix);
@@ -101,7 +104,7 @@ impl PackedRows {
         targets.collect()
     }
 
-    /// Adds a text without its first `shared` tokens, which have the rows of `prefix`.
+    /// Adds a sequence without its first `shared` tokens, whose rows are the ranges in `prefix`.
     fn push(&mut self, text: &[u32], shared: usize, prefix: Vec<(usize, usize)>) -> Range<usize> {
         let start = self.tokens.len();
         self.keys.extend(text_keys(0, text).skip(shared));
@@ -116,7 +119,7 @@ impl PackedRows {
     }
 }
 
-/// A key for each token, which depends on the text up to it. `before` is the key of the token before the first, or 0.
+/// Hashes the prefix that ends at each token. `before` is the hash of the preceding tokens, or 0.
 pub(crate) fn text_keys(before: u64, tokens: &[u32]) -> impl Iterator<Item = u64> {
     tokens.iter().scan(before, |key, token| {
         *key = mix(*key ^ mix(u64::from(*token)));
@@ -163,7 +166,7 @@ mod tests {
             assert_eq!(rows.iter().map(of).collect::<Vec<u32>>(), *text);
             let position = |row: &u32| branches.positions[*row as usize];
             assert!(rows.iter().map(position).eq(0..text.len() as u32));
-            // The last row sees exactly the rows of its text.
+            // The last token attends to exactly the rows of its own sequence.
             let last = rows[text.len() - 1] as usize;
             let mut segments = branches.segments.iter();
             let segment = segments.rfind(|segment| segment.start <= last).unwrap();

@@ -1,5 +1,5 @@
-//! The log-prob of each token in a given text, and the likeliest tokens at each place. Programs ask an API for this.
-//! Training uses [`Decoder::log_probs`] instead.
+//! The log-prob of each token in a sequence, and the top tokens at each position, for the
+//! `logprobs` fields of the inference APIs. Training uses [`Decoder::log_probs`] instead.
 
 use crate::{
     adapter::Adapter,
@@ -10,12 +10,12 @@ use crate::{
 };
 use tina_model_files::{ModelError, Result};
 
-/// The place after a token, with probabilities at temperature 1.
+/// The next-token log-probs at one position, at temperature 1.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ranked {
     /// The log-prob of the next token in the text, or `None` after the last token.
     pub logprob: Option<f32>,
-    /// The likeliest tokens and their log-probs, sorted by probability.
+    /// The most likely tokens and their log-probs, in descending order.
     pub likeliest: Vec<(u32, f32)>,
 }
 
@@ -30,7 +30,7 @@ impl Ranked {
             likeliest.insert(at, (id, *logit));
             likeliest.truncate(count);
         }
-        // Log-probs differ from each other as logits do, so one log-prob gives all others.
+        // Log-probs are the logits minus one constant, which a single log-prob determines.
         let known = next.unwrap_or_default();
         let logprob = Distribution::FULL.log_prob(logits, known, scratch).logprob;
         let all = logits[known as usize] - logprob;
@@ -43,10 +43,12 @@ impl Ranked {
 }
 
 impl Decoder {
-    /// Computes the places after `tokens[first..]`, each with the `count` likeliest tokens.
+    /// Computes the next-token log-probs after each of `tokens[first..]`, with the top `count`
+    /// tokens.
     ///
     /// # Errors
-    /// When there are no such tokens, there are more than the context has, or an id is unknown.
+    /// Fails if `first` is out of range, the sequence exceeds the context length, or a token ID is
+    /// unknown.
     pub fn ranked(
         &self,
         tokens: &[u32],
@@ -59,7 +61,7 @@ impl Decoder {
         }
         let vocab = self.config().vocab_size;
         let mut ranked = Vec::with_capacity(tokens.len());
-        // This gets the logits of the next places.
+        // This is called with the logits of each chunk of positions, in order.
         let mut take = |logits: &[f32]| {
             let places = (first + ranked.len()..).zip(logits.chunks_exact(vocab));
             let mut rows: Vec<_> = places.map(|place| (place, Ranked::default())).collect();

@@ -1,8 +1,9 @@
-//! The angles of the rotary embedding. Both kinds of device get them from the CPU.
+//! The rotary position embedding (RoPE). Both backends use cosines and sines that are computed
+//! here, on the CPU.
 
 use tina_model_files::config::{ModelConfig, QueryScaling, Rotation};
 
-/// The rotary embedding of a model.
+/// The RoPE frequencies of a model. Sliding-window layers may have their own configuration.
 #[derive(Debug)]
 pub(crate) struct RotaryEmbedding {
     rotations: Vec<Rotation>,
@@ -17,7 +18,7 @@ impl RotaryEmbedding {
         }
     }
 
-    /// The angles by which rows at `positions` are rotated, for each of [`ModelConfig::rotations`].
+    /// Computes the RoPE angles at `positions`, for each of [`ModelConfig::rotations`].
     pub(crate) fn angles(&self, positions: &[u32]) -> Vec<RopeAngles> {
         let rope = self.rotations.iter().map(|rotation| {
             let keys = CosSin::new(rotation, positions, |_| 1.0);
@@ -29,7 +30,7 @@ impl RotaryEmbedding {
     }
 }
 
-/// The cosines and sines of a pass's rows, `[rows, rotary_dim / 2]`.
+/// The RoPE cosines and sines of a pass's tokens, `[rows, rotary_dim / 2]`.
 #[derive(Debug)]
 pub(crate) struct CosSin {
     pub(crate) rows: usize,
@@ -38,13 +39,15 @@ pub(crate) struct CosSin {
 }
 
 impl CosSin {
-    /// The angles of rows at `positions`. `scale` is an additional factor for each position.
+    /// Computes the cosines and sines at `positions`. `scale` gives an extra factor for each
+    /// position.
     fn new(rotation: &Rotation, positions: &[u32], scale: impl Fn(u32) -> f32) -> Self {
         let (mut cos, mut sin) = (Vec::new(), Vec::new());
         for position in positions {
             let factor = rotation.factor * scale(*position);
             for frequency in &rotation.frequencies {
-                // The angle is rounded to f32 as in `transformers`. Its cosine and sine are exact.
+                // The angle is rounded to f32 as in `transformers`, but its cosine and sine are
+                // computed in f64.
                 let angle = f64::from(*position as f32 * frequency);
                 cos.push(angle.cos() as f32 * factor);
                 sin.push(angle.sin() as f32 * factor);
@@ -58,7 +61,7 @@ impl CosSin {
     }
 }
 
-/// The angles by which a pass rotates queries and keys, in layers with the same rotation.
+/// The RoPE angles of a pass's queries and keys, for all layers with the same RoPE configuration.
 #[derive(Debug)]
 pub(crate) struct RopeAngles {
     pub(crate) keys: CosSin,

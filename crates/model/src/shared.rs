@@ -1,4 +1,5 @@
-//! One copy of a model, and of its newest adapter, for all roles of a process.
+//! Lets the roles in one process (such as a learner and a rollout worker) share one copy of a model
+//! and its newest adapter.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -6,18 +7,18 @@ use tina_model_files::{Dtype, Model, Result};
 
 use crate::{Adapter, Decoder, LoadOptions, PassShape, cpu::lock, decoder::Backend, parse_device};
 
-/// The models that this process has loaded, each by its digest, device and type.
+/// The models that this process has loaded, keyed by digest, device and dtype.
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
 
 impl Decoder {
-    /// Loads a model for sampling and for training on `device` ("cpu" or "cuda:N"). If another role of this process uses
-    /// the same one there, they share it.
+    /// Loads a model for sampling and training on `device` ("cpu" or "cuda:N"). If another role in
+    /// this process has already loaded it there, that copy is returned.
     ///
     /// # Errors
     /// See [`Decoder::load`] and [`parse_device`].
     pub fn load_shared(model: &Model, device: &str, dtype: Dtype) -> Result<Arc<Self>> {
         let key = format!("{} {device} {dtype:?}", model.digest);
-        // A role that asks meanwhile waits for the same copy.
+        // The lock is held while loading, so a concurrent caller waits and then gets the same copy.
         let mut loaded = lock(&LOADED);
         loaded.retain(|(_, decoder)| decoder.strong_count() > 0);
         let mut known = loaded.iter().filter(|(known, _)| *known == key);
@@ -33,17 +34,19 @@ impl Decoder {
         Ok(decoder)
     }
 
-    /// Gives the other roles of this process an adapter whose file has this digest. It replaces the one before.
+    /// Publishes an adapter, whose file has this digest, to the other roles in this process. It
+    /// replaces the previous one.
     ///
-    /// On a CPU sampling then stores up to `bytes` of activations, with which learning passes with this adapter are
-    /// quicker. Only prompts [`for_learning`](crate::OpenPrompt::for_learning) and their completions count.
+    /// On a CPU, sampling then saves up to `bytes` of activations, which training passes with this
+    /// adapter reuse. Only prompts marked [`for_training`](crate::PendingPrefill::for_training) and
+    /// their completions are saved.
     pub fn share_adapter(&self, digest: &[u8], adapter: &Adapter, bytes: usize) {
         *lock(&self.newest_adapter) = Some((digest.to_vec(), adapter.clone()));
         if let Backend::Cpu(model) = &self.backend {
             let row = PassShape::at_most(1, 1);
             let row = self.pass_memory(&row, Some(adapter.config()));
             let rows = bytes / row.activations(row.layers).max(1);
-            // Recurrent layers need more than their activations.
+            // Recurrent layers would also need their states, so their activations aren't reused.
             let rows = if self.supports_branches() { rows } else { 0 };
             lock(&model.sampled).restart(adapter, rows);
         }

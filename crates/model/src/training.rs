@@ -1,5 +1,5 @@
-//! Training passes. A forward pass over packed rows stores a tape. The tape gives the log-probs of targets, and then a
-//! backward pass gives the gradients of the adapter.
+//! Training passes. The forward pass over packed sequences returns [`SavedActivations`], from which
+//! the log-probs of targets are computed. The backward pass then gives the adapter's gradients.
 
 use candle_core::Tensor;
 
@@ -18,31 +18,33 @@ use crate::{
 };
 use tina_model_files::{ModelError, Result, tensors::cpu_tensor};
 
-/// What a forward pass stores for the backward pass.
+/// What a forward pass saves for the backward pass. This controls activation checkpointing
+/// (gradient checkpointing).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Keep {
-    /// The pass stores nothing, and can't have a backward pass.
+    /// The pass saves nothing, and can't have a backward pass, as with `torch.no_grad()`.
     #[default]
     Nothing,
-    /// Each layer stores its activations while there is memory. The others store only their input, and are computed
-    /// again. The bits of the gradient are the same.
+    /// Layers save all their activations as far as the budget allows. The others use activation
+    /// checkpointing: they save only their input, and are recomputed. The gradient is bit-identical
+    /// either way.
     ///
-    /// The last layers store theirs. The backward pass begins with these, so their memory is free again before the
-    /// first layer is computed again.
+    /// The last layers are the ones that save everything. The backward pass starts with them, so
+    /// their memory is free before any layer is recomputed.
     Activations {
-        /// The memory for the activations of all layers.
+        /// The memory budget for the activations of all layers.
         bytes: usize,
     },
 }
 
 impl Keep {
-    /// Stores the activations of all layers.
+    /// Saves the activations of all layers, without activation checkpointing.
     pub const ALL: Self = Self::Activations { bytes: usize::MAX };
-    /// Stores only the input of each layer.
+    /// Uses activation checkpointing in every layer, so only each layer's input is saved.
     pub const INPUTS: Self = Self::Activations { bytes: 0 };
 }
 
-/// The layers that store their activations in a pass.
+/// The layers that save all their activations in a pass.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LayersToSave {
     /// The number of these layers, counted from the last.
@@ -58,7 +60,7 @@ pub struct ForwardOptions {
     pub dropout: Option<Dropout>,
 }
 
-/// The result of a forward pass, with everything that its backward pass needs.
+/// The output of a forward pass, with the activations that its backward pass needs.
 #[derive(Debug)]
 pub struct Tape {
     rows: usize,
@@ -72,14 +74,15 @@ pub(crate) enum DeviceActivations {
     Cuda(CudaActivations),
 }
 
-/// The gradients of an adapter's parameters in f32, summed over passes.
+/// The gradients of an adapter's parameters in f32, for gradient accumulation over micro-batches.
 ///
-/// Sums of floats depend on their order. [`Decoder::backward`] adds passes in the order of its calls. For another order
-/// give each pass its own [`Gradients`], and join them with [`Gradients::add`].
+/// Floating-point sums depend on their order. [`Decoder::backward`] accumulates in the order of its
+/// calls. For another order, give each pass its own [`Gradients`], and combine them with
+/// [`Gradients::add`].
 #[derive(Debug, Default)]
 pub struct Gradients(Option<Sums>);
 
-/// The sums, which stay on the device that computes them.
+/// The accumulated gradients, which stay on the device that computes them.
 #[derive(Debug)]
 enum Sums {
     Cpu(Vec<LayerGradients>),
@@ -106,7 +109,7 @@ impl Gradients {
         self.0.is_none()
     }
 
-    /// All values in the order of the decoder. The list is empty if no pass was added yet.
+    /// Returns the gradients as one flat vector, which is empty if no pass has been added yet.
     ///
     /// # Errors
     /// When a GPU fails.
@@ -133,7 +136,7 @@ impl Gradients {
         for (layer, matrices) in layers.into_iter().zip(adapter.matrices.iter()) {
             let mut pairs = layer.pairs;
             for matrix in matrices {
-                // An A that several modules share gets the sum of their gradients.
+                // Fused modules share one A, which gets the sum of their gradients.
                 let (mut a, mut b) = (Vec::new(), Vec::new());
                 for module in &matrix.modules {
                     let own = pairs[*module as usize].take().ok_or_else(another_adapter)?;
@@ -169,7 +172,7 @@ pub(crate) fn another_adapter() -> ModelError {
     ModelError::Adapter("gradients of another adapter".into())
 }
 
-/// Divides the values of a gradient among the pairs of `adapter`.
+/// Splits a flat gradient into the LoRA pairs of `adapter`.
 fn layers_of(adapter: &Adapter, values: &[f32]) -> Result<Vec<LayerGradients>> {
     check_count(adapter, values)?;
     let mut layers = LayerGradients::zeros(adapter);
@@ -177,7 +180,7 @@ fn layers_of(adapter: &Adapter, values: &[f32]) -> Result<Vec<LayerGradients>> {
     Ok(layers)
 }
 
-/// Refuses a gradient whose number of values differs from that of the adapter.
+/// Rejects a flat gradient whose length doesn't match the adapter.
 fn check_count(adapter: &Adapter, values: &[f32]) -> Result<()> {
     let parameters = adapter.gradient_count();
     if values.len() as u64 == parameters {
@@ -190,7 +193,7 @@ fn check_count(adapter: &Adapter, values: &[f32]) -> Result<()> {
 }
 
 impl Decoder {
-    /// Computes the layers for packed rows.
+    /// Runs the forward pass over packed sequences.
     ///
     /// # Errors
     /// When there are no rows, an id is unknown, or a sequence is longer than the model's context.
@@ -230,8 +233,8 @@ impl Decoder {
         })
     }
 
-    /// Computes the log-prob of each target, and the entropy at its row. A backward pass is then about the targets of
-    /// the last call.
+    /// Computes the log-prob of each target, and the entropy at its row. [`Decoder::backward`] uses
+    /// the targets of the last call.
     ///
     /// # Errors
     /// When a target's row or token does not exist.
@@ -244,7 +247,8 @@ impl Decoder {
         self.log_probs_among(saved, targets, &[], dist)
     }
 
-    /// Like [`Decoder::log_probs`], where each target was chosen among these tokens. An empty list allows all.
+    /// Like [`Decoder::log_probs`], but normalizes over the tokens that constrained decoding
+    /// allowed for each target. An empty list allows all tokens.
     pub fn log_probs_among(
         &self,
         saved: &mut Tape,
@@ -276,7 +280,7 @@ impl Decoder {
         Gradients::default()
     }
 
-    /// Creates gradients from the values of [`Gradients::to_values`] on a decoder with the same numerics.
+    /// Restores gradients from [`Gradients::to_values`] of a decoder with the same numerics.
     ///
     /// # Errors
     /// When the number of values doesn't fit `adapter`.
@@ -291,12 +295,13 @@ impl Decoder {
         Ok(Gradients(Some(sums)))
     }
 
-    /// Adds the gradient of Σ slopes\[i\] · log_prob(targets\[i\]) with respect to the adapter's parameters to
-    /// `gradients`. The targets are those of the tape's last [`Decoder::log_probs`].
+    /// Runs the backward pass, and accumulates the adapter's gradients in `gradients`.
+    /// `logprob_grads[i]` is the derivative of the loss with respect to the log-prob of target `i`
+    /// in the last [`Decoder::log_probs`] call on `saved`.
     ///
     /// # Errors
-    /// When the tape was made with [`Keep::Nothing`], its log-probs were not computed, or the number of slopes differs
-    /// from that of the targets.
+    /// Fails if the forward pass used [`SavePolicy::Nothing`], no log-probs were computed, or
+    /// `logprob_grads` doesn't have one value for each target.
     pub fn backward(
         &self,
         saved: Tape,

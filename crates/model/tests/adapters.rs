@@ -1,4 +1,4 @@
-//! Adapters as other programs write them: they do what a plain one does, or the message says what to do.
+//! Adapters from other programs either behave like Tina's own, or fail with an actionable error.
 
 use std::{collections::HashMap, path::Path};
 
@@ -35,7 +35,8 @@ impl Bench {
         }
     }
 
-    /// What the model says with these tensors and this key of the config changed, or why they don't load.
+    /// Saves an adapter with these tensors and one changed config key. Returns the model's
+    /// log-probs with it, or the load error.
     fn log_probs_with(
         &self,
         tensors: &Tensors,

@@ -1,4 +1,5 @@
-//! Tiny models with an adapter, exported and read back: they say what the base model says with the adapter on it.
+//! Exports tiny models with a merged adapter, and checks that they give the log-probs of the base
+//! model with that adapter.
 
 use std::{collections::HashMap, path::Path};
 
@@ -27,7 +28,7 @@ fn config(family: &str) -> Value {
     })
 }
 
-/// A model of random weights in a folder, stored as `dtype`.
+/// Writes a model with random weights of `dtype` to a folder.
 pub(super) fn write_model(folder: &Path, family: &str, dtype: DType) {
     std::fs::create_dir_all(folder).unwrap();
     let json = config(family).to_string();
@@ -63,7 +64,7 @@ pub(super) fn write_model(folder: &Path, family: &str, dtype: DType) {
     candle_core::safetensors::save(&weights, folder.join("model.safetensors")).unwrap();
 }
 
-/// An adapter for a model, in a folder of PEFT's format.
+/// Writes a random adapter for a model to a folder in PEFT's format.
 pub(super) fn write_adapter(folder: &Path, source: &ModelSource) -> AdapterFolder {
     std::fs::create_dir_all(folder).unwrap();
     let model = open(source).unwrap().text.config;
@@ -78,7 +79,7 @@ pub(super) fn write_adapter(folder: &Path, source: &ModelSource) -> AdapterFolde
     AdapterFolder::open(folder).unwrap()
 }
 
-/// Log-probs in f32 arithmetic.
+/// Computes the log-probs of `TOKENS` in f32.
 pub(super) fn log_probs(source: &ModelSource, adapter: Option<&AdapterFolder>) -> Vec<f32> {
     let model = open(source).unwrap();
     let config = &model.text.config;
@@ -91,7 +92,7 @@ pub(super) fn log_probs(source: &ModelSource, adapter: Option<&AdapterFolder>) -
         .unwrap()
 }
 
-/// How far log-probs are apart, relative to the largest.
+/// The largest difference between log-probs, relative to the largest magnitude.
 fn relative_error(one: &[f32], other: &[f32]) -> f32 {
     let largest = one
         .iter()
@@ -100,8 +101,8 @@ fn relative_error(one: &[f32], other: &[f32]) -> f32 {
     both.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max) / largest
 }
 
-/// How far they may be where every weight was rounded: four times what that does to a weight, which is 2^-11 of it in
-/// f16, 2^-8 in bf16 and with q8_0; in f32 the order of sums is what counts.
+/// The tolerance is four times the rounding error of a weight, which is 2^-11 in f16, and 2^-8 in
+/// bf16 and q8_0. In f32 it covers differences in summation order.
 fn bound(stored: StoredAs) -> f32 {
     2f32.powi(match stored {
         StoredAs::F32 => -19,
@@ -151,7 +152,8 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
             let file = at(&format!("{family}-{stored}.gguf"));
             export.write_gguf(&file, "tiny").unwrap();
             let gguf = check(ModelSource::Gguf(file));
-            // Again, from the file: what it has to say fits the other layout.
+            // Export the GGUF file again as a Hugging Face folder, to check the conversion in that
+            // direction.
             let again = Export::open(&gguf, None, Some(StoredAs::F32)).unwrap();
             let out = at(&format!("{family}-{stored}"));
             std::fs::create_dir(&out).unwrap();
@@ -188,7 +190,7 @@ fn a_gguf_file_keeps_what_no_adapter_touches() {
         std::fs::read(at("q8.gguf")).unwrap()
     );
 
-    // Quantised, so merged matrices become f16.
+    // The base model is quantized, so merged matrices become f16.
     let adapter = write_adapter(&at("adapter"), &source);
     let export = Export::open(&source, Some(&adapter), None).unwrap();
     assert_eq!(export.stored(), StoredAs::F16);
@@ -220,7 +222,7 @@ fn a_model_stays_in_its_own_type() {
         let export = Export::open(&ModelSource::Folder(model.clone()), None, None).unwrap();
         assert_eq!(export.stored(), stored);
         export.write_folder(&out).unwrap();
-        // Weights are the same bytes, whoever wrote them.
+        // Without an adapter, the exported weights equal the original ones.
         let read = |folder: &Path| {
             let file = folder.join("model.safetensors");
             candle_core::safetensors::load(file, &candle_core::Device::Cpu).unwrap()

@@ -1,6 +1,5 @@
-//! Sampling on a GPU beside the CPU: the same logits but for rounding, and the same bits for a row whatever else is in
-//! its pass. The GPU is an emulated one, which also finds reads of what nobody wrote, races, and memory that is
-//! never given back.
+//! Checks that sampling on a GPU gives the CPU's logits up to rounding, and is batch-invariant. The
+//! GPU is emulated, and the emulator also detects uninitialized reads, data races and memory leaks.
 
 use candle_core::{DType, Tensor};
 use tina_gpu_emulator::{with_gpu, with_gpu_of, with_gpu_where};
@@ -22,7 +21,8 @@ pub(crate) fn config(model_type: &str, head_dim: usize, heads: usize) -> ModelCo
     ModelConfig::from_hf_json(&json.to_string()).unwrap()
 }
 
-/// What Gemma has beside other models: a window, norms behind attention and the MLP, GELU, and wide heads.
+/// A config with Gemma's features: a sliding window, output norms, GELU, and a large head
+/// dimension.
 pub(crate) fn gemma() -> ModelConfig {
     ModelConfig {
         window: Some(SlidingWindow {
@@ -36,7 +36,7 @@ pub(crate) fn gemma() -> ModelConfig {
     }
 }
 
-/// Layers with a gated delta net beside one with gated attention (Qwen3.5).
+/// A config with Gated DeltaNet layers and one gated attention layer (Qwen3.5).
 pub(crate) fn qwen3_5() -> ModelConfig {
     let json = serde_json::json!({
         "model_type": "qwen3_5_text", "vocab_size": VOCAB, "hidden_size": 192, "intermediate_size": 320,
@@ -49,7 +49,7 @@ pub(crate) fn qwen3_5() -> ModelConfig {
     ModelConfig::from_hf_json(&json.to_string()).unwrap()
 }
 
-/// Layers with a gated convolution beside one with attention (LFM2).
+/// A config with one gated convolution layer and one attention layer (LFM2).
 pub(crate) fn lfm2() -> ModelConfig {
     ModelConfig {
         recurrent: Some(Recurrent {
@@ -61,7 +61,7 @@ pub(crate) fn lfm2() -> ModelConfig {
     }
 }
 
-/// The same model on both; its weights are bf16 on both.
+/// Loads the same model in bf16 on the CPU and on the GPU.
 fn decoders(config: &ModelConfig) -> [Decoder; 2] {
     load(config, &MapWeights::random(config, 1).unwrap(), false)
 }
@@ -86,7 +86,7 @@ fn load_on(
     Decoder::load(config, weights, &options).unwrap()
 }
 
-/// A model in blocks on the GPU. Beside it are the weights that its blocks stand for.
+/// Loads a quantized model on the GPU, and also returns its dequantized weights.
 pub(crate) fn in_blocks(config: &ModelConfig, format: BlockFormat) -> (Decoder, MapWeights) {
     let mut weights = MapWeights::random(config, 1).unwrap();
     let gpu = parse_device("cuda:0").unwrap();
@@ -111,7 +111,7 @@ pub(crate) fn tokens(n: usize, seed: usize) -> Vec<u32> {
         .collect()
 }
 
-/// The largest difference, as a share of the largest value.
+/// The largest difference, relative to the largest expected value.
 fn difference(expected: &[f32], found: &[f32]) -> f32 {
     assert_eq!(expected.len(), found.len());
     let differences = expected.iter().zip(found).map(|(a, b)| (a - b).abs());
@@ -119,7 +119,7 @@ fn difference(expected: &[f32], found: &[f32]) -> f32 {
     differences.fold(0.0, f32::max) / largest
 }
 
-/// What rounding to bf16 may make of logits.
+/// The relative tolerance for logits, which covers bf16 rounding.
 const CLOSE: f32 = 0.02;
 
 fn likeliest(logits: &[f32]) -> u32 {
@@ -127,8 +127,8 @@ fn likeliest(logits: &[f32]) -> u32 {
     logits.iter().position(|x| *x == most).unwrap() as u32
 }
 
-/// Two prompts, the first in chunks and with two completions; then greedy decoding, in which the second prompt's
-/// sequence joins later. All logits, in their order; the tokens are `given`, or the likeliest.
+/// Prefills a prompt in chunks and decodes two completions, while a second prompt joins the batch
+/// later. Returns all logits and the chosen tokens, which are `given` or else greedy.
 fn sample(
     decoder: &Decoder,
     adapter: Option<&Adapter>,
@@ -159,7 +159,7 @@ fn sample(
         if step > 1 {
             slots.push((2, &next[2..]));
         }
-        // A chunk of a prompt beside sequences that decode.
+        // Step 1 mixes a prefill chunk with decoding sequences.
         let mut prompts: Vec<_> = second
             .iter_mut()
             .filter(|_| step == 1)
@@ -202,7 +202,7 @@ fn compare_decoders(config: &ModelConfig, [cpu, gpu]: [Decoder; 2]) {
     for (adapter, expected) in [(None, &base), (Some(&adapter), &adapted), (None, &base)] {
         let (found, _) = sample(&gpu, adapter, Some(&chosen));
         assert!(difference(expected, &found) < CLOSE);
-        // Greedy tokens are the same where rounding doesn't decide.
+        // Greedy tokens agree, except where rounding decides a near tie.
         let (expected, found) = (expected.chunks_exact(VOCAB), found.chunks_exact(VOCAB));
         let same = expected
             .zip(found)
@@ -265,13 +265,13 @@ fn a_state_counts_as_the_pages_that_take_as_much_memory() -> Result<(), String> 
         let [_, gpu] = decoders(&qwen3_5());
         let mut cache = gpu.new_cache(1, 64).unwrap();
         let _prompt = gpu.prefill(&mut cache, &[&[1]], None).unwrap();
-        // The prompt has a page and a state.
+        // The prompt uses one page and one recurrent state.
         let (held, page) = cache.pages_held();
         assert_eq!(cache.state_pages(), (held - page).div_ceil(page));
     })
 }
 
-/// A step of the first slot of a cache.
+/// Runs one decode step, and returns its logits.
 fn step(
     decoder: &Decoder,
     cache: &mut KvCache,
@@ -313,7 +313,8 @@ fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
     })
 }
 
-/// Few rows have another kernel than many, and warps share the columns of small matrices only.
+/// The quantized matmul chooses its kernel by the number of rows, and splits columns between warps
+/// only for small matrices. Neither choice may change the result.
 #[test]
 fn products_with_blocks_have_the_same_bits_for_any_number_of_rows() -> Result<(), String> {
     with_gpu(|| {
@@ -358,7 +359,7 @@ fn keys_and_values_make_do_with_the_addresses_and_memory_that_wsl2_gives() -> Re
     })
 }
 
-/// Attention has one kernel for sequences that decode and another for prompts. Both work in a pass that has both.
+/// Decoding and prefill use different attention kernels, and one pass can run both.
 #[test]
 fn sequences_decode_to_the_same_bits_beside_a_prompt() -> Result<(), String> {
     with_gpu(|| {
@@ -370,7 +371,8 @@ fn sequences_decode_to_the_same_bits_beside_a_prompt() -> Result<(), String> {
             let all = texts.each_ref().map(|text| &text[..]);
             let prompts = gpu.prefill(&mut cache, &all, Some(&adapter)).unwrap();
             let slots: [(usize, &[u32]); 3] = [(2, &[7, 8]), (0, &[5]), (1, &[6])];
-            // Rows of the pass: those of a prompt, two tokens of a sequence, and one token of each other sequence.
+            // A pass has a prefill chunk, two tokens of one sequence, and one token of each other
+            // sequence.
             let mut pass = |chunk: usize, slots: &[(usize, &[u32])]| {
                 for (slot, (prompt, _)) in prompts.iter().enumerate() {
                     cache.release(slot);
@@ -408,7 +410,7 @@ fn products_may_need_a_workspace() -> Result<(), String> {
     })
 }
 
-/// They take more than half of the GPU's memory, and sequences under way don't notice.
+/// The KV cache grows in place to most of the GPU's memory, without affecting running sequences.
 #[test]
 fn keys_and_values_grow_where_they_are() -> Result<(), String> {
     with_gpu_of(64, || {
@@ -440,7 +442,8 @@ fn keys_and_values_grow_where_they_are() -> Result<(), String> {
     })
 }
 
-/// A learner computes the log-probs of a few tokens after each step, also while a worker's keys and values take all that they may.
+/// A learner computes the log-probs of a few tokens after each step, even if a worker's KV cache
+/// has reached its maximum size.
 #[test]
 fn a_gpu_full_of_keys_and_values_has_room_for_a_few_tokens() -> Result<(), String> {
     with_gpu_of(256, || {
@@ -475,7 +478,8 @@ fn adapters_come_and_go() -> Result<(), String> {
         let mut cache = gpu.new_cache(2, 64).unwrap();
         let mut held = None;
         for (round, rank) in [2, 8, 3, 8].into_iter().enumerate() {
-            // By its file, as a worker has it, and on some modules only.
+            // Load the adapter from its serialized form, as a worker does, and target only some
+            // modules.
             let lora = LoraConfig {
                 rank,
                 alpha: 16.0,
@@ -512,7 +516,7 @@ fn adapters_come_and_go() -> Result<(), String> {
             cache.release(0);
             let (pages, _) = cache.pages_held();
             assert_eq!(pages, 0);
-            // The old one goes on a thread that never saw the GPU.
+            // Drop the old adapter on a thread that has no CUDA context.
             let old = held.replace((adapter, cache.bytes()));
             if let Some((old, bytes)) = old {
                 assert_eq!(bytes, cache.bytes());
@@ -536,7 +540,7 @@ fn what_a_gpu_is_not_made_for_is_refused() -> Result<(), String> {
     })
 }
 
-/// What is said of a GPU that can't be used.
+/// Returns the error from opening a GPU that can't be used.
 fn refused() -> String {
     parse_device("cuda:0").unwrap_err().to_string()
 }

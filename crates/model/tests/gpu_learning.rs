@@ -1,4 +1,4 @@
-//! Learning on an emulated GPU beside the CPU, and beside finite differences.
+//! Compares training on an emulated GPU with the CPU, and with finite differences.
 
 use tina_gpu_emulator::with_gpu;
 use tina_model::{
@@ -14,7 +14,7 @@ const DISTRIBUTION: Distribution = Distribution {
     ..Distribution::FULL
 };
 
-/// A prompt that ends within a page, with completions, and another group.
+/// Packs two groups of completions. The first group's prompt ends within a KV page.
 fn rows() -> (PackedRows, Vec<Target>, Vec<f32>) {
     let (mut rows, mut targets) = (PackedRows::new(), Vec::new());
     for (group, prompt, completions) in [(1, 21, &[30, 1, 7][..]), (2, 16, &[3, 18])] {
@@ -29,7 +29,7 @@ fn rows() -> (PackedRows, Vec<Target>, Vec<f32>) {
     (rows, targets, logprob_grads)
 }
 
-/// Every second target was chosen among half of the tokens, as the form of an answer does it.
+/// Restricts every second target to half of the vocabulary, as constrained decoding would.
 fn allowed(targets: &[Target]) -> Vec<AllowedTokens> {
     let half = |target: &Target| {
         let mut bits = vec![0x5555_5555; 128];
@@ -44,7 +44,7 @@ fn allowed(targets: &[Target]) -> Vec<AllowedTokens> {
     .collect()
 }
 
-/// Log-probs, and the gradient by parameter.
+/// Returns the log-probs, and the gradient of each parameter.
 fn learn(
     decoder: &Decoder,
     adapter: &Adapter,
@@ -77,7 +77,7 @@ fn options(keep: Keep, dropout: Option<Dropout>) -> ForwardOptions {
     ForwardOptions { keep, dropout }
 }
 
-/// `d` · log-probs of an adapter whose parameter `which` is moved.
+/// Computes the loss after adding `by` to the adapter's parameter `which`.
 fn loss(
     decoder: &Decoder,
     adapter: &Adapter,
@@ -134,7 +134,7 @@ fn compare_decoders(
             ((own / other).sqrt() - 1.0).abs() < 0.03,
             "{name}: {own}, {other}"
         );
-        // Along the gradient the loss grows by its length.
+        // The directional derivative along the gradient equals the gradient's norm.
         if which % 5 == 0 {
             let by: Vec<f32> = found.iter().map(|g| g * 0.02 / own.sqrt() as f32).collect();
             let back: Vec<f32> = by.iter().map(|x| -x).collect();
@@ -160,13 +160,14 @@ fn qwen2_learns_with_biases_and_dropout() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen2", 64, 6), dropout))
 }
 
-/// A model with all parts that only single families have.
+/// Tests a model that combines the features of several families: NoPE layers, partial RoPE, query
+/// scaling and multipliers.
 #[test]
 fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             unrotated_layers: vec![1],
-            // Pairs of a head are then in different lanes.
+            // With this size, the two values of a RoPE pair are in different lanes of a warp.
             rotary_dim: 48,
             query_scaling: Some(QueryScaling {
                 beta: 0.4,
@@ -181,7 +182,7 @@ fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String
             ..config("llama", 64, 3)
         };
         compare(&config, None);
-        // Sampling, too, goes through each of them.
+        // Sampling uses each feature too: removing any of them changes the log-probs.
         let weights = MapWeights::random(&config, 1).unwrap();
         let [_, gpu] = load(&config, &weights, false);
         let given = tokens(40, 6);
@@ -253,7 +254,7 @@ fn models_in_blocks_learn() -> Result<(), String> {
     })
 }
 
-/// Passes of many rows compute with the same numbers in bf16, a part of the vocabulary at a time.
+/// Passes with many rows dequantize the weights to bf16, and process the LM head in chunks.
 #[test]
 fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> {
     with_gpu(|| {
@@ -284,7 +285,7 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
             )
         };
         let [(expected, of_bf16), (found, of_blocks)] = [&bf16, &blocks].map(learn);
-        // Only logits are summed in another order.
+        // Only the logits are accumulated in a different order.
         let errors = expected.iter().zip(&found).map(|(a, b)| (a - b).abs());
         assert!(errors.fold(0.0, f32::max) < 1e-5);
         let length = |a: &[f32]| dot(a, a).sqrt();
@@ -311,7 +312,7 @@ fn layers_that_are_computed_again_give_the_same_bits() -> Result<(), String> {
     })
 }
 
-/// Sampling and learning are the same kernels on the same rows.
+/// Sampling and training run the same kernels, so their log-probs are bit-identical.
 #[test]
 fn what_is_learned_from_has_the_log_probs_of_sampling() -> Result<(), String> {
     with_gpu(|| {

@@ -1,5 +1,5 @@
-//! The work of a decoding step on a GPU, as the emulator counts it: a step that launches more kernels or reads its weights
-//! twice gives the same tokens, only later.
+//! Counts the kernel launches and memory reads of a decode step in the GPU emulator. Extra work
+//! makes a step slower without changing its tokens, so other tests wouldn't notice it.
 
 use tina_gpu_emulator::{launched, with_gpu};
 use tina_model::{
@@ -26,7 +26,7 @@ fn a_decoding_step_reads_each_weight_once() -> Result<(), String> {
         ]
         .map(bytes_read);
         assert!((1.0..1.15).contains(&bf16), "{bf16} times the weights");
-        // Adapter, keys and activations take the same whatever the type of the weights.
+        // The adapter, the KV cache and the activations take the same reads for every weight dtype.
         let beside = bf16 - 1.0;
         assert!(
             eight - beside < 0.55,
@@ -36,7 +36,8 @@ fn a_decoding_step_reads_each_weight_once() -> Result<(), String> {
     })
 }
 
-/// Counts the launches of a decoding step, and returns the bytes that it reads as a share of the weights in bf16.
+/// Checks the launch count of a decode step, and returns the bytes that it reads relative to the
+/// size of the bf16 weights.
 fn bytes_read(dtype: Dtype) -> f64 {
     let model = model();
     let weights = MapWeights::random(&model, 1).unwrap();
@@ -70,14 +71,15 @@ fn bytes_read(dtype: Dtype) -> f64 {
         .unwrap();
     let step = launched().unwrap().split_off(before);
 
-    // Beside the layers: the embedding, the last norm, the output projection, and the draw.
+    // The four extra launches are the embedding, the final norm, the LM head, and token sampling.
     assert_eq!(step.len(), 9 * model.layers + 4);
     let read: u64 = step.iter().map(|(_, counts)| counts.read).sum();
     read as f64 / (2 * model.parameter_count()) as f64
 }
 
-/// A block of the kernel for prompts reads all keys of its sequence, and one for decoding a part of them. So a long
-/// sequence that decodes beside a prompt must not go through the kernel for prompts.
+/// A thread block of the prefill kernel reads all keys of its sequence, while the decode kernel
+/// splits them. A long decoding sequence must therefore use the decode kernel even in a mixed
+/// batch.
 #[test]
 fn a_long_sequence_that_decodes_beside_a_prompt_is_read_by_many_blocks() -> Result<(), String> {
     with_gpu(|| {

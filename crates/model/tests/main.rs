@@ -1,4 +1,4 @@
-//! Tests of whole models: one program, so that all is linked once.
+//! The model crate's integration tests. They form one binary, so that linking happens only once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,5 +1,5 @@
-//! Logits equal those of candle-transformers' own models on random weights, with
-//! and without LoRA (which candle gets merged into its weights).
+//! Checks that logits match those of candle-transformers on random weights, with and without LoRA.
+//! For candle, the adapter is merged into the weights.
 
 use std::collections::HashMap;
 
@@ -27,7 +27,7 @@ fn shape(model_type: &str, tied: bool, extra: serde_json::Value) -> serde_json::
     json
 }
 
-/// W + s B A for every pair.
+/// Merges the adapter into the weights, as W + s B A for every LoRA pair.
 fn merged(weights: &MapWeights, adapter: &Adapter) -> HashMap<String, Tensor> {
     let mut map: HashMap<String, Tensor> = weights.0.clone().into_iter().collect();
     let names = adapter.parameter_names();
@@ -44,7 +44,7 @@ fn merged(weights: &MapWeights, adapter: &Adapter) -> HashMap<String, Tensor> {
     map
 }
 
-/// Logits of every position by our decoder: each prefix is a prompt.
+/// Computes the logits at every position with Tina's decoder, by prefilling each prefix.
 fn ours(decoder: &Decoder, adapter: Option<&Adapter>) -> Vec<Vec<f32>> {
     let mut cache = decoder.new_cache(1, 64).unwrap();
     (1..=TOKENS.len())
@@ -81,7 +81,7 @@ fn check(config: &ModelConfig, theirs: &dyn Fn(HashMap<String, Tensor>) -> Vec<V
     );
 }
 
-/// Candle's models give the logits of the last position: one run a prefix.
+/// Candle's models return only the last position's logits, so they are run once for each prefix.
 fn by_prefix(mut run: impl FnMut(&Tensor) -> Tensor) -> Vec<Vec<f32>> {
     (1..=TOKENS.len())
         .map(|n| {

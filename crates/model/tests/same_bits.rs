@@ -1,6 +1,6 @@
-//! One forward: what a worker records while it decodes, and what the learner computes over packed
-//! rows, are the same bits on a CPU, whatever else is in the batch and whatever truncation. So are the
-//! logits of passes that mix prompts in chunks, decoding and sequences that take several tokens.
+//! Checks batch invariance on a CPU. The log-probs that a worker records while decoding are
+//! bit-identical to those that the learner computes over packed sequences, for any batch and any
+//! top-k or top-p. The same holds for the logits of passes that mix chunked prefill and decoding.
 
 use tina_model::{
     Adapter, Decoder, Device, Distribution, Dtype, ForwardOptions, KvCache, LoadOptions,
@@ -35,7 +35,7 @@ fn config(model_type: &str) -> ModelConfig {
 /// A sampled completion: tokens and the log-probs that were recorded.
 type Completion = (Vec<u32>, Vec<f32>);
 
-/// Decodes the completions of each prompt, `slots` at a time, a sequence leaving when it is done.
+/// Samples the completions of each prompt with continuous batching over `slots` slots.
 fn sample(
     decoder: &Decoder,
     adapter: &Adapter,
@@ -175,16 +175,16 @@ fn recorded_and_recomputed_log_probs_are_equal_to_the_last_bit() {
     }
 }
 
-/// A sequence, and how far it is.
+/// A sequence, and its progress through prefill and decoding.
 struct Walk {
     tokens: Vec<u32>,
     prompt: usize,
     open: Option<OpenPrompt>,
-    /// Tokens that are computed.
+    /// The number of tokens that have been computed.
     done: usize,
 }
 
-/// Three sequences (prompt, whole) that share nothing.
+/// Creates three sequences without a common prefix, each from its prompt length and total length.
 fn walks(decoder: &Decoder, cache: &mut KvCache) -> Vec<Walk> {
     let walk = |(i, (prompt, whole)): (u32, (usize, usize))| {
         let token = |t: u32| (t * t * 7 + t * 3 + i * 31) % VOCAB as u32;
@@ -199,14 +199,15 @@ fn walks(decoder: &Decoder, cache: &mut KvCache) -> Vec<Walk> {
     (0..).zip([(40, 70), (5, 60), (17, 19)]).map(walk).collect()
 }
 
-/// Takes all of them to their end; returns (sequence, tokens computed, logits) of each row that a
-/// pass gave logits of.
+/// Runs all sequences to their end. Returns the sequence index, the number of computed tokens and
+/// the logits for each output row.
 fn run(decoder: &Decoder, adapter: &Adapter) -> Vec<(usize, usize, Vec<f32>)> {
     let mut cache = decoder.new_cache(3, 80).unwrap();
     let mut walks = walks(decoder, &mut cache);
     let (mut found, mut logits) = (Vec::new(), Vec::new());
     for pass in 0.. {
-        // Some sit a pass out; those in slots take one token in most passes, else some.
+        // Sequences skip some passes. A decoding sequence usually takes one token, and sometimes
+        // several.
         let share = |i: usize| match (pass * 5 + i * 3) % 7 {
             0 => 0,
             n => n * n % 12 + 1,

@@ -1,7 +1,9 @@
-//! One forward, on the quickstart's model: log-probs recorded while 64 completions are sampled are, to the last bit, those of learning passes, of single sequences, of other batches and
-//! of a process with one thread.
+//! Checks batch invariance on the quickstart's model. The log-probs recorded while sampling 64
+//! completions are bit-identical to those from training passes, single sequences, other batches and
+//! a single-threaded process.
 //!
-//! Skipped, with a word about it, where the model cannot be had, unless `TINA_NO_SKIP` is set.
+//! The test is skipped with a message if the model can't be downloaded, unless `TINA_NO_SKIP` is
+//! set.
 
 use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command};
 
@@ -10,17 +12,17 @@ use tina_model::{
     ModelSource, PackedRows, Scratch, each_row, kernels::thread_pool, open,
 };
 
-/// Set where the Hub can be reached, as in CI: then nothing is skipped.
+/// This variable turns a skip into a failure. CI sets it, because the Hub is reachable there.
 const NO_SKIP: &str = "TINA_NO_SKIP";
-/// Names the folder that the process with one thread reads from and writes to.
+/// This variable names the folder in which the single-threaded child process exchanges data.
 const ONE_THREAD: &str = "TINA_TEST_ONE_THREAD";
 
-/// Tokens of a prompt's completions, up to two more for some prompts.
+/// The lengths of a prompt's completions. Some prompts add up to two tokens to each.
 const LENGTHS: [usize; 8] = [47, 7, 15, 32, 18, 24, 2, 3];
 const LONGEST: usize = 49;
 const LONGEST_PROMPT: usize = 160;
 
-/// A prompt, and a completion of it.
+/// The index of a prompt, and that of one of its completions.
 type Job = (usize, usize);
 
 /// Tokens, and the bits of their log-probs.
@@ -74,7 +76,8 @@ impl Policy {
         })
     }
 
-    /// Truncation for some prompts.
+    /// The last prompts use temperature, top-p, top-k and min-p, and the others the full
+    /// distribution.
     fn distribution(&self, prompt: usize) -> Distribution {
         if prompt < 6 {
             return Distribution::FULL;
@@ -91,7 +94,7 @@ impl Policy {
         LENGTHS[completion] + prompt % 3
     }
 
-    /// Decodes `jobs`, at most `slots` at a time, each leaving when it is done.
+    /// Samples `jobs` with continuous batching over `slots` slots.
     fn sample(&self, jobs: &[Job], slots: usize) -> Completions {
         let decoder = &self.decoder;
         let mut cache = decoder.new_cache(slots, LONGEST_PROMPT + LONGEST).unwrap();
@@ -155,7 +158,7 @@ impl Policy {
         completion.1.push(sampled.logprob.to_bits());
     }
 
-    /// Log-prob bits of these completions in one learning pass, their groups' prompts shared.
+    /// Computes the log-prob bits of these completions in one training pass with shared prompts.
     fn learn(&self, tokens: &BTreeMap<Job, Vec<u32>>, keep: Keep) -> BTreeMap<Job, Vec<u32>> {
         let mut rows = PackedRows::new();
         let mut targets = Vec::new();
@@ -195,7 +198,8 @@ impl Policy {
     }
 }
 
-/// In [0, 1), by what it is for alone.
+/// Returns a pseudo-random number in [0, 1) that depends only on the prompt, completion and
+/// position.
 fn uniform(place: [usize; 3]) -> f64 {
     let mut x = 0x9e37_79b9_7f4a_7c15_u64;
     for part in place {
@@ -210,7 +214,7 @@ fn tokens_of(completions: &Completions, jobs: impl Fn(&Job) -> bool) -> BTreeMap
     chosen.map(|(job, c)| (*job, c.0.clone())).collect()
 }
 
-/// Compares log-prob bits to those recorded; how many there are.
+/// Asserts that the log-prob bits equal the recorded ones, and returns how many were compared.
 fn check(recorded: &Completions, found: &BTreeMap<Job, Vec<u32>>, what: &str) -> usize {
     assert!(!found.is_empty(), "{what}: nothing was computed");
     for (job, bits) in found {
@@ -219,7 +223,7 @@ fn check(recorded: &Completions, found: &BTreeMap<Job, Vec<u32>>, what: &str) ->
     found.values().map(Vec::len).sum()
 }
 
-/// What the process with one thread samples, and what it learns from.
+/// The single-threaded process samples these completions.
 const FEW: [Job; 6] = [(0, 4), (3, 1), (5, 2), (5, 4), (6, 2), (7, 6)];
 
 fn of_one_thread(job: &Job) -> bool {
@@ -241,7 +245,7 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     );
     let tokens: usize = recorded.values().map(|c| c.0.len()).sum();
 
-    // Learning passes, packed as a learner packs them.
+    // Compare with training passes that are packed as a learner packs them.
     for (pass, keep) in [Keep::Nothing, Keep::INPUTS, Keep::Nothing, Keep::Nothing]
         .into_iter()
         .enumerate()
@@ -253,7 +257,8 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
             "a pass of two groups",
         );
     }
-    // What keeps all its activations is short, for they are large; it mixes groups as well.
+    // The pass that saves all activations uses fewer sequences to limit memory, and mixes other
+    // groups.
     let short = tokens_of(&recorded, |job| job.0 % 3 == 1 && policy.length(*job) < 70);
     let kept = policy.learn(&short, Keep::ALL);
     check(&recorded, &kept, "a pass that keeps its activations");
@@ -268,7 +273,7 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     let without = policy.alone(job, &recorded[&job].0, None);
     assert_ne!(without, recorded[&job].1, "the adapter matters");
 
-    // Other company, other slots, another order.
+    // Sample some completions again with a different batch, slots and order.
     let some: Vec<Job> = [7, 0, 5, 3, 6]
         .into_iter()
         .flat_map(|p| [(p, 2), (p, 6), (p, 4), (p, 1)])
@@ -285,7 +290,8 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     );
 }
 
-/// Lets a process with one thread sample and learn; returns how many log-probs it learned from.
+/// Repeats sampling and the training forward pass in a single-threaded process. Returns the number
+/// of training log-probs that were compared.
 fn with_one_thread(recorded: &Completions) -> usize {
     let folder = tempfile::tempdir().unwrap();
     let tokens: Vec<(Job, Vec<u32>)> = tokens_of(recorded, of_one_thread).into_iter().collect();
@@ -317,7 +323,7 @@ fn with_one_thread(recorded: &Completions) -> usize {
     check(recorded, &learned.into_iter().collect(), "one thread")
 }
 
-/// Not a test by itself: what [`with_one_thread`] runs.
+/// This is the child process of [`with_one_thread`], not a test by itself.
 #[test]
 #[ignore = "run by `with_one_thread`, in a process of its own"]
 fn the_process_with_one_thread() {

@@ -1,4 +1,5 @@
-//! Folders as transformers writes them after it has loaded a model of the Hub: as a whole, or as a text model.
+//! Loads folders that transformers has saved from a multimodal Hub model, either whole or as its
+//! text model.
 
 use std::{collections::HashMap, path::Path};
 
@@ -9,7 +10,7 @@ use tina_model::{MapWeights, Model, ModelConfig, ModelSource, open};
 const TOKENIZER: &str = r#"{"version": "1.0", "added_tokens": [],
     "model": {"type": "BPE", "vocab": {"a": 0, "b": 1}, "merges": []}}"#;
 
-/// A Ministral 3 whose text part says whether it is tied.
+/// Creates the text config of a Ministral 3 model, with or without tied embeddings.
 fn config(tied: bool) -> Value {
     json!({
         "model_type": "ministral3", "vocab_size": 6, "hidden_size": 4, "intermediate_size": 6, "num_hidden_layers": 2,
@@ -59,7 +60,7 @@ fn tensors_are_found_whatever_stands_before_their_names() {
                 (name, tensor.clone())
             });
             let mut stored: HashMap<String, Tensor> = renamed.collect();
-            // Beside the text part stands one that reads images.
+            // The folder also contains a vision tower, which must be ignored.
             let images = format!(
                 "{}vision_tower.ln_pre.weight",
                 body.replace("language_model.", "")
@@ -78,7 +79,8 @@ fn tensors_are_found_whatever_stands_before_their_names() {
 fn an_output_projection_of_its_own_is_taken_though_the_config_says_that_there_is_none() {
     let folder = tempfile::tempdir().unwrap();
     let text = config(false);
-    // transformers 5 writes the outer key, which is true for all of them.
+    // transformers 5 writes `tie_word_embeddings: true` in the outer config, even for untied
+    // models.
     let saved = json!({"model_type": "mistral3", "text_config": text, "tie_word_embeddings": true});
     let mut stored = tensors(&text);
     let model = opened(folder.path(), &saved, &stored);
@@ -86,7 +88,7 @@ fn an_output_projection_of_its_own_is_taken_though_the_config_says_that_there_is
     let head = model.weights.load("lm_head.weight", &[6, 4]).unwrap();
     assert_eq!(values(&head), values(&stored["lm_head.weight"]));
 
-    // A copy of the embedding is no projection of its own.
+    // An LM head that is a copy of the embedding counts as tied.
     stored.insert(
         "lm_head.weight".to_owned(),
         stored["model.embed_tokens.weight"].clone(),

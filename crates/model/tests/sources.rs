@@ -1,7 +1,8 @@
-//! Folders in Hugging Face layout, and a Hub that each test runs for itself on loopback.
+//! Tests loading from folders in Hugging Face layout, and from a mock Hub that each test runs on
+//! loopback.
 //!
-//! The Hub's conventions are environment variables, so each fetch runs in a process of its own: this
-//! test binary again, told by `TINA_TEST_SOURCE` what to open.
+//! The Hub client is configured by environment variables, so each download runs in a child process.
+//! The child is this test binary, and `TINA_TEST_SOURCE` names what it opens.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -31,7 +32,7 @@ fn config() -> Value {
     })
 }
 
-/// The files of a tiny model; with `shards`, its weights are in two.
+/// Creates the files of a tiny model. With `shards`, the weights are split into two files.
 fn model(shards: bool) -> Files {
     let tokenizer = json!({
         "version": "1.0", "truncation": {"max_length": 2, "strategy": "LongestFirst", "stride": 0,
@@ -153,7 +154,7 @@ fn a_folder_opens_whole_or_in_shards_with_tokenizer_and_template() {
 
         let text = open_text(&source).unwrap();
         assert_eq!(text.stop_token_ids, [1, 4]);
-        // The truncation to two tokens that the file asks for is not kept.
+        // The truncation to two tokens in `tokenizer.json` is ignored.
         assert_eq!(text.tokenizer.encode("abc<e>a").unwrap(), [3, 4, 1, 0]);
         let message = ChatMessage {
             role: "user".into(),
@@ -166,7 +167,7 @@ fn a_folder_opens_whole_or_in_shards_with_tokenizer_and_template() {
     }
     assert_ne!(digests[0], digests[1]);
 
-    // The digest follows every byte of the configuration and the weights.
+    // Changing one byte of the weights changes the digest.
     let folder = tempfile::tempdir().unwrap();
     let mut files = model(false);
     *files
@@ -181,8 +182,8 @@ fn a_folder_opens_whole_or_in_shards_with_tokenizer_and_template() {
     assert_ne!(changed, digests[0]);
 }
 
-/// The tokens that end a completion of a model whose `config.json` says `<e>`, 1, whose tokenizer has
-/// `<|im_end|>` as token 5 and a `[PAD]` that the embedding has no row for.
+/// Returns the stop tokens of a model with this tokenizer config. The model's EOS token is `<e>`
+/// (1), and its tokenizer also has `<|im_end|>` (5) and a `[PAD]` that is outside the embedding.
 fn ends(tokenizer_config: Value) -> Vec<u32> {
     let folder = tempfile::tempdir().unwrap();
     let mut files = model(false);
@@ -306,10 +307,13 @@ fn what_is_wrong_with_a_folder_is_said_by_file_and_tensor() {
     );
 }
 
-/// A Hub with `toy/model`, whose branch `main` is `COMMIT` with the whole model and whose tag `v2`
-/// is `OTHER` with the sharded one; the same as `toy/old`, its name before; as `toy/gated`, which wants
-/// a token; as `toy/damaged`, whose weights aren't what they should be; a dataset `toy/model`, whose
-/// file `a/rows.jsonl` names its commit; and nothing else.
+/// A mock Hub with these repositories:
+/// - `toy/model`: branch `main` is `COMMIT` with one weights file, and tag `v2` is `OTHER` with
+///   shards
+/// - `toy/old`: redirects to `toy/model`
+/// - `toy/gated`: requires a token
+/// - `toy/damaged`: serves corrupted weights
+/// - the dataset `toy/model`: its file `a/rows.jsonl` contains the commit hash
 struct Hub {
     endpoint: String,
     requests: Arc<Mutex<Vec<String>>>,
@@ -347,14 +351,14 @@ impl Hub {
     fn stop(&self) {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         stream.write_all(b"GET /stop HTTP/1.1\r\n\r\n").unwrap();
-        // Until the port is shut.
+        // Wait until the port is closed.
         while TcpStream::connect(("127.0.0.1", self.port)).is_ok() {
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
     }
 }
 
-/// Answers one request and closes; true when it was to stop.
+/// Responds to one request. Returns true if the request tells the server to stop.
 fn respond(mut stream: &TcpStream, log: &Mutex<Vec<String>>) -> bool {
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
     let Some(request) = lines.next() else {
@@ -381,7 +385,7 @@ fn respond(mut stream: &TcpStream, log: &Mutex<Vec<String>>) -> bool {
     let mut body = body.unwrap_or_default();
     let mut head = format!("X-Repo-Commit: {commit}\r\nConnection: close\r\n");
     if path.ends_with(".safetensors") && status == "200 OK" {
-        // Large files lie elsewhere; their names are their SHA-256.
+        // Large files are redirected to a separate store, and their ETag is their SHA-256.
         let (port, size) = (stream.local_addr().unwrap().port(), body.len());
         let hash: String = digest(&SHA256, &body)
             .as_ref()
@@ -410,8 +414,8 @@ fn respond(mut stream: &TcpStream, log: &Mutex<Vec<String>>) -> bool {
     false
 }
 
-/// Where the Hub keeps large files. It breaks off half-way unless it is asked for a rest, and must
-/// never see a token. What `toy/damaged` has there isn't what the Hub says.
+/// Mocks the Hub's large-file store. It drops the connection half-way unless the request has a
+/// range, and rejects requests with a token. It corrupts the files of `toy/damaged`.
 fn store(mut stream: &TcpStream, path: &str, from: Option<usize>, token: bool) {
     let mut body = resource(path, true).2.unwrap();
     if path.contains("toy/damaged") {
@@ -438,7 +442,7 @@ fn resource(path: &str, token: bool) -> (&'static str, &'static str, Option<Vec<
     if path.contains("toy/gated") && !token {
         return ("401 Unauthorized", COMMIT, None);
     }
-    // It was renamed.
+    // This repository was renamed, so the Hub redirects.
     if let Some(rest) = path.strip_prefix("/toy/old/") {
         return (
             "307 Temporary Redirect",
@@ -485,7 +489,7 @@ fn resource(path: &str, token: bool) -> (&'static str, &'static str, Option<Vec<
     }
 }
 
-/// Opens a source in a process of its own; gives its digest, or the error.
+/// Opens a model source in a child process, and returns its digest or the error.
 fn open_elsewhere(
     source: &str,
     hub: &Hub,
@@ -562,7 +566,7 @@ fn digest_of(files: &Files) -> String {
 fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
     let (hub, cache) = (Hub::start(), tempfile::tempdir().unwrap());
     let cache = cache.path();
-    // Text first: no weights are asked for.
+    // Opening only the config and tokenizer downloads no weights.
     assert_eq!(
         open_elsewhere("text hf:toy/model", &hub, cache, &[]).unwrap(),
         "2"
@@ -583,23 +587,23 @@ fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
         .filter_map(|request| request.strip_prefix("GET "))
         .filter(|path| !path.starts_with("/api/"))
         .collect();
-    // The store breaks off half-way; the second attempt asks for the rest.
+    // The store drops the connection half-way, and the second attempt resumes the download.
     let weights = format!("/toy/model/resolve/{COMMIT}/model.safetensors");
     let stored = format!("/store{weights}");
     assert_eq!(fetched, [&weights, &stored, &weights, &stored]);
 
-    // Once more: only the branch is looked up.
+    // With the files cached, only the branch is looked up.
     assert_eq!(
         open_elsewhere("hf:toy/model", &hub, cache, &[]).unwrap(),
         digest
     );
     assert_eq!(hub.requests(), ["GET /api/models/toy/model/revision/main"]);
 
-    // A tag, whose model is in shards.
+    // A tag resolves to another commit, whose model is sharded.
     let other = open_elsewhere("hf:toy/model@v2", &hub, cache, &[]).unwrap();
     assert_eq!(other, digest_of(&model(true)));
 
-    // Told to stay off the network, and with the Hub gone.
+    // The cache also works in offline mode, and when the Hub is unreachable.
     hub.requests();
     let offline = [("HF_HUB_OFFLINE", "1")];
     assert_eq!(
@@ -653,7 +657,7 @@ fn what_the_hub_does_not_give_is_said_with_what_to_do() {
     assert_eq!(digest, digest_of(&model(false)));
     assert_eq!(fetch("hf:toy/old", &[]).unwrap(), digest);
 
-    // What is damaged isn't kept.
+    // A corrupted download isn't cached, so the second attempt fails in the same way.
     for _ in 0..2 {
         let error = fetch("hf:toy/damaged", &[]).unwrap_err();
         assert!(error.contains("has SHA-256"), "{error}");
@@ -689,7 +693,7 @@ fn a_datasets_file_is_fetched_once_and_beside_a_model_of_the_same_name() {
     assert!(hub.requests().contains(&format!(
         "GET /datasets/toy/model/resolve/{COMMIT}/a/rows.jsonl"
     )));
-    // Once more: only the branch is looked up.
+    // With the file cached, only the branch is looked up.
     assert_eq!(fetch(main, &[]).unwrap(), COMMIT);
     assert_eq!(
         hub.requests(),
@@ -708,7 +712,7 @@ fn a_datasets_file_is_fetched_once_and_beside_a_model_of_the_same_name() {
     let error = fetch("file hf:toy/none:b.jsonl", &[]).unwrap_err();
     assert!(error.contains("(404)"), "{error}");
 
-    // Told to stay off the network, and with the Hub gone.
+    // The cache also works in offline mode, and when the Hub is unreachable.
     hub.requests();
     let offline = [("HF_HUB_OFFLINE", "1")];
     assert_eq!(fetch(main, &offline).unwrap(), COMMIT);

@@ -1,4 +1,5 @@
-//! Embeddings that PEFT saves with an adapter. It does so if it can't tell whether they have changed.
+//! Checks the embeddings that PEFT saves with an adapter when it can't determine whether they were
+//! trained.
 
 use candle_core::DType;
 use safetensors::{SafeTensors, tensor::TensorView};
@@ -15,21 +16,21 @@ use tina_model_files::{
 const HELP: &str = "Tina adapts the layers alone. Merge the adapter in PEFT (merge_and_unload, then save_pretrained), and take \
                     that model";
 
-/// The embedding and the output projection among the tensors of an adapter.
+/// Returns the embedding and LM head tensors in an adapter's safetensors file.
 pub(super) fn of(file: &[u8]) -> Vec<(String, TensorView<'_>)> {
     let file = SafeTensors::deserialize(file);
     let all = file.map(|file| file.tensors()).unwrap_or_default();
     all.into_iter().filter(|(name, _)| is_one(name)).collect()
 }
 
-/// Whether a tensor is an embedding or an output projection.
+/// Whether a tensor name is that of the embedding or the LM head.
 pub(super) fn is_one(name: &str) -> bool {
     ["embed_tokens.weight", "lm_head.weight"]
         .iter()
         .any(|end| name.ends_with(end))
 }
 
-/// Refuses embeddings that differ from the base model's.
+/// Rejects embeddings that differ from the base model's.
 pub(super) fn check(
     own: &[(String, TensorView<'_>)],
     base: impl FnOnce() -> Result<ModelSource>,

@@ -12,7 +12,7 @@ use tina_model_files::{
     source::folder_below,
 };
 
-/// Weights in the format of older releases of PEFT, which Tina doesn't read.
+/// Older PEFT releases save weights in this pickle file, which Tina doesn't read.
 const PICKLED: &str = "adapter_model.bin";
 
 /// The contents of a folder with `adapter_config.json` and `adapter_model.safetensors`.
@@ -25,7 +25,7 @@ pub struct AdapterFolder {
 }
 
 impl AdapterFolder {
-    /// Reads both files.
+    /// Reads the adapter's config and weights.
     ///
     /// # Errors
     /// When a file can't be read, or the adapter needs a feature that Tina doesn't have.
@@ -47,7 +47,8 @@ impl AdapterFolder {
             let message = format!("not a safetensors file ({error}); was it cut off?");
             ModelError::bad_file(&path.join(ADAPTER_WEIGHTS), message)
         })?;
-        // Unsloth writes a regular expression here. The names of the weights say which modules it has chosen.
+        // Unsloth writes a regular expression here, so the tensor names are used to find the
+        // modules.
         if json["target_modules"].is_string() {
             let names = file.names().into_iter();
             let names = names.filter_map(|name| Some(name.split_once(".lora_")?.0.to_owned()));
@@ -73,7 +74,8 @@ impl AdapterFolder {
     /// Loads the adapter on `device`, for a run whose config has `lora`.
     ///
     /// # Errors
-    /// When the adapter has another shape, with the value to set; and as in [`Adapter::from_safetensors`].
+    /// Fails if the adapter doesn't match `lora`; the error gives the config value to set. See also
+    /// [`Adapter::from_safetensors`].
     pub fn load_for(
         &self,
         lora: &LoraConfig,
@@ -111,14 +113,15 @@ impl AdapterFolder {
             || targets.any(|name| name.contains("layers."))
     }
 
-    /// The source of the base model, as a config writes it.
+    /// Returns the base model as a model source in the syntax of Tina's config.
     ///
     /// # Errors
     /// When the adapter doesn't name its base model.
     pub fn base_model(&self) -> Result<String> {
         let base = self.json["base_model_name_or_path"].as_str();
         let base = base.unwrap_or_default();
-        // Tina writes its own names of sources. Other programs write a name on the Hub, or a path.
+        // Tina writes a model source such as `hf:ORG/NAME`. Other programs write a Hub ID or a
+        // path.
         let is_hub_name = base.split('/').count() == 2 && !Path::new(base).exists();
         match (base, self.json["revision"].as_str()) {
             ("", _) => Err(ModelError::Adapter(format!(

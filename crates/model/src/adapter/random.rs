@@ -5,7 +5,7 @@ use tina_model_files::{LoraConfig, LoraModule, ModelConfig, Result, weights::uni
 use super::Adapter;
 
 impl Adapter {
-    /// A random adapter for every module. B isn't zero, but uniform in ±0.05, and the scale is 2.
+    /// Creates a random adapter on all modules, with B uniform in ±0.05 and a LoRA scale of 2.
     ///
     /// # Errors
     /// When `rank` is out of range.

@@ -1,7 +1,7 @@
-//! The gradients of one layer, computed from the activations of its forward pass.
+//! The backward pass of one decoder layer on a CPU, computed from its saved activations.
 //!
-//! They go through the MLP, attention, and the projections to queries, keys and values. Frozen weights get no gradient.
-//! Those of LoRA pairs are summed over passes.
+//! Gradients flow through the MLP, attention, and the Q, K and V projections. Frozen weights get no
+//! gradient, and LoRA gradients are accumulated over micro-batches.
 
 use super::{
     Activations, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora, RopeAngles, Scratch, Workspace,
@@ -19,10 +19,10 @@ use crate::{
 };
 use tina_model_files::{Result, lora::LoraModule};
 
-/// The gradients of one layer's pairs, summed over passes.
+/// The LoRA gradients of one layer, accumulated over micro-batches.
 #[derive(Debug, Default)]
 pub(crate) struct LayerGradients {
-    /// In the order of [`LoraModule::ALL`].
+    /// The gradients are in the order of [`LoraModule::ALL`].
     pub(crate) pairs: [Option<PairGradient>; 7],
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct PairGradient {
 }
 
 impl LayerGradients {
-    /// Creates zeros for every layer of an adapter.
+    /// Creates zero gradients for every layer of an adapter.
     pub(crate) fn zeros(adapter: &Adapter) -> Vec<Self> {
         let zero = |pair: &LoraPair| PairGradient {
             a: vec![0.0; pair.a.elem_count()],
@@ -70,7 +70,7 @@ impl LayerGradients {
         Ok(())
     }
 
-    /// All values in the order of the matrices.
+    /// Flattens the gradients of all layers into one vector.
     pub(crate) fn to_values(layers: &[Self]) -> Vec<f32> {
         let count = Self::matrices(layers).map(<[f32]>::len).sum();
         let mut values = Vec::with_capacity(count);
@@ -78,7 +78,8 @@ impl LayerGradients {
         values
     }
 
-    /// Sets all values. `values` must have the right length.
+    /// Overwrites the gradients from a flat vector, which must have the length of
+    /// [`Self::to_values`].
     pub(crate) fn fill(layers: &mut [Self], values: &[f32]) {
         let mut rest = values;
         for matrix in Self::matrices_mut(layers) {
@@ -89,7 +90,7 @@ impl LayerGradients {
     }
 }
 
-/// The inputs for the gradients of one layer.
+/// The inputs of one layer's backward pass.
 pub(crate) struct LayerBackward<'a> {
     pub(crate) model: &'a CpuModel,
     pub(crate) layer: &'a CpuLayer,
@@ -97,13 +98,13 @@ pub(crate) struct LayerBackward<'a> {
     pub(super) lora: LayerLora<'a>,
     /// The gradients of the layer's LoRA pairs are added to these.
     pub(super) sums: &'a mut LayerGradients,
-    /// The angles for each rotation of the model.
+    /// The RoPE angles, with one entry for each RoPE configuration of the model.
     pub(crate) rope: &'a [RopeAngles],
     pub(crate) segments: &'a [Segment],
 }
 
 impl CpuNorm {
-    /// Computes the gradient of x from that of the normed rows.
+    /// Computes the gradient of the RMSNorm's input `x` from `d`, the gradient of its output.
     pub(crate) fn run_backward(&self, x: &[f32], d: &[f32], d_x: &mut Vec<f32>) {
         sized(d_x, x.len());
         rows::rms_norm_backward(x, &self.weight, self.eps, d, d_x);
@@ -111,7 +112,7 @@ impl CpuNorm {
 }
 
 impl LayerBackward<'_> {
-    /// Replaces `d`, the gradient of the layer's result `[rows, hidden]`, by that of its input.
+    /// Replaces `d`, the gradient of the layer's output `[rows, hidden]`, with that of its input.
     pub(super) fn run(&mut self, d: &mut Vec<f32>, w: &mut Workspace) -> Result<()> {
         self.feed_forward(d, w)?;
         self.output(w)?;
@@ -126,7 +127,7 @@ impl LayerBackward<'_> {
         Ok(())
     }
 
-    /// Computes the gradient of the MLP's input before its norm, `back.middle`, from that of the layer's result.
+    /// Backpropagates through the MLP and its norm into `back.post_attn_residual`.
     fn feed_forward(&mut self, d: &[f32], w: &mut Workspace) -> Result<()> {
         use LoraModule::{Down, Gate, Up};
         let (norms, a) = (&self.layer.norms, self.activations);
@@ -158,7 +159,7 @@ impl LayerBackward<'_> {
         Ok(())
     }
 
-    /// Computes the gradient of the result of attention or of a recurrent part, `back.mixed`, from `back.middle`.
+    /// Backpropagates `back.post_attn_residual` through `o_proj` into `back.attn_output`.
     fn output(&mut self, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         let mut d = &back.post_attn_residual;
@@ -170,8 +171,8 @@ impl LayerBackward<'_> {
         self.linear(LoraModule::O, &a.attn_output, d, Add::Nothing, d_x, scratch)
     }
 
-    /// Computes the gradient of a linear layer's input x, `[rows, inner]`, from `d`, that of its result. `d_x` gets the
-    /// sum of that gradient and `add`.
+    /// Backpropagates through a linear layer with LoRA. `d` is the gradient of its output, and
+    /// `d_x` receives the gradient of its input x, `[rows, inner]`, plus `add`.
     ///
     /// With u = s dY B and t = s dropout(x) Aᵀ: dB = dYᵀ t, dA = uᵀ dropout(x), dx = dY W + dropout(u A).
     pub(crate) fn linear(

@@ -1,4 +1,4 @@
-//! The buffers of passes. They are allocated once, and the next pass uses them again.
+//! Activation and scratch buffers on a CPU. They are allocated once and reused by later passes.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -7,36 +7,36 @@ use half::bf16;
 use super::sampled_rows::ReusedRows;
 use crate::kernels::matmul::Frozen;
 
-/// The results of a layer's forward pass that its backward pass reads, in row-major f32.
+/// The activations that a layer's forward pass saves for its backward pass, in row-major f32.
 #[derive(Debug, Default)]
 pub(crate) struct Activations {
     /// `[rows, hidden]`
     pub(crate) input: Vec<f32>,
-    /// Queries before the norm of each head, if the model has one: `[rows, queries * width]`.
+    /// Queries before `q_norm`, if the model has one, `[rows, queries * width]`.
     pub(crate) raw_q: Vec<f32>,
-    /// Keys before the norm of each head, `[rows, keys * width]`.
+    /// Keys before `k_norm`, `[rows, keys * width]`.
     pub(crate) raw_k: Vec<f32>,
-    /// Values before a convolution.
+    /// Values before the short convolution of a recurrent layer.
     pub(crate) raw_v: Vec<f32>,
-    /// Rotated queries, `[rows, queries * width]`.
+    /// Queries after RoPE, `[rows, queries * width]`.
     pub(crate) q: Vec<f32>,
-    /// Rotated keys, `[rows, keys * width]`.
+    /// Keys after RoPE, `[rows, keys * width]`.
     pub(crate) k: Vec<f32>,
     /// `[rows, keys * width]`
     pub(crate) v: Vec<f32>,
-    /// The result of attention or a delta net, `[rows, queries * width]`.
+    /// The output of attention or DeltaNet before `o_proj`, `[rows, queries * width]`.
     pub(crate) attn_output: Vec<f32>,
-    /// The same result before its gate, if it has one.
+    /// The attention output before the output gate, if the layer has one.
     pub(crate) ungated: Vec<f32>,
-    /// The input of that gate's activation.
+    /// The output gate before its activation function.
     pub(crate) output_gate: Vec<f32>,
-    /// The inputs for a delta net's decays and rates, `[rows, 2 * value heads]`.
+    /// The projections from which DeltaNet computes its decay and beta, `[rows, 2 * value heads]`.
     pub(crate) gate_inputs: Vec<f32>,
-    /// The decays and rates of a delta net.
+    /// DeltaNet's decay and beta (the update rate).
     pub(crate) gates: Vec<f32>,
     /// The softmax statistics for the backward pass of attention.
     pub(crate) stats: Vec<f32>,
-    /// The results of attention and MLP before a norm, if they have one: `[rows, hidden]`.
+    /// The outputs of attention and the MLP before their output norms (Gemma), `[rows, hidden]`.
     pub(crate) results: [Vec<f32>; 2],
     /// The residual stream after attention, `[rows, hidden]`.
     pub(crate) post_attn_residual: Vec<f32>,
@@ -44,7 +44,7 @@ pub(crate) struct Activations {
     pub(crate) gate: Vec<f32>,
     /// `[rows, intermediate]`
     pub(crate) up: Vec<f32>,
-    /// s x Aᵀ of each module, `[rows, rank]`.
+    /// The LoRA down-projection s x Aᵀ of each module, `[rows, rank]`.
     pub(crate) lora_hidden: [Vec<f32>; 7],
 }
 
@@ -80,23 +80,24 @@ impl Activations {
 /// The buffers that a pass needs only while it runs.
 #[derive(Debug, Default)]
 pub(crate) struct Workspace {
-    /// Normed rows, `[rows, hidden]`.
+    /// The output of an RMSNorm, `[rows, hidden]`.
     pub(crate) normed: Vec<f32>,
-    /// silu(gate) * up, `[rows, intermediate]`. Before that it has the results of heads.
+    /// silu(gate) * up, `[rows, intermediate]`. Attention uses it as scratch space before the MLP
+    /// runs.
     pub(crate) inner: Vec<f32>,
     pub(crate) scratch: Scratch,
-    /// The activations of a layer that no tape stores.
+    /// The activations of the current layer, if they aren't saved for the backward pass.
     pub(crate) layer: Activations,
     /// The next layer's input.
     pub(crate) next: Vec<f32>,
-    /// The logits of a slice of rows.
+    /// The logits of one chunk of rows.
     pub(crate) logits: Vec<f32>,
     /// The probabilities of a pass's targets, `[targets, vocab]`.
     pub(crate) probabilities: Vec<bf16>,
     pub(crate) back: BackwardBuffers,
 }
 
-/// The gradients inside of a layer. Each has the name of the activation that it belongs to.
+/// The gradients within a layer. Each field is named after the activation that it belongs to.
 #[derive(Debug, Default)]
 pub(crate) struct BackwardBuffers {
     pub(crate) post_attn_residual: Vec<f32>,
@@ -108,34 +109,35 @@ pub(crate) struct BackwardBuffers {
     pub(crate) q: Vec<f32>,
     pub(crate) k: Vec<f32>,
     pub(crate) v: Vec<f32>,
-    /// The gradients of a delta net's decays and rates.
+    /// The gradients of DeltaNet's decay and beta.
     pub(crate) gates: Vec<f32>,
-    /// The gradient of a value before it was rotated or normed.
+    /// Scratch space for an intermediate gradient, such as that of a norm's input.
     pub(crate) temp: Vec<f32>,
 }
 
 /// The buffers that all linear layers share.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
-    /// The rows of a product, rounded to bf16.
+    /// The input of a matmul, rounded to bf16.
     pub(crate) half: Vec<bf16>,
-    /// s dY B, `[rows, rank]`.
+    /// The gradient of the LoRA hidden activations, s dY B, `[rows, rank]`.
     pub(crate) lora_hidden_grad: Vec<f32>,
-    /// The weight that is packed again for gradients, if the model doesn't have it in that form.
+    /// A weight transposed for the backward matmul, if the model doesn't keep a transposed copy.
     pub(crate) weight: Option<Frozen>,
 }
 
-/// The part of a layer that a tape stores.
+/// What the forward pass has saved of one layer for the backward pass.
 #[derive(Debug)]
 pub(crate) enum SavedLayer {
     Full(Box<Activations>),
-    /// Only the input, `[rows, hidden]`. The rest is computed again.
+    /// Activation checkpointing: only the input `[rows, hidden]` is saved, and the rest is
+    /// recomputed.
     Checkpoint(Vec<f32>),
-    /// The rows that sampling has computed, and the activations of the others.
+    /// The rows whose activations are reused from sampling, and the activations of the other rows.
     Sampled(Arc<ReusedRows>, Box<Activations>),
 }
 
-/// Activations that no tape uses at present, without their inputs. Later passes use this memory again.
+/// Activation buffers that are currently unused, and that later passes reuse instead of allocating.
 ///
 /// The pool never holds more than the largest pass so far has needed, whatever the order of small and large passes.
 #[derive(Debug, Default)]
@@ -154,7 +156,7 @@ impl ActivationPool {
     pub(crate) fn prepare(&self, count: usize, need: usize) {
         let mut store = lock(&self.0);
         store.limit = store.limit.max(count * need);
-        // The largest activations are taken first, from the end.
+        // [`Self::take`] pops from the end, so the largest buffers are reused first.
         store.free.sort_by_key(Activations::bytes);
         while !store.free.is_empty() {
             let taken = store.free.len().saturating_sub(count);
@@ -166,13 +168,13 @@ impl ActivationPool {
             if held + fresh <= store.limit {
                 break;
             }
-            // Removes activations that the pass doesn't need, or the largest ones.
+            // Free a buffer that this pass won't take, or else the largest one.
             let last = store.free.len() - 1;
             store.free.remove(if taken > 0 { 0 } else { last });
         }
     }
 
-    /// Takes the activations of a layer, or creates empty ones.
+    /// Takes buffers for one layer from the pool, or creates empty ones.
     pub(crate) fn take(&self) -> Activations {
         lock(&self.0).free.pop().unwrap_or_default()
     }
@@ -181,7 +183,7 @@ impl ActivationPool {
         let mut store = lock(&self.0);
         let mut held: usize = store.free.iter().map(Activations::bytes).sum();
         for mut layer in layers {
-            // Layers pass their inputs on, so inputs have different sizes.
+            // Input buffers are swapped between layers and vary in size, so they aren't pooled.
             layer.input = Vec::new();
             held += layer.bytes();
             if held <= store.limit {
@@ -196,7 +198,8 @@ impl ActivationPool {
     }
 }
 
-/// The layers of a tape. Dropping them returns their memory to the pool, even if the pass has failed.
+/// The saved layers of a forward pass. Dropping them returns their memory to the pool, even if the
+/// pass has failed.
 #[derive(Debug, Default)]
 pub(crate) struct SavedLayers {
     pub(crate) layers: Vec<SavedLayer>,
@@ -231,7 +234,8 @@ impl Drop for SavedLayers {
     }
 }
 
-/// Locks a mutex even if it is poisoned. It guards only memory, which has no invalid state.
+/// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a
+/// panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex
         .lock()

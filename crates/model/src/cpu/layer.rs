@@ -1,4 +1,4 @@
-//! One layer forward: attention and the MLP, each with its residual.
+//! The forward pass of one decoder layer: attention and the MLP, each with a residual connection.
 
 use std::ops::Range;
 
@@ -14,17 +14,18 @@ use crate::kernels::{
 };
 use tina_model_files::{Result, lora::LoraModule};
 
-/// Gives the rows of a layer access to the tokens before them.
+/// Gives a layer access to earlier tokens: from the KV cache when sampling, and from the packed
+/// batch when training.
 pub(crate) trait Attend {
-    /// Computes the attention of a layer. q and mixed are `[rows, queries * width]`, and k and v `[rows, keys *
-    /// width]`.
+    /// Computes causal attention. `q` and `attn_output` are `[rows, queries * width]`, and `k` and
+    /// `v` are `[rows, keys * width]`.
     fn attend(&mut self, layer: &Attention, activations: &mut Activations) -> Result<()>;
 
-    /// Passes rows through a convolution.
+    /// Applies a causal convolution to `x`.
     fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>);
 
-    /// Passes rows through the heads of a delta net. `states` is their place in a sequence's state. `out` has the shape
-    /// of their values.
+    /// Runs the DeltaNet recurrence. `states` is this layer's range in a sequence's recurrent
+    /// state, and `out` has the shape of the values.
     fn run_delta_net(&mut self, states: &Range<usize>, rows: DeltaRows<'_>, out: &mut [f32]);
 }
 
@@ -32,13 +33,13 @@ pub(crate) trait Attend {
 pub(crate) struct LayerForward<'a> {
     pub(crate) model: &'a CpuModel,
     pub(crate) layer: &'a CpuLayer,
-    /// The angles for each rotation of the model.
+    /// The RoPE angles, with one entry for each RoPE configuration of the model.
     pub(crate) rope: &'a [RopeAngles],
     lora: Option<LayerLora<'a>>,
 }
 
 impl CpuNorm {
-    /// Writes the normed rows of x `[rows, width]` to `out`.
+    /// Writes the RMSNorm of x, `[rows, width]`, to `out`.
     pub(crate) fn run(&self, x: &[f32], out: &mut Vec<f32>) {
         sized(out, x.len());
         rows::rms_norm(x, &self.weight, self.eps, out, None);
@@ -105,7 +106,8 @@ impl LayerForward<'_> {
         self.linear_onto(Down, x, lora_hidden, &a.post_attn_residual, mlp_result, out)
     }
 
-    /// out = residual + the result of O or Down. If that goes through a norm, `result` stores it before the norm.
+    /// Computes out = residual + `o_proj` or `down_proj` of x. If the layer normalizes that
+    /// projection (Gemma), `result` receives it before the norm.
     fn linear_onto(
         &self,
         module: LoraModule,
@@ -124,7 +126,8 @@ impl LayerForward<'_> {
         Ok(())
     }
 
-    /// out = x Wᵀ + b + low Bᵀ + add, `[rows, outer]`. If the module has a LoRA pair, `low[module]` gets s x Aᵀ.
+    /// Computes out = x Wᵀ + b + s x Aᵀ Bᵀ + add, `[rows, outer]`. If the module has a LoRA pair, s
+    /// x Aᵀ is saved in `lora_hidden[module]`.
     pub(crate) fn linear(
         &self,
         module: LoraModule,

@@ -1,16 +1,19 @@
-//! The layers on a CPU, with rows of f32 and gradients in closed form.
+//! The CPU backend. Activations are f32, and the backward pass is written by hand, without
+//! autograd.
 //!
-//! - `layer`: one layer forward, for sampling and learning
-//! - `backward`: the gradients of one layer, from its stored activations
-//! - `sampling`: passes over rows of prompts and tokens of slots
-//! - `sampled_rows`: what learning takes from sampling
-//! - `tape`: learning passes; `vocabulary`: log-probs and their gradient
-//! - `buffers`: the memory of passes, allocated once
+//! - `layer`: the forward pass of one layer, for both sampling and training
+//! - `backward`: the backward pass of one layer, from its saved activations
+//! - `sampling`: prefill and decode passes
+//! - `sampled_rows`: reuse of sampling's activations in training
+//! - `training`: training passes with activation checkpointing; `vocabulary`: log-probs and their
+//!   gradient
+//! - `buffers`: activation and scratch buffers, which are allocated once
 //!
-//! `crate::mixers` has the part of a layer in which tokens see each other.
+//! Attention and the recurrent layers are in `crate::mixers`.
 //!
-//! Rows come in three forms. `wide` rows are f32. `half` rows are the same rounded to bf16, for products with bf16 weights. `low`
-//! rows are x Aᵀ, the low-rank product of a LoRA pair. `turns` are the angles of the rotary embedding.
+//! A row is the activation vector of one token. `wide` rows are f32, and `half` rows are the same
+//! values rounded to bf16 for matmuls with bf16 weights. `lora_hidden` is the LoRA down-projection
+//! x Aᵀ.
 
 pub(crate) mod backward;
 mod buffers;
@@ -55,7 +58,7 @@ pub(crate) struct CpuModel {
     pub(crate) layers: Vec<CpuLayer>,
     pub(crate) norm: CpuNorm,
     pub(crate) rotary: RotaryEmbedding,
-    /// The factor on the embedding of a token.
+    /// Token embeddings are multiplied by this factor.
     pub(crate) embedding_scale: f32,
     pub(crate) activation: Activation,
     pub(crate) pool: Arc<ActivationPool>,
@@ -67,7 +70,7 @@ pub(crate) struct CpuModel {
 #[derive(Debug)]
 pub(crate) struct CpuLayer {
     pub(crate) norms: LayerNorms,
-    /// In the order of [`LoraModule::ALL`].
+    /// The Q, K, V, O, gate, up and down projections, in the order of [`LoraModule::ALL`].
     pub(crate) linears: [CpuLinear; 7],
     pub(crate) mixer: CpuMixer,
 }
@@ -78,7 +81,7 @@ pub(crate) struct LayerNorms {
     pub(crate) post_attention: CpuNorm,
     pub(crate) q: Option<CpuNorm>,
     pub(crate) k: Option<CpuNorm>,
-    /// The norms on the results of attention and MLP, if the model has them.
+    /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
     pub(crate) results: [Option<CpuNorm>; 2],
 }
 
@@ -94,20 +97,20 @@ pub(crate) struct CpuNorm {
 pub(crate) struct CpuLinear {
     /// W, packed for `x Wᵀ`.
     pub(crate) forward: Frozen,
-    /// W, packed for the `x W` of gradients, if the layer stores both forms.
+    /// W, packed for the backward matmul `dY W`, if the layer keeps both layouts.
     backward: Option<Frozen>,
     pub(crate) bias: Option<Vec<f32>>,
 }
 
-/// A weight matrix that is to be packed.
+/// A weight matrix before it is packed for the matmul kernels.
 pub(crate) struct Matrix<'a> {
     /// `[outer, inner]`.
     pub(crate) values: &'a [f32],
     pub(crate) outer: usize,
     pub(crate) inner: usize,
-    /// The same matrix in blocks, if it stays quantised.
+    /// The block-quantized matrix, if the weights stay quantized.
     pub(crate) blocks: Option<&'a Blocks>,
-    /// Whether to pack it also for gradients.
+    /// Whether to keep a second, transposed copy for the backward pass.
     pub(crate) pack_twice: bool,
 }
 
@@ -124,7 +127,8 @@ impl CpuLinear {
         }
     }
 
-    /// W, packed for `x W`. If the layer doesn't store that form, it is packed now into `room`.
+    /// Returns W, packed for the backward matmul `dY W`. If the layer doesn't keep that layout, W
+    /// is transposed into `room`.
     pub(crate) fn for_gradients<'a>(&'a self, room: &'a mut Option<Frozen>) -> &'a Frozen {
         match &self.backward {
             Some(packed) => packed,
@@ -137,7 +141,7 @@ impl CpuLinear {
         self.apply(x, Then::default(), out);
     }
 
-    /// Computes x Wᵀ and the steps after it, `[rows, outer]`.
+    /// Computes x Wᵀ, `[rows, outer]`, with a fused epilogue (bias, LoRA and residual).
     fn apply(&self, x: Operand<'_>, then: Then<'_>, out: &mut Vec<f32>) {
         let rows = x.wide.len() / self.forward.inner();
         sized(out, rows * self.forward.columns());
@@ -163,7 +167,7 @@ pub(crate) struct LayerLora<'a> {
 }
 
 impl<'a> LayerLora<'a> {
-    /// The pairs of a layer of `adapter`. `dropout` comes with the keys of the pass's rows.
+    /// Borrows one layer's LoRA pairs. `dropout` includes the dropout key of each row in the pass.
     pub(crate) fn new(
         adapter: &'a Adapter,
         layer: usize,
@@ -186,7 +190,7 @@ impl<'a> LayerLora<'a> {
             .map(|(dropout, keys)| DropMask::new(dropout, keys, self.layer, module as usize))
     }
 
-    /// low = s · dropout(x) · Aᵀ, `[rows, rank]`.
+    /// Computes the LoRA down-projection s · dropout(x) · Aᵀ, `[rows, rank]`.
     fn project_down(
         &self,
         module: LoraModule,
@@ -204,7 +208,7 @@ impl<'a> LayerLora<'a> {
     }
 }
 
-/// The rows that a product reads, in f32 and in the product's own type.
+/// The input of a matmul, both in f32 and in the dtype that the kernel reads.
 #[derive(Clone, Copy)]
 pub(crate) struct Operand<'a> {
     wide: &'a [f32],
@@ -212,7 +216,8 @@ pub(crate) struct Operand<'a> {
 }
 
 impl CpuModel {
-    /// The size of all frozen matrices in bytes, and that of the largest one that is packed again for every gradient.
+    /// Returns the bytes of all frozen matrices, and of the largest one that is transposed again in
+    /// every backward pass.
     pub(crate) fn weight_bytes(&self) -> (usize, usize) {
         let layers = self.layers.iter().flat_map(|layer| {
             let gates = match &layer.mixer {
@@ -221,7 +226,7 @@ impl CpuModel {
             };
             layer.linears.iter().chain(gates.into_iter().flatten())
         });
-        // If there is an output projection, the embedding is only used for look-ups.
+        // With an untied LM head, the embedding is used only for look-ups.
         let look_up = self
             .lm_head
             .as_ref()
@@ -237,7 +242,7 @@ impl CpuModel {
         (all, packed_again)
     }
 
-    /// The output projection, `[vocab, hidden]`.
+    /// The LM head, `[vocab, hidden]`, which is the embedding if the weights are tied.
     pub(crate) fn output(&self) -> &CpuLinear {
         self.lm_head.as_ref().unwrap_or(&self.embedding)
     }
@@ -249,7 +254,7 @@ impl CpuModel {
         }
     }
 
-    /// Resizes `half` for `n` values if products read bf16.
+    /// Resizes `half` to `n` values and returns it, or returns `None` if matmuls don't read bf16.
     fn rounded<'a>(&self, n: usize, half: &'a mut Vec<bf16>) -> Option<&'a mut [bf16]> {
         (self.format == Format::Bf16).then(|| {
             sized(half, n);
@@ -257,7 +262,7 @@ impl CpuModel {
         })
     }
 
-    /// Combines rows with the rounded ones, which are used if products read bf16.
+    /// Pairs f32 rows with their bf16 copy, which must already be filled if matmuls read bf16.
     fn as_operand<'a>(&self, wide: &'a [f32], half: &'a [bf16]) -> Operand<'a> {
         let rows = match self.format {
             Format::F32 | Format::Blocks => Rows::F32(wide),
@@ -273,7 +278,7 @@ impl CpuModel {
         self.as_operand(wide, half)
     }
 
-    /// Applies a norm to x, `[rows, hidden]`.
+    /// Applies RMSNorm to x, `[rows, hidden]`, and returns the result as a matmul input.
     fn normed<'a>(
         &self,
         norm: &CpuNorm,
@@ -287,14 +292,16 @@ impl CpuModel {
         self.as_operand(wide, half)
     }
 
-    /// Rotates all heads of x `[rows, heads * width]` by the angles of their rows, or back if `sign` is −1.
+    /// Applies RoPE in place to all heads of x, `[rows, heads * width]`. A `sign` of −1 applies the
+    /// inverse rotation, which is the backward pass.
     pub(crate) fn apply_rope(&self, x: &mut [f32], angles: &CosSin, sign: f32) {
         let stride = x.len().checked_div(angles.rows).unwrap_or(0);
         let (cos, sin) = (&angles.cos, &angles.sin);
         rows::rotate_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);
     }
 
-    /// Computes the logits `[rows, vocab]` of normed rows, `[rows, hidden]`.
+    /// Computes the logits `[rows, vocab]` from hidden states after the final norm, `[rows,
+    /// hidden]`.
     pub(crate) fn logits(&self, hidden: &[f32], half: &mut Vec<bf16>, logits: &mut Vec<f32>) {
         self.output().project(self.operand(hidden, half), logits);
     }

@@ -1,6 +1,8 @@
-//! Learning takes activations from sampling, if both are in one process and have the same adapter.
+//! Lets training reuse the activations that sampling has computed, if both run in one process with
+//! the same adapter.
 //!
-//! The gradient has the same bits as without it, because the other rows of a pass have no effect on a row.
+//! The gradient is bit-identical with and without this reuse, because the kernels are
+//! batch-invariant.
 
 use std::{collections::HashMap, mem, ops::Range, sync::Arc};
 
@@ -25,14 +27,15 @@ pub(crate) struct SampledRows {
     /// The number of rows that can still be stored.
     room: usize,
     passes: Vec<Arc<SampledPass>>,
-    /// For the key of each text the pass that computed its last token, and the row in that pass.
+    /// Maps the hash of a token prefix to the pass that computed its last token, and the row in
+    /// that pass.
     places: HashMap<u64, (usize, usize)>,
 }
 
 #[derive(Debug)]
 struct SampledPass {
     rows: usize,
-    /// The last layer is followed by its result, as an input.
+    /// The activations of each layer, plus one entry whose `input` is the last layer's output.
     layers: Vec<Activations>,
 }
 
@@ -46,7 +49,8 @@ impl SampledRows {
         };
     }
 
-    /// Whether to store a pass. `keys` has the text keys of the rows that learning needs.
+    /// Whether a pass should be stored. `keys` has the prefix hashes of the rows that training
+    /// needs.
     pub(super) fn wants(&self, adapter: Option<&Adapter>, keys: &[Option<u64>]) -> bool {
         self.is_of(adapter) && keys.len() <= self.room && keys.iter().any(Option::is_some)
     }
@@ -66,19 +70,19 @@ impl SampledRows {
     }
 }
 
-/// The rows of a learning pass, some of which sampling has computed.
+/// Says where to find the activations of each row of a training pass that reuses sampling's.
 #[derive(Debug)]
 pub(crate) struct ReusedRows {
     passes: Vec<Arc<SampledPass>>,
-    /// The pass of each row, and its row there. Missing rows have a pass of their own, behind the others.
+    /// The pass and the row index of each row. Missing rows refer to one extra pass after `passes`.
     rows: Vec<(usize, usize)>,
     /// The rows that sampling has not computed.
     pub(crate) missing: Vec<usize>,
 }
 
 impl ReusedRows {
-    /// Fills the buffers `to` with all rows of a layer. `missing` has those that sampling has not computed, and `buffers`
-    /// returns the same buffers of other activations.
+    /// Gathers all rows of a layer into the buffers `to`. `missing` has the rows that sampling
+    /// didn't compute, and `buffers` selects the source buffers that correspond to `to`.
     fn fill(
         &self,
         layer: usize,
@@ -102,12 +106,12 @@ impl ReusedRows {
     }
 }
 
-/// Gives the missing rows of a layer access to all rows of their pass. Of models with recurrent layers nothing is stored, so
-/// only attention comes here.
+/// Lets the missing rows of a layer attend to all rows of their pass. Activations are never reused
+/// for models with recurrent layers, so only attention needs this.
 struct AllRows<'a> {
     found: &'a ReusedRows,
     layer: usize,
-    /// The activations of all rows, of which only attention's are used.
+    /// The activations of all rows. Only Q, K, V and the attention output are used.
     all: &'a mut Activations,
     own: OwnRows<'a>,
 }
@@ -141,7 +145,7 @@ impl Attend for AllRows<'_> {
 }
 
 impl CpuModel {
-    /// Looks up the rows of a learning pass. Returns `None` if sampling has computed none of them.
+    /// Looks up the rows of a training pass. Returns `None` if sampling has computed none of them.
     pub(crate) fn find_rows(
         &self,
         rows: &PackedRows,
@@ -167,7 +171,8 @@ impl CpuModel {
         (found.missing.len() < found.rows.len()).then_some(found)
     }
 
-    /// Computes the missing rows of a learning pass, and stores their activations and the last layer's result.
+    /// Runs the forward pass for the missing rows, and saves their activations and the last layer's
+    /// output.
     pub(super) fn complete(
         &self,
         saved: &mut CpuActivations,
@@ -205,8 +210,8 @@ impl CpuModel {
         Ok(())
     }
 
-    /// Brings the rows of a layer together for the backward pass. Attention is computed again, because sampling stores
-    /// neither its result nor its statistics.
+    /// Gathers the activations of a layer for the backward pass. Attention is recomputed, because
+    /// sampling saves neither its output nor its softmax statistics.
     pub(super) fn join_rows(
         &self,
         layer: usize,

@@ -1,4 +1,4 @@
-//! Sampling passes on a CPU, with rows of prompts (prefill) and the next token of each slot (decoding).
+//! Sampling passes on a CPU. One pass can mix prefill chunks with decoding sequences.
 
 use std::{mem, ops::Range};
 
@@ -13,7 +13,7 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// Finds earlier tokens in the cache, for the rows of prompts and then those of slots.
+/// Attends to earlier tokens in the paged KV cache. Prefill rows come first, and then decode rows.
 struct Sampling<'a> {
     cache: &'a mut KvCache,
     pass: &'a SamplingPass<'a>,
@@ -43,7 +43,7 @@ impl Attend for Sampling<'_> {
         let places = ranges.iter().enumerate();
         let places = places.flat_map(|(which, rows)| (0..rows.len()).map(move |i| (which, i)));
         let places: Vec<(usize, usize)> = places.collect();
-        // These are the last inputs before the pass.
+        // This is each sequence's convolution state: its last inputs before this pass.
         let mut before: Vec<&mut [f32]> = self.states.parts(&convolution.inputs).collect();
         let input = |row: usize, back: usize| {
             let (which, i) = places[row];
@@ -73,8 +73,8 @@ impl Attend for Sampling<'_> {
 }
 
 impl CpuModel {
-    /// Computes the next rows of prompts and the next tokens of slots. `logits` gets `[prompts + slots, vocab]` for the
-    /// last row of each.
+    /// Runs one prefill and decode pass. `logits` receives `[prompts + slots, vocab]`, for the last
+    /// token of each prompt chunk and slot.
     pub(crate) fn pass(
         &self,
         cache: &mut KvCache,
@@ -102,8 +102,9 @@ impl CpuModel {
         })
     }
 
-    /// Passes rows through all layers. `logits` gets those of the last row of each prompt and slot.
-    /// `stored` gets the activations of all layers, and then the last one's result as an input.
+    /// Runs all layers. `logits` receives the logits of the last token of each prompt chunk and
+    /// slot. `stored` receives the activations of all layers, plus an entry whose `input` is the
+    /// last layer's output.
     fn run(
         &self,
         pass: &SamplingPass<'_>,
@@ -113,7 +114,7 @@ impl CpuModel {
     ) -> Result<()> {
         let rope = self.rotary.angles(&pass.positions);
         self.with_workspace(|w| {
-            // What is stored must have no buffers of other passes.
+            // Stored activations outlive the pass, so they can't use the workspace's buffers.
             let mut layer = match stored {
                 Some(_) => Activations::default(),
                 None => mem::take(&mut w.layer),
@@ -125,7 +126,8 @@ impl CpuModel {
                 let forward = self.layer(index, &rope, lora);
                 forward.run(&mut layer, &mut next, attend, w)?;
                 if let Some(stored) = &mut stored {
-                    // Learning computes attention again, because it also needs the statistics.
+                    // The attention output isn't stored: training recomputes it to get the softmax
+                    // statistics.
                     let attn_output = mem::take(&mut layer.attn_output);
                     stored.push(mem::take(&mut layer));
                     layer.attn_output = attn_output;

@@ -1,4 +1,5 @@
-//! Learning passes on a CPU: a forward pass over packed rows, which stores the inputs of the backward pass.
+//! Training passes on a CPU: the forward pass over packed sequences saves activations, and the
+//! backward pass recomputes those of layers with activation checkpointing.
 
 use std::{mem, ops::Range, sync::Arc};
 
@@ -24,7 +25,7 @@ use crate::{
 };
 use tina_model_files::{ModelError, Result};
 
-/// A forward pass, with everything that its backward pass needs.
+/// The saved activations of a forward pass, and everything else that its backward pass needs.
 #[derive(Debug)]
 pub(crate) struct CpuActivations {
     rope: Vec<RopeAngles>,
@@ -33,36 +34,37 @@ pub(crate) struct CpuActivations {
     dropout: Option<Dropout>,
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) requires_grad: bool,
-    /// The stored layers. There are none if the pass stores nothing.
+    /// The saved layers. This is empty if no backward pass follows.
     pub(crate) layers: SavedLayers,
-    /// The last layer's result, `[rows, hidden]`.
+    /// The last layer's output, `[rows, hidden]`.
     pub(super) last: Vec<f32>,
-    /// The normed rows of `last`.
+    /// `last` after the final norm.
     pub(crate) hidden: Vec<f32>,
     /// The targets of the last call of [`CpuModel::log_probs`].
     pub(crate) scored: Option<ScoredTargets>,
 }
 
-/// Targets whose log-probs were computed, and their probabilities if the pass stores them.
+/// Targets whose log-probs were computed, and their probabilities if the pass saves them.
 #[derive(Debug)]
 pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
-    /// The tokens among which each target was chosen. An empty list allows all.
+    /// The tokens that constrained decoding allowed for each target. An empty list allows all.
     pub(super) allowed: Vec<AllowedTokens>,
     pub(super) dist: Distribution,
     pub(super) saved_probs: Option<Probabilities>,
 }
 
-/// The probabilities of the vocabulary, which the backward pass multiplies with W.
+/// The softmax probabilities, which the backward pass multiplies by the LM head.
 #[derive(Debug)]
 pub(super) struct Probabilities {
-    /// `[targets, vocab]`. The target itself has 0 here, because bf16 can't tell 0.998 from 1.
+    /// `[targets, vocab]`. The target's own entry is 0, because bf16 can't distinguish 0.998 from
+    /// 1.
     pub(super) others: Vec<bf16>,
     /// 1 − p of each target.
     pub(super) complements: Vec<f32>,
 }
 
-/// Finds earlier tokens among the rows of the pass itself.
+/// Attends to earlier tokens within the packed batch, without a KV cache.
 pub(super) struct OwnRows<'a> {
     segments: &'a [Segment],
     heads: Heads,
@@ -100,7 +102,7 @@ impl Attend for OwnRows<'_> {
 }
 
 impl CpuModel {
-    /// Computes the layers for packed rows.
+    /// Runs the forward pass over packed sequences.
     pub(crate) fn forward(
         &self,
         rows: &PackedRows,
@@ -128,7 +130,8 @@ impl CpuModel {
             self.norm.run(&saved.last, &mut saved.hidden);
             return Ok(saved);
         }
-        // From this layer on all layers store their activations.
+        // Layers from this index on save all activations. Earlier ones use activation
+        // checkpointing.
         let mut first_saved_layer = self.layers.len();
         if let Some(LayersToSave { layers, bytes }) = keep {
             first_saved_layer = first_saved_layer.saturating_sub(layers);
@@ -175,7 +178,8 @@ impl CpuModel {
         }
     }
 
-    /// Adds the gradients of a scalar to `gradients`, from its gradient with respect to `tape.hidden`.
+    /// Backpropagates `d_hidden`, the loss gradient with respect to `saved.hidden`, and accumulates
+    /// the LoRA gradients in `gradients`.
     pub(crate) fn backward(
         &self,
         mut saved: CpuActivations,
@@ -190,7 +194,7 @@ impl CpuModel {
         let mut saved_layers = mem::take(&mut saved.layers);
         self.with_workspace(|w| {
             for (index, layer) in saved_layers.layers.iter_mut().enumerate().rev() {
-                // Layers that have not stored all of their activations use these buffers in turn.
+                // Layers whose activations must be recomputed or gathered share these buffers.
                 let mut shared = mem::take(&mut w.layer);
                 let restored = self.restore(index, layer, &mut shared, adapter, &saved, w);
                 let done = restored.and_then(|activations| {
@@ -212,7 +216,7 @@ impl CpuModel {
         })
     }
 
-    /// Returns all activations of a layer. If it has not stored them, they are computed again in `shared`.
+    /// Returns all activations of a layer. Those that weren't saved are recomputed into `shared`.
     fn restore<'a>(
         &self,
         index: usize,
@@ -229,7 +233,7 @@ impl CpuModel {
                 self.join_rows(index, found, missing, own, shared)?
             }
             SavedLayer::Checkpoint(input) => {
-                // The input is not needed later.
+                // The checkpoint isn't needed again, so it is moved rather than copied.
                 shared.input = mem::take(input);
                 let mut out = mem::take(&mut w.next);
                 let layer = self.layer(index, &saved.rope, Some(saved.lora(adapter, index)));

@@ -1,5 +1,6 @@
-//! Log-probs over the vocabulary and their gradient. They are computed in slices of rows, so the logits of a whole pass
-//! are never in memory at once. If a backward pass follows, its probabilities are stored in bf16.
+//! Log-probs over the vocabulary and their gradient. They are computed in chunks of rows, so the
+//! logits of a whole pass are never in memory at once. If a backward pass follows, the
+//! probabilities are saved in bf16.
 
 use half::bf16;
 
@@ -18,7 +19,7 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// The most bytes of probabilities that a pass stores. If there would be more, they are computed again.
+/// Probabilities that would take more bytes than this are recomputed in the backward pass.
 const MAX_SAVED_BYTES: usize = 256 << 20;
 
 /// The logits and results of one target.
@@ -35,13 +36,14 @@ impl CpuModel {
     /// the processor's cache.
     pub(crate) const SLICE: usize = 64;
 
-    /// The size in bytes of the probabilities that a pass stores, or `None` if they are computed again.
+    /// The size in bytes of the probabilities that a pass saves, or `None` if they are recomputed.
     pub(crate) fn probability_bytes(format: Format, targets: usize, vocab: usize) -> Option<usize> {
         let bytes = targets * vocab * size_of::<bf16>();
         (format != Format::F32 && bytes <= MAX_SAVED_BYTES).then_some(bytes)
     }
 
-    /// Computes the logits `[rows, vocab]` of the rows from `first` on, some rows at a time.
+    /// Calls `take` with the logits `[rows, vocab]` of the rows from `first` on, one chunk at a
+    /// time.
     pub(crate) fn each_logits(
         &self,
         saved: &CpuActivations,
@@ -57,8 +59,8 @@ impl CpuModel {
         });
     }
 
-    /// Computes the log-prob of each target and the entropy at its row. The tape stores the inputs of the backward
-    /// pass.
+    /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
+    /// the backward pass needs.
     pub(crate) fn log_probs(
         &self,
         saved: &mut CpuActivations,
@@ -123,11 +125,12 @@ impl CpuModel {
         Ok(found)
     }
 
-    /// Computes the gradient of Σ slopes\[i\] · log_prob(targets\[i\]) with respect to the hidden rows, `[rows,
-    /// hidden]`, for the targets of the last [`CpuModel::log_probs`].
+    /// Computes the gradient of Σ logprob_grads\[i\] · log_prob(targets\[i\]) with respect to the
+    /// hidden states, `[rows, hidden]`, for the targets of the last [`CpuModel::log_probs`].
     ///
-    /// It is slope / T (W\[token\] − p W) at the target's row. The token's own share of p W is combined with
-    /// W\[token\], because their difference would be lost in bf16 if p is close to 1.
+    /// At a target's row the gradient is grad / T · (W\[token\] − p W). The token's own term of p W
+    /// is combined with W\[token\], because their difference would be lost in bf16 if p is close to
+    /// 1.
     pub(crate) fn log_probs_backward(
         &self,
         hidden: &[f32],
@@ -194,12 +197,12 @@ impl CpuModel {
         sum
     }
 
-    /// The number of floats in a hidden row.
+    /// The model's hidden size.
     fn hidden(&self) -> usize {
         self.norm.weight.len()
     }
 
-    /// Copies some of the hidden rows to `out`.
+    /// Copies the given rows of `hidden` to `out`.
     pub(super) fn gather(
         &self,
         hidden: &[f32],

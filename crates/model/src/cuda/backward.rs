@@ -1,7 +1,9 @@
-//! The gradients of layers, from activations that the forward pass has stored or that are computed again.
+//! The backward pass on a GPU, from activations that were saved or are recomputed (activation
+//! checkpointing).
 //!
-//! A product has rows `[x, t]` with t = x Aᵀ, and weights `[W, s B]`. Its gradient d gives `[dx, u] = d [W, s B]` at
-//! once. Then dx += u A, dA = uᵀ x, and dBᵀ = s tᵀ d. Frozen weights get no gradient.
+//! LoRA is fused into each matmul: the input is `[x, t]` with t = x Aᵀ, and the weights are `[W, s
+//! B]`. From the output gradient d, one matmul gives `[dx, u] = d [W, s B]`. Then dx += u A, dA =
+//! uᵀ x, and dBᵀ = s tᵀ d. Frozen weights get no gradient.
 
 use half::bf16;
 
@@ -24,12 +26,12 @@ pub(crate) struct Backward<'a, 'p> {
     pub(crate) at: BackwardBuffers,
     /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and then Bᵀ.
     gradients: &'a Buffer<f32>,
-    /// The s in s B.
+    /// The LoRA scale s.
     scale: f32,
 }
 
 impl CudaModel {
-    /// Computes the gradients of Σ slopes\[i\] · log_prob(targets\[i\]).
+    /// Computes the LoRA gradients of Σ logprob_grads\[i\] · log_prob(targets\[i\]).
     pub(crate) fn backward(
         &self,
         mut saved: CudaActivations,
@@ -43,7 +45,7 @@ impl CudaModel {
         let on_gpu = adapter.on_gpu(gpu, &self.config)?;
         let state = &mut *lock(&self.state);
         state.load_adapter(gpu, &on_gpu)?;
-        // Another pass may have replaced the tables of angles.
+        // Another pass may have reallocated the RoPE tables since the forward pass.
         saved.plan.step.at.rope = state.work.rope_tables(self, saved.plan.longest)?;
         let weights = &state.weights;
         let mut back = Backward {
@@ -63,14 +65,15 @@ impl CudaModel {
             }
             back.layer(layer, &saved.layers[index])?;
         }
-        // Without this, the time of a backward pass would count for the next forward pass.
+        // Synchronize, so that the backward pass's time isn't attributed to the next forward pass.
         gpu.wait()?;
         Ok(gradients)
     }
 }
 
 impl Backward<'_, '_> {
-    /// Computes the gradient of a layer's input from that of its result. Both are in `d` and `half`.
+    /// Backpropagates through one layer. The buffers `d` (f32) and `half` (bf16) hold the gradient
+    /// of its output before the call, and that of its input afterwards.
     fn layer(&mut self, layer: &CudaLayer, own: &Activations) -> Result<()> {
         let (at, inner) = (self.pass.step.at, layer.linears[DOWN].inner);
         let (BackwardBuffers { half, dx, qkv, .. }, rows) = (self.at, self.pass.step.rows);
@@ -110,7 +113,8 @@ impl Backward<'_, '_> {
         self.norm(at.h, &layer.input_norm, lora_cols, false)
     }
 
-    /// If a product's result goes through a norm, replaces `half` by the gradient before that norm.
+    /// If a matmul's output is normalized (Gemma), replaces `half` with the gradient of that norm's
+    /// input.
     fn result_norm(&self, layer: &CudaLayer, which: usize) -> Result<()> {
         let Some((norm, result)) = self.pass.result_norm(layer, which) else {
             return Ok(());
@@ -131,7 +135,8 @@ impl Backward<'_, '_> {
             .launch("norm_onto_back", grid, 128, &arguments)
     }
 
-    /// Computes the gradient of a norm of h, and adds it to that of the residual stream.
+    /// Backpropagates through the RMSNorm of h, and adds the result to the residual stream's
+    /// gradient.
     fn norm(&self, h: u64, weight: &Buffer<f32>, lora_cols: usize, begins: bool) -> Result<()> {
         let (rows, hidden) = (self.pass.step.rows, weight.len());
         let BackwardBuffers { d, half, dx, .. } = self.at;
@@ -151,8 +156,8 @@ impl Backward<'_, '_> {
         self.pass.gpu.launch("rms_norm_back", grid, 128, &arguments)
     }
 
-    /// Computes the gradient of a product's input x in `dx` from `d`, that of its result, and the gradients of its
-    /// pairs. Returns the number of columns after those of x.
+    /// Backpropagates `d` through a fused linear layer into `dx`, and computes its LoRA gradients.
+    /// Returns the number of LoRA columns that follow each row of x.
     fn linear(&mut self, layer: &CudaLayer, which: usize, x: u64, d: u64) -> Result<usize> {
         let linear = &layer.linears[which];
         let (inner, outer, dx) = (linear.inner, linear.outer, self.at.dx);
@@ -174,8 +179,8 @@ impl Backward<'_, '_> {
         Ok(lora_cols)
     }
 
-    /// Computes the gradients of a pair from x, the gradient of the product's result, and A. With dropout it also adds
-    /// the pair's part to `dx`.
+    /// Computes the gradients of one LoRA pair from the addresses of x, the output gradient, and A.
+    /// With dropout it also adds the pair's contribution to `dx`.
     fn pair(
         &mut self,
         layer: &CudaLayer,
@@ -237,7 +242,8 @@ impl Backward<'_, '_> {
         self.pass.matmuls.run(self.pass.gpu, shape, operands)
     }
 
-    /// Computes y `[low, outer]` = `scale` · tᵀ w, with t `[rows, low]` and w `[rows, outer]`.
+    /// Computes y `[lora_cols, outer]` = `scale` · tᵀ w, with t `[rows, lora_cols]` and w `[rows,
+    /// outer]`.
     fn sum_rows(
         &mut self,
         [lora_cols, outer]: [usize; 2],
@@ -261,7 +267,7 @@ impl Backward<'_, '_> {
     }
 }
 
-/// The address of the bf16 with this index.
+/// The address of element `index` in a bf16 array at `start`.
 pub(crate) fn bf16_at(start: u64, index: usize) -> u64 {
     start + (index * size_of::<bf16>()) as u64
 }

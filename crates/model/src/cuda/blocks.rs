@@ -1,7 +1,8 @@
-//! Frozen weights that stay quantised on the GPU.
+//! Block-quantized frozen weights on the GPU (4-bit and 8-bit weight quantization).
 //!
-//! Sampling widens them in registers, so it reads few bytes. For the many rows of a learning pass
-//! a matrix is first written to memory in bf16, and cuBLASLt multiplies it. Both sum in f32 over the same numbers.
+//! Sampling dequantizes the weights in registers, so it reads few bytes. For the many rows of a
+//! training pass, a matrix is first dequantized to bf16 in memory and then multiplied by cuBLASLt.
+//! Both paths accumulate the same numbers in f32.
 
 use half::{bf16, f16};
 
@@ -17,30 +18,31 @@ use crate::kernels::{
 };
 use tina_model_files::Result;
 
-/// The most rows of a learning pass whose products widen the weights in registers. Each 64 rows do so again, so that more
-/// rows are slower than cuBLASLt.
+/// Training passes with up to this many rows dequantize in registers. That kernel dequantizes again
+/// for every 64 rows, so cuBLASLt is faster for more rows.
 pub(super) const FEW_ROWS: usize = 256;
-/// The number of blocks that keep a large GPU busy. In products with fewer, the four warps of a block share their columns.
+/// This many thread blocks keep a large GPU busy. In matmuls with fewer, the four warps of a block
+/// split the columns between them.
 const ENOUGH_BLOCKS: usize = 256;
 /// The number of rows in a tile of weights, which has [`BLOCK`] columns.
 const TILE: usize = 16;
 /// The number of threads that share a tile.
 const LANES: usize = 32;
 
-/// A matrix W `[outer, inner]` in blocks.
+/// A block-quantized matrix W `[outer, inner]`.
 #[derive(Debug)]
 pub(super) struct CudaBlocks {
-    /// The levels in the order of `blocks.cuh`.
+    /// The quantized values, in the layout that `blocks.cuh` describes.
     levels: Buffer<u32>,
     scales: Buffer<u32>,
     pub(super) bits: Bits,
     outer: usize,
     inner: usize,
-    /// The address of an adapter's s B `[outer, low]`.
+    /// The address of an adapter's s B `[outer, lora_cols]`.
     pub(super) b: u64,
 }
 
-/// `Blocks` of `blocks.cuh`.
+/// Mirrors the struct `Blocks` in `blocks.cuh`.
 #[repr(C)]
 struct QuantizedMatrix {
     levels: u64,
@@ -49,7 +51,7 @@ struct QuantizedMatrix {
     inner: i32,
 }
 
-/// `Thin` of `blocks.cu`.
+/// Mirrors the struct `Thin` in `blocks.cu`.
 #[repr(C)]
 struct QuantizedMatmul {
     x: u64,
@@ -62,13 +64,13 @@ struct QuantizedMatmul {
     sharing: i32,
 }
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Blocks` in `blocks.cuh`.
 unsafe impl Argument for QuantizedMatrix {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Thin` in `blocks.cu`.
 unsafe impl Argument for QuantizedMatmul {}
 
 impl CudaBlocks {
-    /// Copies matrices with the same input to the GPU, one below the other.
+    /// Uploads matrices that have the same input, concatenated along the output dimension.
     pub(super) fn new(gpu: &Gpu, parts: &[&Blocks]) -> Result<Self> {
         let [first, ..] = parts else {
             unreachable!("a matrix has at least one part");
@@ -107,8 +109,8 @@ impl CudaBlocks {
         format!("{name}_{bits}")
     }
 
-    /// Computes `y = x [W, s B]ᵀ`. The addresses are those of x `[rows, inner + low]`, of the
-    /// values that are added, and of y.
+    /// Computes `y = x [W, s B]ᵀ`. The addresses are those of x `[rows, inner + lora_cols]`, of the
+    /// residual to add, and of y.
     pub(super) fn multiply(
         &self,
         gpu: &Gpu,
@@ -135,7 +137,8 @@ impl CudaBlocks {
         gpu.launch(&kernel, grid, 128, &[&self.stored(), &thin])
     }
 
-    /// Writes `rows` rows of `[W, s B]` to `to` in bf16. `first` is a multiple of [`TILE`].
+    /// Dequantizes `rows` rows of `[W, s B]` to bf16 at `to`. `first` must be a multiple of
+    /// [`TILE`].
     pub(super) fn dequantize(
         &self,
         gpu: &Gpu,
@@ -161,7 +164,7 @@ impl CudaBlocks {
         Ok(())
     }
 
-    /// Computes h `[rows, inner]` from the tokens of an embedding.
+    /// Looks up `tokens` in this embedding table, and writes h `[rows, inner]`.
     pub(super) fn embed(
         &self,
         gpu: &Gpu,
@@ -174,10 +177,11 @@ impl CudaBlocks {
     }
 }
 
-/// Matrices in bf16 for cuBLASLt.
+/// These methods provide weights in bf16 for cuBLASLt.
 impl Matmuls {
-    /// Allocates memory for the largest matrix of `layers` in bf16, if they are stored in blocks. `low` is the most columns of
-    /// x Aᵀ. Recorded decoding steps have the address, so this must not be called while they exist.
+    /// Allocates the buffer for dequantizing the largest quantized matrix of `layers`, with up to
+    /// `lora_cols` LoRA columns. CUDA graphs hold its address, so this must not be called while any
+    /// exist.
     pub(super) fn reserve(
         &mut self,
         gpu: &Gpu,
@@ -193,7 +197,8 @@ impl Matmuls {
         Ok(())
     }
 
-    /// How many rows of `[W, s B]` can be in bf16 at once: all of a layer's, and a part of the vocabulary's.
+    /// How many rows of `[W, s B]` can be dequantized at once. A decoder layer's matrix fits
+    /// completely, but the LM head may need several chunks.
     pub(super) fn rows_at_once(&self, linear: &CudaLinear, lora_cols: usize) -> usize {
         let room = self.dequantized.as_ref().map_or(0, Buffer::len) / (linear.inner + lora_cols);
         match linear.weights {
@@ -202,7 +207,8 @@ impl Matmuls {
         }
     }
 
-    /// The address and pitch of `count` rows of `[W, s B]` in bf16, from row `first` on. They are there until the next call.
+    /// Returns the address and pitch of `count` rows of `[W, s B]` in bf16, from row `first` on.
+    /// The address is valid until the next call.
     pub(super) fn rows_of(
         &self,
         gpu: &Gpu,
@@ -224,7 +230,7 @@ impl Matmuls {
     }
 }
 
-/// The levels of each tile, in the order of `blocks.cuh`. Levels of eight bits are stored plus 128.
+/// Packs the quantized values by tile, as `blocks.cuh` describes. 8-bit values are offset by 128.
 fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
     let (bits, zero) = match blocks.bits {
         Bits::Four => (4, 0),
@@ -240,7 +246,7 @@ fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
                 let at = index % words * in_word + k;
                 let row = top * TILE + lane / 4 + at / 8 * 8;
                 let column = tile * BLOCK + 8 * (lane % 4) + at % 8;
-                // Rows behind the last one have a scale of 0.
+                // Padding rows after the last row have a scale of 0, so their values don't matter.
                 let level = blocks.levels.get(row * blocks.inner + column);
                 let level = level.map_or(0, |level| i32::from(*level) + zero) as u32;
                 *word |= level << (k * bits);
@@ -250,7 +256,8 @@ fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
     packed
 }
 
-/// The scales of each tile: d of rows g and g + 8, and then their m if levels have four bits.
+/// Packs the scales by tile: the scale d of rows g and g + 8, followed by their offset m for 4-bit
+/// weights.
 fn scales_by_tile(blocks: &Blocks) -> Vec<u32> {
     let numbers = match blocks.bits {
         Bits::Four => 2,

@@ -1,33 +1,34 @@
-//! The functions of cuBLASLt that products need, by the names that cudarc gives them.
+//! Bindings for the cuBLASLt functions that matmuls need, under the names that cudarc uses.
 //!
-//! Those of cudarc belong to the first library that the system finds, even if it doesn't fit the driver. These belong to
-//! the library that `libraries` has chosen.
+//! cudarc's own bindings use the first library that the system finds, even if it is incompatible
+//! with the driver. These use the library that `libraries` has chosen.
 
 use std::{ffi::c_void, ptr, sync::OnceLock};
 
 use cudarc::cublaslt::{result::CublasError, sys::*};
 use libloading::Library;
 
-/// The library, and its version.
+/// The loaded cuBLASLt library and its version.
 pub(super) static CHOSEN: OnceLock<(Library, usize)> = OnceLock::new();
 
-/// Finds a function.
+/// Looks up a function in the loaded library.
 ///
 /// # Safety
-/// `F` has the parameters of the C header.
+/// `F` must be a function pointer with the signature that the C header declares for `name`.
 unsafe fn find<F: Copy>(name: &str) -> Result<F, CublasError> {
     let missing = CublasError(cublasStatus_t::CUBLAS_STATUS_NOT_INITIALIZED);
     let (library, _) = CHOSEN.get().ok_or(missing)?;
-    // SAFETY: as above.
+    // SAFETY: `F` has the symbol's C signature, and the library is never unloaded from `CHOSEN`.
     let found = unsafe { library.get::<F>(name.as_bytes()) };
     found.map(|function| *function).map_err(|_| missing)
 }
 
-/// Declares functions of the library.
+/// Declares unsafe wrappers for cuBLASLt functions.
 macro_rules! functions {
     ($($name:ident = $symbol:ident($($argument:ident: $type:ty),*);)*) => {$(
         pub(super) unsafe fn $name($($argument: $type),*) -> Result<(), CublasError> {
-            // SAFETY: the caller knows what the function needs.
+            // SAFETY: the signature is that of `cublasLt.h`, and callers of this unsafe wrapper
+            // must pass live handles and valid pointers.
             unsafe {
                 let function: unsafe extern "C" fn($($type),*) -> cublasStatus_t = find(stringify!($symbol))?;
                 function($($argument),*).result()
@@ -36,12 +37,13 @@ macro_rules! functions {
     )*};
 }
 
-/// Declares functions that create something.
+/// Declares wrappers for cuBLASLt functions that return a new handle through their first parameter.
 macro_rules! constructors {
     ($($name:ident = $symbol:ident($($argument:ident: $type:ty),*) -> $created:ty;)*) => {$(
         pub(super) fn $name($($argument: $type),*) -> Result<$created, CublasError> {
             let mut created = ptr::null_mut();
-            // SAFETY: the function writes one pointer.
+            // SAFETY: the signature is that of `cublasLt.h`, and the function writes only one
+            // pointer, to `created`.
             unsafe {
                 let function: unsafe extern "C" fn(*mut $created, $($type),*) -> cublasStatus_t =
                     find(stringify!($symbol))?;

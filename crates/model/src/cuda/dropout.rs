@@ -1,4 +1,5 @@
-//! LoRA's dropout on a GPU. Each module drops its own values, so x Aᵀ needs a product for each module.
+//! LoRA dropout on a GPU. Each module has its own mask, so x Aᵀ needs a separate matmul for each
+//! module.
 
 use super::{
     CudaLayer,
@@ -11,18 +12,18 @@ use super::{
 use crate::dropout::{DropMask, Dropout};
 use tina_model_files::Result;
 
-/// The number of columns in a block of `drop`.
+/// The number of columns that one thread block of the `drop` kernel handles.
 const COLUMNS: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct CudaDropout {
     dropout: Dropout,
     keys: Buffer<u64>,
-    /// A buffer for rows `[rows, inner]`.
+    /// The address of a buffer for x after dropout, `[rows, inner]`.
     pub(super) rows: u64,
 }
 
-/// `Mask` of `drop.cu`.
+/// Mirrors the struct `Mask` in `drop.cu`.
 #[repr(C)]
 struct Mask {
     keys: u64,
@@ -31,10 +32,10 @@ struct Mask {
     scale: f32,
 }
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Mask` in `drop.cu`.
 unsafe impl Argument for Mask {}
 
-/// The address of some rows, and the distance from one to the next.
+/// The address and row stride of a matrix.
 #[derive(Clone, Copy)]
 pub(super) struct StridedRows {
     at: u64,
@@ -57,8 +58,8 @@ impl CudaDropout {
         })
     }
 
-    /// Copies `inner` columns of `from` to `to`, without the values that a module of a layer drops. With `adds` they
-    /// are added.
+    /// Applies a module's dropout mask to `inner` columns of `from`, and writes the result to `to`.
+    /// With `adds` the result is added to `to` instead.
     pub(super) fn run(
         &self,
         gpu: &Gpu,
@@ -91,7 +92,7 @@ impl CudaDropout {
 }
 
 impl CudaPass<'_> {
-    /// If the pass has dropout, replaces the `x Aᵀ` after x by that of the dropped rows.
+    /// If the pass has dropout, replaces the `x Aᵀ` columns after x with `dropout(x) Aᵀ`.
     pub(super) fn apply_lora_dropout(
         &mut self,
         layer: &CudaLayer,
@@ -107,7 +108,7 @@ impl CudaPass<'_> {
         Ok(())
     }
 
-    /// Does the same for one pair. Its dropped rows are then in `drops.rows`.
+    /// Computes `dropout(x) Aᵀ` for one LoRA pair, and leaves `dropout(x)` in `drops.rows`.
     pub(super) fn apply_pair_dropout(
         &mut self,
         drops: &CudaDropout,

@@ -1,4 +1,4 @@
-//! One GPU with its libraries, memory and launches. All work goes through one stream.
+//! A CUDA device, with its memory allocations and kernel launches. All work runs on one stream.
 
 use std::{
     collections::HashMap,
@@ -17,19 +17,21 @@ use super::{libraries, machine_code};
 use crate::cpu::lock;
 use tina_model_files::{ModelError, Result};
 
-/// The most bytes of freed memory that the driver keeps for this process, or less on small GPUs. With its default of 0 it
-/// returns all memory to the system at each synchronisation, and maps it again for the next allocation.
+/// The driver's memory pool caches up to this many freed bytes, or less on small GPUs. With its
+/// default of 0 it releases all memory at each synchronization, and maps it again for the next
+/// allocation.
 const MAX_CACHED_BYTES: usize = 1 << 30;
 /// The lowest compute capability (major) that the kernels support.
 const CAPABILITY: i32 = 8;
-/// The bytes that stay free on WSL2, or a quarter of a small GPU. Allocations fail there while so many seem free.
+/// On WSL2 this many bytes (at most a quarter of the GPU) are left free, because allocations fail
+/// there while this much is still reported as free.
 const FOR_WINDOWS: usize = 2 << 30;
 
 /// The memory of a GPU, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuMemory {
     pub total: usize,
-    /// What is left beside other programs and the driver's part for one more process.
+    /// The memory available to a new process, after other programs and its own CUDA context.
     pub free: usize,
 }
 
@@ -40,17 +42,17 @@ pub struct Gpu {
     kernels: HashMap<&'static str, CudaFunction>,
 }
 
-/// A parameter of a kernel: a number or an address in the layout of C.
+/// A kernel argument: a number, a device address, or a C struct of these.
 ///
 /// # Safety
-/// The type has the size and the fields of the kernel's parameter.
+/// The type must have the same size and layout as the kernel's parameter.
 pub(crate) unsafe trait Argument {}
 
-// SAFETY: `int`.
+// SAFETY: `i32` has the layout of a C `int`.
 unsafe impl Argument for i32 {}
-// SAFETY: `float`.
+// SAFETY: `f32` has the layout of a C `float`.
 unsafe impl Argument for f32 {}
-// SAFETY: an address.
+// SAFETY: `u64` has the layout of a device pointer.
 unsafe impl Argument for u64 {}
 
 fn driver_message(error: DriverError) -> String {
@@ -66,14 +68,14 @@ fn compute_capability(ordinal: usize) -> Result<(i32, i32), DriverError> {
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR, CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR,
     };
     let device = result::device::get(ordinal as i32)?;
-    // SAFETY: the driver has just returned this device.
+    // SAFETY: `device` is a valid handle, which the driver has just returned.
     let attribute = |name| unsafe { result::device::get_attribute(device, name) };
     let major = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
     let minor = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
     Ok((major, minor))
 }
 
-/// Lists the GPUs for a user who has asked for another one.
+/// Lists the visible GPUs, for the error about a device index that doesn't exist.
 fn describe_visible_gpus(count: usize) -> Result<String, DriverError> {
     let mut gpus = Vec::new();
     for ordinal in 0..count {
@@ -95,10 +97,11 @@ fn describe_visible_gpus(count: usize) -> Result<String, DriverError> {
 }
 
 impl Gpu {
-    /// Opens GPU `ordinal` of those that the driver lists. Later calls return the same one.
+    /// Opens the GPU with this device index. Later calls return the same instance.
     ///
     /// # Errors
-    /// When the GPU, the driver or cuBLASLt is missing or too old. The error says how to get it.
+    /// Fails if the GPU, the driver or cuBLASLt is missing or too old. The error says how to
+    /// install it.
     pub(crate) fn open(ordinal: usize) -> Result<Arc<Self>> {
         static OPEN: Mutex<Vec<(usize, Weak<Gpu>)>> = Mutex::new(Vec::new());
         let mut open = lock(&OPEN);
@@ -119,7 +122,8 @@ impl Gpu {
             let pool = memory_pool(&context)?;
             let threshold = sys::CUmemPool_attribute::CU_MEMPOOL_ATTR_RELEASE_THRESHOLD;
             let mut kept = MAX_CACHED_BYTES.min(context.total_mem()? / 32) as u64;
-            // SAFETY: the attribute is a number of eight bytes.
+            // SAFETY: the release threshold is a 64-bit integer, and the pointer is to a live
+            // `u64`.
             unsafe { sys::cuMemPoolSetAttribute(pool, threshold, (&raw mut kept).cast()) }
                 .result()?;
         }
@@ -131,8 +135,8 @@ impl Gpu {
         Ok(gpu)
     }
 
-    /// Checks that the driver, the GPU and cuBLASLt are present and fit each other. It creates no CUDA context and
-    /// compiles no kernel, so it takes none of the GPU's memory.
+    /// Checks that the driver, the GPU and cuBLASLt are present and compatible. This creates no
+    /// CUDA context and compiles no kernel, so it uses no GPU memory.
     pub(crate) fn check(ordinal: usize) -> Result<(), String> {
         let driver = libraries::load_driver()?;
         let count = match CudaContext::device_count() {
@@ -153,7 +157,8 @@ impl Gpu {
         libraries::load_cublaslt(driver, major)
     }
 
-    /// The memory of a GPU, without loading kernels. What the driver takes for this process is given back afterwards.
+    /// Queries a GPU's memory without loading kernels. The temporary CUDA context is released
+    /// afterwards.
     pub(crate) fn memory_of(ordinal: usize) -> Option<GpuMemory> {
         libraries::load_driver().ok()?;
         let context = CudaContext::new(ordinal).ok()?;
@@ -161,10 +166,10 @@ impl Gpu {
         Some(GpuMemory { total, free })
     }
 
-    /// Names the GPU, and the versions of CUDA that its driver and cuBLASLt are made for.
+    /// Describes the GPU, the driver's CUDA version and the cuBLASLt version.
     ///
     /// # Errors
-    /// When the driver doesn't answer.
+    /// Fails if a query to the driver fails.
     pub fn describe(&self) -> Result<String> {
         let context = self.stream.context();
         let (major, minor) = context.compute_capability()?;
@@ -179,7 +184,7 @@ impl Gpu {
         Ok(self.stream.context().total_mem()?)
     }
 
-    /// The GPU's number among those that the driver lists.
+    /// The GPU's device index.
     pub(super) fn ordinal(&self) -> i32 {
         self.stream.context().ordinal() as i32
     }
@@ -195,7 +200,8 @@ impl Gpu {
         if context.has_async_alloc() {
             self.stream.synchronize().ok()?;
             let pool = memory_pool(context).ok()?;
-            // SAFETY: this is the device's own pool.
+            // SAFETY: `pool` is the device's live memory pool, and trimming releases only unused
+            // memory.
             unsafe { sys::cuMemPoolTrimTo(pool, 0) }.result().ok()?;
         }
         usable_memory(context).ok().map(|(free, _)| free)
@@ -212,8 +218,9 @@ impl Gpu {
         Ok(self.stream.synchronize()?)
     }
 
-    /// Launches a kernel with `grid` blocks. Its addresses must be those of [`Buffer`]s. These may be dropped before it
-    /// ends, because their memory is freed on the same stream.
+    /// Launches a kernel with `grid` thread blocks. Addresses in `arguments` must point into
+    /// [`Buffer`]s. Those may be dropped before the kernel ends, because their memory is freed on
+    /// the same stream.
     pub(crate) fn launch(
         &self,
         name: &str,
@@ -242,7 +249,7 @@ impl Gpu {
         Ok(())
     }
 
-    /// The same GPU with another stream, for [`Gpu::record`].
+    /// Returns the same GPU with a second stream, for [`Gpu::capture`].
     pub(super) fn capture_gpu(&self) -> Result<Self> {
         Ok(Self {
             stream: self.stream.context().new_stream()?,
@@ -250,7 +257,7 @@ impl Gpu {
         })
     }
 
-    /// Records the launches of `work`, which can then be launched again.
+    /// Captures the kernel launches of `work` in a CUDA graph.
     pub(super) fn capture(&self, work: impl FnOnce() -> Result<()>) -> Result<Graph> {
         let of_thread = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
         self.stream.begin_capture(of_thread)?;
@@ -261,15 +268,16 @@ impl Gpu {
         Ok(Graph(graph?.ok_or_else(empty)?, Arc::clone(&self.stream)))
     }
 
-    /// Launches recorded work again. The [`Buffer`]s that it uses must still exist.
+    /// Launches a CUDA graph. The [`Buffer`]s that it uses must still exist.
     pub(super) fn replay(&self, graph: &Graph) -> Result<()> {
         let stream = self.stream()?.cu_stream();
-        // SAFETY: only one thread at a time uses a graph.
+        // SAFETY: `graph` owns a live executable graph, and isn't `Sync`, so no other thread uses
+        // it.
         Ok(unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) }?)
     }
 
-    /// Copies `columns` numbers in bf16 of each of `rows` rows between two matrices, given by their addresses and pitches.
-    /// Columns and pitches are multiples of 8.
+    /// Copies `rows` × `columns` bf16 values between two matrices, each given by its address and
+    /// pitch. Columns and pitches must be multiples of 8.
     pub(super) fn copy_columns(
         &self,
         (from, from_pitch): (u64, usize),
@@ -287,17 +295,18 @@ impl Gpu {
     /// Sets bytes of a [`Buffer`] to 0.
     pub(crate) fn zero(&self, at: u64, bytes: usize) -> Result<()> {
         let stream = self.stream()?.cu_stream();
-        // SAFETY: the memory is freed after this.
+        // SAFETY: callers pass a range of allocated GPU memory, which is freed only after the
+        // stream's earlier work.
         Ok(unsafe { result::memset_d8_async(at, 0, bytes, stream) }?)
     }
 
-    /// Stores an error of a function that can't return it. The next call then fails.
+    /// Records an error from a function that can't return it, so that the next driver call fails.
     pub(super) fn keep_error(&self, done: Result<(), DriverError>) {
         self.stream.context().record_err(done);
     }
 }
 
-/// The bytes that can be allocated, and the size of the memory.
+/// Returns the bytes that can be allocated, and the GPU's total memory.
 fn usable_memory(context: &CudaContext) -> Result<(usize, usize), DriverError> {
     static IS_WSL: LazyLock<bool> = LazyLock::new(|| {
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -314,14 +323,15 @@ fn usable_memory(context: &CudaContext) -> Result<(usize, usize), DriverError> {
 }
 
 fn memory_pool(context: &CudaContext) -> Result<sys::CUmemoryPool, DriverError> {
-    // SAFETY: the device is that of a context.
+    // SAFETY: the device handle is valid, because it belongs to a live context.
     unsafe { result::device::get_mem_pool(context.cu_device()) }
 }
 
-/// Recorded launches, and the stream on which they were recorded.
+/// A CUDA graph, and the stream on which it was captured.
 pub(super) struct Graph(CudaGraph, Arc<CudaStream>);
 
-// SAFETY: the owner uses it on one thread at a time.
+// SAFETY: a CUDA graph may move between threads if only one uses it at a time, and `Graph` isn't
+// `Sync`.
 unsafe impl Send for Graph {}
 
 impl fmt::Debug for Graph {
@@ -337,13 +347,14 @@ impl Drop for Graph {
     }
 }
 
-/// Memory of a GPU. Its first content is undefined.
+/// An array in GPU memory. Its initial content is undefined.
 #[derive(Debug)]
 pub(crate) struct Buffer<T>(CudaSlice<T>);
 
 impl<T: DeviceRepr> Buffer<T> {
     pub(super) fn new(gpu: &Gpu, len: usize) -> Result<Self> {
-        // SAFETY: kernels read only what others have written.
+        // SAFETY: the memory is uninitialized, and callers read only the parts that were written
+        // before.
         Ok(Self(unsafe { gpu.stream.alloc(len.max(1)) }?))
     }
 
@@ -376,7 +387,7 @@ impl<T: DeviceRepr> Buffer<T> {
     /// Copies some of the values to a new buffer.
     pub(crate) fn part(&self, range: Range<usize>) -> Result<Self> {
         let stream = self.0.stream();
-        // SAFETY: the copy fills it.
+        // SAFETY: the copy below initializes the whole allocation.
         let mut part = unsafe { stream.alloc(range.len()) }?;
         stream.memcpy_dtod(&self.0.slice(range), &mut part)?;
         Ok(Self(part))
@@ -401,21 +412,21 @@ impl<T> Drop for Buffer<T> {
     }
 }
 
-/// Gives `buffer` space for `n` values, and returns its address. The values are undefined.
+/// Grows `buffer` to at least `n` values, and returns its address. The values are undefined.
 pub(super) fn resize_buffer<T: DeviceRepr>(
     gpu: &Gpu,
     buffer: &mut Option<Buffer<T>>,
     n: usize,
 ) -> Result<u64> {
     if buffer.as_ref().is_none_or(|held| held.len() < n) {
-        // The old memory is freed first.
+        // The old buffer is freed first, to lower peak memory use.
         *buffer = None;
         *buffer = Some(Buffer::new(gpu, n)?);
     }
     Ok(address(buffer))
 }
 
-/// The address of a buffer, or 0 if there is none. Kernels take that for a null pointer.
+/// The address of a buffer, or 0 if there is none. Kernels treat 0 as a null pointer.
 pub(crate) fn address<T: DeviceRepr>(buffer: &Option<Buffer<T>>) -> u64 {
     buffer.as_ref().map_or(0, |held| held.at(0))
 }

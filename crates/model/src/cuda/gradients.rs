@@ -1,4 +1,4 @@
-//! The gradients of an adapter's parameters. They stay on the GPU while the passes of a step are added up.
+//! LoRA gradients on a GPU. They stay there during gradient accumulation over micro-batches.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::gpu::{Argument, Buffer, Gpu};
 use crate::training::another_adapter;
 use tina_model_files::Result;
 
-/// The number of values in a block of the kernel `add`.
+/// The number of values that one thread block of the `add` kernel handles.
 const BLOCK: usize = 1024;
 
 /// One value for each parameter, ordered by layer and pair. Each pair has A and then Bᵀ.
@@ -32,7 +32,7 @@ impl CudaGradients {
         })
     }
 
-    /// Adds `other` element by element. The bits are the same as on a CPU.
+    /// Adds `other` element by element. The result is bit-identical to that on a CPU.
     pub(crate) fn add(&mut self, other: &Self) -> Result<()> {
         let count = self.values.len();
         if count != other.values.len() {

@@ -1,7 +1,8 @@
-//! Decoding steps as CUDA graphs, which one call launches.
+//! CUDA graphs for decode steps, so that one call launches all kernels of a step.
 //!
-//! A new shape of step first runs without a graph. At that first run cuBLASLt chooses its algorithms and the driver
-//! loads the kernels; neither is allowed while a stream is being captured, so the step is recorded only afterwards.
+//! A step with a new shape first runs eagerly. During that run cuBLASLt chooses its algorithms and
+//! the driver loads the kernels. Neither is allowed during stream capture, so the graph is captured
+//! afterwards.
 
 use std::collections::HashMap;
 
@@ -11,28 +12,30 @@ use super::{
 };
 use tina_model_files::Result;
 
-/// The most graphs that are stored.
+/// The cache is cleared when it reaches this many graphs.
 const MAX_GRAPHS: usize = 64;
 
-/// The step's arguments, the address of the first page, and whether the step uses an adapter.
+/// A graph is identified by the step's arguments, the KV cache's address, and whether an adapter is
+/// used.
 pub(super) type Key = (Step, u64, bool);
 
-/// The graphs of the steps that were recorded.
+/// The CUDA graphs that have been captured, by decode step.
 #[derive(Debug, Default)]
 pub(super) struct CudaGraphCache {
     captured: HashMap<Key, Graph>,
-    /// Whether a recording has failed. From then on every step runs without a graph.
+    /// Whether a capture has failed. From then on, steps with a new shape run eagerly.
     failed: bool,
 }
 
 impl CudaGraphCache {
-    /// Forgets all graphs, because addresses in them are no longer valid.
+    /// Drops all graphs. This must be called when addresses in them become invalid.
     pub(super) fn clear(&mut self) {
         self.captured.clear();
     }
 
-    /// Runs a step on `gpu`. `launch` makes its launches on the GPU that it is given; `recorder` is the same GPU with
-    /// a stream for recording.
+    /// Runs a decode step on `gpu`, by replaying its graph if there is one. `launch` launches the
+    /// step's kernels on the GPU that it receives, and `capture_gpu` is the same GPU with a stream
+    /// for capturing.
     pub(super) fn run<'a>(
         &mut self,
         [gpu, capture_gpu]: [&'a Gpu; 2],

@@ -1,7 +1,8 @@
-//! GPU memory that grows without a copy.
+//! GPU memory that grows in place, using CUDA's virtual memory management.
 //!
-//! Addresses are reserved for as much memory as may be needed, and memory is mapped to them piece by piece. So data keep
-//! their address, and growing never needs the old and the new memory at once. Memory at the end can be given back.
+//! The largest address range that may be needed is reserved up front, and physical memory is mapped
+//! into it piece by piece. Data therefore keeps its address, and growing needs no copy. Pieces at
+//! the end can be released.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use cudarc::driver::{DriverError, result, sys};
 use super::gpu::Gpu;
 use tina_model_files::Result;
 
-/// A reserved range of addresses. Only its first part has memory.
+/// A reserved range of virtual addresses, of which only the start is backed by physical memory.
 #[derive(Debug)]
 pub(super) struct GrowingMemory {
     gpu: Arc<Gpu>,
@@ -23,20 +24,21 @@ pub(super) struct GrowingMemory {
 }
 
 impl GrowingMemory {
-    /// Reserves addresses for so many bytes, without memory. On WSL2 drivers may refuse to reserve as much as the
-    /// GPU has; then half as many are tried.
+    /// Reserves `bytes` of address space without physical memory. Drivers on WSL2 may refuse a
+    /// range as large as the GPU's memory, so the size is halved until the reservation succeeds.
     pub(super) fn new(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
         // This binds the GPU's context to this thread.
         gpu.stream()?;
         let (mut start, mut granularity) = (0, 0);
         let smallest = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
-        // SAFETY: this writes one number.
+        // SAFETY: the call reads valid allocation properties, and writes only to `granularity`.
         unsafe { sys::cuMemGetAllocationGranularity(&mut granularity, &kind(gpu), smallest) }
             .result()?;
-        // Each piece is rounded up when it is mapped.
+        // Each piece is rounded up to the granularity when it is mapped, so the range needs some
+        // slack.
         let wanted = (bytes + bytes / 16).next_multiple_of(granularity) + granularity;
         let mut reserved = wanted;
-        // SAFETY: as above.
+        // SAFETY: the call only reserves address space, and writes only to `start`.
         let mut reserve = |bytes| unsafe { sys::cuMemAddressReserve(&mut start, bytes, 0, 0, 0) };
         while let Err(error) = reserve(reserved).result() {
             if reserved == granularity {
@@ -77,7 +79,7 @@ impl GrowingMemory {
         unsafe {
             sys::cuMemCreate(&mut memory, bytes, &kind, 0).result()?;
             let mapped = sys::cuMemMap(end, bytes, 0, memory, 0).result();
-            // The mapping holds the memory from now on.
+            // The mapping keeps the memory alive, so the handle can be released.
             sys::cuMemRelease(memory).result()?;
             mapped?;
             if let Err(error) = sys::cuMemSetAccess(end, bytes, &access, 1).result() {
@@ -102,13 +104,14 @@ impl GrowingMemory {
     pub(super) fn copy(&self, from: usize, to: usize, bytes: usize) -> Result<(), DriverError> {
         let [from, to] = [from, to].map(|at| self.start + at as u64);
         let stream = self.gpu.stream()?.cu_stream();
-        // SAFETY: both places have memory, which is unmapped only after all work.
+        // SAFETY: both ranges are mapped, and `shrink` synchronizes the stream before it unmaps
+        // any.
         unsafe { result::memcpy_dtod_async(to, from, bytes, stream) }
     }
 
-    /// Gives the memory behind the first `used` bytes back to the GPU, as far as whole pieces lie there.
+    /// Releases the pieces that lie entirely after the first `used` bytes.
     pub(super) fn shrink(&mut self, used: usize) -> Result<(), DriverError> {
-        // The driver doesn't wait for kernels that still use the memory.
+        // Unmapping doesn't wait for kernels that still use the memory, so synchronize first.
         self.gpu.stream()?.synchronize()?;
         while let Some(bytes) = self.pieces.last().copied() {
             let first = self.bytes() - bytes;
@@ -124,7 +127,7 @@ impl GrowingMemory {
 
     fn free(&mut self) -> Result<(), DriverError> {
         self.shrink(0)?;
-        // SAFETY: nothing is mapped there any more.
+        // SAFETY: this is the range that `new` reserved, and `shrink(0)` has unmapped all of it.
         unsafe { sys::cuMemAddressFree(self.start, self.reserved) }.result()
     }
 }

@@ -1,7 +1,7 @@
-//! Finds the libraries that a GPU needs: NVIDIA's driver, and cuBLASLt for products of matrices.
+//! Finds the libraries that a GPU needs: the NVIDIA driver, and cuBLASLt for matmuls.
 //!
-//! Of several cuBLASLt the first that fits the driver and the GPU is taken. If there is none, the error names the command
-//! that repairs it.
+//! The first cuBLASLt that is compatible with the driver and the GPU is used. If there is none, the
+//! error gives the command that installs one.
 
 use std::{ffi::OsStr, path::PathBuf};
 
@@ -10,14 +10,15 @@ use libloading::Library;
 
 use super::cublaslt::CHOSEN;
 
-/// The oldest supported versions of the driver and of cuBLASLt. A driver's version has three digits after the major
-/// version of CUDA, and cuBLASLt's has four.
+/// The oldest supported versions of the driver and of cuBLASLt. The driver encodes CUDA 12.0 as
+/// 12,000, and cuBLASLt encodes it as 120,000.
 const OLDEST: (i32, usize) = (12_000, 120_000);
-/// The lowest compute capability of Blackwell GPUs, and the first cuBLASLt for them.
+/// The lowest compute capability of Blackwell GPUs, and the first cuBLASLt version that supports
+/// them.
 const FOR_BLACKWELL: (i32, usize) = (10, 120_800);
-/// The names of cuBLASLt where the system looks for libraries.
+/// The file names of cuBLASLt on the system's library search path.
 const IN_SYSTEM: [&str; 3] = ["libcublasLt.so", "libcublasLt.so.13", "libcublasLt.so.12"];
-/// The places of cuBLASLt in Python's packages.
+/// The paths of cuBLASLt relative to Python's `site-packages`.
 const IN_PACKAGES: [&str; 2] = [
     "nvidia/cu13/lib/libcublasLt.so.13",
     "nvidia/cublas/lib/libcublasLt.so.12",
@@ -25,7 +26,7 @@ const IN_PACKAGES: [&str; 2] = [
 
 /// Loads the driver, and returns its version number.
 pub(super) fn load_driver() -> Result<i32, String> {
-    // SAFETY: the driver's library may be loaded at any time.
+    // SAFETY: this only tries to load libcuda, whose initializers have no preconditions.
     if !unsafe { sys::is_culib_present() } {
         return Err(
             "there is no NVIDIA driver (libcuda.so.1) here: `sudo apt install nvidia-driver-580` brings one, \
@@ -34,7 +35,7 @@ pub(super) fn load_driver() -> Result<i32, String> {
         );
     }
     let mut driver = 0;
-    // SAFETY: this writes one number.
+    // SAFETY: the driver is present, and the call writes only to `driver`.
     let known = unsafe { sys::cuDriverGetVersion(&mut driver) }.result();
     if known.is_err() || driver < OLDEST.0 {
         return Err(format!(
@@ -55,8 +56,8 @@ fn version(library: usize) -> String {
     format!("{major}.{minor}.{}", library % 100)
 }
 
-/// Loads the first cuBLASLt that fits this driver and a GPU with this compute capability (major version). It must fit the
-/// GPUs that are opened later, too.
+/// Loads the first cuBLASLt that is compatible with this driver and this compute capability (major
+/// version). A process loads only one, so GPUs that are opened later are checked against it.
 pub(super) fn load_cublaslt(driver: i32, capability: i32) -> Result<(), String> {
     if let Some((_, version)) = CHOSEN.get() {
         return check(*version, driver, capability);
@@ -69,9 +70,10 @@ pub(super) fn load_cublaslt(driver: i32, capability: i32) -> Result<(), String> 
     Ok(())
 }
 
-/// Opens the library, and asks for its version.
+/// Opens a cuBLASLt library, and queries its version.
 fn open_cublaslt(place: PathBuf) -> Option<(Library, usize)> {
-    // SAFETY: the library may be loaded at any time, and the function is that of its header.
+    // SAFETY: cuBLASLt's initializers have no preconditions, and `cublasLtGetVersion` has this
+    // signature in the C header.
     unsafe {
         let library = Library::new(place).ok()?;
         let version = library.get::<extern "C" fn() -> usize>(b"cublasLtGetVersion");
@@ -80,7 +82,7 @@ fn open_cublaslt(place: PathBuf) -> Option<(Library, usize)> {
     }
 }
 
-/// The first library whose version fits, or what is wrong with the first one.
+/// Returns the first compatible library, or the reason why the first candidate was rejected.
 fn first_fit<L>(
     libraries: impl Iterator<Item = (L, usize)>,
     driver: i32,
@@ -100,7 +102,7 @@ fn first_fit<L>(
     }))
 }
 
-/// Refuses a version of cuBLASLt that doesn't fit the driver or the GPU.
+/// Rejects a cuBLASLt version that is incompatible with the driver or the GPU.
 fn check(library: usize, driver: i32, capability: i32) -> Result<(), String> {
     let found = version(library);
     if library < OLDEST.1 {
@@ -124,17 +126,17 @@ fn check(library: usize, driver: i32, capability: i32) -> Result<(), String> {
     Ok(())
 }
 
-/// The versions of CUDA that the driver and cuBLASLt are made for.
+/// Describes the driver's CUDA version and the cuBLASLt version.
 pub(super) fn describe() -> Result<String, cudarc::driver::DriverError> {
     let mut driver = 0;
-    // SAFETY: this writes one number.
+    // SAFETY: the call writes only to `driver`.
     unsafe { sys::cuDriverGetVersion(&mut driver) }.result()?;
     let library = CHOSEN.get().map_or(0, |(_, version)| *version);
     let (driver, library) = (driver_version(driver), version(library));
     Ok(format!("driver for CUDA {driver}; cuBLASLt {library}"))
 }
 
-/// The places where PyTorch's wheels install cuBLASLt, for each Python whose programs are on `path`.
+/// Finds the copies of cuBLASLt that pip has installed, in each Python environment on `path`.
 fn in_packages(path: &OsStr) -> Vec<PathBuf> {
     let folders = std::env::split_paths(path).filter_map(|programs| {
         let libraries = programs.parent()?.join("lib");

@@ -1,5 +1,5 @@
-//! Loads the kernels: as machine code that was installed beside the program, or else as PTX, which the driver takes some ten
-//! seconds to compile.
+//! Loads the CUDA kernels from a precompiled cubin that was installed with the program, or else
+//! from PTX, which the driver takes about ten seconds to compile.
 
 use std::{collections::HashMap, path::Path, sync::Arc, time::Instant};
 
@@ -14,7 +14,7 @@ use tina_model_files::Result;
 /// `.ci/kernels` compiles this from the `.cu` files in this folder. Its first line ends with its hash.
 const PTX: &str = include_str!("kernels.ptx");
 
-/// All kernels, by their names.
+/// Loads all kernels, and returns them by name.
 pub(super) fn load(context: &Arc<CudaContext>) -> Result<HashMap<&'static str, CudaFunction>> {
     let (start, capability) = (Instant::now(), context.compute_capability()?);
     let program = std::env::current_exe().ok();
@@ -44,8 +44,8 @@ pub(super) fn load(context: &Arc<CudaContext>) -> Result<HashMap<&'static str, C
         .collect()
 }
 
-/// The machine code that `.ci/kernels --cubins PREFIX` has written for `PREFIX/bin/tina`. A GPU also runs that of an earlier
-/// minor version.
+/// Reads the cubin that `.ci/kernels --cubins PREFIX` has written for `PREFIX/bin/tina`. A GPU can
+/// also run a cubin for an earlier minor compute capability.
 fn installed(program: &Path, (major, minor): (i32, i32)) -> Option<Vec<u8>> {
     let folder = program.parent()?.parent()?.join("share/tina");
     let hash = PTX.lines().next()?.rsplit(' ').next()?.get(..16)?;

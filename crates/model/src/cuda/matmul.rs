@@ -1,6 +1,7 @@
-//! Products `y = x Wᵀ` by cuBLASLt, in bf16 with sums in f32. Gradients also need products of transposed matrices.
+//! Matmuls (GEMM) `y = x Wᵀ` with cuBLASLt, in bf16 with f32 accumulation. The backward pass also
+//! uses transposed operands.
 //!
-//! cuBLASLt stores matrices by columns, so it computes `yᵀ = W xᵀ`. Its choice of an algorithm is stored for each
+//! cuBLASLt is column-major, so it computes `yᵀ = W xᵀ`. The chosen algorithm is cached for each
 //! shape.
 
 use std::{
@@ -18,20 +19,20 @@ use super::{
 };
 use tina_model_files::Result;
 
-/// The type of y, and whether the result is added to it.
+/// The dtype of a matmul's output, and whether the result is accumulated into it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum OutputMode {
     /// The result is rounded to bf16.
     Bf16,
     F32,
-    /// The result is f32, and is added to earlier values.
+    /// The result is f32, and is added to the existing values.
     Sum,
-    /// The result is added to earlier values in bf16.
+    /// The result is added to the existing values in bf16.
     HalfSum,
 }
 
 impl OutputMode {
-    /// The size of a number in y.
+    /// The size of one output element in bytes.
     pub(super) fn size(self) -> usize {
         match self {
             Self::Bf16 | Self::HalfSum => size_of::<bf16>(),
@@ -40,33 +41,34 @@ impl OutputMode {
     }
 }
 
-/// The shape of a product with x `[rows, inner]`, W `[outer, inner]` and y `[rows, outer]`.
+/// The shape of a matmul with x `[rows, inner]`, W `[outer, inner]` and y `[rows, outer]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct MatmulShape {
     pub(super) rows: usize,
     pub(super) inner: usize,
     pub(super) outer: usize,
-    /// The distances from one row to the next in W, x and y.
+    /// The row strides (leading dimensions) of W, x and y.
     pub(super) pitches: [usize; 3],
     /// Whether W is stored as `[inner, outer]`, and x as `[inner, rows]`.
     pub(super) transposed: [bool; 2],
     pub(super) out: OutputMode,
 }
 
-/// The addresses of a product's matrices.
+/// The GPU addresses of a matmul's matrices.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MatmulOperands {
     pub(super) w: u64,
     pub(super) x: u64,
-    /// The factor on x Wᵀ.
+    /// x Wᵀ is multiplied by this factor (alpha in BLAS).
     pub(super) scale: f32,
-    /// The values to which a sum is added, in the layout of y. They may be y itself.
+    /// The matrix to which the result is added (C in BLAS). It has the layout of y, and may be y
+    /// itself.
     pub(super) before: u64,
     pub(super) y: u64,
 }
 
 impl MatmulOperands {
-    /// The matrices of a product without a factor. A sum is added to y itself.
+    /// Creates operands with a scale of 1 that accumulate into y itself.
     pub(super) fn new(w: u64, x: u64, y: u64) -> Self {
         Self {
             w,
@@ -78,36 +80,37 @@ impl MatmulOperands {
     }
 }
 
-/// The most plans that are stored. Learning passes may have any number of rows.
+/// The plan cache is limited, because training passes can have any number of rows.
 const MAX_PLANS: usize = 4096;
 
-/// The number of rows for which a weight matrix's only algorithm is chosen. A large batch decodes that many. Algorithms
-/// for more rows have larger tiles, so that only few blocks would read the weights while a batch decodes.
+/// All forward matmuls with one weight matrix use the algorithm that is best for this many rows,
+/// which is a large decode batch. Algorithms for more rows have larger tiles, so too few thread
+/// blocks would read the weights during decoding.
 const TYPICAL_ROWS: usize = 256;
-/// Larger passes may have any number of rows. Their algorithm is the one for the next multiple of this number, so that
-/// cuBLASLt isn't asked again in almost every pass.
+/// Larger row counts are rounded up to a multiple of this when an algorithm is chosen, so that
+/// cuBLASLt's heuristic isn't queried in almost every pass.
 const ROW_BUCKET: usize = 128;
-/// The size of the workspace for algorithms, if there is none that does without.
+/// The workspace size in bytes, for shapes that have no algorithm without a workspace.
 const WORKSPACE: usize = 32 << 20;
-/// GPUs (by compute capability) on which all of cuBLASLt's algorithms sum in the same order. On other GPUs an algorithm
-/// may split a sum within a block.
+/// On GPUs with these compute capabilities, all cuBLASLt algorithms accumulate in the same order.
+/// On other GPUs an algorithm may split the reduction within a thread block.
 const ONE_ORDER: [(i32, i32); 2] = [(9, 0), (10, 0)];
 
-/// cuBLASLt with its plans for products.
+/// A cuBLASLt handle with a cache of matmul plans.
 #[derive(Debug)]
 pub(super) struct Matmuls {
     handle: sys::cublasLtHandle_t,
     plans: HashMap<MatmulShape, MatmulPlan>,
-    /// The algorithms that products with different numbers of rows share, by the product for which they were chosen.
+    /// Algorithms that are shared across row counts, keyed by the shape for which they were chosen.
     algorithms: HashMap<MatmulShape, Algorithm>,
     one_order: bool,
-    /// The memory for a matrix in bf16 whose weights are stored in blocks.
+    /// The buffer into which a quantized matrix is dequantized to bf16.
     pub(super) dequantized: Option<Buffer<bf16>>,
-    /// Decoding steps are recorded with its address, so it is allocated only once.
+    /// CUDA graphs capture the workspace's address, so it is allocated only once.
     workspace: Option<Buffer<u8>>,
 }
 
-// SAFETY: none of its parts is bound to a thread.
+// SAFETY: cuBLASLt handles and descriptors aren't tied to a thread, and this struct owns them.
 unsafe impl Send for Matmuls {}
 
 #[derive(Debug)]
@@ -121,7 +124,7 @@ struct MatmulPlan {
 #[derive(Clone, Copy, Debug)]
 struct Algorithm {
     number: sys::cublasLtMatmulAlgo_t,
-    /// The number of bytes that it needs.
+    /// The workspace size that the algorithm needs, in bytes.
     workspace: usize,
 }
 
@@ -138,8 +141,8 @@ impl Matmuls {
         })
     }
 
-    /// Forgets all plans if there are too many. This must be called before a pass and never within one, because a
-    /// decoding step is recorded with the plans that it has just used.
+    /// Clears the plan cache if it is full. This must be called between passes, because a CUDA
+    /// graph is captured with the plans that its step has just used.
     pub(super) fn forget_when_full(&mut self) {
         if self.plans.len() >= MAX_PLANS {
             self.plans.clear();
@@ -167,7 +170,8 @@ impl Matmuls {
         let c = if adds { operands.before } else { operands.y };
         let number = |x: &f32| std::ptr::from_ref(x).cast::<c_void>();
         let [w_layout, x_layout, y_layout] = plan.layouts;
-        // SAFETY: the layouts belong to the matrices, which are `Buffer`s.
+        // SAFETY: the plan's layouts describe the operands, whose addresses point into live
+        // `Buffer`s, and the workspace is as large as the algorithm needs.
         unsafe {
             result::matmul(
                 self.handle,
@@ -191,9 +195,10 @@ impl Matmuls {
         Ok(())
     }
 
-    /// Makes a plan for a shape. The bits of a row must not depend on the number of rows. So all products with a weight
-    /// matrix use the same algorithm, if algorithms may differ in the order of sums. Other products share it with those
-    /// of almost as many rows, also where the rows are what is summed.
+    /// Creates the plan for a shape. For batch invariance, all forward matmuls with one weight
+    /// matrix use the same algorithm on GPUs where algorithms differ in their accumulation order.
+    /// Other matmuls share an algorithm with those that have a similar number of tokens, even where
+    /// tokens are the reduced dimension.
     fn plan(&mut self, shape: MatmulShape) -> Result<MatmulPlan> {
         let mut plan = MatmulPlan::lay_out(shape)?;
         let is_forward = shape.transposed == [false; 2];
@@ -228,7 +233,7 @@ impl Matmuls {
 }
 
 impl MatmulPlan {
-    /// Describes the matrices of a product, without an algorithm.
+    /// Creates the descriptor and matrix layouts of a matmul, without choosing an algorithm.
     fn lay_out(shape: MatmulShape) -> Result<Self> {
         use sys::{
             cublasLtMatmulDescAttributes_t::{
@@ -271,17 +276,20 @@ impl MatmulPlan {
             (CUBLASLT_MATMUL_DESC_TRANSB, &u32::from(transposed[1])),
         ] {
             let value = std::ptr::from_ref(value).cast::<c_void>();
-            // SAFETY: both attributes are numbers of four bytes.
+            // SAFETY: the descriptor is live, and both attributes are 4-byte integers, as `value`
+            // is.
             unsafe { result::set_matmul_desc_attribute(descriptor, attribute, value, 4) }?;
         }
         Ok(plan)
     }
 
-    /// Whether an algorithm that was chosen for another number of rows can compute this product in the same workspace.
+    /// Whether an algorithm that was chosen for another row count supports this matmul with the
+    /// same workspace.
     fn accepts(&self, handle: sys::cublasLtHandle_t, algorithm: &Algorithm) -> bool {
         let [w_layout, x_layout, y_layout] = self.layouts;
         let mut found = empty_heuristic();
-        // SAFETY: the layouts belong to this product, and `found` has space for the answer.
+        // SAFETY: the descriptor and layouts are live, and the call writes only one result, to
+        // `found`.
         let checked = unsafe {
             result::check_algorithm(
                 handle,
@@ -297,13 +305,13 @@ impl MatmulPlan {
         checked.is_ok() && found.workspaceSize <= algorithm.workspace
     }
 
-    /// Chooses an algorithm that doesn't split a sum between blocks, if possible one without a workspace.
+    /// Chooses an algorithm without split-K, and if possible without a workspace.
     fn choose(&self, handle: sys::cublasLtHandle_t) -> Result<Algorithm, CublasError> {
         self.choose_within(handle, 0)
             .or_else(|_| self.choose_within(handle, WORKSPACE))
     }
 
-    /// Chooses the first algorithm that needs at most so many bytes of workspace.
+    /// Chooses the best algorithm that needs at most `workspace` bytes.
     fn choose_within(
         &self,
         handle: sys::cublasLtHandle_t,
@@ -315,7 +323,7 @@ impl MatmulPlan {
             CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES, CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK,
         };
         let workspace = workspace as u64;
-        // Parts of a matrix begin at columns that are multiples of 8.
+        // Submatrices start at multiples of 8 columns, so only 16-byte alignment is guaranteed.
         let preferences = [
             (CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, workspace, 8),
             (CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, 0, 4),
@@ -326,8 +334,9 @@ impl MatmulPlan {
         ];
         let (mut choice, mut count) = (empty_heuristic(), 0);
         let [w_layout, x_layout, y_layout] = self.layouts;
-        // SAFETY: the attributes have the given sizes (little-endian, so 4 of 8 bytes are the number), there is space
-        // for one choice, and what is freed isn't used again.
+        // SAFETY: each attribute has the given size (on little-endian machines the first 4 bytes of
+        // a `u64` are its `u32` value), `choice` has room for the one result, and `preference`
+        // isn't used after it is destroyed.
         unsafe {
             let preference = result::create_matmul_pref()?;
             let configured = preferences.iter().try_for_each(|(attribute, value, size)| {
@@ -351,7 +360,7 @@ impl MatmulPlan {
             result::destroy_matmul_pref(preference)?;
             found?;
         }
-        // If there is no choice, `choice` is still `no_answer`.
+        // If no algorithm was found, `choice` still has the error state from `empty_heuristic`.
         choice.state.result()?;
         Ok(Algorithm::from(&choice))
     }
@@ -366,7 +375,7 @@ impl From<&sys::cublasLtMatmulHeuristicResult_t> for Algorithm {
     }
 }
 
-/// An empty answer of cuBLASLt about an algorithm.
+/// Creates a heuristic result in the state "not supported", for cuBLASLt to overwrite.
 fn empty_heuristic() -> sys::cublasLtMatmulHeuristicResult_t {
     sys::cublasLtMatmulHeuristicResult_t {
         algo: sys::cublasLtMatmulAlgo_t { data: [0; 8] },
@@ -379,7 +388,7 @@ fn empty_heuristic() -> sys::cublasLtMatmulHeuristicResult_t {
 
 impl Drop for MatmulPlan {
     fn drop(&mut self) {
-        // SAFETY: nothing else uses these.
+        // SAFETY: the plan owns its descriptor and layouts, and destroys each of them once.
         unsafe {
             let _ = result::destroy_matmul_desc(self.descriptor);
             for layout in self.layouts {
@@ -391,7 +400,7 @@ impl Drop for MatmulPlan {
 
 impl Drop for Matmuls {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: this struct owns the handle, which is never used after this call.
         let _ = unsafe { result::destroy_handle(self.handle) };
     }
 }

@@ -1,20 +1,23 @@
-//! The layers on an NVIDIA GPU: weights and activations in bf16, sums in f32. The bits of a row don't depend on the
-//! other rows of its pass.
+//! The CUDA backend. Weights and activations are bf16, with f32 accumulation. The kernels are
+//! batch-invariant: a token's result doesn't depend on the other tokens in its pass.
 //!
-//! - `gpu`: the device, its memory and launches; `libraries`: finds the driver and cuBLASLt, whose functions `cublaslt` has
-//! - `weights`: frozen matrices, with space for an adapter's; `blocks`: those that stay quantised
-//! - `products`: products of matrices by cuBLASLt
-//! - `pages`: keys and values; `growing`: their memory, which grows
-//! - `sampling`: passes over rows of prompts and tokens of slots; `drawing`: drawing tokens from logits; `workspace`:
-//!   the buffers of a pass; `graphs`: recorded decoding steps
-//! - `tape`: learning passes; `packed`: their inputs for the GPU; `vocabulary`: log-probs and their gradient;
-//!   `backward`: the gradients of layers; `gradients`: their sum over passes; `dropout`
-//! - `sampling_memory`: how much memory sampling passes take
-//! - `speed`: measures how fast the GPU copies and multiplies
+//! - `gpu`: the device, its memory and kernel launches; `libraries`: finds the driver and cuBLASLt;
+//!   `cublaslt`: bindings
+//! - `weights`: frozen weights with fused LoRA; `blocks`: quantized weights
+//! - `matmul`: matmuls with cuBLASLt
+//! - `pages`: the paged KV cache; `growing`: its memory, which grows in place
+//! - `sampling`: prefill and decode passes; `token_sampling`: samples tokens from logits;
+//!   `workspace`: the buffers of a pass; `graphs`: CUDA graphs for decode steps
+//! - `training`: training passes; `packed`: sequence packing; `vocabulary`: log-probs and their
+//!   gradient; `backward`: the backward pass; `gradients`: gradient accumulation; `dropout`: LoRA
+//!   dropout
+//! - `sampling_memory`: estimates the memory of sampling passes
+//! - `speed`: measures memory bandwidth and matmul throughput
 //! - `*.cu`: kernels, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
 //!
-//! `crate::mixers` has attention and recurrent layers. `half` rows are bf16, `low` columns are x Aᵀ of a LoRA pair, and `turns`
-//! are the angles of the rotary embedding.
+//! Attention and the recurrent layers are in `crate::mixers`. A row is the activation vector of one
+//! token, `half` rows are bf16, and a pitch is a row stride. The LoRA down-projection x Aᵀ takes
+//! `lora_cols` columns after each row of x.
 
 pub(crate) mod backward;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
@@ -74,7 +77,7 @@ pub(crate) struct CudaModel {
     rotary: RotaryEmbedding,
     /// The type in which the weights are stored.
     pub(crate) dtype: Dtype,
-    /// Only one pass runs at a time.
+    /// The mutex lets only one pass run at a time.
     state: Mutex<GpuState>,
 }
 
@@ -88,7 +91,7 @@ struct Weights {
 }
 
 impl Weights {
-    /// The output projection, `[vocab, hidden]`.
+    /// The LM head, `[vocab, hidden]`, which is the embedding if the weights are tied.
     fn output(&self) -> &CudaLinear {
         self.lm_head.as_ref().unwrap_or(&self.embedding)
     }
@@ -97,16 +100,16 @@ impl Weights {
 #[derive(Debug)]
 struct GpuState {
     weights: Weights,
-    /// The adapter whose weights follow the frozen ones.
+    /// The adapter whose B matrices are currently fused into the frozen weights.
     adapter: Weak<CudaAdapter>,
     graphs: CudaGraphCache,
-    /// The same GPU with a stream that only records.
+    /// The same GPU with a stream that is used only to capture CUDA graphs.
     capture_gpu: Gpu,
     matmuls: Matmuls,
     work: Workspace,
-    /// The buffers for the logits of a slice of targets.
+    /// The buffers for the logits of one chunk of targets.
     vocabulary: Option<Buffer<u8>>,
-    /// The memory for the next learning pass.
+    /// The memory that the last training pass left for the next one.
     spare: Spare,
 }
 
@@ -147,7 +150,7 @@ impl CudaModel {
         })
     }
 
-    /// Refuses models whose shapes the kernels don't support.
+    /// Rejects models whose shapes the kernels don't support.
     pub(crate) fn check(config: &ModelConfig) -> Result<()> {
         CudaRecurrent::check(config)?;
         let group = config.heads / config.kv_heads.max(1);

@@ -1,4 +1,4 @@
-//! The inputs of a learning pass for the GPU: the place of each packed row's keys, and which rows see which.
+//! Sequence packing on a GPU: the page tables and attention tiles of a training pass.
 
 use super::{
     gpu::{Buffer, Gpu},
@@ -11,29 +11,29 @@ use crate::{
 };
 use tina_model_files::{Result, config::ModelConfig};
 
-/// The number of rows in a block of attention's gradients.
+/// The number of rows that one thread block of the attention backward kernels handles.
 const BACKWARD_TILE_ROWS: usize = 128;
 
 /// The inputs that all launches of a pass share.
 #[derive(Debug)]
 pub(crate) struct TrainingPlan {
-    /// The pass's step, without the addresses of activations.
+    /// The launch parameters of the pass, without the addresses of activations.
     pub(super) step: Step,
     pub(super) pages: usize,
     /// The number of tokens in the longest sequence.
     pub(super) longest: usize,
-    /// The address and number of tiles, for the gradients of keys and of queries.
+    /// The address and number of attention backward tiles, for the keys and for the queries.
     pub(crate) back: [(u64, usize); 2],
     _inputs: Buffer<i32>,
     _states: PromptStates,
 }
 
-/// The states of a pass's prompts in recurrent layers. All layers use the same memory in turn.
+/// The recurrent states of a pass's prompts. All layers reuse the same memory.
 #[derive(Debug, Default)]
 struct PromptStates {
-    /// `None` if the model has no recurrent layers.
+    /// This is `None` if the model has no recurrent layers.
     memory: Option<Buffer<f32>>,
-    /// The sequences as recurrent layers need them.
+    /// The sequences, encoded for the recurrent kernels.
     runs: Vec<i32>,
 }
 
@@ -52,14 +52,15 @@ impl PromptStates {
         })
     }
 
-    /// The address and size in bytes.
+    /// Returns the address of the states and their size in bytes.
     fn place(&self) -> (u64, usize) {
         let memory = self.memory.as_ref();
         memory.map_or((0, 0), |all| (all.at(0), all.len() * size_of::<f32>()))
     }
 }
 
-/// The sequences of packed rows as recurrent layers need them. `state` returns the address of a prompt's state.
+/// Encodes packed sequences for the recurrent kernels. `state` returns the address of a prompt's
+/// state.
 fn runs(segments: &[Segment], state: impl Fn(usize) -> u64) -> Vec<i32> {
     let mut prompts = 0;
     let runs = segments.iter().flat_map(|segment| {
@@ -70,17 +71,17 @@ fn runs(segments: &[Segment], state: impl Fn(usize) -> u64) -> Vec<i32> {
             state(prompts - 1),
         )
     });
-    // The last run has no rows.
+    // An empty entry marks the end of the list.
     runs.chain(run_words([0; 4], 0)).collect()
 }
 
-/// Copies lists to the GPU. Returns their memory and addresses.
+/// Uploads several lists in one buffer. Returns the buffer and the address of each list.
 fn copy_lists<const N: usize>(gpu: &Gpu, lists: [Vec<i32>; N]) -> Result<(Buffer<i32>, [u64; N])> {
     let mut inputs: Vec<i32> = Vec::new();
     let starts = lists.map(|list| {
         let start = inputs.len();
         inputs.extend(list);
-        // Kernels read pairs, which must be aligned.
+        // Kernels read `int2` values, which must be aligned to 8 bytes.
         inputs.resize(inputs.len().next_multiple_of(2), 0);
         start
     });
@@ -98,13 +99,14 @@ fn places(rows: &PackedRows) -> Vec<i32> {
     places.collect()
 }
 
-/// The pages of packed sequences. A completion uses the pages of its prompt, and copies the one in which the prompt
-/// ends.
+/// The KV page tables of packed sequences. A completion shares the full pages of its prompt, and
+/// copies the last, partly filled one.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Layout {
     /// The pages of each sequence.
     tables: Vec<Vec<i32>>,
-    /// For each copied page its number, that of the copy, and the number of tokens to copy.
+    /// Each page to copy has three entries: the source page, the destination page and the number of
+    /// tokens.
     forks: Vec<i32>,
     pages: usize,
 }
@@ -136,18 +138,19 @@ impl Layout {
     }
 }
 
-/// The tiles of attention's forward computation.
+/// Divides the sequences into tiles for the attention forward kernel.
 fn tiles(segments: &[Segment], heads: Heads) -> Vec<i32> {
     let runs = segments.iter().map(|s| [s.start, s.len, s.first()]);
     prefill_tiles(runs, heads)
 }
 
-/// The `BackTile`s of `attend_back.cu` for keys and for queries. Those that take longest come first.
+/// Builds the `BackTile`s of `attend_back.cu` for keys and for queries, with the slowest tiles
+/// first.
 fn back_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
     let [mut keys, mut queries] = [const { Vec::new() }; 2];
     for (i, segment) in segments.iter().enumerate() {
         let (start, end) = (segment.start, segment.start + segment.len);
-        // The completions of a prompt come after it, and see it.
+        // The completions of a prompt follow it in the batch, and attend to its keys.
         let own = Some((start, segment.len));
         let completions = segments[i + 1..].iter().take_while(|s| s.prompt() == own);
         let seen = completions.last().map_or(end, |last| last.start + last.len);
@@ -234,7 +237,8 @@ impl TrainingPlan {
 mod tests {
     use super::*;
 
-    /// A prompt of 20 tokens with completions of 30 and 4, and a sequence of 3.
+    /// Packs a prompt of 20 tokens with completions of 30 and 4 tokens, and a separate sequence of
+    /// 3.
     fn segments() -> Vec<Segment> {
         let mut rows = PackedRows::new();
         rows.push_group(&[1; 20], &[&[2; 31], &[3; 5]]);

@@ -1,4 +1,4 @@
-//! Keys and values of sequences on a GPU, in pages of 16 tokens.
+//! The memory of the paged KV cache on a GPU, in pages of 16 tokens.
 
 use std::{ops::Range, sync::Arc};
 
@@ -9,20 +9,21 @@ use super::{gpu::Gpu, growing::GrowingMemory};
 use crate::kernels::attention::{Heads, PAGE};
 use tina_model_files::Result;
 
-/// The pages grow by the GPU's memory divided by this number.
+/// The cache grows in steps of the GPU's total memory divided by this number.
 const GROWTH: usize = 64;
-/// The GPU's memory divided by this number stays free for the buffers of passes. A cache that never grows beyond one step,
-/// such as that of a few tokens, may take it.
+/// The GPU's memory divided by this number stays free for the buffers of passes. A small cache,
+/// which never grows beyond one step, may use this reserve.
 const LEFT_FREE: usize = 32;
 
-/// Memory `[pages, layers, kv_heads, 2 * 16 * width]`. `kernels.cuh` describes the part of a head. Kernels see `layers`
-/// pages of one layer for each page here, so page p has number `p * layers` in their tables.
+/// KV cache memory of shape `[pages, layers, kv_heads, 2 * 16 * width]`; `kernels.cuh` describes
+/// the layout within a head. Kernels address single-layer pages, so page p has the ID `p * layers`
+/// in their page tables.
 #[derive(Debug)]
 pub(crate) struct CudaPages {
     gpu: Arc<Gpu>,
     heads: Heads,
     pub(super) layers: usize,
-    /// The most pages that sequences can need.
+    /// The number of pages that is needed if all slots are full.
     limit: usize,
     memory: Option<GrowingMemory>,
     count: usize,
@@ -66,20 +67,21 @@ impl CudaPages {
         let memory = match &mut self.memory {
             Some(memory) => memory,
             None => {
-                // The last step may go beyond what sequences need.
+                // The last growth step may overshoot the limit, so its addresses are reserved too.
                 let addresses = limit.saturating_add(bytes).min(total);
                 self.memory
                     .insert(GrowingMemory::new(&self.gpu, addresses)?)
             }
         };
-        // The memory is filled with zeros. Kernels multiply places without a token by 0, so these must contain numbers.
+        // New memory is zeroed. Kernels multiply unused positions by 0, so these must not contain
+        // NaN.
         memory.grow(bytes)?;
         let before = self.count;
         self.count = memory.bytes() / size;
         Ok(before as u32..self.count as u32)
     }
 
-    /// Checks that there are so many free bytes, in addition to the next growth of the pages.
+    /// Checks that `bytes` are free, in addition to the cache's next growth step.
     pub(crate) fn check_room(&self, bytes: usize) -> Result<()> {
         let total = self.gpu.total_bytes()?;
         let free = self.gpu.free_bytes().unwrap_or(total);
@@ -89,7 +91,7 @@ impl CudaPages {
         Ok(())
     }
 
-    /// Copies a page in all layers. If the GPU refuses, the next pass reports it.
+    /// Copies a page in all layers. If the copy fails, the next pass reports the error.
     pub(crate) fn copy(&self, from: u32, to: u32) {
         let size = self.page_bytes();
         if let Some(memory) = &self.memory {
@@ -98,7 +100,8 @@ impl CudaPages {
         }
     }
 
-    /// Gives memory behind the first `used` pages back to the GPU. If the GPU refuses, the next pass reports it.
+    /// Releases the memory after the first `used` pages. If that fails, the next pass reports the
+    /// error.
     pub(crate) fn shrink(&mut self, used: usize) {
         let size = self.page_bytes();
         if let Some(memory) = &mut self.memory {

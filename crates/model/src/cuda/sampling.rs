@@ -1,7 +1,9 @@
-//! Sampling passes on a GPU, with rows of prompts (prefill) and the next token of each slot (decoding).
+//! Sampling passes on a GPU, which mix prefill chunks with decoding sequences. Training uses the
+//! same forward pass.
 //!
-//! A layer of a decoding step is nine launches. The residual stream h stays in f32. The kernel before each product writes that product's
-//! rows, with `x Aᵀ` after x. Passes that only decode are recorded as graphs, which one call launches.
+//! A decode step takes nine kernel launches per layer. The residual stream h stays in f32. The
+//! kernel before each matmul writes the matmul's input, with the LoRA columns `x Aᵀ` after x.
+//! Decode-only passes are captured as CUDA graphs.
 
 use std::{
     ops::Range,
@@ -24,13 +26,13 @@ use tina_model_files::{
     config::{Activation, ModelConfig},
 };
 
-/// The number of rows and of columns in a block of a kernel.
+/// A thread block that writes a matmul's input handles `TILE` rows and `SLICE` columns.
 pub(super) const TILE: usize = 16;
 pub(super) const SLICE: usize = 256;
-/// The number of keys in a block of attention.
+/// Decode attention splits a sequence's keys into parts of this size, one for each thread block.
 pub(super) const SPLIT: usize = 256;
 
-/// `Operand` of `kernels.cuh`.
+/// The input buffer of a matmul. It mirrors the struct `Operand` in `kernels.cuh`.
 #[repr(C)]
 pub(crate) struct Operand {
     x: u64,
@@ -43,7 +45,7 @@ pub(crate) struct Operand {
 }
 
 impl Operand {
-    /// The place for some of the rows.
+    /// Returns a view of a range of rows.
     pub(crate) fn part(&self, rows: Range<usize>) -> Self {
         let pitch = (self.inner + self.lora_cols) as usize;
         Self {
@@ -54,35 +56,35 @@ impl Operand {
     }
 }
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Operand` in `kernels.cuh`.
 unsafe impl Argument for Operand {}
 
 pub(crate) struct PassRows<'a> {
     pub(crate) tokens: &'a [u32],
     /// The rows whose logits are wanted.
     pub(crate) wanted: &'a [usize],
-    /// The questions about the last of these rows.
+    /// What to sample or score for the last `requests.len()` of the wanted rows.
     pub(crate) requests: &'a [RowRequest],
     /// The address of each sequence's state, if the model has recurrent layers.
     pub(crate) states: &'a [u64],
 }
 
-/// The inputs for the launches of a pass.
+/// The context for the kernel launches of a pass.
 pub(crate) struct CudaPass<'a> {
     pub(crate) gpu: &'a Gpu,
     pub(crate) config: &'a ModelConfig,
-    /// The address of the first layer's pages, and the distance to those of the next layer.
+    /// The address of the first layer's KV pages, and the byte offset from one layer to the next.
     pub(crate) pages: [u64; 2],
     pub(super) adapter: Option<&'a CudaAdapter>,
     pub(crate) step: Step,
     pub(super) dropout: Option<&'a CudaDropout>,
     pub(super) matmuls: &'a mut Matmuls,
-    /// The most rows for which weights in blocks are widened in registers.
+    /// Matmuls with up to this many rows dequantize their weights in registers.
     pub(super) few_rows: usize,
 }
 
 impl CudaModel {
-    /// Passes the rows of `spans` through all layers. `take` gets the results.
+    /// Runs all layers on the tokens of `spans`, and passes the output to `take`.
     pub(crate) fn run<T>(
         &self,
         pages: &CudaPages,
@@ -110,7 +112,7 @@ impl CudaModel {
             step,
             dropout: None,
             matmuls: &mut state.matmuls,
-            // One kernel for any number of rows keeps the bits of a row independent of its batch.
+            // Using one kernel for any number of rows keeps sampling batch-invariant.
             few_rows: usize::MAX,
         };
         let weights = &state.weights;
@@ -130,7 +132,7 @@ impl CudaModel {
 }
 
 impl GpuState {
-    /// Copies an adapter's weights to their places after the frozen ones.
+    /// Fuses an adapter into the frozen weights, unless it is already the current one.
     pub(super) fn load_adapter(&mut self, gpu: &Gpu, adapter: &Arc<CudaAdapter>) -> Result<()> {
         if self.adapter.as_ptr() != Arc::as_ptr(adapter) {
             self.adapter = Weak::new();
@@ -145,7 +147,7 @@ impl GpuState {
 }
 
 impl CudaPass<'_> {
-    /// Computes the whole pass, from tokens to drawn tokens.
+    /// Launches the whole pass, from the embedding look-up to token sampling.
     fn run(&mut self, weights: &Weights) -> Result<()> {
         let (Step { wanted, at, .. }, output) = (self.step, weights.output());
         self.embed(&weights.embedding)?;
@@ -158,7 +160,7 @@ impl CudaPass<'_> {
         token_sampling::launch(self.gpu, wanted, [at.requests, at.sampled], output.outer)
     }
 
-    /// Computes h from the tokens.
+    /// Writes the token embeddings to the residual stream h.
     pub(super) fn embed(&self, embedding: &CudaLinear) -> Result<()> {
         let (at, rows, scale) = (&self.step.at, self.step.rows, self.config.embedding_scale());
         let table = match &embedding.weights {
@@ -172,8 +174,8 @@ impl CudaPass<'_> {
         self.gpu.launch("embed", [rows, 1, 1], 128, &arguments)
     }
 
-    /// Computes a layer from h to `next`, with `middle` after attention. In sampling all three have the same
-    /// address.
+    /// Runs one decoder layer from `h` through `post_attn_residual` to `next`. When sampling, all
+    /// three are the same buffer.
     pub(super) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
         self.norm((at.h, 0), &layer.input_norm, self.rows_for(layer, QKV))?;
@@ -198,7 +200,7 @@ impl CudaPass<'_> {
         self.add(layer, DOWN, [at.x, at.post_attn_residual, at.next])
     }
 
-    /// Computes the input of the MLP's last product from gate and up.
+    /// Computes act(gate) * up (SwiGLU or GeGLU), which is the input of `down_proj`.
     pub(super) fn activate(&self, out: Operand, gate_up: u64) -> Result<()> {
         let kernel = match self.config.activation {
             Activation::Silu => "silu",
@@ -207,8 +209,8 @@ impl CudaPass<'_> {
         self.write(kernel, out, &[&gate_up])
     }
 
-    /// Adds a product to the residual stream, through a norm if the layer has one. The addresses are those of x, and of
-    /// the stream before and after.
+    /// Adds the output of a projection to the residual stream, through an output norm if the layer
+    /// has one. The addresses are those of x, and of the residual stream before and after.
     fn add(&mut self, layer: &CudaLayer, which: usize, [x, before, next]: [u64; 3]) -> Result<()> {
         let Some((norm, result)) = self.result_norm(layer, which) else {
             return self.linear(layer, which, [x, before, next], OutputMode::Sum);
@@ -228,7 +230,8 @@ impl CudaPass<'_> {
         self.gpu.launch("norm_onto", grid, 128, &arguments)
     }
 
-    /// The norm on a product's result, and the address of that result.
+    /// Returns the weight of a projection's output norm (Gemma), and the address of that norm's
+    /// input.
     pub(super) fn result_norm<'l>(
         &self,
         layer: &'l CudaLayer,
@@ -239,20 +242,21 @@ impl CudaPass<'_> {
         Some((norm, self.step.at.results[half]))
     }
 
-    /// The address of the A of a layer's product, and its number of rows. Without an adapter both are 0.
+    /// Returns the address and row count of the stacked LoRA A matrices of a fused linear layer.
+    /// Without an adapter both are 0.
     pub(super) fn lora_a(&self, layer: &CudaLayer, which: usize) -> (u64, usize) {
         self.adapter
             .map_or((0, 0), |a| a.lora_a(layer.index, which))
     }
 
-    /// The place for the rows of a layer's product.
+    /// Returns the input buffer of one of a layer's matmuls.
     pub(super) fn rows_for(&self, layer: &CudaLayer, which: usize) -> Operand {
         let lora_cols = self.lora_a(layer, which);
         self.operand(self.step.rows, layer.linears[which].inner, lora_cols)
     }
 
-    /// Computes a product of a layer, whose rows are already written. `at` has the addresses of x, of the values that
-    /// are added, and of y.
+    /// Runs a fused linear layer whose input is already written. `at` has the addresses of x, of
+    /// the residual to add, and of y.
     fn linear(
         &mut self,
         layer: &CudaLayer,
@@ -265,7 +269,8 @@ impl CudaPass<'_> {
         self.matmul(&layer.linears[which], self.step.rows, lora_cols, at, out)
     }
 
-    /// Rows x `[rows, inner]`, followed by `low` columns of x Aᵀ.
+    /// Describes a matmul input x `[rows, inner]`, in which each row is followed by `lora_cols`
+    /// columns of x Aᵀ.
     pub(super) fn operand(
         &self,
         rows: usize,
@@ -284,7 +289,7 @@ impl CudaPass<'_> {
         }
     }
 
-    /// Launches a kernel that writes rows for a product.
+    /// Launches a kernel that writes the input of a matmul.
     pub(crate) fn write(
         &self,
         kernel: &str,
@@ -297,7 +302,8 @@ impl CudaPass<'_> {
         self.gpu.launch(kernel, grid, 256, &arguments)
     }
 
-    /// Applies an RMS norm to the rows `which` of h, or to all rows if that is 0.
+    /// Applies RMSNorm to the rows of h whose indices are at the address `which`, or to all rows if
+    /// that is 0.
     pub(super) fn norm(
         &self,
         (h, which): (u64, u64),
@@ -308,7 +314,7 @@ impl CudaPass<'_> {
         self.write("rms_norm", out, &[&h, &which, &weight.at(0), &eps])
     }
 
-    /// Computes y = x Wᵀ. The addresses are those of x, of the values that are added, and of y.
+    /// Computes y = x Wᵀ. The addresses are those of x, of the residual to add, and of y.
     pub(super) fn matmul(
         &mut self,
         linear: &CudaLinear,

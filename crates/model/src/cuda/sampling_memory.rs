@@ -1,4 +1,4 @@
-//! How much memory sampling passes take beside weights, keys and values.
+//! Estimates the GPU memory that sampling passes need in addition to the weights and the KV cache.
 
 use half::bf16;
 
@@ -13,8 +13,8 @@ use tina_model_files::{config::ModelConfig, lora::LoraConfig};
 const F32: usize = size_of::<f32>();
 const BF16: usize = size_of::<bf16>();
 
-/// The buffers of sampling passes on a GPU (its `Workspace`) in bytes, without keys and values. They are for `slots`
-/// sequences of up to `longest` tokens beside a chunk of prompts.
+/// Estimates the bytes of the sampling `Workspace` on a GPU, without the KV cache, for a pass with
+/// `slots` decoding sequences of up to `longest` tokens and one prefill chunk.
 pub fn gpu_sampling_bytes(
     config: &ModelConfig,
     lora: &LoraConfig,
@@ -32,7 +32,7 @@ pub fn gpu_sampling_bytes(
     let floats = hidden + widths.qkv + recurrent.convolved + recurrent.results + norms;
     let sums = widest.div_ceil(SLICE) * lora_cols;
     let row = F32 * (floats + sums) + BF16 * (widest + lora_cols + q + 2 * widths.inner);
-    // Only decoding sequences have partial results of attention.
+    // Only decoding sequences need buffers for partial attention results.
     let splits = longest.next_power_of_two().div_ceil(SPLIT);
     let slot = F32 * (splits * (q + 2 * config.heads) + config.vocab_size);
     padded(slots + PREFILL_ROWS) * row + padded(slots) * slot

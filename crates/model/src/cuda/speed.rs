@@ -1,4 +1,4 @@
-//! Measures how fast a GPU copies and multiplies.
+//! Measures a GPU's memory bandwidth and matmul throughput.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use super::{
 use crate::kernels::scatter::mix;
 use tina_model_files::Result;
 
-/// The two numbers that limit how fast a GPU decodes and learns.
+/// The two hardware limits on decoding and training throughput.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GpuSpeed {
-    /// The bytes per second between the GPU and its memory.
+    /// The memory bandwidth in bytes/s.
     pub bandwidth: f64,
-    /// The dense operations per second in bf16. A multiplication with its addition counts as two.
+    /// The dense bf16 throughput in FLOP/s. A multiply-add counts as two operations.
     pub flops: f64,
 }
 

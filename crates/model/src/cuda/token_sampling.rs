@@ -1,4 +1,4 @@
-//! Draws tokens on the GPU that has their logits, with the kernel `draw`.
+//! Samples tokens on the GPU with the kernel `draw`, so that logits needn't be copied to the host.
 
 use super::{
     CudaModel, PassRows,
@@ -14,10 +14,10 @@ use tina_model_files::Result;
 /// The size of a `Distribution` in `draw.cu`, in words.
 const WORDS: usize = 8;
 
-/// The question about a row.
+/// What to compute from one row of logits.
 #[derive(Clone, Debug)]
 pub(crate) enum RowRequest {
-    /// Draws the next token.
+    /// Samples the next token.
     Sample(Draw),
     /// Computes the log-prob of a token.
     Score(Distribution, u32),
@@ -31,13 +31,13 @@ impl RowRequest {
         }
     }
 
-    /// The `Distribution` of `draw.cu` for logits at this address.
+    /// Encodes this request as a `Distribution` of `draw.cu`, for the logits at this address.
     fn words(&self, logits: u64) -> [i32; WORDS] {
         let (distribution, uniform, token) = match self {
             Self::Sample(params) => (params.distribution, params.uniform, -1),
             Self::Score(distribution, token) => (*distribution, 0.0, *token as i32),
         };
-        // The number must stay below 1 when it is rounded.
+        // The uniform random number must stay below 1 after rounding to f32.
         let uniform = (uniform as f32).min(1.0 - f32::EPSILON / 2.0);
         let Distribution {
             temperature,
@@ -62,7 +62,7 @@ impl RowRequest {
     }
 }
 
-/// The inputs of `draw` for `count` rows with `vocab` logits each, which begin at this address.
+/// Encodes the inputs of the `draw` kernel for `count` rows of `vocab` logits at this address.
 pub(super) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize) -> Vec<i32> {
     let unrequested = rows.wanted.len() - rows.requests.len();
     let mut words = vec![0; WORDS * unrequested];
@@ -73,7 +73,7 @@ pub(super) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize
     words
 }
 
-/// The results of a pass for the wanted rows. No other pass uses this memory at the same time.
+/// The logits and sampled tokens of a pass. No other pass uses this memory at the same time.
 pub(crate) struct PassOutput<'a> {
     /// `[rows, vocab]`
     pub(super) logits: &'a Buffer<f32>,
@@ -83,7 +83,7 @@ pub(crate) struct PassOutput<'a> {
 }
 
 impl PassOutput<'_> {
-    /// The logits of the first rows, `[rows, vocab]`.
+    /// Copies the logits of the first `rows` rows, `[rows, vocab]`, to the host.
     pub(crate) fn logits(&self, rows: usize, to: &mut Vec<f32>) -> Result<()> {
         to.resize(rows * self.vocab, 0.0);
         self.logits.read(0, to)
@@ -94,14 +94,14 @@ impl PassOutput<'_> {
         self.logits.part(row * self.vocab..(row + 1) * self.vocab)
     }
 
-    /// The answers about the rows from `first` on.
+    /// Reads the sampled or scored tokens of `rows` rows from `first` on.
     pub(crate) fn sampled(&self, first: usize, rows: usize) -> Result<Vec<Sampled>> {
         read(self.sampled, first, rows)
     }
 }
 
 impl CudaModel {
-    /// Computes the next rows of prompts and the next tokens of slots.
+    /// Runs one pass with prefill chunks of prompts and decode steps of slots.
     pub(crate) fn advance(
         &self,
         cache: &KvCache,
@@ -134,14 +134,14 @@ impl CudaModel {
         })
     }
 
-    /// Draws tokens from stored rows of logits.
+    /// Samples tokens from logits that an earlier pass left on the GPU.
     pub(crate) fn sample(&self, rows: &[(&Buffer<f32>, Draw)]) -> Result<Vec<Sampled>> {
         let (gpu, vocab) = (&*self.gpu, self.config.vocab_size);
         let (mut requests, mut copies) = (Vec::new(), Vec::new());
         for (logits, params) in rows {
             let mut at = logits.at(0);
             if params.allowed != AllowedTokens::ALL {
-                // The completions of a prompt share its logits.
+                // The completions of a prompt share its logits, so the mask is applied to a copy.
                 let copy = logits.part(0..vocab)?;
                 at = copy.at(0);
                 mask_logits(gpu, at, &[&params.allowed], vocab)?;
@@ -158,8 +158,8 @@ impl CudaModel {
     }
 }
 
-/// Draws the tokens of a pass again if some of them are chosen among a few. The launches of a pass are always the same, so
-/// they don't know of that. `asked` and `logits` are the addresses of the pass.
+/// Masks the logits and samples again if any row uses constrained decoding. The pass itself applies
+/// no mask, because its launches must stay the same for CUDA graphs.
 pub(super) fn resample_constrained(
     gpu: &Gpu,
     rows: &PassRows<'_>,
@@ -176,7 +176,7 @@ pub(super) fn resample_constrained(
     launch(gpu, rows.wanted.len(), [requests, sampled], vocab)
 }
 
-/// Leaves only the allowed tokens of each row of logits, which begin at this address.
+/// Masks out the tokens that aren't allowed in each row of the logits at this address.
 pub(super) fn mask_logits(
     gpu: &Gpu,
     logits: u64,
@@ -194,7 +194,7 @@ pub(super) fn mask_logits(
     )
 }
 
-/// Launches `draw`. `asked` `[rows, 8]` and `drawn` `[rows, 2]` are addresses.
+/// Launches the `draw` kernel. `requests` `[rows, 8]` and `sampled` `[rows, 2]` are GPU addresses.
 pub(super) fn launch(
     gpu: &Gpu,
     rows: usize,

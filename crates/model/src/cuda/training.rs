@@ -1,7 +1,8 @@
-//! Learning passes on a GPU: a forward pass over packed rows, with the layers that also sample. It stores the inputs of
-//! the backward pass.
+//! Training passes on a GPU: a forward pass over packed sequences, with the same kernels as
+//! sampling. It saves activations for the backward pass, or only a layer's input with activation
+//! checkpointing.
 //!
-//! A pass has one piece of memory. The pass's shape determines its size and all places in it.
+//! A pass uses a single allocation, whose size and layout follow from the pass's shape.
 
 use std::sync::{Arc, Mutex};
 
@@ -31,16 +32,18 @@ use crate::{
 };
 use tina_model_files::{Dtype, Result, config::ModelConfig, lora::LoraConfig};
 
-/// A forward pass, with everything that its backward pass needs.
+/// The saved activations of a forward pass, and everything else that its backward pass needs.
 #[derive(Debug)]
 pub(crate) struct CudaActivations {
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) requires_grad: bool,
     pub(crate) scored: Option<ScoredTargets>,
     pub(crate) plan: TrainingPlan,
-    /// The input of each layer, `[rows, hidden]` in f32, and the result of the last one.
+    /// The address of each layer's input, `[rows, hidden]` in f32, and then that of the last
+    /// layer's output.
     pub(super) stream: Vec<u64>,
-    /// The activations of each layer. Layers from `whole_from` on have their own memory.
+    /// The activations of each layer. Layers before `first_saved_layer` share one set of buffers,
+    /// and are recomputed in the backward pass.
     pub(super) layers: Vec<Activations>,
     pub(super) first_saved_layer: usize,
     pub(super) work: SharedBuffers,
@@ -48,7 +51,7 @@ pub(crate) struct CudaActivations {
     _memory: Lease,
 }
 
-/// A bump allocator of GPU addresses. It holds the next free one.
+/// A bump allocator for GPU memory. The field is the next free address.
 #[derive(Debug)]
 pub(crate) struct Arena(pub(super) u64);
 
@@ -59,7 +62,7 @@ impl Arena {
         at
     }
 
-    /// The number of bytes that `lay_out` takes.
+    /// Returns the number of bytes that `lay_out` allocates.
     pub(super) fn measure<T>(lay_out: impl FnOnce(&mut Self) -> T) -> usize {
         let mut places = Self(0);
         lay_out(&mut places);
@@ -72,16 +75,16 @@ pub(super) struct Widths {
     pub(super) hidden: usize,
     pub(super) inner: usize,
     pub(super) heads: Heads,
-    /// The width of the product before attention, and of its result.
+    /// The output width of the fused QKV projection. `mixed` is the width of the attention output.
     pub(super) qkv: usize,
     mixed: usize,
     pub(super) recurrent: RecurrentWidths,
-    /// Whether a backward pass needs that product.
+    /// Whether the backward pass needs the output of the QKV projection.
     saves_qkv: bool,
-    /// Whether attention's result has gates, and a backward pass also needs it without them.
+    /// Whether attention has an output gate. The backward pass then also needs the ungated output.
     gated: bool,
     result_norms: bool,
-    /// The number of columns of x Aᵀ in each product.
+    /// The number of LoRA columns (x Aᵀ) in each of a layer's four matmuls.
     lora_cols: [usize; 4],
 }
 
@@ -102,12 +105,12 @@ impl Widths {
         }
     }
 
-    /// The largest number of columns of x Aᵀ.
+    /// The largest number of LoRA columns in any matmul.
     pub(super) fn max_lora_cols(&self) -> usize {
         self.lora_cols.into_iter().max().unwrap_or(0)
     }
 
-    /// The width of the widest rows that a product reads, without the columns of x Aᵀ.
+    /// The width of the widest matmul input, without its LoRA columns.
     pub(super) fn widest(&self) -> usize {
         self.hidden.max(self.inner).max(self.mixed)
     }
@@ -118,21 +121,21 @@ impl Widths {
 pub(crate) struct Activations {
     /// The residual stream after attention.
     pub(super) post_attn_residual: u64,
-    /// The product before attention or a recurrent layer, if a backward pass needs it.
+    /// The output of the QKV projection, if the backward pass needs it.
     pub(super) qkv: Option<u64>,
     pub(crate) q: u64,
     pub(crate) kv: u64,
     pub(crate) totals: u64,
     pub(super) attn_output: u64,
-    /// `mixed_rows` without attention's gates.
+    /// `attn_output` before the output gate.
     pub(crate) ungated: u64,
     pub(super) gate_up: u64,
-    /// The results of attention and MLP before their norms.
+    /// The outputs of attention and the MLP before their output norms.
     pub(super) results: [u64; 2],
 }
 
 impl Activations {
-    /// All layers have places of the same size, so that one can be computed again in the memory of another.
+    /// Every layer gets buffers of the same size, so that checkpointed layers can share one set.
     fn new(places: &mut Arena, widths: &Widths, rows: usize) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
@@ -163,7 +166,8 @@ impl Activations {
 /// The addresses of buffers that all layers use.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SharedBuffers {
-    /// The part that must be zero at first, with pages and counters of tiles.
+    /// The address and size of the part that must start as zeros: the KV pages and the tile
+    /// counters.
     zeroed: (u64, usize),
     pages: u64,
     arrived: u64,
@@ -181,12 +185,12 @@ pub(crate) struct BackwardBuffers {
     /// The gradient of the residual stream in f32 and bf16.
     pub(super) d: u64,
     pub(super) half: u64,
-    /// The gradient of a product's input.
+    /// The gradient of a matmul's input.
     pub(crate) dx: u64,
     /// The gradients of queries, keys and values for each query head, in f32.
     pub(crate) heads: [u64; 3],
     pub(crate) sums: u64,
-    /// The gradient of the product of q, k and v.
+    /// The gradient of the QKV projection's output.
     pub(crate) qkv: u64,
     pub(crate) recurrent: RecurrentBack,
 }
@@ -225,14 +229,14 @@ impl SharedBuffers {
     }
 }
 
-/// The memory of a pass. Dropping it leaves the memory to the next pass.
+/// The memory of a training pass. When it is dropped, the memory is cached for the next pass.
 #[derive(Debug)]
 struct Lease {
     memory: Option<Buffer<u8>>,
     home: Spare,
 }
 
-/// The memory of the last pass.
+/// The cached memory of the previous training pass.
 pub(super) type Spare = Arc<Mutex<Option<Buffer<u8>>>>;
 
 impl Lease {
@@ -269,7 +273,8 @@ impl CudaModel {
         let widths = Widths::new(config, lora);
         let input = Arena::measure(|places| places.take::<f32>(rows * widths.hidden));
         let layer = Arena::measure(|places| Activations::new(places, &widths, rows));
-        // Each completion has up to one additional page, and most have 16 tokens or more.
+        // This estimate assumes completions of at least 16 tokens, each with at most one extra
+        // page.
         let (pages, runs) = (rows / 8 + 1, rows / 16 + 1);
         let state = config.recurrent.as_ref();
         let state = state.map_or(0, |net| net.state_floats(config.hidden_size));
@@ -294,16 +299,16 @@ impl CudaModel {
         }
     }
 
-    /// Frees the buffers that the last learning pass left to the next one.
+    /// Frees the buffers that the last training pass cached for the next one.
     pub(crate) fn free_learning_memory(&self) {
         let state = &mut *lock(&self.state);
         state.vocabulary = None;
         *lock(&state.spare) = None;
-        // This returns the memory from this process to the GPU.
+        // Querying the free memory also trims this process's memory pool.
         self.gpu.free_bytes();
     }
 
-    /// Computes the layers for packed rows.
+    /// Runs the forward pass over packed sequences.
     pub(crate) fn forward(
         &self,
         rows: &PackedRows,
@@ -360,7 +365,7 @@ impl CudaModel {
         }
     }
 
-    /// Creates a tape with its memory.
+    /// Allocates and lays out the memory of a training pass.
     fn allocate_saved(
         &self,
         state: &GpuState,
@@ -406,7 +411,7 @@ impl CudaModel {
 }
 
 impl CudaActivations {
-    /// The inputs for the launches of a layer.
+    /// Returns the launch parameters for layer `index`.
     pub(super) fn step(&self, index: usize) -> Step {
         let (step, own, work) = (self.plan.step, &self.layers[index], &self.work);
         Step {

@@ -1,8 +1,8 @@
-//! Log-probs over the vocabulary, computed in slices of targets. So the logits of a whole pass are never in memory at
-//! once.
+//! Log-probs over the vocabulary. They are computed in chunks of targets, so the logits of a whole
+//! pass are never in memory at once.
 //!
-//! The gradient of a log-prob with respect to its hidden row doesn't depend on the loss. So it is computed from the
-//! same logits, and the backward pass only multiplies it by a number.
+//! The gradient of a log-prob with respect to its hidden state doesn't depend on the loss. It is
+//! therefore computed from the same logits, and the backward pass only scales it.
 
 use half::bf16;
 
@@ -22,8 +22,8 @@ use crate::{
 };
 use tina_model_files::{Result, config::ModelConfig};
 
-/// The number of targets whose logits are computed at a time. With a vocabulary of 150,000 they take 0.23 GB. Each slice
-/// reads the whole output projection twice, which takes less time than its products.
+/// The number of targets whose logits are computed at a time. With a vocabulary of 150,000 they
+/// take 0.23 GB. Each chunk reads the whole LM head twice, which takes less time than its matmuls.
 const SLICE: usize = 256;
 
 /// Targets whose log-probs were computed.
@@ -32,13 +32,14 @@ pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
     /// The indices of the targets, sorted by row.
     order: Vec<usize>,
-    /// The gradients of the log-probs, times the temperature, `[targets, hidden]`, in the order of `order`.
+    /// The gradients of the log-probs with respect to the hidden states, multiplied by the
+    /// temperature. The shape is `[targets, hidden]`, sorted like `order`.
     directions: Buffer<f32>,
     temperature: f32,
 }
 
 struct Slices {
-    /// The hidden rows, bf16.
+    /// The hidden states in bf16.
     x: u64,
     logits: u64,
     /// Gradients with respect to the logits, bf16, `[targets, pitch]`.
@@ -56,12 +57,13 @@ impl Slices {
     }
 }
 
-/// The length of a row of gradients, which is a multiple of 16 bytes.
+/// The row stride of the logit gradients, which is padded to a multiple of 16 bytes.
 fn pitch(vocab: usize) -> usize {
     vocab.next_multiple_of(8)
 }
 
-/// Reads the log-probs and entropies in `found`, `[targets, 2]`, and sorts them back from `order`.
+/// Reads the log-probs and entropies in `found`, `[targets, 2]`, and restores the targets' original
+/// order.
 fn in_order(found: &Buffer<f32>, order: &[usize]) -> Result<Vec<TokenLogProb>> {
     let mut values = vec![0.0; 2 * order.len()];
     found.read(0, &mut values)?;
@@ -83,8 +85,8 @@ impl CudaModel {
         slices + targets * hidden * size_of::<f32>()
     }
 
-    /// Computes the log-prob of each target and the entropy at its row. The tape stores the inputs of the backward
-    /// pass.
+    /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
+    /// the backward pass needs.
     pub(crate) fn log_probs(
         &self,
         saved: &mut CudaActivations,
@@ -152,8 +154,8 @@ impl CudaModel {
         Ok(in_order)
     }
 
-    /// Computes the gradient of Σ slopes\[i\] · log_prob(targets\[i\]) with respect to the normed hidden rows. Writes
-    /// it to `d`, `[rows, hidden]` in bf16.
+    /// Computes the gradient of Σ logprob_grads\[i\] · log_prob(targets\[i\]) with respect to the
+    /// final hidden states, and writes it to `d`, `[rows, hidden]` in bf16.
     pub(super) fn log_probs_backward(
         &self,
         scored: &ScoredTargets,
@@ -185,7 +187,7 @@ impl CudaModel {
     }
 }
 
-/// Multiplies the gradients of logits by the output projection, which gives those of hidden rows.
+/// Multiplies the logit gradients by the LM head, which gives the gradients of the hidden states.
 fn multiply_gradients(
     pass: &mut CudaPass<'_>,
     output: &CudaLinear,

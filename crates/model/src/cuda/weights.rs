@@ -1,7 +1,8 @@
 //! Frozen weights and adapters on a GPU, in bf16.
 //!
-//! Linear layers with the same input are computed as one product. Its weights are `[W, s B]` and its rows `[x, x Aᵀ]`,
-//! so the result is `W x + s B A x`, summed in f32 and rounded once.
+//! Linear layers with the same input (Q, K and V; gate and up) are fused into one matmul, together
+//! with their LoRA. The weights are `[W, s B]` and the input is `[x, x Aᵀ]`, so the output is `W x
+//! + s B A x`, accumulated in f32 and rounded once.
 
 use half::bf16;
 
@@ -30,32 +31,33 @@ use tina_model_files::{
     tensors::with_slices,
 };
 
-/// The products of a layer, each with the modules that it computes. The four constants below are their indices.
+/// The modules that are fused into each of a layer's four matmuls. The constants below index this
+/// array.
 pub(super) const FUSED_MODULES: [&[LoraModule]; 4] = [&[Q, K, V], &[O], &[Gate, Up], &[Down]];
 pub(crate) const QKV: usize = 0;
 pub(super) const OUT: usize = 1;
 pub(super) const GATE_UP: usize = 2;
 pub(super) const DOWN: usize = 3;
-/// The number of columns in `x Aᵀ` is a multiple of this, which is a whole sector of memory.
+/// The number of LoRA columns is padded to a multiple of this, which is one 32-byte memory sector.
 const LORA_ALIGNMENT: usize = 16;
-/// The first column of each module is a multiple of this, which is 16 bytes.
+/// Each module's LoRA columns start at a multiple of this, which is 16 bytes.
 const PAIR_ALIGNMENT: usize = 8;
 
 /// The frozen weights of one layer.
 #[derive(Debug)]
 pub(crate) struct CudaLayer {
     pub(super) index: usize,
-    /// The weights of norms are f32. Some families store them minus 1, and the sum would lose half of its digits in
-    /// bf16.
+    /// Norm weights are f32. Some families store the weight minus 1, and adding the 1 in bf16 would
+    /// lose half of the digits.
     pub(super) input_norm: Buffer<f32>,
     pub(super) post_norm: Buffer<f32>,
     pub(crate) q_norm: Option<Buffer<f32>>,
     pub(crate) k_norm: Option<Buffer<f32>>,
     /// The biases of q, k and v.
     pub(crate) bias: Option<Buffer<bf16>>,
-    /// The products in the order of [`PRODUCTS`].
+    /// The fused linear layers, in the order of [`FUSED_MODULES`].
     pub(crate) linears: [CudaLinear; 4],
-    /// The norms on the results of attention and MLP, if the model has them.
+    /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
     pub(super) result_norms: [Option<Buffer<f32>>; 2],
     pub(super) mixer: CudaMixer,
 }
@@ -68,7 +70,7 @@ pub(crate) struct HostLinear {
     pub(crate) bias: Option<Vec<bf16>>,
 }
 
-/// The weights of a linear layer. All layers with the same input have the same type.
+/// The weights of a linear layer. Layers that are fused must use the same variant.
 pub(crate) enum HostWeight {
     Bf16(Vec<bf16>),
     Blocks(Blocks),
@@ -135,7 +137,7 @@ pub(super) enum CudaWeights {
 }
 
 impl CudaLinear {
-    /// Combines layers with the same input, one below the other.
+    /// Uploads layers that have the same input, concatenated along the output dimension.
     pub(crate) fn new(gpu: &Gpu, parts: &[&HostLinear]) -> Result<Self> {
         let inner = parts.first().map_or(1, |part| part.inner);
         let (mut values, mut blocks) = (Vec::new(), Vec::new());
@@ -167,7 +169,7 @@ impl CudaLinear {
         })
     }
 
-    /// Puts `b` `[outer, low]` behind the weights.
+    /// Copies the LoRA matrix `b`, `[outer, lora_cols]`, into the columns after the frozen weights.
     fn adapt(&mut self, gpu: &Gpu, b: u64, lora_cols: usize) -> Result<()> {
         let (outer, inner) = (self.outer, self.inner);
         let (values, room) = match &mut self.weights {
@@ -195,12 +197,12 @@ impl CudaLinear {
 #[derive(Debug)]
 pub(crate) struct CudaAdapter {
     weights: Buffer<bf16>,
-    /// The places in `weights`, by layer and product.
+    /// The offsets into `weights`, by layer and matmul.
     places: Vec<[FusedLoraLayout; 4]>,
 }
 
-/// The places of a product's A `[low, inner]` and s B `[outer, low]`. The A of its modules are one below the other, so
-/// their B are side by side, each in the rows of its module.
+/// The offsets of a matmul's stacked A `[lora_cols, inner]` and s B `[outer, lora_cols]`. The
+/// modules' A matrices are concatenated by rows, so their B matrices form a block-diagonal matrix.
 #[derive(Debug, Default)]
 struct FusedLoraLayout {
     a: usize,
@@ -209,21 +211,22 @@ struct FusedLoraLayout {
     pairs: Vec<PairLayout>,
 }
 
-/// The place of a module's pair in its product.
+/// The position of one module's LoRA pair within its fused matmul.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PairLayout {
     pub(super) module: LoraModule,
     pub(super) rank: usize,
-    /// The first column of the module in x Aᵀ, which is a multiple of [`PAIR`].
+    /// The module's first column in x Aᵀ, which is a multiple of [`PAIR_ALIGNMENT`].
     pub(super) column: usize,
-    /// The module's first row in the product, and its number of rows.
+    /// The module's first row in the fused weight matrix. `outer` is its number of rows.
     pub(super) first: usize,
     pub(super) outer: usize,
-    /// The index of the first parameter in the adapter. A comes first, then Bᵀ.
+    /// The pair's offset in the flat gradient, where A comes first and then Bᵀ.
     pub(super) parameter: usize,
 }
 
-/// The number of columns in the result of a product. Modules come first, then the columns without an adapter.
+/// The output width of a fused matmul. The LoRA modules come first, and then DeltaNet's gate
+/// projections, which have no adapter.
 pub(super) fn matmul_columns(model: &ModelConfig, layer: usize, modules: &[LoraModule]) -> usize {
     let net = model.recurrent_of(layer).and_then(|net| net.heads);
     let gates = net.filter(|_| modules.contains(&Q));
@@ -232,7 +235,7 @@ pub(super) fn matmul_columns(model: &ModelConfig, layer: usize, modules: &[LoraM
     columns.sum::<usize>() + gates
 }
 
-/// The number of columns in the largest first product of a layer, and in the widest input of a second one.
+/// Returns the largest QKV output width and the largest `o_proj` input width over all layers.
 pub(super) fn mixer_columns(model: &ModelConfig) -> [usize; 2] {
     let first = (0..model.layers).map(|l| matmul_columns(model, l, FUSED_MODULES[QKV]));
     let second = (0..model.layers).map(|l| model.widths(l, O).0);
@@ -252,7 +255,7 @@ impl CudaModel {
     }
 }
 
-/// The number of columns of x Aᵀ in each product, for an adapter of this shape.
+/// The padded number of LoRA columns (x Aᵀ) in each of a layer's four matmuls.
 pub(super) fn lora_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
     FUSED_MODULES.map(|modules| {
         let has = |lora: &&LoraConfig| {
@@ -291,7 +294,7 @@ impl CudaAdapter {
         })
     }
 
-    /// Copies all B of the adapter into the weights of `layers`.
+    /// Copies the adapter's B matrices into the fused weights of `layers`.
     pub(super) fn load_adapter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
         for (layer, places) in layers.iter_mut().zip(&self.places) {
             for (linear, place) in layer.linears.iter_mut().zip(places) {
@@ -303,7 +306,7 @@ impl CudaAdapter {
         Ok(())
     }
 
-    /// The address of a product's A, and its number of rows.
+    /// Returns the address and row count of a matmul's stacked A matrices.
     pub(super) fn lora_a(&self, layer: usize, matmul: usize) -> (u64, usize) {
         let place = &self.places[layer][matmul];
         (self.weights.at(place.a), place.lora_cols)
@@ -313,7 +316,7 @@ impl CudaAdapter {
         &self.places[layer][matmul].pairs
     }
 
-    /// The largest number of columns of `x Aᵀ`.
+    /// The largest number of LoRA columns in any matmul.
     pub(super) fn widest(&self) -> usize {
         let all = self.places.iter().flatten();
         all.map(|place| place.lora_cols).max().unwrap_or(0)

@@ -1,4 +1,4 @@
-//! The inputs and buffers of a pass.
+//! The inputs and scratch buffers of sampling passes on a GPU.
 
 use half::bf16;
 
@@ -16,62 +16,68 @@ use crate::{
 };
 use tina_model_files::{ModelError, Result};
 
-/// The number of queries of one key head in a block of `prefill.cu`.
+/// The number of query vectors for one KV head that a thread block of `prefill.cu` handles.
 const QUERIES: usize = 128;
 
-/// The buffers of passes. They are allocated once, and the next pass uses them again.
+/// The buffers of sampling passes. They are allocated once and reused by later passes.
 #[derive(Debug, Default)]
 pub(super) struct Workspace {
-    /// The inputs of a pass: places, tiles, draws, tokens, rows whose logits are wanted, and tables.
+    /// The inputs of a pass: positions, attention tiles, sampling parameters, token IDs, the rows
+    /// that need logits, and page tables.
     inputs: Option<Buffer<i32>>,
-    /// Cosine and sine by position, `[tables, positions, rotary_dim / 2, 2]`. First come those of keys for each
-    /// rotation, then those of queries if they differ.
+    /// The RoPE cosines and sines by position, `[tables, positions, rotary_dim / 2, 2]`. The key
+    /// tables of all RoPE configurations come first, followed by the query tables if these differ.
     rope: Option<Buffer<f32>>,
     rope_at: RopeTables,
     /// The residual stream, `[rows, hidden]`.
     h: Option<Buffer<f32>>,
-    /// The rows of a product, `[rows, inner + low]`.
+    /// The input of a matmul, `[rows, inner + lora_cols]`.
     x: Option<Buffer<bf16>>,
     qkv: Option<Buffer<f32>>,
     q: Option<Buffer<bf16>>,
-    /// The partial results of attention when decoding, `[decoding rows, queries, splits, width]`, and their weights,
-    /// `[decoding rows, queries, splits, 2]`.
+    /// The partial outputs of split-KV decode attention (as in Flash-Decoding), `[decoding rows,
+    /// queries, splits, width]`. `weights` has their softmax statistics, `[decoding rows, queries,
+    /// splits, 2]`.
     mixed: Option<Buffer<f32>>,
     weights: Option<Buffer<f32>>,
     /// `[rows, 2 * intermediate]`
     gate_up: Option<Buffer<bf16>>,
-    /// The result of attention or MLP before a norm, `[rows, hidden]`.
+    /// The output of attention or the MLP before its output norm, `[rows, hidden]`.
     result: Option<Buffer<f32>>,
     /// The buffers of recurrent layers.
     convolved: Option<Buffer<f32>>,
     head_results: Option<Buffer<f32>>,
-    /// The partial sums of x Aᵀ, `[slices, rows, low]`, and how many of each tile are complete.
+    /// The partial sums of x Aᵀ, `[slices, rows, lora_cols]`. `arrived` counts the finished slices
+    /// of each tile.
     sums: Option<Buffer<f32>>,
     arrived: Option<Buffer<u32>>,
-    /// The logits of the wanted rows, `[rows, vocab]`, and the results of drawing, `[rows, 2]`.
+    /// The logits of the wanted rows, `[rows, vocab]`. `sampled` has their tokens and log-probs,
+    /// `[rows, 2]`.
     logits: Option<Buffer<f32>>,
     sampled: Option<Buffer<i32>>,
 }
 
-/// Everything that launches of a pass depend on, except for weights and pages. Equal steps have the same launches.
+/// All launch parameters of a pass, except for the weights and the KV cache. Equal steps launch the
+/// same kernels, so they can share a CUDA graph.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Step {
     pub(crate) rows: usize,
-    /// The number of rows at the end whose sequences have one token each, and rows without a token behind them.
+    /// The number of decode rows, which come last in the pass. It includes the padding rows after
+    /// them.
     pub(crate) decoding: usize,
-    /// The number of attention tiles over the other rows.
+    /// The number of attention tiles for the prefill rows.
     pub(crate) tiles: usize,
-    /// The number of splits of the longest sequence with one token.
+    /// The number of KV splits of the longest decoding sequence.
     pub(crate) splits: usize,
-    /// The number of pages in each table.
+    /// The length of each sequence's page table.
     pub(crate) table: usize,
     /// The number of rows whose logits are wanted.
     pub(super) wanted: usize,
-    /// The number of pages that begin as copies of others.
+    /// The number of KV pages that must be copied from a shared prompt.
     pub(crate) forks: usize,
     /// The number of sequences, if the model has recurrent layers.
     pub(crate) runs: usize,
-    /// The address and size of the prompts' states in a learning pass.
+    /// The address and size of the prompts' recurrent states in a training pass.
     pub(crate) prompt_states: (u64, usize),
     pub(crate) at: Addresses,
 }
@@ -90,7 +96,8 @@ pub(crate) struct Addresses {
     pub(super) post_attn_residual: u64,
     pub(super) next: u64,
     pub(super) x: u64,
-    /// The result of attention, after and before its gates. Both may have the same address.
+    /// The attention output after the output gate. `ungated` is the output before it, and may be
+    /// the same buffer.
     pub(super) attn_output: u64,
     pub(crate) ungated: u64,
     pub(crate) qkv: u64,
@@ -98,27 +105,28 @@ pub(crate) struct Addresses {
     pub(crate) mixed: u64,
     pub(crate) weights: u64,
     pub(super) gate_up: u64,
-    /// The results of attention and MLP before their norms.
+    /// The outputs of attention and the MLP before their output norms.
     pub(super) results: [u64; 2],
     pub(super) sums: u64,
     pub(super) arrived: u64,
     pub(super) logits: u64,
     pub(super) sampled: u64,
-    /// For a backward pass, and else 0. See `rotate.cu`, `prefill.cu` and `fork.cu`.
+    /// These are used only in training, and are 0 otherwise. See `rotate.cu`, `prefill.cu` and
+    /// `fork.cu`.
     pub(crate) kv: u64,
     pub(crate) totals: u64,
     pub(crate) forks: u64,
-    /// The sequences for recurrent layers, as in `recurrent.cuh`, and the buffers of these layers.
+    /// The sequences for the recurrent kernels, encoded as in `recurrent.cuh`.
     pub(crate) runs: u64,
     pub(crate) recurrent: RecurrentRows,
 }
 
-/// The addresses of cosines and sines.
+/// The GPU addresses of the RoPE cosine and sine tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct RopeTables {
-    /// The tables of keys and of queries for the first rotation.
+    /// The key table and the query table of the first RoPE configuration.
     first: [u64; 2],
-    /// The distance from one rotation's table to the next in bytes.
+    /// The byte offset from one RoPE configuration's table to the next.
     pitch: u64,
     positions: usize,
     /// The number of rotated pairs in a head.
@@ -135,7 +143,7 @@ impl RopeTables {
     }
 }
 
-/// Rounds a number of rows up, so that there are few kinds of passes. Additional rows have no token.
+/// Pads a batch size, so that few distinct CUDA graphs are needed. Padding rows have no token.
 pub(super) fn padded(rows: usize) -> usize {
     if rows <= 8 {
         rows.next_power_of_two()
@@ -144,14 +152,15 @@ pub(super) fn padded(rows: usize) -> usize {
     }
 }
 
-/// The number of a sequence's tokens in a block of `prefill.cu`, each with its queries of one key head.
+/// The number of tokens that a thread block of `prefill.cu` handles. With grouped-query attention
+/// (GQA) each token has several queries for one KV head.
 fn tokens_of_tile(heads: Heads) -> usize {
     QUERIES / (heads.queries / heads.keys)
 }
 
-/// The tiles of `prefill.cu`, each with its first row and number of tokens. `runs` has the first row of each sequence's
-/// tokens, their number, and how many tokens the sequence has before them. Tiles with the most keys come first, because
-/// a long one that begins last would leave the rest of the GPU idle.
+/// Builds the tiles of `prefill.cu`, each as its first row and number of tokens. `runs` gives each
+/// sequence's first row, its number of new tokens, and its number of earlier tokens. Tiles with the
+/// most keys come first, because a long tile that starts last would leave the rest of the GPU idle.
 pub(super) fn prefill_tiles(runs: impl Iterator<Item = [usize; 3]>, heads: Heads) -> Vec<i32> {
     let limit = tokens_of_tile(heads);
     let mut tiles: Vec<[usize; 3]> = Vec::new();
@@ -169,7 +178,8 @@ pub(super) fn prefill_tiles(runs: impl Iterator<Item = [usize; 3]>, heads: Heads
     words.collect()
 }
 
-/// The place (position, sequence) of each row, and the pages of each sequence, `table` of them.
+/// Returns the position and sequence index of each row, and each sequence's page table, padded to
+/// `table` entries.
 fn lay_out(spans: &[Span<'_>], table: usize, layers: usize) -> [Vec<i32>; 2] {
     let (mut places, mut tables) = (Vec::new(), vec![0; spans.len() * table]);
     for (sequence, span) in spans.iter().enumerate() {
@@ -186,11 +196,11 @@ fn lay_out(spans: &[Span<'_>], table: usize, layers: usize) -> [Vec<i32>; 2] {
 /// The size of a `Run` in `recurrent.cuh`, in words.
 const RUN_WORDS: usize = 6;
 
-/// The sequences of a pass as recurrent layers need them. The list is empty for other models.
+/// Encodes the sequences of a pass for the recurrent kernels. `states` is empty for other models.
 fn sequences(spans: &[Span<'_>], states: &[u64]) -> Vec<i32> {
     let run = |(span, state): (&Span<'_>, &u64)| run_words([span.start, span.len, 0, 0], *state);
     let mut words: Vec<i32> = spans.iter().zip(states).flat_map(run).collect();
-    // Additional runs without rows keep the number of different passes low.
+    // Padding with empty sequences keeps the number of distinct CUDA graphs low.
     words.resize(padded(states.len()) * RUN_WORDS, 0);
     words
 }
@@ -201,12 +211,13 @@ fn longest(spans: &[Span<'_>]) -> usize {
     lengths.max().unwrap_or(0)
 }
 
-/// The number of pages in each table. It is a power of two, so that many decoding steps in a row are equal.
+/// The length of each page table. It is a power of two, so that consecutive decode steps can share
+/// a CUDA graph.
 fn table_pages(spans: &[Span<'_>]) -> usize {
     longest(spans).div_ceil(PAGE).next_power_of_two()
 }
 
-/// The number of splits of the longest sequence that decodes, or 0 if none does.
+/// The number of KV splits of the longest decoding sequence, or 0 if no sequence decodes.
 fn split_count(decoding: &[Span<'_>]) -> usize {
     if decoding.is_empty() {
         return 0;
@@ -251,7 +262,8 @@ impl Workspace {
         which.resize(count, 0);
         let at = self.addresses(model, rows, count, decoding * splits, lora_cols)?;
         let sampling_params = token_sampling::words(pass_rows, count, at.logits, config.vocab_size);
-        // Draws contain addresses, so the number of words before them must be even.
+        // Sampling parameters contain 64-bit addresses, so an even number of words must precede
+        // them.
         let runs = sequences(spans, pass_rows.states);
         let run_count = runs.len() / RUN_WORDS;
         let starts = [tiles, runs, sampling_params, ids, which, tables].map(&mut add);
@@ -285,7 +297,7 @@ impl Workspace {
         })
     }
 
-    /// The results of the last pass.
+    /// Returns the logits and sampled tokens of the last pass.
     pub(super) fn output(&self, vocab: usize) -> Result<PassOutput<'_>> {
         let none = || ModelError::OutOfRange("no pass was made".into());
         Ok(PassOutput {
@@ -295,7 +307,8 @@ impl Workspace {
         })
     }
 
-    /// Allocates buffers, and returns their addresses. `parts` is the number of splits of all rows that decode.
+    /// Allocates buffers, and returns their addresses. `parts` is the total number of KV splits of
+    /// the decode rows.
     fn addresses(
         &mut self,
         model: &CudaModel,
@@ -340,7 +353,7 @@ impl Workspace {
         })
     }
 
-    /// Computes cosines and sines of all positions up to `longest`, if they don't exist yet.
+    /// Returns the RoPE tables, after extending them if they cover fewer than `longest` positions.
     pub(super) fn rope_tables(&mut self, model: &CudaModel, longest: usize) -> Result<RopeTables> {
         if self.rope_at.positions >= longest {
             return Ok(self.rope_at);
@@ -356,7 +369,7 @@ impl Workspace {
         let values: Vec<f32> = values.collect();
         let pitch = values.len() / tables.len();
         let buffer = Buffer::of(&model.gpu, &values)?;
-        // Queries have a table for each rotation behind those of keys, or else use those of keys.
+        // Query tables follow the key tables. If there are none, queries use the key tables.
         let behind = tables.len() - rope.len();
         self.rope_at = RopeTables {
             first: [buffer.at(0), buffer.at(behind * pitch)],

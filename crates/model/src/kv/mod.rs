@@ -1,18 +1,20 @@
-//! The KV cache of a sampling engine, with the prompts of groups and one slot for each sequence.
+//! The paged KV cache of a sampling engine. It holds prefilled prompts, and one slot for each
+//! running sequence.
 //!
-//! Keys and values are stored in pages of 16 tokens ([`kernels::attention::Pages`](crate::kernels::attention::Pages),
-//! and `CudaPages` on a GPU). All completions of a group use the pages of their prompt. If a completion continues
-//! inside a prompt's last page, it copies that page (PagedAttention, arXiv 2309.06180). Prompts with the same beginning
-//! share its pages. Memory grows with the number of tokens, and free pages are used again.
+//! Keys and values are stored in pages of 16 tokens, which vLLM calls blocks
+//! ([`kernels::attention::Pages`](crate::kernels::attention::Pages), and `CudaPages` on a GPU). All
+//! completions of a group share the pages of their prompt, whose partly filled last page is copied
+//! on write (PagedAttention, arXiv 2309.06180). Prompts with a common prefix share its pages.
+//! Memory grows with the number of tokens, and free pages are reused.
 //!
-//! The pages of a finished sequence are free, but keep their content until other tokens need the memory. A prompt that
-//! begins with the same tokens, such as the next turn of a conversation, reuses them (automatic prefix caching in
-//! vLLM).
+//! The pages of a finished sequence are free, but keep their content until they are evicted. A
+//! prompt with the same prefix, such as the next turn of a conversation, reuses them (automatic
+//! prefix caching in vLLM).
 //!
-//! - `prompts`: prompts that are being computed
-//! - `pool`: the pages, and which sequences use them
+//! - `prompts`: prompts during chunked prefill
+//! - `pool`: the page allocator, with reference counts and LRU eviction
 //! - `state`: the states of recurrent layers, which have no keys and values
-//! - `prefix`: finds the pages of finished sequences by their tokens
+//! - `prefix`: the prefix cache, which finds pages by a hash of their tokens
 
 mod pool;
 mod prefix;
@@ -40,11 +42,11 @@ pub struct PromptKv {
     tokens: Arc<[u32]>,
     /// The prompt's pages in the cache that computed it.
     pages: Arc<Lease>,
-    /// The state after the computed rows, if the model has recurrent layers.
+    /// The recurrent state after the prefilled tokens, if the model has recurrent layers.
     state: Option<Arc<SequenceState>>,
-    /// The logits of the last token, `[vocab]`, after it was computed.
+    /// The logits of the last token, `[vocab]`, once prefill has finished.
     last: Option<Arc<Floats>>,
-    /// See [`OpenPrompt::for_learning`].
+    /// See [`PendingPrefill::for_training`].
     for_learning: bool,
 }
 
@@ -61,7 +63,7 @@ impl PromptKv {
         self.tokens.len()
     }
 
-    /// The logits from which the first tokens of completions are drawn.
+    /// The logits from which the first token of each completion is sampled.
     pub(crate) fn last_row(&self) -> Option<&Floats> {
         self.last.as_deref()
     }
@@ -72,7 +74,7 @@ impl PromptKv {
     }
 }
 
-/// The keys and values of running sequences, one sequence in each slot.
+/// A paged KV cache, with one slot for each running sequence.
 #[derive(Debug)]
 pub struct KvCache {
     heads: Heads,
@@ -85,18 +87,20 @@ pub struct KvCache {
 
 #[derive(Debug, Default)]
 struct Slot {
-    /// The pages in `table` that belong to this sequence alone. They are dropped before the prompt's and so overwritten
-    /// first, because they are useless without the prompt.
+    /// The pages in `table` that belong to this sequence alone. They are dropped before the
+    /// prompt's pages and so evicted first, because they are useless without the prompt.
     own: Option<Lease>,
     prompt: Option<PromptKv>,
     state: Option<Arc<SequenceState>>,
     /// The number of tokens after the prompt.
     decoded: usize,
-    /// The pages by position / [`PAGE`], beginning with the prompt's.
+    /// The page table (vLLM's block table), indexed by position / [`PAGE`]. It starts with the
+    /// prompt's pages.
     table: Vec<u32>,
     /// Whether the adapter has changed since some of the keys and values were computed.
     outdated: bool,
-    /// The key of the text so far, if learning needs the rows that follow and all are of the current adapter.
+    /// The prefix hash of the sequence so far. It is `None` unless training can reuse the
+    /// sequence's activations, which requires that the adapter hasn't changed.
     text_key: Option<u64>,
 }
 
@@ -113,14 +117,14 @@ pub(crate) struct SlotPlan {
     runs: Vec<(usize, usize, usize)>,
     /// The position of each new token.
     pub(crate) positions: Vec<u32>,
-    /// The key of the text up to each new token, if learning needs its row.
+    /// The prefix hash of each new token, if training can reuse its activations.
     pub(crate) keys: Vec<Option<u64>>,
-    /// The places of new tokens on a CPU, if every slot gets one token.
+    /// The page and offset of each new token on a CPU, if every slot gets exactly one token.
     places: Option<Places>,
 }
 
 impl KvCache {
-    /// Creates a cache in the memory of `gpu`, or else in this machine's.
+    /// Creates a cache on `gpu`, or in host memory if that is `None`.
     pub(crate) fn new(
         heads: Heads,
         layers: usize,
@@ -159,7 +163,8 @@ impl KvCache {
         self.pool.pages.bytes() + self.states.bytes()
     }
 
-    /// The size in bytes of all pages that prompts and slots use, and of one page ([`PAGE`] tokens in all layers).
+    /// Returns the bytes that prompts and slots currently use, and the bytes of one page ([`PAGE`]
+    /// tokens in all layers).
     pub fn pages_held(&self) -> (usize, usize) {
         let pages = &self.pool.pages;
         let page = pages.bytes().checked_div(pages.count());
@@ -168,19 +173,21 @@ impl KvCache {
         (held + self.states.bytes(), page)
     }
 
-    /// Allows the cache to grow to this size before it overwrites the pages of finished sequences, if there are
-    /// conversations with several turns. Otherwise it only grows for running sequences.
+    /// Lets the cache grow to `bytes` before it evicts cached prefixes, once multi-turn
+    /// conversations have been seen. Otherwise the cache grows only for running sequences.
     pub fn grow_for_conversations(&mut self, bytes: usize) {
         self.pool.conversation_bytes = bytes;
     }
 
-    /// Allocates memory for more pages on a GPU, so that the next pass doesn't fail because there is none.
+    /// Makes sure that `pages` pages are available on a GPU, so that the next pass doesn't run out
+    /// of memory.
     ///
     /// # Errors
-    /// When the GPU has no memory left. The cache then stays as it was.
+    /// Fails if the GPU is out of memory. The cache's content is then unchanged.
     pub fn reserve(&mut self, pages: usize) -> Result<()> {
         match &self.pool.pages {
-            // A part of this memory is for states, which are not in pages.
+            // Part of this memory is for recurrent states, which live outside the pages, so it is
+            // only checked.
             Pages::Gpu(own) if !self.shares_beginnings() => {
                 let missing = pages.saturating_sub(self.pool.free());
                 if missing == 0 {
@@ -192,14 +199,14 @@ impl KvCache {
         }
     }
 
-    /// Gives a GPU's memory back that no running sequence needs, for example to learning. Later prompts can't reuse what
-    /// was stored there.
+    /// Releases GPU memory that no running sequence needs, for example so that training can use it.
+    /// Cached prefixes in that memory are lost.
     pub fn shrink(&mut self) {
         self.pool.shrink();
     }
 
-    /// The number of pages that more tokens in `slot` would take. This includes copies of the page in which its prompt
-    /// ends, and of the prompt's state.
+    /// The number of new pages that `slot` needs for `tokens` more tokens. This includes the
+    /// copy-on-write of its prompt's last page and recurrent state.
     pub fn pages_for(&self, slot: usize, tokens: usize) -> usize {
         let Some(place) = self.slots.get(slot).filter(|_| tokens > 0) else {
             return 0;
@@ -225,7 +232,7 @@ impl KvCache {
         self.len(slot) == 0
     }
 
-    /// Refuses a prompt that is too long for a slot.
+    /// Rejects a prompt that is too long for a slot.
     pub(crate) fn check_prompt(&self, tokens: usize) -> Result<()> {
         if tokens > self.max_tokens {
             return Err(ModelError::OutOfRange(format!(
@@ -270,7 +277,8 @@ impl KvCache {
         self.slots.get(slot).is_some_and(|place| !place.outdated)
     }
 
-    /// Adds the last token of `from` to the slot `to`, which has the same tokens before it.
+    /// Copies the keys and values of the last token in slot `from` to slot `to`, which must hold
+    /// the same sequence without that token.
     ///
     /// # Errors
     /// When the cache is on a GPU, or a slot is empty.
@@ -298,8 +306,9 @@ impl KvCache {
         }
     }
 
-    /// Empties a slot whose sequence has ended. Later prompts can reuse its keys and values until the memory is needed.
-    /// `completion` has the tokens after the prompt. The last ones may have no keys and values.
+    /// Empties a slot whose sequence has finished, and adds its pages to the prefix cache.
+    /// `completion` has the tokens after the prompt; the last of them may have no keys and values
+    /// yet.
     pub fn finish(&mut self, slot: usize, completion: &[u32]) {
         if let Some(place) = self.slots.get(slot)
             && let Some(prompt) = &place.prompt
@@ -313,8 +322,9 @@ impl KvCache {
         self.release(slot);
     }
 
-    /// Must be called when the adapter changes. Later prompts then reuse nothing that was computed before. Slots keep
-    /// their content, and prompts must be computed again before they are attached.
+    /// Invalidates the prefix cache, and must be called when the adapter changes. Running sequences
+    /// keep their stale keys and values, but prompts must be prefilled again before they are
+    /// attached.
     pub fn change_adapter(&mut self) {
         self.pool.forget();
         for place in &mut self.slots {
@@ -323,7 +333,7 @@ impl KvCache {
         }
     }
 
-    /// Adds tokens to slots.
+    /// Allocates cache positions for the new tokens of slots.
     pub(crate) fn plan(&mut self, slots: &[(usize, &[u32])]) -> Result<SlotPlan> {
         for (i, (slot, tokens)) in slots.iter().enumerate() {
             let place = self.slots.get(*slot).ok_or_else(|| no_slot(*slot))?;
@@ -373,7 +383,7 @@ impl KvCache {
             }
             *text_key = keys.last().copied().flatten();
         }
-        // No slot is named twice in a step, and each writes only to its own pages.
+        // No slot appears twice in a step, and each writes only to its own pages.
         let single = runs.iter().all(|(_, _, n)| *n == 1);
         Ok(SlotPlan {
             runs,
@@ -391,9 +401,10 @@ impl KvCache {
         }
     }
 
-    /// Computes attention in one layer of a pass on a CPU: first the rows of prompts, each with its number of rows,
-    /// then those of slots. `layer` is the index among layers with attention, and `window` the number of tokens that a
-    /// row sees. q and out are `[rows, queries * width]`, and k and v `[rows, keys * width]`. The cache stores k and v.
+    /// Stores k and v in the cache, and computes paged attention for one layer on a CPU. Prefill
+    /// rows come first, and then those of slots. `layer` counts only layers with attention, and
+    /// `window` is the sliding window in tokens. q and out are `[rows, queries * width]`, and k and
+    /// v are `[rows, keys * width]`.
     pub(crate) fn attend_rows(
         &mut self,
         prompts: &[(&OpenPrompt, usize)],
@@ -427,7 +438,7 @@ impl KvCache {
         Ok(())
     }
 
-    /// The pages, and the rows of prompts and slots, for a pass on a GPU.
+    /// Returns the cache's GPU memory, and the spans of the prompts and slots in a pass.
     pub(crate) fn gpu_pages<'a>(
         &'a self,
         prompts: &[(&'a OpenPrompt, usize)],
@@ -441,8 +452,8 @@ impl KvCache {
 }
 
 impl Slot {
-    /// Finds the place of the next token in a page of this slot. That may be a new page, or a copy of the prompt's last
-    /// one.
+    /// Returns the page and offset for the slot's next token. This may allocate a new page, or copy
+    /// the prompt's shared last page.
     fn next_place(&mut self, pool: &mut PagePool) -> Result<(u32, usize)> {
         let (index, lane) = (self.len() / PAGE, self.len() % PAGE);
         let own = self.own.get_or_insert_with(|| pool.lease());
@@ -459,7 +470,7 @@ impl Slot {
     }
 }
 
-/// The rows of a pass: first those of each prompt, then those of slots.
+/// Describes the rows and page table of each sequence in a pass, with prompts before slots.
 fn spans<'a>(
     slots: &'a [Slot],
     prompts: &[(&'a OpenPrompt, usize)],

@@ -1,4 +1,5 @@
-//! A growing pool of pages for keys and values, which knows the users of each page.
+//! The page allocator of the KV cache. Pages are reference-counted, and cached prefixes are evicted
+//! in LRU order.
 
 use std::{
     collections::VecDeque,
@@ -55,35 +56,36 @@ impl Pages {
     }
 }
 
-/// The users of each page.
+/// The reference counts and free lists of all pages.
 #[derive(Debug, Default)]
 struct PageAllocator {
-    /// Pages without a user or useful content. The last one is taken first.
+    /// Unreferenced pages that aren't in the prefix cache. The last one is taken first.
     free: Vec<u32>,
-    /// Pages without a user that a prompt may still reuse, with the least recently used first. They are taken when
-    /// `free` is empty.
+    /// Unreferenced pages in the prefix cache, with the least recently used first. They are evicted
+    /// when `free` is empty.
     reusable: VecDeque<u32>,
     ref_counts: Vec<u32>,
     prefixes: PrefixCache,
-    /// Whether some prompt has continued after a completion.
+    /// Whether any prompt has reused tokens of a completion, which indicates multi-turn
+    /// conversations.
     has_conversations: bool,
 }
 
 impl PageAllocator {
-    /// Adds new pages without a user.
+    /// Adds newly allocated pages to the free list.
     fn add(&mut self, new: Range<u32>) {
         self.ref_counts.resize(new.end as usize, 0);
         self.free.extend(new.rev());
     }
 
-    /// Takes a page without a user, which will be overwritten.
+    /// Takes an unreferenced page, and evicts it from the prefix cache if necessary.
     fn take(&mut self) -> Option<u32> {
         let page = self.free.pop().or_else(|| self.reusable.pop_front())?;
         self.prefixes.remove(page);
         Some(page)
     }
 
-    /// Forgets all pages from `count` on, which have no user.
+    /// Removes all pages from `count` on, which must be unreferenced.
     fn truncate(&mut self, count: usize) {
         let gone = count as u32..self.ref_counts.len() as u32;
         gone.clone().for_each(|page| self.prefixes.remove(page));
@@ -92,13 +94,13 @@ impl PageAllocator {
         self.reusable.retain(|page| !gone.contains(page));
     }
 
-    /// The number of pages without a user.
+    /// The number of unreferenced pages.
     fn available(&self) -> usize {
         self.free.len() + self.reusable.len()
     }
 }
 
-/// The pages of all layers, with and without users.
+/// The memory of the KV cache, together with its allocator.
 #[derive(Debug)]
 pub(super) struct PagePool {
     pub(super) pages: Pages,
@@ -107,7 +109,7 @@ pub(super) struct PagePool {
     pub(super) conversation_bytes: usize,
 }
 
-/// The right to use some pages. Dropping it frees those that have no other lease.
+/// A counted reference to some pages. Dropping it frees those that no other lease refers to.
 #[derive(Debug)]
 pub(super) struct Lease {
     pages: Vec<u32>,
@@ -115,7 +117,8 @@ pub(super) struct Lease {
 }
 
 impl PagePool {
-    /// Creates a pool. The pages for `slots` sequences of `max_tokens` tokens decide how much it grows at a time.
+    /// Creates a pool. A growth step is at most the size of `slots` sequences of `max_tokens`
+    /// tokens.
     pub(super) fn new(
         heads: Heads,
         layers: usize,
@@ -159,7 +162,7 @@ impl PagePool {
         {
             match self.pages.grow() {
                 Ok(new) => allocator.add(new),
-                // The GPU has no more memory.
+                // The GPU is out of memory, so stop growing for conversations and evict instead.
                 Err(_) => self.conversation_bytes = 0,
             }
         }
@@ -187,7 +190,7 @@ impl PagePool {
         Ok(())
     }
 
-    /// Gives the memory of a GPU back that lies behind the last page with a user.
+    /// Releases the GPU memory after the last referenced page.
     pub(super) fn shrink(&mut self) {
         let mut allocator = lock(&self.allocator);
         if let Pages::Gpu(pages) = &mut self.pages {
@@ -200,7 +203,7 @@ impl PagePool {
         }
     }
 
-    /// Adds pages to `lease` that have other users, too.
+    /// Adds references to existing pages to `lease`.
     pub(super) fn share(&self, lease: &mut Lease, pages: &[u32]) {
         let mut allocator = lock(&self.allocator);
         for page in pages {
@@ -209,18 +212,18 @@ impl PagePool {
         }
     }
 
-    /// The number of pages without a user.
+    /// The number of unreferenced pages, including those in the prefix cache.
     pub(super) fn free(&self) -> usize {
         lock(&self.allocator).available()
     }
 
-    /// Allows later prompts to reuse the full pages of a sequence until the memory is needed. Its first `prompt` tokens
-    /// weren't sampled.
+    /// Adds the full pages of a sequence to the prefix cache. The first `prompt` tokens are its
+    /// prompt.
     pub(super) fn keep(&self, tokens: &[u32], prompt: usize, pages: &[u32]) {
         lock(&self.allocator).prefixes.insert(tokens, prompt, pages);
     }
 
-    /// Finds stored pages with the longest beginning of `tokens`.
+    /// Leases the cached pages of the longest cached prefix of `tokens`.
     pub(super) fn reuse(&self, tokens: &[u32]) -> Lease {
         let mut allocator = lock(&self.allocator);
         let found = allocator.prefixes.find(tokens);
@@ -239,7 +242,7 @@ impl PagePool {
         lease
     }
 
-    /// Forgets all stored pages, so that no prompt reuses them.
+    /// Clears the prefix cache, and frees its unreferenced pages.
     pub(super) fn forget(&self) {
         let mut allocator = lock(&self.allocator);
         allocator.prefixes = PrefixCache::default();

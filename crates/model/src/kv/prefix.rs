@@ -1,4 +1,4 @@
-//! Prefix caching finds computed pages by their tokens.
+//! Prefix caching: finds KV cache pages by a hash of their tokens and all tokens before them.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ type PageKey = [u8; 32];
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CachedPage {
     pub(super) id: u32,
-    /// Whether it holds tokens of a completion.
+    /// Whether the page holds tokens of a completion.
     pub(super) sampled: bool,
 }
 
@@ -25,7 +25,8 @@ pub(super) struct PrefixCache {
 }
 
 impl PrefixCache {
-    /// Adds the full pages of a sequence, given by position. Its first `prompt` tokens weren't sampled.
+    /// Adds the full pages of a sequence, given its page table. The first `prompt` tokens are its
+    /// prompt.
     pub(super) fn insert(&mut self, tokens: &[u32], prompt: usize, pages: &[u32]) {
         for (at, (key, &id)) in page_keys(tokens).zip(pages).enumerate() {
             let sampled = (at + 1) * PAGE > prompt;
@@ -36,7 +37,7 @@ impl PrefixCache {
         }
     }
 
-    /// The pages that hold the longest beginning of `tokens`.
+    /// Returns the pages of the longest cached prefix of `tokens`.
     pub(super) fn find(&self, tokens: &[u32]) -> Vec<CachedPage> {
         let pages = page_keys(tokens).map_while(|key| self.pages.get(&key));
         pages.copied().collect()
@@ -54,7 +55,7 @@ impl PrefixCache {
     }
 }
 
-/// The keys of the pages that `tokens` fill.
+/// Computes the hash of each full page of `tokens`.
 fn page_keys(tokens: &[u32]) -> impl Iterator<Item = PageKey> {
     tokens.chunks_exact(PAGE).scan([0; 32], |key, tokens| {
         let mut hash = Context::new(&SHA256);

@@ -1,4 +1,4 @@
-//! Prompts that are computed into the cache, some rows at a time (prefill).
+//! Chunked prefill: prompts are computed into the KV cache a few tokens at a time.
 
 use std::sync::Arc;
 
@@ -6,17 +6,17 @@ use super::{Floats, KvCache, PromptKv};
 use crate::{kernels::attention::PAGE, packed_rows::text_keys};
 use tina_model_files::{ModelError, Result};
 
-/// A prompt that is being computed, some rows at a time. Dropping it frees its memory.
+/// A prompt whose prefill is in progress. Dropping it frees its KV cache pages.
 #[derive(Debug)]
 pub struct OpenPrompt {
-    /// The whole prompt. Only its computed rows have keys and values.
+    /// The whole prompt. Only the prefilled tokens have keys and values.
     pub(super) kv: PromptKv,
-    /// The number of computed rows.
+    /// The number of tokens that are already prefilled.
     done: usize,
 }
 
 impl OpenPrompt {
-    /// Says whether learning will need the rows of this prompt and of its completions
+    /// Sets whether training will reuse the activations of this prompt and its completions
     /// ([`Decoder::share_adapter`](crate::Decoder::share_adapter)).
     #[must_use]
     pub fn for_learning(mut self, for_learning: bool) -> Self {
@@ -24,7 +24,7 @@ impl OpenPrompt {
         self
     }
 
-    /// The number of rows that are not yet computed.
+    /// The number of tokens that remain to be prefilled.
     pub fn rest(&self) -> usize {
         self.kv.len() - self.done
     }
@@ -33,7 +33,8 @@ impl OpenPrompt {
         self.done
     }
 
-    /// The computed rows, for another prompt with the same beginning.
+    /// Returns the part that is already prefilled, so that a prompt with the same prefix can share
+    /// it.
     pub fn so_far(&self) -> PromptKv {
         PromptKv {
             tokens: self.kv.tokens[..self.done].into(),
@@ -42,10 +43,10 @@ impl OpenPrompt {
         }
     }
 
-    /// The whole prompt, for the completions of its group.
+    /// Returns the prefilled prompt, which the completions of its group share.
     ///
     /// # Errors
-    /// When some of its rows are not yet computed.
+    /// Fails if prefill hasn't finished.
     pub fn finish(self) -> Result<PromptKv> {
         if self.rest() > 0 {
             return Err(ModelError::OutOfRange(format!(
@@ -57,12 +58,13 @@ impl OpenPrompt {
         Ok(self.kv)
     }
 
-    /// The next tokens, and the position of the first of them.
+    /// Returns the next `rows` tokens to prefill, and the position of the first.
     pub(crate) fn next(&self, rows: usize) -> (&[u32], usize) {
         (&self.kv.tokens[self.done..self.done + rows], self.done)
     }
 
-    /// The keys of the texts that end in the next rows, if learning needs them.
+    /// Returns the prefix hashes of the next `rows` tokens, if training will reuse their
+    /// activations.
     pub(crate) fn next_keys(&self, rows: usize) -> Vec<Option<u64>> {
         if !self.kv.for_learning {
             return vec![None; rows];
@@ -71,7 +73,7 @@ impl OpenPrompt {
         keys.skip(self.done).map(Some).collect()
     }
 
-    /// Marks the next rows as computed. Their keys and values must be in the cache.
+    /// Marks the next `rows` tokens as prefilled. Their keys and values must be in the cache.
     pub(crate) fn advance(&mut self, rows: usize) {
         self.done += rows;
     }
@@ -81,13 +83,13 @@ impl OpenPrompt {
         self.kv.last = Some(Arc::new(row));
     }
 
-    /// The pages by position, and the next position.
+    /// Returns the page table and the next position to prefill.
     pub(super) fn place(&self) -> (&[u32], usize) {
         (self.kv.pages.pages(), self.done)
     }
 }
 
-/// The number of tokens that `prompt` can reuse from another prompt with the same beginning. The last token is never
+/// The length of the common prefix that `prompt` can reuse from `other`. The last token is never
 /// reused, because its logits are needed.
 pub fn shared_beginning(prompt: &[u32], other: &[u32]) -> usize {
     let alike = prompt.iter().zip(other).take_while(|(a, b)| a == b).count();
@@ -95,8 +97,8 @@ pub fn shared_beginning(prompt: &[u32], other: &[u32]) -> usize {
 }
 
 impl KvCache {
-    /// Copies the common beginning of `prompt` and `from`, if `prompt` has computed less. Full pages are shared, and
-    /// the page in which the beginning ends is copied.
+    /// Lets `prompt` reuse its common prefix with `from`, if that is longer than what it has
+    /// prefilled. Full pages are shared, and the page in which the prefix ends is copied.
     pub fn reuse(&mut self, prompt: &mut OpenPrompt, from: &PromptKv) {
         let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
         let rows = shared_beginning(&prompt.kv.tokens, &from.tokens);
@@ -114,7 +116,7 @@ impl KvCache {
         prompt.done = rows;
     }
 
-    /// Allocates memory for a prompt. If a finished sequence had the same beginning, that part is already computed.
+    /// Allocates pages for a prompt. Tokens that hit the prefix cache count as already prefilled.
     pub(crate) fn open_prompt(&mut self, tokens: &[u32]) -> Result<OpenPrompt> {
         self.check_prompt(tokens.len())?;
         // The last token is always computed, because its logits are needed.

@@ -1,8 +1,7 @@
 //! The states of sequences in recurrent layers, whose size doesn't depend on the sequence's length.
 //!
-//! All completions of a group use the state of their prompt, and copy it when they continue. A state can't be cut at an
-//! earlier token. So prompts with the same beginning don't share it, and the next turn of a conversation can't reuse
-//! anything.
+//! All completions of a group share the state of their prompt, and copy it on write. A state can't
+//! be rolled back to an earlier token, so models with recurrent layers have no prefix caching.
 
 use std::{ops::Range, sync::Arc};
 
@@ -14,7 +13,7 @@ use tina_model_files::{ModelError, Result};
 #[derive(Debug)]
 pub(crate) struct SequenceState {
     values: Floats,
-    /// Each state has a clone of this, which counts them.
+    /// Each state holds a clone, so the reference count gives the number of live states.
     count: Arc<()>,
 }
 
@@ -31,13 +30,13 @@ impl SequenceState {
     }
 }
 
-/// Creates states, and knows how many there are.
+/// Allocates recurrent states, and counts the live ones.
 #[derive(Debug, Default)]
 pub(super) struct States {
     /// The number of floats for a sequence, or 0 if the model has no recurrent layers.
     floats: usize,
     count: Arc<()>,
-    /// The GPU that has the states, or `None` if they are in this machine's memory.
+    /// The GPU that holds the states, or `None` if they are in host memory.
     gpu: Option<Arc<Gpu>>,
 }
 
@@ -79,7 +78,7 @@ impl PassStates {
         self.0.iter().map(|(rows, _)| rows.clone())
     }
 
-    /// The same part of each state, if they are in this machine's memory.
+    /// Returns the range `part` of each state that is in host memory.
     pub(crate) fn parts(&mut self, part: &Range<usize>) -> impl Iterator<Item = &mut [f32]> {
         let states = self.0.iter_mut().map(|(_, state)| &mut state.values);
         states.filter_map(|values| match values {
@@ -99,7 +98,7 @@ impl PassStates {
     }
 }
 
-/// Copies a state if others use it, too.
+/// Copies a state if it is shared (copy-on-write).
 fn make_unique(state: &mut Option<Arc<SequenceState>>) -> Result<()> {
     if let Some(shared) = state.as_ref().filter(|state| Arc::strong_count(state) > 1) {
         let copy = shared.copy()?;
@@ -115,7 +114,7 @@ impl KvCache {
         self
     }
 
-    /// Whether prompts with the same beginning can share it.
+    /// Whether prompts can share a prefix, which recurrent layers prevent.
     pub fn shares_beginnings(&self) -> bool {
         self.states.floats == 0
     }
@@ -125,8 +124,8 @@ impl KvCache {
         self.states.bytes_each().div_ceil(self.page_bytes)
     }
 
-    /// Takes the states of a pass's sequences. If the pass fails, they are lost, because some layers may have changed
-    /// them. Such sequences must be computed again.
+    /// Takes the recurrent states of a pass's sequences. If the pass fails, the states are lost,
+    /// because some layers may have updated them. Such sequences must be recomputed.
     pub(crate) fn take_states(
         &mut self,
         prompts: &mut [(&mut OpenPrompt, usize)],
@@ -135,7 +134,7 @@ impl KvCache {
         if self.states.floats == 0 {
             return Ok(PassStates::default());
         }
-        // All copies are made first, because a GPU may have no memory for them.
+        // All copies are made before any state is taken, because a copy can run out of GPU memory.
         for (prompt, _) in prompts.iter_mut() {
             if prompt.computed() == 0 {
                 prompt.kv.state = Some(Arc::new(self.states.new_state()?));

@@ -12,7 +12,7 @@ fn cache(slots: usize, max_tokens: usize) -> KvCache {
     KvCache::new(HEADS, LAYERS, slots, max_tokens, None).unwrap()
 }
 
-/// q, k and v of a token at a position of a sequence.
+/// Returns deterministic q, k and v for one position of a sequence.
 fn token(layer: usize, sequence: usize, position: usize) -> [Vec<f32>; 3] {
     [0, 1, 2].map(|m| {
         let row = if m == 0 {
@@ -68,7 +68,8 @@ fn compute(cache: &mut KvCache, mut open: OpenPrompt, tokens: usize) -> PromptKv
     open.finish().unwrap()
 }
 
-/// One step: slot, and the sequence whose token it takes. Returns the rows of layer 1.
+/// Runs one decode step for pairs of a slot and a sequence ID. Returns the attention output of
+/// layer 1.
 fn step(cache: &mut KvCache, slots: &[(usize, usize)]) -> Vec<Vec<f32>> {
     let ids: Vec<(usize, &[u32])> = slots.iter().map(|s| (s.0, &[0][..])).collect();
     let plan = cache.plan(&ids).unwrap();
@@ -84,7 +85,7 @@ fn step(cache: &mut KvCache, slots: &[(usize, usize)]) -> Vec<Vec<f32>> {
     out.chunks(HEADS.query_row()).map(<[f32]>::to_vec).collect()
 }
 
-/// The last row of layer 1 of a sequence as a pass computes it.
+/// Computes the expected attention output of a sequence's last token in layer 1, without a cache.
 fn alone(sequence: usize, prompt: usize, len: usize) -> Vec<f32> {
     let m = rows(
         1,
@@ -118,7 +119,7 @@ fn siblings_share_a_prompt_and_never_see_each_other() {
         }
         for i in 0..20 {
             let slots = [(2, 12), (0, 10), (1, 11)];
-            // One of them stays behind and goes on later.
+            // One slot skips some steps, so the sequences have different lengths.
             let slots = if i % 3 == 1 { &slots[..2] } else { &slots[..] };
             for (row, (slot, sequence)) in step(&mut cache, slots).iter().zip(slots) {
                 let want = alone(*sequence, tokens, cache.len(*slot));
@@ -141,7 +142,7 @@ fn prompts_that_begin_alike_share_that_beginning() {
         let own = second.div_ceil(PAGE) - shared / PAGE;
         assert_eq!(free(&cache), all - first.div_ceil(PAGE) - own);
         let other = compute(&mut cache, open, second);
-        // Each goes on as if it were alone, and outlives the other.
+        // Each sequence decodes as if it shared nothing, even after the other is released.
         cache.attach(0, &one).unwrap();
         cache.attach(1, &other).unwrap();
         drop((one, other));
@@ -188,7 +189,7 @@ fn pages_come_back_and_serve_again() {
         cache.release(1);
     }
     assert_eq!(cache.bytes(), bytes);
-    // A key is 8 floats; a value is filled up to 16.
+    // A key takes 8 floats, and a value is padded to 16.
     assert_eq!(bytes, all * LAYERS * HEADS.keys * PAGE * (8 + 16) * 4);
 }
 
@@ -207,7 +208,7 @@ fn a_prompt_reuses_the_full_pages_of_a_finished_sequence() {
     let kv = prompt(&mut cache, 20);
     cache.attach(0, &kv).unwrap();
     drop(kv);
-    // The completion is the beginning of sequence 0 as well, and its last token's keys are not computed.
+    // The completion continues sequence 0, and its last token has no keys and values yet.
     (0..30).for_each(|_| drop(step(&mut cache, &[(0, 0)])));
     cache.finish(0, &[0; 31]);
     let all = cache.pool.pages.count();
@@ -247,7 +248,7 @@ fn pages_that_may_be_reused_are_overwritten_last_and_from_the_end() {
 
 #[test]
 fn the_cache_grows_to_keep_conversations_but_not_single_turns() {
-    // It grows by four pages at a time.
+    // The cache grows by four pages at a time.
     let mut cache = cache(1, 64);
     let turn = |cache: &mut KvCache| {
         let open = cache.open_prompt(&[0; 17]).unwrap();

@@ -1,5 +1,6 @@
-//! The mixer is the part of a layer in which tokens see each other. Each kind has a folder with its forward and backward pass on
-//! both devices. A new kind also needs a variant of the enums here, and the compiler then names the places that call it.
+//! Token mixers: attention, and the recurrent layers that replace it in hybrid models. Each kind
+//! has a folder with its forward and backward passes for both backends. To add a kind, add a
+//! variant to the enums here, and the compiler lists the matches to extend.
 
 pub(crate) mod attention;
 pub(crate) mod recurrent;

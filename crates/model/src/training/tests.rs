@@ -12,7 +12,7 @@ fn config(model_type: &str) -> ModelConfig {
         "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2,
         "head_dim": 4, "max_position_embeddings": 64, "rms_norm_eps": 1e-6,
         "hidden_act": "silu", "tie_word_embeddings": model_type == "llama",
-        // Parts of single families, which others ignore.
+        // These keys belong to specific model families, and the others ignore them.
         "no_rope_layer_interval": 2, "embedding_multiplier": 3.0, "attention_multiplier": 0.8,
         "residual_multiplier": 0.3, "logits_scaling": 0.5,
         "shared_intermediate_size": 24, "position_embedding_type": "rope",
@@ -64,7 +64,7 @@ fn rows() -> (PackedRows, Vec<Target>, Vec<f32>) {
     (rows, targets, d)
 }
 
-/// Σ d_i · log_prob_i in double precision.
+/// Computes the loss Σ d_i · log_prob_i in double precision.
 fn loss(policy: &Reference<'_>, adapter: &Adapter) -> f64 {
     let (rows, targets, d) = rows();
     let logits = policy.logits(&rows, adapter).unwrap();
@@ -101,16 +101,16 @@ fn lora_gradients_equal_finite_differences_in_f64() {
         ("qwen3", None),
         ("smollm3", None),
         ("ministral3", None),
-        // Half of each head is rotated; one A behind queries, keys and values.
+        // Phi-3 applies RoPE to half of each head, and its fused QKV projection has one LoRA A.
         ("phi3", None),
         ("granite", None),
-        // One A behind the MLP's gate and up.
+        // The fused gate and up projection has one LoRA A.
         ("granitemoehybrid", None),
-        // A delta net, then attention with a gate.
+        // Qwen3.5 has a DeltaNet layer, followed by gated attention.
         ("qwen3_5_text", Some(Dropout { p: 0.3, seed: 4 })),
-        // A short convolution, then attention.
+        // LFM2 has a short convolution, followed by attention.
         ("lfm2", None),
-        // A window, then attention to all; GELU, and norms behind each part.
+        // Gemma 3 has sliding-window and full attention, GELU, and output norms.
         ("gemma3_text", None),
     ] {
         let config = config(model_type);
@@ -175,7 +175,8 @@ fn recomputed_and_kept_layers_give_the_same_gradient_bits_in_any_mixture() {
         let (rows, targets, _) = rows();
         let shape = PassShape::of(&rows, targets.len());
         let memory = decoder.pass_memory(&shape, Some(adapter.config()));
-        // With 3 of 4 kept, computing the fourth again would take more than keeping it.
+        // Saving 3 of 4 layers isn't tested: recomputing the fourth takes more memory than saving
+        // it.
         for kept in 1..3 {
             let bytes = memory.activations(kept);
             assert_eq!(memory.layers_kept(bytes), kept);
@@ -230,7 +231,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
         let Backend::Cpu(model) = &decoder.backend else {
             panic!("it isn't on a CPU");
         };
-        // The prompt 1, 2, 3 and the completion 4, 5 are known. Of the others nothing is.
+        // Only the prompt 1, 2, 3 and the completion 4, 5 have reusable activations.
         let found = model.find_rows(&rows().0, Some(&adapter)).unwrap();
         assert_eq!(found.missing, [5, 6, 7, 8, 9, 10]);
         drop(found);
@@ -273,7 +274,7 @@ fn gradients_are_the_same_whether_weights_were_packed_for_them_before_or_not() {
         if dtype == Dtype::F32 {
             assert_eq!(before, now, "{model_type}");
         }
-        // Weights in blocks are rounded once more.
+        // Quantized weights are rounded again when they are transposed, so allow a tolerance.
         for (before, now) in before.iter().flatten().zip(now.iter().flatten()) {
             assert!(
                 (before - now).abs() < 1e-3 * (1.0 + before.abs()),
@@ -283,7 +284,7 @@ fn gradients_are_the_same_whether_weights_were_packed_for_them_before_or_not() {
     }
 }
 
-/// Rows of `groups` prompts of 5 tokens with 3 completions of `len`.
+/// Packs `groups` prompts of 5 tokens, each with 3 completions of `len` tokens.
 fn groups(groups: u32, len: u32) -> (PackedRows, Vec<Target>) {
     let mut rows = PackedRows::new();
     let mut targets = Vec::new();
@@ -312,7 +313,7 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
         };
         let adapter = Adapter::random(3, &config, 2).unwrap();
         let mut largest = 0;
-        // All layers of small passes, few of large ones, and back.
+        // Alternate small passes that save all layers with large passes that save few.
         for (n, len, kept) in [
             (1, 6, 5),
             (9, 9, 1),
@@ -337,9 +338,9 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
             };
             let held = cpu_saved.layers.bytes();
             let formula = own + 5 * memory.input;
-            // Of a model with several kinds of layers the formula is an upper bound.
+            // For a hybrid model, the memory estimate is only an upper bound.
             let exact = config.recurrent.is_none();
-            // Buffers that a larger pass left may be in use.
+            // The pass may hold more than the estimate, because it reuses buffers of a larger pass.
             assert!(
                 held >= formula || !exact,
                 "{model_type}, {kept} of {n}: {held} < {formula}"
@@ -396,7 +397,7 @@ fn a_pass_that_ends_early_gives_its_memory_back() {
     assert_eq!(model.pool.bytes(), pool);
 }
 
-/// What several processes do with gradients: each pass by itself, sums over the wire.
+/// Data-parallel training computes each pass separately, and sends gradients as flat vectors.
 #[test]
 fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
     let config = config("llama");
@@ -434,7 +435,7 @@ fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
     let mut back = alone(-1.91);
     back.add(a).unwrap();
     assert!(bits(&there) == want && bits(&back) == want);
-    // Into nothing, and of nothing.
+    // Empty gradients accept an addition, and flatten to an empty vector.
     let mut empty = decoder.gradients();
     empty.add(there).unwrap();
     assert_eq!(bits(&empty), want);
@@ -451,7 +452,7 @@ fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
     assert!(decoder.gradients_of(&adapter, &values[1..]).is_err());
 }
 
-/// Random weights, rounded to bf16, whose output projection is `sharpness` times as large.
+/// Creates random weights, rounded to bf16, whose LM head is scaled by `sharpness`.
 fn rounded_weights(config: &ModelConfig, sharpness: f64) -> MapWeights {
     let mut weights = MapWeights::random(config, 9).unwrap();
     for (name, tensor) in &mut weights.0 {
@@ -473,7 +474,8 @@ fn rounded_weights(config: &ModelConfig, sharpness: f64) -> MapWeights {
 #[test]
 fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
     let config = config("qwen2");
-    // Tokens that the policy is sure of: half of their log-probs are within 0.002 of 0.
+    // With the higher sharpness the policy is confident: half of the log-probs are within 0.002 of
+    // 0.
     for sharpness in [1.0, 60.0] {
         let weights = rounded_weights(&config, sharpness);
         let load = |dtype| load(&config, &weights, dtype);
@@ -519,7 +521,8 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
                 found.iter().map(|t| t.logprob).collect(),
             )
         };
-        // The f32 path is held to finite differences in f64 above.
+        // The f32 path is the reference, because an earlier test checks it against finite
+        // differences.
         let (want, logprobs) = run(&load(Dtype::F32));
         let (got, _) = run(&load(Dtype::Bf16));
         if sharpness > 1.0 {
@@ -533,7 +536,8 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
         let cosine = dot(&got, &want) / (dot(&got, &got) * dot(&want, &want)).sqrt();
         let size = (dot(&got, &got) / dot(&want, &want)).sqrt();
         assert!(
-            // How sure a policy is that sharp moves with the rounding of its rows.
+            // The norm has a wide tolerance, because such sharp logits are sensitive to bf16
+            // rounding.
             cosine > 0.99 && (size - 1.0).abs() < 0.25,
             "sharpness {sharpness}: cosine {cosine}, {size} times as large"
         );

@@ -1,4 +1,4 @@
-//! The attention of a layer, forward and backward.
+//! Self-attention on a CPU, forward and backward: the Q, K and V projections, QK-norm and RoPE.
 
 use super::Attention;
 use crate::cpu::{
@@ -16,7 +16,7 @@ use tina_model_files::{
 };
 
 impl LayerForward<'_> {
-    /// Computes attention of the normed rows `x` into `a.mixed`.
+    /// Computes self-attention from the normalized input `x` into `a.attn_output`.
     pub(crate) fn attention(
         &self,
         attention: &Attention,
@@ -67,7 +67,8 @@ impl LayerForward<'_> {
 }
 
 impl LayerBackward<'_> {
-    /// Computes the gradient of the layer's normed input, `back.normed`, from that of attention's result, `back.mixed`.
+    /// Backpropagates `back.attn_output` through attention into `back.normed`, the gradient of the
+    /// normalized input.
     pub(crate) fn attention(&mut self, attention: &Attention, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         let mut result = &a.attn_output;
@@ -95,7 +96,7 @@ impl LayerBackward<'_> {
         self.projections(attention, w)
     }
 
-    /// Computes the gradient of the normed input from those of queries, keys and values.
+    /// Backpropagates through RoPE, QK-norm and the Q, K and V projections.
     fn projections(&mut self, attention: &Attention, w: &mut Workspace) -> Result<()> {
         let (layer, a, back) = (self.layer, self.activations, &mut w.back);
         layer.norms.input.run(&a.input, &mut w.normed);

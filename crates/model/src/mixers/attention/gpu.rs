@@ -1,4 +1,5 @@
-//! Attention on a GPU, over the pages of keys and values.
+//! Paged attention on a GPU, with a flash attention kernel for prefill and a split-KV kernel for
+//! decoding.
 
 use super::Attention;
 use crate::cuda::{
@@ -9,7 +10,7 @@ use crate::cuda::{
 };
 use tina_model_files::Result;
 
-/// `Cache` of `kernels.cuh`.
+/// Mirrors the struct `Cache` in `kernels.cuh`.
 #[repr(C)]
 struct Cache {
     pages: u64,
@@ -21,7 +22,7 @@ struct Cache {
     window: i32,
 }
 
-/// `Parts` of `kernels.cuh`.
+/// Mirrors the struct `Parts` in `kernels.cuh`.
 #[repr(C)]
 struct SplitPartials {
     mixed: u64,
@@ -30,7 +31,7 @@ struct SplitPartials {
     window: i32,
 }
 
-/// `Gate` of `kernels.cuh`.
+/// Mirrors the struct `Gate` in `kernels.cuh`.
 #[repr(C)]
 pub(crate) struct Gate {
     x: u64,
@@ -39,7 +40,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// The gates of the rows behind the first ones.
+    /// Returns the gates without those of the first `rows` rows.
     fn skip(self, rows: usize) -> Self {
         let before = rows * self.pitch as usize * size_of::<f32>();
         let x = if self.x == 0 {
@@ -51,7 +52,7 @@ impl Gate {
     }
 }
 
-/// `Prefill` of `prefill.cu`.
+/// Mirrors the struct `Prefill` in `prefill.cu`.
 #[repr(C)]
 struct Prefill {
     q: u64,
@@ -61,7 +62,7 @@ struct Prefill {
     pitch: i32,
 }
 
-/// `Heads` of `rotate.cuh`.
+/// Mirrors the struct `Heads` in `rotate.cuh`.
 #[repr(C)]
 pub(crate) struct HeadsOfRows {
     bias: u64,
@@ -76,19 +77,20 @@ pub(crate) struct HeadsOfRows {
     gated: i32,
 }
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Cache` in `kernels.cuh`.
 unsafe impl Argument for Cache {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Parts` in `kernels.cuh`.
 unsafe impl Argument for SplitPartials {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Gate` in `kernels.cuh`.
 unsafe impl Argument for Gate {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Prefill` in `prefill.cu`.
 unsafe impl Argument for Prefill {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Heads` in `rotate.cuh`.
 unsafe impl Argument for HeadsOfRows {}
 
 impl CudaPass<'_> {
-    /// Computes the next product's rows from queries, keys and values.
+    /// Applies RoPE and attention to the output of the QKV projection, and writes the input of
+    /// `o_proj`.
     pub(crate) fn attention(
         &self,
         attention: &Attention,
@@ -126,7 +128,7 @@ impl CudaPass<'_> {
         Ok(())
     }
 
-    /// Attention of the first rows. The tokens of a sequence share each key that is read.
+    /// Computes attention for the prefill rows. A tile of tokens shares each key that is loaded.
     fn prefill_attention(&self, cache: &Cache, gate: &Gate, out: Operand) -> Result<()> {
         let (at, width) = (&self.step.at, self.config.head_dim);
         let pass = Prefill {
@@ -142,7 +144,8 @@ impl CudaPass<'_> {
         self.write("low_rank", out, &[&at.places, &at.ungated, gate])
     }
 
-    /// Attention of the last rows, whose sequences have one token each. Many blocks share the keys of a sequence.
+    /// Computes attention for the decode rows. Each sequence's keys are split across many thread
+    /// blocks.
     fn decode_attention(
         &self,
         heads: &HeadsOfRows,
@@ -166,7 +169,7 @@ impl CudaPass<'_> {
         self.write("join", out, &[&parts, &cache.rows, gate])
     }
 
-    /// The gates on the result of attention.
+    /// Describes the attention output gate (Qwen3.5). Its address is null if the layer has none.
     pub(crate) fn gate(&self, layer: &CudaLayer, attention: &Attention) -> Gate {
         Gate {
             x: if attention.gated { self.step.at.qkv } else { 0 },
@@ -175,7 +178,7 @@ impl CudaPass<'_> {
         }
     }
 
-    /// The inputs for rotating the heads of a layer's rows.
+    /// Builds the kernel arguments for a layer's QKV bias, QK-norm and RoPE.
     pub(crate) fn heads_of(&self, layer: &CudaLayer, attention: &Attention) -> HeadsOfRows {
         HeadsOfRows {
             bias: address(&layer.bias),

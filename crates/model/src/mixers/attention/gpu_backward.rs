@@ -1,4 +1,5 @@
-//! The gradient of attention on a GPU.
+//! The backward pass of attention on a GPU. As in flash attention, the scores are recomputed tile
+//! by tile.
 
 use super::{Attention, gpu::Gate};
 use crate::cuda::{
@@ -9,7 +10,7 @@ use crate::cuda::{
 };
 use tina_model_files::Result;
 
-/// `Packed` of `attend_back.cu`.
+/// Mirrors the struct `Packed` in `attend_back.cu`.
 #[repr(C)]
 struct Packed {
     q: u64,
@@ -23,17 +24,19 @@ struct Packed {
     window: i32,
 }
 
-/// `Turned` of `rotate_back.cu`.
+/// The gradients of q, k and v after RoPE. It mirrors the struct `Turned` in `rotate_back.cu`.
 #[repr(C)]
 struct RotatedGradients([u64; 3]);
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Packed` in `attend_back.cu`.
 unsafe impl Argument for Packed {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, and has the layout of the three pointers of `Turned` in
+// `rotate_back.cu`.
 unsafe impl Argument for RotatedGradients {}
 
 impl Backward<'_, '_> {
-    /// Replaces the gradient of gated rows in `dx` by that of attention's result, and computes that of the gates.
+    /// Backpropagates `dx` in place through the attention output gate, and computes the gate's
+    /// gradient.
     fn gates(&self, gate: &Gate, own: &Activations, inner: usize, pitch: i32) -> Result<()> {
         let BackwardBuffers { dx, qkv, .. } = self.at;
         let arguments: [&dyn Argument; 6] =
@@ -42,7 +45,8 @@ impl Backward<'_, '_> {
         self.pass.gpu.launch("gate_back", grid, 128, &arguments)
     }
 
-    /// Computes the gradient of the product of q, k and v from that of attention's result in `dx`.
+    /// Computes the gradient of the QKV projection's output from that of the attention output in
+    /// `dx`.
     pub(crate) fn attention(
         &self,
         attention: &Attention,

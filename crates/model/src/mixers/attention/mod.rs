@@ -1,4 +1,4 @@
-//! Attention: each token reads the keys and values of the tokens before it.
+//! Causal self-attention, with grouped-query attention (GQA), RoPE and an optional sliding window.
 
 mod cpu;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
@@ -8,15 +8,16 @@ mod gpu_backward;
 
 use tina_model_files::ModelConfig;
 
-/// The attention of a layer, without its weights.
+/// The attention settings of a layer. The weights are stored with the layer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attention {
     /// The layer's index among those with attention.
     pub(crate) index: usize,
     rotation: usize,
-    /// Whether the q projection also computes gates for the result.
+    /// Whether `q_proj` also computes an output gate (Qwen3.5).
     gated: bool,
-    /// The number of tokens that a token sees, including itself. Without a window it is `usize::MAX`.
+    /// The sliding window in tokens, including the current one. It is `usize::MAX` for full
+    /// attention.
     pub(crate) window: usize,
 }
 

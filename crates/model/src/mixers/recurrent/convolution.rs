@@ -1,5 +1,5 @@
-//! Short convolutions over the last few tokens, forward and backward. They come before a delta net, or replace
-//! attention together with two gates.
+//! Short causal convolutions, forward and backward. They precede DeltaNet in Qwen3.5, and replace
+//! attention in LFM2, where they have two gates.
 
 use std::ops::Range;
 
@@ -17,17 +17,17 @@ use tina_model_files::{
     lora::LoraModule::{K, Q, V},
 };
 
-/// A convolution, and the place of its last inputs.
+/// A short causal convolution, and the location of its state.
 #[derive(Debug)]
 pub(crate) struct CpuConvolution {
     pub(crate) kernel: Convolution,
-    /// The place of the last inputs in a sequence's state.
+    /// The range of a sequence's recurrent state that holds the convolution's last inputs.
     pub(crate) inputs: Range<usize>,
 }
 
 impl LayerForward<'_> {
-    /// Computes C ∗ convolution(B ∗ x) of the normed rows into `a.mixed`. B, C and x have the places of queries, keys
-    /// and values.
+    /// Computes LFM2's C ∗ convolution(B ∗ x) into `a.attn_output`. B, C and x use the projections
+    /// and buffers of Q, K and V.
     pub(crate) fn gated_convolution(
         &self,
         convolution: &CpuConvolution,
@@ -48,7 +48,7 @@ impl LayerForward<'_> {
 }
 
 impl LayerBackward<'_> {
-    /// Computes the gradient of the layer's normed input, `back.normed`, from that of the result, `back.mixed`.
+    /// Backpropagates `back.attn_output` through the gated convolution into `back.normed`.
     pub(crate) fn gated_convolution(
         &mut self,
         convolution: &CpuConvolution,

@@ -1,7 +1,7 @@
-//! The gated delta net that replaces attention in some layers, forward and backward.
+//! Gated DeltaNet, the linear attention of Qwen3.5, forward and backward on a CPU.
 //!
-//! Queries, keys and values go through a short convolution, and each head's queries and keys through a norm. The net's
-//! result also goes through a norm, and is multiplied by a gate.
+//! Queries, keys and values go through a short convolution, and each head's queries and keys are
+//! L2-normalized. The output goes through an RMSNorm, and is multiplied by a gate.
 
 use std::ops::Range;
 
@@ -21,27 +21,27 @@ use tina_model_files::{
     lora::LoraModule::{K, Q, V},
 };
 
-/// The weights of a layer's delta net, except for those that LoRA adapts.
+/// The weights of a DeltaNet layer, except for the projections that LoRA adapts.
 #[derive(Debug)]
 pub(crate) struct CpuDeltaNet {
     pub(crate) heads: DeltaHeads,
-    /// The place of the heads' states in a sequence's state.
+    /// The range of a sequence's recurrent state that holds this layer's heads.
     pub(crate) states: Range<usize>,
     /// The convolutions of queries, keys and values.
     pub(crate) convolutions: [CpuConvolution; 3],
-    /// The projection to the gate on the result.
+    /// The projection for the output gate (`in_proj_z`).
     pub(crate) output_gate: CpuLinear,
-    /// The projections to decays and, below them, to rates.
+    /// The concatenated projections for the decay and beta (`in_proj_a` and `in_proj_b`).
     pub(crate) gates: CpuLinear,
     pub(crate) decay: Decay,
-    /// The norm on each head's result.
+    /// The RMSNorm on each head's output.
     pub(crate) norm: CpuNorm,
 }
 
 impl CpuNorm {
-    /// Creates a norm that scales a head's values so that the root of the sum of their squares is `factor`.
+    /// Creates an RMSNorm that scales each head to an L2 norm of `factor`.
     pub(crate) fn to_length(width: usize, factor: f32) -> Self {
-        // An RMS norm divides by the root of the mean of the squares.
+        // RMSNorm divides by the L2 norm over √width, so the weight cancels that √width.
         let scale = factor / (width as f32).sqrt();
         Self {
             weight: vec![scale; width],
@@ -51,7 +51,7 @@ impl CpuNorm {
 }
 
 impl LayerForward<'_> {
-    /// Computes the net for the normed rows `x`. The result is `a.mixed`.
+    /// Runs DeltaNet on the normalized input `x`, and writes the output to `a.attn_output`.
     pub(crate) fn delta_net(
         &self,
         net: &CpuDeltaNet,
@@ -104,7 +104,7 @@ impl CpuDeltaNet {
 }
 
 impl LayerBackward<'_> {
-    /// Computes the gradient of the layer's normed input, `back.normed`, from that of the net's result, `back.mixed`.
+    /// Backpropagates `back.attn_output` through DeltaNet into `back.normed`.
     pub(crate) fn delta_net(&mut self, net: &CpuDeltaNet, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         net.norm.run(&a.ungated, &mut w.inner);
@@ -143,7 +143,8 @@ impl LayerBackward<'_> {
         self.convolutions_backward(net, w)
     }
 
-    /// Adds the gradients of queries, keys and values to that of the normed input.
+    /// Backpropagates through the Q, K and V convolutions and projections, and adds the result to
+    /// `back.normed`.
     fn convolutions_backward(&mut self, net: &CpuDeltaNet, w: &mut Workspace) -> Result<()> {
         let (layer, a, back) = (self.layer, self.activations, &mut w.back);
         layer.norms.input.run(&a.input, &mut w.normed);

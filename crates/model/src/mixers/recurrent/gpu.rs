@@ -1,9 +1,8 @@
-//! Recurrent layers on a GPU: the short convolution of LFM2, and the gated delta net of Qwen3.5 with a convolution
-//! before it.
+//! Recurrent layers on a GPU: the short convolution of LFM2, and the Gated DeltaNet of Qwen3.5.
 //!
-//! Sampling and learning launch the same kernels, which compute the rows of a sequence in order. In a sampling pass
-//! each sequence continues from its last state. In a learning pass sequences begin with zeros, and completions with the
-//! state of their prompt.
+//! Sampling and training launch the same kernels, which process the tokens of a sequence in order.
+//! In a sampling pass each sequence continues from its last state. In a training pass prompts start
+//! from a zero state, and completions from the state of their prompt.
 
 use half::bf16;
 
@@ -15,14 +14,14 @@ use crate::cuda::{
 use crate::kernels::delta_net::{Decay, DeltaHeads};
 use tina_model_files::{ModelError, Result, config::ModelConfig};
 
-/// The widths of keys and values that the kernels support.
+/// The only key and value head dimension that the kernels support.
 pub(crate) const HEAD: usize = 128;
-/// The number of blocks that share the state of a head.
+/// The state of a head is split across this many thread blocks.
 pub(crate) const PARTS: usize = 4;
-/// The number of channels of a row in a block of the convolution kernels.
+/// The number of channels that one thread block of the convolution kernels handles.
 pub(crate) const CHANNELS: usize = 512;
 
-/// `Convolution` of `recurrent.cuh`.
+/// Mirrors the struct `Convolution` in `recurrent.cuh`.
 #[repr(C)]
 pub(crate) struct Convolution {
     x: u64,
@@ -35,7 +34,7 @@ pub(crate) struct Convolution {
     state: i32,
 }
 
-/// `DeltaNet` of `delta_net.cuh`.
+/// Mirrors the struct `DeltaNet` in `delta_net.cuh`.
 #[repr(C)]
 pub(crate) struct DeltaNet {
     x: u64,
@@ -48,13 +47,14 @@ pub(crate) struct DeltaNet {
     state: i32,
 }
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `Convolution` in
+// `recurrent.cuh`.
 unsafe impl Argument for Convolution {}
-// SAFETY: as above.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `DeltaNet` in `delta_net.cuh`.
 unsafe impl Argument for DeltaNet {}
 
-/// The words of a `Run` in `recurrent.cuh`: the first row and number of rows of a sequence, the same for its prompt,
-/// and the address of the state.
+/// Encodes a `Run` of `recurrent.cuh`: a sequence's first row and row count, the same for its
+/// prompt, and the address of its state.
 pub(crate) fn run_words(rows: [usize; 4], state: u64) -> [i32; 6] {
     let [first, count, prompt, prompt_count] = rows.map(|n| n as i32);
     let state = [state as i32, (state >> 32) as i32];
@@ -66,22 +66,22 @@ pub(crate) struct HostRecurrent {
     /// The weight of the convolution, `[channels, taps]`.
     pub(crate) weight: Vec<f32>,
     pub(crate) taps: usize,
-    /// The layer's first float in the state of a sequence.
+    /// The layer's offset in a sequence's recurrent state, in floats.
     pub(crate) state: usize,
     pub(crate) net: Option<HostDeltaNet>,
 }
 
-/// A delta net that will be copied to the GPU.
+/// The weights of a DeltaNet layer before they are uploaded to the GPU.
 pub(crate) struct HostDeltaNet {
     pub(crate) heads: DeltaHeads,
-    /// The projections to gates on the result, to decays and to rates.
+    /// The concatenated projections for the output gate, the decay and beta.
     pub(crate) gates: HostLinear,
     pub(crate) decay: Decay,
-    /// The weight of the norm on each head's result.
+    /// The weight of the RMSNorm on each head's output.
     pub(crate) norm: Vec<bf16>,
 }
 
-/// The recurrent part of a layer, without its products.
+/// The weights of a recurrent layer on a GPU, except for its linear projections.
 #[derive(Debug)]
 pub(crate) struct CudaRecurrent {
     /// `[taps, channels]`
@@ -92,11 +92,11 @@ pub(crate) struct CudaRecurrent {
     pub(crate) net: Option<CudaDeltaNet>,
 }
 
-/// The delta net that follows a convolution.
+/// The weights of the DeltaNet that follows a layer's convolution.
 #[derive(Debug)]
 pub(crate) struct CudaDeltaNet {
     pub(crate) heads: DeltaHeads,
-    /// The factors of the value heads, then the biases before the softplus.
+    /// exp(`A_log`) of each value head, followed by the `dt_bias` of each.
     decay: Buffer<f32>,
     pub(crate) norm: Buffer<bf16>,
 }
@@ -122,7 +122,7 @@ impl CudaRecurrent {
         })
     }
 
-    /// Refuses delta nets that the kernels don't support.
+    /// Rejects DeltaNet shapes that the kernels don't support.
     pub(crate) fn check(config: &ModelConfig) -> Result<()> {
         let Some(heads) = config.delta_heads() else {
             return Ok(());
@@ -142,7 +142,7 @@ impl CudaRecurrent {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RecurrentWidths {
     pub(crate) convolved: usize,
-    /// The results of a delta net.
+    /// The width of DeltaNet's output.
     pub(crate) results: usize,
 }
 
@@ -158,7 +158,7 @@ impl RecurrentWidths {
     }
 }
 
-/// The addresses of these buffers.
+/// The addresses of the buffers whose widths [`RecurrentWidths`] gives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct RecurrentRows {
     pub(crate) convolved: u64,
@@ -166,7 +166,8 @@ pub(crate) struct RecurrentRows {
 }
 
 impl CudaPass<'_> {
-    /// Computes the input of the next product from the first one, whose rows have `pitch` floats.
+    /// Computes the input of the output projection from the output of the input projection, whose
+    /// rows have `pitch` floats.
     pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,
@@ -195,14 +196,14 @@ impl CudaPass<'_> {
             }
         }
         if self.step.prompt_states.1 > 0 {
-            // No pass continues from a learning pass.
+            // No later pass continues from a training pass, so the convolution state isn't stored.
             return Ok(());
         }
         let grid = [layer.channels.div_ceil(128), self.step.runs, 1];
         self.gpu.launch("remember", grid, 128, &[&convolution])
     }
 
-    /// The convolution over the first product, or over b * x in LFM2.
+    /// Builds the arguments for the convolution over the input projection, or over b * x in LFM2.
     pub(crate) fn convolution(&self, layer: &CudaRecurrent, pitch: usize) -> Convolution {
         let at = &self.step.at;
         let (x, pitch) = match layer.net {
@@ -221,9 +222,9 @@ impl CudaPass<'_> {
         }
     }
 
-    /// The layer's first float in the state of a sequence.
+    /// The layer's offset in a sequence's recurrent state, in floats.
     fn state(&self, layer: &CudaRecurrent) -> usize {
-        // A learning pass has the states of one layer at a time.
+        // A training pass holds the states of only one layer at a time.
         match self.step.prompt_states.1 {
             0 => layer.state,
             _ => 0,
@@ -260,8 +261,8 @@ impl CudaPass<'_> {
         self.gpu.launch("gate_inputs", grid, 128, &arguments)
     }
 
-    /// Computes the results of a delta net's heads. For a backward pass, `kept` and `read` are addresses for the values
-    /// that `delta` stores.
+    /// Computes the outputs of DeltaNet's heads. In a backward pass, `kept` and `read` are the
+    /// addresses at which the `delta` kernel saves intermediate values; otherwise they are 0.
     pub(crate) fn delta_net(
         &self,
         layer: &CudaRecurrent,
@@ -288,7 +289,7 @@ impl CudaPass<'_> {
         Ok(())
     }
 
-    /// Sets the states to zero in a learning pass, whose sequences begin with that.
+    /// Zeroes the recurrent states at the start of a layer, if this is a training pass.
     fn begin_states(&self) -> Result<()> {
         match self.step.prompt_states {
             (_, 0) => Ok(()),

@@ -1,4 +1,4 @@
-//! The gradients of recurrent layers.
+//! The backward pass of recurrent layers on a GPU.
 
 use super::gpu::{CHANNELS, CudaDeltaNet, CudaRecurrent, HEAD, PARTS, RecurrentWidths};
 use crate::cuda::{
@@ -8,10 +8,10 @@ use crate::cuda::{
 };
 use tina_model_files::Result;
 
-/// The number of rows from one stored state to the next.
+/// The recurrent state is checkpointed after every this many tokens.
 const INTERVAL: usize = 16;
 
-/// `DeltaBack` of `delta_net_back.cu`.
+/// Mirrors the struct `DeltaBack` in `delta_net_back.cu`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 struct DeltaBack {
@@ -24,7 +24,8 @@ struct DeltaBack {
     gates: u64,
 }
 
-// SAFETY: these are the fields of the C struct, in the same order.
+// SAFETY: it is `repr(C)`, with the same fields in the same order as `DeltaBack` in
+// `delta_net_back.cu`.
 unsafe impl Argument for DeltaBack {}
 
 /// The addresses of buffers for the gradients of recurrent layers.
@@ -62,8 +63,8 @@ impl RecurrentBack {
 }
 
 impl Backward<'_, '_> {
-    /// Computes the gradient of the first product, in rows of `pitch`, from that of the layer's result, in rows of
-    /// `dx_pitch`.
+    /// Computes the gradient of the input projection's output (row stride `pitch`) from that of the
+    /// recurrent layer's output (row stride `dx_pitch`).
     pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,
@@ -120,8 +121,8 @@ impl Backward<'_, '_> {
         pass.gpu.launch("decays_back", grid, 128, &arguments)
     }
 
-    /// Computes the gradients of the norms and gates on a delta net's results. The gates come after the product's first
-    /// `channels`.
+    /// Backpropagates through DeltaNet's output norm and gate. The gate follows the first
+    /// `channels` columns of the input projection's output.
     fn gate_results(
         &self,
         net: &CudaDeltaNet,

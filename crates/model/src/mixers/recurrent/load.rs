@@ -1,4 +1,5 @@
-//! Loads the weights of a short convolution or a gated delta net. Its LoRA modules are loaded with the other linear layers.
+//! Loads the weights of a short convolution or a Gated DeltaNet. The projections that LoRA adapts
+//! are loaded with the other linear layers.
 
 use half::bf16;
 
@@ -18,16 +19,16 @@ use crate::{
 };
 use tina_model_files::{Dtype, Result, config::Recurrent, gguf::to_blocks, tensors::cpu_tensor};
 
-/// The weights of a delta net that LoRA doesn't adapt.
+/// The DeltaNet weights that LoRA doesn't adapt.
 struct DeltaNetWeights {
-    /// The projection to the gate on the result, `[values * value_width, hidden]`.
+    /// The projection for the output gate, `[values * value_width, hidden]`.
     output_gate: Vec<f32>,
-    /// The projections to decays and, below them, to rates, `[2 * values, hidden]`.
+    /// The concatenated projections for the decay and beta, `[2 * values, hidden]`.
     gates: Vec<f32>,
     /// `[channels, taps]`
     convolution: Vec<f32>,
     decay: Decay,
-    /// The weight of the norm on each head's result.
+    /// The weight of the RMSNorm on each head's output.
     norm: Vec<f32>,
 }
 
@@ -127,7 +128,7 @@ impl Loader<'_> {
         })
     }
 
-    /// Loads a delta net for a CPU. `state` is the place of its states among those of a sequence.
+    /// Loads a DeltaNet layer for a CPU. `state` is its offset in a sequence's recurrent state.
     fn delta_net(
         &self,
         layer: usize,
@@ -171,7 +172,8 @@ impl Loader<'_> {
     }
 }
 
-/// Adds the place of a convolution's last inputs, which begin at `state` in the states of a sequence.
+/// Wraps a convolution whose last inputs are stored at offset `state` in a sequence's recurrent
+/// state.
 fn convolution(kernel: Convolution, state: usize) -> CpuConvolution {
     let inputs = state..state + kernel.history() * kernel.channels();
     CpuConvolution { kernel, inputs }

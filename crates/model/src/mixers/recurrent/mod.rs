@@ -1,5 +1,5 @@
-//! Layers that carry a state from token to token: LFM2's short `convolution`, and Qwen3.5's gated `delta_net`, which begins with
-//! one. These two files compute on a CPU. On a GPU both share their kernels and launches.
+//! Recurrent layers, which carry a state from token to token: LFM2's short `convolution`, and
+//! Qwen3.5's gated `delta_net`. Those two modules run on a CPU, and `gpu` runs both kinds on a GPU.
 
 mod convolution;
 mod delta_net;

@@ -1,4 +1,4 @@
-//! The policy in double precision, of candle's operations: what gradients are held to.
+//! A reference implementation of the model in f64 with candle's operations, for checking gradients.
 
 use candle_core::{D, DType, Device, Result, Tensor};
 use candle_nn::ops::{sigmoid, softmax};
@@ -21,7 +21,7 @@ pub(super) struct Reference<'a> {
     pub(super) dropout: Option<Dropout>,
 }
 
-/// A pass through one layer.
+/// The inputs for the forward pass of one layer.
 struct Layer<'a> {
     policy: &'a Reference<'a>,
     rows: &'a PackedRows,
@@ -34,14 +34,14 @@ impl Reference<'_> {
         self.weights.0[name].to_dtype(DType::F64)
     }
 
-    /// Over the last dimension.
+    /// Applies RMSNorm over the last dimension.
     fn norm(&self, name: &str, x: &Tensor) -> Result<Tensor> {
         let mean = (x.sqr()?.mean_keepdim(D::Minus1)? + f64::from(self.config.rms_eps))?;
         x.broadcast_div(&mean.sqrt()?)?
             .broadcast_mul(&self.weight(name)?)
     }
 
-    /// Logits `[rows, vocab]`; the adapter's matrices are f64.
+    /// Computes the logits `[rows, vocab]`. The adapter's matrices must be f64.
     pub(super) fn logits(&self, rows: &PackedRows, adapter: &Adapter) -> Result<Tensor> {
         let table = self.weight("model.embed_tokens.weight")?;
         let ids = Tensor::new(&rows.tokens[..], &Device::Cpu)?;
@@ -105,7 +105,7 @@ impl Layer<'_> {
         }
     }
 
-    /// Rows through a causal convolution of a weight `[channels, 1, taps]`.
+    /// Applies a causal convolution whose weight is `[channels, 1, taps]`.
     fn convolved(&self, weight: &str, rows: &Tensor) -> Result<Vec<Vec<f64>>> {
         let taps = self.policy.weight(&self.path(weight))?.squeeze(1)?;
         let (taps, rows) = (taps.to_vec2::<f64>()?, rows.to_vec2::<f64>()?);
@@ -149,7 +149,7 @@ impl Layer<'_> {
         }
     }
 
-    /// A gated delta net as its paper defines it, token by token.
+    /// Computes Gated DeltaNet token by token, as its paper defines it.
     fn delta_net(&self, heads: DeltaHeads, normed: &Tensor) -> Result<Tensor> {
         let weight = |name: &str| {
             self.policy
@@ -199,7 +199,7 @@ impl Layer<'_> {
         self.norm("linear_attn.norm", &out)?.flatten_from(1)? * gate
     }
 
-    /// W x + b + s B A dropout(x).
+    /// Computes W x + b + s B A dropout(x).
     fn linear(&self, module: LoraModule, x: &Tensor) -> Result<Tensor> {
         let path = self.path(&module.path());
         let mut y = x.matmul(&self.policy.weight(&format!("{path}.weight"))?.t()?)?;
@@ -222,7 +222,7 @@ impl Layer<'_> {
         y + (lora_output * f64::from(self.adapter.config.scale()))?
     }
 
-    /// Heads, normed where the model does that, and turned by their rows' angles.
+    /// Applies QK-norm, if the model has it, and then RoPE.
     fn norm_and_rope(&self, norm: &str, x: &Tensor) -> Result<Tensor> {
         let (config, (rows, columns)) = (self.policy.config, x.dims2()?);
         let (half, rotary) = (config.rotary_dim / 2, config.rotary_dim);
@@ -258,7 +258,7 @@ impl Layer<'_> {
         Tensor::cat(&[first, second, rest], 2)?.reshape((rows, columns))
     }
 
-    /// Attention of a segment's own rows to its prompt's and to their own up to themselves.
+    /// Computes causal attention of a segment's tokens over its prefix and itself.
     fn attend(&self, segment: &Segment, q: &Tensor, k: &Tensor, v: &Tensor) -> Result<Tensor> {
         let (config, len) = (self.policy.config, segment.len);
         let seen = |m: &Tensor| {
@@ -298,7 +298,7 @@ impl Layer<'_> {
     }
 }
 
-/// The angle is rounded to f32, as everywhere.
+/// The RoPE angle is rounded to f32, as in the implementation under test.
 fn angle(position: u32, frequency: f32) -> f64 {
     f64::from(position as f32 * frequency)
 }
