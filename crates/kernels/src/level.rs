@@ -7,7 +7,7 @@ pub const LEVEL_VARIABLE: &str = "TINA_CPU";
 
 /// The instructions that the kernels use. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum SimdLevel {
     /// The target's baseline (on aarch64 that includes NEON).
     Portable,
     /// x86-64 with AVX2, FMA and F16C.
@@ -23,12 +23,12 @@ pub enum Level {
     "not supported: {}={wanted}; this processor has {known}",
     LEVEL_VARIABLE
 )]
-pub struct UnknownLevel {
+pub struct UnsupportedSimdLevel {
     wanted: String,
     known: String,
 }
 
-impl Level {
+impl SimdLevel {
     /// All levels, the lowest first.
     pub const ALL: [Self; 4] = [Self::Portable, Self::Avx2, Self::Avx512, Self::Avx512Bf16];
 
@@ -45,44 +45,44 @@ impl Level {
 
 /// The level of the kernels. It is the fastest one for this processor, or the one that
 /// [`LEVEL_VARIABLE`] names. An invalid value is ignored here, because [`check_level`] refuses it.
-pub fn level() -> Level {
-    static LEVEL: OnceLock<Level> = OnceLock::new();
+pub fn level() -> SimdLevel {
+    static LEVEL: OnceLock<SimdLevel> = OnceLock::new();
     *LEVEL.get_or_init(|| check_level().unwrap_or_else(|_| best_simd_level()))
 }
 
 /// Reads [`LEVEL_VARIABLE`]. Programs call this when they start.
-pub fn check_level() -> Result<Level, UnknownLevel> {
+pub fn check_level() -> Result<SimdLevel, UnsupportedSimdLevel> {
     match std::env::var_os(LEVEL_VARIABLE) {
         Some(wanted) if !wanted.is_empty() => named(&wanted.to_string_lossy(), highest()),
         _ => Ok(best_simd_level()),
     }
 }
 
-fn named(wanted: &str, highest: Level) -> Result<Level, UnknownLevel> {
-    let here = || Level::ALL.into_iter().filter(|level| *level <= highest);
+fn named(wanted: &str, highest: SimdLevel) -> Result<SimdLevel, UnsupportedSimdLevel> {
+    let here = || SimdLevel::ALL.into_iter().filter(|level| *level <= highest);
     let level = here().find(|level| level.name() == wanted);
-    level.ok_or_else(|| UnknownLevel {
+    level.ok_or_else(|| UnsupportedSimdLevel {
         wanted: wanted.to_owned(),
-        known: here().map(Level::name).collect::<Vec<_>>().join(", "),
+        known: here().map(SimdLevel::name).collect::<Vec<_>>().join(", "),
     })
 }
 
 /// The fastest level for this processor. Intel's dot products of bf16 take four times as long as multiply-adds of f32,
 /// which halves the operations for each second (Sapphire Rapids). AMD's double them (Zen 4).
-fn best_simd_level() -> Level {
+fn best_simd_level() -> SimdLevel {
     #[cfg(target_arch = "x86_64")]
-    if highest() == Level::Avx512Bf16 {
+    if highest() == SimdLevel::Avx512Bf16 {
         let maker = std::arch::x86_64::__cpuid(0);
         let name = [maker.ebx, maker.edx, maker.ecx].map(u32::to_le_bytes);
         if name.concat() == *b"GenuineIntel" {
-            return Level::Avx512;
+            return SimdLevel::Avx512;
         }
     }
     highest()
 }
 
 #[cfg(target_arch = "x86_64")]
-pub(super) fn highest() -> Level {
+pub(super) fn highest() -> SimdLevel {
     let avx2 = is_x86_feature_detected!("avx2")
         && is_x86_feature_detected!("fma")
         && is_x86_feature_detected!("f16c");
@@ -91,16 +91,16 @@ pub(super) fn highest() -> Level {
         && is_x86_feature_detected!("avx512dq")
         && is_x86_feature_detected!("avx512vl");
     match (avx2, avx512) {
-        (true, true) if is_x86_feature_detected!("avx512bf16") => Level::Avx512Bf16,
-        (true, true) => Level::Avx512,
-        (true, false) => Level::Avx2,
-        _ => Level::Portable,
+        (true, true) if is_x86_feature_detected!("avx512bf16") => SimdLevel::Avx512Bf16,
+        (true, true) => SimdLevel::Avx512,
+        (true, false) => SimdLevel::Avx2,
+        _ => SimdLevel::Portable,
     }
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-pub(super) fn highest() -> Level {
-    Level::Portable
+pub(super) fn highest() -> SimdLevel {
+    SimdLevel::Portable
 }
 
 #[cfg(test)]
@@ -109,11 +109,11 @@ mod tests {
 
     #[test]
     fn a_level_is_chosen_by_its_name_where_the_processor_has_it() {
-        for level in Level::ALL {
-            assert_eq!(named(level.name(), Level::Avx512Bf16).unwrap(), level);
+        for level in SimdLevel::ALL {
+            assert_eq!(named(level.name(), SimdLevel::Avx512Bf16).unwrap(), level);
         }
         for wrong in ["avx512-bf16", "sse9"] {
-            let error = named(wrong, Level::Avx512).unwrap_err().to_string();
+            let error = named(wrong, SimdLevel::Avx512).unwrap_err().to_string();
             assert_eq!(
                 error,
                 format!(

@@ -40,16 +40,18 @@ pub mod scatter;
 pub mod thread_pool;
 
 pub use self::{
-    level::{LEVEL_VARIABLE, Level, UnknownLevel, check_level, level},
+    level::{LEVEL_VARIABLE, SimdLevel, UnsupportedSimdLevel, check_level, level},
     matmul::numerics,
 };
 
 #[cfg(test)]
-pub(crate) fn levels() -> impl Iterator<Item = Level> {
-    Level::ALL.into_iter().filter(|l| *l <= level::highest())
+pub(crate) fn levels() -> impl Iterator<Item = SimdLevel> {
+    SimdLevel::ALL
+        .into_iter()
+        .filter(|l| *l <= level::highest())
 }
 
-/// Defines a function that is compiled for each [`Level`] and chosen at run time. What it calls gets the level's
+/// Defines a function that is compiled for each [`SimdLevel`] and chosen at run time. What it calls gets the level's
 /// instructions only if it is `#[inline(always)]`.
 macro_rules! dispatch {
     ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)? $body:block) => {
@@ -68,13 +70,13 @@ macro_rules! dispatch {
                     body($($arg),*)
                 }
                 match $crate::level() {
-                    $crate::Level::Avx512 | $crate::Level::Avx512Bf16 => {
+                    $crate::SimdLevel::Avx512 | $crate::SimdLevel::Avx512Bf16 => {
                         // SAFETY: `level` found these features on this processor.
                         return unsafe { avx512($($arg),*) };
                     }
                     // SAFETY: as above.
-                    $crate::Level::Avx2 => return unsafe { avx2($($arg),*) },
-                    $crate::Level::Portable => {}
+                    $crate::SimdLevel::Avx2 => return unsafe { avx2($($arg),*) },
+                    $crate::SimdLevel::Portable => {}
                 }
             }
             body($($arg),*)

@@ -1,6 +1,6 @@
 //! exp, dot products and sums in lanes of 16.
 //!
-//! The standard library's `exp` doesn't vectorise, and may give other bits at another [`Level`](super::Level).
+//! The standard library's `exp` doesn't vectorise, and may give other bits at another [`SimdLevel`](super::Level).
 
 use super::dispatch;
 

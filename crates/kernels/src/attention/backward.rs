@@ -10,14 +10,14 @@ use std::ops::Range;
 
 use super::{
     AttentionRows, Heads, NO_WINDOW, PAGE,
-    lanes::{LANES, Lanes, by_level},
+    lanes::{LANES, Lanes, dispatch_simd},
     pages::{Shape, transpose},
     pass::{SeenBy, Strip, strips},
     tile::{self, Factors, by_rows},
     with_scratch,
 };
 use crate::{
-    Level, level,
+    SimdLevel, level,
     thread_pool::{self, Shared},
 };
 
@@ -89,7 +89,7 @@ pub fn backward(
 }
 
 pub(super) fn backward_at(
-    level: Level,
+    level: SimdLevel,
     threads: usize,
     input: AttentionRows<'_>,
     out: &[f32],
@@ -153,7 +153,7 @@ pub(super) fn backward_at(
 /// Computes all strips at once, which keeps many threads busy even with few sequences. Each strip has its own gradients
 /// of the queries, which are added up at the end.
 fn strips_at_once(
-    level: Level,
+    level: SimdLevel,
     call: &Call<'_>,
     strips: &[&Strip],
     rows: usize,
@@ -219,7 +219,13 @@ fn block_positions(share: usize) -> usize {
 }
 
 /// Computes one strip for one key head.
-fn compute_strip(level: Level, call: &Call<'_>, s: &Strip, key_head: usize, queries: &Queries<'_>) {
+fn compute_strip(
+    level: SimdLevel,
+    call: &Call<'_>,
+    s: &Strip,
+    key_head: usize,
+    queries: &Queries<'_>,
+) {
     let (shape, share) = (call.shape, call.heads.share());
     let (rows, keys) = (
         block_positions(share) * share,
@@ -427,7 +433,7 @@ fn load_row<V: Lanes>(
     [stats[0], stats[1], dot.sum(), seen as f32, hidden as f32]
 }
 
-by_level! {
+dispatch_simd! {
     fn strip(
         call: &Call<'_>,
         strip: &Strip,

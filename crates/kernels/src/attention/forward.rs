@@ -4,13 +4,13 @@ use std::ops::Range;
 
 use super::{
     CHUNK, Heads, PAGE, Pages,
-    lanes::{LANES, Lanes, by_level},
+    lanes::{LANES, Lanes, dispatch_simd},
     pages::Shape,
     tile::{self, Factors, by_rows},
     with_scratch,
 };
 use crate::{
-    Level, level,
+    SimdLevel, level,
     thread_pool::{self, Shared},
 };
 
@@ -88,7 +88,7 @@ pub fn attend(
 }
 
 pub(super) fn attend_at(
-    level: Level,
+    level: SimdLevel,
     pages: &Pages,
     layer: usize,
     spans: &[Span<'_>],
@@ -190,7 +190,7 @@ fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     }
 }
 
-by_level! {
+dispatch_simd! {
     fn block(call: &Call<'_>, task: &Task, scratch: &mut [f32]) = block_body
 }
 
@@ -506,7 +506,7 @@ fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     }
 }
 
-by_level! {
+dispatch_simd! {
     /// Combines the parts of sequences whose chunks were computed by different tasks.
     fn join(call: &Call<'_>, tasks: &[Task]) = join_body
 }

@@ -1,6 +1,6 @@
 //! Sixteen floats at a time: one register of AVX-512, two of AVX2, or an array.
 //!
-//! The attention kernels are written once over [`Lanes`] and compiled for each [`Level`](crate::Level). Every operation
+//! The attention kernels are written once over [`Lanes`] and compiled for each [`SimdLevel`](crate::Level). Every operation
 //! is one that IEEE 754 rounds exactly, so the levels agree to the last bit.
 
 pub(crate) use crate::math::LANES;
@@ -8,7 +8,7 @@ pub(crate) use crate::math::LANES;
 /// Sixteen floats.
 ///
 /// Operations may be called only where the processor has their instructions. That's inside of the functions that
-/// [`by_level`] makes, into which all of them are inlined.
+/// [`dispatch_simd`] makes, into which all of them are inlined.
 pub(crate) trait Lanes: Copy {
     /// `x` in every lane.
     fn splat(x: f32) -> Self;
@@ -417,14 +417,14 @@ mod x86 {
 /// Defines `$name(level, ...)` as `$body::<V, M, P, C>`, compiled for each level and chosen at run time, no higher than
 /// the processor's. V implements [`Lanes`]. A register tile has up to M rows, P pages of keys and C columns of 16
 /// floats. `$body` must be `#[inline(always)]`.
-macro_rules! by_level {
+macro_rules! dispatch_simd {
     ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) = $body:ident) => {
         $(#[$meta])*
-        $vis fn $name(level: $crate::Level, $($arg: $ty),*) {
+        $vis fn $name(level: $crate::SimdLevel, $($arg: $ty),*) {
             let _ = level;
             #[cfg(target_arch = "x86_64")]
             {
-                use $crate::{Level, attention::lanes};
+                use $crate::{SimdLevel, attention::lanes};
                 #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma")]
                 fn avx512($($arg: $ty),*) {
                     $body::<lanes::Avx512, 6, 4, 4>($($arg),*)
@@ -435,10 +435,10 @@ macro_rules! by_level {
                 }
                 match level.min($crate::level()) {
                     // SAFETY: `kernels::level` found these features on this processor.
-                    Level::Avx512 | Level::Avx512Bf16 => return unsafe { avx512($($arg),*) },
+                    SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => return unsafe { avx512($($arg),*) },
                     // SAFETY: as above.
-                    Level::Avx2 => return unsafe { avx2($($arg),*) },
-                    Level::Portable => {}
+                    SimdLevel::Avx2 => return unsafe { avx2($($arg),*) },
+                    SimdLevel::Portable => {}
                 }
             }
             // Without FMA each multiply-add is a call on x86-64, and larger tiles would only take longer to compile.
@@ -449,4 +449,4 @@ macro_rules! by_level {
         }
     };
 }
-pub(crate) use by_level;
+pub(crate) use dispatch_simd;

@@ -8,7 +8,7 @@
 
 use super::{
     Heads,
-    lanes::{LANES, Lanes, by_level},
+    lanes::{LANES, Lanes, dispatch_simd},
 };
 use crate::{
     level,
@@ -310,7 +310,7 @@ fn transpose_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     }
 }
 
-by_level! {
+dispatch_simd! {
     /// `to[16 * d + j] = rows[j][d]` for each j that has a row.
     pub(super) fn transpose(rows: &[Option<&[f32]>; LANES], width: usize, to: &mut [f32]) = transpose_body
 }

@@ -5,7 +5,7 @@ use std::{cell::RefCell, ops::Range};
 use super::{
     AttentionRows, CHUNK, Heads, PAGE, Pages, Segment, Span, forward::attend_at, pages::Run, trees,
 };
-use crate::{Level, level};
+use crate::{SimdLevel, level};
 
 thread_local! {
     /// The pages of the last pass. The next call uses their memory again.
@@ -62,7 +62,7 @@ pub fn forward(rows: AttentionRows<'_>, out: &mut [f32], stats: Option<&mut [f32
 }
 
 pub(super) fn forward_at(
-    level: Level,
+    level: SimdLevel,
     rows: AttentionRows<'_>,
     out: &mut [f32],
     stats: Option<&mut [f32]>,

@@ -1,6 +1,6 @@
 //! Compares attention with a computation in f64, and checks that every way to compute a row gives the same bits.
 use super::{backward::backward_at, forward::attend_at, pass::forward_at, *};
-use crate::{Level, level};
+use crate::{SimdLevel, level};
 
 /// Heads, and the number of positions that a row sees.
 const SHAPES: [(Heads, usize); 8] = [
@@ -289,7 +289,7 @@ fn levels_give_the_same_bits() {
         let rows = rows + 530;
         let x = inputs(heads, rows, window);
         let want = bits(&x.forward(heads, &segments));
-        for lower in [Level::Portable, Level::Avx2] {
+        for lower in [SimdLevel::Portable, SimdLevel::Avx2] {
             if lower < level() {
                 let mut out = vec![0.0; x.q.len()];
                 forward_at(lower, x.all(heads, &segments), &mut out, None);
@@ -344,7 +344,7 @@ fn gradients(
     heads: Heads,
     segments: &[Segment],
     probe: &[f32],
-    how: (Level, usize),
+    how: (SimdLevel, usize),
 ) -> [Vec<f32>; 3] {
     let rows = x.q.len() / heads.query_row();
     let (mut out, mut stats) = (vec![0.0; x.q.len()], vec![0.0; rows * heads.stats_row()]);
@@ -426,7 +426,11 @@ fn gradients_equal_those_in_f64_however_they_are_shared_out() {
                 );
             }
         }
-        for how in [(level(), 1000), (Level::Avx2, 1), (Level::Portable, 1000)] {
+        for how in [
+            (level(), 1000),
+            (SimdLevel::Avx2, 1),
+            (SimdLevel::Portable, 1000),
+        ] {
             if how.0 < level() && heads.width > 64 {
                 continue;
             }

@@ -34,7 +34,7 @@ pub use self::{
 use crate::{
     attention::{
         Segment,
-        lanes::{LANES, Lanes, by_level},
+        lanes::{LANES, Lanes, dispatch_simd},
         trees, with_scratch,
     },
     level,
@@ -167,7 +167,7 @@ fn run_rows_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     }
 }
 
-by_level! {
+dispatch_simd! {
     fn run_rows(head: &HeadRows<'_>, rows: Range<usize>, state: &mut [f32], out: Option<&Shared<'_, f32>>) = run_rows_body
 }
 

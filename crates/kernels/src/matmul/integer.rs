@@ -10,7 +10,7 @@ use super::{
 #[cfg(target_arch = "x86_64")]
 use crate::attention::lanes::{Avx2, Avx512};
 use crate::{
-    Level,
+    SimdLevel,
     attention::lanes::{Lanes, Portable},
     blocks::BLOCK,
     dispatch,
@@ -254,18 +254,18 @@ unsafe fn step<V: Integers, const H: usize, const VNNI: bool>(
 
 /// The kernel for a tile of `height` rows and one panel. There are kernels for up to
 /// [`rows`](super::kernel::rows) rows.
-pub(super) fn of(level: Level, bits: Width, height: usize) -> Option<Kernel> {
+pub(super) fn of(level: SimdLevel, bits: Width, height: usize) -> Option<Kernel> {
     match level {
         #[cfg(target_arch = "x86_64")]
-        Level::Avx512 | Level::Avx512Bf16 if is_x86_feature_detected!("avx512vnni") => {
+        SimdLevel::Avx512 | SimdLevel::Avx512Bf16 if is_x86_feature_detected!("avx512vnni") => {
             avx512_vnni::tile(bits, height)
         }
         #[cfg(target_arch = "x86_64")]
-        Level::Avx512 | Level::Avx512Bf16 => avx512::tile(bits, height),
+        SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => avx512::tile(bits, height),
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 if is_x86_feature_detected!("avxvnni") => avx2_vnni::tile(bits, height),
+        SimdLevel::Avx2 if is_x86_feature_detected!("avxvnni") => avx2_vnni::tile(bits, height),
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 => avx2::tile(bits, height),
+        SimdLevel::Avx2 => avx2::tile(bits, height),
         _ => portable::tile(bits, height),
     }
 }

@@ -1,5 +1,5 @@
 //! The kernels for register tiles of `H` rows by `P` panels of 16 columns. They are written once over [`Lanes`], and
-//! compiled for each [`Level`].
+//! compiled for each [`SimdLevel`].
 
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
@@ -12,7 +12,7 @@ use super::{
 #[cfg(target_arch = "x86_64")]
 use crate::attention::lanes::{Avx2, Avx512};
 use crate::{
-    Level,
+    SimdLevel,
     attention::lanes::{Lanes, Portable},
     math::LANES,
 };
@@ -258,29 +258,29 @@ macro_rules! shapes {
 
 /// The most rows of a register tile. More would not help a narrow matrix, because eight sums hide the latency of a
 /// multiply-add. And more rows of a long x than a cache set has ways would evict each other.
-pub(super) fn rows(level: Level) -> usize {
+pub(super) fn rows(level: SimdLevel) -> usize {
     match level {
-        Level::Avx512 | Level::Avx512Bf16 => 8,
+        SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => 8,
         // Here each multiply-add is a call. So registers don't matter, and larger tiles would only take longer to
         // compile.
-        Level::Portable if cfg!(target_arch = "x86_64") => 1,
-        Level::Avx2 | Level::Portable => 6,
+        SimdLevel::Portable if cfg!(target_arch = "x86_64") => 1,
+        SimdLevel::Avx2 | SimdLevel::Portable => 6,
     }
 }
 
 /// The kernel for a tile of `height` rows and `width` panels, if there is one. Then there is also
 /// one for each lower height.
-pub(super) fn of(level: Level, kind: Kind, height: usize, width: usize) -> Option<Kernel> {
+pub(super) fn of(level: SimdLevel, kind: Kind, height: usize, width: usize) -> Option<Kernel> {
     if let Kind::Blocks(bits) = kind {
         return integer::of(level, bits, height).filter(|_| width == 1);
     }
     match level {
         #[cfg(target_arch = "x86_64")]
-        Level::Avx512Bf16 if kind == Kind::Dot => shapes!(32, dot, (height, width)),
+        SimdLevel::Avx512Bf16 if kind == Kind::Dot => shapes!(32, dot, (height, width)),
         #[cfg(target_arch = "x86_64")]
-        Level::Avx512 | Level::Avx512Bf16 => avx512::tile(height, width),
+        SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => avx512::tile(height, width),
         #[cfg(target_arch = "x86_64")]
-        Level::Avx2 => avx2::tile(height, width),
+        SimdLevel::Avx2 => avx2::tile(height, width),
         _ => portable::tile(height, width),
     }
 }

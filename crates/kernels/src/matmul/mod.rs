@@ -35,7 +35,7 @@ pub use self::{
     thin::thin_gradient,
 };
 use super::{
-    Level,
+    SimdLevel,
     bf16::{to_bf16, to_f32},
     level,
 };
@@ -102,7 +102,7 @@ pub fn numerics(format: Format) -> &'static str {
 
 /// The fastest format on this machine, if f32's precision isn't needed.
 pub fn fastest_format() -> Format {
-    if level() == Level::Avx512Bf16 {
+    if level() == SimdLevel::Avx512Bf16 {
         Format::Bf16
     } else {
         Format::Blocks
@@ -118,7 +118,7 @@ pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
     product_at(level(), x, w, out, then);
 }
 
-fn product_at(level: Level, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
+fn product_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
     let finish = Finish { scale: 1.0, then };
     multiply(level, x, w, out, finish);
 }
@@ -131,13 +131,13 @@ pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     matmul_at(level(), x, w, out, scale);
 }
 
-fn matmul_at(level: Level, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
+fn matmul_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     let then = Then::default();
     multiply(level, Rows::F32(x), w, out, Finish { scale, then });
 }
 
 /// Converts x to the type that the kernels read, and computes the product.
-fn multiply(level: Level, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: Finish<'_>) {
+fn multiply(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: Finish<'_>) {
     let (kind, inner, columns) = (w.kind(), w.inner(), w.columns());
     let rows = out.len().checked_div(columns).unwrap_or(0);
     assert!(
@@ -197,9 +197,9 @@ fn first<T: Clone + Default>(buffer: &mut Vec<T>, len: usize) -> &mut [T] {
 }
 
 /// Panics if the processor can't compute this kind, or if a summand has the wrong shape.
-fn check(level: Level, kind: Kind, rows: usize, columns: usize, then: &Then<'_>) {
+fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, then: &Then<'_>) {
     assert!(
-        kind != Kind::Dot || level == Level::Avx512Bf16,
+        kind != Kind::Dot || level == SimdLevel::Avx512Bf16,
         "product: this processor has no products of bf16"
     );
     assert!(

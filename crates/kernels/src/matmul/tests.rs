@@ -146,8 +146,8 @@ fn products_equal_f64_at_every_level_for_both_packings() {
 const FORMATS: [Format; 3] = [Format::F32, Format::Bf16, Format::Blocks];
 
 /// The levels of this machine that can compute a format.
-fn levels_of(format: Format) -> impl Iterator<Item = Level> {
-    levels().filter(move |level| format != Format::Bf16 || *level == Level::Avx512Bf16)
+fn levels_of(format: Format) -> impl Iterator<Item = SimdLevel> {
+    levels().filter(move |level| format != Format::Bf16 || *level == SimdLevel::Avx512Bf16)
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn dot_step(sum: f32, x: [f32; 2], w: [f32; 2]) -> f32 {
 
 #[test]
 fn the_dot_product_gives_its_scalar_reference_bits() {
-    let level = Level::Avx512Bf16;
+    let level = SimdLevel::Avx512Bf16;
     if levels().all(|l| l != level) {
         return;
     }
@@ -233,7 +233,7 @@ fn a_processor_without_products_of_bf16_refuses_them() {
     let product = || {
         let (x, mut out) = ([1.0; 2], [0.0; 16]);
         product_at(
-            Level::Portable,
+            SimdLevel::Portable,
             Rows::F32(&x),
             &w,
             &mut out,

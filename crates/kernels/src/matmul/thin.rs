@@ -3,7 +3,7 @@
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
 
-use crate::{Level, level, math::LANES, thread_pool};
+use crate::{SimdLevel, level, math::LANES, thread_pool};
 
 const TILE_RANKS: usize = 8;
 /// The number of groups of 16 columns in one register tile.
@@ -26,7 +26,7 @@ pub fn thin_gradient(u: &[f32], rank: usize, x: &[f32], scale: f32, out: &mut [f
 
 /// Runs [`thin_gradient`] at a level that the processor has.
 pub(super) fn gradient_at(
-    level: Level,
+    level: SimdLevel,
     u: &[f32],
     rank: usize,
     x: &[f32],
@@ -91,11 +91,11 @@ unsafe impl Sync for Part {}
 impl Part {
     /// # Safety
     /// The tile with this number of ranks lies inside u, x and out, and the processor has the level.
-    unsafe fn run(&self, level: Level, ranks: usize) {
+    unsafe fn run(&self, level: SimdLevel, ranks: usize) {
         #[cfg(not(target_arch = "x86_64"))]
         let _ = level;
         #[cfg(target_arch = "x86_64")]
-        if level >= Level::Avx512 {
+        if level >= SimdLevel::Avx512 {
             let kernel: unsafe fn(&Self) = match ranks {
                 1 => avx512::<1>,
                 2 => avx512::<2>,
@@ -108,7 +108,7 @@ impl Part {
             };
             // SAFETY: the processor has the level, and the caller promises the rest.
             return unsafe { kernel(self) };
-        } else if level == Level::Avx2 {
+        } else if level == SimdLevel::Avx2 {
             // SAFETY: as above.
             return unsafe { avx2(self, ranks) };
         }

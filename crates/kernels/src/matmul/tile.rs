@@ -11,7 +11,7 @@ use super::{
     kernel,
     quantised::{Width, block_lines},
 };
-use crate::{Level, blocks::BLOCK, math::LANES, thread_pool};
+use crate::{SimdLevel, blocks::BLOCK, math::LANES, thread_pool};
 
 /// The most rows of x that a task multiplies with the panels. They fit into the second-level cache.
 const BLOCK_ROWS: usize = 96;
@@ -60,7 +60,7 @@ impl Kind {
 
 /// A product: the rows of x, the packed w, and the place for the result.
 pub(super) struct Job<'a> {
-    pub(super) level: Level,
+    pub(super) level: SimdLevel,
     pub(super) kind: Kind,
     /// `[rows, inner]` of f32 or bf16, or tiles of [`RowBlock`]s. The kind decides.
     pub(super) x: *const u8,
@@ -121,12 +121,12 @@ pub(super) struct Tile<'a> {
 /// The number of rows in the tiles of a product with `rows` rows. The last tile may have fewer.
 /// Small tiles wait for their own sums, so all tiles get about the same height. Above 49 rows it is
 /// the largest height, of which [`BLOCK_ROWS`] is a multiple.
-pub(super) fn height(level: Level, rows: usize) -> usize {
+pub(super) fn height(level: SimdLevel, rows: usize) -> usize {
     rows.div_ceil(rows.div_ceil(kernel::rows(level)))
 }
 
 /// The number of panels in tiles of `rows` rows, if `left` panels are left.
-fn width(level: Level, kind: Kind, rows: usize, left: usize) -> usize {
+fn width(level: SimdLevel, kind: Kind, rows: usize, left: usize) -> usize {
     // Four panels are computed as 2 and 2, because a tile of one panel computes little with the data that it loads.
     let left = if left == 4 { 2 } else { left };
     [6, TILE_PANELS, 2]
