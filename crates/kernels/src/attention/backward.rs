@@ -33,7 +33,7 @@ const STRIDE: usize = KEYS + LANES;
 const PARTS_BYTES: usize = 256 << 20;
 
 /// The data that all tasks of a call share.
-struct Call<'a> {
+struct BackwardContext<'a> {
     rows: AttentionRows<'a>,
     out: &'a [f32],
     stats: &'a [f32],
@@ -44,7 +44,7 @@ struct Call<'a> {
     d_v: Shared<'a, f32>,
 }
 
-impl Call<'_> {
+impl BackwardContext<'_> {
     /// Whether this strip is the first to write to the gradients of the rows that see it.
     fn is_first(&self, strip: &Strip) -> bool {
         strip.first == 0 && self.rows.window == NO_WINDOW
@@ -53,13 +53,13 @@ impl Call<'_> {
 
 /// The memory for gradients of queries. The one for the `h`-th query head of a key head in a row
 /// is at `base + row * stride + h * width`.
-struct Queries<'a> {
+struct QueryGradients<'a> {
     to: &'a Shared<'a, f32>,
     base: isize,
     stride: usize,
 }
 
-impl Queries<'_> {
+impl QueryGradients<'_> {
     fn at(&self, row: usize) -> usize {
         (self.base + (row * self.stride) as isize) as usize
     }
@@ -119,7 +119,7 @@ pub(super) fn backward_at(
         // Some rows don't see the first strip, which would otherwise overwrite their gradients.
         d_q.fill(0.0);
     }
-    let call = Call {
+    let call = BackwardContext {
         rows: input,
         out,
         stats,
@@ -139,7 +139,7 @@ pub(super) fn backward_at(
     }
     thread_pool::for_each(trees.len() * heads.keys, |i| {
         let (tree, key_head) = (&trees[i / heads.keys], i % heads.keys);
-        let queries = Queries {
+        let queries = QueryGradients {
             to: &d_q,
             base: (key_head * heads.share() * heads.width) as isize,
             stride: heads.query_row(),
@@ -154,7 +154,7 @@ pub(super) fn backward_at(
 /// of the queries, which are added up at the end.
 fn strips_at_once(
     level: SimdLevel,
-    call: &Call<'_>,
+    call: &BackwardContext<'_>,
     strips: &[&Strip],
     rows: usize,
     d_q: &Shared<'_, f32>,
@@ -173,7 +173,7 @@ fn strips_at_once(
     let parts = Shared::new(&mut parts);
     let part = |s: usize, key_head: usize| {
         let start = ends[s * heads.keys + key_head] - strips[s].rows().len() * size;
-        Queries {
+        QueryGradients {
             to: &parts,
             base: start as isize - (strips[s].keys.start * size) as isize,
             stride: size,
@@ -221,10 +221,10 @@ fn block_positions(share: usize) -> usize {
 /// Computes one strip for one key head.
 fn compute_strip(
     level: SimdLevel,
-    call: &Call<'_>,
+    call: &BackwardContext<'_>,
     s: &Strip,
     key_head: usize,
-    queries: &Queries<'_>,
+    queries: &QueryGradients<'_>,
 ) {
     let (shape, share) = (call.shape, call.heads.share());
     let (rows, keys) = (
@@ -240,7 +240,7 @@ fn compute_strip(
 }
 
 /// The matrices of a strip for one key head. Keys are filled up to whole pages.
-struct Keys {
+struct StripKeys {
     /// Keys and values, transposed: `[page][width][16]`.
     k_pages: *const f32,
     v_pages: *const f32,
@@ -251,7 +251,7 @@ struct Keys {
 }
 
 /// A block of rows for one key head. The matrices are `[rows][padded]`, or have one number for each row.
-struct Rows {
+struct RowBlock {
     n: usize,
     /// The scaled queries, the gradients of the result, and the gradients of the queries.
     q: *const f32,
@@ -265,7 +265,7 @@ struct Rows {
     numbers: *const [f32; 5],
 }
 
-impl Rows {
+impl RowBlock {
     /// How many keys of the strip row `r` sees.
     ///
     /// # Safety
@@ -279,10 +279,10 @@ impl Rows {
 
 #[inline(always)]
 fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
-    call: &Call<'_>,
+    call: &BackwardContext<'_>,
     strip: &Strip,
     key_head: usize,
-    queries: &Queries<'_>,
+    queries: &QueryGradients<'_>,
     scratch: &mut [f32],
 ) {
     let Shape { width, padded, .. } = call.shape;
@@ -305,7 +305,7 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     d_k.fill(0.0);
     d_v.fill(0.0);
     load_keys(call, strip, key_head, k, k_pages, v_pages);
-    let keys = Keys {
+    let keys = StripKeys {
         k_pages: k_pages.as_ptr(),
         v_pages: v_pages.as_ptr(),
         k: k.as_ptr(),
@@ -323,7 +323,7 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
                 let (q, d_out) = (&mut q[place.clone()], &mut d_out[place]);
                 numbers[r] = load_row::<V>(call, run, row, head, q, d_out, out);
             }
-            let rows = Rows {
+            let rows = RowBlock {
                 n: rows,
                 q: q.as_ptr(),
                 d_out: d_out.as_ptr(),
@@ -350,9 +350,9 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 /// Adds the gradients `d_q` of a block's scaled queries to those from earlier strips.
 #[inline(always)]
 fn write_queries(
-    call: &Call<'_>,
+    call: &BackwardContext<'_>,
     strip: &Strip,
-    queries: &Queries<'_>,
+    queries: &QueryGradients<'_>,
     block: Range<usize>,
     d_q: &mut [f32],
 ) {
@@ -377,7 +377,7 @@ fn write_queries(
 /// Copies the keys of a strip for one key head to `k`, and transposes keys and values into pages.
 #[inline(always)]
 fn load_keys(
-    call: &Call<'_>,
+    call: &BackwardContext<'_>,
     strip: &Strip,
     key_head: usize,
     k: &mut [f32],
@@ -401,11 +401,11 @@ fn load_keys(
     }
 }
 
-/// Copies the scaled query of a row and the gradient of its result. Returns the row's [`Rows::numbers`]. `out` is
+/// Copies the scaled query of a row and the gradient of its result. Returns the row's [`RowBlock::numbers`]. `out` is
 /// scratch memory.
 #[inline(always)]
 fn load_row<V: Lanes>(
-    call: &Call<'_>,
+    call: &BackwardContext<'_>,
     run: &SeenBy,
     row: usize,
     head: usize,
@@ -435,10 +435,10 @@ fn load_row<V: Lanes>(
 
 dispatch_simd! {
     fn strip(
-        call: &Call<'_>,
+        call: &BackwardContext<'_>,
         strip: &Strip,
         key_head: usize,
-        queries: &Queries<'_>,
+        queries: &QueryGradients<'_>,
         scratch: &mut [f32],
     ) = strip_body
 }
@@ -450,8 +450,8 @@ dispatch_simd! {
 #[inline(always)]
 unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     shape: Shape,
-    keys: &Keys,
-    rows: &Rows,
+    keys: &StripKeys,
+    rows: &RowBlock,
 ) {
     let padded = shape.padded;
     // SAFETY: the caller's promise, and a block isn't empty.
@@ -503,8 +503,8 @@ unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 #[inline(always)]
 unsafe fn weights<V: Lanes, const R: usize, const P: usize, const C: usize>(
     shape: Shape,
-    keys: &Keys,
-    rows: &Rows,
+    keys: &StripKeys,
+    rows: &RowBlock,
     first: usize,
     from: usize,
 ) {
