@@ -49,7 +49,7 @@ const STRIDE: usize = CHUNK + LANES;
 const ROWS: usize = 6;
 
 /// The data that all tasks of a call share.
-struct Call<'a> {
+struct ForwardContext<'a> {
     q: &'a [f32],
     heads: Heads,
     shape: Shape,
@@ -116,7 +116,7 @@ pub(super) fn attend_at(
     let shape = Shape::new(heads);
     let (tasks, parts) = split_tasks(spans, heads);
     let mut part_memory = vec![0f32; parts * heads.share() * (shape.padded + 2)];
-    let call = Call {
+    let call = ForwardContext {
         q,
         heads,
         shape,
@@ -167,7 +167,7 @@ fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
 }
 
 /// The state of R rows: the largest score, the sum of exponentials, and the weighted values `[R][padded]`.
-struct State<const R: usize> {
+struct SoftmaxState<const R: usize> {
     max: [f32; R],
     sum: [f32; R],
     values: *mut f32,
@@ -175,7 +175,7 @@ struct State<const R: usize> {
 
 #[inline(always)]
 fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
-    call: &Call<'_>,
+    call: &ForwardContext<'_>,
     task: &Task,
     scratch: &mut [f32],
 ) {
@@ -191,13 +191,13 @@ fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 }
 
 dispatch_simd! {
-    fn block(call: &Call<'_>, task: &Task, scratch: &mut [f32]) = block_body
+    fn block(call: &ForwardContext<'_>, task: &Task, scratch: &mut [f32]) = block_body
 }
 
 /// Computes rows `from..from + R` of a task, counted over positions and the query heads of a key head.
 #[inline(always)]
 fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
-    call: &Call<'_>,
+    call: &ForwardContext<'_>,
     task: &Task,
     from: usize,
     scratch: &mut [f32],
@@ -220,7 +220,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     let seen: [usize; R] = std::array::from_fn(|r| span.first + row(r) + 1);
     // Positions before a row's window.
     let hidden = seen.map(|n| n.saturating_sub(span.window));
-    let mut state = State::<R> {
+    let mut state = SoftmaxState::<R> {
         max: [0.0; R],
         sum: [0.0; R],
         values: values.as_mut_ptr(),
@@ -234,7 +234,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     for chunk in chunks {
         let inside = |n: usize| n.saturating_sub(chunk * CHUNK).min(CHUNK);
         let (n, hidden) = (seen.map(inside), hidden.map(inside));
-        let mut next = State::<R> {
+        let mut next = SoftmaxState::<R> {
             max: [0.0; R],
             sum: [0.0; R],
             values: if chunk == first { state.values } else { more },
@@ -263,7 +263,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
 
 /// Writes the result of a task's row `r` to `out`, or to the task's part.
 #[inline(always)]
-fn write_row(call: &Call<'_>, task: &Task, r: usize, max: f32, sum: f32, values: &[f32]) {
+fn write_row(call: &ForwardContext<'_>, task: &Task, r: usize, max: f32, sum: f32, values: &[f32]) {
     let share = call.heads.share();
     if let Some((_, part)) = task.part {
         let size = values.len() + 2;
@@ -285,14 +285,14 @@ fn write_row(call: &Call<'_>, task: &Task, r: usize, max: f32, sum: f32, values:
 /// `q` has R rows of `padded` floats, `scores` R of `STRIDE`, and `state.values` R of `padded`.
 #[inline(always)]
 unsafe fn one_chunk<V: Lanes, const R: usize, const P: usize, const C: usize>(
-    call: &Call<'_>,
+    call: &ForwardContext<'_>,
     task: &Task,
     chunk: usize,
     n: [usize; R],
     hidden: [usize; R],
     q: &[f32],
     scores: &mut [f32],
-    state: &mut State<R>,
+    state: &mut SoftmaxState<R>,
 ) {
     let Shape { width, padded, .. } = call.shape;
     let count = n[R - 1].div_ceil(PAGE);
@@ -458,7 +458,7 @@ unsafe fn combine<V: Lanes>(
 
 /// Writes a row's result: its weighted values divided by the sum of its weights.
 #[inline(always)]
-fn finish(call: &Call<'_>, row: usize, head: usize, max: f32, sum: f32, values: &[f32]) {
+fn finish(call: &ForwardContext<'_>, row: usize, head: usize, max: f32, sum: f32, values: &[f32]) {
     let width = call.shape.width;
     let inverse = 1.0 / sum;
     let at = row * call.heads.query_row() + head * width;
@@ -476,7 +476,7 @@ fn finish(call: &Call<'_>, row: usize, head: usize, max: f32, sum: f32, values: 
 
 #[inline(always)]
 fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
-    call: &Call<'_>,
+    call: &ForwardContext<'_>,
     tasks: &[Task],
 ) {
     let (share, padded) = (call.heads.share(), call.shape.padded);
@@ -508,5 +508,5 @@ fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 
 dispatch_simd! {
     /// Combines the parts of sequences whose chunks were computed by different tasks.
-    fn join(call: &Call<'_>, tasks: &[Task]) = join_body
+    fn join(call: &ForwardContext<'_>, tasks: &[Task]) = join_body
 }
