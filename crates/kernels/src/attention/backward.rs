@@ -11,7 +11,7 @@ use std::ops::Range;
 use super::{
     AttentionRows, Heads, NO_WINDOW, PAGE,
     lanes::{LANES, Lanes, dispatch_simd},
-    pages::{Shape, transpose},
+    pages::{PageLayout, transpose},
     pass::{SeenBy, Strip, strips},
     tile::{self, Factors, by_rows},
     with_scratch,
@@ -39,7 +39,7 @@ struct BackwardContext<'a> {
     stats: &'a [f32],
     d_out: &'a [f32],
     heads: Heads,
-    shape: Shape,
+    shape: PageLayout,
     d_k: Shared<'a, f32>,
     d_v: Shared<'a, f32>,
 }
@@ -125,7 +125,7 @@ pub(super) fn backward_at(
         stats,
         d_out,
         heads,
-        shape: Shape::new(heads),
+        shape: PageLayout::new(heads),
         d_k: Shared::new(d_k),
         d_v: Shared::new(d_v),
     };
@@ -285,7 +285,7 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     queries: &QueryGradients<'_>,
     scratch: &mut [f32],
 ) {
-    let Shape { width, padded, .. } = call.shape;
+    let PageLayout { width, padded, .. } = call.shape;
     let (heads, share) = (call.heads, call.heads.share());
     let n = strip.keys.len();
     let full = n.next_multiple_of(PAGE);
@@ -356,7 +356,7 @@ fn write_queries(
     block: Range<usize>,
     d_q: &mut [f32],
 ) {
-    let Shape { width, padded, .. } = call.shape;
+    let PageLayout { width, padded, .. } = call.shape;
     let share = call.heads.share();
     for (row, from) in block.zip(d_q.chunks_exact_mut(share * padded)) {
         // SAFETY: the tasks of a call have different rows, heads or parts.
@@ -384,7 +384,7 @@ fn load_keys(
     k_pages: &mut [f32],
     v_pages: &mut [f32],
 ) {
-    let Shape { width, padded, .. } = call.shape;
+    let PageLayout { width, padded, .. } = call.shape;
     let n = strip.keys.len();
     let at = |j: usize| (strip.keys.start + j) * call.heads.key_row() + key_head * width;
     for (j, to) in k.chunks_exact_mut(padded).enumerate().take(n) {
@@ -449,7 +449,7 @@ dispatch_simd! {
 /// The matrices are as their fields say.
 #[inline(always)]
 unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
-    shape: Shape,
+    shape: PageLayout,
     keys: &StripKeys,
     rows: &RowBlock,
 ) {
@@ -502,13 +502,13 @@ unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 /// The matrices are as their fields say.
 #[inline(always)]
 unsafe fn weights<V: Lanes, const R: usize, const P: usize, const C: usize>(
-    shape: Shape,
+    shape: PageLayout,
     keys: &StripKeys,
     rows: &RowBlock,
     first: usize,
     from: usize,
 ) {
-    let Shape { width, padded, .. } = shape;
+    let PageLayout { width, padded, .. } = shape;
     // SAFETY: the caller's promise, here and below.
     unsafe {
         let n: [usize; R] =

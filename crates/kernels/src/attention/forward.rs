@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::{
     CHUNK, Heads, PAGE, Pages,
     lanes::{LANES, Lanes, dispatch_simd},
-    pages::Shape,
+    pages::PageLayout,
     tile::{self, Factors, by_rows},
     with_scratch,
 };
@@ -52,7 +52,7 @@ const ROWS: usize = 6;
 struct ForwardContext<'a> {
     q: &'a [f32],
     heads: Heads,
-    shape: Shape,
+    shape: PageLayout,
     pages: &'a Pages,
     layer: usize,
     spans: &'a [Span<'a>],
@@ -113,7 +113,7 @@ pub(super) fn attend_at(
         );
         end = s.start + s.len;
     }
-    let shape = Shape::new(heads);
+    let shape = PageLayout::new(heads);
     let (tasks, parts) = split_tasks(spans, heads);
     let mut part_memory = vec![0f32; parts * heads.share() * (shape.padded + 2)];
     let call = ForwardContext {
@@ -202,7 +202,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     from: usize,
     scratch: &mut [f32],
 ) {
-    let Shape { width, padded, .. } = call.shape;
+    let PageLayout { width, padded, .. } = call.shape;
     let (share, span) = (call.heads.share(), &call.spans[task.span]);
     let row = |r: usize| task.rows.start + (from + r) / share;
     let head = |r: usize| task.key_head * share + (from + r) % share;
@@ -294,7 +294,7 @@ unsafe fn one_chunk<V: Lanes, const R: usize, const P: usize, const C: usize>(
     scores: &mut [f32],
     state: &mut SoftmaxState<R>,
 ) {
-    let Shape { width, padded, .. } = call.shape;
+    let PageLayout { width, padded, .. } = call.shape;
     let count = n[R - 1].div_ceil(PAGE);
     let table = &call.spans[task.span].table[chunk * (CHUNK / PAGE)..][..count];
     let at = task.key_head * call.shape.head();

@@ -48,14 +48,14 @@ impl Aligned {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shape {
+pub(super) struct PageLayout {
     pub(super) width: usize,
     /// `width`, rounded up to whole registers.
     pub(super) padded: usize,
     heads: usize,
 }
 
-impl Shape {
+impl PageLayout {
     pub(super) fn new(heads: Heads) -> Self {
         Self {
             width: heads.width,
@@ -83,7 +83,7 @@ impl Shape {
 #[derive(Debug)]
 pub struct Pages {
     heads: Heads,
-    shape: Shape,
+    shape: PageLayout,
     layers: usize,
     /// A slab has 2 to this power pages, so page `i` is in slab `i >> slab_bits`.
     slab_bits: u32,
@@ -110,7 +110,7 @@ impl Pages {
     pub fn new(heads: Heads, layers: usize, slab_pages: usize) -> Self {
         Self {
             heads,
-            shape: Shape::new(heads),
+            shape: PageLayout::new(heads),
             layers,
             slab_bits: slab_pages.next_power_of_two().trailing_zeros(),
             slabs: Vec::new(),
@@ -138,7 +138,7 @@ impl Pages {
     }
 
     pub fn page_bytes(heads: Heads, layers: usize) -> usize {
-        layers * Shape::new(heads).page() * size_of::<f32>()
+        layers * PageLayout::new(heads).page() * size_of::<f32>()
     }
 
     fn offset(&self, layer: usize, page: u32) -> usize {
@@ -175,7 +175,7 @@ impl Pages {
 
     /// Copies the keys and values of one position in every layer. Both places are a page and a position in it.
     pub fn copy_position(&mut self, from: (u32, usize), to: (u32, usize)) {
-        let Shape { width, padded, .. } = self.shape;
+        let PageLayout { width, padded, .. } = self.shape;
         let (head, keys) = (self.shape.head(), self.shape.keys());
         let mut token = Vec::new();
         for layer in 0..self.layers {
@@ -206,7 +206,7 @@ impl Pages {
             let lane = (first + done) % PAGE;
             let count = (PAGE - lane).min(n - done);
             let range = done * row..(done + count) * row;
-            let run = Run {
+            let run = KvRows {
                 k: &k[range.clone()],
                 v: &v[range],
                 lane,
@@ -233,7 +233,7 @@ impl Pages {
             // SAFETY: `Places` has no page twice, so no other task has this one.
             let page = unsafe { slabs[slab as usize].part(at, shape.page()) };
             let range = i * row..(i + 1) * row;
-            let run = Run {
+            let run = KvRows {
                 k: &k[range.clone()],
                 v: &v[range],
                 lane,
@@ -243,7 +243,11 @@ impl Pages {
     }
 
     /// Fills the first `n` pages of the first slab, whose pages have one layer.
-    pub(super) fn fill_all<'a>(&mut self, n: usize, runs: impl Fn(usize) -> Vec<Run<'a>> + Sync) {
+    pub(super) fn fill_all<'a>(
+        &mut self,
+        n: usize,
+        runs: impl Fn(usize) -> Vec<KvRows<'a>> + Sync,
+    ) {
         let shape = self.shape;
         let Some(slab) = self.slabs.first_mut() else {
             return;
@@ -259,13 +263,13 @@ impl Pages {
 
 /// Rows `[n, keys * width]` for the positions of a page from `lane` on.
 #[derive(Clone, Copy)]
-pub(super) struct Run<'a> {
+pub(super) struct KvRows<'a> {
     pub(super) k: &'a [f32],
     pub(super) v: &'a [f32],
     pub(super) lane: usize,
 }
 
-fn fill(page: &mut [f32], shape: Shape, runs: &[Run<'_>]) {
+fn fill(page: &mut [f32], shape: PageLayout, runs: &[KvRows<'_>]) {
     let (width, padded, heads) = (shape.width, shape.padded, shape.heads);
     let row = heads * width;
     for h in 0..heads {

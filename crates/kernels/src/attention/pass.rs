@@ -3,7 +3,8 @@
 use std::{cell::RefCell, ops::Range};
 
 use super::{
-    AttentionRows, CHUNK, Heads, PAGE, Pages, Segment, Span, forward::attend_at, pages::Run, trees,
+    AttentionRows, CHUNK, Heads, PAGE, Pages, Segment, Span, forward::attend_at, pages::KvRows,
+    trees,
 };
 use crate::{SimdLevel, level};
 
@@ -81,7 +82,7 @@ pub(super) fn forward_at(
         });
     pages.fill_all(sources.len(), |i| {
         let source = sources[i].iter();
-        let runs = source.map(|&(start, n, lane)| Run {
+        let runs = source.map(|&(start, n, lane)| KvRows {
             k: &k[start * row..(start + n) * row],
             v: &v[start * row..(start + n) * row],
             lane,
