@@ -171,14 +171,14 @@ pub(super) unsafe fn run(job: &Job<'_>) {
 
 /// Memory for the sums of a task between two runs of k.
 #[repr(C, align(64))]
-struct Room([f32; BLOCK_ROWS * TILE_PANELS * LANES]);
+struct PartialSums([f32; BLOCK_ROWS * TILE_PANELS * LANES]);
 
 /// Computes one task: the product of some rows and panels, tile by tile.
 ///
 /// # Safety
 /// Rows and panels lie inside the job, whose pointers are valid, and no other thread uses these outputs.
 unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
-    let mut room = MaybeUninit::<Room>::uninit();
+    let mut room = MaybeUninit::<PartialSums>::uninit();
     let room = room.as_mut_ptr();
     let mut panel = panels.start;
     while panel < panels.end {
@@ -188,7 +188,7 @@ unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
             kind => BLOCK_BYTES / kind.size(),
         };
         for k0 in (0..job.inner).step_by(block_k) {
-            let run = Run {
+            let run = KSlice {
                 rows: rows.clone(),
                 panel,
                 width,
@@ -203,18 +203,18 @@ unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
 }
 
 /// A run of k in some panels, and the rows that are multiplied with them.
-struct Run {
+struct KSlice {
     rows: Range<usize>,
     panel: usize,
     width: usize,
     k: Range<usize>,
 }
 
-impl Run {
+impl KSlice {
     /// # Safety
     /// The run lies inside the job, whose pointers are valid, no other thread uses these outputs, and the room fits the
     /// sums.
-    unsafe fn compute(&self, job: &Job<'_>, room: *mut Room) {
+    unsafe fn compute(&self, job: &Job<'_>, room: *mut PartialSums) {
         let width = self.width;
         let tiles = self.rows.len().div_ceil(job.height);
         let panel = job.kind.panel(job.inner);
