@@ -254,7 +254,7 @@ unsafe fn step<V: Integers, const H: usize, const VNNI: bool>(
 
 /// The kernel for a tile of `height` rows and one panel. There are kernels for up to
 /// [`rows`](super::kernel::rows) rows.
-pub(super) fn of(level: SimdLevel, bits: Width, height: usize) -> Option<Kernel> {
+pub(super) fn select(level: SimdLevel, bits: Width, height: usize) -> Option<Kernel> {
     match level {
         #[cfg(target_arch = "x86_64")]
         SimdLevel::Avx512 | SimdLevel::Avx512Bf16 if is_x86_feature_detected!("avx512vnni") => {
@@ -282,7 +282,7 @@ macro_rules! class {
                 unsafe { super::multiply::<$lanes, L, H, $vnni>(tile) }
             }
 
-            fn of<L: Levels>(height: usize) -> Option<Kernel> {
+            fn select<L: Levels>(height: usize) -> Option<Kernel> {
                 match height {
                     $($height => Some(multiply::<L, $height>),)+
                     _ => None,
@@ -291,9 +291,9 @@ macro_rules! class {
 
             pub(super) fn tile(bits: Width, height: usize) -> Option<Kernel> {
                 match bits {
-                    Width::Four => of::<Four>(height),
-                    Width::Eight => of::<Eight>(height),
-                    Width::Sixteen => of::<Sixteen>(height),
+                    Width::Four => select::<Four>(height),
+                    Width::Eight => select::<Eight>(height),
+                    Width::Sixteen => select::<Sixteen>(height),
                 }
             }
         }

@@ -270,9 +270,9 @@ pub(super) fn rows(level: SimdLevel) -> usize {
 
 /// The kernel for a tile of `height` rows and `width` panels, if there is one. Then there is also
 /// one for each lower height.
-pub(super) fn of(level: SimdLevel, kind: Kind, height: usize, width: usize) -> Option<Kernel> {
+pub(super) fn select(level: SimdLevel, kind: Kind, height: usize, width: usize) -> Option<Kernel> {
     if let Kind::Blocks(bits) = kind {
-        return integer::of(level, bits, height).filter(|_| width == 1);
+        return integer::select(level, bits, height).filter(|_| width == 1);
     }
     match level {
         #[cfg(target_arch = "x86_64")]

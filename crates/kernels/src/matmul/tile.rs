@@ -131,7 +131,7 @@ fn width(level: SimdLevel, kind: Kind, rows: usize, left: usize) -> usize {
     let left = if left == 4 { 2 } else { left };
     [6, TILE_PANELS, 2]
         .into_iter()
-        .find(|width| *width <= left && kernel::of(level, kind, rows, *width).is_some())
+        .find(|width| *width <= left && kernel::select(level, kind, rows, *width).is_some())
         .unwrap_or(1)
 }
 
@@ -267,7 +267,7 @@ impl KSlice {
                     columns: job.columns - column,
                     finish: job.finish,
                 };
-                match kernel::of(job.level, job.kind, height, width) {
+                match kernel::select(job.level, job.kind, height, width) {
                     Some(kernel) => kernel(&tile),
                     None => unreachable!("no tile of {height} rows by {width} panels"),
                 }
