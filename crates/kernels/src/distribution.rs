@@ -105,14 +105,14 @@ pub struct Scratch {
 }
 
 /// The result for a row, whose exponentials are in the scratch memory.
-struct Row {
+struct SoftmaxRow {
     all: ExpSum,
     /// The sum of exponentials over the kept tokens, or `None` if all are kept.
     kept: Option<f64>,
     inverse_temperature: f32,
 }
 
-impl Row {
+impl SoftmaxRow {
     fn total(&self) -> f64 {
         self.kept.unwrap_or(self.all.sum)
     }
@@ -183,7 +183,7 @@ impl Distribution {
             });
             found.or(scratch.kept.last()).copied()
         } else {
-            walk(&scratch.exps, &scratch.sums, goal)
+            inverse_cdf(&scratch.exps, &scratch.sums, goal)
         };
         let token = token.unwrap_or_else(|| argmax(logits));
         Sampled {
@@ -231,7 +231,7 @@ impl Distribution {
         logits[token as usize] += factor;
     }
 
-    fn row(&self, logits: &[f32], include: Option<u32>, scratch: &mut Scratch) -> Row {
+    fn row(&self, logits: &[f32], include: Option<u32>, scratch: &mut Scratch) -> SoftmaxRow {
         let n = logits.len();
         scratch.exps.resize(n, 0.0);
         scratch.sums.resize(n.div_ceil(CHUNK), 0.0);
@@ -245,7 +245,7 @@ impl Distribution {
         let kept = self
             .truncates()
             .then(|| self.truncate(logits, all, include, scratch));
-        Row {
+        SoftmaxRow {
             all,
             kept,
             inverse_temperature,
@@ -370,7 +370,7 @@ fn argmax(logits: &[f32]) -> u32 {
 }
 
 /// The first id at which the running sum of `exps` passes `goal`. `sums` has the sums of the chunks.
-fn walk(exps: &[f32], sums: &[f64], goal: f64) -> Option<u32> {
+fn inverse_cdf(exps: &[f32], sums: &[f64], goal: f64) -> Option<u32> {
     let mut before = 0f64;
     let mut last = None;
     for (chunk, sum) in sums.iter().enumerate() {
