@@ -391,9 +391,9 @@ pub fn rotate_in_place(
     each_rows(rows, columns.len(), |first, rows| {
         for row in first..first + rows {
             // SAFETY: tasks take disjoint rows.
-            let turned = unsafe { x.part(row * stride + columns.start, columns.len()) };
+            let rotated = unsafe { x.part(row * stride + columns.start, columns.len()) };
             let angles = row * half..(row + 1) * half;
-            rotate_row(turned, width, &cos[angles.clone()], &sin[angles], sign);
+            rotate_row(rotated, width, &cos[angles.clone()], &sin[angles], sign);
         }
     });
 }
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn turning_back_undoes_a_turn() {
+    fn inverse_rope_undoes_rope() {
         let (rows, heads, width) = (3, 2, 8);
         let x = wave(rows * heads * width, 0.31);
         let angles = wave(rows * width / 2, 2.3);
@@ -539,17 +539,17 @@ mod tests {
         let angles = wave(rows * width / 2, 2.3);
         let cos: Vec<f32> = angles.iter().map(|a| a.cos()).collect();
         let sin: Vec<f32> = angles.iter().map(|a| a.sin()).collect();
-        let mut turned = x.clone();
-        rotate_in_place(&mut turned, stride, 5..21, &cos, &sin, 1.0, width);
+        let mut rotated = x.clone();
+        rotate_in_place(&mut rotated, stride, 5..21, &cos, &sin, 1.0, width);
         for row in 0..rows {
             let at = |column: usize| row * stride + column;
             let angles = row * width / 2..(row + 1) * width / 2;
             let mut want = vec![0.0; 16];
             let (cos, sin) = (&cos[angles.clone()], &sin[angles]);
             rotate(&x[at(5)..at(21)], cos, sin, 1.0, width, &mut want);
-            assert_eq!(turned[at(5)..at(21)], want);
-            assert_eq!(turned[at(0)..at(5)], x[at(0)..at(5)]);
-            assert_eq!(turned[at(21)..at(29)], x[at(21)..at(29)]);
+            assert_eq!(rotated[at(5)..at(21)], want);
+            assert_eq!(rotated[at(0)..at(5)], x[at(0)..at(5)]);
+            assert_eq!(rotated[at(21)..at(29)], x[at(21)..at(29)]);
         }
     }
 
