@@ -28,6 +28,7 @@ mod security;
 mod simulation;
 mod store;
 mod stored;
+mod style;
 mod support;
 mod tables;
 mod teacher;

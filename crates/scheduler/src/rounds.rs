@@ -1,11 +1,11 @@
 //! Decides when each round (the samples of a step or an evaluation) opens and closes.
 //!
 //! A step's prompts are fixed before any is sampled, so every prompt is trained on exactly once,
-//! however fast workers and learner are. In asynchronous, off-policy training with `max_staleness =
-//! n`, up to n further steps are sampled while the learner trains: with v steps done, steps up to v
-//! + 1 + n. This is AReaL's bound of (n + v + 1) started batches (arXiv 2505.24298, equation 3).
-//! The round of step s allows no version older than s - 1 - n, so no token is more than n versions
-//! stale when it is trained on.
+//! however fast workers and learner are. In asynchronous, off-policy training with
+//! `max_staleness = n`, up to `n` further steps are sampled while the learner trains: with `v` steps
+//! done, steps up to `v + 1 + n`. This is AReaL's bound on started batches (arXiv 2505.24298,
+//! equation 3). The round of step `s` allows no version older than `s - 1 - n`, so no token is more
+//! than `n` versions stale when it is trained on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
