@@ -128,10 +128,10 @@ fn product_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: 
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
 pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
-    matmul_at(level(), x, w, out, scale);
+    matmul_scaled_at(level(), x, w, out, scale);
 }
 
-fn matmul_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
+fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     let then = Then::default();
     multiply(level, Rows::F32(x), w, out, Finish { scale, then });
 }

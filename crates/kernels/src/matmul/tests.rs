@@ -485,7 +485,7 @@ fn stores_scale() {
     for level in levels() {
         let at = |scale, from: f32| {
             let mut out = vec![from; m * n];
-            matmul_at(level, &x, &w, &mut out, scale);
+            matmul_scaled_at(level, &x, &w, &mut out, scale);
             out
         };
         let product = at(1.0, f32::NAN);
