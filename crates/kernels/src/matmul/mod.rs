@@ -115,10 +115,10 @@ pub fn fastest_format() -> Format {
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the processor has no products of w's format.
 pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
-    product_at(level(), x, w, out, then);
+    matmul_at(level(), x, w, out, then);
 }
 
-fn product_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
+fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
     let finish = Finish { scale: 1.0, then };
     multiply(level, x, w, out, finish);
 }

@@ -62,7 +62,7 @@ impl Extras {
         }
     }
 
-    fn then_of(&self, row: usize, rows: usize) -> Then<'_> {
+    fn epilogue(&self, row: usize, rows: usize) -> Then<'_> {
         let n = self.bias.len();
         Then {
             bias: Some(&self.bias),
@@ -100,7 +100,7 @@ impl Extras {
 }
 
 #[test]
-fn products_equal_f64_at_every_level_for_both_packings() {
+fn matmuls_equal_f64_at_every_level_for_both_packings() {
     for ((m, k, n), format) in SHAPES.iter().flat_map(|s| FORMATS.map(|f| (*s, f))) {
         let (mut x, mut w) = (values(m * k, 1), values(k * n, 2));
         if format == Format::Bf16 {
@@ -111,12 +111,12 @@ fn products_equal_f64_at_every_level_for_both_packings() {
         for level in levels_of(format) {
             let mut out = vec![f32::NAN; m * n];
             let packed = Frozen::direct(&w, k, n, format);
-            product_at(
+            matmul_at(
                 level,
                 Rows::F32(&x),
                 &packed,
                 &mut out,
-                extras.then_of(0, m),
+                extras.epilogue(0, m),
             );
             for (r, c) in (0..m).flat_map(|r| (0..n).map(move |c| (r, c))) {
                 let want: f64 = (0..k)
@@ -131,12 +131,12 @@ fn products_equal_f64_at_every_level_for_both_packings() {
             }
             let mut again = vec![0f32; m * n];
             let packed = Frozen::transposed(&w_t, n, k, format);
-            product_at(
+            matmul_at(
                 level,
                 Rows::F32(&x),
                 &packed,
                 &mut again,
-                extras.then_of(0, m),
+                extras.epilogue(0, m),
             );
             assert_eq!(bits(&out), bits(&again));
         }
@@ -161,7 +161,7 @@ fn a_row_alone_has_the_bits_it_has_in_any_batch() {
                 let rows = |first: usize, m: usize| {
                     let mut out = vec![0f32; m * n];
                     let x = Rows::F32(&x[first * k..(first + m) * k]);
-                    product_at(level, x, &w, &mut out, extras.then_of(first, m));
+                    matmul_at(level, x, &w, &mut out, extras.epilogue(first, m));
                     bits(&out)
                 };
                 let alone: Vec<u32> = (0..70).flat_map(|r| rows(r, 1)).collect();
@@ -187,12 +187,12 @@ fn fused_multiply_adds_give_the_scalar_bits_at_every_level() {
         }
         for level in levels() {
             let mut out = vec![0f32; m * n];
-            product_at(
+            matmul_at(
                 level,
                 Rows::F32(&x),
                 &packed,
                 &mut out,
-                extras.then_of(0, m),
+                extras.epilogue(0, m),
             );
             assert_eq!(bits(&out), bits(&want), "{m} {k} {n} {level:?}");
         }
@@ -214,7 +214,7 @@ fn the_dot_product_gives_its_scalar_reference_bits() {
         let (x, w) = (coarse(&values(m * k, 7)), coarse(&values(k * n, 8)));
         let packed = Frozen::direct(&w, k, n, Format::Bf16);
         let mut out = vec![0f32; m * n];
-        product_at(level, Rows::F32(&x), &packed, &mut out, Then::default());
+        matmul_at(level, Rows::F32(&x), &packed, &mut out, Then::default());
         for (r, c) in (0..m).flat_map(|r| (0..n).map(move |c| (r, c))) {
             let mut sum = 0f32;
             for i in (0..k).step_by(2) {
@@ -228,11 +228,11 @@ fn the_dot_product_gives_its_scalar_reference_bits() {
 }
 
 #[test]
-fn a_processor_without_products_of_bf16_refuses_them() {
+fn a_processor_without_bf16_dot_products_rejects_bf16_matmuls() {
     let w = Frozen::direct(&[1.0; 32], 2, 16, Format::Bf16);
     let product = || {
         let (x, mut out) = ([1.0; 2], [0.0; 16]);
-        product_at(
+        matmul_at(
             SimdLevel::Portable,
             Rows::F32(&x),
             &w,
@@ -258,8 +258,8 @@ fn rows_in_bf16_and_rows_rounded_to_it_are_one() {
         for level in levels_of(format) {
             let (mut a, mut b) = (vec![0f32; m * n], vec![0f32; m * n]);
             let x = coarse(&x);
-            product_at(level, Rows::F32(&x), &w, &mut a, Then::default());
-            product_at(level, Rows::Bf16(&rounded), &w, &mut b, Then::default());
+            matmul_at(level, Rows::F32(&x), &w, &mut a, Then::default());
+            matmul_at(level, Rows::Bf16(&rounded), &w, &mut b, Then::default());
             assert_eq!(bits(&a), bits(&b));
         }
     }
@@ -365,7 +365,13 @@ fn check_blocks(k: usize, columns: &[Column], packed: &Frozen, dense: &[f32], to
         }
         for level in levels() {
             let mut out = vec![f32::NAN; m * n];
-            product_at(level, Rows::F32(&x), packed, &mut out, extras.then_of(0, m));
+            matmul_at(
+                level,
+                Rows::F32(&x),
+                packed,
+                &mut out,
+                extras.epilogue(0, m),
+            );
             assert_eq!(bits(&out), bits(&want), "{m} {k} {n} {level:?}");
         }
     }
@@ -399,13 +405,13 @@ fn matrices_in_blocks_give_the_scalar_reference_bits_at_every_level() {
 }
 
 /// The bits of a product at every level for a format.
-fn products(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
-    let product_at = |level| {
+fn matmul_bits(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
+    let matmul_at = |level| {
         let mut out = vec![f32::NAN; x.len() / w.inner() * w.columns()];
-        product_at(level, Rows::F32(x), w, &mut out, Then::default());
+        matmul_at(level, Rows::F32(x), w, &mut out, Then::default());
         bits(&out)
     };
-    levels_of(format).map(product_at).collect()
+    levels_of(format).map(matmul_at).collect()
 }
 
 #[test]
@@ -430,7 +436,7 @@ fn a_packing_made_from_that_of_the_transpose_gives_the_bits_of_one_made_directly
         };
         assert!((0..n).all(|i| column(made, i) == column(&direct, i)));
         let x = values(3 * k, 42);
-        let same = products(&x, made, format) == products(&x, &direct, format);
+        let same = matmul_bits(&x, made, format) == matmul_bits(&x, &direct, format);
         assert!(same, "{k} {n} {format:?}");
     };
     for ((_, k, n), format) in SHAPES.iter().flat_map(|s| FORMATS.map(|f| (*s, f))) {
@@ -447,7 +453,7 @@ fn a_packing_made_from_that_of_the_transpose_gives_the_bits_of_one_made_directly
 }
 
 #[test]
-fn what_is_not_finite_comes_out_of_a_product_with_blocks() {
+fn non_finite_inputs_propagate_through_quantized_matmuls() {
     let w = Frozen::of_blocks(&blocks(16, 64, Bits::Four));
     for wrong in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         let mut x = values(64, 35);
@@ -471,8 +477,8 @@ fn what_out_holds_can_be_added() {
                 add,
                 ..Then::default()
             };
-            product_at(level, Rows::F32(&x), &w, &mut a, then(Add::Out));
-            product_at(level, Rows::F32(&x), &w, &mut b, then(Add::Rows(&before)));
+            matmul_at(level, Rows::F32(&x), &w, &mut a, then(Add::Out));
+            matmul_at(level, Rows::F32(&x), &w, &mut b, then(Add::Rows(&before)));
             assert_eq!(bits(&a), bits(&b));
         }
     }
@@ -528,7 +534,7 @@ fn a_matrix_in_mapped_memory_is_like_any() {
 }
 
 #[test]
-fn thin_gradients_give_the_scalar_bits_at_every_level() {
+fn lora_gradients_give_the_scalar_bits_at_every_level() {
     for (rows, rank, n) in [
         (1, 1, 1),
         (40, 16, 100),
