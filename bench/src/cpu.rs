@@ -31,7 +31,7 @@ pub(crate) struct Args {
     runs: u32,
     /// What to measure; everything without it
     #[arg(long, value_enum)]
-    only: Option<Part>,
+    only: Option<Workload>,
     /// The same model for transformers and PEFT: its name on the Hub, or a folder
     #[arg(long, value_name = "MODEL")]
     peer_model: Option<PathBuf>,
@@ -49,26 +49,26 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Part {
+enum Workload {
     /// Prompts and decoding
     Decode,
     /// A training step
     Train,
 }
 
-type Side = (String, Command);
+type Contender = (String, Command);
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    if args.only != Some(Part::Train) {
+    if args.only != Some(Workload::Train) {
         for [sequences, prompt, new] in SAMPLING {
             let shape = [("sequences", sequences), ("prompt", prompt), ("new", new)];
             let mut sides = args.sides("decode", "generate_transformers.py", &shape)?;
             sides.extend(args.llama(sequences, prompt, new)?);
             let name = format!("{sequences} x {prompt}+{new}, tokens/s");
-            args.hold(&name, sides, &["decode", "prefill"])?;
+            args.compare(&name, sides, &["decode", "prefill"])?;
         }
     }
-    if args.only != Some(Part::Decode) {
+    if args.only != Some(Workload::Decode) {
         for group in GROUPS {
             let shape = [
                 ("sequences", 64),
@@ -79,7 +79,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             ];
             let sides = args.sides("train", "train_step_peft.py", &shape)?;
             let name = format!("training step, 64 x 64+64, {group} to a prompt");
-            args.hold(&name, sides, &["seconds"])?;
+            args.compare(&name, sides, &["seconds"])?;
         }
     }
     Ok(())
@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 impl Args {
     /// Ours, and the peer's script where there is a model for it.
-    fn sides(&self, kind: &str, script: &str, shape: &[(&str, usize)]) -> Result<Vec<Side>> {
+    fn sides(&self, kind: &str, script: &str, shape: &[(&str, usize)]) -> Result<Vec<Contender>> {
         let shape = shape
             .iter()
             .flat_map(|(name, value)| [format!("--{name}"), value.to_string()]);
@@ -109,7 +109,7 @@ impl Args {
     }
 
     /// llama.cpp once for each file.
-    fn llama(&self, sequences: usize, prompt: usize, new: usize) -> Result<Vec<Side>> {
+    fn llama(&self, sequences: usize, prompt: usize, new: usize) -> Result<Vec<Contender>> {
         let Some(program) = &self.llama else {
             return Ok(Vec::new());
         };
@@ -135,25 +135,26 @@ impl Args {
     }
 
     /// Has every side take its turns, another one first in each round, and prints a line for each.
-    fn hold(&self, name: &str, mut sides: Vec<Side>, figures: &[&str]) -> Result<()> {
-        let mut turns = vec![Vec::new(); sides.len()];
+    fn compare(&self, name: &str, mut sides: Vec<Contender>, figures: &[&str]) -> Result<()> {
+        let mut measurements = vec![Vec::new(); sides.len()];
         for round in 0..self.runs as usize {
             for place in 0..sides.len() {
                 let side = (place + round) % sides.len();
                 let (who, command) = &mut sides[side];
-                turns[side].push(turn(command).map_err(|error| format!("{who}: {error}"))?);
+                measurements[side]
+                    .push(run_once(command).map_err(|error| format!("{who}: {error}"))?);
             }
         }
         for figure in figures {
             println!("{name}: {figure}");
-            let ours = median(&turns[0], figure);
-            for ((who, _), turns) in sides.iter().zip(&turns) {
-                let value = median(turns, figure);
+            let ours = median(&measurements[0], figure);
+            for ((who, _), measurements) in sides.iter().zip(&measurements) {
+                let value = median(measurements, figure);
                 let ratio = match *figure {
                     "seconds" => value / ours,
                     _ => ours / value,
                 };
-                let memory = median(turns, "peak_mib");
+                let memory = median(measurements, "peak_mib");
                 println!("  {who:<32} {value:>8.1}  x {ratio:<5.2} {memory:>6.0} MiB");
             }
         }
@@ -162,7 +163,7 @@ impl Args {
 }
 
 /// Runs a program to its end and gives the JSON object that it printed last, with its peak memory.
-fn turn(command: &mut Command) -> Result<Value> {
+fn run_once(command: &mut Command) -> Result<Value> {
     let command = command.stdin(Stdio::null()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
     let (process, mut peak) = (child.id().to_string(), 0f64);
@@ -183,8 +184,10 @@ fn turn(command: &mut Command) -> Result<Value> {
     Ok(report)
 }
 
-fn median(turns: &[Value], figure: &str) -> f64 {
-    let values = turns.iter().filter_map(|turn| turn[figure].as_f64());
+fn median(measurements: &[Value], figure: &str) -> f64 {
+    let values = measurements
+        .iter()
+        .filter_map(|run_once| run_once[figure].as_f64());
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
@@ -200,7 +203,7 @@ mod tests {
     use super::*;
 
     fn shell(script: &str) -> Result<Value> {
-        turn(Command::new("sh").args(["-c", script]))
+        run_once(Command::new("sh").args(["-c", script]))
     }
 
     #[test]
@@ -213,9 +216,9 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_is_the_median_of_its_turns() {
-        let turns = [3.0, 1.0, 2.0, 10.0].map(|x| serde_json::json!({ "x": x }));
-        assert_eq!(median(&turns[..3], "x"), 2.0);
-        assert_eq!(median(&turns, "x"), 2.5);
+    fn a_figure_is_the_median_of_its_measurements() {
+        let measurements = [3.0, 1.0, 2.0, 10.0].map(|x| serde_json::json!({ "x": x }));
+        assert_eq!(median(&measurements[..3], "x"), 2.0);
+        assert_eq!(median(&measurements, "x"), 2.5);
     }
 }
