@@ -25,7 +25,7 @@ use tina_model::{
     Adapter, Decoder, Device, Dtype, LoadOptions, MapWeights, ModelConfig, parse_device,
 };
 
-use self::{decoding::Decoding, report::Report};
+use self::{decoding::Decoding, report::GpuReport};
 use crate::Result;
 
 /// Find out what a GPU computes and how fast, in ten minutes, with random weights
@@ -68,7 +68,7 @@ const PARTS: [&str; 12] = [
 /// The model of `--quick`.
 const TINY: &str = "a tiny one";
 /// A part that takes longer hangs, or keeps those behind it from their time.
-const LONGEST: Duration = Duration::from_secs(150);
+const PART_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The GPU, and what is asked of it.
 struct Bench<'a> {
@@ -78,11 +78,11 @@ struct Bench<'a> {
 
 /// Name and `model_type`; vocabulary, hidden and inner width, layers, heads, key heads, width of a head; whether the
 /// output projection is the embedding.
-type Shape = (&'static str, &'static str, [usize; 7], bool);
+type ModelShape = (&'static str, &'static str, [usize; 7], bool);
 
 /// As the models' `config.json` have them.
 #[rustfmt::skip] // A row for each model.
-const SHAPES: [Shape; 6] = [
+const SHAPES: [ModelShape; 6] = [
     ("Qwen2.5-1.5B", "qwen2", [151_936, 1536, 8960, 28, 12, 2, 128], true),
     ("Qwen2.5-0.5B", "qwen2", [151_936, 896, 4864, 24, 14, 2, 64], true),
     ("Qwen2.5-7B", "qwen2", [152_064, 3584, 18_944, 28, 28, 4, 128], false),
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         args: &args,
         device,
     };
-    let mut report = Report::open(&args.report);
+    let mut report = GpuReport::open(&args.report);
     bench.run_part(name, &mut report)
 }
 
@@ -116,7 +116,7 @@ fn run_parts(args: &Args) -> Result<()> {
     // What is missing is said once.
     parse_device(&args.device)?;
     let mut failed = Vec::new();
-    Report::begin(&args.report)?;
+    GpuReport::begin(&args.report)?;
     for name in PARTS {
         let mut part = Command::new(env::current_exe()?)
             .args(env::args_os().skip(1))
@@ -127,16 +127,16 @@ fn run_parts(args: &Args) -> Result<()> {
             if let Some(status) = part.try_wait()? {
                 break status.to_string();
             }
-            if began.elapsed() > LONGEST {
+            if began.elapsed() > PART_TIMEOUT {
                 part.kill()?;
                 part.wait()?;
-                break format!("stopped after {} s", LONGEST.as_secs());
+                break format!("stopped after {} s", PART_TIMEOUT.as_secs());
             }
             thread::sleep(Duration::from_millis(50));
         };
         if ended != "exit status: 0" {
             let row = json!({ "part": name, "ended": ended });
-            Report::open(&args.report).add("Failed", row)?;
+            GpuReport::open(&args.report).add("Failed", row)?;
             failed.push(name);
         }
     }
@@ -148,7 +148,7 @@ fn run_parts(args: &Args) -> Result<()> {
 }
 
 impl Bench<'_> {
-    fn run_part(&self, part: &str, report: &mut Report) -> Result<()> {
+    fn run_part(&self, part: &str, report: &mut GpuReport) -> Result<()> {
         let (family, heads, width) = match part {
             "gpu" => return self.describe(report),
             "decoding" => return speed::decoding(self, report),
@@ -171,7 +171,7 @@ impl Bench<'_> {
         check::run(self, report, part, (&small(family, heads, width)?, dtype))
     }
 
-    fn describe(&self, report: &mut Report) -> Result<()> {
+    fn describe(&self, report: &mut GpuReport) -> Result<()> {
         let Device::Cuda(gpu) = &self.device else {
             return Err("`--device` is cuda:N here".into());
         };
@@ -222,7 +222,7 @@ fn shape(name: &str) -> Result<ModelConfig> {
     Ok(ModelConfig::from_hf_json(&text)?)
 }
 
-/// `sizes` as in [`Shape`].
+/// `sizes` as in [`ModelShape`].
 fn config(family: &str, sizes: [usize; 7], tied: bool) -> Result<ModelConfig> {
     let [vocab, hidden, inner, layers, heads, key_heads, width] = sizes;
     let mut config = json!({

@@ -6,12 +6,12 @@ use tina_model::{
     ModelConfig, PackedRows,
 };
 
-use super::{Bench, Decoding, Report, decoding::tokens};
+use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
 /// What rounding to bf16 may make of logits, as a share of the largest; of a log-prob; and of a gradient, as a share
 /// of its length.
-const CLOSE: [f32; 3] = [0.02, 0.05, 0.1];
+const TOLERANCES: [f32; 3] = [0.02, 0.05, 0.1];
 /// Tokens of the prompt (attention takes 256 keys at a time), and how often everything is computed; and the same where it is
 /// to be quick.
 const SIZES: [(usize, usize); 2] = [(300, 5), (40, 2)];
@@ -20,7 +20,7 @@ const BATCH: usize = 32;
 
 /// What a device computes.
 #[derive(PartialEq)]
-struct Found {
+struct Outputs {
     logits: Vec<f32>,
     logprobs: Vec<f32>,
     /// By parameter.
@@ -29,7 +29,7 @@ struct Found {
 
 pub(super) fn run(
     bench: &Bench<'_>,
-    report: &mut Report,
+    report: &mut GpuReport,
     name: &str,
     (model, dtype): (&ModelConfig, Dtype),
 ) -> Result<()> {
@@ -46,9 +46,9 @@ pub(super) fn run(
     let (prompt, times) = SIZES[usize::from(bench.args.quick)];
     let compute = |decoder: &Decoder| compute(decoder, &adapter, prompt);
     let (expected, found) = (compute(&cpu)?, compute(&gpu)?);
-    let mut alike = true;
+    let mut deterministic = true;
     for _ in 1..times {
-        alike &= compute(&gpu)? == found;
+        deterministic &= compute(&gpu)? == found;
     }
     let gradients = expected.gradients.iter().zip(&found.gradients);
     let gradients = gradients
@@ -69,29 +69,29 @@ pub(super) fn run(
         largest(&expected.logprobs, &found.logprobs),
         gradient,
     ];
-    let others = other_bits(&gpu, &adapter)?;
-    let right = off.iter().zip(CLOSE).all(|(off, close)| *off < close);
+    let others = batch_size_mismatches(&gpu, &adapter)?;
+    let correct = off.iter().zip(TOLERANCES).all(|(off, close)| *off < close);
     report.add(
         "Beside the CPU",
         json!({
             "model": name,
-            "verdict": if right { "right" } else { "WRONG" },
+            "verdict": if correct { "right" } else { "WRONG" },
             "logits off by": off[0],
             "log-probs": off[1],
             "gradients": off[2],
             "most in": parameter.trim_start_matches("base_model.model.model."),
-            "the same bits each time": if alike { "yes" } else { "NO" },
+            "the same bits each time": if deterministic { "yes" } else { "NO" },
             "rows with other bits in a larger batch": others,
         }),
     )?;
-    if right && alike {
+    if correct && deterministic {
         return Ok(());
     }
     Err(format!("{name}: the GPU computes something else").into())
 }
 
 /// Prompts, some steps of decoding, and a learning pass.
-fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Found> {
+fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Outputs> {
     let mut cache = decoder.new_cache(2, prompt + 16)?;
     let (prompt, other) = (tokens(decoder, prompt, 1), tokens(decoder, 21, 2));
     let prompts = decoder.prefill(&mut cache, &[&prompt, &other], Some(adapter))?;
@@ -127,7 +127,7 @@ fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Found>
     decoder.backward(tape, &slopes, adapter, &mut sums)?;
     let tensors = sums.into_tensors(adapter)?.unwrap_or_default();
     let gradients = tensors.iter().map(|t| t.flatten_all()?.to_vec1());
-    Ok(Found {
+    Ok(Outputs {
         logits,
         logprobs: scored.iter().map(|token| token.logprob).collect(),
         gradients: gradients.collect::<candle_core::Result<_>>()?,
@@ -135,10 +135,10 @@ fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Found>
 }
 
 /// How many rows of a batch have other bits than in the batch of half its size.
-fn other_bits(gpu: &Decoder, adapter: &Adapter) -> Result<usize> {
+fn batch_size_mismatches(gpu: &Decoder, adapter: &Adapter) -> Result<usize> {
     let mut decoding = Decoding::new(gpu, Some(adapter), BATCH, 32)?;
     decoding.fill(BATCH)?;
-    let found = decoding.other_bits(BATCH)?;
+    let found = decoding.batch_size_mismatches(BATCH)?;
     Ok(found.iter().map(|(_, others)| others).sum())
 }
 

@@ -9,7 +9,7 @@ use crate::Result;
 
 /// Tokens of a page of keys and values: so many steps stay in the last one, and no slot copies a page.
 const PAGE: usize = 16;
-const DRAW: Draw = Draw {
+const SAMPLE_SPEC: Draw = Draw {
     distribution: Distribution::FULL,
     allowed: AllowedTokens::ALL,
     uniform: 0.5,
@@ -63,7 +63,7 @@ impl<'a> Decoding<'a> {
             self.prompts.push(open.finish()?);
         }
         // What follows the last one is there when the GPU is done.
-        let last = self.prompts.last().map(|prompt| (prompt, DRAW));
+        let last = self.prompts.last().map(|prompt| (prompt, SAMPLE_SPEC));
         self.decoder.first_tokens(last.as_slice())?;
         Ok(())
     }
@@ -87,19 +87,19 @@ impl<'a> Decoding<'a> {
             &mut self.cache,
             &mut [],
             &slots,
-            &vec![DRAW; count],
+            &vec![SAMPLE_SPEC; count],
             self.adapter,
             &mut logits,
         )?;
-        let drawn = next.into_iter().filter_map(|next| match next {
+        let sampled_tokens = next.into_iter().filter_map(|next| match next {
             Next::Drawn(sampled) => Some(sampled),
             Next::Logits(_) => None,
         });
-        Ok(drawn.collect())
+        Ok(sampled_tokens.collect())
     }
 
     /// By batch, up to `most`: rows whose bits are others than in the batch of half its size.
-    pub(super) fn other_bits(&mut self, most: usize) -> Result<Vec<(usize, usize)>> {
+    pub(super) fn batch_size_mismatches(&mut self, most: usize) -> Result<Vec<(usize, usize)>> {
         let mut found = Vec::new();
         let mut before: Vec<Sampled> = Vec::new();
         for batch in (0..)
@@ -107,10 +107,10 @@ impl<'a> Decoding<'a> {
             .take_while(|batch| *batch <= most)
         {
             self.restart(batch)?;
-            let drawn = self.step(batch)?;
-            let others = before.iter().zip(&drawn).filter(|(a, b)| a != b);
+            let sampled_tokens = self.step(batch)?;
+            let others = before.iter().zip(&sampled_tokens).filter(|(a, b)| a != b);
             found.push((batch, others.count()));
-            before = drawn;
+            before = sampled_tokens;
         }
         Ok(found)
     }

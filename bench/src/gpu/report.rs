@@ -11,12 +11,12 @@ use serde_json::{Map, Value};
 use crate::Result;
 
 /// Tables by title; a row's keys are its columns.
-pub(super) struct Report {
+pub(super) struct GpuReport {
     path: PathBuf,
     tables: Map<String, Value>,
 }
 
-impl Report {
+impl GpuReport {
     /// An empty one.
     pub(super) fn begin(path: &Path) -> Result<()> {
         let report = Self {
@@ -37,9 +37,11 @@ impl Report {
 
     /// Adds a row to a table, and says it.
     pub(super) fn add(&mut self, table: &str, row: Value) -> Result<()> {
-        let said = row.as_object().into_iter().flatten();
-        let said: Vec<String> = said.map(|(key, v)| format!("{key}: {}", text(v))).collect();
-        println!("{table} | {}", said.join(" | "));
+        let fields = row.as_object().into_iter().flatten();
+        let fields: Vec<String> = fields
+            .map(|(key, v)| format!("{key}: {}", text(v)))
+            .collect();
+        println!("{table} | {}", fields.join(" | "));
         let rows = self
             .tables
             .entry(table)

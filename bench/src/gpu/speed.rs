@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::json;
 use tina_model::{Distribution, ForwardOptions, Keep, PackedRows, PassShape};
 
-use super::{Bench, Decoding, Report, decoding::tokens};
+use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
 /// Steps that are timed as a worker takes them, and those before that warm up.
@@ -15,7 +15,7 @@ const WARM_UP: usize = 3;
 const PROMPT: usize = 64;
 const COMPLETIONS: usize = 4;
 
-pub(super) fn decoding(bench: &Bench<'_>, report: &mut Report) -> Result<()> {
+pub(super) fn decoding(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> {
     let (decoder, adapter) = bench.decoder()?;
     let most = bench.args.batch.iter().copied().max().unwrap_or(1);
     let mut decoding = Decoding::new(&decoder, adapter.as_ref(), most, bench.args.context)?;
@@ -49,7 +49,7 @@ pub(super) fn decoding(bench: &Bench<'_>, report: &mut Report) -> Result<()> {
             }),
         )?;
     }
-    for (batch, others) in decoding.other_bits(filled)? {
+    for (batch, others) in decoding.batch_size_mismatches(filled)? {
         let row =
             json!({ "sequences": batch, "rows with other bits than in half the batch": others });
         report.add("Bits by batch", row)?;
@@ -57,7 +57,7 @@ pub(super) fn decoding(bench: &Bench<'_>, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn learning(bench: &Bench<'_>, report: &mut Report) -> Result<()> {
+pub(super) fn learning(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> {
     let (decoder, adapter) = bench.decoder()?;
     let adapter = adapter.ok_or("without an adapter there is nothing to learn: `--rank`")?;
     let prompt = tokens(&decoder, PROMPT, 0);
@@ -88,7 +88,7 @@ pub(super) fn learning(bench: &Bench<'_>, report: &mut Report) -> Result<()> {
     let whole = [&prompt[..], &completions[0]].concat();
     let sampled = decoder.sequence_log_probs(&whole, Some(&adapter), &Distribution::FULL)?;
     let pairs = learned[..first].iter().zip(&sampled[PROMPT - 1..]);
-    let apart = pairs.map(|(learned, sampled)| (learned.logprob - sampled).abs());
+    let logprob_mismatch = pairs.map(|(learned, sampled)| (learned.logprob - sampled).abs());
     let seconds = times[0] + times[1];
     // Forward, and the gradient of what the weights multiply.
     let operations = 4 * decoder.config().parameter_count() as usize * rows.len();
@@ -101,7 +101,7 @@ pub(super) fn learning(bench: &Bench<'_>, report: &mut Report) -> Result<()> {
             "backward": 1e3 * times[1],
             "TFLOP/s of frozen weights": operations as f64 / seconds / 1e12,
             "tok/s": rows.len() as f64 / seconds,
-            "log-probs off sampling's by": apart.fold(0.0, f32::max),
+            "log-probs off sampling's by": logprob_mismatch.fold(0.0, f32::max),
         }),
     )
 }
