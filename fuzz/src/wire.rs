@@ -28,7 +28,7 @@ pub(crate) fn messages<M: Message + Default>(mut bytes: &[u8]) -> impl Iterator<
 }
 
 /// What an honest coordinator, worker and learner say.
-struct Said {
+struct ValidMessages {
     spec: v1::RunSpec,
     ready: v1::WorkerReady,
     loaded: v1::AdapterLoaded,
@@ -36,7 +36,7 @@ struct Said {
     learner_ready: v1::LearnerReady,
 }
 
-static SAID: LazyLock<Said> = LazyLock::new(|| Said {
+static VALID: LazyLock<ValidMessages> = LazyLock::new(|| ValidMessages {
     spec: message("RunSpec"),
     ready: message("WorkerReady"),
     loaded: message("AdapterLoaded"),
@@ -53,7 +53,7 @@ struct Run {
 /// Streams: of an honest worker, of a learner, and of the worker under test.
 const HONEST: u64 = 1;
 const LEARNER: u64 = 2;
-const TRIED: u64 = 3;
+const UNDER_TEST: u64 = 3;
 
 const LIMITS: Limits = Limits {
     vocab_size: 32,
@@ -139,8 +139,8 @@ impl Run {
             hello,
             max_slots: u32::MAX,
         });
-        self.worker(session, FromWorker::Ready(SAID.ready.clone()));
-        self.worker(session, FromWorker::AdapterLoaded(SAID.loaded.clone()));
+        self.worker(session, FromWorker::Ready(VALID.ready.clone()));
+        self.worker(session, FromWorker::AdapterLoaded(VALID.loaded.clone()));
     }
 
     fn learner_joins(&mut self) {
@@ -149,7 +149,7 @@ impl Run {
             ..Default::default()
         };
         self.send(Event::LearnerHello(LEARNER, Address::default(), hello));
-        self.learner(FromLearner::Ready(SAID.learner_ready.clone()));
+        self.learner(FromLearner::Ready(VALID.learner_ready.clone()));
     }
 
     /// A message of a worker, as the coordinator takes it.
@@ -170,21 +170,21 @@ impl Run {
 /// What a worker sends, up to what the scheduler makes of it.
 /// Beside an honest worker and a learner, in lock step and ahead.
 pub fn worker_stream(bytes: &[u8]) -> Option<()> {
-    let mut taken = true;
+    let mut accepted = true;
     for max_staleness in [0, 2] {
         let mut run = Run::new(max_staleness);
         run.learner_joins();
         // The first gets the first samples.
-        run.worker_joins(TRIED);
+        run.worker_joins(UNDER_TEST);
         run.worker_joins(HONEST);
         for message in messages::<v1::WorkerMessage>(bytes).filter_map(|m| m.message) {
-            run.worker(TRIED, message);
+            run.worker(UNDER_TEST, message);
         }
         run.send(Event::Tick);
         run.scheduler.snapshot();
-        taken &= run.scheduler.unrecorded_tokens() > 0;
+        accepted &= run.scheduler.unrecorded_tokens() > 0;
     }
-    taken.then_some(())
+    accepted.then_some(())
 }
 
 /// One of each.
@@ -209,7 +209,7 @@ pub fn learner_stream(bytes: &[u8]) -> Option<()> {
         let completion = v1::Completion {
             group_id: RoundId::train(1).group(group).to_wire(),
             sample_index: index,
-            ..SAID.completion.clone()
+            ..VALID.completion.clone()
         };
         run.worker(HONEST, FromWorker::Completion(completion));
     }
@@ -246,8 +246,8 @@ pub fn worker_commands(bytes: &[u8]) -> Option<()> {
     use v1::worker_command::Command as C;
     let model = model();
     let plan_of = |spec| check::run_plan(&check::Run::parse(spec)?, &model);
-    let mut plan = plan_of(SAID.spec.clone()).expect("a plan");
-    let mut taken = false;
+    let mut plan = plan_of(VALID.spec.clone()).expect("a plan");
+    let mut accepted = false;
     for message in messages::<v1::WorkerCommand>(bytes) {
         match message.command {
             Some(C::Welcome(welcome)) => {
@@ -259,13 +259,13 @@ pub fn worker_commands(bytes: &[u8]) -> Option<()> {
             Some(C::Sample(sample)) => {
                 if let Ok((request, indices)) = check::sample(sample, &plan) {
                     assert!(!indices.is_empty() && !request.prompt.is_empty());
-                    taken = true;
+                    accepted = true;
                 }
             }
             _ => {}
         }
     }
-    taken.then_some(())
+    accepted.then_some(())
 }
 
 /// A welcome and samples.
@@ -279,7 +279,7 @@ pub fn learner_commands(bytes: &[u8]) -> Option<()> {
     use v1::learner_command::Command as C;
     let held = v1::PolicyVersion::of_bytes(0, &DATA);
     let mut assembly: Option<Assembly> = None;
-    let mut taken = false;
+    let mut accepted = false;
     for message in messages::<v1::LearnerCommand>(bytes) {
         match message.command {
             Some(C::Welcome(welcome)) => {
@@ -302,13 +302,13 @@ pub fn learner_commands(bytes: &[u8]) -> Option<()> {
                         let finite = logprobs.all(|p| p.is_finite());
                         finite && sample.reward.is_none_or(f64::is_finite)
                     }));
-                    taken = true;
+                    accepted = true;
                 }
             }
             _ => {}
         }
     }
-    taken.then_some(())
+    accepted.then_some(())
 }
 
 /// A welcome and a batch.
