@@ -70,7 +70,7 @@ workers = [{ device = \"cpu\", slots = 4 }]
 }
 
 /// Reads problems, by a template with a path into the rows and a filter, and plainly.
-fn problems(path: &Path) -> Option<()> {
+fn read_dataset(path: &Path) -> Option<()> {
     let source = path.display().to_string().parse::<Source>().ok()?;
     let template = |text| PromptTemplate::parse(text).expect("a template");
     let formats = [
@@ -91,7 +91,7 @@ fn problems(path: &Path) -> Option<()> {
 /// A file of problems, one JSON object a line.
 /// Reads problems from it.
 pub fn json_lines(bytes: &[u8]) -> Option<()> {
-    problems(&file("problems.jsonl", bytes))
+    read_dataset(&file("problems.jsonl", bytes))
 }
 
 /// Plain rows, nested ones, and JSON inside of texts.
@@ -110,7 +110,7 @@ pub fn json_lines_seeds() -> Vec<Vec<u8>> {
 /// A Parquet file of problems.
 /// Reads problems from it.
 pub fn parquet(bytes: &[u8]) -> Option<()> {
-    problems(&file("problems.parquet", bytes))
+    read_dataset(&file("problems.parquet", bytes))
 }
 
 /// Two row groups, by each compression.
@@ -185,8 +185,8 @@ pub fn chat_template(bytes: &[u8]) -> Option<()> {
         content: content.to_owned(),
     };
     let _ = template.render(&[message("assistant", "{{ 2 }}\n")], false);
-    let asked = [message("system", "Think."), message("user", "1 + 1?")];
-    let rendered = template.render(&asked, true).ok()?;
+    let conversation = [message("system", "Think."), message("user", "1 + 1?")];
+    let rendered = template.render(&conversation, true).ok()?;
     rendered.contains("1 + 1?").then_some(())
 }
 
