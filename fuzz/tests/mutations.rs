@@ -25,20 +25,20 @@ use tina_fuzz::{TARGETS, mutate::mutation};
 
 /// Memory that an input may take: so much whatever it is, and so much for each of its bytes. JSON
 /// takes the most: `[[],[],...` is 72 bytes for 3.
-const BYTES: usize = 16 << 20;
-const BYTES_A_BYTE: usize = 256;
+const BASE_MEMORY: usize = 16 << 20;
+const MEMORY_PER_INPUT_BYTE: usize = 256;
 /// No input may take longer, on however busy a machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The system's allocator, with a count.
 struct Counting;
 
 static HELD: AtomicUsize = AtomicUsize::new(0);
-static MOST: AtomicUsize = AtomicUsize::new(0);
+static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 fn took(bytes: usize) {
     let held = HELD.fetch_add(bytes, Ordering::Relaxed) + bytes;
-    MOST.fetch_max(held, Ordering::Relaxed);
+    PEAK.fetch_max(held, Ordering::Relaxed);
 }
 
 #[allow(unsafe_code, reason = "an allocator can't be written without")]
@@ -110,19 +110,19 @@ fn whatever_arrives_is_answered() {
         for number in 0..wanted.unwrap_or(target.mutations) {
             let bytes = mutation(&seeds, number);
             let before = HELD.load(Ordering::Relaxed);
-            MOST.store(before, Ordering::Relaxed);
+            PEAK.store(before, Ordering::Relaxed);
             let started = Instant::now();
             let ended = panic::catch_unwind(AssertUnwindSafe(|| (target.run)(&bytes)));
             let took = started.elapsed();
-            let memory = MOST.load(Ordering::Relaxed).saturating_sub(before);
+            let memory = PEAK.load(Ordering::Relaxed).saturating_sub(before);
             (longest, largest) = (longest.max(took), largest.max(memory));
             let problem = if let Err(panic) = ended {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
                 format!("panicked: {}", text.unwrap_or("without a word"))
-            } else if memory > BYTES + BYTES_A_BYTE * bytes.len() {
+            } else if memory > BASE_MEMORY + MEMORY_PER_INPUT_BYTE * bytes.len() {
                 format!("{} bytes of input took {memory} bytes", bytes.len())
-            } else if took > PATIENCE {
+            } else if took > TIMEOUT {
                 format!("took {took:?}")
             } else {
                 continue;
