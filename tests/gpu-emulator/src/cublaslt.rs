@@ -36,7 +36,7 @@ pub(crate) struct Layout {
 
 /// `cublasLtMatmulDesc_t`: which of A and B are transposed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Products {
+pub(crate) struct MatmulDesc {
     transposed: [bool; 2],
 }
 
@@ -68,8 +68,8 @@ const MANY_COLUMNS: usize = 64;
 
 /// One call of `cublasLtMatmul`.
 #[derive(Clone, Debug)]
-pub(crate) struct Product {
-    products: Products,
+pub(crate) struct Matmul {
+    matmul_desc: MatmulDesc,
     alpha: f32,
     beta: f32,
     a: Matrix,
@@ -98,7 +98,7 @@ impl Algorithm {
     }
 }
 
-impl fmt::Display for Product {
+impl fmt::Display for Matmul {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [m, n, k] = self.sizes();
         write!(f, "cublasLt {m} x {n} x {k}")
@@ -191,7 +191,7 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
     sums.iter().sum::<f32>() + rest
 }
 
-impl Product {
+impl Matmul {
     /// What the heuristic chooses.
     fn best(&self, alignment: [u64; 4]) -> Algorithm {
         let whole = [90, 100].contains(&capability()) || self.d.layout.columns >= MANY_COLUMNS;
@@ -201,7 +201,7 @@ impl Product {
     /// Rows and columns of D, and the summed index.
     fn sizes(&self) -> [usize; 3] {
         let Layout { rows, columns, .. } = self.a.layout;
-        let inner = if self.products.transposed[0] {
+        let inner = if self.matmul_desc.transposed[0] {
             rows
         } else {
             columns
@@ -211,19 +211,19 @@ impl Product {
 
     fn check(&self) -> Result<()> {
         let [m, n, k] = self.sizes();
-        let turn = |matrix: &Matrix, turned| {
+        let op_shape = |matrix: &Matrix, is_transposed| {
             let Layout { rows, columns, .. } = matrix.layout;
-            if turned {
+            if is_transposed {
                 [columns, rows]
             } else {
                 [rows, columns]
             }
         };
-        let [turned_a, turned_b] = self.products.transposed;
+        let [transpose_a, transpose_b] = self.matmul_desc.transposed;
         let all = [&self.a, &self.b, &self.c, &self.d];
-        let fits = turn(&self.a, turned_a) == [m, k]
-            && turn(&self.b, turned_b) == [k, n]
-            && turn(&self.c, false) == [m, n]
+        let fits = op_shape(&self.a, transpose_a) == [m, k]
+            && op_shape(&self.b, transpose_b) == [k, n]
+            && op_shape(&self.c, false) == [m, n]
             && all
                 .iter()
                 .all(|matrix| matrix.layout.pitch >= matrix.layout.rows)
@@ -260,12 +260,14 @@ impl Product {
     pub(crate) fn run(&self, memory: &mut Memory, stream: usize) -> Result<()> {
         memory.begin(stream, 1, &self.to_string().into());
         let [m, n, k] = self.sizes();
-        let [turned_a, turned_b] = self.products.transposed;
+        let [transpose_a, transpose_b] = self.matmul_desc.transposed;
         for batch in 0..self.d.layout.batch {
-            let right = self.b.vectors(memory, (batch, !turned_b, k), (0, n))?;
+            let right = self.b.vectors(memory, (batch, !transpose_b, k), (0, n))?;
             for first in (0..m).step_by(TILE) {
                 let len = TILE.min(m - first);
-                let left = self.a.vectors(memory, (batch, turned_a, k), (first, len))?;
+                let left = self
+                    .a
+                    .vectors(memory, (batch, transpose_a, k), (first, len))?;
                 for (column, other) in right.chunks_exact(k).enumerate() {
                     let place = [batch, column, first];
                     let mut values = vec![0.0; len];
@@ -354,15 +356,15 @@ exported! {
         if !(68..=77).contains(&compute) || scale != F32 {
             return Err(unsupported(format!("products by {compute} and {scale}, only by f32")));
         }
-        give(out, driver.products.add(Products::default()))
+        give(out, driver.matmul_desc.add(MatmulDesc::default()))
     }
-    fn cublasLtMatmulDescDestroy(driver, products: usize) { driver.products.remove(products).map(|_| ()) }
+    fn cublasLtMatmulDescDestroy(driver, matmul_desc: usize) { driver.matmul_desc.remove(matmul_desc).map(|_| ()) }
     fn cublasLtMatmulDescSetAttribute(
-        driver, products: usize, attribute: i32, from: *const c_void, len: usize
+        driver, matmul_desc: usize, attribute: i32, from: *const c_void, len: usize
     ) {
-        let (products, value) = (driver.products.get(products)?, integer(from, len)?);
+        let (matmul_desc, value) = (driver.matmul_desc.get(matmul_desc)?, integer(from, len)?);
         match (attribute, value) {
-            (3 | 4, 0 | 1) => products.transposed[attribute as usize - 3] = value == 1,
+            (3 | 4, 0 | 1) => matmul_desc.transposed[attribute as usize - 3] = value == 1,
             // Pointers of the host for alpha and beta; no epilogue; all multiprocessors.
             (2 | 5 | 15, 0) | (7, 1) => {}
             _ => return Err(unsupported(format!("attribute {attribute} of products as {value}"))),
@@ -409,7 +411,7 @@ exported! {
         Ok(())
     }
     fn cublasLtMatmulAlgoGetHeuristic(
-        driver, _handle: usize, products: usize, a: usize, b: usize, c: usize, d: usize,
+        driver, _handle: usize, matmul_desc: usize, a: usize, b: usize, c: usize, d: usize,
         preference: usize, wanted: i32, choices: *mut Choice, found: *mut i32
     ) {
         // As cuBLASLt 13 does it.
@@ -421,31 +423,31 @@ exported! {
         if wanted < 1 {
             return Err(Failure::new(code::INVALID_VALUE, "no choice is wanted"));
         }
-        let product = driver.product(products, [a, b, c, d], [0; 4], [1.0, 0.0])?;
+        let matmul = driver.matmul(matmul_desc, [a, b, c, d], [0; 4], [1.0, 0.0])?;
         let Preference(alignment, workspace) = *driver.preferences.get(preference)?;
-        let mut choice = Choice::new(product.best(alignment));
+        let mut choice = Choice::new(matmul.best(alignment));
         let fits = choice.workspace <= workspace;
         choice.state = if fits { 0 } else { NOT_SUPPORTED };
         give(choices, choice)?;
         give(found, i32::from(fits))
     }
     fn cublasLtMatmulAlgoCheck(
-        driver, _handle: usize, products: usize, a: usize, b: usize, c: usize, d: usize,
+        driver, _handle: usize, matmul_desc: usize, a: usize, b: usize, c: usize, d: usize,
         algorithm: *const c_void, found: *mut Choice
     ) {
-        driver.product(products, [a, b, c, d], [0; 4], [1.0, 0.0])?;
+        driver.matmul(matmul_desc, [a, b, c, d], [0; 4], [1.0, 0.0])?;
         give(found, Choice::new(take(algorithm)?))
     }
 }
 
 impl crate::driver::Driver {
-    fn product(
+    fn matmul(
         &mut self,
-        products: usize,
+        matmul_desc: usize,
         layouts: [usize; 4],
         addresses: [u64; 4],
         [alpha, beta]: [f32; 2],
-    ) -> Outcome<Product> {
+    ) -> Outcome<Matmul> {
         let mut matrix = |index: usize| -> Outcome<Matrix> {
             Ok(Matrix {
                 address: addresses[index],
@@ -453,8 +455,8 @@ impl crate::driver::Driver {
             })
         };
         let (a, b, c, d) = (matrix(0)?, matrix(1)?, matrix(2)?, matrix(3)?);
-        let product = Product {
-            products: *self.products.get(products)?,
+        let matmul = Matmul {
+            matmul_desc: *self.matmul_desc.get(matmul_desc)?,
             alpha,
             beta,
             a,
@@ -463,15 +465,15 @@ impl crate::driver::Driver {
             d,
             algorithm: Algorithm::new(WHOLE, [1; 4]),
         };
-        product.check()?;
-        Ok(product)
+        matmul.check()?;
+        Ok(matmul)
     }
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cublasLtMatmul(
     _handle: usize,
-    products: usize,
+    matmul_desc: usize,
     alpha: *const c_void,
     a: u64,
     a_layout: usize,
@@ -490,13 +492,13 @@ extern "C" fn cublasLtMatmul(
     let status = call("cublasLtMatmul", |driver| {
         let layouts = [a_layout, b_layout, c_layout, d_layout];
         let scales = [take(alpha)?, take(beta)?];
-        let mut product = driver.product(products, layouts, [a, b, c, d], scales)?;
-        product.algorithm = if algorithm.is_null() {
-            product.best(ALIGNED)
+        let mut matmul = driver.matmul(matmul_desc, layouts, [a, b, c, d], scales)?;
+        matmul.algorithm = if algorithm.is_null() {
+            matmul.best(ALIGNED)
         } else {
             take(algorithm)?
         };
-        product.check_addresses()?;
+        matmul.check_addresses()?;
         let needed = workspace_needed();
         if needed > 0 && (workspace_size < needed || workspace == 0) {
             return Err(Failure::new(
@@ -504,8 +506,8 @@ extern "C" fn cublasLtMatmul(
                 "the workspace is too small",
             ));
         }
-        driver.check_room_for_product()?;
-        driver.submit(stream, Action::Multiply(Box::new(product)))
+        driver.check_room_for_matmul()?;
+        driver.submit(stream, Action::Multiply(Box::new(matmul)))
     });
     // `cublasStatus_t` has numbers of its own: invalid value, not supported, execution failed.
     match status {

@@ -18,7 +18,7 @@ use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 pub(crate) use self::memory::{cuMemcpyDtoHAsync_v2, cuMemcpyHtoDAsync_v2};
-use crate::cublaslt::{Layout, Preference, Product, Products};
+use crate::cublaslt::{Layout, Matmul, MatmulDesc, Preference};
 use crate::fault::{Fault, Kind};
 use crate::launch::Launch;
 use crate::memory::Memory;
@@ -110,7 +110,7 @@ pub(crate) enum Action {
         value: u8,
         len: usize,
     },
-    Multiply(Box<Product>),
+    Multiply(Box<Matmul>),
 }
 
 /// Things that a program has by a number.
@@ -170,7 +170,7 @@ pub(crate) struct Driver {
     pool: memory::Pool,
     /// Memory that is mapped, in the order of mapping.
     pieces: Vec<mapping::Piece>,
-    pub(crate) products: Handles<Products>,
+    pub(crate) matmul_desc: Handles<MatmulDesc>,
     pub(crate) layouts: Handles<Layout>,
     pub(crate) preferences: Handles<Preference>,
     broken: Option<i32>,
@@ -277,9 +277,9 @@ impl Driver {
                 self.download(stream, *to, *from, *len, in_graph)?;
                 TO_HOST.to_owned()
             }
-            Action::Multiply(product) => {
-                product.run(memory, stream)?;
-                product.to_string()
+            Action::Multiply(matmul) => {
+                matmul.run(memory, stream)?;
+                matmul.to_string()
             }
         };
         if let Some(mut log) = LOGGED.as_ref() {

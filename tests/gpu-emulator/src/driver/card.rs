@@ -118,7 +118,7 @@ impl Driver {
     }
 
     /// Refuses a product while too little memory is free for its kernel.
-    pub(crate) fn check_room_for_product(&mut self) -> Outcome {
+    pub(crate) fn check_room_for_matmul(&mut self) -> Outcome {
         match setting("TINA_GPU_EMULATOR_PRODUCT_MB") {
             Some(megabytes) => self.check_room(megabytes << 20),
             None => Ok(()),
