@@ -30,7 +30,7 @@ pub(super) struct Piece {
 /// `CUmemAllocationProp`, up to the device.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Kind {
+struct AllocationProp {
     kind: u32,
     handles: u32,
     location: u32,
@@ -52,7 +52,7 @@ fn invalid(story: impl Into<String>) -> Failure {
 
 /// Refuses memory of another kind than a device's, and sizes that the driver doesn't map.
 fn check(kind: *const c_void, len: usize) -> Outcome {
-    let Kind { kind, location, .. } = take(kind)?;
+    let AllocationProp { kind, location, .. } = take(kind)?;
     if (kind, location) != (1, 1) {
         return Err(invalid("memory that is not a device's"));
     }
