@@ -1,6 +1,6 @@
 //! A warp's loads, stores, atomics and copies ("Data Movement and Conversion Instructions").
 
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::aligned;
 use crate::ptx::{Access, Address, Atomic, CopyAsync, Reduction, Register, SHARED_WINDOW, Space};
 use crate::registers::{Row, lanes};
@@ -23,7 +23,7 @@ impl Block<'_> {
         let value: [u8; N] = match resolve(space, address) {
             (Space::Parameter, address) => {
                 let bytes = self.parameters.get(address as usize..address as usize + N);
-                let outside = || Fault::new(Kind::OutOfBounds, "behind the last parameter");
+                let outside = || Fault::new(FaultKind::OutOfBounds, "behind the last parameter");
                 bytes
                     .and_then(|bytes| bytes.try_into().ok())
                     .ok_or_else(outside)?

@@ -6,7 +6,7 @@ use std::fmt;
 
 use crate::driver::context::{capability, driver_version, setting};
 use crate::driver::{Action, Failure, Outcome, call, code, exported, give, take};
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::Memory;
 use crate::ptx::{from_bf16, to_bf16};
 
@@ -251,7 +251,7 @@ impl Matmul {
                     "a matrix at {:#x}, no multiple of {alignment}",
                     matrix.address
                 );
-                return Err(Fault::new(Kind::Misaligned, what));
+                return Err(Fault::new(FaultKind::Misaligned, what));
             }
         }
         Ok(())
@@ -298,8 +298,8 @@ impl Matmul {
     }
 }
 
-fn unsupported(story: String) -> Failure {
-    Failure::new(NOT_SUPPORTED, story)
+fn unsupported(message: String) -> Failure {
+    Failure::new(NOT_SUPPORTED, message)
 }
 
 /// An attribute's value, of 4 or 8 bytes.

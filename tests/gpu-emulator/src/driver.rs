@@ -19,7 +19,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 pub(crate) use self::memory::{cuMemcpyDtoHAsync_v2, cuMemcpyHtoDAsync_v2};
 use crate::cublaslt::{Layout, Matmul, MatmulDesc, Preference};
-use crate::fault::{Fault, Kind};
+use crate::fault::{Fault, FaultKind};
 use crate::launch::Launch;
 use crate::memory::Memory;
 use crate::ptx::Module;
@@ -49,17 +49,17 @@ pub(crate) mod code {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: i32,
-    story: String,
+    message: String,
     /// Every later call fails too.
-    lasts: bool,
+    sticky: bool,
 }
 
 impl Failure {
-    pub(crate) fn new(code: i32, story: impl Into<String>) -> Self {
+    pub(crate) fn new(code: i32, message: impl Into<String>) -> Self {
         Self {
             code,
-            story: story.into(),
-            lasts: false,
+            message: message.into(),
+            sticky: false,
         }
     }
 }
@@ -67,15 +67,15 @@ impl Failure {
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
         let code = match fault.kind() {
-            Kind::OutOfBounds => code::ILLEGAL_ADDRESS,
-            Kind::Misaligned => code::MISALIGNED_ADDRESS,
-            Kind::Refused => code::INVALID_VALUE,
+            FaultKind::OutOfBounds => code::ILLEGAL_ADDRESS,
+            FaultKind::Misaligned => code::MISALIGNED_ADDRESS,
+            FaultKind::Refused => code::INVALID_VALUE,
             _ => code::LAUNCH_FAILED,
         };
         Self {
             code,
-            story: fault.to_string(),
-            lasts: fault.kind() != Kind::Refused,
+            message: fault.to_string(),
+            sticky: fault.kind() != FaultKind::Refused,
         }
     }
 }
@@ -194,14 +194,19 @@ pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32
         return code;
     }
     let done = work(&mut driver).and_then(|()| driver.note_changes());
-    let Err(Failure { code, story, lasts }) = done else {
+    let Err(Failure {
+        code,
+        message,
+        sticky,
+    }) = done
+    else {
         return 0;
     };
     // A program has to cope with too little memory, and with a GPU that lacks a feature.
     if ![code::OUT_OF_MEMORY, code::NOT_READY, code::NOT_SUPPORTED].contains(&code) {
-        eprintln!("{MARK}{name}: {story}");
+        eprintln!("{MARK}{name}: {message}");
     }
-    if lasts {
+    if sticky {
         driver.broken = Some(code);
     }
     code

@@ -1,7 +1,7 @@
 //! Lanes of a warp exchange values ("Parallel Synchronization and Communication Instructions").
 
 use crate::access::reduce;
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 use crate::ptx::Exchange;
 use crate::registers::{LANES, Row, lanes};
 use crate::warp::Warp;
@@ -73,7 +73,7 @@ impl Warp {
             };
             if active >> source & 1 == 0 {
                 let what = format!("takes the value of lane {source}, which doesn't take part");
-                return Err(Fault::new(Kind::Diverged, what).in_lane(lane));
+                return Err(Fault::new(FaultKind::Diverged, what).in_lane(lane));
             }
             self.registers.set(to, lane, values[source]);
             if let Some(found) = found {

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The kinds of faults, each with a test of its own in `tests/faults.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FaultKind {
     /// Outside of every allocation, or in one that was freed.
     OutOfBounds,
     /// An address that is no multiple of what is read or written there.
@@ -29,11 +29,11 @@ pub enum Kind {
 
 /// A fault with its story. Boxed, since kernels return millions of results that have none.
 #[derive(Clone, Debug)]
-pub struct Fault(Box<Story>);
+pub struct Fault(Box<FaultDetails>);
 
 #[derive(Clone, Debug)]
-struct Story {
-    kind: Kind,
+struct FaultDetails {
+    kind: FaultKind,
     what: String,
     lane: Option<usize>,
     place: String,
@@ -44,9 +44,9 @@ pub type Result<T> = std::result::Result<T, Fault>;
 
 impl Fault {
     #[cold]
-    pub(crate) fn new(kind: Kind, what: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: FaultKind, what: impl Into<String>) -> Self {
         let (what, place) = (what.into(), String::new());
-        Self(Box::new(Story {
+        Self(Box::new(FaultDetails {
             kind,
             what,
             lane: None,
@@ -56,7 +56,7 @@ impl Fault {
 
     #[cold]
     pub(crate) fn refused(what: impl Into<String>) -> Self {
-        Self::new(Kind::Refused, what)
+        Self::new(FaultKind::Refused, what)
     }
 
     /// Says which lane of its warp did it.
@@ -86,14 +86,14 @@ impl Fault {
     }
 
     /// What kind it is.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> FaultKind {
         self.0.kind
     }
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Story {
+        let FaultDetails {
             kind, what, place, ..
         } = &*self.0;
         write!(f, "{kind:?}: {what}")?;

@@ -1,7 +1,7 @@
 //! A launch: its blocks one after another, and the warps of a block from barrier to barrier. Every second
 //! launch runs both from the last to the first, so that what depends on their order shows.
 
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::{Counts, Memory};
 use crate::ptx::{Kernel, Special};
 use crate::registers::{LANES, lanes};
@@ -137,7 +137,7 @@ fn run_block(block: &mut Block<'_>, warps: &mut [Warp]) -> Result<()> {
                 "{ended} of {} warps end while others wait at a barrier",
                 warps.len()
             );
-            return Err(Fault::new(Kind::Diverged, what));
+            return Err(Fault::new(FaultKind::Diverged, what));
         }
         block.shared.barrier();
     }

@@ -60,7 +60,7 @@ mod streams;
 mod testing;
 mod warp;
 
-pub use fault::{Fault, Kind, Result};
+pub use fault::{Fault, FaultKind, Result};
 pub use launch::{Launch, SHARED_DEFAULT, SHARED_LIMIT, run};
 pub use memory::{Counts, Memory};
 pub use ptx::{Kernel, Module};

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::blocks::Blocks;
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 use crate::streams::{Now, Streams};
 
 /// Bytes that share their stamps.
@@ -232,7 +232,7 @@ impl Memory {
             }
         };
         Fault::new(
-            Kind::OutOfBounds,
+            FaultKind::OutOfBounds,
             format!("{len} bytes at {address:#x}, {near}"),
         )
     }
@@ -262,7 +262,7 @@ impl Memory {
                 "{does} {address:#x}, which another block of the launch used too, and no fences \
                  and atomics order them"
             );
-            return Err(Fault::new(Kind::Race, what));
+            return Err(Fault::new(FaultKind::Race, what));
         }
         match self.streams.unordered(now.stream, other) {
             None => Ok(()),
@@ -272,7 +272,7 @@ impl Memory {
                      no event orders them",
                     now.stream
                 );
-                Err(Fault::new(Kind::Unordered, what))
+                Err(Fault::new(FaultKind::Unordered, what))
             }
         }
     }
@@ -288,7 +288,7 @@ impl Memory {
                 let address = allocation.start + (granule * GRANULE) as u64;
                 if written == 0 {
                     let what = format!("reads {address:#x}, which nobody has written");
-                    return Err(Fault::new(Kind::Unwritten, what));
+                    return Err(Fault::new(FaultKind::Unwritten, what));
                 }
                 self.conflict(address, written, "reads", len)?;
             }
@@ -341,7 +341,7 @@ impl Memory {
             return Ok(());
         }
         let what = format!("reads {address:#x} as constant, which the launch itself has written");
-        Err(Fault::new(Kind::Race, what))
+        Err(Fault::new(FaultKind::Race, what))
     }
 
     /// A thread's store of `N` bytes.
@@ -401,7 +401,7 @@ pub(crate) fn aligned(address: u64, len: usize) -> Result<()> {
         return Ok(());
     }
     Err(Fault::new(
-        Kind::Misaligned,
+        FaultKind::Misaligned,
         format!("{len} bytes at {address:#x}"),
     ))
 }

@@ -4,7 +4,7 @@
 //! Threads are ordered by `bar.sync`, those of one warp also by `bar.warp.sync`. Two threads that write the
 //! same value are let be.
 
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 
 /// Bytes that share a cell: a bf16.
 const GRANULE: usize = 2;
@@ -119,13 +119,13 @@ impl Shared {
         let (start, size) = (address as usize, self.bytes.len());
         if start.checked_add(len).is_none_or(|end| end > size) {
             let what = format!("{len} bytes at {address:#x} of {size} in shared memory");
-            return Err(Fault::new(Kind::OutOfBounds, what));
+            return Err(Fault::new(FaultKind::OutOfBounds, what));
         }
         Ok(start / GRANULE..(start + len).div_ceil(GRANULE))
     }
 
     #[cold]
-    fn fault(&self, kind: Kind, cell: usize, what: &str) -> Fault {
+    fn fault(&self, kind: FaultKind, cell: usize, what: &str) -> Fault {
         let Cell { written, read, .. } = self.cells[cell];
         let address = cell * GRANULE;
         let users = format!("written by {:?}, read by {:?}", written.user, read.user);
@@ -146,20 +146,24 @@ impl Shared {
             let cell = &mut self.cells[index];
             if cell.awaited {
                 return Err(self.fault(
-                    Kind::CopyInFlight,
+                    FaultKind::CopyInFlight,
                     index,
                     "reads before waiting for a copy to",
                 ));
             }
             if cell.written.phase < self.begun {
                 return Err(self.fault(
-                    Kind::Unwritten,
+                    FaultKind::Unwritten,
                     index,
                     "reads what nobody wrote, or not yet for want of a barrier, in",
                 ));
             }
             if cell.written.phase == phase && who.races(cell.written) {
-                return Err(self.fault(Kind::Race, index, "reads what another thread writes in"));
+                return Err(self.fault(
+                    FaultKind::Race,
+                    index,
+                    "reads what another thread writes in",
+                ));
             }
             cell.read = cell.read.and(now, phase);
         }
@@ -190,7 +194,7 @@ impl Shared {
             } = self.cells[index];
             if awaited {
                 return Err(self.fault(
-                    Kind::CopyInFlight,
+                    FaultKind::CopyInFlight,
                     index,
                     "writes where a copy is on its way in",
                 ));
@@ -200,7 +204,11 @@ impl Shared {
             let mixed =
                 written.phase == phase && written.user == User::Atomic && user != User::Atomic;
             if twice || mixed || read.phase == phase && who.races(read) {
-                return Err(self.fault(Kind::Race, index, "writes what another thread uses in"));
+                return Err(self.fault(
+                    FaultKind::Race,
+                    index,
+                    "writes what another thread uses in",
+                ));
             }
             self.cells[index].written = Use {
                 phase,
@@ -221,7 +229,11 @@ impl Shared {
     ) -> Result<u32> {
         let first = self.cells(address, 4)?.start;
         if self.cells[first].written.phase < self.begun {
-            return Err(self.fault(Kind::Unwritten, first, "counts on what nobody wrote in"));
+            return Err(self.fault(
+                FaultKind::Unwritten,
+                first,
+                "counts on what nobody wrote in",
+            ));
         }
         let place = address as usize..address as usize + 4;
         let mut before = [0; 4];
@@ -237,14 +249,14 @@ impl Shared {
             let Cell { read, awaited, .. } = self.cells[index];
             if awaited {
                 return Err(self.fault(
-                    Kind::CopyInFlight,
+                    FaultKind::CopyInFlight,
                     index,
                     "copies where a copy is on its way in",
                 ));
             }
             if read.phase == self.phase && who.races(read) {
                 return Err(self.fault(
-                    Kind::Race,
+                    FaultKind::Race,
                     index,
                     "copies over what another thread reads in",
                 ));

@@ -2,7 +2,7 @@
 //! furthest behind runs, and groups that meet go on as one. An instruction that needs lanes of other groups
 //! has its group wait for them.
 
-use crate::fault::{Fault, Kind, Result};
+use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::Memory;
 use crate::ptx::{Instruction, Kernel, Operation};
 use crate::registers::{ALL, LANES, Registers, Row, lanes};
@@ -98,7 +98,7 @@ impl Warp {
         }
         match self.groups.iter().position(|group| !group.waits) {
             None if !self.groups.is_empty() => Err(Fault::new(
-                Kind::Diverged,
+                FaultKind::Diverged,
                 "lanes that this instruction needs never come here: they ended, or wait elsewhere",
             )),
             found => Ok(found),
@@ -204,7 +204,7 @@ impl Warp {
                     "the copy to {:#x} in shared memory is never waited for",
                     copy.to
                 );
-                Err(Fault::new(Kind::CopyInFlight, what).in_lane(copy.lane))
+                Err(Fault::new(FaultKind::CopyInFlight, what).in_lane(copy.lane))
             }
         }
     }

@@ -113,8 +113,8 @@ impl Driver {
         } else {
             code::OUT_OF_MEMORY
         };
-        let story = format!("{bytes} bytes beside {held} and {others}, of {}", total());
-        Err(Failure::new(code, story))
+        let message = format!("{bytes} bytes beside {held} and {others}, of {}", total());
+        Err(Failure::new(code, message))
     }
 
     /// Refuses a product while too little memory is free for its kernel.

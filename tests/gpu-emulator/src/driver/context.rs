@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, c_char};
 
 use super::{Failure, TOTAL, code, exported, give};
-use crate::fault::{Fault, Kind};
+use crate::fault::{Fault, FaultKind};
 use crate::launch::{SHARED_DEFAULT, SHARED_LIMIT};
 
 const CONTEXT: usize = 1;
@@ -123,7 +123,7 @@ exported! {
         let Some((address, _)) = left.first() else { return Ok(()) };
         let bytes: usize = left.iter().map(|(_, len)| len).sum();
         let what = format!("{bytes} bytes in {} allocations, the first at {address:#x}", left.len());
-        Err(Fault::new(Kind::Leak, what).into())
+        Err(Fault::new(FaultKind::Leak, what).into())
     }
     fn cuCtxGetCurrent(_driver, out: *mut usize) { give(out, CURRENT.get()) }
     fn cuCtxSetCurrent(_driver, context: usize) {

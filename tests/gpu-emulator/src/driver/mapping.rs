@@ -46,8 +46,8 @@ struct Access {
     flags: u32,
 }
 
-fn invalid(story: impl Into<String>) -> Failure {
-    Failure::new(code::INVALID_VALUE, story)
+fn invalid(message: impl Into<String>) -> Failure {
+    Failure::new(code::INVALID_VALUE, message)
 }
 
 /// Refuses memory of another kind than a device's, and sizes that the driver doesn't map.

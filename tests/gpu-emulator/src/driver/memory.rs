@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::c_void;
 
 use super::{Action, Driver, Failure, Outcome, code, exported, give, take};
-use crate::fault::{Fault, Kind};
+use crate::fault::{Fault, FaultKind};
 
 /// A copy between the GPU and pinned memory that the host hasn't waited for.
 struct Pending {
@@ -122,7 +122,7 @@ impl Driver {
             } else if host_bytes(at, bytes.len()) != bytes {
                 let what =
                     format!("{at:#x} was changed while a copy to the GPU could still read it");
-                return Err(Fault::new(Kind::HostMemory, what).into());
+                return Err(Fault::new(FaultKind::HostMemory, what).into());
             }
         }
         Ok(())
@@ -201,7 +201,7 @@ exported! {
         let within = address..address + 16 * words.len();
         if driver.host.pending.iter().any(|copy| within.contains(&copy.at)) {
             let what = format!("{address:#x} is freed, and nobody waited for a copy from or to it");
-            return Err(Fault::new(Kind::HostMemory, what).into());
+            return Err(Fault::new(FaultKind::HostMemory, what).into());
         }
         Ok(())
     }

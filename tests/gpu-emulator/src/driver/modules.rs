@@ -69,8 +69,8 @@ exported! {
         }
         let (bytes, own) = (value.max(0) as usize, function.kernel()?.shared);
         if own + bytes > SHARED_LIMIT {
-            let story = format!("{own} + {bytes} bytes of shared memory, at most {SHARED_LIMIT}");
-            return Err(Failure::new(code::INVALID_VALUE, story));
+            let message = format!("{own} + {bytes} bytes of shared memory, at most {SHARED_LIMIT}");
+            return Err(Failure::new(code::INVALID_VALUE, message));
         }
         function.dynamic = bytes;
         Ok(())
@@ -83,8 +83,8 @@ exported! {
         let (kernel, shared) = (function.kernel()?, shared as usize);
         if shared > function.dynamic {
             let (name, most) = (&function.name, function.dynamic);
-            let story = format!("`{name}` with {shared} bytes of shared memory, it was promised {most}");
-            return Err(Failure::new(code::INVALID_VALUE, story));
+            let message = format!("`{name}` with {shared} bytes of shared memory, it was promised {most}");
+            return Err(Failure::new(code::INVALID_VALUE, message));
         }
         let mut bytes = vec![0; kernel.parameter_bytes()];
         for (index, &(offset, size)) in kernel.parameters.iter().enumerate() {

@@ -130,12 +130,12 @@ exported! {
             }
             (Some(capture), false) => {
                 capture.broken = true;
-                let story = "a captured stream waits for an event from outside of the graph";
-                return Err(Failure::new(code::CAPTURE_ISOLATION, story));
+                let message = "a captured stream waits for an event from outside of the graph";
+                return Err(Failure::new(code::CAPTURE_ISOLATION, message));
             }
             (None, true) => {
-                let story = "a second stream in a graph, which the emulator doesn't know";
-                return Err(Failure::new(code::CAPTURE_UNSUPPORTED, story));
+                let message = "a second stream in a graph, which the emulator doesn't know";
+                return Err(Failure::new(code::CAPTURE_UNSUPPORTED, message));
             }
         }
         Ok(())

@@ -1,11 +1,11 @@
 //! Each kind of fault, by a kernel that does it, beside one that does it right.
 
 use crate::gpu::Gpu;
-use tina_gpu_emulator::Kind;
+use tina_gpu_emulator::FaultKind;
 
 /// The fault of a kernel over 64 words of 1, on one block.
 #[track_caller]
-fn fault(threads: u32, body: &str) -> Kind {
+fn fault(threads: u32, body: &str) -> FaultKind {
     let mut gpu = Gpu::new();
     let words = gpu.put(&[1; 64]);
     let fault = gpu
@@ -30,15 +30,15 @@ fn one_element_too_many() {
     passes(64, "ld.global.u32 %r4, [%address];");
     assert_eq!(
         fault(65, "ld.global.u32 %r4, [%address];"),
-        Kind::OutOfBounds
+        FaultKind::OutOfBounds
     );
     assert_eq!(
         fault(1, "st.global.u32 [%address + -4], %r1;"),
-        Kind::OutOfBounds
+        FaultKind::OutOfBounds
     );
     assert_eq!(
         fault(1, "st.shared.u32 [shared+1024], %r1;"),
-        Kind::OutOfBounds
+        FaultKind::OutOfBounds
     );
 }
 
@@ -46,9 +46,12 @@ fn one_element_too_many() {
 fn an_address_that_is_no_multiple() {
     assert_eq!(
         fault(1, "ld.global.v2.u32 {%r4, %r5}, [%address+4];"),
-        Kind::Misaligned
+        FaultKind::Misaligned
     );
-    assert_eq!(fault(1, "st.shared.u32 [shared+2], %r1;"), Kind::Misaligned);
+    assert_eq!(
+        fault(1, "st.shared.u32 [shared+2], %r1;"),
+        FaultKind::Misaligned
+    );
 }
 
 #[test]
@@ -61,7 +64,7 @@ fn memory_that_was_freed() {
     let fault = gpu
         .run("ld.global.u32 %r4, [%address];", 1, 1, [words, 0])
         .unwrap_err();
-    assert_eq!(fault.kind(), Kind::OutOfBounds);
+    assert_eq!(fault.kind(), FaultKind::OutOfBounds);
     assert!(fault.to_string().contains("freed"), "{fault}");
     assert_eq!(gpu.memory.left().count(), 1);
 }
@@ -73,7 +76,7 @@ fn what_nobody_wrote() {
     let fault = gpu
         .run("ld.global.u32 %r4, [%address];", 1, 1, [words, 0])
         .unwrap_err();
-    assert_eq!(fault.kind(), Kind::Unwritten);
+    assert_eq!(fault.kind(), FaultKind::Unwritten);
     assert!(
         fault
             .to_string()
@@ -83,7 +86,7 @@ fn what_nobody_wrote() {
     gpu.run("st.global.u32 [%address], %r1;", 1, 32, [words, 0])
         .unwrap();
     assert_eq!(gpu.get(words, 32).unwrap()[31], 31);
-    assert_eq!(gpu.get(words, 33).unwrap_err().kind(), Kind::Unwritten);
+    assert_eq!(gpu.get(words, 33).unwrap_err().kind(), FaultKind::Unwritten);
 }
 
 #[test]
@@ -99,7 +102,7 @@ fn shared_memory_of_the_block_before() {
     }
     assert_eq!(
         gpu.run(body, 2, 1, [0, 0]).unwrap_err().kind(),
-        Kind::Unwritten
+        FaultKind::Unwritten
     );
 }
 
@@ -119,20 +122,20 @@ fn a_barrier_that_is_missing() {
         |barrier: &str, other: &str| EXCHANGE.replace("BARRIER", barrier).replace("OTHER", other);
     let (first_warps, neighbours) = ("and.b32 %r5, %r2, 124", "xor.b32 %r5, %r2, 4");
     passes(64, &with("bar.sync 0;", first_warps));
-    assert_eq!(fault(64, &with("", first_warps)), Kind::Race);
+    assert_eq!(fault(64, &with("", first_warps)), FaultKind::Race);
     assert_eq!(
         fault(64, &with("bar.warp.sync -1;", first_warps)),
-        Kind::Race
+        FaultKind::Race
     );
     // Lanes of one warp need one too, but a smaller one does.
     passes(64, &with("bar.warp.sync -1;", neighbours));
-    assert_eq!(fault(64, &with("", neighbours)), Kind::Race);
+    assert_eq!(fault(64, &with("", neighbours)), FaultKind::Race);
     // What was read may not be written before all have read it.
     let again = format!(
         "{} st.shared.u32 [%r4], %r6;",
         with("bar.sync 0;", first_warps)
     );
-    assert_eq!(fault(64, &again), Kind::Race);
+    assert_eq!(fault(64, &again), FaultKind::Race);
     passes(
         64,
         &again.replace(
@@ -150,7 +153,7 @@ fn blocks_that_read_what_others_write() {
     let body = "ld.global.u32 %r4, [%b]; st.global.u32 [%address], %r4;";
     gpu.run(body, 2, 32, [other, words]).unwrap();
     let race = gpu.run(body, 2, 32, [other, other]).unwrap_err();
-    assert_eq!(race.kind(), Kind::Race, "{race}");
+    assert_eq!(race.kind(), FaultKind::Race, "{race}");
     // All add to one word: an atomic can.
     gpu.run("red.global.add.u32 [%b], 1;", 2, 32, [other, words])
         .unwrap();
@@ -158,7 +161,7 @@ fn blocks_that_read_what_others_write() {
     let body = "ld.global.u32 %r4, [%b]; add.s32 %r4, %r4, 1; st.global.u32 [%b], %r4;";
     assert_eq!(
         gpu.run(body, 2, 32, [other, words]).unwrap_err().kind(),
-        Kind::Race
+        FaultKind::Race
     );
 }
 
@@ -191,7 +194,7 @@ fn a_fence_that_is_missing() {
     for (first, second) in [("membar.gl;", ""), ("", "membar.gl;")] {
         let words = gpu.put(&[0; 8]);
         let fault = run(&mut gpu, words, first, second).unwrap_err();
-        assert_eq!(fault.kind(), Kind::Race, "{fault}");
+        assert_eq!(fault.kind(), FaultKind::Race, "{fault}");
     }
 }
 
@@ -221,13 +224,13 @@ fn a_barrier_that_is_missing_before_an_atomic() {
     }
     // Run backwards, the warps happen to do it in order.
     let faults = [run(""), run("")].map(|outcome| outcome.err().map(|fault| fault.kind()));
-    assert_eq!(faults, [Some(Kind::Race), None]);
+    assert_eq!(faults, [Some(FaultKind::Race), None]);
 }
 
 #[test]
 fn a_constant_that_is_written() {
     let body = "st.global.u32 [%address], %r1; ld.global.nc.u32 %r4, [%address];";
-    assert_eq!(fault(1, body), Kind::Race);
+    assert_eq!(fault(1, body), FaultKind::Race);
     passes(1, "ld.global.nc.u32 %r4, [%address];");
 }
 
@@ -259,13 +262,13 @@ fn a_copy_that_nobody_waited_for() {
     let mut run = |wait: &str| gpu.run(&body.replace("WAIT", wait), 1, 32, [words, from]);
     run("cp.async.wait_group 0;").unwrap();
     for missing in ["", "cp.async.wait_group 1;"] {
-        assert_eq!(run(missing).unwrap_err().kind(), Kind::CopyInFlight);
+        assert_eq!(run(missing).unwrap_err().kind(), FaultKind::CopyInFlight);
     }
     assert_eq!(gpu.get(words, 32).unwrap(), [8; 32]);
     let forgotten = "cp.async.ca.shared.global [shared], [%b], 4;";
     assert_eq!(
         gpu.run(forgotten, 1, 1, [words, from]).unwrap_err().kind(),
-        Kind::CopyInFlight
+        FaultKind::CopyInFlight
     );
 }
 
@@ -279,7 +282,7 @@ fn lanes_that_never_come() {
     ] {
         assert_eq!(
             fault(32, &half.replace("WHAT", what)),
-            Kind::Diverged,
+            FaultKind::Diverged,
             "{what}"
         );
     }
@@ -290,7 +293,7 @@ fn lanes_that_never_come() {
     // A whole warp that is gone while the other waits.
     assert_eq!(
         fault(64, "setp.lt.u32 %p0, %r0, 32; @%p0 ret; bar.sync 0;"),
-        Kind::Diverged
+        FaultKind::Diverged
     );
 }
 
@@ -305,7 +308,7 @@ fn two_streams_without_an_order() {
     gpu.run(write, 1, 32, [words, 0]).unwrap();
     gpu.stream = second;
     let fault = gpu.run(read, 1, 32, [words, 0]).unwrap_err();
-    assert_eq!(fault.kind(), Kind::Unordered, "{fault}");
+    assert_eq!(fault.kind(), FaultKind::Unordered, "{fault}");
     let event = gpu.memory.streams.record(first);
     gpu.memory.streams.wait(second, &event);
     gpu.run(read, 1, 32, [words, 0]).unwrap();
@@ -313,11 +316,11 @@ fn two_streams_without_an_order() {
     gpu.stream = first;
     assert_eq!(
         gpu.run(write, 1, 32, [words, 0]).unwrap_err().kind(),
-        Kind::Unordered
+        FaultKind::Unordered
     );
     assert_eq!(
         gpu.memory.free(words, first).unwrap_err().kind(),
-        Kind::Unordered
+        FaultKind::Unordered
     );
     gpu.memory.streams.host_waits_for_all();
     gpu.run(write, 1, 32, [words, 0]).unwrap();
@@ -325,7 +328,7 @@ fn two_streams_without_an_order() {
 
 #[test]
 fn launches_that_a_driver_refuses() {
-    assert_eq!(fault(1025, ""), Kind::Refused);
-    assert_eq!(fault(0, ""), Kind::Refused);
-    assert_eq!(fault(1, "sin.approx.f64 %rd1, %rd2;"), Kind::Refused);
+    assert_eq!(fault(1025, ""), FaultKind::Refused);
+    assert_eq!(fault(0, ""), FaultKind::Refused);
+    assert_eq!(fault(1, "sin.approx.f64 %rd1, %rd2;"), FaultKind::Refused);
 }
