@@ -4,7 +4,7 @@ use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::aligned;
 use crate::ptx::{Access, Address, Atomic, CopyAsync, Reduction, Register, SHARED_WINDOW, Space};
 use crate::registers::{Row, lanes};
-use crate::shared::Who;
+use crate::shared::Accessor;
 use crate::warp::{Block, Copy, Warp};
 
 /// Which memory a generic address means, and where there.
@@ -19,7 +19,7 @@ fn resolve(space: Space, address: u64) -> (Space, u64) {
 }
 
 impl Block<'_> {
-    fn fetch<const N: usize>(&mut self, space: Space, address: u64, who: Who) -> Result<u128> {
+    fn fetch<const N: usize>(&mut self, space: Space, address: u64, who: Accessor) -> Result<u128> {
         let value: [u8; N] = match resolve(space, address) {
             (Space::Parameter, address) => {
                 let bytes = self.parameters.get(address as usize..address as usize + N);
@@ -45,7 +45,7 @@ impl Block<'_> {
         space: Space,
         address: u64,
         value: u128,
-        who: Who,
+        who: Accessor,
     ) -> Result<()> {
         let mut bytes = [0; N];
         bytes.copy_from_slice(&value.to_le_bytes()[..N]);

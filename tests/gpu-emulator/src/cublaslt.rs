@@ -5,7 +5,7 @@ use std::ffi::c_void;
 use std::fmt;
 
 use crate::driver::context::{capability, driver_version, setting};
-use crate::driver::{Action, Failure, Outcome, call, code, exported, give, take};
+use crate::driver::{Action, Failure, Outcome, call, code, exported, take, write_output};
 use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::Memory;
 use crate::ptx::{from_bf16, to_bf16};
@@ -348,7 +348,7 @@ exported! {
         if cublasLtGetVersion() / 10_000 > driver_version() as usize / 1000 {
             return Err(Failure::new(NOT_INITIALIZED, "the driver is too old"));
         }
-        give(out, 1)
+        write_output(out, 1)
     }
     fn cublasLtDestroy(_driver, _handle: usize) { Ok(()) }
     fn cublasLtMatmulDescCreate(driver, out: *mut usize, compute: i32, scale: i32) {
@@ -356,7 +356,7 @@ exported! {
         if !(68..=77).contains(&compute) || scale != F32 {
             return Err(unsupported(format!("products by {compute} and {scale}, only by f32")));
         }
-        give(out, driver.matmul_desc.add(MatmulDesc::default()))
+        write_output(out, driver.matmul_desc.add(MatmulDesc::default()))
     }
     fn cublasLtMatmulDescDestroy(driver, matmul_desc: usize) { driver.matmul_desc.remove(matmul_desc).map(|_| ()) }
     fn cublasLtMatmulDescSetAttribute(
@@ -375,7 +375,7 @@ exported! {
         driver, out: *mut usize, kind: i32, rows: u64, columns: u64, pitch: i64
     ) {
         let (rows, columns, pitch) = (rows as usize, columns as usize, pitch as usize);
-        give(out, driver.layouts.add(Layout { kind, rows, columns, pitch, stride: 0, batch: 1 }))
+        write_output(out, driver.layouts.add(Layout { kind, rows, columns, pitch, stride: 0, batch: 1 }))
     }
     fn cublasLtMatrixLayoutDestroy(driver, layout: usize) { driver.layouts.remove(layout).map(|_| ()) }
     fn cublasLtMatrixLayoutSetAttribute(
@@ -394,7 +394,7 @@ exported! {
         Ok(())
     }
     fn cublasLtMatmulPreferenceCreate(driver, out: *mut usize) {
-        give(out, driver.preferences.add(Preference(ALIGNED, 0)))
+        write_output(out, driver.preferences.add(Preference(ALIGNED, 0)))
     }
     fn cublasLtMatmulPreferenceDestroy(driver, preference: usize) {
         driver.preferences.remove(preference).map(|_| ())
@@ -428,15 +428,15 @@ exported! {
         let mut choice = Choice::new(matmul.best(alignment));
         let fits = choice.workspace <= workspace;
         choice.state = if fits { 0 } else { NOT_SUPPORTED };
-        give(choices, choice)?;
-        give(found, i32::from(fits))
+        write_output(choices, choice)?;
+        write_output(found, i32::from(fits))
     }
     fn cublasLtMatmulAlgoCheck(
         driver, _handle: usize, matmul_desc: usize, a: usize, b: usize, c: usize, d: usize,
         algorithm: *const c_void, found: *mut Choice
     ) {
         driver.matmul(matmul_desc, [a, b, c, d], [0; 4], [1.0, 0.0])?;
-        give(found, Choice::new(take(algorithm)?))
+        write_output(found, Choice::new(take(algorithm)?))
     }
 }
 

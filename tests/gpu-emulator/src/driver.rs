@@ -213,7 +213,7 @@ pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32
 }
 
 /// Writes a result where the caller wants it.
-pub(crate) fn give<T>(to: *mut T, value: T) -> Outcome {
+pub(crate) fn write_output<T>(to: *mut T, value: T) -> Outcome {
     if to.is_null() {
         return Err(Failure::new(
             code::INVALID_VALUE,

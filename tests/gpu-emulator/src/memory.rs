@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::blocks::Blocks;
 use crate::fault::{Fault, FaultKind, Result};
-use crate::streams::{Now, Streams};
+use crate::streams::{ActiveWork, Streams};
 
 /// Bytes that share their stamps.
 const GRANULE: usize = 4;
@@ -45,7 +45,7 @@ pub struct Memory {
     held: usize,
     /// The allocation that was used last.
     recent: usize,
-    pub(crate) now: Now,
+    pub(crate) now: ActiveWork,
     pub(crate) counts: Counts,
     pub(crate) blocks: Blocks,
     /// Launches so far.

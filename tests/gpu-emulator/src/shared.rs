@@ -61,12 +61,12 @@ struct Cell {
 
 /// A thread, and how many warp barriers it has passed.
 #[derive(Clone, Copy)]
-pub(crate) struct Who {
+pub(crate) struct Accessor {
     pub(crate) thread: usize,
     pub(crate) warp_phase: u16,
 }
 
-impl Who {
+impl Accessor {
     /// Whether what another did since the block's last barrier can't be told to come before.
     fn races(self, other: Use) -> bool {
         let warp = (self.thread / 32) as u16;
@@ -135,7 +135,7 @@ impl Shared {
         )
     }
 
-    pub(crate) fn load<const N: usize>(&mut self, address: u64, who: Who) -> Result<[u8; N]> {
+    pub(crate) fn load<const N: usize>(&mut self, address: u64, who: Accessor) -> Result<[u8; N]> {
         let phase = self.phase;
         let now = Use {
             phase,
@@ -176,12 +176,12 @@ impl Shared {
         &mut self,
         address: u64,
         value: [u8; N],
-        who: Who,
+        who: Accessor,
     ) -> Result<()> {
         self.write(address, &value, who, User::Thread(who.thread as u16))
     }
 
-    fn write(&mut self, address: u64, value: &[u8], who: Who, user: User) -> Result<()> {
+    fn write(&mut self, address: u64, value: &[u8], who: Accessor, user: User) -> Result<()> {
         let phase = self.phase;
         let cells = self.cells(address, value.len())?;
         let place = address as usize..address as usize + value.len();
@@ -224,7 +224,7 @@ impl Shared {
     pub(crate) fn atomic(
         &mut self,
         address: u64,
-        who: Who,
+        who: Accessor,
         change: impl Fn(u32) -> u32,
     ) -> Result<u32> {
         let first = self.cells(address, 4)?.start;
@@ -244,7 +244,7 @@ impl Shared {
     }
 
     /// A `cp.async` sets out.
-    pub(crate) fn expect(&mut self, address: u64, len: usize, who: Who) -> Result<()> {
+    pub(crate) fn expect(&mut self, address: u64, len: usize, who: Accessor) -> Result<()> {
         for index in self.cells(address, len)? {
             let Cell { read, awaited, .. } = self.cells[index];
             if awaited {
@@ -267,7 +267,7 @@ impl Shared {
     }
 
     /// It arrives, as a write of the thread that waited for it.
-    pub(crate) fn arrive(&mut self, address: u64, value: &[u8], who: Who) -> Result<()> {
+    pub(crate) fn arrive(&mut self, address: u64, value: &[u8], who: Accessor) -> Result<()> {
         for index in self.cells(address, value.len())? {
             self.cells[index].awaited = false;
         }

@@ -28,7 +28,7 @@ impl Clock {
 
 /// One launch or copy that runs now.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Now {
+pub(crate) struct ActiveWork {
     pub(crate) stream: usize,
     /// The stamp of the block that runs; behind it is another, for what it does once it has told others.
     pub(crate) own: u32,
@@ -68,7 +68,7 @@ impl Streams {
     }
 
     /// Begins work of so many blocks: behind all of its stream, and all that the host waited for.
-    pub(crate) fn begin(&mut self, stream: usize, blocks: u32, name: &Arc<str>) -> Now {
+    pub(crate) fn begin(&mut self, stream: usize, blocks: u32, name: &Arc<str>) -> ActiveWork {
         if self
             .clocks
             .iter()
@@ -95,7 +95,7 @@ impl Streams {
         let count = clocks.len();
         clocks[stream].0.resize(count, 0);
         clocks[stream].0[stream] = self.last;
-        Now {
+        ActiveWork {
             stream,
             own: first + 1,
             stamp: first + 1,

@@ -6,7 +6,7 @@ use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::Memory;
 use crate::ptx::{Instruction, Kernel, Operation};
 use crate::registers::{ALL, LANES, Registers, Row, lanes};
-use crate::shared::{Shared, Who};
+use crate::shared::{Accessor, Shared};
 
 /// What the warps of a block have in common.
 pub(crate) struct Block<'a> {
@@ -76,8 +76,8 @@ impl Warp {
         }];
     }
 
-    pub(crate) fn who(&self, lane: usize) -> Who {
-        Who {
+    pub(crate) fn who(&self, lane: usize) -> Accessor {
+        Accessor {
             thread: self.index * LANES + lane,
             warp_phase: self.phase,
         }

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, c_char};
 
-use super::{Failure, TOTAL, code, exported, give};
+use super::{Failure, TOTAL, code, exported, write_output};
 use crate::fault::{Fault, FaultKind};
 use crate::launch::{SHARED_DEFAULT, SHARED_LIMIT};
 
@@ -89,30 +89,30 @@ exported! {
         keep_memory();
         Ok(())
     }
-    fn cuDriverGetVersion(_driver, out: *mut i32) { give(out, driver_version()) }
-    fn cuDeviceGetCount(_driver, out: *mut i32) { give(out, devices()) }
+    fn cuDriverGetVersion(_driver, out: *mut i32) { write_output(out, driver_version()) }
+    fn cuDeviceGetCount(_driver, out: *mut i32) { write_output(out, devices()) }
     fn cuDeviceGet(_driver, out: *mut i32, ordinal: i32) {
         if !(0..devices()).contains(&ordinal) {
             return Err(Failure::new(101, format!("device {ordinal} of {}, from 0", devices())));
         }
-        give(out, ordinal)
+        write_output(out, ordinal)
     }
     fn cuDeviceGetName(_driver, out: *mut c_char, len: i32, _device: i32) {
         let name = b"GPU emulator\0";
         for (index, letter) in name.iter().take(len.max(0) as usize).enumerate() {
-            give(out.wrapping_add(index), *letter as c_char)?;
+            write_output(out.wrapping_add(index), *letter as c_char)?;
         }
         Ok(())
     }
-    fn cuDeviceGetUuid_v2(_driver, out: *mut [u8; 16], _device: i32) { give(out, *b"tina's emulator\0") }
-    fn cuDeviceTotalMem_v2(_driver, out: *mut usize, _device: i32) { give(out, total()) }
+    fn cuDeviceGetUuid_v2(_driver, out: *mut [u8; 16], _device: i32) { write_output(out, *b"tina's emulator\0") }
+    fn cuDeviceTotalMem_v2(_driver, out: *mut usize, _device: i32) { write_output(out, total()) }
     fn cuDeviceGetAttribute(_driver, out: *mut i32, number: i32, _device: i32) {
-        give(out, attribute(number))
+        write_output(out, attribute(number))
     }
     fn cuDevicePrimaryCtxRetain(driver, out: *mut usize, device: i32) {
         driver.contexts += 1;
         driver.gpu = device;
-        give(out, CONTEXT)
+        write_output(out, CONTEXT)
     }
     fn cuDevicePrimaryCtxRelease_v2(driver, _device: i32) {
         driver.contexts = driver.contexts.saturating_sub(1);
@@ -125,7 +125,7 @@ exported! {
         let what = format!("{bytes} bytes in {} allocations, the first at {address:#x}", left.len());
         Err(Fault::new(FaultKind::Leak, what).into())
     }
-    fn cuCtxGetCurrent(_driver, out: *mut usize) { give(out, CURRENT.get()) }
+    fn cuCtxGetCurrent(_driver, out: *mut usize) { write_output(out, CURRENT.get()) }
     fn cuCtxSetCurrent(_driver, context: usize) {
         CURRENT.set(context);
         Ok(())
@@ -133,8 +133,8 @@ exported! {
     fn cuCtxSetFlags(_driver, _flags: u32) { Ok(()) }
     fn cuMemGetInfo_v2(driver, free: *mut usize, all: *mut usize) {
         let others = driver.held_by_others()?;
-        give(all, total())?;
-        give(free, total().saturating_sub(driver.held() + others))
+        write_output(all, total())?;
+        write_output(free, total().saturating_sub(driver.held() + others))
     }
 }
 
@@ -162,7 +162,7 @@ fn error_name(number: i32) -> &'static CStr {
 /// These two are asked when something else has failed, so they never do.
 #[unsafe(no_mangle)]
 extern "C" fn cuGetErrorName(number: i32, out: *mut *const c_char) -> i32 {
-    give(out, error_name(number).as_ptr()).map_or_else(|failure| failure.code, |()| 0)
+    write_output(out, error_name(number).as_ptr()).map_or_else(|failure| failure.code, |()| 0)
 }
 
 #[unsafe(no_mangle)]

@@ -5,7 +5,7 @@
 use std::ffi::c_void;
 
 use super::context::context_bytes;
-use super::{Driver, Failure, Outcome, code, exported, give, take};
+use super::{Driver, Failure, Outcome, code, exported, take, write_output};
 
 /// What the driver maps is a multiple of so many bytes.
 const GRANULARITY: usize = 2 << 20;
@@ -89,7 +89,7 @@ impl Driver {
 exported! {
     fn cuMemGetAllocationGranularity(_driver, out: *mut usize, kind: *const c_void, _option: u32) {
         check(kind, GRANULARITY)?;
-        give(out, GRANULARITY)
+        write_output(out, GRANULARITY)
     }
     fn cuMemAddressReserve(driver, out: *mut u64, len: usize, _alignment: usize, _wish: u64, _flags: u64) {
         if len == 0 || !len.is_multiple_of(GRANULARITY) {
@@ -98,7 +98,7 @@ exported! {
         if super::context::setting("TINA_GPU_EMULATOR_ADDRESSES_MB").is_some_and(|most| len > most << 20) {
             return Err(Failure::new(code::OUT_OF_MEMORY, "too many addresses"));
         }
-        give(out, driver.memory.reserve(len, GRANULARITY as u64))
+        write_output(out, driver.memory.reserve(len, GRANULARITY as u64))
     }
     fn cuMemAddressFree(driver, at: u64, len: usize) {
         if driver.pieces.iter().any(|piece| (at..at + len as u64).contains(&piece.at)) {
@@ -110,7 +110,7 @@ exported! {
         driver.not_capturing()?;
         check(kind, len)?;
         driver.check_room(len)?;
-        give(out, driver.physical.add(Physical { len, holders: 1 }))
+        write_output(out, driver.physical.add(Physical { len, holders: 1 }))
     }
     fn cuMemRelease(driver, memory: usize) { driver.let_go(memory) }
     fn cuMemMap(driver, at: u64, len: usize, offset: usize, memory: usize, _flags: u64) {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ffi::c_void;
 
-use super::{Action, Driver, Failure, Outcome, code, exported, give, take};
+use super::{Action, Driver, Failure, Outcome, code, exported, take, write_output};
 use crate::fault::{Fault, FaultKind};
 
 /// A copy between the GPU and pinned memory that the host hasn't waited for.
@@ -130,7 +130,7 @@ impl Driver {
 
     fn allocate(&mut self, out: *mut u64, bytes: usize) -> Outcome {
         self.check_room(bytes)?;
-        give(out, self.memory.allocate(bytes))
+        write_output(out, self.memory.allocate(bytes))
     }
 }
 
@@ -163,8 +163,8 @@ exported! {
         driver.pool.kept += before - driver.memory.held();
         Ok(())
     }
-    fn cuDeviceGetDefaultMemPool(_driver, out: *mut usize, _device: i32) { give(out, 1) }
-    fn cuDeviceGetMemPool(_driver, out: *mut usize, _device: i32) { give(out, 1) }
+    fn cuDeviceGetDefaultMemPool(_driver, out: *mut usize, _device: i32) { write_output(out, 1) }
+    fn cuDeviceGetMemPool(_driver, out: *mut usize, _device: i32) { write_output(out, 1) }
     fn cuMemPoolSetAttribute(driver, _pool: usize, attribute: i32, value: *const c_void) {
         if attribute != RELEASE_THRESHOLD {
             return Err(Failure::new(code::INVALID_VALUE, format!("attribute {attribute} of a pool")));
@@ -192,7 +192,7 @@ exported! {
         let mut words = vec![0u128; bytes.div_ceil(16).max(1)];
         let address = words.as_mut_ptr() as usize;
         driver.host.pinned.insert(address, words);
-        give(out, address)
+        write_output(out, address)
     }
     fn cuMemFreeHost(driver, address: usize) {
         let Some(words) = driver.host.pinned.remove(&address) else {

@@ -3,7 +3,7 @@
 use std::ffi::{CStr, c_char, c_void};
 use std::sync::Arc;
 
-use super::{Action, Failure, Outcome, code, exported, give, take};
+use super::{Action, Failure, Outcome, code, exported, take, write_output};
 use crate::launch::{Launch, SHARED_DEFAULT, SHARED_LIMIT};
 use crate::ptx::{Kernel, Module};
 
@@ -43,19 +43,19 @@ exported! {
             return Err(Failure::new(code::NOT_SUPPORTED, "machine code can't be emulated, only PTX"));
         }
         let module = Module::new(&image)?;
-        give(out, driver.modules.add(Arc::new(module)))
+        write_output(out, driver.modules.add(Arc::new(module)))
     }
     fn cuModuleUnload(driver, module: usize) { driver.modules.remove(module).map(|_| ()) }
     fn cuModuleGetFunction(driver, out: *mut usize, module: usize, name: *const c_char) {
         let (module, name) = (driver.modules.get(module)?.clone(), text(name)?);
         let missing = |_| Failure::new(code::NOT_FOUND, format!("the module has no kernel `{name}`"));
         let dynamic = SHARED_DEFAULT.saturating_sub(module.kernel(&name).map_err(missing)?.shared);
-        give(out, driver.functions.add(Function { module, name, dynamic }))
+        write_output(out, driver.functions.add(Function { module, name, dynamic }))
     }
     fn cuFuncGetAttribute(driver, out: *mut i32, attribute: i32, function: usize) {
         let function = driver.functions.get(function)?;
         let kernel = function.kernel()?;
-        give(out, match attribute {
+        write_output(out, match attribute {
             0 => kernel.threads as i32,
             1 => kernel.shared as i32,
             DYNAMIC_SHARED => function.dynamic as i32,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::context::setting;
-use super::{Action, Driver, Failure, Outcome, code, exported, give};
+use super::{Action, Driver, Failure, Outcome, code, exported, write_output};
 use crate::streams::Clock;
 
 pub(super) struct Stream {
@@ -101,9 +101,9 @@ impl Driver {
 }
 
 exported! {
-    fn cuStreamCreate(driver, out: *mut usize, _flags: u32) { give(out, driver.create_stream()) }
+    fn cuStreamCreate(driver, out: *mut usize, _flags: u32) { write_output(out, driver.create_stream()) }
     fn cuStreamCreateWithPriority(driver, out: *mut usize, _flags: u32, _priority: i32) {
-        give(out, driver.create_stream())
+        write_output(out, driver.create_stream())
     }
     fn cuStreamDestroy_v2(driver, stream: usize) { driver.streams.remove(stream).map(|_| ()) }
     fn cuStreamSynchronize(driver, stream: usize) {
@@ -141,7 +141,7 @@ exported! {
         Ok(())
     }
 
-    fn cuEventCreate(driver, out: *mut usize, _flags: u32) { give(out, driver.events.add(Event::default())) }
+    fn cuEventCreate(driver, out: *mut usize, _flags: u32) { write_output(out, driver.events.add(Event::default())) }
     fn cuEventDestroy_v2(driver, event: usize) { driver.events.remove(event).map(|_| ()) }
     fn cuEventRecord(driver, event: usize, stream: usize) {
         let stream = driver.stream(stream)?;
@@ -167,7 +167,7 @@ exported! {
             Ok(driver.events.get(event)?.recorded.as_ref().map(|(_, time)| *time))
         };
         match (time(start)?, time(end)?) {
-            (Some(start), Some(end)) => give(out, (end - start).as_secs_f32() * 1e3),
+            (Some(start), Some(end)) => write_output(out, (end - start).as_secs_f32() * 1e3),
             _ => Err(Failure::new(code::INVALID_HANDLE, "an event that was never recorded")),
         }
     }
@@ -185,18 +185,18 @@ exported! {
             None => 0,
             Some(capture) => 1 + i32::from(capture.broken),
         };
-        give(out, status)
+        write_output(out, status)
     }
     fn cuStreamEndCapture(driver, stream: usize, out: *mut usize) {
         match driver.stream(stream)?.capture.take() {
-            Some(Capture { actions, broken: false }) => give(out, driver.graphs.add(Arc::new(actions))),
+            Some(Capture { actions, broken: false }) => write_output(out, driver.graphs.add(Arc::new(actions))),
             Some(_) => Err(Failure::new(code::CAPTURE_INVALIDATED, "a call broke the capture")),
             None => Err(Failure::new(code::INVALID_VALUE, "the stream isn't captured")),
         }
     }
     fn cuGraphInstantiateWithFlags(driver, out: *mut usize, graph: usize, _flags: u64) {
         let actions = driver.graphs.get(graph)?.clone();
-        give(out, driver.graphs.add(actions))
+        write_output(out, driver.graphs.add(actions))
     }
     fn cuGraphUpload(driver, graph: usize, _stream: usize) { driver.graphs.get(graph).map(|_| ()) }
     fn cuGraphLaunch(driver, graph: usize, stream: usize) {
