@@ -5,11 +5,11 @@ use std::f64::consts::LOG2_E;
 
 use half::bf16;
 
-use crate::gpu::{Gpu, Parameters, Rows, SPLIT, halves, numbers};
+use crate::gpu::{Gpu, LinearInput, Parameters, SPLIT, halves, numbers};
 
 const PAGE: usize = 16;
 
-struct Model {
+struct AttentionShape {
     heads: usize,
     kv_heads: usize,
     width: usize,
@@ -20,7 +20,7 @@ struct Model {
     window: usize,
 }
 
-const SMOLLM2: Model = Model {
+const SMOLLM2: AttentionShape = AttentionShape {
     heads: 9,
     kv_heads: 3,
     width: 64,
@@ -28,7 +28,7 @@ const SMOLLM2: Model = Model {
     bias: false,
     window: usize::MAX,
 };
-const QWEN2: Model = Model {
+const QWEN2: AttentionShape = AttentionShape {
     heads: 12,
     kv_heads: 2,
     width: 128,
@@ -36,7 +36,7 @@ const QWEN2: Model = Model {
     bias: true,
     window: usize::MAX,
 };
-const QWEN3: Model = Model {
+const QWEN3: AttentionShape = AttentionShape {
     heads: 4,
     kv_heads: 4,
     width: 128,
@@ -44,7 +44,7 @@ const QWEN3: Model = Model {
     bias: false,
     window: usize::MAX,
 };
-const GEMMA3: Model = Model {
+const GEMMA3: AttentionShape = AttentionShape {
     heads: 4,
     kv_heads: 1,
     width: 256,
@@ -53,7 +53,7 @@ const GEMMA3: Model = Model {
     window: 230,
 };
 
-impl Model {
+impl AttentionShape {
     fn all(&self) -> usize {
         self.heads + 2 * self.kv_heads
     }
@@ -77,7 +77,7 @@ impl Model {
     }
 
     /// Cosine and sine of pair `i` at a position.
-    fn turn(&self, position: usize, i: usize) -> (f32, f32) {
+    fn rope_angle(&self, position: usize, i: usize) -> (f32, f32) {
         let angle = position as f32 * 10_000f32.powf(-2.0 * i as f32 / self.width as f32);
         (angle.cos(), angle.sin())
     }
@@ -116,7 +116,7 @@ impl Model {
         }
         let half = self.width / 2;
         for i in 0..half {
-            let (cos, sin) = self.turn(position, i);
+            let (cos, sin) = self.rope_angle(position, i);
             let (left, right) = (x[i], x[i + half]);
             x[i] = left * f64::from(cos) - right * f64::from(sin);
             x[i + half] = right * f64::from(cos) + left * f64::from(sin);
@@ -164,7 +164,7 @@ type Step<'a> = &'a [(usize, usize)];
 
 struct Engine<'a> {
     gpu: Gpu,
-    model: &'a Model,
+    model: &'a AttentionShape,
     pages: u64,
     tables: u64,
     /// Pages of a sequence.
@@ -174,7 +174,7 @@ struct Engine<'a> {
 }
 
 impl<'a> Engine<'a> {
-    fn new(model: &'a Model, longest: usize, dealt: usize) -> Self {
+    fn new(model: &'a AttentionShape, longest: usize, dealt: usize) -> Self {
         let (mut gpu, table) = (Gpu::new(), longest.div_ceil(PAGE));
         let size = model.kv_heads * 2 * PAGE * model.width;
         let pages = gpu.put(&vec![bf16::ZERO; 2 * table * size]);
@@ -202,10 +202,11 @@ impl<'a> Engine<'a> {
             _ => sequences[sequence][position * size..(position + 1) * size].to_vec(),
         };
         let qkv = gpu.put(&step.iter().flat_map(row).collect::<Vec<_>>());
-        let turns = (0..longest).flat_map(|at| (0..width / 2).map(move |i| model.turn(at, i)));
-        let turns = gpu.put(
-            &turns
-                .flat_map(|turn| [turn.0, turn.1])
+        let rope_table =
+            (0..longest).flat_map(|at| (0..width / 2).map(move |i| model.rope_angle(at, i)));
+        let rope_table = gpu.put(
+            &rope_table
+                .flat_map(|rope_angle| [rope_angle.0, rope_angle.1])
                 .collect::<Vec<f32>>(),
         );
         let bias = if model.bias {
@@ -223,8 +224,8 @@ impl<'a> Engine<'a> {
             .and(bias)
             .and(norm)
             .and(norm)
-            .and(turns)
-            .and(turns)
+            .and(rope_table)
+            .and(rope_table)
             .and(0u64);
         let heads = heads.and(1e-6f32).and(step.len() as i32);
         heads.and(width as i32 / 2).and(0i32)
@@ -240,7 +241,7 @@ impl<'a> Engine<'a> {
         q
     }
 
-    /// Attention's output of each row, `[rows, heads * width + low]`. Compares it, if `expect`.
+    /// Attention's output of each row, `[rows, heads * width + lora_columns]`. Compares it, if `expect`.
     fn step(&mut self, step: Step<'_>, expect: bool) -> Vec<bf16> {
         let (model, table) = (self.model, self.table);
         let (rows, width, longest) = (step.len(), model.width, table * PAGE);
@@ -259,7 +260,7 @@ impl<'a> Engine<'a> {
             .and(model.window());
         let heads = self.heads(step);
 
-        let out = Rows::new(&mut self.gpu, rows, model.heads * width, 64);
+        let out = LinearInput::new(&mut self.gpu, rows, model.heads * width, 64);
         let one_each = step.windows(2).all(|rows| rows[0].0 != rows[1].0);
         if one_each {
             self.decode(&cache, heads, places, &out);
@@ -280,8 +281,14 @@ impl<'a> Engine<'a> {
         out.get(&mut self.gpu)
     }
 
-    fn decode(&mut self, cache: &Parameters, rows_of_heads: Parameters, places: u64, out: &Rows) {
-        let Model {
+    fn decode(
+        &mut self,
+        cache: &Parameters,
+        rows_of_heads: Parameters,
+        places: u64,
+        out: &LinearInput,
+    ) {
+        let AttentionShape {
             heads,
             kv_heads,
             width,
@@ -304,7 +311,7 @@ impl<'a> Engine<'a> {
         out.write(gpu, "join", gate);
     }
 
-    fn prefill(&mut self, cache: &Parameters, step: Step<'_>, q: u64, out: &Rows) {
+    fn prefill(&mut self, cache: &Parameters, step: Step<'_>, q: u64, out: &LinearInput) {
         let (tiles, model) = (self.tiles(step), self.model);
         let pass = Parameters::default()
             .and(q)
@@ -336,7 +343,7 @@ impl<'a> Engine<'a> {
 }
 
 /// A prompt in two chunks, the second beside the start of another sequence; then steps of decoding.
-fn check(model: &Model, prompt: usize, dealt: usize) {
+fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
     let mut engine = Engine::new(model, prompt + 2, dealt);
     let chunk = |from: usize, to: usize| (from..to).map(|at| (0, at)).collect::<Vec<_>>();
     let first = engine.step(&chunk(0, prompt - 5), false);

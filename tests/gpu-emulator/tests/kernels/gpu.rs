@@ -120,7 +120,7 @@ impl Gpu {
 }
 
 /// Rows for a product, with the A that is multiplied to them.
-pub(crate) struct Rows {
+pub(crate) struct LinearInput {
     x: u64,
     sums: u64,
     arrived: u64,
@@ -128,14 +128,14 @@ pub(crate) struct Rows {
     shape: [usize; 3],
 }
 
-impl Rows {
-    pub(crate) fn new(gpu: &mut Gpu, rows: usize, inner: usize, low: usize) -> Self {
+impl LinearInput {
+    pub(crate) fn new(gpu: &mut Gpu, rows: usize, inner: usize, lora_columns: usize) -> Self {
         Self {
-            x: gpu.room::<bf16>(rows * (inner + low)),
-            sums: gpu.room::<f32>(inner.div_ceil(SLICE) * rows * low),
+            x: gpu.room::<bf16>(rows * (inner + lora_columns)),
+            sums: gpu.room::<f32>(inner.div_ceil(SLICE) * rows * lora_columns),
             arrived: gpu.put(&vec![0i32; rows.div_ceil(TILE)]),
-            a: numbers(7, low * inner, 0.1),
-            shape: [rows, inner, low],
+            a: numbers(7, lora_columns * inner, 0.1),
+            shape: [rows, inner, lora_columns],
         }
     }
 
@@ -154,8 +154,8 @@ impl Rows {
 
     /// Runs a kernel that writes them; `before` are its other parameters.
     pub(crate) fn write(&self, gpu: &mut Gpu, name: &str, before: Parameters) {
-        let [rows, inner, low] = self.shape;
-        let a = if low == 0 {
+        let [rows, inner, lora_columns] = self.shape;
+        let a = if lora_columns == 0 {
             0
         } else {
             gpu.put(&halves(&self.a))
@@ -164,7 +164,7 @@ impl Rows {
         let parameters = parameters
             .and(rows as i32)
             .and(inner as i32)
-            .and(low as i32)
+            .and(lora_columns as i32)
             .and(0i32);
         gpu.launch(
             name,
@@ -176,17 +176,17 @@ impl Rows {
 
     /// All that was written: x, and x Aᵀ behind it.
     pub(crate) fn get(&self, gpu: &mut Gpu) -> Vec<bf16> {
-        let [rows, inner, low] = self.shape;
-        gpu.get(self.x, rows * (inner + low))
+        let [rows, inner, lora_columns] = self.shape;
+        gpu.get(self.x, rows * (inner + lora_columns))
     }
 
     /// Compares x with `expected`, `[rows, inner]`, and what is behind it with x Aᵀ.
     pub(crate) fn check(&self, gpu: &mut Gpu, expected: &[f64]) {
-        let [rows, inner, low] = self.shape;
+        let [rows, inner, lora_columns] = self.shape;
         assert_eq!(expected.len(), rows * inner);
         let found = wide(&self.get(gpu));
         for (row, expected) in found
-            .chunks_exact(inner + low)
+            .chunks_exact(inner + lora_columns)
             .zip(expected.chunks_exact(inner))
         {
             let (x, behind) = row.split_at(inner);

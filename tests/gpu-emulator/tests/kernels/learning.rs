@@ -14,7 +14,7 @@ fn rounded(values: &[f64]) -> Vec<bf16> {
     values.iter().copied().map(bf16::from_f64).collect()
 }
 
-fn of_halves(values: &[bf16]) -> Vec<f64> {
+fn from_bf16(values: &[bf16]) -> Vec<f64> {
     values.iter().map(|x| x.to_f64()).collect()
 }
 
@@ -42,11 +42,13 @@ fn norm(x: &[f64], weight: &[f64]) -> Vec<f64> {
 
 #[test]
 fn a_norm_goes_back_onto_the_residual_stream() {
-    let (rows, inner, low) = (5, 192, 16);
+    let (rows, inner, lora_columns) = (5, 192, 16);
     let (h, weight) = (numbers(1, rows * inner, 3.0), numbers(2, inner, 2.0));
-    let dx = numbers(3, rows * (inner + low), 1.0);
+    let dx = numbers(3, rows * (inner + lora_columns), 1.0);
     let before = numbers(4, rows * inner, 1.0);
-    let expected = h.chunks_exact(inner).zip(dx.chunks_exact(inner + low));
+    let expected = h
+        .chunks_exact(inner)
+        .zip(dx.chunks_exact(inner + lora_columns));
     let expected = expected
         .flat_map(|(h, d)| gradient(&wide(h), &wide(&d[..inner]), |x| norm(x, &wide(&weight))));
     let expected: Vec<f64> = expected.collect();
@@ -63,7 +65,7 @@ fn a_norm_goes_back_onto_the_residual_stream() {
             .and(gpu.put(&weight))
             .and(1e-5f32)
             .and(gpu.put(&halves(&dx)))
-            .and(low as i32)
+            .and(lora_columns as i32)
             .and(d)
             .and(half)
             .and(rows as i32)
@@ -75,7 +77,7 @@ fn a_norm_goes_back_onto_the_residual_stream() {
             .map(|(e, b)| e + if begins { 0.0 } else { f64::from(*b) })
             .collect();
         close(&wide(&gpu.get::<f32>(d, rows * inner)), &sum, 1e-5);
-        let half = of_halves(&gpu.get::<bf16>(half, rows * inner));
+        let half = from_bf16(&gpu.get::<bf16>(half, rows * inner));
         close(&half, &sum, 0.004);
     }
 }
@@ -124,7 +126,7 @@ fn a_result_goes_through_a_norm_onto_the_residual_stream() {
     let slopes = x.iter().zip(&d);
     let slopes = slopes.flat_map(|(x, d)| gradient(x, d, |x| norm(x, &weight)));
     close(
-        &of_halves(&gpu.get::<bf16>(dx, rows * inner)),
+        &from_bf16(&gpu.get::<bf16>(dx, rows * inner)),
         &slopes.collect::<Vec<_>>(),
         0.004,
     );
@@ -140,16 +142,16 @@ fn the_mlps_gate_goes_back_in_its_place() {
 }
 
 fn gate_back(kernel: &str, activation: fn(f64) -> f64) {
-    let (rows, inner, low) = (3, 64, 16);
+    let (rows, inner, lora_columns) = (3, 64, 16);
     let gate_up = numbers(4, rows * 2 * inner, 4.0);
-    let d = numbers(5, rows * (inner + low), 1.0);
+    let d = numbers(5, rows * (inner + lora_columns), 1.0);
     let mut gpu = Gpu::new();
     let place = gpu.put(&halves(&gate_up));
     let parameters = Parameters::default()
         .and(place)
         .and(gpu.put(&halves(&d)))
         .and(inner as i32)
-        .and(low as i32);
+        .and(lora_columns as i32);
     gpu.launch(kernel, [rows, 1, 1], 128, parameters);
     let forward = |x: &[f64]| {
         let (gate, up) = x.split_at(inner);
@@ -158,9 +160,9 @@ fn gate_back(kernel: &str, activation: fn(f64) -> f64) {
     };
     let rows_of = gate_up
         .chunks_exact(2 * inner)
-        .zip(d.chunks_exact(inner + low));
+        .zip(d.chunks_exact(inner + lora_columns));
     let expected = rows_of.flat_map(|(x, d)| gradient(&wide(x), &wide(&d[..inner]), forward));
-    let found = of_halves(&gpu.get::<bf16>(place, rows * 2 * inner));
+    let found = from_bf16(&gpu.get::<bf16>(place, rows * 2 * inner));
     close(&found, &expected.collect::<Vec<_>>(), 0.004);
 }
 
@@ -171,16 +173,17 @@ fn rotate(width: usize, norms: bool) {
     let qkv = numbers(1, rows * all * width, 2.0);
     let weight = numbers(2, width, 2.0);
     let parts = [3, 4, 5].map(|seed| numbers(seed, rows * heads * width, 1.0));
-    let turn = |position: usize, i: usize| (position as f64 * 0.9f64.powi(i as i32)).sin_cos();
-    let turns = (0..8).flat_map(|at| (0..width / 2).map(move |i| turn(at, i)));
-    let turns: Vec<f32> = turns
+    let rope_angle =
+        |position: usize, i: usize| (position as f64 * 0.9f64.powi(i as i32)).sin_cos();
+    let rope_table = (0..8).flat_map(|at| (0..width / 2).map(move |i| rope_angle(at, i)));
+    let rope_table: Vec<f32> = rope_table
         .flat_map(|(sin, cos)| [cos as f32, sin as f32])
         .collect();
     let mut gpu = Gpu::new();
     let [q, k, v] = [0, 1, 2].map(|i| gpu.put(&parts[i]));
     let norm_at = if norms { gpu.put(&weight) } else { 0 };
     let d = gpu.room::<bf16>(rows * all * width);
-    let turns = gpu.put(&turns);
+    let rope_table = gpu.put(&rope_table);
     let parameters = Parameters::default()
         .and(q)
         .and(k)
@@ -189,8 +192,8 @@ fn rotate(width: usize, norms: bool) {
         .and(0u64)
         .and(norm_at)
         .and(norm_at)
-        .and(turns)
-        .and(turns)
+        .and(rope_table)
+        .and(rope_table)
         .and(0u64)
         .and(1e-5f32)
         .and(rows as i32)
@@ -232,7 +235,7 @@ fn rotate(width: usize, norms: bool) {
                 };
                 let mut out = x.clone();
                 for i in 0..width / 2 {
-                    let ((sin, cos), other) = (turn(position as usize, i), i + width / 2);
+                    let ((sin, cos), other) = (rope_angle(position as usize, i), i + width / 2);
                     out[i] = scale * (x[i] * cos - x[other] * sin);
                     out[other] = scale * (x[other] * cos + x[i] * sin);
                 }
@@ -241,12 +244,12 @@ fn rotate(width: usize, norms: bool) {
             expected.extend(gradient(&x, &d, forward));
         }
     }
-    let found = of_halves(&gpu.get::<bf16>(d, rows * all * width));
+    let found = from_bf16(&gpu.get::<bf16>(d, rows * all * width));
     close(&found, &expected, 0.004);
 }
 
 #[test]
-fn queries_and_keys_are_turned_back() {
+fn rope_backward_matches_finite_differences() {
     rotate(64, false);
     rotate(128, true);
     rotate(256, true);
@@ -264,8 +267,8 @@ const SEGMENTS: [Segment; 5] = [
 
 /// `window`: positions that a row sees; 0: all up to its own.
 fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
-    let (rows, low) = (239, 16);
-    let pitch = heads * width + low;
+    let (rows, lora_columns) = (239, 16);
+    let pitch = heads * width + lora_columns;
     let q = numbers(1, rows * heads * width, 0.6);
     let kv = numbers(2, rows * 2 * kv_heads * width, 1.0);
     let d = numbers(3, rows * pitch, 1.0);
@@ -397,10 +400,10 @@ fn mix(x: u64) -> u64 {
 
 #[test]
 fn values_are_dropped_as_on_a_cpu() {
-    let (inner, low, keys, seed, threshold) = (1088, 16, [5u64, 9], 77, 16_384);
+    let (inner, lora_columns, keys, seed, threshold) = (1088, 16, [5u64, 9], 77, 16_384);
     let (x, before) = (
         numbers(1, 2 * inner, 1.0),
-        numbers(2, 2 * (inner + low), 1.0),
+        numbers(2, 2 * (inner + lora_columns), 1.0),
     );
     let mut gpu = Gpu::new();
     let to = gpu.put(&halves(&before));
@@ -408,7 +411,7 @@ fn values_are_dropped_as_on_a_cpu() {
         .and(gpu.put(&halves(&x)))
         .and(inner as i32)
         .and(to)
-        .and((inner + low) as i32)
+        .and((inner + lora_columns) as i32)
         .and(gpu.put(&keys))
         .and(seed)
         .and(threshold)
@@ -421,11 +424,12 @@ fn values_are_dropped_as_on_a_cpu() {
         for i in 0..inner {
             let fates = mix(mix(seed ^ key).wrapping_add(i as u64 / 4));
             if (fates >> (16 * (i % 4)) & 0xffff) as i32 >= threshold {
-                expected[row * (inner + low) + i] += f64::from(x[row * inner + i]) * 4.0 / 3.0;
+                expected[row * (inner + lora_columns) + i] +=
+                    f64::from(x[row * inner + i]) * 4.0 / 3.0;
             }
         }
     }
-    let found = of_halves(&gpu.get::<bf16>(to, 2 * (inner + low)));
+    let found = from_bf16(&gpu.get::<bf16>(to, 2 * (inner + lora_columns)));
     close(&found, &expected, 0.004);
 }
 
@@ -470,7 +474,7 @@ fn score(vocabulary: usize, temperature: f32, top_k: usize, tokens: &[i32]) {
     }
     close(&wide(&gpu.get::<f32>(found, 2 * rows)), &expected, 2e-6);
     close(
-        &of_halves(&gpu.get::<bf16>(gradients, rows * pitch)),
+        &from_bf16(&gpu.get::<bf16>(gradients, rows * pitch)),
         &slopes,
         0.004,
     );

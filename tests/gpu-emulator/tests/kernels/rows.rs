@@ -2,7 +2,7 @@
 
 use half::bf16;
 
-use crate::gpu::{Gpu, Parameters, Rows, halves, numbers};
+use crate::gpu::{Gpu, LinearInput, Parameters, halves, numbers};
 
 #[test]
 fn embedding_rows_become_the_residual_stream() {
@@ -28,10 +28,10 @@ fn embedding_rows_become_the_residual_stream() {
 }
 
 /// The norm of `h`, `[rows, inner]`, and x Aᵀ. Takes the rows of `which`, or all.
-fn norm(h: &[f32], which: Option<&[i32]>, inner: usize, low: usize) -> Vec<bf16> {
+fn norm(h: &[f32], which: Option<&[i32]>, inner: usize, lora_columns: usize) -> Vec<bf16> {
     let (mut gpu, weight, eps) = (Gpu::new(), numbers(2, inner, 2.0), 1e-5);
     let rows = which.map_or(h.len() / inner, <[i32]>::len);
-    let out = Rows::new(&mut gpu, rows, inner, low);
+    let out = LinearInput::new(&mut gpu, rows, inner, lora_columns);
     let list = which.map_or(0, |which| gpu.put(which));
     let parameters = Parameters::default()
         .and(gpu.put(h))
@@ -52,19 +52,19 @@ fn norm(h: &[f32], which: Option<&[i32]>, inner: usize, low: usize) -> Vec<bf16>
 }
 
 #[test]
-fn a_norm_has_its_low_rank_product_behind_it() {
-    for (rows, inner, low) in [(1, 576, 64), (19, 576, 0), (18, 1536, 128), (3, 64, 192)] {
+fn a_norm_also_writes_the_lora_hidden_state() {
+    for (rows, inner, lora_columns) in [(1, 576, 64), (19, 576, 0), (18, 1536, 128), (3, 64, 192)] {
         let h = numbers(3, rows * inner, 30.0);
-        let all = norm(&h, None, inner, low);
+        let all = norm(&h, None, inner, lora_columns);
         // A row alone has the same bits.
-        let last = norm(&h[(rows - 1) * inner..], None, inner, low);
-        assert_eq!(all[(rows - 1) * (inner + low)..], last);
+        let last = norm(&h[(rows - 1) * inner..], None, inner, lora_columns);
+        assert_eq!(all[(rows - 1) * (inner + lora_columns)..], last);
     }
     norm(&numbers(3, 5 * 576, 30.0), Some(&[4, 0]), 576, 0);
 }
 
 #[test]
-fn the_mlps_gate_has_its_low_rank_product_behind_it() {
+fn the_mlps_gate_also_writes_the_lora_hidden_state() {
     gate("silu", |x| x / (1.0 + (-x).exp()));
     gate("gelu", |x| {
         let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
@@ -73,10 +73,10 @@ fn the_mlps_gate_has_its_low_rank_product_behind_it() {
 }
 
 fn gate(kernel: &str, activation: fn(f64) -> f64) {
-    for (rows, inner, low) in [(17, 1536, 64), (2, 8960, 64)] {
+    for (rows, inner, lora_columns) in [(17, 1536, 64), (2, 8960, 64)] {
         let mut gpu = Gpu::new();
         let gate_up = numbers(4, rows * 2 * inner, 12.0);
-        let out = Rows::new(&mut gpu, rows, inner, low);
+        let out = LinearInput::new(&mut gpu, rows, inner, lora_columns);
         let parameters = Parameters::default().and(gpu.put(&halves(&gate_up)));
         out.write(&mut gpu, kernel, parameters);
         let expected = gate_up.chunks_exact(2 * inner).flat_map(|row| {
