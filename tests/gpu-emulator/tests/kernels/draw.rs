@@ -77,9 +77,9 @@ fn expected(logits: &[f32], d: &Distribution) -> (usize, f64) {
     }
     kept.sort_unstable();
     let goal = f64::from(d.uniform) * sum(&kept);
-    let drawn = (1..=kept.len()).find(|n| sum(&kept[..*n]) > goal);
+    let sampled = (1..=kept.len()).find(|n| sum(&kept[..*n]) > goal);
     let token = if d.token < 0 {
-        kept[drawn.unwrap() - 1]
+        kept[sampled.unwrap() - 1]
     } else {
         d.token as usize
     };
@@ -96,18 +96,18 @@ fn check(vocabulary: usize, scale: f32, distributions: &[Distribution]) {
     let by = by.flat_map(|(row, d)| d.words(start + (row * vocabulary * size_of::<f32>()) as u64));
     // Of the row behind the last nothing is asked.
     let by: Vec<i32> = by.chain([0; 8]).collect();
-    let drawn = gpu.room::<[i32; 2]>(rows);
-    let parameters = Parameters::default().and(gpu.put(&by)).and(drawn);
+    let sampled = gpu.room::<[i32; 2]>(rows);
+    let parameters = Parameters::default().and(gpu.put(&by)).and(sampled);
     gpu.launch(
         "draw",
         [rows + 1, 1, 1],
         1024,
         parameters.and(vocabulary as i32),
     );
-    let found = gpu.get::<i32>(drawn, 2 * rows);
+    let found = gpu.get::<i32>(sampled, 2 * rows);
     let found = found
         .chunks_exact(2)
-        .map(|drawn| (drawn[0], f32::from_bits(drawn[1] as u32)));
+        .map(|sampled| (sampled[0], f32::from_bits(sampled[1] as u32)));
     for ((logits, d), (token, logprob)) in logits
         .chunks_exact(vocabulary)
         .zip(distributions)
@@ -123,7 +123,7 @@ fn check(vocabulary: usize, scale: f32, distributions: &[Distribution]) {
 }
 
 #[test]
-fn tokens_are_drawn_as_on_a_cpu() {
+fn tokens_are_sampled_as_on_a_cpu() {
     let mut all = Vec::new();
     for uniform in [0.0, 0.37, 0.999] {
         let plain = Distribution { uniform, ..PLAIN };
@@ -194,7 +194,7 @@ fn a_named_token_is_scored() {
 }
 
 #[test]
-fn tokens_that_a_form_forbids_get_no_probability() {
+fn tokens_that_a_grammar_forbids_get_no_probability() {
     let (mut gpu, vocabulary, rows) = (Gpu::new(), 300, 2);
     let words = 300_usize.div_ceil(32);
     let before = numbers(5, rows * vocabulary, 1.0);
