@@ -1,5 +1,5 @@
-//! Loads and checks a run's config. `tina_config` checks keys and ranges; this module checks what depends
-//! on data and filters.
+//! Loads and validates a run's config. `tina_config` checks keys and ranges, and this module adds
+//! the checks that depend on datasets and filters.
 
 use std::{fs, path::Path};
 
@@ -23,8 +23,8 @@ pub fn load_config_before_resume(path: &Path, sets: &[String]) -> Result<RunConf
     RunConfig::load_before_resume(path, sets, check)
 }
 
-/// The config of the run in `run_dir` from its last start, with overrides. The run may have been
-/// moved to another folder.
+/// Loads the config that the run in `run_dir` last started with, and applies overrides. The run
+/// directory may have been moved since.
 pub fn load_run_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
     let path = run_dir.join(CONFIG_FILE);
     let text = fs::read_to_string(&path).map_err(|source| ConfigError::Unreadable {
@@ -42,9 +42,8 @@ pub fn load_run_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, Con
     Ok(config)
 }
 
-/// Like [`load_config`], but for a run that is resumed. Keys that neither the file nor the
-/// overrides set have the values with which the run in `run_dir` was begun. `notify` gets what the
-/// user should know.
+/// Like [`load_config`], but for a resumed run. Keys that neither the file nor the overrides set
+/// keep the values that the run in `run_dir` started with. `notify` receives messages for the user.
 pub fn load_resumed_config(
     path: &Path,
     sets: &[String],
@@ -69,16 +68,16 @@ pub fn load_resumed_config(
     Ok(config)
 }
 
-/// The value of `run.steps` at the run's last start. The journal doesn't have it, since it may
-/// change.
+/// Reads `run.steps` from the run's last start. The journal doesn't store it, because it may change
+/// on resume.
 fn planned_steps(run_dir: &Path) -> Option<Value> {
     let text = fs::read_to_string(run_dir.join(CONFIG_FILE)).ok()?;
     let config: Table = text.parse().ok()?;
     config.get("run")?.get("steps").cloned()
 }
 
-/// Reads a config from a text, as [`RunConfig::parse`] does. Errors call it `name`, and relative
-/// paths in it start from `folder`.
+/// Parses a config, as [`RunConfig::parse`] does. `name` identifies the config in error messages,
+/// and relative paths are resolved against `folder`.
 pub fn parse_config(
     text: &str,
     name: &str,
@@ -88,12 +87,12 @@ pub fn parse_config(
     RunConfig::parse(text, name, folder, sets, check)
 }
 
-/// The config as TOML that says where each key was set, as [`RunConfig::explain`] makes it.
+/// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
 pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigError> {
     RunConfig::explain(path, sets, check)
 }
 
-/// Reports what can't work, at the place where it was written.
+/// Reports invalid settings at their location in the config file.
 fn check(config: &RunConfig, reader: &mut Reader) {
     tina_data::check(config, reader);
     let algorithm = &config.algorithm;
@@ -197,8 +196,8 @@ kind = "numeric"
             Journal::open(&path, fingerprint, "problems", "run-1", |_| {})
                 .map(|(journal, _)| journal)
         };
-        // An older release began the run. It had other defaults for these two keys, and lacked a
-        // third key.
+        // Simulate a run started by an older release, which had different defaults for these two
+        // keys and lacked a third key.
         let sets = ["learner.lr=0.5", "reward.0.weight=3", "model.source=/old/m"];
         let begun = parse_config(text, "t.toml", run_dir, &sets.map(str::to_owned)).unwrap();
         let without_new_key = fingerprint(&begun).replace("mask_truncated = false\n", "");

@@ -1,29 +1,29 @@
-//! Derives values for keys that the config leaves unset from the model and the problems.
-//! `docs/configuration.md` states the rules, and `docs/results.md` what they achieve.
+//! Derives defaults for unset config keys from the model and the dataset. `docs/configuration.md`
+//! states the rules, and `docs/results.md` has the measured results.
 
 use tina_config::{Derived, RunConfig};
 use tina_data::Dataset;
 use tina_model::{LoraConfig, TextModel};
 
-/// The best learning rate in measurements, for a model of [`MEASURED_WIDTH`] with an adapter of
+/// The best learning rate measured for a model with hidden size [`MEASURED_WIDTH`] and LoRA alpha
 /// [`MEASURED_ALPHA`].
 const MEASURED_LR: f64 = 1.5e-4;
 const MEASURED_WIDTH: f64 = 576.0;
 const MEASURED_ALPHA: f64 = 128.0;
 
-/// The limit for models that are smaller than those that were measured.
+/// Caps the extrapolated learning rate for models smaller than the measured ones.
 const HIGHEST_LR: f64 = 1e-3;
 
-/// The longest completion of a model that answers at once, as a multiple of the longest prompt,
-/// within these bounds in tokens. Short questions have short answers, and a few completions that
-/// ramble on would take most of a step.
+/// For a non-reasoning model, the default completion limit is this multiple of the longest prompt,
+/// clamped to the range below. Short questions have short answers, and a few rambling completions
+/// would otherwise dominate the step time.
 const TOKENS_FOR_EACH: usize = 2;
 const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
-/// The longest completion of a model that thinks first, in tokens.
+/// The default completion limit for a reasoning model, in tokens.
 const THOUGHT_TOKENS: usize = 4096;
 
-/// Sets the keys that the config leaves unset, and returns each as `key = value`. `model` has the
-/// chat template with which the run asks. Evaluations ask no more problems than there are.
+/// Fills in unset config keys and returns each as `key = value`. `model` must have the run's chat
+/// template. `eval.problems` is capped at the size of the held-out set.
 pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
     let lora = LoraConfig::from(&config.lora);
     let first = data.train().next();
@@ -35,21 +35,21 @@ pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> 
     })
 }
 
-/// Wider models need smaller steps. An adapter's step grows with `alpha` and not with its rank:
-/// each of the `rank` directions adds its own part, scaled by `alpha / rank`.
+/// Wider models need a lower learning rate. The size of a LoRA update grows with `alpha` but not
+/// with the rank, because each of the `rank` directions is scaled by `alpha / rank`.
 pub(crate) fn learning_rate(width: usize, lora: &LoraConfig) -> f64 {
     let alpha = f64::from(lora.scale()) * lora.rank as f64;
     let lr = MEASURED_LR * (MEASURED_WIDTH / width as f64).powf(1.5) * MEASURED_ALPHA / alpha;
     rounded(lr.min(HIGHEST_LR))
 }
 
-/// Rounds to two digits, as people write learning rates.
+/// Rounds to two significant digits.
 fn rounded(value: f64) -> f64 {
     format!("{value:.1e}").parse().unwrap_or(value)
 }
 
-/// `prompt` is the length of the longest prompt in tokens, and `context` the number of positions
-/// that the model has for a prompt and its completion.
+/// `prompt` is the length of the longest prompt and `context` is the model's context length, both
+/// in tokens.
 fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
     let usual = if thinks {
         THOUGHT_TOKENS
@@ -59,8 +59,8 @@ fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
     usual.min(context.saturating_sub(prompt)).max(1) as u32
 }
 
-/// Whether the model thinks before it answers. That is so if its chat template has `</think>`, and
-/// the prompt doesn't end with it. (Templates switch thinking off by such an end.)
+/// Detects a reasoning model with thinking enabled: the chat template contains `</think>` and the
+/// prompt doesn't end with it. Templates disable thinking by ending the prompt with that tag.
 fn thinks(model: &TextModel, prompt: &str) -> bool {
     const END: &str = "</think>";
     let chat = model.chat.as_ref();

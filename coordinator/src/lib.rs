@@ -1,16 +1,20 @@
-//! The coordinator: hands prompts to rollout workers, scores their completions, sends batches to the learner, and records
-//! everything in a journal (`tina-run-state`) from which a run can be resumed.
+//! The coordinator orchestrates RL training. It sends prompts to rollout workers, scores their
+//! completions, sends batches to the learner, and records everything in a journal
+//! (`tina-run-state`) from which a run can be resumed.
 //!
-//! - `training`: [`run()`], a training run from config to summary. [`evaluation`]: adapters on suites of problems. Both
-//!   prepare a run, and `driver` drives it: scheduler, scoring and journal. [`RunEvent`]: what happens meanwhile.
-//! - [`tina_scheduler`]: all decisions, as a pure state machine. It is simulated under faults.
-//! - [`scoring`]: a completion's rewards. [`environment`]: episodes that a program of the user's plays with the model.
-//!   `programs`: the processes behind both.
-//! - `teacher`: whether `[teacher]` fits the run's model, and what it reads.
-//! - `records`: what is recorded of steps and evaluations.
-//! - [`services`]: the gRPC services. `supervise`: the processes of this machine.
-//! - `weight_type`: the type of the base weights on a small GPU.
-//! - [`load_config`]: loads and checks a run's config. [`fill_unset`]: what follows from its model.
+//! - [`run()`] in `training` executes a training run, and [`evaluation`] scores adapters on
+//!   benchmark suites. Both use `driver`, which connects the scheduler, scoring and the journal,
+//!   and reports progress as [`RunEvent`]s.
+//! - [`tina_scheduler`] makes all scheduling decisions as a pure state machine, which is tested by
+//!   simulation with injected faults.
+//! - [`scoring`] computes rewards, and [`environment`] runs multi-turn episodes. `programs` manages
+//!   the user's processes for both.
+//! - `teacher` validates the teacher model for on-policy distillation.
+//! - `records` computes the metrics of steps and evaluations.
+//! - [`services`] has the gRPC services, and `supervise` restarts local processes.
+//! - `weight_type` selects a quantization of the base weights for small GPUs.
+//! - [`load_config`] loads and validates a config, and [`fill_unset`] derives defaults from the
+//!   model.
 
 mod check;
 mod derive;

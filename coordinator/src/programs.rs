@@ -1,13 +1,15 @@
-//! Programs of the user's, in any language, that give rewards: for a completion (`external`), or for an episode that they
-//! play with the model (`[environment]`).
+//! Runs user programs, written in any language, that return a reward for a completion (`external`)
+//! or for an episode (`[environment]`).
 //!
-//! A program is started once per slot and gets one JSON object a line. It answers each with one line: `id` as it came,
-//! `reward` (a number, true or false, or null: it can't judge), and, if it likes, `reason` and `metrics`. It may end after an
-//! answer. One that overruns its time, dies or answers nonsense is killed with all that it started (its process group) and
-//! started anew; what it was asked is not judged.
+//! One process is started per slot, and it receives one JSON object per line. It responds to each
+//! with one line that has the same `id`, a `reward` (a number, a boolean, or null for unscored),
+//! and optionally `reason` and `metrics`. A process may exit after a response. If it times out,
+//! crashes or sends an invalid response, its process group is killed, it is restarted, and the
+//! request is left unscored.
 //!
-//! As long as no process of the program has ever answered, the program is to blame and not the request, which is
-//! then given to another process. After some such failures the run ends with an error that names the program.
+//! Until some process has responded, a failure is attributed to the program rather than to the
+//! request, which is retried on another process. After a few such failures, the run ends with an
+//! error that names the program.
 
 use std::{
     ops::ControlFlow,
@@ -34,16 +36,16 @@ use tokio::{
 
 use crate::supervise::{last_lines, open_log};
 
-/// If this many processes in a row end without having answered, no more are started.
+/// The program is abandoned after this many consecutive processes exit without responding.
 const MAX_FAILED_STARTS: u32 = 3;
-/// The same limit for processes that run but never answer. It is lower, because each of them costs
-/// the whole start timeout.
+/// The limit for processes that run but never respond. It is lower than the limit for exits,
+/// because each attempt takes the whole start timeout.
 const MAX_SILENT_STARTS: u32 = 2;
 const MAX_METRICS: usize = 32;
 /// The pause before a program that failed to start is started again.
 const BACK_OFF: Duration = Duration::from_millis(200);
 const MAX_ANSWER: usize = 1 << 20;
-/// How long a program may take to end by itself when it gets no more work.
+/// How long a process may take to exit once there are no more requests.
 const GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
@@ -51,18 +53,19 @@ pub(crate) struct ProgramSpec {
     /// The program's purpose, for error messages.
     pub(crate) name: String,
     pub(crate) command: Vec<String>,
-    /// How many processes run at a time.
+    /// The number of concurrent processes.
     pub(crate) slots: u32,
     pub(crate) timeout: Duration,
-    /// How much longer a process may take until its first answer.
+    /// The extra time that a process gets for its first response.
     pub(crate) start_timeout: Duration,
-    /// The file for its standard error. `None` means that of this process.
+    /// The file for the program's stderr. If `None`, stderr is inherited.
     pub(crate) log: Option<PathBuf>,
-    /// Environment variables. `{process}` in a value stands for the number of the process.
+    /// Environment variables. `{process}` in a value is replaced by the process number.
     pub(crate) variables: Vec<(&'static str, String)>,
 }
 
-/// A program won't start. The text says why.
+/// A fatal failure of a reward program, an environment or an LLM judge, with a message for the
+/// user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ProgramFailed(pub String);
@@ -74,8 +77,8 @@ pub struct ProgramAnswer {
     pub metrics: Vec<(String, f64)>,
 }
 
-/// Makes the request for a process with this number. If that process fails, this is called again
-/// for another one.
+/// Builds the request for the process with the given number. It is called again if the request is
+/// retried on another process.
 pub(crate) type MakeRequest = Box<dyn Fn(usize) -> Value + Send + Sync>;
 
 struct Job {
@@ -83,7 +86,7 @@ struct Job {
     reply: oneshot::Sender<ProgramAnswer>,
 }
 
-/// The processes of one program. They end when this is dropped.
+/// The process pool of one program. Dropping it ends the processes.
 pub(crate) struct Programs {
     jobs: mpsc::UnboundedSender<Job>,
     given_up: watch::Receiver<Option<ProgramFailed>>,
@@ -92,11 +95,11 @@ pub(crate) struct Programs {
 struct Pool {
     spec: ProgramSpec,
     jobs: Mutex<mpsc::UnboundedReceiver<Job>>,
-    /// Takes jobs that another process has to do.
+    /// Requeues jobs for another process.
     again: mpsc::WeakUnboundedSender<Job>,
     ids: AtomicU64,
     processes: AtomicUsize,
-    /// Whether a process has ever answered. If so, the program starts as it should.
+    /// Whether any process has ever responded, which proves that the program can start.
     has_answered: AtomicBool,
     failed_starts: AtomicU32,
     silent_starts: AtomicU32,
@@ -126,8 +129,8 @@ impl Programs {
         Self { jobs, given_up }
     }
 
-    /// Asks for a reward. It waits until a process is free, and then at most for the program's
-    /// timeout. If nobody waits for the answer any more, the process is killed.
+    /// Requests a reward. This waits for a free process, and then for at most the program's
+    /// timeout. Dropping the future kills the process that is handling the request.
     pub(crate) async fn ask(&self, request: MakeRequest) -> Result<ProgramAnswer, ProgramFailed> {
         let (reply, answer) = oneshot::channel();
         let _ = self.jobs.send(Job { request, reply });
@@ -143,7 +146,7 @@ impl Programs {
     }
 }
 
-/// Runs one slot. When its process has ended, it starts another.
+/// Runs one slot, restarting its process whenever it exits.
 async fn serve(pool: Arc<Pool>) {
     while pool.given_up.borrow().is_none() {
         match Process::start(&pool) {
@@ -160,8 +163,7 @@ async fn serve(pool: Arc<Pool>) {
     }
 }
 
-/// Gives a process one job after the other, until it ends or fails. Breaks if there are no more
-/// jobs.
+/// Feeds jobs to a process until it exits or fails. Returns `Break` once the job queue is closed.
 async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
     while pool.given_up.borrow().is_none() {
         let next = async { pool.jobs.lock().await.recv().await };
@@ -200,7 +202,7 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
                 let _ = reply.send(answer);
                 continue;
             }
-            // It ended after its last answer, and didn't begin with this job.
+            // The process exited cleanly after its previous response and never started this job.
             Ok(Err(_)) if process.answered && process.has_ended_well().await => None,
             Ok(Err(reason)) => {
                 if !process.answered {
@@ -222,9 +224,10 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
 }
 
 impl Pool {
-    /// Handles a job that a process didn't do. Without a `failure` the process is not to blame.
+    /// Retries a job that a process didn't complete, or marks it unscored. `failure` is `None` if
+    /// the process exited cleanly before starting the job.
     fn failed(&self, job: Job, failure: Option<String>) {
-        // Another process may succeed. If none does, the program is given up.
+        // Another process may succeed. If none does, the program is abandoned.
         let may_succeed = failure.is_none() || !self.has_answered.load(Ordering::Relaxed);
         if let Some(jobs) = self.again.upgrade().filter(|_| may_succeed) {
             let _ = jobs.send(job);
@@ -238,7 +241,7 @@ impl Pool {
         }
     }
 
-    /// Counts a process that ended, or gave an invalid answer, before it had ever answered.
+    /// Counts a process that exited or sent an invalid response before its first valid one.
     fn failed_start(&self, reason: &str) {
         let failures = self.failed_starts.fetch_add(1, Ordering::Relaxed) + 1;
         if failures >= MAX_FAILED_STARTS {
@@ -248,8 +251,8 @@ impl Pool {
         }
     }
 
-    /// Counts a process that took too long. The request may be the reason, unless no process has
-    /// ever answered.
+    /// Counts a timeout as a failed start if no process has ever responded. Otherwise the request
+    /// itself may be the cause.
     fn overran(&self, process: &Process) {
         if process.answered || self.has_answered.load(Ordering::Relaxed) {
             return;
@@ -283,10 +286,10 @@ impl Pool {
     }
 }
 
-/// A process of the program. When this is dropped, the process is killed with its process group.
+/// One process of the program. Dropping it kills the whole process group.
 struct Process {
     child: Child,
-    /// The number among the processes of its program.
+    /// The sequence number of this process within its pool.
     number: usize,
     /// The process group, which this process leads.
     group: Option<Pid>,
@@ -336,8 +339,8 @@ impl Process {
         })
     }
 
-    /// How long the next answer may take. For the first one, what is left of the start timeout is
-    /// added.
+    /// Returns the timeout for the next response. The first response also gets the rest of the
+    /// start timeout.
     fn time_left(&self, spec: &ProgramSpec) -> Duration {
         if self.answered {
             spec.timeout
@@ -346,7 +349,8 @@ impl Process {
         }
     }
 
-    /// Sends a request and reads the answer. The error says what the process did instead.
+    /// Sends a request and reads the response. The error describes what the process did instead of
+    /// responding.
     async fn ask(&mut self, id: u64, mut request: Value) -> Result<ProgramAnswer, String> {
         if let Value::Object(fields) = &mut request {
             fields.insert("id".to_owned(), id.into());
@@ -357,7 +361,7 @@ impl Process {
         stdin.write_all(line.as_bytes()).await.map_err(died)?;
         loop {
             let line = self.read_line().await?;
-            // An answer to an earlier request may have come twice, and is skipped.
+            // Duplicate responses to earlier requests are skipped.
             if let Some(answer) = answer(&line, id)? {
                 self.answered = true;
                 return Ok(answer);
@@ -365,7 +369,7 @@ impl Process {
         }
     }
 
-    /// Whether the process has ended with success.
+    /// Whether the process exits successfully within the grace period.
     async fn has_ended_well(&mut self) -> bool {
         let ended = timeout(GRACE, self.child.wait()).await;
         matches!(ended, Ok(Ok(status)) if status.success())
@@ -385,7 +389,7 @@ impl Process {
         }
     }
 
-    /// Lets the process end by itself, because there is no more work.
+    /// Closes stdin and gives the process time to exit.
     async fn end(mut self) {
         self.stdin = None;
         let _ = timeout(GRACE, self.child.wait()).await;
@@ -394,15 +398,15 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Processes that the program started may still run.
+        // The program's child processes may still be running.
         if let Some(group) = self.group {
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
-/// Reads an answer. `None` means that it belongs to an earlier request. An error says what is wrong
-/// with it.
+/// Parses a response. Returns `None` if it belongs to an earlier request, and an error that
+/// describes the defect if it is invalid.
 fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     let text = String::from_utf8_lossy(line);
     let start: String = text.chars().take(100).collect();
@@ -425,7 +429,7 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     let verdict = if let Some(reward) = reward.and_then(finite_number) {
         Verdict::Scored(reward)
     } else if reward == Some(&Value::Null) {
-        // NaN becomes null, too.
+        // NaN is also parsed as null.
         let reason = reason.as_deref().unwrap_or("its program gives no reason");
         Verdict::NotJudged(reason.to_owned())
     } else {
@@ -441,7 +445,7 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     }))
 }
 
-/// True counts as 1, and false as 0.
+/// Reads a finite number, with `true` as 1 and `false` as 0.
 fn finite_number(value: &Value) -> Option<f64> {
     let found = value.as_bool().map(f64::from).or_else(|| number(value));
     found.filter(|found| found.is_finite())

@@ -1,4 +1,4 @@
-//! The records of steps and evaluations, for the journal, metrics and people.
+//! Computes the metrics of steps and evaluations for the journal, trackers and reports.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,14 +13,14 @@ use tina_run_state::{
 };
 use tina_scheduler::{EvalDone, Group, StepDone};
 
-/// The mean of these values, or 0 if there are none.
+/// Returns the mean, or 0 if there are no values.
 pub(crate) fn mean(values: impl Iterator<Item = f64>) -> f64 {
     let (sum, count) = values.fold((0.0, 0u64), |(sum, count), value| (sum + value, count + 1));
     if count == 0 { 0.0 } else { sum / count as f64 }
 }
 
-/// Completes the record of a step. `prompts` has the prompt of each group. The counters are those
-/// at the record of the previous step (`before`) and `now`.
+/// Fills in the metrics of a step. `prompts` has the prompt of each group. `before` and `now` are
+/// the counters at the end of the previous step and of this one.
 pub(crate) fn step_record(
     done: StepDone,
     prompts: &[Arc<Prompt>],
@@ -30,13 +30,14 @@ pub(crate) fn step_record(
 ) -> v1::StepRecord {
     let since = |of: fn(&Counters) -> f64| (of(now) - of(before)).max(0.0);
     let all = || done.groups.iter().flatten();
-    // The statistics leave out completions that could not be judged.
+    // The reward statistics exclude unscored completions.
     let judged = || all().filter(|scored| scored.judged);
     let reward_mean = mean(judged().map(|scored| scored.reward));
     let variance = mean(judged().map(|scored| (scored.reward - reward_mean).powi(2)));
     let asked = prompts.iter().zip(&done.groups);
     let asked = asked.map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
-    // A resumed run has completions from before its start, whose time only they themselves know.
+    // After a resume, some completions were sampled by the previous process, so their recorded
+    // decode time is a lower bound on the sampling time.
     let decoded = all().filter(|scored| scored.wire().episode.is_none());
     let decoded = decoded.map(|scored| scored.wire().decode_seconds);
     let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
@@ -66,7 +67,7 @@ pub(crate) fn step_record(
     }
 }
 
-/// The work of each worker, sorted by name.
+/// Sums up each worker's completions, tokens and time, sorted by worker name.
 fn worker_shares<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::WorkerShare> {
     let mut shares = BTreeMap::<&str, v1::WorkerShare>::new();
     for scored in all {
@@ -82,8 +83,8 @@ fn worker_shares<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::
     shares.into_iter().map(named).collect()
 }
 
-/// The reason why no group had anything to learn from, if that is so. With `mask_truncated`,
-/// completions that were cut off are not learnt from.
+/// Classifies why a step had no learning signal, or returns `Unspecified` if it had one. With
+/// `mask_truncated`, truncated completions are excluded from the loss.
 fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) -> NoSignal {
     let all = || groups.iter().flatten();
     let judged = |group: &[Arc<Completion>]| group.iter().filter(|scored| scored.judged).count();
@@ -91,7 +92,7 @@ fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) ->
     let teaches =
         |scored: &Arc<Completion>| scored.judged && !(mask_truncated && scored.is_truncated());
     if groups.is_empty() || with_spread().flatten().any(teaches) {
-        NoSignal::Unspecified // without groups it learnt from given answers
+        NoSignal::Unspecified // A step without groups is an SFT step.
     } else if with_spread().next().is_some() {
         NoSignal::CutOff
     } else if all().all(|scored| scored.correct) {
@@ -128,9 +129,9 @@ fn reward_records<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1:
     rewards.iter().map(record).collect()
 }
 
-/// The record of an evaluation. `prompts` has the problem of each group, and `reward` is the name
-/// of the reward that decides what is right. Completions that it could not judge count as wrong,
-/// and are also counted separately.
+/// Computes the metrics of an evaluation. `prompts` has the prompt of each group, and `reward`
+/// names the reward that determines correctness. Unscored completions count as incorrect and are
+/// also reported separately.
 pub(crate) fn eval_record(
     done: &EvalDone,
     prompts: &[Arc<Prompt>],
@@ -145,7 +146,7 @@ pub(crate) fn eval_record(
     let tallies: Vec<Tally> = done.groups.iter().map(tally).collect();
     let samples = tallies.iter().map(|tally| tally.samples).min().unwrap_or(0);
     let accuracy = statistics::pass_at_1(&tallies);
-    // A completion that can't be judged counts as 0, because it is no right answer.
+    // An unscored completion counts as 0, because it isn't known to be correct.
     let value = |scored: &Arc<Completion>| verdict(scored).flatten().unwrap_or(0.0);
     let is_graded = all().any(|scored| ![0.0, 1.0].contains(&value(scored)));
     let mean_reward = is_graded.then(|| {
@@ -306,7 +307,7 @@ mod tests {
         let text = "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n[[reward]]\n\
                     kind = \"numeric\"\n";
         let config = crate::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
-        // A resumed run has found all completions in its journal, and measured no time.
+        // A resumed run found all completions in its journal, so it measured no sampling time.
         let resumed = StepDone {
             version: done.version,
             record: v1::StepRecord::default(),

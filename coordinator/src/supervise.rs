@@ -1,7 +1,8 @@
-//! Supervises the processes of this machine: starts, watches, restarts (with back-off) and ends them.
+//! Supervises local processes: starts them, restarts them with backoff, and shuts them down.
 //!
-//! `RestartPolicy` decides, and is pure; [`Supervisor`] acts. A child ends by itself when the coordinator
-//! is gone (`--exit-with-parent`), so a coordinator that is killed leaves nothing behind.
+//! `RestartPolicy` is the pure decision logic, and [`Supervisor`] carries it out. Children exit
+//! when the coordinator is gone (`--exit-with-parent`), so killing the coordinator leaves no
+//! orphans.
 
 use std::{
     fs::File,
@@ -31,14 +32,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// A process that dies before this age counts as a quick death.
+/// A crash within this time of the process's start counts as an early crash.
 const QUICK: Duration = Duration::from_secs(10);
-/// After this many quick deaths in a row the run is stopped.
+/// The run fails after this many consecutive early crashes.
 const QUICK_DEATHS: u32 = 3;
-/// After this many deaths without a finished step or evaluation the run is stopped, however long
-/// the process lived each time.
+/// The run fails after this many crashes without a completed step or evaluation in between, however
+/// long the process ran each time.
 const VAIN_DEATHS: u32 = 5;
-/// The pause before the first restart. It doubles with every quick death.
+/// The delay before the first restart. It doubles with every early crash.
 const BACK_OFF: Duration = Duration::from_millis(500);
 /// How long a process may take to stop before it gets SIGTERM, and again before it gets SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
@@ -53,9 +54,8 @@ struct RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// Handles the death of a process after the time `lived`, when the run had `done` so many steps
-    /// and evaluations. Returns the pause before the restart, or `None` if it should not be started
-    /// again.
+    /// Handles a crash after an uptime of `lived`, when the run had completed `done` steps and
+    /// evaluations. Returns the delay before the restart, or `None` to give up.
     fn died(&mut self, lived: Duration, done: u64) -> Option<Duration> {
         if done != self.done {
             (self.done, self.vain_deaths) = (done, 0);
@@ -79,21 +79,21 @@ pub(crate) struct ProcessSpec {
     pub(crate) name: String,
     pub(crate) exe: PathBuf,
     pub(crate) args: Vec<String>,
-    /// The token of its role, or the secret for a process that has two. It is passed in the environment, and never as an
-    /// argument.
+    /// The token of the process's role, or the shared secret if it has two roles. It is passed in
+    /// an environment variable, never as an argument.
     pub(crate) token: Option<String>,
     pub(crate) log: PathBuf,
 }
 
-/// A process has died. The text says how.
+/// Reports that a process died, with a description of how.
 #[derive(Clone, Debug)]
 pub(crate) enum ProcessExit {
     Restarted(String),
-    /// It can't be kept running. The text has the end of its log.
+    /// The process keeps crashing and won't be restarted. The message includes the end of its log.
     GivenUp(String),
 }
 
-/// Restarts processes that die, until it is told to end.
+/// Restarts crashed processes until shutdown.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     tasks: Vec<JoinHandle<()>>,
@@ -104,8 +104,8 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the processes. `exits` gets those that die. `status` says how far
-    /// the run is.
+    /// Starts the processes and reports their crashes to `exits`. `status` is used to track the
+    /// run's progress.
     pub(crate) fn start(
         roles: Vec<ProcessSpec>,
         exits: &mpsc::UnboundedSender<ProcessExit>,
@@ -121,13 +121,13 @@ impl Supervisor {
         Self { tasks, ending, now }
     }
 
-    /// From now on processes that end are not started again.
+    /// Stops restarting processes that exit.
     pub(crate) fn expect_end(&self) {
         self.ending.cancel();
     }
 
-    /// Waits for all processes, which have been told to stop on their streams. Those that take too
-    /// long get SIGTERM, then SIGKILL. With `at_once` they get these without a wait.
+    /// Waits for all processes, which must already have received a stop command. Slow ones get
+    /// SIGTERM and then SIGKILL. With `at_once`, SIGTERM is sent immediately.
     pub(crate) async fn end(self, at_once: bool) {
         self.ending.cancel();
         if at_once {
@@ -189,8 +189,8 @@ async fn keep_running(
     }
 }
 
-/// Describes how a process ended. `out_of_memory` says that the kernel killed a process meanwhile
-/// because memory ran out.
+/// Describes how a process ended. `out_of_memory` means that the kernel's OOM killer was triggered
+/// while the process ran.
 fn describe(status: ExitStatus, out_of_memory: bool) -> String {
     if out_of_memory && status.signal() == Some(Signal::KILL.as_raw()) {
         return format!(
@@ -201,7 +201,7 @@ fn describe(status: ExitStatus, out_of_memory: bool) -> String {
     status.to_string()
 }
 
-/// Whether this worker was stopped on purpose. That is how a user scales down, so it isn't restarted.
+/// Whether this worker was stopped deliberately. Users scale down that way, so it isn't restarted.
 fn has_left(status: &RunStatus, worker_id: &str) -> bool {
     let mut workers = status.workers.iter();
     workers.any(|worker| worker.worker_id == worker_id && worker.state == STATE_LEFT)
@@ -231,7 +231,7 @@ fn spawn(role: &ProcessSpec) -> std::io::Result<Child> {
         Some(token) => command.env(TOKEN_VARIABLE, token),
         None => command.env_remove(TOKEN_VARIABLE),
     };
-    // This role must not use the coordinator's own certificate and key.
+    // The child must not inherit the coordinator's own certificate and key.
     for variable in [CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE] {
         command.env_remove(variable);
     }
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(policy.died(quick, 0), Some(BACK_OFF));
         assert_eq!(policy.died(quick, 0), Some(2 * BACK_OFF));
         assert_eq!(policy.died(QUICK, 0), Some(BACK_OFF));
-        // The process still dies quickly, although a step is done.
+        // A completed step doesn't reset the count of early crashes.
         assert_eq!(policy.died(quick, 1), Some(BACK_OFF));
         assert_eq!(policy.died(quick, 1), Some(2 * BACK_OFF));
         assert_eq!(policy.died(quick, 1), None);
@@ -310,7 +310,7 @@ mod tests {
         assert_eq!(policy.died(2 * QUICK, 9), None);
     }
 
-    /// The status of a run in which nothing is done.
+    /// Returns the status of a run that makes no progress.
     fn no_step() -> watch::Receiver<Arc<RunStatus>> {
         watch::channel(Arc::default()).1
     }

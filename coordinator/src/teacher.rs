@@ -1,5 +1,5 @@
-//! `[teacher]`: checks it against the run's model before anything is loaded, and writes the system message
-//! that only the teacher reads.
+//! Validates the teacher for on-policy distillation (`[teacher]`) before any weights are loaded,
+//! and renders the teacher's own system prompt for context distillation.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,14 +10,15 @@ use tina_model::{ModelError, ModelSource, TextModel};
 
 use crate::driver::CoordinatorError;
 
-/// How many tokens show whether a server has the same vocabulary. They are spread over all of it.
+/// The number of tokens, spread evenly over the vocabulary, that are compared with a teacher
+/// server's tokenizer.
 const COMPARED_TOKENS: usize = 64;
 
 const OTHER_VOCABULARY: &str =
     "this model has another vocabulary than model.source; take a larger one of the same family";
 
-/// Refuses a teacher that reads other tokens than the run's model writes. One that ends its answers with another token
-/// would teach the policy never to end its own.
+/// Rejects a teacher whose vocabulary or stop tokens differ from the policy's. A teacher with a
+/// different stop token would train the policy never to stop.
 pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), CoordinatorError> {
     if let Some(url) = &config.teacher.url {
         return check_server(url, &config.teacher, text);
@@ -32,7 +33,7 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), Coordina
     if !text.tokenizer.has_same_tokens(&teacher.tokenizer) {
         return Err(failed(OTHER_VOCABULARY));
     }
-    // Files list them in any order.
+    // Compare as sets, because model files list stop tokens in any order.
     let ends = |text: &TextModel| BTreeSet::from_iter(text.stop_token_ids.clone());
     if ends(&teacher) != ends(text) {
         return Err(failed(
@@ -43,8 +44,8 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), Coordina
     Ok(())
 }
 
-/// Asks the server about a few tokens, and compares what they are as text. It doesn't say with which token its answers
-/// end.
+/// Checks a teacher server's vocabulary by comparing the text of a few tokens. The API doesn't
+/// expose the stop tokens, so they can't be checked.
 fn check_server(
     url: &str,
     teacher: &TeacherSection,
@@ -55,7 +56,7 @@ fn check_server(
     let server = server.map_err(|error| CoordinatorError::of_key("teacher.key_env", &error))?;
     let vocabulary = text.config.vocab_size;
     let tokens = (0..vocabulary as u32).step_by(vocabulary.div_ceil(COMPARED_TOKENS));
-    // Bytes that are no whole character, and tokens without a text, are written in many ways.
+    // Skip partial UTF-8 sequences and blank tokens, because servers render them in different ways.
     let own = tokens.filter_map(|token| {
         let own = text.tokenizer.decode(&[token], false).ok()?;
         (!own.trim().is_empty() && !own.contains('\u{fffd}')).then_some((token, own))
@@ -74,17 +75,18 @@ fn check_server(
     Ok(())
 }
 
-/// How prompts begin, up to the first word of the user's message.
+/// The prompt tokens before the user's message, for the policy and for the teacher.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct PromptPrefixes {
-    /// As the policy reads them.
+    /// The prefix with the run's own system prompt.
     pub(crate) policy: Vec<u32>,
-    /// With `teacher.system_prompt` instead of the run's own.
+    /// The prefix with `teacher.system_prompt` instead.
     pub(crate) teacher: Vec<u32>,
 }
 
 impl PromptPrefixes {
-    /// Both are empty if the teacher reads what the policy reads. `text` has the chat template of the run.
+    /// Both prefixes are empty if the teacher has no system prompt of its own. `text` must have the
+    /// run's chat template.
     pub(crate) fn new(config: &RunConfig, text: &TextModel) -> Result<Self, CoordinatorError> {
         let Some(system) = &config.teacher.system_prompt else {
             return Ok(Self::default());
@@ -103,7 +105,7 @@ impl PromptPrefixes {
         };
         let mut policy = render(config.data.system_prompt.as_deref())?;
         let mut teacher = render(Some(system))?;
-        // What follows the system message is the same in both.
+        // Remove the common suffix, which is everything after the system message.
         let pairs = policy.iter().rev().zip(teacher.iter().rev());
         let common = pairs.take_while(|(a, b)| a == b).count();
         policy.truncate(policy.len() - common);

@@ -1,8 +1,9 @@
 //! A training run, from its config to its summary.
 //!
-//! 1. [`run()`] loads the tokenizer, the chat template and the problems.
-//! 2. It leaves out problems that can't teach anything (`data.pass_rate`), by an evaluation of the base model.
-//! 3. [`drive`] does the rest.
+//! 1. [`run()`] loads the tokenizer, the chat template and the dataset.
+//! 2. If `data.pass_rate` is set, it evaluates the base model and filters out examples that are too
+//!    easy or too hard.
+//! 3. [`drive`] runs the training loop.
 
 use std::sync::Arc;
 
@@ -36,21 +37,21 @@ pub struct CoordinatorOptions {
     pub resume: bool,
     /// Whether to delete an existing run of this name.
     pub overwrite: bool,
-    /// Whether to start the processes of this machine that the config names.
+    /// Whether to start the local processes listed in the config.
     pub launch: bool,
 }
 
-/// Runs a coordinator until its run is done, stopped or failed. What was done stays in the run's
-/// folder.
+/// Runs the coordinator until training finishes, is stopped or fails. Completed work stays in the
+/// run directory.
 ///
-/// `events` gets what happens. `shutdown` counts requests to stop (Ctrl-C): at 1 the current step
-/// is finished and saved, at 2 the run ends at once.
+/// `events` receives progress updates. `shutdown` counts stop requests (Ctrl-C): the first finishes
+/// and saves the current step, and the second ends the run immediately.
 pub fn run(
     options: CoordinatorOptions,
     events: mpsc::UnboundedSender<RunEvent>,
     mut shutdown: watch::Receiver<u32>,
 ) -> BoxFuture<'static, Result<RunSummary, CoordinatorError>> {
-    // Boxed, so that it is compiled here and not by every program that awaits it.
+    // The future is boxed so that it is compiled once here, not in every program that awaits it.
     Box::pin(async move {
         let started = Instant::now();
         if options.launch {
@@ -60,8 +61,8 @@ pub fn run(
         folder.check_links()?;
         let saver = claim_store(&options, &folder).await?;
         let mut config = options.config;
-        // Report a port that can't be opened before the long load. The port is closed again,
-        // because callers would only wait until it is served.
+        // Check that the port is available before the slow loading starts. Close it again, because
+        // clients would otherwise hang until it is served.
         drop(Services::bind(&config.cluster).await?);
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
         if !options.resume && !options.overwrite && folder.journal().exists() {
@@ -71,7 +72,7 @@ pub fn run(
         let opening = format!("opening the model {source} (downloaded first if necessary)");
         note(opening);
         let (loading, notes) = (config.clone(), events.clone());
-        // A run that continues needs the same problems as before.
+        // A resumed run must use the same dataset as before.
         let journal = options.resume.then(|| Reader::open(&folder.journal()));
         let journal = journal.transpose()?.flatten();
         let begun_as = journal.as_ref().map(Reader::weight_type).transpose()?;
@@ -119,8 +120,8 @@ pub fn run(
     })
 }
 
-/// Loads the problems, and the model without its weights. `begun_with` is the digest of the
-/// problems if the run continues.
+/// Loads the dataset and the model's tokenizer and config, but not its weights. For a resumed run,
+/// `begun_with` is the stored dataset digest.
 pub(crate) fn load(
     config: &RunConfig,
     begun_with: Option<String>,

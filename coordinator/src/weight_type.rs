@@ -1,4 +1,5 @@
-//! Chooses the type of the base weights for a GPU with little memory, if `model.dtype` is `auto`.
+//! Selects a quantization of the base weights for GPUs with little memory, if `model.dtype` is
+//! `auto`.
 
 use std::collections::BTreeSet;
 
@@ -6,18 +7,19 @@ use tina_config::RunConfig;
 use tina_model::{BlockFormat, Dtype, ModelConfig, gpu_memory};
 use tina_trainer::gpu_plan::{CONTEXT, GpuPlan};
 
-/// The types for GPUs. The first ones have more bits.
+/// The weight dtypes for GPUs, from the highest precision to the lowest.
 const TYPES: [Dtype; 3] = [
     Dtype::Bf16,
     Dtype::Blocks(BlockFormat::Q8_0),
     Dtype::Blocks(BlockFormat::Q4_0),
 ];
-/// The fewest sequences that a worker should sample at a time. Each decoding step reads all weights, whatever the number of
-/// sequences.
+/// The smallest decode batch that a worker should have memory for. Each decode step reads all
+/// weights regardless of the batch size, so smaller batches waste bandwidth.
 const SEQUENCES: usize = 8;
 
-/// Sets the type if the run uses GPUs of this machine, and bf16 doesn't fit into what is free there. A run that continues keeps the type with
-/// which it began, on any GPU. If the type is chosen here, returns a sentence that says so.
+/// Quantizes the weights if the run uses local GPUs whose free memory is too small for bf16. A
+/// resumed run keeps its original dtype on any GPU. Returns a message for the user if a dtype was
+/// selected here.
 pub(crate) fn settle(
     config: &mut RunConfig,
     model: &ModelConfig,
@@ -35,7 +37,7 @@ pub(crate) fn settle(
     let devices: BTreeSet<&String> = workers.chain([&config.learner.device]).collect();
     let gpus = devices.into_iter().filter_map(|device| {
         let memory = gpu_memory(device)?;
-        // A plan counts what the driver takes for each process.
+        // Add the CUDA context back, because the memory plan already counts it for each process.
         Some((device.as_str(), memory.total.min(memory.free + CONTEXT)))
     });
     let gpus: Vec<(&str, usize)> = gpus.collect();
@@ -50,8 +52,8 @@ pub(crate) fn settle(
     ))
 }
 
-/// The widest type with which the roles of a run fit `gpus`, each with its size in bytes. The longest prompt and its completion
-/// have `longest` tokens.
+/// Returns the highest-precision dtype with which the run fits on `gpus`, which are pairs of device
+/// and memory in bytes. `longest` is the maximum sequence length in tokens.
 pub fn widest_that_fits(
     config: &RunConfig,
     model: &ModelConfig,
@@ -78,7 +80,7 @@ mod tests {
     use super::*;
     use crate::parse_config;
 
-    /// The shape of Qwen3-4B.
+    /// Returns the config of Qwen3-4B.
     fn model() -> ModelConfig {
         let json = serde_json::json!({
             "model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 2560, "intermediate_size": 9728,
@@ -109,7 +111,7 @@ mod tests {
             [BlockFormat::Q8_0, BlockFormat::Q4_0].map(|format| Some(Dtype::Blocks(format)));
         let chosen = [4, 8, 12, 24].map(on);
         assert_eq!(chosen, [None, q4_0, q8_0, Some(Dtype::Bf16)]);
-        // A run that continues keeps its type.
+        // A resumed run keeps its dtype.
         assert_eq!(settle(&mut config, &model(), 600, q8_0), None);
         assert_eq!(Some(config.model.dtype), q8_0);
     }

@@ -1,4 +1,4 @@
-//! Tests programs that talk to a simulated model, with and without mistakes.
+//! Tests well-behaved and faulty environment programs against a mock model.
 
 use std::{path::Path, process::Command, sync::Arc};
 
@@ -16,11 +16,11 @@ use crate::support;
 
 const TEMPLATE: &str = "{% for tool in tools or [] %}{{ tool.function.name }}<e>{% endfor %}\
     {% for m in messages %}{{ m.role }} {{ m.content }}<e>{% endfor %}assistant ";
-/// The model says this after it has read a `W`.
+/// The mock model generates this tool call if the prompt contains a `W`.
 const CALL: &str = "<|tool_call_start|>[find(a=1)]<|tool_call_end|>";
 
-/// Each function plays one kind of episode. `ask` returns what the model says, or the error's
-/// status and code.
+/// Each Python function runs one kind of episode. `ask` returns the model's response, or the
+/// error's status and code.
 const PROGRAM: &str = r#"
 import concurrent.futures, contextlib, json, os, socket, sys, time, urllib.error, urllib.request
 noted = None
@@ -145,7 +145,7 @@ fn text_model(folder: &Path) -> TextModel {
     let path = support::model(folder);
     let about = json!({"chat_template": TEMPLATE, "eos_token": "<e>"});
     std::fs::write(path.join("tokenizer_config.json"), about.to_string()).unwrap();
-    // With what it takes to write a call.
+    // Add the tokens needed for a tool call.
     let file = path.join("tokenizer.json");
     let mut tokenizer: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
     let vocab = tokenizer["model"]["vocab"].as_object_mut().unwrap();
@@ -168,8 +168,8 @@ fn text_model(folder: &Path) -> TextModel {
     tina_model::open_text(&ModelSource::Folder(path)).unwrap()
 }
 
-/// The model says a letter that follows from the call's key, twice, and ends its turn. Sometimes it
-/// calls a function instead.
+/// Generates the mock model's response: a tool call if the prompt contains a `W`, otherwise two
+/// copies of a letter derived from the call's key.
 fn answer(call: ModelCall, by: &Tokenizer) {
     let letter = 12 + u32::from(call.key[0]) % 26;
     let tokens = if by.decode(&call.prompt, false).unwrap().contains('W') {
@@ -204,7 +204,7 @@ impl Bench {
         Self::answering(1).await
     }
 
-    /// The model waits for so many calls, and then answers the last one first.
+    /// Creates a mock model that waits for `at_once` calls and then responds in reverse order.
     async fn answering(at_once: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let text = text_model(folder.path());
@@ -262,7 +262,8 @@ impl Bench {
         self.environment.play(spec).await.unwrap()
     }
 
-    /// The reward, or the reason why there is none, and the program's comment on it.
+    /// Returns the reward, or the reason why the episode is unscored, and the program's `reason`
+    /// field.
     async fn verdict(&self, play: &str) -> (Result<f64, String>, String) {
         let played = self.play(json!({ "play": play })).await;
         let verdict = match played.answer.verdict {
@@ -272,7 +273,7 @@ impl Bench {
         (verdict, played.answer.reason.unwrap_or_default())
     }
 
-    /// The conversations as text, with answers in brackets.
+    /// Renders the conversations as text, with the responses in brackets.
     fn read(&self, completion: &v1::Completion) -> Vec<String> {
         let text = |tokens: &[u32]| self.text.tokenizer.decode(tokens, false).unwrap();
         let mut rest = &completion.tokens[..];
@@ -307,7 +308,7 @@ async fn an_episode_is_what_the_model_read_and_sampled() {
             "user hi<e>assistant [{first}<e>]user and<e>assistant [{second}<e>]"
         )]
     );
-    // The same again, by the variables of the process, and as a stream.
+    // Repeat the request with the base URL from the environment variables, and then with streaming.
     let played = bench.play(json!({"play": "by_variables"})).await;
     assert_eq!(played.answer.reason.as_deref(), Some(first));
     let stream = json!({"play": "one_turn", "fields": {"stream": true, "temperature": 0.1}});
@@ -339,7 +340,7 @@ async fn a_request_whose_client_hung_up_is_answered_once_when_it_comes_again() {
     if !python() {
         return;
     }
-    // The model waits for two calls, so the first one has no answer when its client hangs up.
+    // The model waits for two calls, so the first is still pending when its client disconnects.
     let bench = Bench::answering(2).await;
     let played = bench.play(json!({"play": "hangs_up"})).await;
     assert_eq!(played.answer.verdict, Verdict::Scored(1.0));
@@ -413,7 +414,7 @@ async fn programs_that_misbehave_cost_one_episode() {
         ("nonsense", "no JSON object"),
         ("hangs", "more than 5 s"),
     ] {
-        // One that works, before each.
+        // Run a successful episode first, so that the failure isn't counted as a failed start.
         assert_eq!(bench.verdict("two_turns").await.0, Ok(0.5));
         let (verdict, _) = bench.verdict(play).await;
         let found = verdict.expect_err(play);

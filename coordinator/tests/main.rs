@@ -1,5 +1,4 @@
-//! Tests of the coordinator as a whole. They are one program, so that everything is linked only
-//! once.
+//! Integration tests of the coordinator. They form one binary so that linking happens only once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,9 +1,9 @@
-//! Prompts as the model sees them: what the config tells the chat template, and where completions end.
+//! Tests prompt rendering: chat template arguments, system messages and stop tokens.
 
 use tina_data::{DataError, Example, Prompt, PromptRenderer};
 use tina_model::{ChatMessage, TextModel, open_text};
 
-/// The prompt for `2+2` with this template, and the tokens that end a completion.
+/// Returns the prompt for `2+2` with this template, and the stop tokens.
 fn ask(template: &str, sets: &[&str]) -> Result<(Prompt, Vec<u32>), DataError> {
     let example = Example {
         prompt: "2+2".into(),
@@ -13,7 +13,7 @@ fn ask(template: &str, sets: &[&str]) -> Result<(Prompt, Vec<u32>), DataError> {
     Ok((prompts.remove(0), text.stop_token_ids))
 }
 
-/// The prompts for some problems, and the model that they are for.
+/// Returns the rendered prompts of these examples, and the model.
 fn ask_all(
     template: &str,
     sets: &[&str],
@@ -23,7 +23,7 @@ fn ask_all(
     std::fs::write(folder.path().join("chat.jinja"), template).unwrap();
     let own = ["data.chat=true", "data.chat_template=chat.jinja"];
     let config = crate::support::config(folder.path(), &[&own, sets].concat());
-    // Another special token, which only a template knows of.
+    // Add a special token that only the chat template uses.
     let path = folder.path().join("model/tokenizer.json");
     let tokenizer = std::fs::read(&path).unwrap();
     let mut tokenizer: serde_json::Value = serde_json::from_slice(&tokenizer).unwrap();
@@ -68,7 +68,7 @@ fn a_system_message_that_the_template_has_no_place_for_is_refused() {
             "{error}"
         );
     }
-    // What the template refuses anyway is told in its own words.
+    // An error that is unrelated to the system message is reported with the template's own text.
     let error = ask("{{ raise_exception('no') }}", &system).unwrap_err();
     assert!(matches!(error, DataError::Render { .. }), "{error}");
 }

@@ -1,4 +1,4 @@
-//! The paper's recipes in `deploy/recipes`: all of them pass `tina check`, have the paper's numbers,
+//! Checks that the recipes in `deploy/recipes` pass `tina check`, have the paper's hyperparameters,
 //! and render prompts exactly as the paper's code does.
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -15,8 +15,8 @@ fn recipe(name: &str) -> RunConfig {
     load_config(&path, &[]).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The numbers of a recipe: steps, steps of the schedule, completions for each prompt, rank, alpha,
-/// learning rate, and the longest completion.
+/// A recipe's hyperparameters: steps, schedule steps, completions per prompt, LoRA rank, LoRA
+/// alpha, learning rate and maximum completion length.
 type Numbers = (u64, u64, u32, u32, f64, f64, u32);
 
 const PAPER: [(&str, Numbers); 19] = [
@@ -91,7 +91,7 @@ fn every_recipe_has_the_papers_numbers() {
             config.sampling.max_tokens.expect("set"),
         );
         assert_eq!(found, numbers, "{name}");
-        // A tenth of the schedule, rounded up.
+        // The learning rate warms up over a tenth of the schedule, rounded up.
         assert_eq!(learner.warmup_steps, Some(numbers.1.div_ceil(10)), "{name}");
         assert_eq!(algorithm.prompts_per_step, 8);
         assert_eq!((algorithm.kl_beta, algorithm.iterations), (0.04, 1));
@@ -163,7 +163,8 @@ fn edited() -> String {
     std::fs::read_to_string(folder().join("r1_distill_open_r1.jinja")).expect("the template")
 }
 
-/// DeepSeek-R1-Distill's own template. It leaves out earlier thoughts, and begins the new one.
+/// Returns DeepSeek-R1-Distill's original template, which drops earlier reasoning and opens a new
+/// `<think>` block.
 fn stock() -> String {
     let kept = "message.content + '<｜end▁of▁sentence｜>'";
     let cut = "message.content.split('</think>')[-1] + '<｜end▁of▁sentence｜>'";
@@ -175,8 +176,8 @@ fn stock() -> String {
 
 const QUESTION: &str = "What is $2 + 2$?";
 
-// Expected texts are what Jinja renders, set up as in transformers, of the template and the system
-// prompts in shangshang-wang/Tina, tina/utils, and of the model's own template.
+// The expected texts were rendered by Jinja, configured as in transformers, from the template and
+// system prompts in `tina/utils` of shangshang-wang/Tina and from the model's own template.
 
 const OPEN_R1: &str = "<｜begin▁of▁sentence｜>\nYou are a helpful AI Assistant that provides \
     well-reasoned and detailed responses.\nYou first think about the reasoning process as an \

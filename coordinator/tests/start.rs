@@ -123,7 +123,7 @@ fn without_the_token_only_health_answers() {
             assert_eq!(error.code(), tonic::Code::Unauthenticated);
         }
         right.get_status(StatusRequest {}).await.unwrap();
-        // A reader may read, and nothing else.
+        // The reader role can query the status but can't change anything.
         options.token = Some(role_token("open-sesame", Role::Reader));
         let auth = options.interceptor().unwrap();
         let mut reader = client::status_client(channel.clone(), auth.clone());

@@ -1,4 +1,4 @@
-//! The episodes of a run: has the environment play them, and has workers sample what they ask the model.
+//! Runs multi-turn episodes in the environment and forwards their model calls to rollout workers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,15 +22,16 @@ use super::{
 };
 use crate::environment::{Environment, EpisodeSpec, ModelCall, Played};
 
-/// The episodes that are played now, and their environment.
+/// The environment and the episodes that are currently running in it.
 pub(super) struct Episodes {
     environment: Arc<Environment>,
-    /// What the episodes ask the model now, by the ids of the calls.
+    /// Model calls that are waiting for a completion, by call id.
     calls: BTreeMap<SampleId, ModelCall>,
     playing: BTreeMap<SampleId, AbortHandle>,
-    /// How many times all episodes were given up. Results of earlier generations are thrown away.
+    /// Incremented whenever all episodes are aborted. Results from earlier generations are
+    /// discarded.
     generation: u64,
-    /// Whether the user was told that an episode could not be judged, and why.
+    /// Whether an unscored episode has been reported to the user. Only the first one is.
     told: bool,
     results: UnboundedSender<TaskResult>,
 }
@@ -82,7 +83,7 @@ impl Episodes {
 
     pub(super) fn answer(&mut self, completion: Completion) {
         if let Some(call) = self.calls.remove(&completion.id()) {
-            let _ = call.answer.send(completion); // its program may have answered already
+            let _ = call.answer.send(completion); // The episode may already have ended.
         }
     }
 
@@ -153,8 +154,8 @@ impl Episodes {
         Some(Event::Scored(Arc::new(completion)))
     }
 
-    /// The messages that ask a worker to answer the calls of several episodes in a group. Each call
-    /// has a prompt of its own.
+    /// Builds the sampling requests for an assignment of model calls. Each call has its own prompt,
+    /// so it needs its own request.
     pub(super) fn samples(&self, assignment: &Assignment) -> Vec<v1::Sample> {
         let group = assignment.group;
         let sample = |&index: &u32| {
@@ -173,14 +174,14 @@ impl Episodes {
     }
 }
 
-/// A seed that fits the random numbers of every programming language.
+/// Derives a 31-bit seed, which the random number generator of any programming language accepts.
 fn seed_of(key: &[u8]) -> u64 {
     let first = key.first_chunk::<4>().copied().unwrap_or_default();
     u64::from(u32::from_le_bytes(first) >> 1)
 }
 
-/// Turns an episode into the completion of its sample, with its text. The program's verdict and
-/// metrics become rewards.
+/// Converts a finished episode to a completion with decoded text. The program's score and metrics
+/// become the completion's rewards.
 fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, String> {
     let mut texts = Vec::new();
     let mut rest = &played.completion.tokens[..];

@@ -1,4 +1,4 @@
-//! Errors that keep a run or an evaluation from starting or going on.
+//! Errors that prevent a run or an evaluation from starting or continuing.
 
 use std::path::PathBuf;
 
@@ -11,22 +11,22 @@ use crate::services::ServiceError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CoordinatorError {
-    /// The run failed. What was done is kept.
+    /// The run failed. Completed steps are kept.
     #[error("{reason}")]
     Failed {
         reason: String,
         steps: u64,
         run_dir: PathBuf,
     },
-    /// The user asked twice to stop, so the run ended at once. This many steps are done.
+    /// The user requested a stop twice, so the run ended immediately after this many steps.
     #[error("stopped immediately after step {0}; --resume continues from there")]
     Interrupted(u64),
-    /// The user asked to stop while model and data were loading.
+    /// The user requested a stop while the model and the dataset were loading.
     #[error("stopped before the run began")]
     NotBegun,
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The config doesn't fit the run that is to be resumed.
+    /// The config is incompatible with the run being resumed.
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
@@ -37,18 +37,18 @@ pub enum CoordinatorError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Services(#[from] ServiceError),
-    /// Any other error, and what to do about it.
+    /// Any other error. The message includes the remedy.
     #[error("{0}")]
     Other(String),
 }
 
 impl CoordinatorError {
-    /// A value of the config doesn't fit this model or these problems.
+    /// Creates an error for a config value that is invalid for this model or dataset.
     pub(crate) fn of_key(key: &str, message: &str) -> Self {
         Self::Other(format!("{key}: {message}"))
     }
 
-    /// Whether it only ended because the user asked for it.
+    /// Whether the run ended only because the user stopped it.
     pub fn is_stop(&self) -> bool {
         matches!(self, Self::Interrupted(_) | Self::NotBegun)
     }

@@ -1,7 +1,9 @@
-//! The run's curves for TensorBoard, and what reads its files (trackio, Weights & Biases): `run.trackers`.
+//! Writes training metrics as TensorBoard event files (`run.trackers`). trackio and Weights &
+//! Biases can import these files too.
 //!
-//! An event file is a row of records: length, its checksum, a message, its checksum. The message is `Event` of
-//! TensorFlow's `core/util/event.proto`, of which this has the fields that curves need.
+//! An event file is a sequence of records, each with a length, the length's checksum, a message and
+//! the message's checksum. The message is `Event` from TensorFlow's `core/util/event.proto`. Only
+//! the fields needed for scalars are declared here.
 
 use std::{
     fs::{self, File},
@@ -17,12 +19,13 @@ use tina_proto::v1;
 use tina_run_state::folder::{FolderError, RunFolder};
 use tokio::sync::mpsc::UnboundedSender;
 
-/// `SessionLog::START`, which makes all events of other files from this step on void.
+/// `SessionLog::START`, which tells TensorBoard to discard previously logged events from this step
+/// on.
 const START: i32 = 1;
 
 #[derive(Clone, PartialEq, Message)]
 struct Event {
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     #[prost(double, tag = "1")]
     wall_time: f64,
     #[prost(int64, tag = "2")]
@@ -55,7 +58,7 @@ struct SessionLog {
     status: i32,
 }
 
-/// Writes an event file on a thread of its own.
+/// Writes an event file on a background thread.
 #[derive(Debug)]
 pub(super) struct EventFile {
     events: UnboundedSender<Event>,
@@ -63,7 +66,7 @@ pub(super) struct EventFile {
 }
 
 impl EventFile {
-    /// The next file of a run that has done `steps` steps.
+    /// Creates a new event file for a run that has completed `steps` steps.
     pub(super) fn of_run(folder: &RunFolder, steps: u64) -> Result<Self, FolderError> {
         let path = folder.tensorboard();
         Self::create(&path, steps).map_err(|source| FolderError::file(&path, &source))
@@ -94,7 +97,7 @@ impl EventFile {
         Ok(file)
     }
 
-    /// Makes everything after this step void.
+    /// Tells TensorBoard to discard all events after this step.
     pub(super) fn roll_back(&self, step: u64) {
         self.send(Event {
             step: step as i64 + 1,
@@ -147,7 +150,7 @@ fn scalar(section: &str, name: &str, value: f64) -> Value {
     }
 }
 
-/// The numbers of a step. Where TRL has the same number, it gets TRL's name.
+/// Collects the metrics of a step, under TRL's names where TRL logs the same metric.
 fn step_scalars(record: &v1::StepRecord) -> Vec<Value> {
     let learner = record.learner.unwrap_or_default();
     let scalars = [
@@ -183,7 +186,7 @@ fn record(event: &Event) -> Vec<u8> {
     [&length[..], &checksum(&length), &data, &checksum(&data)].concat()
 }
 
-/// CRC-32C (RFC 3720, B.4), turned and shifted as TensorFlow's `core/lib/hash/crc32c.h` has it.
+/// Computes CRC-32C (RFC 3720, B.4), masked as in TensorFlow's `core/lib/hash/crc32c.h`.
 fn masked_crc32c(bytes: &[u8]) -> u32 {
     let crc = !bytes.iter().fold(!0u32, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
@@ -205,7 +208,7 @@ mod tests {
 
     #[test]
     fn checksums_are_crc32c() {
-        // RFC 3720, B.4: 32 bytes of zeros.
+        // The test vector for 32 zero bytes is from RFC 3720, B.4.
         let crc = masked_crc32c(&[0; 32]).wrapping_sub(0xa282_ead8);
         assert_eq!(crc.rotate_left(15), 0x8a91_36aa);
     }

@@ -1,12 +1,12 @@
 //! The coordinator's event loop: the task that owns the scheduler.
 //!
-//! 1. It waits for the next event: a request to stop, a process that died, the clock, the result of a
-//!    background task, or a message of a worker or learner.
-//! 2. It hands the event to the scheduler, and executes the commands that come back (`execute`).
+//! 1. It waits for the next event: a stop request, a process exit, a timer tick, the result of a
+//!    background task, or a message from a worker or the learner.
+//! 2. It passes the event to the scheduler and executes the returned commands (`execute`).
 //! 3. It starts scoring, and reports the run's status.
 //!
-//! The loop never blocks on anything else. Scoring, the journal and files have threads of their own, which
-//! send a [`TaskResult`] when they are done.
+//! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
+//! threads, which send a [`TaskResult`] when they are done.
 
 mod execute;
 
@@ -50,22 +50,24 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_millis(100);
-/// How many messages are handled before scoring and reports have their turn.
+/// The maximum number of queued messages to handle before scoring and status reporting run again.
 const BURST: usize = 256;
 
 /// A message from a background task to the event loop.
 #[derive(Debug)]
 pub(super) enum TaskResult {
-    /// These completions have their rewards. The work on their text took this time.
+    /// These completions have been scored. The duration is the time spent on decoding and built-in
+    /// rewards.
     Scored(Vec<Completion>, Duration),
-    /// These completions are in the journal. Writing took this time.
+    /// These completions have been committed to the journal. The duration is the time that the
+    /// write took.
     Recorded(Vec<Arc<Completion>>, Duration),
     Called(ModelCall),
     /// An episode of this generation has ended.
     Played(u64, Completion),
-    /// The journal's batch for the learner that holds this version.
+    /// A batch read back from the journal, for the learner that holds this policy version.
     Replay(StreamId, Version, Vec<Arc<Completion>>),
-    /// Groups for the learner that holds this version. Judges have compared their completions.
+    /// Groups that LLM judges have ranked, for the learner that holds this policy version.
     Ranked(StreamId, Version, Vec<Group>),
     Failed(String),
 }
@@ -77,11 +79,11 @@ pub(super) enum RunEnd {
     Interrupted,
 }
 
-/// The scheduler, and everything that its commands need.
+/// The scheduler and the state needed to execute its commands.
 pub(super) struct EventLoop {
     config: Arc<RunConfig>,
     scheduler: Scheduler,
-    /// Events that followed from commands, and that the scheduler hasn't got yet.
+    /// Events caused by commands that have not yet been passed to the scheduler.
     pending: VecDeque<Event>,
     roles: Roles,
     reporter: Reporter,
@@ -92,10 +94,10 @@ pub(super) struct EventLoop {
     scorer: Scorer,
     tokenizer: Arc<Tokenizer>,
     unscored: Vec<Completion>,
-    /// The step that the learner works on and its groups, with the rewards that waited for the whole
-    /// group.
+    /// The step that the learner is training and its groups, including their group-level rewards.
     in_training: (u64, Vec<Group>),
-    /// Saves the run to `run.store`. It has to outlive the learner, which writes a checkpoint when it ends.
+    /// Uploads the run to `run.store`. It must outlive the learner, which writes a checkpoint on
+    /// exit.
     pub(super) uploader: Option<StoreUploader>,
     shared: Arc<Shared>,
     /// Background tasks send their results here.
@@ -183,8 +185,8 @@ impl EventLoop {
             self.scheduler.end_here();
         }
         while self.outcome.is_none() {
-            // The order is fixed, so that a run can be repeated. Rare events come first, so that
-            // none has to wait for ever.
+            // The polling order is fixed to keep runs reproducible. Rare events come first so that
+            // they can't be starved.
             tokio::select! {
                 biased;
                 changed = shutdown.changed(), if watched => {
@@ -203,8 +205,7 @@ impl EventLoop {
                 },
                 _ = tick.tick() => {
                     self.timed(|this| this.handle(Event::Tick));
-                    // Other events have their turn before the next tick, however long this one
-                    // took.
+                    // Reset the timer so that a slow tick can't starve other events.
                     tick.reset();
                 }
                 Some(result) = results.recv() => self.timed(|this| this.handle_result(result)),
@@ -224,7 +225,7 @@ impl EventLoop {
         self.outcome.take().unwrap_or(RunEnd::Interrupted)
     }
 
-    /// Does some of the coordinator's own work, and counts its time.
+    /// Runs `work` and adds its duration to the coordinator's busy time.
     fn timed(&mut self, work: impl FnOnce(&mut Self)) {
         let began = Instant::now();
         work(self);
@@ -251,8 +252,8 @@ impl EventLoop {
             }
             Inbound::Event(Event::Left(stream)) => {
                 self.handle(Event::Left(stream));
-                // The process exits when its stream ends. By then the supervisor must see in the status
-                // that it has left, or it would restart the process.
+                // The process exits when its stream closes. The status must already show that it
+                // left, or the supervisor would restart it.
                 self.reporter.report_now(&self.scheduler);
                 self.roles.close(stream, "goodbye");
             }
@@ -325,15 +326,14 @@ impl EventLoop {
         self.handle_pending();
     }
 
-    /// Passes events to the scheduler and executes its commands, until no more events follow from
-    /// them.
+    /// Passes pending events to the scheduler and executes its commands until no events remain.
     fn handle_pending(&mut self) {
         let mut commands = Vec::new();
         while let Some(event) = self.pending.pop_front() {
             let now = self.reporter.now();
             self.scheduler.handle(now, event, &mut commands);
             let policy = self.scheduler.policy();
-            // Workers may be told to load it, so it has to be at hand before.
+            // The commands may start a weight sync, so the adapter must be in memory first.
             let adopted = policy.map_or(Ok(false), |version| self.policies.adopt(version));
             let is_new = adopted.unwrap_or_else(|reason| {
                 self.fail(reason);
@@ -342,14 +342,15 @@ impl EventLoop {
             for command in commands.drain(..) {
                 self.execute(command);
             }
-            // A rollback among the commands comes first, because it removes later adapters.
+            // Save after executing the commands, because a rollback among them removes later
+            // adapters.
             if let Some(version) = policy.filter(|_| is_new) {
                 self.policies.save(version);
             }
         }
     }
 
-    /// Writes everything to disk, ends workers and learner, and makes the summary.
+    /// Flushes everything to disk, stops the workers and the learner, and builds the summary.
     pub(super) async fn end(
         mut self,
         mut outcome: RunEnd,
@@ -359,7 +360,7 @@ impl EventLoop {
         self.reporter.report_now(&self.scheduler);
         let is_interrupted = matches!(outcome, RunEnd::Interrupted);
         if is_interrupted {
-            // Don't wait for workers and learner. A resumed run starts them anew.
+            // Don't wait for the workers and the learner. A resumed run restarts them.
             self.stop_roles(&outcome);
         }
         let counters = self.reporter.counters(&self.scheduler);
@@ -371,8 +372,8 @@ impl EventLoop {
         if let (Some(why), RunEnd::Finished { .. }) = (failure, &outcome) {
             outcome = RunEnd::Failed(why);
         }
-        // Only stop them once everything is on disk. They don't come back after they have ended,
-        // but a coordinator that dies before its last records are written needs them again.
+        // Stop the workers and the learner only once everything is on disk. Stopped processes don't
+        // reconnect, and a coordinator that dies before writing its last records needs them again.
         self.stop_roles(&outcome);
         let steps = self.scheduler.steps_done();
         match outcome {
@@ -392,7 +393,7 @@ impl EventLoop {
         }
     }
 
-    /// Tells workers and the learner to end, with the reason, and whether the run needs others.
+    /// Tells the workers and the learner to exit, why, and whether the run is over for good.
     fn stop_roles(&mut self, outcome: &RunEnd) {
         match outcome {
             RunEnd::Finished {
@@ -407,7 +408,7 @@ impl EventLoop {
     }
 }
 
-/// The first failure among the results that wait. The others are no longer needed.
+/// Returns the first failure among the queued results, and discards the results before it.
 pub(super) fn first_failure(results: &mut UnboundedReceiver<TaskResult>) -> Option<String> {
     std::iter::from_fn(|| results.try_recv().ok()).find_map(|result| match result {
         TaskResult::Failed(why) => Some(why),

@@ -1,5 +1,5 @@
-//! The processes that a run starts on this machine: the learner, its other ranks, and rollout workers. Each
-//! gets the arguments, certificate and token of its role.
+//! Describes the local processes that a run starts: the learner, its other data-parallel ranks, and
+//! the rollout workers. Each gets the arguments, certificate and token of its role.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ impl PreparedRun {
     }
 }
 
-/// The name of a worker that the run starts.
+/// Returns the id of a worker that the run starts locally.
 pub(super) fn worker_id(index: usize) -> String {
     format!("worker-{index}")
 }
@@ -31,7 +31,8 @@ struct Launch<'a> {
     secret: Option<&'a str>,
 }
 
-/// The processes to start for a coordinator at `url`. There are none if the user starts them.
+/// Lists the processes to start for a coordinator at `url`. The list is empty if the user starts
+/// them manually.
 pub(super) fn processes(
     prepared: &PreparedRun,
     folder: &RunFolder,
@@ -70,7 +71,8 @@ pub(super) fn processes(
 }
 
 impl Launch<'_> {
-    /// The learner. With `sharing` it is that worker, too.
+    /// Describes the learner process. If `sharing` is set, that rollout worker is colocated in the
+    /// same process.
     fn learner(&self, url: &str, sharing: Option<usize>) -> Result<ProcessSpec, ServiceError> {
         let (learner, cluster) = (&self.config.learner, &self.config.cluster);
         let mut args = vec!["learner", "--coordinator", url];
@@ -92,13 +94,13 @@ impl Launch<'_> {
         }
         let mut process = self.process(Role::Learner, "learner", &learner.device, &args)?;
         if worker.is_some() {
-            // From the secret the process makes the tokens of both roles.
+            // The process derives the tokens of both roles from the secret.
             process.token = self.secret.map(str::to_owned);
         }
         Ok(process)
     }
 
-    /// `args` has the subcommand and its options, without device, certificates and token.
+    /// `args` is the subcommand and its options. The device, certificates and token are added here.
     fn process(
         &self,
         role: Role,
@@ -114,7 +116,8 @@ impl Launch<'_> {
         }
         if let Some((cert, key)) = self.config.client_files(role) {
             for (option, path) in [("--cert", cert), ("--key", key)] {
-                // Report this now. Otherwise the process would start, and end with this error.
+                // Fail early on an unreadable file, instead of starting a process that exits with
+                // the same error.
                 read_pem(&path)?;
                 args.extend([option.to_owned(), path.display().to_string()]);
             }
@@ -129,8 +132,8 @@ impl Launch<'_> {
     }
 }
 
-/// Fails if a GPU is missing for a process that a training run starts. Otherwise each process would fail by itself, and
-/// be restarted.
+/// Fails if a GPU that a local training process needs is unavailable. Without this check, the
+/// process would crash and be restarted repeatedly.
 pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
     if !config.cluster.launch {
         return Ok(());
@@ -138,7 +141,7 @@ pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorE
     let learner = &config.learner;
     let ranks = rank_devices(config);
     let mut cpu_options = "--device cpu".to_owned();
-    // `--device` leaves this key as it is.
+    // `--device` doesn't override `learner.rank_devices`.
     if learner.rank_devices.is_some() && ranks.iter().any(|device| device != "cpu") {
         let devices = vec!["cpu"; ranks.len()];
         cpu_options += &format!(" --set 'learner.rank_devices={devices:?}'");
@@ -154,7 +157,7 @@ pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorE
     check_workers(config, &cpu_options)
 }
 
-/// Like [`check_training_gpus`], for an evaluation, which starts only rollout workers.
+/// Like [`check_training_gpus`], but for an evaluation, which starts only rollout workers.
 pub(crate) fn check_evaluation_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
     if !config.cluster.launch {
         return Ok(());
@@ -170,7 +173,7 @@ fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), Coordinato
     Ok(())
 }
 
-/// `cpu_options` are the command line options with which the run needs no GPU.
+/// `cpu_options` are the command-line options that the error suggests for running without a GPU.
 fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), CoordinatorError> {
     tina_model::check_gpu(device).map_err(|reason| {
         let message = format!(
@@ -180,7 +183,7 @@ fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), Coordinat
     })
 }
 
-/// The devices of the learner's ranks 1, 2, ... that the run starts.
+/// Returns the devices of the learner's data-parallel ranks from rank 1 on.
 fn rank_devices(config: &RunConfig) -> Vec<String> {
     let learner = &config.learner;
     let others = learner.ranks.saturating_sub(1);

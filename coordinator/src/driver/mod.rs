@@ -1,17 +1,19 @@
-//! Drives a prepared run from loaded problems to a summary. A training run ([`crate::training`]) and evaluations
-//! ([`crate::evaluation`]) prepare a [`PreparedRun`] and hand it to [`drive`]:
+//! Drives a run from a loaded dataset to its summary. Training ([`crate::training`]) and evaluation
+//! ([`crate::evaluation`]) both build a [`PreparedRun`] and pass it to [`drive`]:
 //!
-//! 1. It opens the services and the journal, and starts the processes of this machine.
+//! 1. It opens the gRPC services and the journal, and starts the local processes.
 //! 2. `event_loop` runs until the last step is done, or the run is stopped or fails.
-//! 3. It ends the processes, the services and the journal, in this order.
+//! 3. It shuts down the processes, the services and the journal, in that order.
 //!
-//! What the event loop consists of:
-//! - `roles`: the streams of workers and the learner.
-//! - `reporter`: records of steps and evaluations, reports, costs. `event_files`: curves for TensorBoard.
-//! - `prompts`: the prompts of each round. `episodes`: samples that a program plays.
-//! - `policies`: the adapters. `uploader`: copies the run to `run.store`.
+//! The event loop has these components:
+//! - `roles` holds the gRPC streams to the workers and the learner.
+//! - `reporter` records steps, evaluations and costs, and publishes the status. `event_files`
+//!   writes metrics for TensorBoard.
+//! - `prompts` provides the prompts of each round. `episodes` runs multi-turn episodes in an
+//!   environment.
+//! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
 //!
-//! `plan`: what follows from config and model. `launch`: the processes of this machine.
+//! `plan` derives limits from the config and the model, and `launch` describes the local processes.
 
 mod episodes;
 mod error;
@@ -63,13 +65,14 @@ use crate::{
 
 #[derive(Clone, Debug)]
 pub enum RunEvent {
-    /// Workers and learner can connect.
+    /// The coordinator is listening, so the workers and the learner can connect.
     Bound {
-        /// The address, with the port that was chosen.
+        /// The bound address, including the port that was chosen.
         address: SocketAddr,
         run_dir: PathBuf,
     },
-    /// The newest report. There is one at every change of phase or step, and a few times a second.
+    /// The latest status. It is sent whenever the phase or step changes, and several times per
+    /// second.
     Status(Arc<v1::RunStatus>),
     Step(Box<v1::StepRecord>),
     Eval(v1::EvalRecord),
@@ -78,35 +81,35 @@ pub enum RunEvent {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunSummary {
-    /// How many held-out problems the evaluations asked, or 0 if there was none.
+    /// The number of held-out examples evaluated, or 0 if there was no evaluation.
     pub problems: u32,
-    /// pass@1 on the held-out problems before the first step.
+    /// pass@1 on the held-out set before the first step.
     pub accuracy_before: Option<Estimate>,
-    /// pass@1 after the newest step.
+    /// pass@1 after the latest step.
     pub accuracy_after: Option<Estimate>,
-    /// The mean reward on the held-out problems before the first step, if rewards are graded.
+    /// The mean reward on the held-out set before the first step, if the reward is not binary.
     pub reward_before: Option<Estimate>,
-    /// The mean reward after the newest step.
+    /// The mean reward after the latest step.
     pub reward_after: Option<Estimate>,
-    /// How many completions were right for each label after the newest step, where the problems have labels.
+    /// Per-label accuracy after the latest step, for classification datasets.
     pub labels: Vec<v1::LabelRecord>,
     pub steps: u64,
     pub planned_steps: u64,
-    /// The run's time, summed over all its starts.
+    /// Wall-clock time, summed over the first start and all resumes.
     pub seconds: f64,
     pub tokens: u64,
     pub cost_usd: f64,
-    /// The newest adapter's folder, in PEFT's format.
+    /// The directory of the latest adapter, in PEFT format.
     pub adapter: Option<PathBuf>,
     /// Whether the run was stopped before its last step. `--resume` continues it.
     pub stopped_early: bool,
-    /// The reason if the end of the run isn't in `run.store`.
+    /// The error, if the final state could not be uploaded to `run.store`.
     pub unsaved: Option<String>,
     pub run_dir: PathBuf,
 }
 
-/// Runs slow work on a thread of its own, unless the user asks to stop meanwhile. One request is
-/// enough, because the run hasn't begun.
+/// Runs slow work on a blocking thread, and returns early if the user requests a stop. One request
+/// is enough, because the run hasn't started yet.
 pub(crate) async fn run_unless_stopped<T: Send + 'static>(
     shutdown: &mut watch::Receiver<u32>,
     load: impl FnOnce() -> Result<T, CoordinatorError> + Send + 'static,
@@ -121,29 +124,30 @@ pub(crate) async fn run_unless_stopped<T: Send + 'static>(
     }
 }
 
-/// Adds the name of the config's model to an error.
+/// Returns a function that prefixes a model error with `model.source`.
 pub(crate) fn unopened(config: &RunConfig) -> impl Fn(ModelError) -> CoordinatorError {
     |error| CoordinatorError::Other(format!("model {}: {error}", config.model.source))
 }
 
-/// A run, or an evaluation by itself, with everything loaded.
+/// A training run or standalone evaluation whose tokenizer and dataset are loaded.
 pub(crate) struct PreparedRun {
     pub(crate) config: Arc<RunConfig>,
-    /// The part of the config that decides what is computed, by
-    /// [`tina_run_state::journal::fingerprint`]. An evaluation has a fingerprint of its own.
+    /// The part of the config that determines the results, from
+    /// [`tina_run_state::journal::fingerprint`]. Evaluations compute their own fingerprint.
     pub(crate) fingerprint: String,
     pub(crate) text: TextModel,
     pub(crate) data: Dataset,
     pub(crate) examples: SftSchedule,
-    /// The adapters to evaluate. If it is empty, a learner makes the policies.
+    /// The adapters to evaluate. This is empty for training, where the learner produces the
+    /// policies.
     pub(crate) fixed_policies: Vec<FixedPolicy>,
     /// Whether to delete what a previous run left in the folder.
     pub(crate) discard_previous: bool,
-    /// Whether another run follows on the same address. Workers that were started by hand are then
-    /// told to connect again, instead of to end.
+    /// Whether another run follows on the same address. Manually started workers are then told to
+    /// reconnect instead of exiting.
     pub(crate) keep_workers: bool,
     pub(crate) saver: Option<Saver>,
-    /// Whether to start the processes of this machine that the config names.
+    /// Whether to start the local processes listed in the config.
     pub(crate) launch: bool,
 }
 
@@ -161,7 +165,7 @@ pub(crate) fn drive(
     events: mpsc::UnboundedSender<RunEvent>,
     shutdown: watch::Receiver<u32>,
 ) -> BoxFuture<'static, Result<RunSummary, CoordinatorError>> {
-    // Boxed for the same reason as `run`.
+    // The future is boxed so that it is compiled once here, not in every caller.
     Box::pin(async move {
         let longest = plan::longest_sequence(&prepared)?;
         let keep_workers = prepared.keep_workers;
@@ -209,8 +213,8 @@ pub(crate) fn drive(
         let uploader = event_loop.uploader.take();
         let end = event_loop.end(outcome, &folder, &mut received);
         let summary = while_unread(&mut arrivals, end).await;
-        // Not earlier, because a role that is still sending would get an error instead of the
-        // command to end.
+        // If the channel were dropped earlier, a process that is still sending would get an error
+        // instead of the stop command.
         drop(arrivals);
         let is_interrupted = matches!(summary, Err(CoordinatorError::Interrupted(_)));
         supervisor.end(keep_workers || is_interrupted).await;
@@ -221,7 +225,8 @@ pub(crate) fn drive(
         close(server).await;
         folder.forget_address();
         journal.close().await;
-        // This comes last, because on a full disk the files that were just removed make room for it.
+        // The failure is recorded last, because on a full disk the files that were just removed
+        // make room for it.
         summary.inspect_err(|error| record_failure(&folder, error))
     })
 }
@@ -233,7 +238,8 @@ fn record_failure(folder: &RunFolder, error: &CoordinatorError) {
     }
 }
 
-/// Adds to a run's summary how its last copy to `run.store` went. That fails the run if another machine has taken it over.
+/// Adds the outcome of the final upload to `run.store` to the summary. The run fails if another
+/// machine has taken it over.
 fn with_store(
     summary: Result<RunSummary, CoordinatorError>,
     unsaved: Option<String>,
@@ -250,15 +256,14 @@ fn with_store(
     }
 }
 
-/// Waits for a server that has been told to stop, but not for ever. All clients have the last
-/// report, and a stream that stays open must not delay the end.
+/// Waits up to a second for the server to stop. All clients already have the final status, so a
+/// stream that stays open must not delay the shutdown.
 async fn close<T>(mut server: JoinHandle<T>) {
     let _ = tokio::time::timeout(Duration::from_secs(1), &mut server).await;
     server.abort();
 }
 
-/// Waits for something, and throws away messages that still arrive. Nobody needs them, but they
-/// would block their senders.
+/// Awaits `end` while discarding incoming messages, which would otherwise block their senders.
 async fn while_unread<A, T>(arrivals: &mut mpsc::Receiver<A>, end: impl Future<Output = T>) -> T {
     let unread = async {
         while arrivals.recv().await.is_some() {}
@@ -271,8 +276,8 @@ async fn while_unread<A, T>(arrivals: &mut mpsc::Receiver<A>, end: impl Future<O
     }
 }
 
-/// Writes the tokenizer and a summary of the problems to the run's folder. With the tokenizer, a
-/// trained run can be read on a machine that doesn't have the model.
+/// Writes the tokenizer and a dataset summary to the run directory, so that the dashboard can show
+/// the run on a machine that doesn't have the model.
 fn keep_for_the_page(prepared: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
     if !prepared.trains() {
         return Ok(());
@@ -284,7 +289,7 @@ fn keep_for_the_page(prepared: &PreparedRun, folder: &RunFolder) -> Result<(), C
     Ok(())
 }
 
-/// What workers and learner need to know about the run.
+/// Builds the description of the run that is sent to the workers and the learner.
 fn run_spec(
     prepared: &PreparedRun,
     folder: &RunFolder,
@@ -303,7 +308,7 @@ fn run_spec(
     })
 }
 
-/// Opens the run's journal. It sends a result after everything that it has written, or the error.
+/// Opens the run's journal, which reports each commit or error to `results`.
 fn open_journal(
     prepared: &PreparedRun,
     folder: &RunFolder,
@@ -324,8 +329,7 @@ fn open_journal(
     Ok(opened?)
 }
 
-/// Opens the folder of adapters. `results` gets the error after which nothing can be written any
-/// more.
+/// Opens the adapter directory. A fatal write error is reported to `results`.
 fn open_adapters(
     prepared: &PreparedRun,
     folder: &RunFolder,

@@ -1,5 +1,5 @@
-//! Derives limits from config, model and problems: the scheduler's plan, and the largest messages,
-//! sequences and adapters.
+//! Derives the scheduler's plan and the size limits for messages, sequences and adapters from the
+//! config, the model and the dataset.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use tina_scheduler::Plan;
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
 use crate::services::Limits;
 
-/// The most tokens of the probe. A few are enough, since every weight affects them, and learner and
-/// workers compute them at every step.
+/// The maximum length of the probe, the short sequence that verifies a weight sync. A few tokens
+/// suffice, because every weight affects their log-probs, and they are recomputed at every step.
 const PROBE_TOKENS: usize = 16;
 
-/// The largest difference of a log-prob for which two adapters still count as the same, if they
-/// were computed with different arithmetic (bf16 on two kinds of GPU, or a GPU and a CPU).
+/// The largest log-prob difference at which two adapters still count as identical when the numerics
+/// differ (bf16 on two GPU models, or a GPU and a CPU).
 const PROBE_TOLERANCE: f32 = 0.5;
 
-/// The longest sequence that the run can ask for, in tokens. Fails if workers and learner would
-/// refuse it after they have loaded the model.
+/// Returns the run's maximum sequence length in tokens. Fails early on settings that the workers
+/// and the learner would only reject after loading the model.
 pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, CoordinatorError> {
     let (config, text) = (&prepared.config, &prepared.text);
     let (vocabulary, positions) = (text.config.vocab_size, text.config.max_positions);
@@ -61,7 +61,7 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
     }
 }
 
-/// Refuses to continue a run whose time is used up.
+/// Refuses to resume a run that has already reached its time or cost limit.
 pub(super) fn check_time(config: &RunConfig, resumed: &Resumed) -> Result<(), CoordinatorError> {
     let done = resumed.tail.last().map_or(0, |record| record.step);
     let gone = resumed.counters.elapsed_seconds;
@@ -78,8 +78,8 @@ pub(super) fn check_time(config: &RunConfig, resumed: &Resumed) -> Result<(), Co
     }
 }
 
-/// The sequence whose log-probs prove that workers and learner hold the same weights. It is the
-/// beginning of the first prompt.
+/// Returns the probe: a prefix of the first prompt, whose log-probs verify that the workers and the
+/// learner hold the same weights.
 pub(super) fn probe(prepared: &PreparedRun) -> Vec<u32> {
     let data = &prepared.data;
     let first = if prepared.trains() {
@@ -109,7 +109,7 @@ pub(super) fn plan(prepared: &PreparedRun) -> Plan {
         eval_after: config.eval.after,
         eval_every: config.eval.every,
         may_end_after_eval: prepared.trains() && config.eval.patience > 0,
-        // Without a learner no policy can be out of date.
+        // Without a learner the policy never changes, so no rollout can be off-policy.
         max_staleness: if prepared.trains() {
             config.algorithm.max_staleness
         } else {
@@ -141,7 +141,7 @@ pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> 
         vocab_size: model.vocab_size as u32,
         train_tokens: config.max_tokens(),
         eval_tokens: config.eval_max_tokens(),
-        // A group that replaces another gets a number after those of all first groups.
+        // Resampled groups are numbered after the original groups.
         groups: (config.algorithm.prompts_per_step)
             .saturating_mul(config.algorithm.max_resamples.saturating_add(1)),
         samples: config.algorithm.completions_per_prompt,
@@ -156,7 +156,7 @@ pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> 
     }
 }
 
-/// The largest size of an adapter in this run, in bytes: its weights in f32, and a header.
+/// Returns an upper bound on the adapter's size in bytes: its f32 weights plus headers.
 pub(super) fn adapter_bytes(config: &RunConfig, model: &ModelConfig) -> u64 {
     let rank = u64::from(config.lora.rank);
     let tensors = model.tensors();
@@ -172,7 +172,8 @@ pub(super) fn adapter_bytes(config: &RunConfig, model: &ModelConfig) -> u64 {
     bytes.sum::<u64>() + (1 << 20)
 }
 
-/// The slots in a worker's welcome. If the config names the worker, they are the worker's own.
+/// Returns the number of sequences that a worker samples concurrently. A per-worker setting
+/// overrides `rollout.slots`.
 pub(super) fn slots_of(config: &RunConfig, worker: &str) -> u32 {
     let launched = config.rollout.workers.iter().enumerate();
     let mut own = launched.filter(|(index, _)| worker_id(*index) == worker);

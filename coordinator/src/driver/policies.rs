@@ -9,15 +9,16 @@ use tina_run_state::{
     adapters::{AdapterDir, Change},
 };
 
-/// An adapter of a stand-alone evaluation. It is read from disk when its turn comes.
+/// An adapter in a standalone evaluation. It is only read from disk when it is evaluated.
 #[derive(Clone, Debug)]
 pub(crate) struct FixedPolicy {
-    /// Its number among the adapters, and its digest.
+    /// The adapter's index among the evaluated adapters, and its digest.
     pub(crate) version: Version,
     pub(crate) weights: Weights,
 }
 
-/// An adapter's bytes. Adapters may be large and many, so files stay on disk until they are needed.
+/// An adapter's weights. There may be many large adapters, so files stay on disk until they are
+/// needed.
 #[derive(Clone, Debug)]
 pub(crate) enum Weights {
     Bytes(Arc<[u8]>),
@@ -36,15 +37,15 @@ impl Weights {
     }
 }
 
-/// The adapters of the run's policy versions. Workers fetch them from memory, and those of a training are
-/// saved on disk.
+/// The adapters of the run's policy versions. Workers fetch them from memory for weight sync, and a
+/// training run also saves them to disk.
 pub(super) struct Policies {
     memory: Arc<AdapterStore>,
-    /// `None` if nothing is trained, because then there are no new adapters.
+    /// This is `None` in an evaluation, which produces no new adapters.
     folder: Option<AdapterDir>,
-    /// The adapters to evaluate, if nothing is trained.
+    /// The adapters of a standalone evaluation.
     fixed: Vec<FixedPolicy>,
-    /// The version whose adapter must stay in memory.
+    /// The version whose adapter is pinned in memory.
     current: Option<Version>,
 }
 
@@ -62,8 +63,8 @@ impl Policies {
         }
     }
 
-    /// Keeps the adapter of a new version in memory. That of a fixed policy is read from disk now.
-    /// Returns false if the version isn't new.
+    /// Pins the adapter of a new version in memory, reading it from disk first if it is a fixed
+    /// policy. Returns false if `version` is already the current one.
     pub(super) fn adopt(&mut self, version: Version) -> Result<bool, String> {
         if self.current.replace(version) == Some(version) {
             return Ok(false);
@@ -81,7 +82,7 @@ impl Policies {
         Ok(true)
     }
 
-    /// Saves the adapter that a step made.
+    /// Saves a trained adapter to disk. The initial adapter (step 0) is not saved.
     pub(super) fn save(&self, version: Version) {
         if let Some(folder) = self.folder.as_ref().filter(|_| version.step > 0)
             && let Some(bytes) = self.memory.get(&version.digest)
@@ -90,7 +91,7 @@ impl Policies {
         }
     }
 
-    /// Makes a change on disk, unless nothing is trained.
+    /// Applies a change to the adapter directory. Does nothing in an evaluation.
     pub(super) fn change(&self, change: Change) {
         if let Some(folder) = &self.folder {
             folder.change(change);

@@ -1,4 +1,4 @@
-//! The prompts of each round. They depend on the seed and the step alone.
+//! Provides the prompts of each round. They depend only on the seed and the step.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,7 +11,7 @@ use tina_proto::{
 use tina_run_state::{GroupId, Purpose, RoundId, journal::PromptRow};
 use tina_scheduler::{Assignment, Group};
 
-/// The prompts of this many rounds stay in memory, besides those of rounds that are sampled ahead.
+/// The number of rounds whose prompts are cached, in addition to the rounds that are sampled ahead.
 const KEPT: usize = 4;
 
 pub(super) struct Prompts {
@@ -19,8 +19,7 @@ pub(super) struct Prompts {
     eval_problems: usize,
     train: v1::SamplingParams,
     eval: v1::SamplingParams,
-    /// The prompts of each round by the group's number. Groups that replace others come after the
-    /// first ones.
+    /// The prompts of each round, by group number. Resampled groups come after the original ones.
     rounds: BTreeMap<RoundId, BTreeMap<u32, Arc<Prompt>>>,
     kept: usize,
     /// Writes new prompts to the journal.
@@ -45,7 +44,8 @@ impl Prompts {
         }
     }
 
-    /// How the completions of this prompt are sampled. Without one these are episodes.
+    /// Returns the sampling parameters for a prompt, including its grammar for constrained
+    /// decoding. `prompt` is `None` for episodes.
     pub(super) fn params(&self, round: RoundId, prompt: Option<&Prompt>) -> v1::SamplingParams {
         let mut params = match round.purpose() {
             Purpose::Train => self.train.clone(),
@@ -57,13 +57,14 @@ impl Prompts {
         params
     }
 
-    /// Forgets the rounds after `step` steps, as the journal does. They are asked for again.
+    /// Forgets the rounds after `step`, as the journal does on a rollback. They are rebuilt on
+    /// demand.
     pub(super) fn roll_back(&mut self, step: u64) {
         self.rounds.split_off(&RoundId::eval(step));
     }
 
-    /// The prompt of a group. With the first prompt of a round, all prompts of the round are
-    /// written to the journal.
+    /// Returns the prompt of a group. The first lookup in a round writes all of that round's
+    /// prompts to the journal.
     pub(super) fn get(&mut self, group: GroupId) -> Option<Arc<Prompt>> {
         let (id, number) = (group.round(), group.number());
         let round = self.rounds.entry(id).or_insert_with(|| {
@@ -84,8 +85,8 @@ impl Prompts {
             round.insert(number, prompt);
         }
         let prompt = round.get(&number).cloned();
-        // Keep this round even if it is the oldest, as when a step is repeated. Its other groups
-        // come next.
+        // Never evict the current round, even if it is the oldest (as when a step is replayed),
+        // because its other groups are needed next.
         while self.rounds.len() > self.kept
             && let Some(oldest) = self.rounds.first_entry().filter(|round| *round.key() != id)
         {
@@ -101,12 +102,12 @@ impl Prompts {
         prompts.collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// The message that asks a worker for samples, or `None` if the group has no prompt.
+    /// Builds a sampling request for a worker, or returns `None` if the group has no prompt.
     pub(super) fn sample(&mut self, assignment: &Assignment) -> Option<v1::Sample> {
         let group = assignment.group;
         let prompt = self.get(group)?;
-        // If this is a part of an evaluation, the place in the whole evaluation counts, so that both
-        // give the same completions.
+        // When only a subset is evaluated, key the prompt by its position in the full evaluation,
+        // so that both produce the same completions.
         let place = match group.round().purpose() {
             Purpose::Train => group,
             Purpose::Eval => group.round().group(self.data.place(group.number())),
@@ -133,8 +134,8 @@ fn row(group: GroupId, prompt: &Prompt) -> PromptRow {
     }
 }
 
-/// 32 bytes that identify a prompt and its place in the run. The seeds of samples follow from them.
-/// Because of the place, a problem that comes again gets new samples.
+/// Hashes a prompt and its position in the run. Sampling seeds are derived from this key, so an
+/// example that repeats in a later epoch gets new samples.
 pub(super) fn key(group: GroupId, prompt: &Prompt) -> Digest {
     let (purpose, step) = match group.round().purpose() {
         Purpose::Train => (&b"train"[..], group.round().step()),
@@ -163,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    /// A model whose tokens are the text's characters.
+    /// Builds a model with a character-level tokenizer.
     fn model() -> TextModel {
         let config = json!({
             "model_type": "llama", "vocab_size": 95, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1,

@@ -1,5 +1,5 @@
-//! Records steps and evaluations, and reports how far the run is: to the journal, to those who watch it, and
-//! as curves for `run.trackers`.
+//! Records steps and evaluations, and reports progress to the journal, to status subscribers and to
+//! TensorBoard (`run.trackers`).
 
 use std::{mem::replace, sync::Arc, time::Duration};
 
@@ -30,32 +30,32 @@ use crate::{
 const REPORT: Duration = Duration::from_millis(250);
 /// How often the counters are written to the journal, so that a run that is killed keeps its costs.
 const COUNT: Duration = Duration::from_secs(10);
-/// The estimate of the time left uses the mean time of this many steps.
+/// The remaining time is estimated from the mean duration of this many steps.
 const ESTIMATE: usize = 8;
 
 pub(super) struct Reporter {
     config: Arc<RunConfig>,
     shared: Arc<Shared>,
-    /// Knows what judges cost.
+    /// The scorer tracks the cost of LLM judges.
     scorer: Scorer,
     status: watch::Sender<Arc<v1::RunStatus>>,
     events: UnboundedSender<RunEvent>,
-    /// `None` unless `run.trackers` asks for curves.
+    /// This is `None` unless `run.trackers` includes TensorBoard.
     curves: Option<EventFile>,
-    /// The newest steps, oldest first.
+    /// The most recent steps, oldest first.
     tail: Vec<v1::StepRecord>,
     evals: Vec<v1::EvalRecord>,
-    /// The newest warnings, oldest first.
+    /// The most recent warnings, oldest first.
     warnings: Vec<String>,
     /// When this process started to work on the run.
     started: Instant,
-    /// The times of earlier starts, and the tokens of all rounds that are recorded.
+    /// The times accumulated before this resume, and the token counts of all recorded rounds.
     counters: Counters,
-    /// How long the coordinator itself worked since the start.
+    /// The coordinator's own busy time since this process started.
     busy: Duration,
-    /// The counters at the record of the last step, or at the start.
+    /// The counters when the last step was recorded, or at startup.
     at_last_step: Counters,
-    /// How many steps in a row, up to the newest, had nothing to learn from.
+    /// The number of consecutive steps, up to the latest, without a learning signal.
     without_signal: u64,
     /// The time of the last report, with its phase and step.
     reported: (Instant, Phase, u64),
@@ -94,7 +94,7 @@ impl Reporter {
         }
     }
 
-    /// The time since the start, by which the scheduler decides.
+    /// Returns the time since startup, which is the scheduler's clock.
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -117,10 +117,10 @@ impl Reporter {
     }
 
     pub(super) fn send(&self, event: RunEvent) {
-        let _ = self.events.send(event); // nobody has to listen
+        let _ = self.events.send(event); // There may be no subscriber.
     }
 
-    /// Keeps a warning for `tina status` and the page.
+    /// Stores a warning for `tina status` and the dashboard.
     pub(super) fn keep_warning(&mut self, text: &str) {
         let step = self.tail.last().map_or(0, |record| record.step);
         let line = format!("after step {step}: {}", text.replace('\n', " "));
@@ -131,7 +131,7 @@ impl Reporter {
         }
     }
 
-    /// Prints and logs a change of the cluster's membership.
+    /// Prints and logs a change in cluster membership.
     pub(super) fn announce(&self, text: String) {
         tracing::info!("{text}");
         self.send(RunEvent::Note(text));
@@ -139,7 +139,8 @@ impl Reporter {
 
     pub(super) fn warn(&mut self, text: String) {
         self.keep_warning(&text);
-        // The event is shown to the user; a warning would print it on standard error again.
+        // Log at info level: the event is shown to the user, and a warning would print the text
+        // twice.
         tracing::info!("warning: {text}");
         self.send(RunEvent::Note(text));
     }
@@ -178,8 +179,8 @@ impl Reporter {
         let reward = self.config.eval.reward.as_deref().unwrap_or_default();
         let mut record = eval_record(done, prompts, reward);
         if scheduler.has_fixed_policies() {
-            // The price of an evaluation includes loading and earlier starts, since this process
-            // does nothing else.
+            // A standalone evaluation is all that this process does, so its time includes model
+            // loading and earlier attempts.
             let before: f64 = self.evals.iter().map(|record| record.seconds).sum();
             record.seconds = (counters.elapsed_seconds - before).max(0.0);
         }
@@ -204,13 +205,13 @@ impl Reporter {
         best_step(&self.evals)
     }
 
-    /// Whether the run ends because its evaluations got no better (`eval.patience`).
+    /// Whether early stopping applies because the evaluations stopped improving (`eval.patience`).
     pub(super) fn has_stopped_improving(&self) -> bool {
         has_stopped_improving(&self.evals, self.config.eval.patience)
     }
 
-    /// Counts how many steps in a row had nothing to learn from. If there are too many, it returns
-    /// the newest one's reason, also in words.
+    /// Counts consecutive steps without a learning signal. When the count reaches
+    /// `run.max_steps_without_signal`, returns the latest step's reason and a message for the user.
     pub(super) fn without_signal(&mut self) -> Option<(NoSignal, String)> {
         let in_a_row = self.tail.len().min(self.without_signal as usize + 1);
         let steps = &self.tail[self.tail.len() - in_a_row..];
@@ -223,7 +224,7 @@ impl Reporter {
         Some((reason, text))
     }
 
-    /// If the next step would not be done before the run's time limit, says so.
+    /// Returns a warning if another step would exceed the run's time limit.
     pub(super) fn out_of_time(&self) -> Option<String> {
         let (limit, key) = self.at_last_step.time_limit(&self.config)?;
         let next_is_done = self.at_last_step.elapsed_seconds + self.estimate(2);
@@ -235,14 +236,14 @@ impl Reporter {
         })
     }
 
-    /// The mean time of the last steps, or 0 if there are none.
+    /// Returns the mean duration of the recent steps, or 0 if there are none.
     fn step_seconds(&self) -> f64 {
         let last = self.tail.iter().rev().take(ESTIMATE);
         mean(last.map(|record| record.seconds_total))
     }
 
-    /// How many seconds this many steps and an evaluation will take, judged by the last steps. It
-    /// is 0 while that isn't known.
+    /// Estimates the seconds needed for `steps` steps and one evaluation from the recent steps.
+    /// Returns 0 if there is no data yet.
     fn estimate(&self, steps: u64) -> f64 {
         let eval = self.evals.last().map_or(0.0, |record| record.seconds);
         if self.tail.is_empty() || steps == 0 {
@@ -252,7 +253,8 @@ impl Reporter {
         }
     }
 
-    /// Publishes the run's status if phase or step changed, or if it is time for a report.
+    /// Publishes the run's status if the phase or step changed, or if the report interval has
+    /// passed.
     pub(super) fn report(&mut self, scheduler: &Scheduler) {
         let (phase, step) = (scheduler.phase(), scheduler.steps_done());
         let (last, last_phase, last_step) = self.reported;
@@ -293,7 +295,7 @@ impl Reporter {
         self.send(RunEvent::Status(report));
     }
 
-    /// The summary of a run that ends after this many steps.
+    /// Builds the summary of a run that ends after `steps` steps.
     pub(super) fn summary(
         &self,
         steps: u64,

@@ -1,4 +1,4 @@
-//! The streams of workers and the learner, on which they get their commands.
+//! The gRPC streams on which the workers and the learner receive commands.
 
 use std::{collections::BTreeMap, mem::take};
 
@@ -10,7 +10,7 @@ use tina_scheduler::{Event, StreamId};
 
 use crate::services::Outbox;
 
-/// The reason for closing a stream when too many commands wait on it.
+/// The reason given for closing a stream whose command queue is full.
 const UNREAD: &str = "it doesn't read its commands";
 
 type Streams<C> = BTreeMap<StreamId, Outbox<C>>;
@@ -18,10 +18,10 @@ type Streams<C> = BTreeMap<StreamId, Outbox<C>>;
 #[derive(Default)]
 pub(super) struct Roles {
     pub(super) workers: Streams<WorkerCommand>,
-    /// The learner's stream. For a short time there may be a second one, of a learner that replaces
-    /// it or is refused.
+    /// The learner's stream. A second learner may briefly be present while it takes over or is
+    /// rejected.
     pub(super) learners: Streams<LearnerCommand>,
-    /// Whether another run follows on the same address. Roles then connect again instead of ending.
+    /// Whether another run follows on the same address. Workers then reconnect instead of exiting.
     keep_workers: bool,
 }
 
@@ -35,8 +35,8 @@ fn to_learner(command: ToLearner) -> LearnerCommand {
     LearnerCommand { command }
 }
 
-/// Sends a command on a stream. If its other end doesn't read the commands, the stream is closed,
-/// and the event of its loss is returned.
+/// Sends a command on a stream. If the peer isn't reading its commands, closes the stream and
+/// returns an [`Event::Lost`].
 fn send<C>(streams: &mut Streams<C>, stream: StreamId, command: C) -> Option<Event> {
     if streams.get(&stream)?.send(command) {
         return None;
@@ -78,7 +78,7 @@ impl Roles {
         }
     }
 
-    /// Tells a process to end. The run needs another one.
+    /// Tells one process to exit while the run continues.
     pub(super) fn stop(&mut self, stream: StreamId, reason: String) {
         let over = false;
         if let Some(outbox) = self.workers.remove(&stream) {
@@ -92,8 +92,8 @@ impl Roles {
         }
     }
 
-    /// Tells all processes to end. `over` says that the run needs no others. If another run follows,
-    /// workers only lose their stream.
+    /// Tells all processes to exit. `over` means that the run needs no replacements. If another run
+    /// follows, workers are only disconnected.
     pub(super) fn stop_all(&mut self, reason: &str, over: bool) {
         for outbox in take(&mut self.workers).into_values() {
             if self.keep_workers {

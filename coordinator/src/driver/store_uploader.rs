@@ -1,9 +1,9 @@
-//! Copies the run's folder to `run.store`, and back from there, so that a run survives the loss of
-//! this machine.
+//! Uploads the run directory to `run.store` and restores it from there, so that a run survives the
+//! loss of this machine.
 //!
-//! A task saves the newest state while the run goes on. What is recorded meanwhile waits for the
-//! next state. Each state is first frozen in a folder of links, so that the upload may take as long
-//! as the network needs.
+//! A background task uploads snapshots while training continues. Anything recorded during an upload
+//! goes into the next snapshot. Each snapshot is a directory of hard links, so it stays consistent
+//! however long the upload takes.
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::{CoordinatorError, RunEvent, event_loop::TaskResult};
 use crate::CoordinatorOptions;
 
-/// The pause before a store that failed is tried again, and the longest time between two states.
+/// The delay before a failed upload is retried, and the maximum pause between two uploads.
 const RETRY: Duration = Duration::from_secs(30);
 
 fn open(config: &RunConfig) -> Result<Option<Store>, StoreError> {
@@ -37,11 +37,13 @@ fn open(config: &RunConfig) -> Result<Option<Store>, StoreError> {
         .transpose()
 }
 
-/// Restores the run from `run.store` if the store is ahead of the run's folder, or there is no
-/// folder. An older folder is kept under another name. `notify` gets what the user should know.
+/// Restores the run from `run.store` if the store is ahead of the run directory or the directory is
+/// missing. An outdated directory is kept under another name. `notify` receives messages for the
+/// user.
 ///
 /// # Errors
-/// The store has another run of this name, or doesn't answer; the folder is in use.
+/// Fails if the store holds a different run with this name or is unreachable, or if the directory
+/// is locked.
 pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), CoordinatorError> {
     let Some(store) = open(config)? else {
         return Ok(());
@@ -50,7 +52,7 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
     let state = match store.latest().await {
         Ok(Some(state)) => state,
         Ok(None) => return Ok(()),
-        // The store doesn't answer, but the run is in this folder, so it can go on.
+        // The store is unreachable, but the run can resume from the local directory.
         Err(StoreError::Store { .. }) if folder.join(JOURNAL_FILE).exists() => return Ok(()),
         Err(error) => return Err(error.into()),
     };
@@ -94,10 +96,10 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
     Ok(())
 }
 
-/// Reserves the run's place in `run.store` for a run that begins or continues.
+/// Claims the run's location in `run.store` for a new or resumed run.
 ///
 /// # Errors
-/// A new run would replace one that is there, or the store doesn't answer to it.
+/// Fails for a new run if it would overwrite a stored run or if the store is unreachable.
 pub(crate) async fn claim(
     options: &CoordinatorOptions,
     folder: &RunFolder,
@@ -106,19 +108,19 @@ pub(crate) async fn claim(
         return Ok(None);
     };
     let before = match store.latest().await {
-        // The store doesn't answer. The keeper will report that, and try again.
+        // The store is unreachable. The uploader will report that and retry.
         Err(StoreError::Store { .. }) if options.resume => Before::Unknown,
         Ok(Some(state)) if state.step > 0 && !options.resume && !options.overwrite => {
             return Err(FolderError::has_run(store.place().as_ref(), state.step).into());
         }
         state => Before::from(&state?),
     };
-    // Process and time make this name unique.
+    // The run id contains the process id and the time, which makes this name unique.
     let writer = format!("{} ({})", host::address(), folder.new_run_id());
     Ok(Some(Saver::new(Arc::new(store), writer, before)))
 }
 
-/// Saves a run to `run.store` while it goes on.
+/// Uploads a run to `run.store` in the background.
 #[derive(Debug)]
 pub(super) struct StoreUploader {
     changed: Arc<Notify>,
@@ -127,7 +129,7 @@ pub(super) struct StoreUploader {
 }
 
 impl StoreUploader {
-    /// Saves the present state, and then another one after each call of [`StoreUploader::save`].
+    /// Uploads the current state, and a new snapshot after each call to [`StoreUploader::save`].
     pub(super) fn start(mut upload: UploadTask) -> Self {
         let (changed, end) = (Arc::new(Notify::new()), CancellationToken::new());
         changed.notify_one();
@@ -140,8 +142,7 @@ impl StoreUploader {
         self.changed.notify_one();
     }
 
-    /// Saves the last state, unless the run has to end `at_once`. If that state isn't in the store,
-    /// it returns the reason.
+    /// Uploads the final snapshot, unless `at_once` is set. Returns the error if that upload fails.
     pub(super) async fn close(self, at_once: bool) -> Option<String> {
         if at_once {
             self.task.abort();
@@ -153,7 +154,8 @@ impl StoreUploader {
     }
 }
 
-/// The run that a [`StoreUploader`] saves, and those whom it tells about errors.
+/// The state of a [`StoreUploader`]'s background task: the run to upload and the channels for
+/// reporting errors.
 pub(super) struct UploadTask {
     pub(super) saver: Saver,
     pub(super) folder: Arc<Path>,
@@ -202,8 +204,8 @@ impl UploadTask {
                 let _ = self.events.send(RunEvent::Note(note));
             }
             failing = error.is_some();
-            // Saving may take at most a fifth of the time, because it reads the whole journal,
-            // which may be long.
+            // An upload reads the whole journal, which may be large, so pause until uploads take at
+            // most a fifth of the time.
             pause = if failing {
                 RETRY
             } else {
@@ -219,19 +221,19 @@ impl UploadTask {
         let staged = platform::run_blocking(move || freeze(&folder, &place)).await;
         let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
         let saved = self.saver.save(&stage, &self.run_id, steps).await;
-        let _ = fs::remove_dir_all(&stage); // the next one does, or fails
+        let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.
         Ok(saved?)
     }
 }
 
-/// Makes a copy of the run's folder that nobody changes any more. It consists of links and a copy
-/// of the journal. Returns how many steps it has.
+/// Takes an immutable snapshot of the run directory, made of hard links and a copy of the journal.
+/// Returns the number of steps in the snapshot.
 fn freeze(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
     let links = || {
         remove_folder(stage)?;
         fs::create_dir(stage)?;
-        // These come before the journal, because a learner can only continue from a checkpoint
-        // that is at most one step ahead of the journal.
+        // Link these before copying the journal, because the learner can only resume from a
+        // checkpoint that is at most one step ahead of the journal.
         for part in ["checkpoints", "adapters", TENSORBOARD, PASS_RATES] {
             link_all(&folder.join(part), &stage.join(part))?;
         }
@@ -245,7 +247,8 @@ fn freeze(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
     Ok(steps)
 }
 
-/// Links the content of a folder. What is deleted meanwhile is left out completely.
+/// Hard-links the contents of a directory. An entry that is deleted concurrently is skipped
+/// entirely.
 fn link_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
         return Ok(());
@@ -255,11 +258,11 @@ fn link_all(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name();
         if name.to_string_lossy().starts_with('.') {
-            continue; // not whole yet
+            continue; // Hidden entries are still being written.
         }
         match link(&entry.path(), &to.join(&name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let _ = fs::remove_dir_all(to.join(&name)); // nothing was linked yet, perhaps
+                let _ = fs::remove_dir_all(to.join(&name)); // The directory may not exist.
             }
             linked => linked?,
         }
@@ -267,7 +270,8 @@ fn link_all(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Links a file, or the content of a folder. If the file system has no links, it copies.
+/// Hard-links a file, or a directory recursively. Falls back to copying if the file system doesn't
+/// support hard links.
 fn link(from: &Path, to: &Path) -> io::Result<()> {
     let kind = from.symlink_metadata()?.file_type();
     if kind.is_symlink() {

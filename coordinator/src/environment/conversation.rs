@@ -1,22 +1,22 @@
-//! Records what a program asked the model in an episode, and finds the conversations that these
-//! calls form. Pure.
+//! Records the model calls of a multi-turn episode and merges them into conversations for training.
+//! This module does no I/O.
 //!
-//! Programs send the whole conversation with every call. If its text begins with that of an earlier
-//! call and its answer, the prompt reuses their tokens as they were sampled, and only the rest is
-//! encoded. Otherwise the tokenizer might cut the model's words into tokens that it never sampled.
+//! Programs send the whole conversation with every call. If its text starts with an earlier prompt
+//! and response, those tokens are reused as they were sampled, and only the rest is tokenized.
+//! Retokenizing the response could produce tokens that the model never sampled.
 //!
-//! This is exact because an answer ends with the token that ends a turn, or is cut off before it.
-//! In either case the next token is a special one, and the tokenizer never merges text with a
-//! special token.
+//! This is exact because a response either ends with the end-of-turn token or is truncated just
+//! before the template adds one. Either way the boundary is a special token, which the tokenizer
+//! never merges with text.
 //!
-//! If the chat template or the program leaves out earlier text (Qwen3's template drops thoughts), a
-//! new conversation begins.
+//! If the chat template or the program drops earlier text (Qwen3's template drops reasoning), a new
+//! conversation starts.
 
 use std::collections::VecDeque;
 
 use tina_proto::v1::{self, Conversation, Turn};
 
-/// All calls of the model in an episode, in the order of their answers.
+/// All model calls of an episode, in the order in which they completed.
 #[derive(Debug, Default)]
 pub(super) struct Calls(Vec<Call>);
 
@@ -24,12 +24,12 @@ pub(super) struct Calls(Vec<Call>);
 struct Call {
     /// The call whose conversation this one continues.
     parent: Option<usize>,
-    /// What the model read after the parent's answer.
+    /// The prompt tokens that follow the parent call's response.
     context: Vec<u32>,
     answer: v1::Completion,
-    /// The form that the answer had to have, if it isn't empty.
+    /// The grammar that constrained the response, or an empty string.
     grammar: String,
-    /// The whole conversation, including the answer.
+    /// The text of the whole conversation, including the response.
     text: String,
     delivered: bool,
 }
@@ -42,8 +42,8 @@ pub(super) struct Prompt {
 }
 
 impl Calls {
-    /// The prompt for a conversation. `text` is what the chat template made of it, and `encode` is
-    /// the tokenizer.
+    /// Builds the prompt for a call, reusing the longest earlier call that is a prefix of it.
+    /// `text` is the output of the chat template, and `encode` tokenizes text.
     pub(super) fn prompt<E>(
         &self,
         text: &str,
@@ -72,8 +72,8 @@ impl Calls {
         parts.concat()
     }
 
-    /// Adds the answer to a prompt, and returns the index of the call. `text` is the answer's text
-    /// with special tokens, and `grammar` the form that it had to have.
+    /// Records the response to a prompt and returns the call's index. `text` is the response with
+    /// special tokens, and `grammar` is the constraint that it was sampled with.
     pub(super) fn add(
         &mut self,
         prompt: Prompt,
@@ -92,18 +92,18 @@ impl Calls {
         self.0.len() - 1
     }
 
-    /// Notes that the program got the answer of this call.
+    /// Marks the response of this call as received by the program.
     pub(super) fn deliver(&mut self, index: usize) {
         if let Some(call) = self.0.get_mut(index) {
             call.delivered = true;
         }
     }
 
-    /// The calls that continue each call, and after them those that continue none. Answers that the
-    /// program never got, and went on without, are left out.
+    /// Returns the children of each call, followed by one entry with the root calls. A response
+    /// that the program never received or continued is omitted.
     fn children(&self) -> Vec<Vec<usize>> {
         let mut children = vec![Vec::new(); self.0.len() + 1];
-        // In reverse order, because only later calls can continue a call.
+        // Iterate in reverse, because only later calls can continue a call.
         for (index, call) in self.0.iter().enumerate().rev() {
             if call.delivered || !children[index].is_empty() {
                 children[call.parent.unwrap_or(self.0.len())].push(index);
@@ -112,8 +112,8 @@ impl Calls {
         children
     }
 
-    /// Takes the calls that continue one, in an order that follows from their tokens, and not from
-    /// which was answered first.
+    /// Removes and returns the children of a call, sorted by their tokens so that the order doesn't
+    /// depend on timing.
     fn take_children(&self, children: &mut [Vec<usize>], of: usize) -> Vec<usize> {
         let key = |&index: &usize| {
             let call = &self.0[index];
@@ -122,8 +122,8 @@ impl Calls {
         };
         let mut own = std::mem::take(&mut children[of]);
         own.sort_by_key(key);
-        // What continues one of several equal answers continues each of them. It counts for the
-        // first one.
+        // A call that continues one of several identical responses continues all of them, so attach
+        // it to the first.
         for equal in own.chunk_by(|one, next| key(one) == key(next)) {
             for &other in &equal[1..] {
                 let moved = std::mem::take(&mut children[other]);
@@ -133,9 +133,9 @@ impl Calls {
         own
     }
 
-    /// Everything that the model said, with the conversations in which it did. Each answer stands
-    /// in only one of them. If a conversation forks, the second branch begins with a copy of what
-    /// was said before.
+    /// Merges all responses into one completion with its conversations. Each response is trained on
+    /// in exactly one conversation. If a conversation forks, the second branch gets a copy of the
+    /// shared prefix as context.
     pub(super) fn into_completion(self) -> v1::Completion {
         let mut all = v1::Completion {
             finish_reason: v1::FinishReason::Stop.into(),
@@ -194,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    /// Each byte is a token, and the model ends its answers with a `.`.
+    /// Records a call. Each byte is a token, and responses end with `.`.
     fn ask(calls: &mut Calls, text: &str, answer: &str) -> usize {
         let encode = |text: &str| Ok::<_, Infallible>(text.bytes().map(u32::from).collect());
         let Ok(prompt) = calls.prompt(text, encode);
@@ -215,7 +215,7 @@ mod tests {
         number
     }
 
-    /// The conversations as text, with answers in brackets.
+    /// Renders the conversations as text, with the responses in brackets.
     fn read(calls: Calls) -> Vec<String> {
         let all = calls.into_completion();
         let text = |tokens: &[u32]| {
@@ -253,9 +253,9 @@ mod tests {
     fn what_is_left_out_or_forks_begins_a_conversation_and_no_answer_is_trained_twice() {
         let mut calls = Calls::default();
         ask(&mut calls, "q a:", "think x.");
-        // The template drops the thought.
+        // The template drops the reasoning.
         ask(&mut calls, "q a:x. r a:", "y.");
-        // The conversation goes on in two ways, and the second one was asked first.
+        // The conversation forks, and the second branch is requested first.
         ask(&mut calls, "q a:x. r a:y. t a:", "2.");
         ask(&mut calls, "q a:x. r a:y. s a:", "1.");
         assert_eq!(
@@ -276,7 +276,7 @@ mod tests {
         ask(&mut calls, "q a:", "got.");
         let known = ask(&mut calls, "p a:", "late.");
         calls.0[known].delivered = false;
-        // The answer must have arrived, since the program goes on with it.
+        // The response must have arrived, because the program continues from it.
         ask(&mut calls, "p a:late. a:", "on.");
         assert_eq!(read(calls), ["p a:[late.] a:[on.]", "q a:[got.]"]);
         assert_eq!(read(Calls::default()), Vec::<String>::new());

@@ -1,7 +1,8 @@
-//! One episode: a program's calls of the model, until it gives its reward.
+//! One episode: the model calls that a program makes until it returns a reward.
 //!
-//! A request is checked and becomes a [`Question`]. The model answers it in a [`ModelCall`]. The
-//! answer is recorded in the episode's [`Calls`], and goes to the client as a [`Reply`].
+//! A request is validated and becomes an [`AdmittedRequest`], which is sampled through a
+//! [`ModelCall`]. The response is recorded in the episode's [`CallTree`] and sent to the client as
+//! a [`Reply`].
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -25,22 +26,21 @@ use super::{
 };
 use crate::programs::ProgramAnswer;
 
-/// Says which sample of a run an episode is, and how the model answers in it.
+/// The position of an episode in the run, its task and its sampling parameters.
 #[derive(Clone, Debug, Default)]
 pub struct EpisodeSpec {
-    /// The group's id in the gRPC API. A group has several episodes of one task.
+    /// The group's id in the gRPC API. A group consists of several episodes of the same task.
     pub group_id: u64,
     pub sample_index: u32,
-    /// The task: a row of the data, unchanged.
+    /// The task, which is an unmodified dataset row.
     pub task: Value,
-    /// The program may seed its random numbers with this. All episodes of a group have the same
-    /// seed.
+    /// A seed for the program's random number generator. All episodes of a group share it.
     pub seed: u64,
     pub evaluation: bool,
-    /// Identifies the group. Random numbers follow from it.
+    /// Identifies the group. Sampling seeds are derived from it.
     pub key: Digest,
     pub params: SamplingParams,
-    /// How many times the run had given up all episodes before.
+    /// The number of times that the run had aborted all episodes when this one started.
     pub generation: u64,
 }
 
@@ -51,34 +51,34 @@ pub struct ModelCall {
     /// The episode's [`EpisodeSpec::generation`].
     pub generation: u64,
     pub prompt: Vec<u32>,
-    /// Identifies the prompt, and seeds the answer.
+    /// Identifies the prompt and seeds the sampling of its response.
     pub key: Digest,
     pub params: SamplingParams,
-    /// Takes the answer. If it is dropped, the episode ends.
+    /// Receives the completion. Dropping the sender ends the episode.
     pub answer: oneshot::Sender<Completion>,
 }
 
-/// The model as all episodes of an environment see it.
+/// The connection to the model and the limits that all episodes of an environment share.
 pub(super) struct Model {
     pub(super) format: ChatFormat,
     pub(super) calls: mpsc::UnboundedSender<ModelCall>,
     pub(super) max_calls: u32,
-    /// The longest conversation in tokens, answers included.
+    /// The maximum conversation length in tokens, including responses.
     pub(super) max_tokens: usize,
 }
 
-/// Equal requests have the same key, by which a repeated one is recognised.
+/// Identifies a request by its content, so that retries can be recognized.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct RequestKey {
     api: ChatApi,
     body: Digest,
 }
 
-/// A checked request, which the model is answering.
+/// A validated request whose response is being sampled.
 struct Question {
     request: ChatRequest,
     prompt: Prompt,
-    /// Identifies the prompt, and seeds the answer.
+    /// Identifies the prompt and seeds the sampling of its response.
     prompt_key: Digest,
     /// The id that the response will have. It is unique in the episode.
     response_id: u64,
@@ -87,17 +87,17 @@ struct Question {
 #[derive(Clone)]
 struct Reply {
     response: ChatResponse,
-    /// Where the answer is in [`Calls`].
+    /// The index of the call in the [`CallTree`].
     call_index: usize,
 }
 
-/// It holds `None` while the model is writing.
+/// Holds `None` while the response is being generated.
 type PendingReply = watch::Receiver<Option<Result<Reply, ApiError>>>;
 
 pub(super) struct Episode {
     spec: EpisodeSpec,
     model: Arc<Model>,
-    /// Has a permit for each call that may be answered at the same time.
+    /// Limits the number of concurrent model calls.
     room: Semaphore,
     state: Mutex<State>,
 }
@@ -105,24 +105,24 @@ pub(super) struct Episode {
 #[derive(Default)]
 struct State {
     calls: Calls,
-    /// Has an id for each call that was begun.
+    /// The response ids of all calls started so far.
     response_ids: HashSet<u64>,
     times_asked: HashMap<Digest, u32>,
-    /// The text that the model wrote, by the id of the tool call that was read from it.
+    /// Maps the id of a tool call to the raw model output that it was parsed from.
     tool_calls: HashMap<String, String>,
-    /// The newest reply to each request.
+    /// The latest reply to each request.
     replies: HashMap<RequestKey, PendingReply>,
-    /// The replies whose clients hung up before they got them, oldest first.
+    /// Replies whose clients disconnected before receiving them, oldest first.
     abandoned: HashMap<RequestKey, VecDeque<PendingReply>>,
     /// Whether a request was refused because of `max_calls` or `max_tokens`.
     hit_limit: bool,
     last_worker: Arc<str>,
-    /// Whether the program has given its reward.
+    /// Whether the program has returned its reward.
     over: bool,
 }
 
-/// A client that waits for a reply. If it hangs up, the reply is kept for its next try: Claude Code and Codex repeat a
-/// request without saying so.
+/// A client that is waiting for a reply. If it disconnects, the reply is kept for its next attempt,
+/// because Claude Code and Codex retry requests without marking them as retries.
 struct Waiting<'a> {
     episode: &'a Episode,
     key: RequestKey,
@@ -140,7 +140,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// The error of a call that comes after the end of the episode.
+/// Returns the error for a call that arrives after the episode has ended.
 pub(super) fn over() -> ApiError {
     ApiError {
         code: Some("episode_over"),
@@ -180,8 +180,8 @@ impl Episode {
         if state.over { Err(over()) } else { Ok(state) }
     }
 
-    /// Answers a request. With `is_retry` the client repeats a request because the reply didn't reach
-    /// it. It gets the same reply instead of a second turn, and so does one that hung up on the same request.
+    /// Handles a chat request. A retry (`is_retry`), or a repeat of a request whose client
+    /// disconnected, gets the original reply instead of starting a second turn.
     pub(super) async fn chat(
         self: &Arc<Self>,
         api: ChatApi,
@@ -199,7 +199,7 @@ impl Episode {
             known.unwrap_or_else(|| {
                 let (sender, reply) = watch::channel(None);
                 let call = Arc::clone(self).call(api, body);
-                // This is a task of its own, so that the call goes on when its client hangs up.
+                // Spawn a task so that the call continues if the client disconnects.
                 tokio::spawn(async move { drop(sender.send_replace(Some(call.await))) });
                 state.replies.insert(key, reply.clone());
                 reply
@@ -219,7 +219,7 @@ impl Episode {
         Ok(reply.response)
     }
 
-    /// Lets the model continue the conversation of a request.
+    /// Samples the model's next turn for a request.
     async fn call(self: Arc<Self>, api: ChatApi, body: Vec<u8>) -> Result<Reply, ApiError> {
         let _room = self.room.acquire().await.map_err(|_| over())?;
         let episode = Arc::clone(&self);
@@ -249,7 +249,7 @@ impl Episode {
         recorded.await.map_err(ApiError::internal)?
     }
 
-    /// How many tokens the model would read for a request in Anthropic's API.
+    /// Counts the prompt tokens of a request to the Anthropic Messages API.
     pub(super) async fn count(self: Arc<Self>, body: Vec<u8>) -> Result<usize, ApiError> {
         let counted = run_blocking(move || {
             let (api, format) = (ChatApi::Messages, &self.model.format);
@@ -263,7 +263,7 @@ impl Episode {
         counted.await.map_err(ApiError::internal)?
     }
 
-    /// Checks a request for chat completions, and counts it as a call of the episode.
+    /// Validates a chat completions request and counts it toward `environment.max_calls`.
     fn admit(&self, body: &Map<String, Value>) -> Result<Question, ApiError> {
         let mut state = self.open_state()?;
         let most = self.model.max_calls;
@@ -275,13 +275,14 @@ impl Episode {
         }
         let as_written = state.with_written_answers(body);
         match self.read(&mut state, &as_written) {
-            // Mistral's templates accept answers that end in calls only if these are written as calls.
+            // Mistral's templates accept a turn that ends in tool calls only in structured form, so
+            // fall back to the original request.
             Err(error) if error.param.as_deref() == Some("messages") => self.read(&mut state, body),
             question => question,
         }
     }
 
-    /// Makes the prompt of a request, with the tokens of the earlier calls that it continues.
+    /// Builds the prompt of a request, reusing the tokens of the earlier calls that it continues.
     fn read(&self, state: &mut State, body: &Map<String, Value>) -> Result<Question, ApiError> {
         let (format, most) = (&self.model.format, self.model.max_tokens);
         let mut prompt = None;
@@ -315,8 +316,9 @@ impl Episode {
         })
     }
 
-    /// The run's sampling parameters, because the learner must know the distribution. A client may
-    /// only ask for an earlier end, and for a form of the answer.
+    /// Returns the run's sampling parameters, because the learner must know the sampling
+    /// distribution. A client can only lower `max_tokens`, set stop sequences and request
+    /// structured output.
     fn params(&self, request: &ChatRequest) -> SamplingParams {
         let (own, wanted) = (&self.spec.params, request.params());
         let room = self.model.max_tokens - request.prompt().len();
@@ -332,7 +334,8 @@ impl Episode {
         }
     }
 
-    /// The form that an answer must have: the client's, or else the run's.
+    /// Returns the grammar for constrained decoding: the client's if it sent one, otherwise the
+    /// run's.
     fn grammar<'a>(&'a self, wanted: &'a SamplingParams) -> &'a str {
         match &*wanted.form {
             "" => &self.spec.params.form,
@@ -360,7 +363,7 @@ impl Episode {
         })
     }
 
-    /// Ends the episode with its program's answer.
+    /// Ends the episode with the program's result.
     pub(super) fn end(&self, mut answer: ProgramAnswer) -> Played {
         let mut state = self.state();
         state.over = true;
@@ -391,8 +394,8 @@ impl Episode {
 }
 
 impl State {
-    /// Makes the key of a prompt. A prompt that is asked again gets another key, and so perhaps
-    /// another answer.
+    /// Derives the key that seeds a prompt's sampling. A repeated prompt gets a new key, so it is
+    /// sampled independently.
     fn new_prompt_key(&mut self, group: &Digest, prompt: &[u32]) -> Digest {
         let mut hash = Sha256::default();
         hash.update(b"tina call ");
@@ -409,10 +412,10 @@ impl State {
         hash.finish()
     }
 
-    /// Chooses the id of a response. The ids of its tool calls follow from it, and some templates
-    /// write those, so it must not depend on which of several calls at once came first.
+    /// Chooses a response id. Tool call ids are derived from it and some templates render them, so
+    /// it must not depend on the order in which concurrent calls arrive.
     fn new_response_id(&mut self, prompt_key: &Digest) -> u64 {
-        // The ids of tool calls have six digits of it.
+        // Tool call ids contain six digits of the response id.
         const IDS: u64 = 1_000_000;
         let hash = prompt_key.first_chunk().copied().unwrap_or_default();
         let mut id = u64::from_le_bytes(hash) % IDS;
@@ -422,8 +425,8 @@ impl State {
         id
     }
 
-    /// The same request, but with the text that the model wrote in place of the tool calls that
-    /// were read from it. A template would write them differently.
+    /// Returns the request with parsed tool calls replaced by the model's raw output, because the
+    /// chat template would render them differently than they were sampled.
     fn with_written_answers(&self, body: &Map<String, Value>) -> Map<String, Value> {
         let mut body = body.clone();
         let messages = body.get_mut("messages").and_then(Value::as_array_mut);

@@ -1,10 +1,11 @@
-//! Environments: programs of the user's that talk to the model as to OpenAI's or Anthropic's API, and end each episode with a reward.
+//! RL environments: user programs that call the model through an OpenAI- or Anthropic-compatible
+//! API and end each multi-turn episode with a reward.
 //!
-//! 1. [`Environment::play`] gives a program a task, and the URL under which it finds the model.
-//! 2. Its calls arrive at `server`. An `episode` turns each into a [`ModelCall`], which the caller has sampled: a run by its
-//!    workers, `tina play` by an engine of its own.
-//! 3. With the program's answer the episode is over. `conversation` makes one completion of all that the model said, with
-//!    the conversations that it said it in.
+//! 1. [`Environment::play`] sends a program a task and the model's base URL.
+//! 2. The program's requests arrive at `server`, and `episode` turns each into a [`ModelCall`]. A
+//!    training run samples the calls on its rollout workers, and `tina play` uses a local engine.
+//! 3. The episode ends when the program returns its reward. `conversation` merges all of the
+//!    model's turns into one completion.
 
 mod conversation;
 mod episode;
@@ -34,7 +35,7 @@ use crate::programs::{ProgramAnswer, ProgramFailed, ProgramSpec, Programs};
 const MODEL: &str = "tina";
 const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
 
-/// The programs of an environment, and the port at which they reach the model.
+/// An environment's processes and the HTTP server through which they call the model.
 pub struct Environment {
     programs: Programs,
     server: Arc<Server>,
@@ -44,13 +45,13 @@ pub struct Environment {
 #[derive(Clone, Debug)]
 pub struct Played {
     pub answer: ProgramAnswer,
-    /// Everything that the model said, with the conversations.
+    /// All tokens that the model sampled, with the conversations that they belong to.
     pub completion: v1::Completion,
-    /// The worker that answered last.
+    /// The worker that sampled the last response.
     pub worker: Arc<str>,
 }
 
-/// The environment variables by which a program finds the model.
+/// Returns the environment variables that point a program's API client at the model.
 fn variables(server: &Server) -> Vec<(&'static str, String)> {
     let url = server.url("process-{process}");
     let [upper, lower] = ["NO_PROXY", "no_proxy"].map(|name| std::env::var(name).ok());
@@ -66,7 +67,8 @@ fn variables(server: &Server) -> Vec<(&'static str, String)> {
         ("NO_PROXY", direct(&upper, &lower)),
         ("no_proxy", direct(&lower, &upper)),
     ];
-    // A program with a key of its own may ask another model too, for example as a judge.
+    // Keep the user's own Anthropic key, because the program may call another model, such as an LLM
+    // judge.
     if std::env::var_os(ANTHROPIC_KEY).is_none() {
         variables.push((ANTHROPIC_KEY, server.key.clone()));
         variables.push(("ANTHROPIC_BASE_URL", url));
@@ -74,21 +76,21 @@ fn variables(server: &Server) -> Vec<(&'static str, String)> {
     variables
 }
 
-/// Adds this machine to the hosts that are reached without a proxy. Otherwise clients would look
-/// for the model behind the proxy.
+/// Adds the loopback addresses to a `NO_PROXY` list, so that clients don't send model calls to a
+/// proxy.
 fn without_proxy(hosts: &str) -> String {
     const LOOPBACK: &str = "127.0.0.1,localhost";
     match hosts.trim() {
         "" => LOOPBACK.to_owned(),
-        // This means all hosts. It isn't understood if other hosts follow it.
+        // `*` already matches all hosts, and clients only recognize it on its own.
         "*" => "*".to_owned(),
         hosts => format!("{hosts},{LOOPBACK}"),
     }
 }
 
 impl Environment {
-    /// Starts the programs, and opens a port for them on this machine. `calls` gets their calls of
-    /// the model.
+    /// Starts the environment's processes and a local server for them. Their model calls are sent
+    /// to `calls`.
     pub async fn start(
         config: &EnvironmentSection,
         max_tokens: usize,
@@ -127,12 +129,12 @@ impl Environment {
         &self.model.format.text.tokenizer
     }
 
-    /// Lets a program play an episode. Dropping the future cancels the episode.
+    /// Runs one episode. Dropping the future cancels the episode.
     pub async fn play(&self, spec: EpisodeSpec) -> Result<Played, ProgramFailed> {
         let session: Arc<Mutex<Option<Session>>> = Arc::default();
         let (own, server) = (Arc::clone(&session), Arc::clone(&self.server));
         let model = Arc::clone(&self.model);
-        // This is called again if another process has to begin the episode anew.
+        // This closure is called again if the episode has to restart in another process.
         let request = move |process: usize| {
             let episode = Arc::new(Episode::new(spec.clone(), Arc::clone(&model)));
             let begun = server.open(episode, &format!("process-{process}"));

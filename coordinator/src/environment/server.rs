@@ -1,5 +1,5 @@
-//! The port at which the programs of an environment reach the model: `/v1/sessions/NAME`, with the
-//! APIs of OpenAI and Anthropic.
+//! The local HTTP server through which environment programs call the model. It serves the OpenAI
+//! and Anthropic APIs under `/v1/sessions/NAME`.
 
 use std::{
     collections::HashMap,
@@ -29,14 +29,14 @@ use super::{
     episode::{Episode, over},
 };
 
-/// The largest request. Conversations of agents are long.
+/// The maximum request size in bytes. It is large because agent conversations are long.
 const MAX_BODY: usize = 16 << 20;
-/// The header in which OpenAI's clients count their attempts.
+/// The header in which OpenAI's clients send their retry count.
 const RETRIES: &str = "x-stainless-retry-count";
-/// The header that tells them whether another attempt may help.
+/// The header that tells OpenAI's clients whether to retry.
 const SHOULD_RETRY: &str = "x-should-retry";
 
-/// Episodes by the names in their programs' URLs.
+/// Maps the session name in a URL to its episode.
 type Episodes = Arc<Mutex<HashMap<String, Arc<Episode>>>>;
 
 fn lock(episodes: &Episodes) -> MutexGuard<'_, HashMap<String, Arc<Episode>>> {
@@ -51,7 +51,8 @@ pub(super) struct Server {
     task: JoinHandle<()>,
 }
 
-/// An episode that its program can reach. Once this is dropped, its calls are refused.
+/// Keeps an episode reachable over HTTP. Once the session is dropped, the episode's calls are
+/// rejected.
 pub(super) struct Session {
     pub(super) episode: Arc<Episode>,
     episodes: Episodes,
@@ -66,7 +67,7 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Opens a port on loopback. Callers have to show `key`.
+    /// Listens on a loopback port. Clients must authenticate with `key`.
     pub(super) async fn start(key: String) -> Result<Self, ListenError> {
         let listener = Listener::bind(&ListenOptions::default(), Some(&key)).await?;
         let episodes = Episodes::default();
@@ -95,8 +96,7 @@ impl Server {
         format!("{}/v1/sessions/{name}", self.url)
     }
 
-    /// Makes an episode reachable under a name of its own, and under the name of the process that
-    /// plays it.
+    /// Registers an episode under a unique name and under the name of the process that runs it.
     pub(super) fn open(&self, episode: Arc<Episode>, process: &str) -> Session {
         let name = format!("episode-{}", self.names.fetch_add(1, Ordering::Relaxed));
         let url = self.url(&name);
@@ -118,7 +118,7 @@ impl Drop for Session {
     fn drop(&mut self) {
         let mut episodes = lock(&self.episodes);
         for name in &self.names {
-            // The process may already be playing another episode.
+            // The process may already be running another episode.
             let known = episodes.get(name);
             if known.is_some_and(|known| Arc::ptr_eq(known, &self.episode)) {
                 episodes.remove(name);

@@ -14,16 +14,17 @@ use tina_run_state::{Version, folder::ADAPTERS};
 
 use crate::driver::{CoordinatorError, FixedPolicy, Weights};
 
-/// The base model as it is.
+/// The adapter name that selects the unmodified base model.
 pub const BASE: &str = "base";
 
-/// What A of the base's adapter is drawn by. B is zero, so it has no effect; that it is the same in
-/// every run makes the base's samples the same in every evaluation.
+/// The seed for the LoRA A matrices of the base model's adapter. B is zero, so A doesn't affect the
+/// outputs, but a fixed seed gives the same digest and therefore the same samples in every
+/// evaluation.
 const BASE_SEED: u64 = 0;
 
-/// Finds all adapters with their names in reports, in order. An adapter that has two names is
-/// evaluated once, under both. `run` is the run's folder, whose adapters may be named by step,
-/// `best` or `latest`.
+/// Resolves the requested adapters in order and returns each with its display name. An adapter
+/// requested under two names is evaluated once and listed under both. Adapters in the run directory
+/// `run` can be named by step, `best` or `latest`.
 pub(super) fn find(
     wanted: &[String],
     run: &Path,
@@ -54,7 +55,8 @@ pub(super) fn find(
     Ok(found)
 }
 
-/// Opens an adapter's folder. It must have the shape of `lora`, because workers load no other.
+/// Opens an adapter directory. The adapter must match `lora`, because workers can only load that
+/// shape.
 fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights, ModelError> {
     let own = AdapterFolder::open(folder)?;
     own.config.check_is(lora)?;
@@ -65,13 +67,13 @@ fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights
     Ok(Weights::Bytes(adapter.to_safetensors()?.into()))
 }
 
-/// An adapter of the run's shape without effect.
+/// Creates a no-op adapter with the run's LoRA shape.
 pub(super) fn base(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<[u8]>, ModelError> {
     let adapter = Adapter::init(lora, model, BASE_SEED)?;
     Ok(adapter.to_safetensors()?.into())
 }
 
-/// The folder that is meant: a path, or an adapter of the run by its step, `best` or `latest`.
+/// Resolves an adapter name (a path, a step number, `best` or `latest`) to its directory.
 pub fn folder(name: &str, run: &Path) -> Result<PathBuf, String> {
     let has_weights = |folder: &PathBuf| folder.join(ADAPTER_WEIGHTS).is_file();
     let adapters = run.join(ADAPTERS);

@@ -1,4 +1,4 @@
-//! Finds the one change to a config that helps most, judged by the answers of the base model.
+//! Recommends the single most helpful config change, based on the base model's completions.
 
 use std::sync::Arc;
 
@@ -16,50 +16,52 @@ use tina_run_state::{
     questions,
 };
 
-/// If this share of answers has a fault, a change is worthwhile. If this share of groups teaches
-/// something, that is enough.
+/// A defect in this fraction of completions justifies a config change, and a learning signal in
+/// this fraction of groups is enough to train.
 const MANY: f64 = 0.3;
-/// If a prompt would need more completions than this, a larger model helps more.
+/// Beyond this group size, a larger model helps more than additional completions per prompt.
 const LARGEST_GROUP: u32 = 32;
-/// How many examples of each label teach a model to choose among them.
+/// The number of SFT examples per label that a model needs to learn a classification task.
 const EXAMPLES_OF_LABEL: u64 = 10;
 
-/// A key to change, or another thing to do.
+/// A recommended config change or other action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Advice {
-    /// The config key, or `None` if no key helps or none has to change.
+    /// The config key to change, or `None` if no change is needed or none would help.
     pub key: Option<&'static str>,
     /// The key's new value in TOML, or `None` if it depends on the user's data or machine.
     pub value: Option<String>,
-    /// Why, and what to do.
+    /// The reason for the advice and what to do.
     pub reason: String,
 }
 
-/// What the right answers of the data are like. It decides whether showing them teaches the model how to answer.
+/// Describes the dataset's reference answers, which determines whether SFT on them would help.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct GivenAnswers {
     pub(super) kind: AnswerKind,
-    /// Whether the questions ask for them, rather than being texts about which something is asked.
+    /// Whether the inputs are explicit questions, as opposed to bare texts that need an
+    /// instruction.
     pub(super) are_asked_for: bool,
-    /// Whether each comes after its solution.
+    /// Whether the reference answers include worked solutions.
     pub(super) have_solutions: bool,
 }
 
-/// What is known of a run before it begins. Shares are of all answers.
+/// Measurements of the base model before training. Fractions are over all completions.
 #[derive(Clone, Debug)]
 pub(super) struct Findings {
     pub(super) right: f64,
-    /// The share of answers that are wrong and were cut off by the token limit.
+    /// The fraction of completions that are both incorrect and truncated.
     pub(super) cut_off: f64,
     pub(super) unreadable: f64,
-    /// The share of groups that teach something, and the same with twice as many completions.
+    /// The fraction of groups with a nonzero advantage. The next field is the same for twice the
+    /// group size.
     pub(super) signal: f64,
     pub(super) signal_if_doubled: f64,
-    /// The length of the longest right answer in tokens.
+    /// The length of the longest reference answer, in tokens.
     pub(super) longest_gold: u32,
     pub(super) given: GivenAnswers,
     pub(super) judge: Option<Judge>,
-    /// Whether the model is too small to work out answers in words.
+    /// Whether the model is too small to benefit from step-by-step reasoning.
     pub(super) is_small: bool,
 }
 
@@ -80,7 +82,7 @@ impl GivenAnswers {
         Self {
             are_asked_for,
             kind: match AnswerKind::of(&references, are_asked_for) {
-                // Without right answers a program judges.
+                // Without reference answers, a reward program scores the completions.
                 _ if mostly(prompts, is_missing) => AnswerKind::Code,
                 kind => kind,
             },
@@ -88,7 +90,8 @@ impl GivenAnswers {
         }
     }
 
-    /// Whether a model learns to answer by reading them. Those that have to be worked out only teach it to guess.
+    /// Whether SFT on these answers teaches the task. Final answers that require reasoning only
+    /// teach the model to guess.
     fn teach(&self) -> bool {
         let are_words = matches!(
             self.kind,
@@ -116,7 +119,7 @@ impl Advice {
     }
 }
 
-/// Returns the first advice that applies. The most helpful comes first.
+/// Returns the first advice that applies, checking the most helpful kinds first.
 pub(super) fn advise(config: &RunConfig, found: &Findings) -> Advice {
     if let Some(advice) = advise_on_answers(config, found) {
         return advice;
@@ -148,8 +151,8 @@ pub(super) fn advise(config: &RunConfig, found: &Findings) -> Advice {
     Advice::change("model.source", None, reason.to_owned())
 }
 
-/// Advice for a model that can't give the right answers, knows them already, or doesn't know their
-/// form.
+/// Advises on a model that already solves the task, can't fit the reference answers into the token
+/// limit, or doesn't know the answer format.
 fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
     let (right, longest) = (percent(found.right), found.longest_gold);
     if found.right >= SOLVED {
@@ -160,7 +163,7 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
     }
     let is_rarely_right = found.right < 0.5;
     let learns_from_them = is_rarely_right && found.given.teach();
-    // Another token ends the answer.
+    // The comparison is `>=` because the stop token needs one more position.
     if longest >= config.max_tokens() && (learns_from_them || !found.given.have_solutions) {
         let reason =
             format!("right answers have up to {longest} tokens, so the longest can't be given");
@@ -179,7 +182,7 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
         few_are_right(found)
     );
     let template = &config.data.prompt_template;
-    // JSON writes a line break as \n, which TOML can read.
+    // A JSON string is also a valid TOML string, including its escaped line breaks.
     let instruction = PromptTemplate::escaped(&instruction(config, found));
     let value = json!(format!("{template}\n{instruction}")).to_string();
     Some(Advice::change("data.prompt_template", value, reason))
@@ -192,7 +195,7 @@ fn few_are_right(found: &Findings) -> String {
     }
 }
 
-/// Advice for a model that is rarely right, where the data has answers that it can learn from.
+/// Advises on a model with low accuracy whose dataset has reference answers suitable for SFT.
 fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
     if config.sft.steps > 0 {
         return Advice::fine(
@@ -210,7 +213,7 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
     };
     let enough = (EXAMPLES_OF_LABEL * labels).div_ceil(config.algorithm.prompts_per_step.into());
     let most = match config.run.steps {
-        0 => enough, // data.epochs says how long the run is.
+        0 => enough, // The run length comes from data.epochs.
         steps => steps,
     };
     if enough > most {
@@ -221,8 +224,8 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
     Advice::change("sft.steps", value.to_string(), reason)
 }
 
-/// Whether the prompt tells the model how to answer. If only an answer in a box counts, it must ask
-/// for the box.
+/// Whether the prompt tells the model how to answer. If the verifier only accepts boxed answers,
+/// the prompt must mention the box.
 fn has_instruction(config: &RunConfig, judge: Option<Judge>) -> bool {
     let own = config.data.sources.iter();
     let own = own.filter_map(|source| source.prompt_template.as_deref());
@@ -239,7 +242,7 @@ fn instruction(config: &RunConfig, found: &Findings) -> String {
     let subject = subject(&config.data.answer_field).filter(|_| !found.given.are_asked_for);
     match &found.given.kind {
         _ if found.judge == Some(Judge::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
-        // It may be something else than code that a program judges.
+        // A reward program may score something other than code, so keep the instruction generic.
         AnswerKind::Code => "Give only the answer.".to_owned(),
         kind => instruction::instruction(kind, subject.as_deref(), !found.is_small),
     }

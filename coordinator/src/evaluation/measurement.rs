@@ -1,7 +1,9 @@
-//! An evaluation of the base model on problems that a run is to train on, with the run's sampling, on the run's workers.
+//! Evaluates the base model on a run's training examples, with the run's sampling parameters and
+//! workers.
 //!
-//! The folder's name follows from everything that decides the results. So every later run and every
-//! `tina try` with the same settings uses its journal, and a measurement that was killed continues.
+//! The results are cached in a directory named by a hash of everything that affects them. Later
+//! runs and `tina try` with the same settings reuse the journal, and an interrupted measurement
+//! resumes.
 
 use std::{
     fs,
@@ -31,38 +33,39 @@ use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_evaluation_gpus, drive,
 };
 
-/// The only evaluation of a measurement. It is that of the base model, before any step.
+/// A measurement has a single evaluation round: the base model at step 0.
 pub(super) const ROUND: u64 = 0;
 
 /// How a measurement gets its workers.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerSettings {
-    /// Whether to start the workers of this machine that the config names.
+    /// Whether to start the local workers listed in the config.
     pub(super) launch: bool,
-    /// Whether a run follows on the same address. Workers that were started by hand then wait for
+    /// Whether a training run follows on the same address. Manually started workers then wait for
     /// it.
     pub(super) run_follows: bool,
 }
 
-/// Asks the base model each problem several times, and stores the answers.
+/// Samples several completions per example from the base model and stores them.
 pub(super) struct Measurement {
     config: RunConfig,
     fingerprint: String,
     pub(super) data: Dataset,
-    /// A copy in the folder of the run that asks. It goes to `run.store` and comes back with the
-    /// run.
+    /// The path of the journal's copy in the run directory, which is uploaded to `run.store` and
+    /// restored with the run.
     copy: PathBuf,
 }
 
 impl Measurement {
-    /// Whether an earlier measurement may have stored answers for `run`. Only the loaded model and dataset tell for sure.
+    /// Whether cached results may exist for `run`. A definite answer would require loading the
+    /// model and the dataset.
     pub(super) fn may_be_stored(run: &RunConfig) -> bool {
         let shared = PathBuf::from(&run.run.dir).join(PASS_RATES);
         shared.exists() || run.run_dir().join(PASS_RATES).exists()
     }
 
-    /// Asks the model each problem of `data` this many times, as `run` would in training. `rewards`
-    /// judge the answers.
+    /// Prepares to sample `samples` completions per example of `data`, with the training sampling
+    /// parameters of `run`, and to score them with `rewards`.
     pub(super) fn new(run: &RunConfig, data: Dataset, samples: u32, rewards: Vec<Reward>) -> Self {
         let (mut config, fingerprint) = config(run, &data, samples, rewards);
         let digest = sha256(format!("{fingerprint}{}", data.digest()).as_bytes());
@@ -81,12 +84,12 @@ impl Measurement {
         self.config.run_dir().join(JOURNAL_FILE)
     }
 
-    /// Whether there are any answers yet, here or in the run's folder.
+    /// Whether any results exist, in the shared cache or in the run directory.
     pub(super) fn is_begun(&self) -> bool {
         self.journal().exists() || self.copy.exists()
     }
 
-    /// The journal, if it has all answers.
+    /// Returns the journal if the measurement is complete.
     pub(super) fn done(&self) -> Result<Option<Reader>, CoordinatorError> {
         copy_if_missing(&self.copy, &self.journal())?;
         let Some(reader) = Reader::open(&self.journal())? else {
@@ -95,8 +98,8 @@ impl Measurement {
         Ok((!reader.evals()?.is_empty()).then_some(reader))
     }
 
-    /// Samples all answers that are missing, and returns the journal. If it is stopped, the answers
-    /// that it has are kept. `notify` gets messages for the user.
+    /// Samples the missing completions and returns the journal. Partial results are kept if the
+    /// user stops it. `notify` receives progress events.
     pub(super) async fn complete(
         &self,
         text: &TextModel,
@@ -129,7 +132,7 @@ impl Measurement {
         let meanwhile = async {
             let stopping = async {
                 if shutdown.wait_for(|count| *count > 0).await.is_ok() {
-                    stop.send_replace(2); // at once: what has come is kept
+                    stop.send_replace(2); // Stop immediately. Partial results are kept.
                 }
                 pending::<()>().await;
             };
@@ -155,7 +158,7 @@ impl Measurement {
         })
     }
 
-    /// Copies the journal to the run's folder, from where it goes to `run.store`.
+    /// Copies the journal to the run directory, so that it is uploaded to `run.store`.
     pub(super) fn keep_with_run(&self) -> Result<(), CoordinatorError> {
         if self.config.run.store.is_some() {
             copy_if_missing(&self.journal(), &self.copy)?;
@@ -177,8 +180,8 @@ fn copy_if_missing(from: &Path, to: &Path) -> Result<(), CoordinatorError> {
     Ok(())
 }
 
-/// The config of a measurement for this run, and the part of it that decides the answers. The run's
-/// seed and the shape of its adapter don't matter for these.
+/// Returns the measurement's config and its fingerprint. The seed and the LoRA shape are fixed, so
+/// that runs that differ in them share a measurement.
 fn config(
     run: &RunConfig,
     data: &Dataset,
@@ -204,7 +207,7 @@ fn config(
     (config, table.to_string())
 }
 
-/// The base model as a policy: an adapter without effect.
+/// Represents the base model as a policy with a no-op adapter.
 fn base(config: &RunConfig, text: &TextModel) -> Result<FixedPolicy, CoordinatorError> {
     let bytes = adapters::base(&LoraConfig::from(&config.lora), &text.config);
     let bytes = bytes.map_err(crate::driver::unopened(config))?;

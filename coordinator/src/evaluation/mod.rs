@@ -1,13 +1,16 @@
-//! Stand-alone evaluation: scores adapters on suites of problems, without training (`tina eval`).
+//! Standalone evaluation (`tina eval`): scores adapters on benchmark suites without training.
 //!
 //! 1. [`evaluate`] finds the suites (`suites`) and the adapters (`adapters`), and tokenizes the prompts.
-//! 2. It starts a run with one evaluation round for each adapter, over the problems of all suites. Workers,
-//!    journal and resuming are those of any run, so the same command goes on after a crash.
-//! 3. It reads the numbers out of the journal (`report`) and writes them as JSON and Markdown (`table`).
+//! 2. It starts a run with one evaluation round per adapter, over the examples of all suites. It
+//!    uses the same workers and journal as training, so repeating the command resumes after a
+//!    crash.
+//! 3. It reads the results from the journal (`report`) and writes them as JSON and Markdown
+//!    (`table`).
 //!
-//! Before a run the base model is evaluated on the problems to train on (`measurement`): on all of them for
-//! `data.pass_rate` (`pass_rates`), on a few for `tina try` (`trial`), which forecasts how many groups will teach something
-//! (`signal`) and names a key to change (`advice`).
+//! The base model can also be evaluated on the training set before a run (`measurement`).
+//! `data.pass_rate` uses all examples for difficulty filtering (`pass_rates`). `tina try` uses a
+//! few (`trial`) to forecast the fraction of groups with a nonzero advantage (`signal`) and to
+//! recommend a config change (`advice`).
 
 mod adapters;
 mod advice;
@@ -52,12 +55,13 @@ pub use self::{
     trial::{Trial, TrialExample, TrialOptions, TriedAnswer, try_out},
 };
 
-/// The report's files, in the evaluation's folder.
+/// The file names of the report in the evaluation directory.
 const REPORT_JSON: &str = "report.json";
 const REPORT_MARKDOWN: &str = "report.md";
-/// The end of the name of a suite whose answers may have any form, though the run's have one.
+/// The suffix for the variant of a suite that is sampled without the run's constrained decoding. It
+/// is part of stored fingerprints.
 const UNCONSTRAINED: &str = " without form";
-/// Characters of suites' names in an evaluation's own.
+/// The maximum number of characters that suite names contribute to an evaluation's directory name.
 const NAME_LENGTH: usize = 48;
 
 #[derive(Clone, Debug)]
@@ -66,39 +70,41 @@ pub struct EvaluationOptions {
     pub config: RunConfig,
     /// Names of suites, [`HELD_OUT`], or files.
     pub suites: Vec<String>,
-    /// Whether the run's own rewards judge completions, instead of whether the answer is right.
+    /// Whether to score completions with the run's own rewards instead of the accuracy verifier.
     pub own_rewards: bool,
-    /// A folder with `NAME.jsonl` or `NAME.parquet` of suites.
+    /// A directory with suites as `NAME.jsonl` or `NAME.parquet`.
     pub suite_dir: Option<PathBuf>,
-    /// Whether to download suites that are not on this machine from the Hub.
+    /// Whether to download missing suites from the Hugging Face Hub.
     pub download: bool,
-    /// [`BASE`], a step of the run, `best`, `latest`, or folders in PEFT's format.
+    /// Each entry is [`BASE`], a step of the run, `best`, `latest`, or a directory in PEFT format.
     pub adapters: Vec<String>,
-    /// The number of completions for each problem.
+    /// The number of completions per example.
     pub samples: u32,
-    /// With 0 sampling is greedy.
+    /// A temperature of 0 selects greedy decoding.
     pub temperature: f64,
     pub top_p: f64,
-    /// The longest completion, in tokens. It is lowered to what the model's context leaves.
+    /// The completion limit in tokens. It is reduced if it doesn't fit in the model's context.
     pub max_tokens: u32,
     pub prompt: PromptStyle,
-    /// The most problems of each suite.
+    /// The maximum number of examples per suite.
     pub limit: Option<usize>,
-    /// The evaluation's folder. `None` means one in the run's folder, named after what is evaluated.
+    /// The output directory. If `None`, a subdirectory of the run is named after the suites and
+    /// settings.
     pub out: Option<PathBuf>,
-    /// Whether to start the workers of this machine that the config names.
+    /// Whether to start the local workers listed in the config.
     pub launch: bool,
-    /// Whether [`Evaluated::problems`] is wanted.
+    /// Whether to fill in [`Evaluated::examples`].
     pub keeps_problems: bool,
 }
 
-/// The problems of a suite, for asking another model.
+/// The examples of a suite, kept for evaluating another model on them.
 #[derive(Clone, Debug)]
 pub struct SuiteExamples {
     pub name: String,
-    /// Each problem with its system message.
+    /// Each example with its system message.
     pub problems: Vec<(Example, Option<String>)>,
-    /// The right answers that the run was trained on, if it is the run's own suite.
+    /// The reference answers of the training set. This is only filled in for the run's held-out
+    /// suite.
     pub answers: Vec<ReferenceAnswer>,
 }
 
@@ -106,24 +112,24 @@ fn of_suite(name: &str, message: &str) -> CoordinatorError {
     CoordinatorError::Other(format!("suite {name}: {message}"))
 }
 
-/// An error of one option of the command line.
+/// Creates an error for an invalid command-line option.
 fn of_option(option: &str, message: &str) -> CoordinatorError {
     CoordinatorError::Other(format!("--{option}: {message}"))
 }
 
 #[derive(Clone, Debug)]
 pub struct Evaluated {
-    /// The results of the adapters that are done.
+    /// The results of the adapters whose evaluation has finished.
     pub report: EvaluationReport,
-    /// The evaluation's folder, which has the report too.
+    /// The evaluation directory, which also contains the report files.
     pub folder: PathBuf,
-    /// Whether it was stopped before its end. The same command continues it.
+    /// Whether the evaluation was stopped early. Repeating the command resumes it.
     pub stopped_early: bool,
-    /// It is empty unless the options ask for it.
+    /// This is empty unless [`EvaluationOptions::keeps_examples`] is set.
     pub problems: Vec<SuiteExamples>,
 }
 
-/// An evaluation that is known to be possible.
+/// An evaluation whose inputs have been loaded and validated.
 struct Loaded {
     prepared: PreparedRun,
     asked: report::Asked,
@@ -131,12 +137,12 @@ struct Loaded {
     problems: Vec<SuiteExamples>,
 }
 
-/// Evaluates until all is done, stopped or failed. What an earlier start did is not done again.
-/// `plan` gets the adapters' names, in order, before anything is sampled. `events` and `shutdown`
-/// are as in [`crate::run()`].
+/// Runs an evaluation until it finishes, is stopped or fails, reusing the results of earlier
+/// attempts. `plan` is called with the adapter names, in order, before sampling starts. `events`
+/// and `shutdown` work as in [`crate::run()`].
 ///
 /// # Errors
-/// See [`CoordinatorError`]. What was done stays in the evaluation's folder.
+/// See [`CoordinatorError`]. Partial results stay in the evaluation directory.
 pub async fn evaluate(
     options: EvaluationOptions,
     plan: impl FnOnce(&[String]),
@@ -145,7 +151,8 @@ pub async fn evaluate(
 ) -> Result<Evaluated, CoordinatorError> {
     let started = Instant::now();
     check(&options)?;
-    // A finished evaluation is reported again without workers. If there may be one, the GPUs are checked later.
+    // A finished evaluation needs no workers to be reported again, so defer the GPU check if one
+    // may exist.
     let may_be_finished =
         options.config.run_dir().exists() || options.out.as_deref().is_some_and(Path::exists);
     if options.launch && !may_be_finished {
@@ -184,8 +191,8 @@ pub async fn evaluate(
     })
 }
 
-/// How many adapters an earlier start of the same evaluation is done with. Fails if the folder has
-/// another evaluation.
+/// Counts the adapters that an earlier attempt has finished. Fails if the directory contains a
+/// different evaluation.
 fn adapters_done(folder: &Path, prepared: &PreparedRun) -> Result<usize, CoordinatorError> {
     let Some(reader) = Reader::open(&folder.join(JOURNAL_FILE))? else {
         return Ok(0);
@@ -239,7 +246,7 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
     Ok(found)
 }
 
-/// Reads and checks everything that needs no worker. Blocks.
+/// Loads and validates everything that doesn't need a worker. This function blocks.
 fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let run = &options.config;
     let found = find_suites(options)?;
@@ -307,7 +314,7 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     })
 }
 
-/// The prompts of one suite, and its problems if the options ask for them.
+/// Returns the prompts of a suite, and also its examples if `keeps_examples` is set.
 fn read_suite(
     options: &EvaluationOptions,
     suite: &suites::Suite,
@@ -331,8 +338,8 @@ fn read_suite(
         });
         return Ok((prompts, kept));
     }
-    // The run asks its own problems, since its template may need fields that only it knows. An earlier release may have read
-    // them otherwise when the run began.
+    // Load the held-out set through the run's own dataset, because its template may need other
+    // fields. The stored digest selects the parsing rules of the release that started the run.
     let journal = Reader::open(&run.run_dir().join(JOURNAL_FILE))?;
     let begun_with = journal.map(|journal| journal.problems()).transpose()?;
     let data = Dataset::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
@@ -351,8 +358,8 @@ fn read_suite(
     Ok((prompts.collect(), kept))
 }
 
-/// The prompts of all suites, each named after its suite, and the number that each suite has. `problems` gets those that
-/// the options ask for.
+/// Returns the prompts of all suites, with ids prefixed by the suite name, and the size of each
+/// suite. If `keeps_examples` is set, the examples are appended to `problems`.
 #[allow(clippy::type_complexity, reason = "two lists that belong together")]
 fn prompts(
     options: &EvaluationOptions,
@@ -382,7 +389,7 @@ fn prompts(
             "" => run.grammar(),
             grammar => grammar.to_owned(),
         };
-        // A run with a form is evaluated with it, and as the model answers where nobody asks for the form.
+        // A run that uses constrained decoding is evaluated both with and without the constraint.
         if suite.source.is_none()
             && rendered
                 .iter()
@@ -397,8 +404,8 @@ fn prompts(
     Ok((all, sizes))
 }
 
-/// Everything but the problems' text that decides the results. If it differs, it is another
-/// evaluation.
+/// Serializes everything that affects the results, except the text of the examples. A different
+/// fingerprint means a different evaluation.
 fn fingerprint<'a>(
     options: &EvaluationOptions,
     max_tokens: u32,
@@ -435,7 +442,7 @@ fn fingerprint<'a>(
     table.to_string()
 }
 
-/// The run's config with the evaluation's folder, sampling and judge.
+/// Returns the run's config with the evaluation's directory, sampling parameters and verifier.
 fn config(
     options: &EvaluationOptions,
     max_tokens: u32,
@@ -464,11 +471,11 @@ fn config(
     let text = |part: Option<&Path>| part.map_or_else(String::new, |p| p.display().to_string());
     config.run.dir = text(folder.parent());
     config.run.name = text(folder.file_name().map(Path::new));
-    // These limits are for the run, and not for its evaluations.
+    // The time and cost limits apply to training only.
     (config.run.max_hours, config.cost.budget_usd) = (None, None);
 
     config.sampling.max_tokens = Some(max_tokens);
-    // The prompts have their own forms.
+    // Each prompt carries its own grammar, so clear the global constraints.
     config.sampling.choices.clear();
     (config.sampling.regex, config.sampling.schema) = (None, None);
     config.sampling.top_k = 0;

@@ -1,4 +1,5 @@
-//! How often the base model solves each problem that a run is to train on (`data.pass_rate`), and what it answers.
+//! Measures the base model's pass rate on each training example for difficulty filtering
+//! (`data.pass_rate`), and keeps its completions for SFT.
 
 use std::collections::HashMap;
 
@@ -17,22 +18,22 @@ use super::{
 };
 use crate::driver::{CoordinatorError, RunEvent};
 
-/// How many completions each problem gets. With fewer, "sometimes" would look like "always" or
-/// "never".
+/// The number of completions per example. With fewer, intermediate pass rates would too often look
+/// like 0 or 1.
 pub(super) const SAMPLES: u32 = 4;
 
-/// How well the base model solves the problems that a run is to train on.
+/// The base model's results on the training set.
 #[derive(Default)]
 pub(crate) struct PassRates {
-    /// The share of right completions for each prompt of [`Dataset::train`].
+    /// The fraction of correct completions for each prompt of [`Dataset::train`].
     pub(crate) rates: Vec<f64>,
-    /// An answer to each problem, by the tokens of its prompt, if a warm-up learns from these
+    /// One completion per example, keyed by prompt tokens, if SFT uses the model's own completions
     /// (`sft.from`).
     pub(crate) answers: HashMap<Vec<u32>, SftExample>,
 }
 
-/// Reads what was measured before, and measures the rest. If it is stopped, the answers that it has
-/// are kept. `launch` says whether to start workers on this machine.
+/// Loads cached pass rates and measures the missing ones. Partial results are kept if the user
+/// stops it. `launch` selects whether to start local workers.
 pub(crate) async fn measure(
     (run, text, data): (&RunConfig, &TextModel, &Dataset),
     launch: bool,
@@ -40,7 +41,7 @@ pub(crate) async fn measure(
     shutdown: &mut watch::Receiver<u32>,
 ) -> Result<PassRates, CoordinatorError> {
     let note = |text: String| drop(events.send(RunEvent::Note(text)));
-    // The run reports everything else itself when it begins.
+    // Other events are dropped, because the training run reports them itself when it starts.
     let notify = |event| match event {
         RunEvent::Bound { address, .. } if !launch => note(format!(
             "to join now: tina rollout-worker --coordinator http://{address}; the learner once the run begins"
@@ -71,8 +72,8 @@ pub(crate) async fn measure(
         }
         for answer in journal.answers(ROUND)? {
             let place = part.data.place(answer.sample.group.number());
-            // `tina try` asks more often. Its first answers are the ones that would be sampled
-            // here.
+            // `tina try` samples more completions per example. The first ones are identical to
+            // those that would be sampled here.
             if answer.sample.index < SAMPLES
                 && let Some(tally) = tallies.get_mut(place as usize)
             {
@@ -94,8 +95,8 @@ pub(crate) async fn measure(
     })
 }
 
-/// One measurement of all problems. If `tina try` has measured some of them, there is one for those
-/// and one for the rest.
+/// Returns a single measurement of all examples, or two if `tina try` has already measured a
+/// subset: that subset and the rest.
 fn parts(run: &RunConfig, data: &Dataset) -> Result<Vec<Measurement>, CoordinatorError> {
     let judge = || run.reward.get(run.eval_reward()).cloned();
     let measure = |data| Measurement::new(run, data, SAMPLES, judge().into_iter().collect());

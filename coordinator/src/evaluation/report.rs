@@ -1,4 +1,4 @@
-//! Reads an evaluation's numbers out of its journal.
+//! Builds an evaluation report from the journal.
 
 use std::{path::Path, sync::Arc};
 
@@ -25,20 +25,20 @@ use crate::driver::CoordinatorError;
 pub struct SuiteReport {
     pub suite: String,
     pub problems: usize,
-    /// The share of right completions, as the mean over problems.
+    /// The fraction of correct completions, averaged over examples.
     pub pass_at_1: Estimate,
-    /// pass@k for k = 1, 2, 4, … up to the completions of a problem.
+    /// pass@k for k = 1, 2, 4, … up to the number of completions per example.
     pub pass_at_k: Vec<v1::PassAtK>,
     /// The mean length of a completion, in tokens.
     pub length_mean: f64,
     pub truncated_share: f64,
-    /// The number of completions that could not be judged. They count as wrong.
+    /// The number of unscored completions. They count as incorrect.
     pub not_judged: usize,
-    /// How many completions were right for each label, where the problems have labels.
+    /// Per-label accuracy, for classification datasets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<v1::LabelRecord>,
     pub tokens: u64,
-    /// The suite's share of the adapter's time, by tokens.
+    /// The adapter's evaluation time, apportioned to this suite by token count.
     pub seconds: f64,
     pub cost_usd: f64,
 }
@@ -54,19 +54,19 @@ pub struct AdapterReport {
     /// The results for each suite, in the order in which the user named them.
     pub suites: Vec<SuiteReport>,
     pub tokens: u64,
-    /// The time of all starts together: loading, sampling and scoring.
+    /// The total time for loading, sampling and scoring, including earlier attempts.
     pub seconds: f64,
     pub cost_usd: f64,
 }
 
-/// How much better an adapter is than the first one, on the same problems.
+/// The improvement of an adapter over the first adapter, on the same examples.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Change {
     pub adapter: String,
     pub than: String,
-    /// The name of the suite, or `all` for the problems of all suites together.
+    /// The name of the suite, or `all` for all suites pooled.
     pub suite: String,
-    /// The difference of pass@1, paired by problem.
+    /// The difference in pass@1, paired by example.
     #[serde(flatten)]
     pub difference: Estimate,
 }
@@ -78,10 +78,10 @@ pub struct EvaluationReport {
     pub temperature: f64,
     pub top_p: f64,
     pub max_tokens: u32,
-    /// `paper` or `config`.
+    /// The prompt style, either `paper` or `config`.
     pub prompt: &'static str,
     pub seed: u64,
-    /// The adapters that are done, in the order in which the user named them.
+    /// The adapters whose evaluation has finished, in the order in which the user named them.
     pub adapters: Vec<AdapterReport>,
     pub changes: Vec<Change>,
 }
@@ -92,7 +92,7 @@ pub(super) struct Asked {
     /// The names of the adapters, and the digests of their files.
     pub(super) names: Vec<String>,
     pub(super) digests: Vec<Digest>,
-    /// The name of each suite, and how many problems it has, in the problems' order.
+    /// The name and number of examples of each suite, in evaluation order.
     pub(super) suites: Vec<(String, usize)>,
 }
 
@@ -156,8 +156,8 @@ pub(super) fn read(journal: &Path, asked: &Asked) -> Result<EvaluationReport, Jo
     Ok(report)
 }
 
-/// Reads the results of one evaluation. `sizes` has the name of each suite, and its number of
-/// problems.
+/// Reads the results of one evaluation round. `sizes` has the name and the number of examples of
+/// each suite.
 fn suites(
     reader: &Reader,
     step: u64,

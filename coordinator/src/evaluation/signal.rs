@@ -1,31 +1,31 @@
-//! Forecasts how many groups of the first steps will teach something, from a few answers to each
-//! problem.
+//! Forecasts the fraction of groups with a nonzero advantage in the first RL steps, from a few
+//! completions per example.
 //!
-//! A group teaches nothing if all its completions got the same reward (`Comparison` in `tina-run-state`). How often that happens
-//! follows from how likely the model is to solve a problem, and this likelihood changes while the model learns.
+//! A group has zero advantage if all its completions get the same reward (see `Comparison` in
+//! `tina-run-state`). How often that happens depends on the model's pass rate on each example,
+//! which changes during training.
 
 use tina_run_state::statistics::{Estimate, mean_share};
 
-/// How much the log-odds of a right answer rise in one step that learns from rewards at the default
-/// learning rate, and in one that learns from examples. Adam's steps have the same size whatever
-/// the gradient is, so the rise is similar for many tasks. Where it is lower, such as for sums of larger numbers, the
-/// forecast is too high: the model soon solves each problem always or never.
+/// The assumed increase in the log-odds of a correct answer per RL step and per SFT step, at the
+/// default learning rate. Adam's step size doesn't depend on the gradient's scale, so the increase
+/// is similar across many tasks. Where it is lower, as for sums of larger numbers, the forecast is
+/// too high, because the model soon solves each example either always or never.
 pub(super) const RISE_BY_REWARDS: f64 = 0.15;
 pub(super) const RISE_BY_EXAMPLES: f64 = 0.5;
 
-/// Learning raises the log-odds up to this value, at which 99 of 100 answers are right.
+/// The forecast caps the log-odds at this value, which corresponds to 99 % accuracy.
 const HIGHEST: f64 = 4.6;
 
-/// A problem's judged answers. Each has whether it is right, and the value by which training compares it with the others.
+/// The scored completions of one example, as pairs of correctness and reward.
 pub(super) type JudgedAnswers = Vec<(bool, f64)>;
 
-/// What a few answers to each problem say about future groups.
+/// A beta-binomial model of the examples' pass rates, used to forecast zero-advantage groups.
 pub(super) struct SignalForecast {
-    /// For each problem, how likely the model is to solve it, as the parameters of a beta
-    /// distribution.
+    /// The posterior of each example's pass rate, as the parameters of a beta distribution.
     solved: Vec<[f64; 2]>,
-    /// The share of problems whose right answers all got the same reward, and the same for wrong
-    /// answers.
+    /// The fraction of examples whose correct completions all got the same reward. The next field
+    /// is the same for incorrect completions.
     right_alike: f64,
     wrong_alike: f64,
 }
@@ -59,9 +59,9 @@ impl SignalForecast {
         }
     }
 
-    /// The share of groups with `size` completions that teach something, as an average over several
-    /// steps. `learned` says for each step how much the log-odds of right answers have risen before
-    /// it.
+    /// Estimates the fraction of groups of `size` completions that have a nonzero advantage,
+    /// averaged over several steps. `learned` is the cumulative increase in the log-odds of a
+    /// correct answer before each step.
     pub(super) fn in_steps(&self, size: u32, learned: &[f64]) -> Estimate {
         let mut shares = vec![0.0; self.solved.len()];
         for rise in learned {
@@ -72,8 +72,8 @@ impl SignalForecast {
         mean_share(&shares)
     }
 
-    /// For each problem the chance that a group with `size` completions teaches something, once the
-    /// log-odds of right answers have risen by `learned`.
+    /// Returns, per example, the probability that a group of `size` completions has a nonzero
+    /// advantage after the log-odds of a correct answer have increased by `learned`.
     pub(super) fn chances(&self, size: u32, learned: f64) -> Vec<f64> {
         let flat = |log_odds: f64| {
             let log_odds = log_odds.max(HIGHEST.min(log_odds + learned));
@@ -81,7 +81,7 @@ impl SignalForecast {
             let wrong = sigmoid(-log_odds).powf(size.into());
             right * self.right_alike + wrong * self.wrong_alike
         };
-        // The density of the log-odds, up to a factor.
+        // Integrate over a grid of log-odds, weighted by their unnormalized density.
         let grid = (-60..=60).map(|at| f64::from(at) / 5.0);
         let chance = |&[alpha, beta]: &[f64; 2]| {
             let (sum, weights) = grid.clone().fold((0.0, 0.0), |(sum, weights), log_odds| {
@@ -98,16 +98,17 @@ fn sigmoid(log_odds: f64) -> f64 {
     1.0 / (1.0 + (-log_odds).exp())
 }
 
-/// Fits a beta distribution to these counts of right and wrong answers, by their mean and variance.
+/// Fits a beta distribution to counts of correct and incorrect completions by the method of
+/// moments.
 fn beta_binomial(counts: &[[f64; 2]]) -> [f64; 2] {
     let examples = counts.len().max(1) as f64;
     let sum = |of: &dyn Fn(&[f64; 2]) -> f64| counts.iter().map(of).sum::<f64>();
     let size = sum(&|[right, wrong]| right + wrong) / examples;
-    // Counts one more answer of each kind, because an answer that never came is still possible.
+    // Laplace smoothing keeps an outcome that was never observed possible.
     let mean = (sum(&|[right, _]| *right) + 1.0) / (size * examples + 2.0);
     let variance = sum(&|[right, _]| (right - size * mean).powi(2)) / examples;
     let binomial = size * mean * (1.0 - mean);
-    // The correlation of two answers to the same problem.
+    // This is the correlation between two completions of the same example.
     let correlation = (variance / binomial - 1.0) / (size - 1.0).max(1.0);
     let strength = 1.0 / correlation.clamp(0.01, 0.95) - 1.0;
     [strength * mean, strength * (1.0 - mean)]

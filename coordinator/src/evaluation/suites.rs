@@ -1,4 +1,4 @@
-//! Finds and reads suites of problems: files of this machine, or datasets of the Hugging Face Hub.
+//! Finds and reads evaluation suites, which are local files or datasets on the Hugging Face Hub.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use tina_proto::version::sha256;
 use super::of_suite;
 use crate::driver::CoordinatorError;
 
-/// The suite of the problems that the run keeps from training.
+/// The name of the suite that consists of the run's held-out examples.
 pub const HELD_OUT: &str = "held-out";
 
 /// The names of suites, their datasets on the Hub, and the split of each. The datasets are those of the
@@ -32,23 +32,25 @@ const SUITES: [(&str, &str, &str); 7] = [
     ("gsm8k", "openai/gsm8k", "main/test"),
 ];
 
-/// The Parquet file that the Hub makes of a dataset's split.
+/// Returns the source of the Parquet file that the Hub generates for a dataset split.
 fn on_hub(dataset: &str, split: &str) -> String {
     format!("hf:{dataset}@refs/convert/parquet:{split}/0000.parquet")
 }
 
-/// Fields that may hold the question, and the gold answer. The config's own fields are tried first.
+/// Candidate field names for the question, the reference answer and the id. The fields named in the
+/// config are tried first.
 const QUESTIONS: [&str; 3] = ["problem", "question", "Question"];
 const ANSWERS: [&str; 4] = ["answer", "expected_answer", "solution", "Correct Answer"];
 const IDS: [&str; 3] = ["id", "unique_id", "Record ID"];
-/// The wrong choices in a row that has the right one in `Correct Answer`.
+/// The fields with the distractors of a multiple-choice row whose answer is in `Correct Answer`
+/// (GPQA).
 const WRONG_CHOICES: [&str; 3] = [
     "Incorrect Answer 1",
     "Incorrect Answer 2",
     "Incorrect Answer 3",
 ];
 
-/// The question of the paper's evaluation, from OpenAI's simple-evals (MIT licence).
+/// The prompt of the paper's evaluation, from OpenAI's simple-evals (MIT licence).
 const MATH_PROMPT: &str = "Solve the following math problem efficiently and clearly.  The last \
     line of your response should be of the following format: 'Therefore, the final answer is: \
     $\\boxed{ANSWER}$. I hope it is correct' (without quotes) where ANSWER is just the final number \
@@ -59,10 +61,10 @@ const CHOICE_PROMPT: &str = "Answer the following multiple choice question. The 
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PromptStyle {
-    /// Problems are asked as in the paper's evaluation: with its user prompt and no system message.
+    /// Uses the user prompt of the paper's evaluation, without a system message.
     #[default]
     Paper,
-    /// Problems are asked as in the run, with `data.prompt_template` and `data.system_prompt`.
+    /// Uses the run's `data.prompt_template` and `data.system_prompt`.
     Config,
 }
 
@@ -78,7 +80,7 @@ impl PromptStyle {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Suite {
     pub(super) name: String,
-    /// `None` means the run's own held-out problems.
+    /// `None` selects the run's held-out set.
     pub(super) source: Option<String>,
 }
 
@@ -158,16 +160,17 @@ pub(super) fn read(
     Ok(examples)
 }
 
-/// Reads a suite as a source of training is read: its first rows decide the format of all.
+/// Reads a suite like a training dataset, inferring the row format from the first rows.
 struct SuiteReader<'a> {
     config: &'a RunConfig,
     style: PromptStyle,
     format: RowFormat,
-    /// The format before the first rows completed it.
+    /// The row format before inference from the first rows.
     bare: RowFormat,
     sample: Vec<Row>,
     fields: Fields,
-    /// The run is about functions, and the rows call some. They are asked as they are in training.
+    /// Whether the run uses function calling and the rows contain tool calls. Such rows are
+    /// prompted as in training.
     has_calls: bool,
 }
 
@@ -199,7 +202,8 @@ impl<'a> SuiteReader<'a> {
         })
     }
 
-    /// The format of a row with these fields. A file that was joined from several suites has others in each part.
+    /// Returns the format for a row with these fields. A file concatenated from several suites may
+    /// use different fields in each part.
     fn format_of(&self, question: &str, answer: &str) -> RowFormat {
         if self.bare.question_field == question && self.bare.answer_field == answer {
             return self.format.clone();
@@ -224,7 +228,7 @@ impl<'a> SuiteReader<'a> {
             let (asked, letter) = lettered(&asked, &right, wrong, self.config.run.seed, line);
             row.insert(question.to_owned(), asked.into());
             row.insert(answer.to_owned(), letter.into());
-            // The question has its choices now, so they must not be added again.
+            // The question now includes its choices, so they must not be added again.
             (has_choices, format.choice_answer) = (true, None);
         }
         let mut example = read_problem(&row, None, line, &format)?;
@@ -247,7 +251,8 @@ fn value(row: &Row, name: &str) -> Option<String> {
     field(row, name).and_then(|value| text(&value))
 }
 
-/// The fields of a row's question and answer. Each is the config's, a usual one, or else the one that the suite's rows suggest.
+/// Finds the question and answer fields of a row. It tries the config's field, then common names,
+/// then the field inferred from the suite's rows.
 fn field_names<'a>(
     row: &Row,
     config: &'a RunConfig,
@@ -277,9 +282,9 @@ fn field_names<'a>(
     ])
 }
 
-/// The question with its choices, and the letter of the right one. Its place follows from the run's
-/// seed and the row. The paper's evaluation draws it by a generator without a seed of its own
-/// (`random.randint`), so its questions differ between two runs.
+/// Returns the question with lettered choices, and the letter of the correct one. The correct
+/// choice's position is derived from the run's seed and the row number. The paper's evaluation uses
+/// an unseeded `random.randint`, so its questions differ between runs.
 fn lettered(
     question: &str,
     right: &str,

@@ -127,7 +127,7 @@ fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     text
 }
 
-/// Writes percentages: `33.33 (19.00 to 51.00)`.
+/// Formats an estimate and its interval as percentages: `33.33 (19.00 to 51.00)`.
 fn percent(value: f64, low: f64, high: f64) -> String {
     let [value, low, high] = [value, low, high].map(|x| 100.0 * x);
     format!("{value:.2} ({low:.2} to {high:.2})")
@@ -138,7 +138,7 @@ fn signed(difference: &Estimate) -> String {
     format!("{value:+.2} ({low:+.2} to {high:+.2})")
 }
 
-/// `1 completion`, or `8 completions`.
+/// Formats a count as `1 completion` or `8 completions`.
 pub(super) fn completions(count: u32) -> String {
     match count {
         1 => "1 completion".to_owned(),
@@ -146,7 +146,7 @@ pub(super) fn completions(count: u32) -> String {
     }
 }
 
-/// Writes a dash if no price is set.
+/// Formats a cost in dollars, or a dash if no price is set.
 fn cost(usd: f64) -> String {
     if usd > 0.0 {
         format!("${usd:.4}")

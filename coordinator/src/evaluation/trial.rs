@@ -1,4 +1,4 @@
-//! A look at a run before it begins (`tina try`): the base model answers some of its problems, as it would in step 1.
+//! Previews a run (`tina try`) by sampling the base model on a few training examples, as in step 1.
 
 use std::sync::Arc;
 
@@ -25,51 +25,49 @@ use crate::{
     training,
 };
 
-/// How many problems are asked, and how many answers each one gets. They give shares to within 15
-/// percentage points, and don't take long.
+/// The number of examples and of completions per example. This is quick, and estimates fractions to
+/// within 15 percentage points.
 const PROBLEMS: usize = 50;
 const ANSWERS: u32 = 8;
 
-/// How many right answers are tokenized to find the longest one.
+/// The number of reference answers, longest in bytes first, that are tokenized to find the longest.
 const LONGEST: usize = 50;
 
-/// The share of groups that teach something is forecast for this many steps that learn from
-/// rewards.
+/// The fraction of groups with a nonzero advantage is forecast over this many RL steps.
 const FIRST_STEPS: u64 = 10;
 
 #[derive(Clone, Debug)]
 pub struct TrialOptions {
     pub config: RunConfig,
-    /// Whether to start the workers of this machine that the config names.
+    /// Whether to start the local workers listed in the config.
     pub launch: bool,
 }
 
-/// How the base model answers, and what a run can learn from that.
+/// The base model's results, and the learning signal that a run can expect from them.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
     #[serde(skip)]
     pub problems: Vec<TrialExample>,
     pub samples: u32,
     pub right: Estimate,
-    /// The share of answers that ran into `sampling.max_tokens`.
+    /// The fraction of completions truncated at `sampling.max_tokens`.
     pub truncated_share: f64,
     pub max_tokens: u32,
-    /// The share of answers in which no answer to the question was found.
+    /// The fraction of completions from which no answer could be extracted.
     pub unreadable_share: f64,
-    /// The size of a group: `algorithm.completions_per_prompt`.
+    /// The group size, `algorithm.completions_per_prompt`.
     pub completions_per_prompt: u32,
-    /// The share of groups in the first ten steps with rewards whose completions don't all get the
-    /// same reward. `None` means that `data.pass_rate` would leave out every problem that was
-    /// tried.
+    /// The forecast fraction of groups with a nonzero advantage in the first ten RL steps. It is
+    /// `None` if `data.pass_rate` would filter out every example that was tried.
     pub groups_with_signal: Option<Estimate>,
-    /// How many steps learn from examples before the run asks the model for answers.
+    /// The number of SFT steps before RL starts.
     pub warmup_steps: u64,
     pub advice: Advice,
 }
 
 #[derive(Clone, Debug)]
 pub struct TrialExample {
-    /// The problem in the form in which the model was asked.
+    /// The rendered prompt that the model received.
     pub prompt: Arc<Prompt>,
     pub answers: Vec<TriedAnswer>,
 }
@@ -77,26 +75,26 @@ pub struct TrialExample {
 #[derive(Clone, Debug)]
 pub struct TriedAnswer {
     pub completion: Arc<Completion>,
-    /// Whether an answer to the question was found in the completion.
+    /// Whether an answer could be extracted from the completion.
     pub readable: bool,
 }
 
-/// The measurement of the problems that `run` asks first, and the rest of its problems.
+/// Returns the measurement of the first training examples of `run`, and the remaining examples.
 pub(super) fn measurement(run: &RunConfig, data: &Dataset) -> (Measurement, Dataset) {
     let (first, others) = data.split_to_evaluate(PROBLEMS);
     let rewards = run.reward.clone();
     (Measurement::new(run, first, ANSWERS, rewards), others)
 }
 
-/// Asks the base model, unless that was done before. If it is stopped, the same command continues
-/// with the answers that it has. `events` and `shutdown` are as in [`crate::run()`].
+/// Samples the base model, unless the results are cached. Repeating a stopped command resumes it.
+/// `events` and `shutdown` work as in [`crate::run()`].
 pub async fn try_out(
     options: TrialOptions,
     events: mpsc::UnboundedSender<RunEvent>,
     mut shutdown: watch::Receiver<u32>,
 ) -> Result<Trial, CoordinatorError> {
     let mut config = options.config;
-    // Stored answers need no workers. If there may be some, the measurement checks the GPUs later.
+    // Cached results need no workers, so if some may exist, leave the GPU check to the measurement.
     if options.launch && !Measurement::may_be_stored(&config) {
         check_evaluation_gpus(&config)?;
     }
@@ -116,7 +114,7 @@ pub async fn try_out(
         )));
     }
     let notify = |mut event| {
-        // The report has the results of the evaluation, so the status leaves them out.
+        // The final report shows the evaluation results, so remove them from the status.
         if let RunEvent::Status(status) = &mut event {
             Arc::make_mut(status).evals.clear();
         }
@@ -135,7 +133,7 @@ pub async fn try_out(
 }
 
 impl Trial {
-    /// `prompts` are those of `data` that were tried.
+    /// `prompts` is the subset of `data` that was sampled.
     fn of(
         config: &RunConfig,
         text: &TextModel,
@@ -208,15 +206,15 @@ fn tally(answers: &[TriedAnswer]) -> Tally {
     Tally::of(answers.iter().map(|one| one.completion.correct))
 }
 
-/// What the answers say about the groups of the training, for the problems that `data.pass_rate`
-/// keeps. `None` means that it keeps none. Only the reward that says what is right counts: others, such as a
-/// penalty for length, differ in every group and teach no answer.
+/// Fits the signal forecast to the examples that `data.pass_rate` would keep, or returns `None` if
+/// it keeps none. Only the correctness reward counts, because others, such as a length penalty,
+/// vary in every group without teaching the task.
 fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForecast> {
     let all = problems.iter().map(|problem| &*problem.answers);
     let asked: Vec<&[TriedAnswer]> = match config.data.pass_rate {
         None => all.collect(),
-        // The first answers decide which problems are kept, so they would be biased. Only the
-        // others count.
+        // The first completions select the examples, so use only the remaining ones to avoid
+        // selection bias.
         Some(Shares([from, to])) => all
             .map(|answers| answers.split_at(answers.len().min(pass_rates::SAMPLES as usize)))
             .filter(|(first, _)| (from..=to).contains(&tally(first).share()))
@@ -234,8 +232,8 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
     (!judged.is_empty()).then(|| SignalForecast::of(&judged))
 }
 
-/// How much the log-odds of right answers have risen before each of the first steps with rewards.
-/// Steps with examples come earlier, and count too.
+/// Estimates the cumulative increase in the log-odds of a correct answer before each of the first
+/// RL steps, including the effect of the preceding SFT steps.
 fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
     let usual = learning_rate(text.config.hidden_size, &LoraConfig::from(&config.lora));
     let by_examples = RISE_BY_EXAMPLES * config.sft.steps as f64 * config.warmup_lr() / usual;
@@ -246,7 +244,8 @@ fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
         .collect()
 }
 
-/// Whether an answer to the question was found in a completion. If there are labels, it must be one of these.
+/// Whether an answer can be extracted from a completion. For classification, it must be one of the
+/// labels.
 fn is_readable(
     completion: &Completion,
     prompt: &Prompt,

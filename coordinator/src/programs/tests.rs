@@ -37,7 +37,7 @@ fn start(command: &[&str], slots: u32, timeout_ms: u64) -> Programs {
     })
 }
 
-/// A program in Python whose `body` computes `reward` from the completion `text`.
+/// Starts a Python program whose `body` computes `reward` from the completion `text`.
 fn script(body: &str) -> Programs {
     let program = format!(
         "import json, os, sys, time, subprocess\n\
@@ -90,7 +90,7 @@ async fn one_that_hangs_is_killed_with_what_it_started_and_started_anew() {
     }
     let folder = tempfile::tempdir().expect("a folder");
     let alive = folder.path().join("alive");
-    // The sleeper holds standard output open, and would write the file after the deadline.
+    // The child process keeps stdout open, and would create the file if it survived the timeout.
     let program = script(&format!(
         "if text == 'hang': subprocess.Popen(['sh', '-c', 'sleep 4; touch {}']); time.sleep(60)",
         alive.display()
@@ -244,7 +244,7 @@ async fn the_example_runs_the_unit_tests_of_the_row() {
             "{code}"
         );
     }
-    // As HumanEval has them: a function that is called, and imports in the prompt.
+    // HumanEval rows have a `check` function to call, and their imports are in the prompt.
     let test = "def check(candidate):\n    assert candidate([1]) == 2\n";
     let row = json!({ "prompt": "from typing import List\n\ndef f(a: List):\n", "entry_point": "f", "test": test });
     for (result, reward) in [("a[0] + 1", 1.0), ("a[0]", 0.0)] {

@@ -1,7 +1,8 @@
-//! Asks a language model for the verdicts of a reward of kind `judge`, over an OpenAI-compatible API.
+//! The LLM-as-a-judge client for rewards of kind `judge`, using an OpenAI-compatible API.
 //!
-//! A judge that gives no answer in `timeout_s`, retries included, or no verdict, has not judged the completion. As long as
-//! it has never answered, the config is to blame, so the run ends with an error that says why.
+//! A completion is unscored if the judge doesn't respond within `timeout_s`, including retries, or
+//! if its reply contains no decision. If the judge has never responded, the config is assumed to be
+//! wrong and the run ends with an error.
 
 use std::{
     collections::HashMap,
@@ -21,27 +22,27 @@ use tokio::sync::{Mutex, OnceCell, Semaphore};
 
 use crate::programs::ProgramFailed;
 
-/// How many questions may fail before the first answer.
+/// The number of failed requests that ends the run if the judge has never responded.
 const MAX_FAILED_STARTS: u32 = 3;
-/// Replies that are remembered for equal questions.
+/// The maximum number of cached replies.
 const MAX_REMEMBERED: usize = 100_000;
 
-/// What a judge said about one completion.
+/// An LLM judge's score for one completion, and its cost.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct JudgeScore {
-    /// The value and the reason for it, or why there is no value.
+    /// The score with the judge's reasoning, or the reason why the completion is unscored.
     pub(super) verdict: Result<(f64, String), String>,
     pub(super) usd: f64,
 }
 
-/// The reply to a question. An error says why there is none.
+/// The text of a judge's reply, or the reason why there is none.
 type Reply = Result<String, String>;
 
-/// Why a question brought no reply.
+/// The reason why a request to the judge failed.
 enum Failure {
-    /// Another question may succeed.
+    /// A later request may succeed.
     Passing(String),
-    /// Other questions will fail as well, because address, model or key are wrong.
+    /// Later requests will fail too, because the URL, model or API key is wrong.
     Config(String),
     NoCredit(String),
 }
@@ -60,14 +61,14 @@ pub(super) struct JudgeClient {
     /// The reward's name, for error messages.
     name: String,
     config: LlmJudge,
-    /// An error if the API key isn't there.
+    /// This is an error if the API key is missing.
     server: Result<Arc<OpenAiServer>, String>,
     slots: Semaphore,
-    /// Completions of one prompt are often equal, and a question is paid only once.
+    /// Replies are cached by request, because completions of the same prompt are often identical.
     replies: Mutex<HashMap<String, Arc<OnceCell<String>>>>,
     has_answered: AtomicBool,
     failed_starts: AtomicU32,
-    /// What all replies have cost, in billionths of a dollar.
+    /// The total cost of all replies, in billionths of a dollar.
     nano_usd: AtomicU64,
 }
 
@@ -88,15 +89,15 @@ impl JudgeClient {
         }
     }
 
-    /// What all questions have cost.
+    /// Returns the total cost of all requests in dollars.
     pub(super) fn usd(&self) -> f64 {
         self.nano_usd.load(Relaxed) as f64 / 1e9
     }
 
-    /// Judges a completion by itself: the weighted share of the criteria that it meets.
+    /// Scores one completion as the weighted fraction of the rubric's criteria that it meets.
     ///
     /// # Errors
-    /// The judge can't be asked at all.
+    /// Fails if the judge is misconfigured or out of credit.
     pub(super) async fn judge(
         &self,
         task: Task<'_>,
@@ -124,10 +125,10 @@ impl JudgeClient {
         Ok(JudgeScore { verdict, usd })
     }
 
-    /// Ranks the completions of a prompt, in one question.
+    /// Ranks the completions of a prompt in a single request.
     ///
     /// # Errors
-    /// The judge can't be asked at all.
+    /// Fails if the judge is misconfigured or out of credit.
     pub(super) async fn rank(
         &self,
         task: Task<'_>,
@@ -154,7 +155,7 @@ impl JudgeClient {
         Ok((0..completions.len()).map(judged).collect())
     }
 
-    /// The reply to a question, and its price. An equal question gets the same reply for nothing.
+    /// Returns the judge's reply and its cost. A cached reply costs nothing.
     async fn ask(&self, question: String) -> Result<(Reply, f64), ProgramFailed> {
         let mut replies = self.replies.lock().await;
         if replies.len() >= MAX_REMEMBERED {
@@ -174,7 +175,8 @@ impl JudgeClient {
         }
     }
 
-    /// Why a completion is not judged, unless the judge has never answered anything.
+    /// Converts a failed request to the reason why its completion is unscored, or to a fatal error
+    /// if the judge is out of credit or appears to be misconfigured.
     fn failed(&self, failure: Failure) -> Result<String, ProgramFailed> {
         let is_config = matches!(failure, Failure::Config(_));
         let reason = match failure {
@@ -200,7 +202,7 @@ impl JudgeClient {
         )))
     }
 
-    /// Sends a question. Returns the reply and its price.
+    /// Sends one request and returns the reply and its cost.
     async fn post(&self, question: &str) -> Result<(String, f64), Failure> {
         let _slot = self.slots.acquire().await;
         let server = self.server.clone().map_err(Failure::Config)?;

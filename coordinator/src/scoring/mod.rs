@@ -1,8 +1,9 @@
-//! Scores completions: built-in rewards, programs of the user's, and language models that judge (`judge`).
+//! Scores completions with built-in reward functions, external reward programs and LLM judges
+//! (`judge`).
 //!
-//! 1. [`Scorer::score`] scores each completion alone, as it arrives.
-//! 2. [`Scorer::rank_group`] asks the judges that compare the completions of a group, once the group is complete.
-//! 3. [`Scorer::finish_round`] adds the other rewards that depend on the whole group.
+//! 1. [`Scorer::score`] scores each completion individually, as it arrives.
+//! 2. [`Scorer::rank_group`] lets LLM judges rank a group once it is complete.
+//! 3. [`Scorer::finish_round`] computes the remaining group-level rewards.
 
 mod judge;
 
@@ -31,22 +32,23 @@ use tina_scheduler::Group;
 use self::judge::{JudgeClient, JudgeScore};
 use crate::programs::{ProgramFailed, ProgramSpec, Programs};
 
-/// How many completions wait for programs at a time, if all are there from the start.
+/// The maximum number of completions that [`Scorer::score_all`] scores concurrently.
 const MAX_PENDING_REQUESTS: usize = 512;
 
-/// How long a program may take to start, if its reward doesn't say.
+/// The default for a reward program's `start_timeout_s`.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Total {
     pub reward: f64,
-    /// Whether all rewards with a weight could judge it. If not, it takes no part in its group.
+    /// Whether all weighted rewards scored the completion. An unscored completion is excluded from
+    /// its group's advantages and from the loss.
     pub judged: bool,
-    /// Whether it counts as right in evaluations.
+    /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
 }
 
-/// What gives a reward that isn't computed here.
+/// The source of a reward that is computed outside this process.
 enum ExternalScorer {
     Program(Programs),
     Judge(Box<JudgeClient>),
@@ -58,9 +60,9 @@ struct ConfiguredReward {
     asked: Option<ExternalScorer>,
 }
 
-/// What programs and judges are told about a completion.
+/// The data that reward programs and LLM judges receive about a completion.
 struct ScoringInput {
-    /// A line for programs.
+    /// The JSON request for reward programs.
     request: Value,
     /// The prompt without special tokens.
     prompt: String,
@@ -132,9 +134,9 @@ pub struct Scorer {
 }
 
 impl Scorer {
-    /// Makes the rewards of a config. Their programs start at once, so this needs a Tokio runtime.
-    /// Their standard error goes to `reward-N.log` in the folder `logs` (N is the place in the
-    /// config, starting with 0), or to that of this process.
+    /// Creates a scorer for the config's rewards. Reward programs start immediately, so this needs
+    /// a Tokio runtime. Their stderr goes to `reward-N.log` in `logs`, where N is the reward's
+    /// index in the config, or is inherited if `logs` is `None`.
     pub fn start(config: &RunConfig, logs: Option<&Path>) -> Self {
         let rule = |(at, reward): (usize, &Reward)| ConfiguredReward {
             name: reward.name.as_str().into(),
@@ -157,8 +159,7 @@ impl Scorer {
         }
     }
 
-    /// What the most demanding reward must know about a completion's tokens, and that reward's
-    /// name.
+    /// Returns the most detailed token information that any reward needs, and that reward's name.
     pub fn needs(&self) -> Option<(Needs, &str)> {
         let rules = self.rules.iter();
         rules
@@ -166,19 +167,20 @@ impl Scorer {
             .max_by_key(|(needs, _)| *needs)
     }
 
-    /// Whether programs or judges give rewards. The rewards of completions then arrive one by one.
+    /// Whether any reward comes from a program or an LLM judge. Scores then arrive one completion
+    /// at a time.
     fn has_external_scorers(&self) -> bool {
         self.rules.iter().any(|rule| rule.asked.is_some())
     }
 
-    /// What judges have cost since this scorer was made.
+    /// Returns the cost of LLM judges since this scorer was created, in dollars.
     pub fn judge_usd(&self) -> f64 {
         let judges = self.rules.iter().filter_map(ConfiguredReward::judge);
         judges.map(JudgeClient::usd).sum()
     }
 
-    /// The verdicts of the built-in rewards on one completion. The others have no value until
-    /// [`Scorer::score_externally`].
+    /// Applies the built-in rewards to one completion. External rewards have no value until
+    /// [`Scorer::score_externally`] has run.
     fn judge(&self, completion: &CompletionView<'_>) -> Vec<RewardValue> {
         let rules = self.rules.iter();
         rules
@@ -209,11 +211,11 @@ impl Scorer {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// The verdicts on completions that belong to no run, in their order. Each completion comes
-    /// with the problem's row as JSON, for programs.
+    /// Scores completions outside a training run and returns the rewards in the same order. Each
+    /// completion comes with its dataset row as JSON, which reward programs receive.
     ///
     /// # Errors
-    /// A program won't start, or this process is coming to its end.
+    /// Fails if a reward program or LLM judge is unusable, or if this process is shutting down.
     pub async fn judge_all(
         &self,
         completions: &[(CompletionView<'_>, Option<&str>)],
@@ -234,9 +236,8 @@ impl Scorer {
         asked.buffered(MAX_PENDING_REQUESTS).try_collect().await
     }
 
-    /// The weighted sum, and whether it counts. A reward with weight 0 isn't in the sum, and
-    /// doesn't decide whether the completion counts as judged. A reward that waits for the group
-    /// counts as 0.
+    /// Computes the weighted sum of the rewards. A reward with weight 0 can't make the completion
+    /// unscored, and a pending group-level reward counts as 0.
     pub fn total(&self, rewards: &[RewardValue]) -> Total {
         let mut total = Total {
             judged: true,
@@ -253,11 +254,11 @@ impl Scorer {
         total
     }
 
-    /// Computes the values that depend on the whole group, in the order of its completions. They
-    /// follow from the verdicts on each completion alone, so a group from the journal gets the same
-    /// values.
+    /// Computes the group-level rewards in place. They depend only on the per-completion results,
+    /// so a group read from the journal gets the same values.
     pub fn finish(&self, group: &mut [&mut Vec<RewardValue>]) {
-        // A judge's ranking is no function of the shares. In evaluations there is none.
+        // An LLM judge's ranking can't be computed from the shares. It is set by `rank`, which
+        // evaluations skip.
         let rules = self.rules.iter().enumerate();
         for (at, rule) in rules.filter(|(_, rule)| rule.judge().is_none()) {
             let share = |rewards: &Vec<RewardValue>| rewards.get(at).and_then(|r| r.share);
@@ -273,10 +274,10 @@ impl Scorer {
         }
     }
 
-    /// Asks the judges that compare the completions of a prompt. `texts` are those of the group.
+    /// Lets the group-ranking LLM judges score a group. `texts` has the text of each completion.
     ///
     /// # Errors
-    /// A judge can't be asked at all.
+    /// Fails if a judge is misconfigured or out of credit.
     pub async fn rank(
         &self,
         task: Task<'_>,
@@ -301,7 +302,7 @@ impl Scorer {
         Ok(())
     }
 
-    /// Whether a judge has to compare completions of these groups before they can be learned from.
+    /// Whether an LLM judge still has to rank any of these groups before they can be trained on.
     pub fn must_rank(&self, groups: &[Group]) -> bool {
         let judges = || self.rules.iter().map(|rule| rule.judge().is_some());
         let waits = |one: &Arc<Completion>| {
@@ -311,7 +312,7 @@ impl Scorer {
         groups.iter().flatten().any(waits)
     }
 
-    /// Calls [`Scorer::rank`] for a group of a run.
+    /// Applies [`Scorer::rank`] to a training group and updates its total rewards.
     pub async fn rank_group(
         &self,
         tokenizer: &Tokenizer,
@@ -350,11 +351,11 @@ impl Scorer {
         (groups.into_iter().map(finish).collect(), changed)
     }
 
-    /// Scores completions that workers sent. Each comes with its prompt. `done` gets them as they
-    /// are ready, with the time that the work on their text took.
+    /// Scores completions from the workers, each paired with its prompt. `done` is called as scores
+    /// become ready, with the time spent on decoding and built-in rewards.
     ///
     /// # Errors
-    /// A program won't start, or this process is coming to its end.
+    /// Fails if a reward program or LLM judge is unusable, or if this process is shutting down.
     pub async fn score(
         &self,
         tokenizer: Arc<Tokenizer>,
@@ -392,8 +393,8 @@ impl Scorer {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Adds a completion's text and the verdicts of built-in rewards. Returns the question for
-    /// programs and judges, if there are any and the tokens are text.
+    /// Decodes a completion and applies the built-in rewards. Returns the input for external
+    /// scorers, unless there are none or decoding failed.
     fn score_text(
         &self,
         tokenizer: &Tokenizer,
@@ -401,7 +402,7 @@ impl Scorer {
         prompt: Option<&Prompt>,
     ) -> Option<ScoringInput> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
-        // In some models the marks around calls are special tokens.
+        // Some models delimit tool calls with special tokens, which the tool call verifier needs.
         let text = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
             tina_chat::text_with_marks(completion.tokens(), tokenizer)
         } else {
@@ -437,7 +438,7 @@ impl Scorer {
         input
     }
 
-    /// Sets the fields that follow from a completion's rewards.
+    /// Updates a completion's `reward`, `judged` and `correct` fields from its individual rewards.
     fn set_total(&self, completion: &mut Completion) {
         let total = self.total(&completion.rewards);
         completion.reward = total.reward;
@@ -455,14 +456,14 @@ fn log_unscored(completion: &Completion) {
     }
 }
 
-/// A prompt as people read it, without special tokens.
+/// Decodes a prompt without special tokens.
 fn plain(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
     let text = |prompt: &Prompt| tokenizer.decode(&prompt.tokens, true).ok();
     prompt.and_then(text).unwrap_or_default()
 }
 
 impl ScoringInput {
-    /// `row` is the problem's row as JSON.
+    /// `row` is the example's dataset row as JSON.
     fn new(completion: &CompletionView<'_>, row: Option<&str>, prompt: String) -> Self {
         let reference = completion.reference.text();
         Self {

@@ -2,7 +2,7 @@ use super::*;
 use tina_proto::v1;
 use tina_run_state::{GroupId, RoundId};
 
-/// A scorer for these `[[reward]]` tables in TOML.
+/// Creates a scorer from `[[reward]]` tables in TOML.
 fn scorer(rewards: &str) -> Scorer {
     let text = format!(
         "[run]\nname = \"n\"\n[model]\nsource = \"hf:o/n\"\n[data]\nsource = \"p.jsonl\"\n{rewards}"
@@ -11,7 +11,7 @@ fn scorer(rewards: &str) -> Scorer {
     Scorer::start(&config, None)
 }
 
-/// A completion with this many tokens.
+/// Creates a view of a completion that is `tokens` long.
 fn view<'a>(text: &'a str, reference: &'a ReferenceAnswer, tokens: usize) -> CompletionView<'a> {
     CompletionView {
         text,
@@ -39,8 +39,7 @@ const LENGTH: &str = "
     judge = \"numeric\"
 ";
 
-/// Completion `index` of a group. It has one token, sampled by the version with which the group's
-/// round begins.
+/// Creates a one-token, on-policy completion at position `index` of a group.
 fn completion(group: GroupId, index: u32) -> tina_run_state::Completion {
     let version = v1::PolicyVersion::new(group.round().base_step(), [0; 32]);
     tina_run_state::Completion::new(v1::Completion {

@@ -1,5 +1,5 @@
-//! The service `Adapters` of a run. An adapter is in `run.store` before the learner gets its
-//! answer, so workers find it there as soon as they are told about it.
+//! The `Adapters` gRPC service, used for weight sync. An adapter is uploaded to `run.store` before
+//! the learner gets its reply, so workers can download it from there as soon as it is announced.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Service;
 
-/// A learner waits at most this long for the store. Workers then fetch the adapter from here.
+/// The maximum time that the learner waits for the upload. After a timeout, workers fetch the
+/// adapter from the coordinator instead.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tonic::async_trait]

@@ -1,5 +1,5 @@
-//! Checks messages against the run's config before anything of them is kept. An error says why a
-//! message is invalid.
+//! Validates incoming messages against the run's config before any of their content is stored. Each
+//! error explains why the message is invalid.
 
 use tina_config::check_release;
 use tina_net::gpu_link;
@@ -14,34 +14,35 @@ const MAX_NAME: usize = 256;
 pub struct Limits {
     /// Token ids must be below this.
     pub vocab_size: u32,
-    /// The longest completion of a step, in tokens.
+    /// The maximum length of a training completion, in tokens.
     pub train_tokens: u32,
-    /// The longest completion of an evaluation, in tokens.
+    /// The maximum length of an evaluation completion, in tokens.
     pub eval_tokens: u32,
     pub groups: u32,
     pub samples: u32,
     pub eval_problems: u32,
     pub eval_samples: u32,
-    /// The most tokens of one sample in a step: those of a completion, or of all answers in an
-    /// episode.
+    /// The maximum number of sampled tokens in one training sample, which is a completion or all
+    /// turns of an episode.
     pub sample_tokens: u32,
     pub probe_logprobs: u32,
 }
 
 impl Limits {
-    /// The largest message of a learner, in bytes. It has metrics and the log-probs of the probe.
+    /// The maximum size of a learner message in bytes. Such messages carry metrics and probe
+    /// log-probs.
     pub const LEARNER_MESSAGE_BYTES: usize = 4 << 20;
-    /// The largest piece of an adapter, in bytes.
+    /// The maximum size of an adapter chunk in bytes.
     pub const ADAPTER_MESSAGE_BYTES: usize = 1 << 20;
 
-    /// The largest message of a worker, in bytes. It has the longest completion, with at most 5
-    /// bytes for a token and 4 for its log-prob, and the log-probs of the probe.
+    /// Returns the maximum size of a worker message in bytes. It must fit the longest completion,
+    /// at up to 5 bytes per token and 4 per log-prob, and the probe log-probs.
     pub fn worker_message_bytes(&self) -> usize {
         (256 << 10) + 16 * self.train_tokens.max(self.eval_tokens) as usize
     }
 
-    /// Checks a completion against the run. The result is a [`Completion`], which isn't checked
-    /// again. The error completes the sentence "it sent a completion ...".
+    /// Validates a completion against the run's limits. The resulting [`Completion`] is not
+    /// validated again. The error completes the sentence "it sent a completion ...".
     pub(super) fn check_completion(
         &self,
         completion: v1::Completion,
@@ -63,7 +64,7 @@ impl Limits {
             let size = self.vocab_size;
             return Err(format!("with token {token}, the vocabulary has {size}"));
         }
-        // Only the coordinator makes episodes. A worker answers single calls.
+        // Only the coordinator assembles episodes. A worker samples individual calls.
         Completion::new(v1::Completion {
             episode: None,
             ..completion
@@ -88,8 +89,8 @@ impl Limits {
         check_device(ready.device.as_ref())
     }
 
-    /// Log-probs that are not finite pass here. The scheduler compares them, and then the worker's
-    /// status says why it is refused.
+    /// Non-finite log-probs are accepted here, so that the scheduler's comparison rejects the
+    /// worker and shows the reason in its status.
     pub(super) fn check_loaded(&self, loaded: &v1::AdapterLoaded) -> Result<(), String> {
         self.check_probe_length(&loaded.probe_logprobs)?;
         check_amounts(&[("seconds", loaded.seconds), ("pause", loaded.pause_seconds)])
@@ -104,7 +105,7 @@ impl Limits {
         check_text("model digest", &ready.model_digest)?;
         check_device(ready.device.as_ref())?;
         self.check_probe(&ready.probe_logprobs)?;
-        // A result from an earlier process may belong to another probe, so its log-probs aren't
+        // A result from before a restart may have used a different probe, so its log-probs aren't
         // checked here.
         let missed = ready.last_result.as_ref();
         missed.map_or(Ok(()), |result| self.check_step(result))
@@ -115,7 +116,7 @@ impl Limits {
         self.check_step(result)
     }
 
-    /// Checks all of a step's result but the probe.
+    /// Validates a step result, except for the probe log-probs.
     fn check_step(&self, result: &v1::StepResult) -> Result<(), String> {
         let step = result.version.as_ref().map_or(0, |version| version.step);
         let fine = |one: &v1::LogprobsApart| {
@@ -153,7 +154,7 @@ fn check_slots(slots: u32) -> Result<(), String> {
     })
 }
 
-/// Checks what a role says of itself first.
+/// Validates the Hello message of a worker or learner.
 pub(super) fn check_hello(
     name: &str,
     version: &str,
@@ -180,7 +181,7 @@ fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), String> {
     check_text("device's arithmetic", &device.numerics)
 }
 
-/// Checks that counts and times are valid numbers.
+/// Checks that counts and durations are finite and not negative.
 fn check_amounts(amounts: &[(&str, f64)]) -> Result<(), String> {
     let wrong = |(_, value): &&(&str, f64)| !(value.is_finite() && *value >= 0.0);
     let found = amounts.iter().find(wrong);

@@ -1,6 +1,7 @@
-//! Checks the messages of workers and the learner, once, and turns them into events.
+//! Validates messages from the workers and the learner, and converts them to scheduler events.
 //!
-//! An invalid message ends its stream. An invalid completion counts as a failure at its sample.
+//! An invalid message closes its stream, except that an invalid completion only counts as a failed
+//! sample.
 
 use tina_proto::v1::{self, learner_message, worker_message};
 use tina_run_state::Version;
@@ -8,7 +9,7 @@ use tina_scheduler::{Event, StreamId};
 
 use super::Limits;
 
-/// The longest text of an error, in bytes.
+/// The maximum length of an error message in bytes.
 const MAX_TEXT: usize = 2048;
 
 impl Limits {
@@ -96,7 +97,7 @@ impl Limits {
     }
 }
 
-/// Cuts a text for people to a readable length.
+/// Truncates a message to a readable length.
 fn shorten(text: &mut String) {
     if text.len() > MAX_TEXT {
         let end = (0..=MAX_TEXT).rev().find(|&at| text.is_char_boundary(at));

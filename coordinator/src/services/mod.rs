@@ -1,8 +1,11 @@
-//! The coordinator's gRPC services: they check what arrives and hand it to the run.
+//! The coordinator's gRPC services, which validate incoming messages and pass them to the event
+//! loop.
 //!
-//! - [`Services`]: the port that they listen on, and its access rules.
-//! - `streams`: workers and the learner. `adapters`: what goes from the one to the others. `ask`: status and control.
-//! - [`Limits`]: what a message may hold, by the run's config; `messages`: what it means.
+//! - [`Services`] owns the listening port and its access rules.
+//! - `streams` serves the workers and the learner, `adapters` serves weight sync, and `status`
+//!   serves status and control requests.
+//! - [`Limits`] validates messages against the run's config, and `messages` converts them to
+//!   events.
 
 mod adapters;
 mod limits;
@@ -61,23 +64,23 @@ pub struct Shared {
     pub inbound: tokio::sync::mpsc::Sender<Inbound>,
     pub streams: AtomicU64,
     pub limits: Limits,
-    /// The description of the run that workers and learner get in their Welcome.
+    /// The run description that the workers and the learner receive in their Welcome message.
     pub spec: v1::RunSpec,
     pub heartbeat_ms: u32,
     pub adapters: Arc<AdapterStore>,
     pub status: watch::Receiver<Arc<v1::RunStatus>>,
     pub journal: Journal,
-    /// `run.store`, where workers find adapters too.
+    /// The remote store (`run.store`), from which workers can also download adapters.
     pub store: Option<Arc<Store>>,
 }
 
-/// All services of a run.
+/// Implements all gRPC services of a run.
 #[derive(Clone, Debug)]
 struct Service(Arc<Shared>);
 
 pub struct Services {
     pub(crate) listener: Listener,
-    /// The shared secret, for the roles that the run starts.
+    /// The shared secret from which the tokens of local processes are derived.
     pub(crate) secret: Option<String>,
 }
 
@@ -98,14 +101,15 @@ impl Services {
         allow_connections();
         let token = secret.as_deref();
         let listener = match &*cluster.listen {
-            // With the default address, several runs on one machine need no ports in their configs.
+            // The default address falls back to a free port, so that several runs can share a
+            // machine without configuring ports.
             DEFAULT_ADDRESS => Listener::bind_or_free_port(&options, token).await?,
             _ => Listener::bind(&options, token).await?,
         };
         Ok(Self { listener, secret })
     }
 
-    /// Serves until `stop` is done. The task ends when all calls have ended.
+    /// Serves until `stop` is cancelled. The task finishes when all open calls have ended.
     pub async fn serve(
         self,
         shared: Arc<Shared>,
@@ -158,8 +162,8 @@ async fn routes(
         .add_service(Gate::new(reflection_v1alpha, admission.clone())))
 }
 
-/// Raises this process's limit of open files and connections as far as the system allows. By
-/// default it is often only 1,024, and each worker needs a connection.
+/// Raises the soft limit on open files to the hard limit. The default is often only 1,024, and each
+/// worker needs a connection.
 pub fn allow_connections() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -183,7 +187,7 @@ mod tests {
         let first = Services::bind(&config.cluster).await.unwrap();
         let second = Services::bind(&config.cluster).await.unwrap();
         assert_ne!(first.listener.address(), second.listener.address());
-        // If the config names a port, no other port is taken.
+        // An explicitly configured port has no fallback.
         let listen = second.listener.address().to_string();
         let asked = ClusterSection {
             listen,

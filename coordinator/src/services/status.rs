@@ -1,4 +1,4 @@
-//! The services `Status` and `Control`, for people and dashboards: reports, and requests to stop.
+//! The `Status` and `Control` gRPC services, which report progress and pause, resume or stop a run.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl status_server::Status for Service {
                 tokio::select! {
                     outcome = tokio::time::timeout(interval, changed) => {
                         if matches!(outcome, Ok(Err(_))) {
-                            return; // the run is over, and the last report is out
+                            return; // The run is over and its final status has been sent.
                         }
                     }
                     () = reports.closed() => return,

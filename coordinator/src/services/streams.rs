@@ -1,7 +1,9 @@
-//! The streams of workers and the learner: checked messages in, commands out.
+//! The bidirectional gRPC streams on which the workers and the learner send messages and receive
+//! commands.
 //!
-//! A stream begins with Hello, which the run gets with the [`Outbox`] for its commands. Every further message
-//! becomes an event, and so does the stream's end, whichever side ends it.
+//! A stream starts with Hello, which is passed to the event loop together with the stream's
+//! [`Outbox`]. Every later message becomes an event, as does the end of the stream, whichever side
+//! closes it.
 
 use std::{
     error::Error as _,
@@ -22,12 +24,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Service, Shared, limits::check_hello};
 
-/// The most commands that may wait for one worker to read them.
+/// The capacity of a worker's command queue.
 const WORKER_OUTBOX: usize = 4096;
-/// The most commands that may wait for the learner, besides one batch.
+/// The capacity of the learner's command queue, in addition to one batch.
 const LEARNER_OUTBOX: usize = 64;
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
-/// The longest text in which a role names its host and process, in characters.
+/// The maximum length of a peer's description of its host and process, in characters.
 const MAX_PROCESS: usize = 256;
 
 /// The reason that users see for every transport error. The details of HTTP/2 wouldn't help them.
@@ -41,7 +43,8 @@ pub struct Outbox<C> {
 }
 
 impl<C> Outbox<C> {
-    /// Returns false if the stream is closed, or if the other end doesn't read it.
+    /// Returns false if the stream is closed, or if its queue is full because the peer isn't
+    /// reading.
     pub fn send(&self, command: C) -> bool {
         self.commands.try_send(Ok(command)).is_ok()
     }
@@ -51,20 +54,20 @@ impl<C> Outbox<C> {
         self.open.cancel();
     }
 
-    /// Ends the stream of a role that came too early. The role connects again.
+    /// Closes the stream of a peer that connected too early. The peer will reconnect.
     pub fn put_off(self, reason: &str) {
         let _ = self.commands.try_send(Err(Status::unavailable(reason)));
         self.open.cancel();
     }
 
-    /// Ends the stream of a role that has done its work.
+    /// Sends a final command and closes the stream.
     pub fn finish(self, last: C) {
         let _ = self.commands.try_send(Ok(last));
         self.open.cancel();
     }
 
-    /// Returns the reason why the stream ended, from whichever side. If the other end made an
-    /// error, it is told.
+    /// Waits for either side to close the stream and returns the reason. If the peer sent an
+    /// invalid message, it receives the error.
     async fn ended(self, messages: impl Future<Output = Result<(), Status>>) -> String {
         let outcome = tokio::select! {
             biased;
@@ -91,15 +94,15 @@ impl<C> Outbox<C> {
 
 #[derive(Debug)]
 pub enum Inbound {
-    /// A worker's stream opened. It comes with the first message, and with the channel for
-    /// commands.
+    /// A worker has connected. The variant carries its Hello message and its command channel.
     Worker(StreamId, Address, v1::WorkerHello, Outbox<WorkerCommand>),
     Learner(StreamId, Address, v1::LearnerHello, Outbox<LearnerCommand>),
     Event(Event),
 }
 
 impl Service {
-    /// Opens a stream with room for this many commands. `read` handles its messages.
+    /// Opens a stream with a command queue of capacity `room`. `read` handles its incoming
+    /// messages.
     fn open<C: Clone + Send + 'static, F>(
         &self,
         room: usize,
@@ -227,14 +230,14 @@ async fn first<M>(messages: &mut Streaming<M>) -> Result<Option<M>, Status> {
     first.map_err(|_| Status::deadline_exceeded("no Hello came in time"))?
 }
 
-/// Shortens a name that hasn't been checked yet.
+/// Truncates an unvalidated name for use in error messages.
 fn shown(name: &str) -> String {
     name.chars().take(64).collect()
 }
 
-/// The address of a role, from its Hello and its connection.
+/// Builds a peer's address from its Hello message and its connection.
 fn address(said: &str, peer: Option<SocketAddr>) -> Address {
-    // The text is printed on the user's terminal, where control characters would be commands.
+    // Remove control characters, because the text is printed to the user's terminal.
     let printable = said.chars().filter(|c| !c.is_control());
     let process = printable.take(MAX_PROCESS).collect();
     Address { process, peer }

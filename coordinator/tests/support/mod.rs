@@ -1,5 +1,5 @@
-//! A coordinator in this process, without workers and learner. `tests/` at the root has whole
-//! clusters.
+//! Runs a coordinator in the test process, without workers or a learner. Tests of whole clusters
+//! are in the repository's top-level `tests/`.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,8 +12,8 @@ use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummar
 use tina_net::client::ClientOptions;
 use tokio::sync::watch;
 
-/// A model folder with a tokenizer of single characters. It has no weights, because the coordinator
-/// reads none.
+/// Creates a model directory with a character-level tokenizer. It has no weights, because the
+/// coordinator doesn't read them.
 pub(crate) fn model(folder: &Path) -> PathBuf {
     let path = folder.join("model");
     std::fs::create_dir_all(&path).unwrap();
@@ -43,7 +43,7 @@ pub(crate) fn model(folder: &Path) -> PathBuf {
     path
 }
 
-/// A run with 4 steps of 3 prompts and 4 completions each, evaluated before and after.
+/// Returns the config of a 4-step run with 3 prompts per step and 4 completions per prompt.
 pub(crate) fn config(folder: &Path, sets: &[&str]) -> RunConfig {
     let text = format!(
         "[run]\nname = \"t\"\ndir = \"{}\"\nsteps = 4\n[model]\nsource = \"{}\"\n\
@@ -58,7 +58,7 @@ pub(crate) fn config(folder: &Path, sets: &[&str]) -> RunConfig {
     parse_config(&text, "test", folder, &sets).unwrap()
 }
 
-/// A coordinator on a thread of its own.
+/// A coordinator running on a background thread.
 pub(crate) struct Coordinator {
     pub(crate) events: mpsc::Receiver<RunEvent>,
     pub(crate) shutdown: watch::Sender<u32>,
@@ -66,7 +66,7 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    /// `address` gets the address on which it listens.
+    /// `address` receives the listening address once the port is bound.
     pub(crate) fn start(config: RunConfig, address: &watch::Sender<String>) -> Self {
         let (notify, events) = mpsc::channel();
         let (shutdown, asked) = watch::channel(0);

@@ -15,12 +15,12 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::atomic::{recover_folders, replace_folder};
 
-/// Which steps' adapters stay on disk. The best one always stays.
+/// The retention policy for saved adapters. The best adapter is always kept.
 #[derive(Clone, Copy, Debug)]
 pub struct Keep {
-    /// The adapter of every n-th step stays. With 0 none of them does.
+    /// The adapter of every n-th step is kept. 0 disables this rule.
     pub every: u64,
-    /// This many of the newest adapters stay.
+    /// The number of most recent adapters to keep.
     pub last: u64,
 }
 
@@ -38,11 +38,11 @@ pub enum Change {
     Save(u64, Arc<[u8]>),
     /// Makes `best` point to the adapter of a step.
     SetBest(u64),
-    /// Removes the adapters of later steps. Then comes the best of the steps that stay.
+    /// Removes the adapters after the given step. The second field is the best remaining step.
     RollBack(u64, Option<u64>),
 }
 
-/// Writes adapters on a thread of its own.
+/// Writes adapters on a background thread.
 #[derive(Debug)]
 pub struct AdapterDir {
     changes: UnboundedSender<Change>,
@@ -50,9 +50,9 @@ pub struct AdapterDir {
 }
 
 impl AdapterDir {
-    /// Opens the folder, or creates it. `peft_config` is the content of every adapter's
-    /// `adapter_config.json`. `best` is the best evaluated step so far. `failed` gets the error
-    /// after which nothing is written any more.
+    /// Opens or creates the adapter directory. `peft_config` is written as every adapter's
+    /// `adapter_config.json`, and `best` is the best evaluated step so far. `failed` is called with
+    /// the first write error, after which nothing more is written.
     pub fn open(
         folder: PathBuf,
         peft_config: String,
@@ -88,9 +88,9 @@ impl AdapterDir {
         Ok(Self { changes, thread })
     }
 
-    /// Makes a change in the background.
+    /// Applies a change in the background.
     pub fn change(&self, change: Change) {
-        let _ = self.changes.send(change); // if the thread has ended, it has reported why
+        let _ = self.changes.send(change); // A writer that has exited has reported why.
     }
 
     pub async fn close(self) {
@@ -160,13 +160,15 @@ impl Writer {
     }
 }
 
-/// The links that an improvement changes, in this order. `tina serve` answers with the last one unless it is told otherwise.
+/// The symlinks that `tina improve` updates, in this order. `tina serve` uses the last one by
+/// default.
 const LINKS: [&str; 2] = ["best", "latest"];
-/// The file in an improved adapter's folder that names what the links pointed to before, a line for each.
+/// The file in an improved adapter's directory that lists the previous symlink targets, one per
+/// line.
 const REPLACED: &str = "replaced.txt";
 
-/// Saves an adapter with these files as `improved-N`, makes it `best` and `latest`, and returns its name. A name is never
-/// used twice, because servers keep adapters by their folders.
+/// Saves these files as adapter `improved-N`, points `best` and `latest` to it, and returns its
+/// name. Names are never reused, because servers cache adapters by directory.
 pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<String> {
     let mut names = (1..).map(|number| format!("improved-{number}"));
     let name = names
@@ -184,7 +186,8 @@ pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<S
     Ok(name)
 }
 
-/// Makes the links point to what the improvement that is `best` has replaced, and returns the name of the best adapter then.
+/// Reverts the symlinks to the adapters that the current improvement replaced, and returns the name
+/// of the restored best adapter.
 pub fn undo_improvement(folder: &Path) -> io::Result<String> {
     let replaced = match fs::read_to_string(folder.join("best").join(REPLACED)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -200,14 +203,14 @@ pub fn undo_improvement(folder: &Path) -> io::Result<String> {
             "the adapter {gone} that was replaced has been deleted since"
         )));
     }
-    // `best` names the improvement, so it changes last.
+    // The undo information is found through `best`, so update that link last.
     for (link, name) in LINKS.iter().zip(&names).rev() {
         point(folder, link, name)?;
     }
     Ok(names.first().copied().unwrap_or_default().to_owned())
 }
 
-/// Makes `link` point to the adapter with this name, whatever it pointed to before.
+/// Atomically points the symlink `link` to the adapter with this name.
 fn point(folder: &Path, link: &str, name: &str) -> io::Result<()> {
     let fresh = folder.join(format!(".{link}.new"));
     if fresh.symlink_metadata().is_ok() {

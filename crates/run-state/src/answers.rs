@@ -1,5 +1,5 @@
-//! Summarises the answers to many problems: which answer they have in common, and how many were
-//! right for each label.
+//! Summarizes answers across examples: the most common answers, which reveal mode collapse, and
+//! per-label accuracy.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,21 +8,23 @@ use tina_reward::{Outcome, ReferenceAnswer, calls::names_of_gold};
 
 use crate::{Completion, statistics::Tally};
 
-/// How many characters of a completion are compared if no answer was read from it.
+/// The number of leading characters that are compared if no answer could be extracted from a
+/// completion.
 const COMPARED: usize = 200;
-/// From this share of completions on, a few answers count as nearly all that the model gives.
+/// A few answers dominate the model's output if they cover at least this fraction of completions.
 pub(crate) const NEARLY_ALL: f64 = 0.9;
-/// The most answers that count as "a few". A sentence can still name them.
+/// The maximum number of answers in a collapsed set, small enough to list in a message.
 const MAX_COMMON: usize = 4;
-/// Right answers are labels only if they have at least this many problems each on average.
+/// Reference answers count as class labels only if each has at least this many examples on average.
 const PROBLEMS_PER_LABEL: usize = 2;
-/// Numbers are labels only if there are at most this many, like the stars of a review.
+/// Numbers count as class labels only if there are at most this many distinct ones, as with star
+/// ratings.
 const MAX_NUMBERS: usize = 5;
-/// How many labels a sentence names.
+/// The maximum number of labels listed in a message.
 const LABELS_SHOWN: usize = 12;
 
-/// What a completion answers, or how it begins if no answer was read from it. Signs at the ends are
-/// dropped, as they don't make another answer. It is empty if the model said nothing.
+/// Returns a completion's extracted answer, or the start of its text if there is none. Surrounding
+/// whitespace and punctuation are removed, so the result may be empty.
 fn answer_of(completion: &Completion) -> &str {
     let text = completion.answer.as_ref().unwrap_or(&completion.text);
     let text = text.trim_matches(|c: char| c.is_whitespace() || ".,;:!?*\"'`".contains(c));
@@ -30,9 +32,9 @@ fn answer_of(completion: &Completion) -> &str {
     end.map_or(text, |(end, _)| &text[..end])
 }
 
-/// Finds the few answers that nearly all completions give. If there are too many of these, it finds
-/// the most frequent one. Each group comes with its prompt and gold answer, and groups with the
-/// same prompt count as one.
+/// Finds the small set of answers that covers nearly all completions, or the most frequent answer
+/// if there is no such set. Each group comes with its prompt and reference answer, and groups with
+/// the same prompt are merged.
 pub fn common_answer<'a>(
     groups: impl IntoIterator<Item = (&'a str, &'a ReferenceAnswer, &'a [Arc<Completion>])>,
 ) -> Option<v1::CommonAnswer> {
@@ -68,8 +70,8 @@ pub fn common_answer<'a>(
     })
 }
 
-/// Whether an answer is right for a prompt. This is decided by the completions that give it, or if
-/// none does, by the gold answer.
+/// Whether an answer may be correct for a prompt. This uses the scores of the completions that gave
+/// the answer or, if none did, the reference answer.
 fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Completion]) -> bool {
     let mut same = completions
         .iter()
@@ -81,8 +83,9 @@ fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Compl
     }
 }
 
-/// Counts the right completions for each label, in the labels' order. Calls are labelled with their functions. It returns none if too few
-/// problems share their right answers, which then aren't labels.
+/// Counts correct completions per label, sorted by label. Tool calls are labelled by their function
+/// names. The result is empty if too few examples share a reference answer for this to be a
+/// classification task.
 pub fn labels(
     examples: impl IntoIterator<Item = (ReferenceAnswer, Tally)>,
 ) -> Vec<v1::LabelRecord> {
@@ -93,7 +96,7 @@ pub fn labels(
     let named: Vec<(Option<String>, ReferenceAnswer, Tally)> = named.collect();
     let (count, are_calls) = (named.len(), named.iter().any(|(names, ..)| names.is_some()));
     for (functions, reference, tally) in &named {
-        // If there are several right answers, the first one is the problem's label.
+        // If there are several reference answers, the first one is the example's label.
         let reference = reference.each().first().unwrap_or(reference);
         let text = match functions {
             Some(functions) => functions,
@@ -117,8 +120,8 @@ pub fn labels(
     }
 }
 
-/// Says how many completions were right for each label: `Billing 20 of 20, Shipping 0 of 25`. If
-/// there are many labels, it names the worst. It returns nothing if there are no labels.
+/// Formats per-label accuracy as `Billing 20 of 20, Shipping 0 of 25`, listing only the worst
+/// labels if there are many. Returns `None` if there are no labels.
 pub fn labels_text(labels: &[v1::LabelRecord]) -> Option<String> {
     let share = |label: &v1::LabelRecord| f64::from(label.correct) / f64::from(label.completions);
     let mut shown: Vec<&v1::LabelRecord> = labels.iter().collect();
@@ -142,7 +145,7 @@ pub fn labels_text(labels: &[v1::LabelRecord]) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// A completion with this text, from which this answer was read.
+    /// Creates a completion with this text and extracted answer.
     fn said(text: &str, answer: Option<&str>, correct: bool) -> Arc<Completion> {
         let wire = v1::Completion {
             finish_reason: v1::FinishReason::Stop.into(),
@@ -161,7 +164,7 @@ mod tests {
         Arc::new(completion)
     }
 
-    /// The common answer to prompts that come with their gold answers.
+    /// Finds the common answer of groups given as prompt, reference answer and completions.
     fn common(groups: &[(&str, &str, Vec<Arc<Completion>>)]) -> Option<v1::CommonAnswer> {
         let references: Vec<ReferenceAnswer> = groups
             .iter()
@@ -225,7 +228,7 @@ mod tests {
             found.right
         };
         assert_eq!(asked(["Billing", "Sales", "Shipping", "Tech"]), 0.5);
-        // Nobody said "Sales" to the last two, but it would have been right.
+        // No completion answered "Sales" for the last two prompts, but it would have been correct.
         assert_eq!(asked(["Billing", "Sales", "Sales", "Sales."]), 1.0);
         assert_eq!(asked(["Tech", "Tech", "Tech", "Tech"]), 0.0);
     }
@@ -251,7 +254,7 @@ mod tests {
         assert!(told(&["yes", "no", "no", "yes"]).is_some());
         assert!(told(&["A", "B", "C", "A", "B", "C"]).is_some());
         assert!(told(&["1", "5", "5", "1"]).is_some());
-        // The results of sums also repeat, but they are no labels.
+        // The results of additions also repeat, but they are not class labels.
         let sums: Vec<String> = (0..60).map(|at| (at % 18).to_string()).collect();
         let sums: Vec<&str> = sums.iter().map(|sum| &**sum).collect();
         assert_eq!(told(&sums), None);

@@ -1,4 +1,4 @@
-//! Replaces files and folders completely or not at all, even if the process dies meanwhile.
+//! Replaces files and directories atomically, even if the process crashes midway.
 
 use std::{
     fs::{self, File},
@@ -6,16 +6,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Writes a file in such a way that readers see either the old content or the new one.
+/// Writes a file atomically, so that readers see either the old or the new content.
 pub fn replace_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
     let new = beside(path, ".new");
     fs::write(&new, content)?;
     fs::rename(&new, path)
 }
 
-/// Writes a folder with these files, and waits until it is on disk. A folder can't be renamed over
-/// another one, so the old one is renamed first. If this process dies at that moment,
-/// [`recover_folders`] puts it back.
+/// Writes a directory with these files and syncs it to disk. A directory can't be renamed over
+/// another, so the old one is moved aside first. If the process crashes at that point,
+/// [`recover_folders`] restores it.
 pub fn replace_folder(path: &Path, files: &[(&str, &[u8])]) -> io::Result<()> {
     let (new, old) = (beside(path, ".new"), beside(path, OLD));
     let write = || {
@@ -38,7 +38,7 @@ pub fn replace_folder(path: &Path, files: &[(&str, &[u8])]) -> io::Result<()> {
     remove_folder(&old)
 }
 
-/// Puts back the folders in `parent` that a process had renamed when it died.
+/// Restores the directories in `parent` that a crashed [`replace_folder`] had moved aside.
 pub fn recover_folders(parent: &Path) -> io::Result<()> {
     for entry in fs::read_dir(parent)? {
         let old = entry?.path();
@@ -59,7 +59,7 @@ pub fn recover_folders(parent: &Path) -> io::Result<()> {
 /// The suffix of a folder that is being replaced.
 const OLD: &str = ".old";
 
-/// The path `.NAME` with this suffix, in the same folder.
+/// Returns the hidden sibling path `.NAME` with this suffix.
 fn beside(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}{suffix}"))

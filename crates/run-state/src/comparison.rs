@@ -1,4 +1,5 @@
-//! By which value the completions of a group are compared, and whether they differ in it.
+//! Aggregates multiple rewards into the value from which group-relative advantages are computed,
+//! and detects zero-advantage groups.
 
 use std::sync::Arc;
 
@@ -6,21 +7,24 @@ use tina_config::{RewardAggregation, RunConfig};
 
 use crate::Completion;
 
-/// Added to the standard deviation, so that a group of nearly equal rewards doesn't explode.
+/// Added to the standard deviation to avoid dividing by almost zero when a group's rewards are
+/// nearly equal.
 const STD_EPSILON: f64 = 1e-4;
 
-/// If rewards cancel out, this share of them may be left over, from rounding and [`STD_EPSILON`].
+/// A sum below this fraction of its terms' magnitude is treated as 0. Rewards that cancel out leave
+/// such a residue from rounding and [`STD_EPSILON`].
 const LEFT_OVER: f64 = 1e-3;
 
-/// By which value the completions of a group are compared (`algorithm.multi_objective_aggregation`).
+/// How a completion's rewards are aggregated for comparison within its group
+/// (`algorithm.multi_objective_aggregation`).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Comparison {
-    /// By the weighted sum of the rewards.
+    /// Uses the weighted sum of the rewards.
     #[default]
     Sum,
-    /// By `sum of weight * (reward - mean) / (std + 1e-4)`, with the mean and the unbiased standard deviation
-    /// of each reward over the group (GDPO, arXiv 2601.05242, section 3.1). It has the weights in the order
-    /// of the config.
+    /// Uses `sum of weight * (reward - mean) / (std + 1e-4)`, with each reward's mean and unbiased
+    /// standard deviation over the group (GDPO, arXiv 2601.05242, section 3.1). The field holds the
+    /// weights in config order.
     ///
     /// The learner then divides by the standard deviation over the batch (`advantage = "whitened"`).
     EachReward(Arc<[f64]>),
@@ -36,7 +40,8 @@ impl Comparison {
         }
     }
 
-    /// The value of each completion of a group. `None` means that it could not be judged.
+    /// Returns the aggregated reward of each completion in a group, or `None` for an unscored
+    /// completion.
     pub fn values(&self, group: &[Arc<Completion>]) -> Vec<Option<f64>> {
         let values: Vec<f64> = match self {
             Self::Sum => group.iter().map(|one| one.reward).collect(),
@@ -61,16 +66,18 @@ impl Comparison {
             .collect()
     }
 
-    /// Whether two judged completions of a group differ. Otherwise there is nothing to learn from it.
+    /// Whether any two scored completions of a group differ in reward. If none do, the group has
+    /// zero advantage.
     pub fn differ(&self, group: &[Arc<Completion>]) -> bool {
         let values: Vec<f64> = self.values(group).into_iter().flatten().collect();
         values.windows(2).any(|pair| pair[0] != pair[1])
     }
 }
 
-/// The reward at this place of the config for each completion, relative to the judged ones.
+/// Normalizes reward number `at` of each completion by its mean and standard deviation over the
+/// scored completions.
 fn normalised(at: usize, group: &[Arc<Completion>]) -> Vec<f64> {
-    // A reward without a value counts as 0, or the completion isn't judged.
+    // A missing value counts as 0. This only matters if the completion as a whole is scored.
     let value = |one: &Arc<Completion>| {
         let reward = one.rewards.get(at);
         reward.and_then(|reward| reward.value).unwrap_or(0.0)
@@ -98,7 +105,7 @@ mod tests {
     use super::*;
     use crate::RewardValue;
 
-    /// Completions with these rewards. Those without a first reward could not be judged.
+    /// Creates completions with these rewards. Those whose first reward is `None` are unscored.
     fn group<const N: usize>(rewards: &[[Option<f64>; N]]) -> Vec<Arc<Completion>> {
         let completion = |rewards: &[Option<f64>; N]| {
             let wire = v1::Completion {
@@ -133,7 +140,8 @@ mod tests {
             [Some(1.0), Some(100.0)],
             [None, Some(7.0)],
         ]);
-        // Two rewards of four: mean 1/2 and 50, squares 4 * 1/4 and 4 * 2500, std sqrt(1/3) and 100 sqrt(1/3).
+        // Over the four scored completions, the rewards have means 1/2 and 50, sums of squares 4 *
+        // 1/4 and 4 * 2500, and standard deviations sqrt(1/3) and 100 sqrt(1/3).
         let std = (1.0f64 / 3.0).sqrt();
         let (small, large) = (0.5 / (std + 1e-4), 50.0 / (100.0 * std + 1e-4));
         let found = each(&[1.0, 2.0]).values(&group);
@@ -160,7 +168,7 @@ mod tests {
         ]);
         assert!(!Comparison::Sum.differ(&three));
         assert!(each(&[1.0, 1.0, 1.0]).differ(&three));
-        // Two rewards that want the opposite cancel out, unless one has more weight.
+        // Two perfectly anticorrelated rewards cancel out, unless one has more weight.
         let two = group(&[
             [Some(0.1), Some(0.9)],
             [Some(0.7), Some(0.3)],
@@ -177,7 +185,7 @@ mod tests {
         let logged = group(&[[Some(0.1), Some(5.0)], [Some(0.1), Some(6.0)]]);
         assert!(!each(&[1.0, 0.0]).differ(&logged));
         assert!(each(&[0.0, 1.0]).differ(&logged));
-        // `not_judged = "zero"`: the second reward has no value, and counts as 0.
+        // With `not_judged = "zero"`, the missing second reward counts as 0.
         let zero = group(&[[Some(0.1), None], [Some(0.1), Some(6.0)]]);
         assert!(each(&[1.0, 1.0]).differ(&zero));
         let alone = group(&[[Some(0.1)], [None]]);

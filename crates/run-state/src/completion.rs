@@ -1,4 +1,4 @@
-//! A completion of a run: the one type that scheduler, scoring and journal share.
+//! The completion type shared by the scheduler, scoring and the journal.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use tina_reward::Share;
 
 use crate::ids::{GroupId, SampleId, Version};
 
-/// Rounding may lift a log-prob this far above 0.
+/// Rounding errors can make a log-prob positive by up to this amount.
 pub const LOGPROB_SLACK: f32 = 1e-3;
 
-/// A completion that a worker sampled, or all that the model said in an episode of an environment. It is checked when it
-/// arrives; scoring then adds its text and its rewards.
+/// A rollout: one sampled completion, or all model turns of an environment episode. It is validated
+/// on arrival, and scoring then adds its text and rewards.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Completion {
     id: SampleId,
@@ -20,25 +20,26 @@ pub struct Completion {
     pub worker: Arc<str>,
     /// The text without special tokens. It is empty until the completion is scored.
     pub text: String,
-    /// The answer that the judge of evaluations read from the text. The journal doesn't keep it.
+    /// The answer that the evaluation verifier extracted from the text. It is not stored in the
+    /// journal.
     pub answer: Option<String>,
-    /// The verdict of each reward, in the config's order. It is empty until the completion is
-    /// scored.
+    /// The result of each reward, in config order. It is empty until the completion is scored.
     pub rewards: Vec<RewardValue>,
-    /// The weighted sum of the rewards. Those that wait for the whole group are not in it yet.
+    /// The weighted sum of the rewards, excluding group-level rewards that are still pending.
     pub reward: f64,
-    /// Whether all rewards that count could judge it. If not, it takes no part in its group.
+    /// Whether all weighted rewards scored the completion. An unscored completion is excluded from
+    /// its group's advantages and from the loss.
     pub judged: bool,
-    /// Whether its answer is right, as evaluations count it.
+    /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
 }
 
 impl Completion {
-    /// Checks what doesn't depend on the run: that each token has a log-prob, and a version that sampled it. The
-    /// coordinator's `Limits::check_completion` checks the rest.
+    /// Validates the run-independent invariants: each token must have a log-prob and a policy
+    /// version. The coordinator's `Limits::check_completion` validates the rest.
     ///
     /// # Errors
-    /// Returns why it is invalid, as the end of "a completion ...".
+    /// The error describes the defect as a continuation of "a completion ...".
     pub fn new(wire: v1::Completion) -> Result<Self, String> {
         let (tokens, logprobs) = (wire.tokens.len(), wire.logprobs.len());
         if logprobs != tokens {
@@ -68,7 +69,7 @@ impl Completion {
         let versions = match &wire.episode {
             // The program never called the model.
             Some(_) if tokens == 0 => Vec::new(),
-            // Several workers may have answered the calls, so a later answer may have an older
+            // Different workers may have sampled the turns, so a later turn may have an older
             // version.
             Some(_) => versions(&wire.versions, tokens)?,
             None => only_newer(versions(&wire.versions, tokens)?)?,
@@ -91,13 +92,13 @@ impl Completion {
         self.id
     }
 
-    /// The versions that sampled it, in the order of its tokens. There is at least one if it has
-    /// tokens, and more if the worker took a newer adapter in between.
+    /// Returns the policy versions that sampled the tokens, in order. A non-empty completion has at
+    /// least one, and more after an in-flight weight update.
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
 
-    /// The tokens, including the one that ended the completion.
+    /// Returns the tokens, including the stop token.
     pub fn tokens(&self) -> &[u32] {
         &self.wire.tokens
     }
@@ -106,14 +107,14 @@ impl Completion {
         self.wire.finish_reason() == v1::FinishReason::Length
     }
 
-    /// The message that the worker sent. The learner gets the same.
+    /// Returns the worker's original message, which is forwarded to the learner unchanged.
     pub fn wire(&self) -> &v1::Completion {
         &self.wire
     }
 }
 
-/// The versions of a completion's spans. Each span must begin after the one before it, and inside
-/// the completion.
+/// Returns the versions of a completion's spans. The spans must start in increasing order and
+/// within the completion.
 fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, String> {
     let unknown = || "that doesn't say which policy version sampled it".to_owned();
     let starts = || spans.iter().map(|span| span.start);
@@ -126,7 +127,7 @@ fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, St
     versions.ok_or_else(unknown)
 }
 
-/// Refuses versions that go back, because a worker never returns to an older adapter.
+/// Rejects versions that don't increase, because a worker never returns to an older adapter.
 fn only_newer(versions: Vec<Version>) -> Result<Vec<Version>, String> {
     for pair in versions.windows(2) {
         let (from, to) = (pair[0].step, pair[1].step);
@@ -142,14 +143,14 @@ fn only_newer(versions: Vec<Version>) -> Result<Vec<Version>, String> {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RewardValue {
     pub name: Arc<str>,
-    /// The value, or `None` if the completion could not be judged or the reward waits for the
-    /// group.
+    /// The value, or `None` if the completion is unscored or this group-level reward is still
+    /// pending.
     pub value: Option<f64>,
-    /// For a reward that compares the completions of a group: what it found about this one alone.
-    /// The value follows when the group is complete.
+    /// The per-completion input of a group-level reward. The value is computed once the group is
+    /// complete.
     pub share: Option<Share>,
-    /// Why it has this value, or why the completion could not be judged.
+    /// The explanation of the value, or the reason why the completion is unscored.
     pub reason: Option<String>,
-    /// What the verdict cost, where a paid model judges.
+    /// The cost of this score in dollars, if it came from a paid LLM judge.
     pub usd: f64,
 }

@@ -1,4 +1,4 @@
-//! A run's folder: the names of what is in it, and the lock that lets one process at a time write to it.
+//! The layout of a run directory, and the lock that restricts it to one writer.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -15,7 +15,7 @@ use crate::{
     messages::{ERROR_FILE, WARNINGS_FILE},
 };
 
-/// The file with the address of the run's coordinator, while there is one.
+/// The file with the coordinator's address. It exists only while the coordinator runs.
 pub const ADDRESS_FILE: &str = "coordinator.addr";
 
 pub const JOURNAL_FILE: &str = "run.db";
@@ -29,25 +29,26 @@ pub const ADAPTERS: &str = "adapters";
 /// The folder with the evaluations of `tina eval`.
 pub const EVALUATIONS: &str = "evals";
 
-/// The folder that says how often the base model solves each problem (`data.pass_rate`). There is
-/// one in the run's folder, and one beside the runs.
+/// The directory with the base model's cached pass rates (`data.pass_rate`). There is one in each
+/// run directory and a shared one in `run.dir`.
 pub const PASS_RATES: &str = "pass-rates";
 
-/// The folder in which a state is put together before it goes to `run.store`.
+/// The directory in which a snapshot is staged for upload to `run.store`.
 pub const STAGING: &str = ".saving";
 
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
 
-/// The file that says how many problems there are, and what was left out.
+/// The file with the dataset summary: the number of examples and which rows were skipped.
 pub const PROBLEMS_FILE: &str = "problems.txt";
 
-/// What people have said about the model's answers. It is theirs, so it stays when the run is overwritten.
+/// The file with user feedback on the model's responses. It is user data, so `--overwrite` keeps
+/// it.
 pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 
-/// All conversations of `tina serve --keep-conversations`.
+/// The conversation log of `tina serve --keep-conversations`.
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
-/// Everything that a run leaves in its folder.
+/// The files and directories that are deleted when a run is overwritten.
 const PARTS: [&str; 17] = [
     ERROR_FILE,
     WARNINGS_FILE,
@@ -79,7 +80,8 @@ impl FolderError {
         Self(format!("{}: {source}", path.display()))
     }
 
-    /// A new run would replace one that has `steps` steps, in a folder or in `run.store`.
+    /// Creates the error for a new run that would replace one with `steps` completed steps, locally
+    /// or in `run.store`.
     pub fn has_run(place: &Path, steps: u64) -> Self {
         Self(format!(
             "{} contains a run (steps completed: {steps}): --resume continues it, --overwrite deletes it, \
@@ -95,7 +97,7 @@ impl From<JournalError> for FolderError {
     }
 }
 
-/// Keeps other coordinators out of a run's folder for as long as the file is open.
+/// Locks a run directory against other coordinators until the returned file is closed.
 pub fn lock(run_dir: &Path) -> Result<File, FolderError> {
     let path = run_dir.join(LOCK);
     let locked = File::create(&path).map_err(TryLockError::Error);
@@ -109,14 +111,14 @@ pub fn lock(run_dir: &Path) -> Result<File, FolderError> {
     }
 }
 
-/// The number of rows in a run's file of corrections.
+/// Counts the rows in a run's corrections file.
 pub fn count_corrections(run_dir: &Path) -> usize {
     let bytes = fs::read(run_dir.join(CORRECTIONS_FILE)).unwrap_or_default();
     let lines = bytes.split(|byte| *byte == b'\n');
     lines.filter(|line| line.contains(&b'{')).count()
 }
 
-/// The last `most` bytes of a log, without a line that is cut at their beginning.
+/// Reads the last `most` bytes of a log, dropping a partial first line.
 pub fn end_of_log(path: &Path, most: u64) -> io::Result<String> {
     let mut file = File::open(path)?;
     let begin = file.metadata()?.len().saturating_sub(most);
@@ -138,8 +140,8 @@ pub struct RunFolder {
 }
 
 impl RunFolder {
-    /// Takes the folder for a new run, or for going on with the one in it. The content stays as it
-    /// is, so that nothing is lost if the start fails later.
+    /// Locks the directory for a new or resumed run. Its contents are left untouched, so that
+    /// nothing is lost if startup fails later.
     pub fn claim(config: &RunConfig, resume: bool, overwrite: bool) -> Result<Self, FolderError> {
         let path_as_set = config.run_dir();
         if resume && !path_as_set.join(JOURNAL_FILE).exists() {
@@ -165,7 +167,8 @@ impl RunFolder {
         Ok(folder)
     }
 
-    /// Fails if the file system has no symbolic links, which `adapters/latest` and `adapters/best` are.
+    /// Fails if the file system doesn't support symbolic links, which `adapters/latest` and
+    /// `adapters/best` need.
     pub fn check_links(&self) -> Result<(), FolderError> {
         let trial = self.path.join(".link");
         let _ = fs::remove_file(&trial);
@@ -213,7 +216,7 @@ impl RunFolder {
         self.path.join(JOURNAL_FILE)
     }
 
-    /// The folder of the adapters, with one folder for each step that is kept.
+    /// Returns the adapter directory, which has one subdirectory per retained step.
     pub fn adapters(&self) -> PathBuf {
         self.path.join(ADAPTERS)
     }
@@ -222,7 +225,7 @@ impl RunFolder {
         self.path.join(TENSORBOARD)
     }
 
-    /// The folder of the logs, with one file for each process.
+    /// Returns the log directory, which has one file per process.
     pub fn logs(&self) -> PathBuf {
         self.path.join("logs")
     }
@@ -231,7 +234,7 @@ impl RunFolder {
         self.logs().join(format!("{role}.log"))
     }
 
-    /// A name that no other run has. It is only a label: nothing is computed from it.
+    /// Generates a unique run id. It is only a label and doesn't affect any results.
     #[allow(clippy::disallowed_methods, reason = "a label")]
     pub fn new_run_id(&self) -> String {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -240,8 +243,8 @@ impl RunFolder {
         format!("{}-{millis:x}-{process:x}", self.name)
     }
 
-    /// Writes host and port of `url` to a file, by which commands and workers find the run. `host`
-    /// is the name that other machines use instead, perhaps with another port.
+    /// Writes the host and port of `url` to the file through which commands and workers find the
+    /// run. `host` overrides the host, and optionally the port, for access from other machines.
     pub fn write_address(&self, url: &str, host: Option<&str>) -> Result<(), FolderError> {
         let here = url.split_once("://").map_or(url, |(_, address)| address);
         let port = here.rsplit_once(':').map_or("", |(_, port)| port);
@@ -257,13 +260,13 @@ impl RunFolder {
         self.replace(ADDRESS_FILE, &format!("{address}\n"))
     }
 
-    /// Replaces a file in this folder by [`replace_file`].
+    /// Atomically replaces a file in the run directory, using [`replace_file`].
     pub fn replace(&self, name: &str, text: &str) -> Result<(), FolderError> {
         let path = self.path.join(name);
         replace_file(&path, text).map_err(|source| FolderError::file(&path, &source))
     }
 
-    /// Removes the address, because nobody listens there any more.
+    /// Removes the address file once the coordinator has stopped listening.
     pub fn forget_address(&self) {
         let _ = fs::remove_file(self.path.join(ADDRESS_FILE));
     }

@@ -1,13 +1,13 @@
-//! Identifiers of what a run samples and trains: policy versions, rounds, groups, samples.
+//! Identifiers for policy versions, rounds, groups and samples.
 
 use std::fmt;
 
 use tina_proto::{v1, version::hex};
 
-/// A policy version: the step that made it, and the digest of its adapter.
+/// A policy version, identified by its training step and the digest of its adapter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// How many optimiser updates were applied before.
+    /// The number of training steps that produced this version.
     pub step: u64,
     /// SHA-256 of the adapter's safetensors file.
     pub digest: [u8; 32],
@@ -45,14 +45,14 @@ impl fmt::Debug for Version {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Purpose {
-    /// The samples are the batch of a step.
+    /// The samples form the training batch of a step.
     Train,
-    /// The samples answer held-out problems, to evaluate a policy version.
+    /// The samples evaluate a policy version on held-out examples.
     Eval,
 }
 
-/// One round of samples: the batch of a step, or an evaluation. Rounds are ordered as they come in
-/// a run.
+/// Identifies a round of sampling, which is a training batch or an evaluation. Rounds sort in the
+/// order in which they occur in a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RoundId {
     step: u64,
@@ -63,19 +63,20 @@ impl RoundId {
     /// Every round has fewer groups than this.
     pub const GROUPS: u32 = 1 << GroupId::NUMBER_BITS;
 
-    /// The batch of step `step`. Steps count from 1.
+    /// Returns the training round of `step`. Steps count from 1.
     pub fn train(step: u64) -> Self {
         let purpose = Purpose::Train;
         Self { step, purpose }
     }
 
-    /// The evaluation after `step` steps.
+    /// Returns the evaluation round after `step` steps.
     pub fn eval(step: u64) -> Self {
         let purpose = Purpose::Eval;
         Self { step, purpose }
     }
 
-    /// The step that is sampled for, or after which the evaluation comes.
+    /// Returns the step that this round is sampled for or, for an evaluation, the step that it
+    /// follows.
     pub fn step(self) -> u64 {
         self.step
     }
@@ -84,7 +85,7 @@ impl RoundId {
         self.purpose
     }
 
-    /// How many steps are done when this round is sampled at staleness 0.
+    /// Returns the step of the policy version that samples this round on-policy (at staleness 0).
     pub fn base_step(self) -> u64 {
         match self.purpose {
             Purpose::Train => self.step.saturating_sub(1),
@@ -92,8 +93,7 @@ impl RoundId {
         }
     }
 
-    /// The numbers of the first and the last group that the round can have, as the journal stores
-    /// them.
+    /// Returns the first and last possible group ids of the round, as stored in the journal.
     pub(crate) fn groups(self) -> [i64; 2] {
         [0, Self::GROUPS - 1].map(|number| self.group(number).to_wire() as i64)
     }
@@ -116,7 +116,8 @@ impl fmt::Debug for RoundId {
     }
 }
 
-/// One group: the completions of one prompt. Groups are ordered as they come in a run.
+/// Identifies a group, which is the completions of one prompt. Groups sort in the order in which
+/// they occur in a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId {
     round: RoundId,
@@ -126,9 +127,9 @@ pub struct GroupId {
 
 impl GroupId {
     const NUMBER_BITS: u32 = 24;
-    /// The lowest bit of the call in messages.
+    /// The bit offset of the call number in the wire format.
     const CALL_BIT: u32 = 56;
-    /// An episode has at most this many calls of the model at a time.
+    /// The maximum number of concurrent model calls in an episode.
     pub const MAX_CALLS: u8 = 64;
 
     pub fn round(self) -> RoundId {
@@ -139,20 +140,20 @@ impl GroupId {
         self.number
     }
 
-    /// Which of the calls that an episode makes at the same time a worker samples, counted from 1.
-    /// 0 stands for whole samples.
+    /// Identifies one of an episode's concurrent model calls, counting from 1. It is 0 for a whole
+    /// sample.
     pub fn call(self) -> u8 {
         self.call
     }
 
-    /// The same group, in messages about this call of its episodes.
+    /// Returns this id with the given call number.
     pub fn with_call(self, call: u8) -> Self {
         Self { call, ..self }
     }
 
-    /// The group's number in messages and in the journal: the step, a bit that is set in an
-    /// evaluation, and 24 bits for the number in the round. These numbers are in the order in which
-    /// groups come in a run. The 8 highest bits have the call.
+    /// Encodes the id for messages and the journal. From the highest bits down, it has the call
+    /// number (8 bits), the step, an evaluation flag, and the group number (24 bits). Encoded ids
+    /// sort in the order in which groups occur in a run.
     pub fn to_wire(self) -> u64 {
         let purpose = u64::from(self.round.purpose == Purpose::Eval);
         let round = (self.round.step << 1 | purpose) << Self::NUMBER_BITS;
@@ -180,12 +181,12 @@ impl fmt::Debug for GroupId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SampleId {
     pub group: GroupId,
-    /// The completion's place in the group.
+    /// The completion's index in its group.
     pub index: u32,
 }
 
 impl SampleId {
-    /// The same sample, in messages about this call of its episode.
+    /// Returns this id with the given call number.
     pub fn with_call(self, call: u8) -> Self {
         let group = self.group.with_call(call);
         Self { group, ..self }

@@ -1,14 +1,16 @@
-//! The data that a run stores. The coordinator, the Tinker API, the page, reports and exports write
-//! or read it.
+//! The persistent state of a run. The coordinator, the Tinker API, the dashboard, reports and
+//! exports write or read it.
 //!
-//! - [`folder`]: the run's folder, the names of what is in it, and its lock.
-//! - [`journal`]: the run's database. [`journal::Journal`] writes it, [`journal::Reader`] reads it.
-//! - [`adapters`]: adapters on disk. [`atomic`]: files and folders that are replaced whole or not at all.
-//! - [`Completion`]: a completion of the run. `ids`: what steps, groups and samples are called.
-//!   [`Comparison`]: by which value the completions of a group are compared.
-//! - [`summary`]: what the records of steps and evaluations say. [`notes`]: what of that is wrong, and what helps.
-//!   [`answers`]: what is answered to many problems. [`statistics`]: pass@1, pass@k.
-//! - [`messages`]: the run's warnings, and why it failed.
+//! - [`folder`] defines the layout of the run directory and its lock.
+//! - [`journal`] is the run's database. [`journal::Journal`] writes it, and
+//!   [`journal::JournalReader`] reads it.
+//! - [`adapters`] stores adapters on disk, and [`atomic`] replaces files and directories
+//!   atomically.
+//! - [`Completion`] is a scored rollout, and `ids` identifies steps, groups and samples.
+//!   [`Comparison`] aggregates rewards for comparison within a group.
+//! - [`summary`] summarizes steps and evaluations, and [`notes`] diagnoses training problems.
+//!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
+//! - [`messages`] stores the run's warnings and the reason for its failure.
 
 pub mod adapters;
 pub mod answers;

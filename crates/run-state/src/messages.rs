@@ -1,12 +1,13 @@
-//! What a run has told the terminal, kept in its folder for `tina status` and the page: its warnings, and why it failed.
+//! Stores a run's warnings and failure reason in its directory, for `tina status` and the
+//! dashboard.
 //!
-//! Errors of these files are ignored, because a run doesn't depend on them.
+//! I/O errors on these files are ignored, because the run doesn't depend on them.
 
 use std::{fs, io::Write as _, path::Path};
 
 use crate::folder::end_of_log;
 
-/// The file with the reason why the run's last start failed.
+/// The file with the error that ended the run's last attempt.
 pub const ERROR_FILE: &str = "error.txt";
 /// The file with the run's warnings, one on each line.
 pub const WARNINGS_FILE: &str = "warnings.txt";
@@ -21,7 +22,7 @@ pub fn forget_failure(run_dir: &Path) {
     let _ = fs::remove_file(run_dir.join(ERROR_FILE));
 }
 
-/// Why the run's last start failed, if it did.
+/// Returns the error that ended the run's last attempt, if it failed.
 pub fn failure(run_dir: &Path) -> Option<String> {
     let text = fs::read_to_string(run_dir.join(ERROR_FILE)).ok()?;
     Some(match text.trim_end() {
@@ -39,7 +40,7 @@ pub fn record_warning(run_dir: &Path, line: &str) {
     let _ = file.and_then(|mut file| writeln!(file, "{line}"));
 }
 
-/// The newest warnings, oldest first.
+/// Returns the most recent warnings, oldest first.
 pub fn warnings(run_dir: &Path) -> Vec<String> {
     let text = end_of_log(&run_dir.join(WARNINGS_FILE), 16 << 10).unwrap_or_default();
     let older = text.lines().count().saturating_sub(SHOWN_WARNINGS);

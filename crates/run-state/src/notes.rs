@@ -1,5 +1,5 @@
-//! Notes on a run in sentences: what is wrong, and what helps. The terminal, `tina status` and the
-//! page all show them.
+//! Diagnoses training problems, such as mode collapse or zero-advantage groups, and suggests fixes.
+//! The terminal, `tina status` and the dashboard all show these notes.
 
 use std::ops::RangeInclusive;
 
@@ -8,33 +8,34 @@ use tina_proto::v1::{CommonAnswer, EvalRecord, NoSignal, StepRecord};
 
 use crate::{answers::NEARLY_ALL, summary::best_step};
 
-/// How many steps the notes look back at most.
+/// The maximum number of recent steps that the notes consider.
 pub const LOOK_BACK: usize = 20;
-/// With fewer steps a note would say little.
+/// Averages over fewer steps than this are too noisy to report.
 const FEWEST: usize = 3;
-/// From this share of right answers on, there is little left to learn.
+/// At this accuracy or above, the task counts as solved.
 pub const SOLVED: f64 = 0.9;
-/// Up to this share of right answers most problems are too hard.
+/// At this accuracy or below, the examples count as too hard.
 const TOO_HARD: f64 = 0.2;
 
-/// How far a step usually moves the policy in runs that learn, in nats for each token of the probe. The default learning
-/// rate moves SmolLM2-135M by about 0.1, and the paper's rate of 1e-6 by 0.002, with which the model stays as it was.
+/// The normal range of the policy change per step, in nats per probe token. The default learning
+/// rate changes SmolLM2-135M by about 0.1. The paper's rate of 1e-6 changes it by 0.002, which
+/// leaves its behaviour the same.
 const USUAL_CHANGE: RangeInclusive<f64> = 0.003..=1.5;
-/// Before a few answers are called a collapse, this many problems must have needed another answer,
-/// and this many must have been asked for each of the few answers.
+/// Mode collapse is only reported after at least this many prompts needed a different answer, and
+/// this many prompts were seen per collapsed answer.
 const ENOUGH: f64 = 4.0;
-/// How many characters of a common answer a note shows.
+/// The maximum number of characters of a common answer that a note quotes.
 const SHOWN: usize = 60;
 
 struct RecentHistory<'a> {
-    /// The newest steps, without those that only learnt from examples.
+    /// The most recent RL steps. SFT steps are excluded.
     steps: &'a [StepRecord],
     evals: &'a [EvalRecord],
     config: Option<&'a RunConfig>,
 }
 
-/// Returns all notes on a run, the most serious first. `steps` has the newest steps, up to
-/// [`LOOK_BACK`].
+/// Returns all notes on a run, the most serious first. `steps` has the most recent steps, of which
+/// at most [`LOOK_BACK`] are used.
 pub fn notes(
     steps: &[StepRecord],
     evals: &[EvalRecord],
@@ -43,7 +44,7 @@ pub fn notes(
     let Some(newest) = steps.last() else {
         return Vec::new();
     };
-    // Only the last fifth of the run counts, because the user knows about earlier problems.
+    // Only the last fifth of the run counts, because earlier problems have already been reported.
     let lately = (newest.step as usize / 5).clamp(FEWEST, LOOK_BACK);
     let steps = &steps[steps.len().saturating_sub(lately)..];
     let sampled = steps.iter().rposition(|step| !has_completions(step));
@@ -65,8 +66,8 @@ pub fn notes(
     notes.into_iter().flatten().collect()
 }
 
-/// Whether completions were sampled for a step. Steps that learn from examples have none, and
-/// neither have steps of the Tinker API.
+/// Whether completions were sampled for a step. This is false for SFT steps and for steps of the
+/// Tinker API.
 pub fn has_completions(step: &StepRecord) -> bool {
     !step.rewards.is_empty()
 }
@@ -77,12 +78,12 @@ pub fn reward_mean(step: &StepRecord, name: &str) -> Option<f64> {
     found.map(|record| record.mean)
 }
 
-/// A share as people read it: `12 %`.
+/// Formats a fraction as a percentage, such as `12 %`.
 pub fn percent(share: f64) -> String {
     format!("{:.0} %", 100.0 * share)
 }
 
-/// The mean over the newest steps. Returns `None` if there are too few.
+/// Averages a metric over the recent steps. Returns `None` if there are too few.
 fn mean(history: &RecentHistory<'_>, of: impl Fn(&StepRecord) -> f64) -> Option<f64> {
     let count = history.steps.len();
     (count >= FEWEST).then(|| history.steps.iter().map(of).sum::<f64>() / count as f64)
@@ -108,7 +109,7 @@ fn skipped_steps(steps: &[StepRecord]) -> Option<String> {
     })
 }
 
-/// Notes that the model gives one answer, or a few, to all problems.
+/// Reports mode collapse, where the model gives the same few answers to all prompts.
 fn collapse(history: &RecentHistory<'_>) -> Option<String> {
     let (answers, share) = few_answers(history.steps)?;
     let has_labels = history.evals.iter().any(|eval| !eval.labels.is_empty());
@@ -139,8 +140,8 @@ fn collapse(history: &RecentHistory<'_>) -> Option<String> {
     ))
 }
 
-/// Finds the few answers that nearly all completions of the newest step give, even to problems for
-/// which these are wrong. Also returns their share.
+/// Finds the few answers that nearly all completions of the latest step give, even to prompts for
+/// which they are incorrect. Also returns the fraction of completions that give them.
 fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
     fn texts(common: &CommonAnswer) -> Vec<&str> {
         let others = common.others.iter().map(|answer| &**answer);
@@ -156,8 +157,8 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
     if share < NEARLY_ALL {
         return None;
     }
-    // The newest step may by chance have fewer of these answers, or few problems that need another
-    // one.
+    // A collapse in the previous step still counts, because the latest step may by chance have
+    // fewer of these answers, or few prompts that need a different one.
     if let Some((before, _)) = few_answers(older)
         && are_among(&answers, &before)
     {
@@ -176,7 +177,8 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
         right += weight * common.right;
         let others = prompts - right;
         if others >= ENOUGH && prompts >= ENOUGH * answers.len() as f64 {
-            // Nearly all problems that need another answer get one of these nevertheless.
+            // It is a collapse if nearly all prompts that need a different answer get one of these
+            // anyway.
             let is_collapsed = said - right >= NEARLY_ALL * others && right < NEARLY_ALL * prompts;
             return is_collapsed.then_some((answers, share));
         }
@@ -184,8 +186,9 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
     None
 }
 
-/// Says why there was nothing to learn from the newest step, also in words, and what helps. Returns nothing if there was
-/// something. `steps` are those in a row from which there was nothing to learn. They decide whether the problems are solved.
+/// Returns why the latest step had no learning signal and a message with the remedy, or `None` if
+/// it had a signal. `steps` are the consecutive steps without a signal, whose accuracy determines
+/// whether the task is solved.
 pub fn nothing_to_learn(
     steps: &[StepRecord],
     evals: &[EvalRecord],
@@ -197,7 +200,7 @@ pub fn nothing_to_learn(
         config: Some(config),
     };
     let reason = match steps.last()?.no_signal() {
-        // Completions with equal rewards still differ for a teacher.
+        // Distillation provides a signal even if all rewards are equal.
         NoSignal::Alike | NoSignal::Solved if config.has_teacher() => return None,
         NoSignal::Alike | NoSignal::Solved if right(history) >= Some(SOLVED) => NoSignal::Solved,
         NoSignal::Solved => NoSignal::Alike,
@@ -229,7 +232,7 @@ fn reason_text(reason: NoSignal) -> Option<&'static str> {
     })
 }
 
-/// The share of right completions lately. `None` means that the rewards don't say what is right.
+/// Returns the recent training accuracy, or `None` if the rewards don't measure correctness.
 fn right(history: &RecentHistory<'_>) -> Option<f64> {
     let mut steps = history.steps.iter();
     if steps.all(|step| step.no_signal() == NoSignal::Solved) {
@@ -237,7 +240,7 @@ fn right(history: &RecentHistory<'_>) -> Option<f64> {
     }
     let config = history.config?;
     if config.has_environment() {
-        // Only the record of an evaluation says how many episodes succeeded.
+        // Only evaluation records have the success rate of episodes.
         return history.evals.last().map(|eval| eval.accuracy);
     }
     let reward = config.reward.get(config.eval_reward())?;
@@ -247,7 +250,8 @@ fn right(history: &RecentHistory<'_>) -> Option<f64> {
 }
 
 fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
-    // Rewards may be alike in a single step by chance, but these reasons last.
+    // Equal rewards can occur in a single step by chance, but these causes persist, so report them
+    // immediately.
     if let reason @ (NoSignal::CutOff | NoSignal::NotJudged) = history.steps.last()?.no_signal() {
         return reason_text(reason).map(str::to_owned);
     }
@@ -280,10 +284,10 @@ fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     ))
 }
 
-/// Notes that the steps change the policy less, or more, than in runs that learn.
+/// Reports a learning rate that changes the policy unusually slowly or quickly.
 fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
     let lr = history.config.and_then(|config| config.learner.lr);
-    // The schedule begins and ends with small steps.
+    // Ignore steps with a reduced learning rate, during warm-up and at the end of the decay.
     let is_full = |of_step: f64| lr.is_none_or(|lr| of_step == 0.0 || of_step >= lr / 2.0);
     let was_trained = |step: &&StepRecord| {
         let learner = step.learner.unwrap_or_default();
@@ -317,7 +321,8 @@ fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
 }
 
 fn truncation(history: &RecentHistory<'_>) -> Option<String> {
-    // If a run learns, it doesn't matter that completions continue after their answer.
+    // Truncation is harmless while there is a learning signal, because completions may just
+    // continue after their answer.
     let learns = mean(history, |step| step.groups_without_signal)? < 0.5;
     let is_over = history.steps.last()?.truncated_share < 0.2;
     let share = mean(history, |step| step.truncated_share)?;
@@ -416,7 +421,7 @@ fn idle(history: &RecentHistory<'_>) -> Option<String> {
         config.learner.device == "cpu" && workers.any(|worker| worker.device == "cpu")
     };
     let help = match history.config {
-        // On a shared CPU the learner uses the cores that idle workers leave.
+        // On a shared CPU, the learner uses the cores of the idle workers.
         Some(config) if shares_cpu(config) => return None,
         Some(config) if config.algorithm.max_staleness == 0 => {
             "if they have processors of their own, algorithm.max_staleness = 1 lets them sample ahead, but the run can then no \
@@ -445,8 +450,8 @@ mod tests {
         RunConfig::parse(text, "test", Path::new("/"), &sets, |_, _| ()).unwrap()
     }
 
-    /// A step with 8 prompts. `share` of its completions give one of `answers`, which is right for
-    /// the share `right` of its prompts.
+    /// Creates a step with 8 prompts. The fraction `share` of its completions gives one of
+    /// `answers`, and those answers are correct for the fraction `right` of the prompts.
     fn step(answers: &str, share: f64, right: f64) -> StepRecord {
         let mut answers = answers.split('|').map(str::to_owned);
         StepRecord {
@@ -470,11 +475,12 @@ mod tests {
         let is_reported = |steps: &[StepRecord]| note_for(steps).is_some();
         assert_eq!(note_for(&[step("Billing", 0.98, 0.25)]).unwrap(), "Billing");
         assert!(is_reported(&[step("12", 0.95, 0.0)]));
-        // Most problems have this answer. The others are too few to be sure.
+        // This answer is correct for most prompts, so it takes four steps to see enough of the
+        // others.
         let common = step("no", 1.0, 0.875);
         assert!(!is_reported(&vec![common.clone(); 3]));
         assert!(is_reported(&vec![common; 4]));
-        // Problems that need another answer get one.
+        // Some of the prompts that need a different answer do get one.
         assert!(!is_reported(&vec![step("no", 0.92, 0.875); 9]));
         // The answer changed between the steps, or it is no longer frequent.
         assert!(!is_reported(&[
@@ -500,14 +506,15 @@ mod tests {
         let words = "99 % of all completions say \"Billing\" or \"Sales\", whatever is asked.";
         let note = note_for(&[two(0.5)]);
         assert!(note.starts_with(words), "{note}");
-        // The newest step may have only one of these answers, or no problem that needs another one.
+        // The latest step may have only one of these answers, or no prompt that needs a different
+        // one.
         for newest in [step("sales", 0.99, 0.25), two(1.0)] {
             assert_eq!(note_for(&[two(0.5), newest]), note);
         }
-        // Each of these answers was right for only a few problems.
+        // One step has too few prompts to establish a collapse to three answers.
         assert_eq!(note_for(&[three(0.5)]), "");
         assert_ne!(note_for(&[three(0.5), three(0.5)]), "");
-        // These are all labels, or nearly all that are needed.
+        // These answers cover all or nearly all of the dataset's labels, so this is no collapse.
         assert_eq!(note_for(&vec![two(1.0); 9]), "");
         assert_eq!(few_answers(&vec![three(0.95); 99]), None);
         // In the step before, the same answer was the most frequent, but there were others.
@@ -603,13 +610,13 @@ mod tests {
         );
         assert!(note_for(&vec![step(Some(5.0), 9); 3]).contains("too fast"));
         assert_eq!(note_for(&vec![step(Some(0.1), 9); 3]), "");
-        // Steps without a signal don't move the policy. Older journals don't say how far steps
-        // moved it.
+        // Steps without a signal don't change the policy, and older journals don't record the
+        // policy change.
         assert_eq!(
             note_for(&[step(Some(0.001), 9), step(Some(0.0), 0), step(None, 9)]),
             ""
         );
-        // Steps that learn from examples say nothing about the learning rate for rewards.
+        // SFT steps say nothing about the RL learning rate.
         let examples = StepRecord {
             rewards: Vec::new(),
             ..step(Some(9.0), 9)

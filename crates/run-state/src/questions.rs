@@ -1,8 +1,7 @@
-//! Finds the questions in prompts.
+//! Extracts the question from rendered prompts.
 
-/// What sets each prompt apart from the others: its text without the beginning and the end that all
-/// prompts share (chat template, system prompt, instruction). It begins after a line end or `>`,
-/// and ends before a line end or `<`.
+/// Strips the prefix and suffix that all prompts share (chat template, system prompt and
+/// instruction). Each result starts after a newline or `>`, and ends before a newline or `<`.
 pub fn questions(texts: &[&str]) -> Vec<String> {
     let [one, _, ..] = texts else {
         return texts.iter().map(|text| text.trim().to_owned()).collect();
@@ -15,8 +14,8 @@ pub fn questions(texts: &[&str]) -> Vec<String> {
         tail = tail.min(same.take_while(|(a, b)| a == b).count());
     }
     let question = |text: &&str| {
-        // The first words of a question may be the same in all texts, so the cut moves to the
-        // nearest mark before them. At the end it moves to the nearest mark after them.
+        // All questions may start or end with the same words, so widen the range to the nearest
+        // delimiter on each side.
         let head = &text[..floor(text, head)];
         let begin = head.rfind(['\n', '>']).map_or(0, |at| at + 1);
         let from = floor(text, text.len() - tail.min(text.len() - begin));
@@ -50,7 +49,8 @@ mod tests {
             "<｜User｜>Où è?<｜Assistant｜>",
         ];
         assert_eq!(questions(&two)[1], "Où è?");
-        // One problem, the same problem twice, and a bare text.
+        // The edge cases are a single prompt, duplicate prompts, and prompts without a chat
+        // template.
         assert_eq!(questions(&[" x "]), ["x"]);
         assert_eq!(questions(&["same", "same"])[1], "same");
         assert_eq!(questions(&["1 + 1 =", "1 + 2 ="])[1], "1 + 2 =");

@@ -1,8 +1,8 @@
 //! Statistics of a policy's completions: pass@1, pass@k, and confidence intervals.
 //!
-//! All are pure functions of counts; the same counts give the same bits. The unit is the problem: several
-//! completions of one problem are no independent evidence of how a policy does on others. A completion that
-//! could not be judged counts as wrong here; reports count it apart as well.
+//! All functions are pure and deterministic. The sampling unit is the example, because several
+//! completions of one example are not independent evidence of performance on other examples.
+//! Unscored completions count as incorrect here, and reports also list them separately.
 
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -12,19 +12,19 @@ use tina_proto::v1;
 const RESAMPLES: usize = 10_000;
 /// The seed of every bootstrap, so that the same results always give the same report.
 const SEED: u64 = 0x7469_6e61;
-/// The quantile 0.975 of the normal distribution, for an interval of 95 %.
+/// The 0.975 quantile of the standard normal distribution, for a 95 % confidence interval.
 const Z: f64 = 1.959_963_984_540_054;
 
-/// The completions of one problem.
+/// The completion counts of one example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub samples: u32,
-    /// How many completions were right.
+    /// The number of correct completions.
     pub correct: u32,
 }
 
 impl Tally {
-    /// Counts completions, of which each is right or not.
+    /// Counts completions from their correctness flags.
     pub fn of(are_correct: impl Iterator<Item = bool>) -> Self {
         are_correct.fold(Self::default(), |tally, is_correct| Self {
             samples: tally.samples + 1,
@@ -32,13 +32,13 @@ impl Tally {
         })
     }
 
-    /// The share of right completions, or 0 if there are no completions.
+    /// Returns the fraction of correct completions, or 0 if there are no completions.
     pub fn share(self) -> f64 {
         f64::from(self.correct) / f64::from(self.samples.max(1))
     }
 }
 
-/// A mean over problems with its 95 % interval.
+/// A mean over examples with its 95 % confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Estimate {
     #[serde(rename = "value")]
@@ -47,22 +47,23 @@ pub struct Estimate {
     pub high: f64,
 }
 
-/// pass@1: the mean over problems of the share of right completions.
+/// Computes pass@1, the fraction of correct completions averaged over examples.
 ///
-/// The interval is the smallest that holds two: the percentile bootstrap over problems, and
-/// Wilson's interval with an effective number of problems. The first alone has no width where all
-/// problems went alike (one problem, all right, all wrong), and is too narrow close to that; the
-/// second is never so, and keeps the lower end from falling where more is right. Where the problems differ
-/// and are many, the two nearly agree.
+/// The confidence interval covers both the percentile bootstrap interval over examples and the
+/// Wilson interval with an effective sample size. The bootstrap alone has zero width if all
+/// examples have the same result (a single example, all correct or all incorrect), and is too
+/// narrow near that case. The Wilson interval doesn't degenerate, and keeps the lower bound from
+/// falling as accuracy rises. With many varied examples, the two nearly agree.
 ///
-/// Without problems the mean is 0, the interval 0 to 1.
+/// Without examples, the mean is 0 and the interval is 0 to 1.
 pub fn pass_at_1(examples: &[Tally]) -> Estimate {
     let shares: Vec<f64> = examples.iter().map(|tally| tally.share()).collect();
     estimate(&shares, fewest(examples))
 }
 
-/// pass@k: the chance that at least one of k completions is right, mean over problems, with its
-/// interval as in [`pass_at_1`]. `None` where a problem has fewer than k completions, or k is 0.
+/// Computes pass@k, the probability that at least one of k completions is correct, averaged over
+/// examples. The interval is computed as in [`pass_at_1`]. Returns `None` if k is 0 or an example
+/// has fewer than k completions.
 pub fn pass_at_k(examples: &[Tally], k: u32) -> Option<Estimate> {
     let fewest = fewest(examples);
     if k == 0 || k > fewest {
@@ -72,7 +73,8 @@ pub fn pass_at_k(examples: &[Tally], k: u32) -> Option<Estimate> {
     Some(estimate(&chances, fewest / k))
 }
 
-/// [`pass_at_k`] for k = 1, 2, 4, … up to the fewest completions that any problem has.
+/// Computes [`pass_at_k`] for k = 1, 2, 4, … up to the smallest number of completions of any
+/// example.
 pub fn pass_at_powers(examples: &[Tally]) -> Vec<v1::PassAtK> {
     let pass = |k| {
         let Estimate { mean, low, high } = pass_at_k(examples, k)?;
@@ -87,33 +89,32 @@ pub fn pass_at_powers(examples: &[Tally]) -> Vec<v1::PassAtK> {
     powers(fewest(examples)).filter_map(pass).collect()
 }
 
-/// The mean of rewards, one for each problem, with the percentile bootstrap's interval over
-/// problems.
+/// Averages per-example rewards, with a percentile bootstrap interval over examples.
 pub fn mean_reward(rewards: &[f64]) -> Estimate {
     let (low, high) = bootstrap(rewards);
     let mean = rewards.iter().sum::<f64>() / rewards.len().max(1) as f64;
     Estimate { mean, low, high }
 }
 
-/// The mean of chances or shares, one for each problem, with its interval as in [`pass_at_1`].
+/// Averages per-example probabilities, with an interval as in [`pass_at_1`].
 pub fn mean_share(shares: &[f64]) -> Estimate {
     estimate(shares, 1)
 }
 
-/// The k for which pass@k is reported: 1, 2, 4, … up to `samples`.
+/// Returns the values of k for which pass@k is reported: 1, 2, 4, … up to `samples`.
 pub fn powers(samples: u32) -> impl Iterator<Item = u32> {
     std::iter::successors(Some(1u32), |k| k.checked_mul(2)).take_while(move |k| *k <= samples)
 }
 
-/// How much better `new` is than `old` on the same problems: the mean difference of the shares,
-/// with the percentile bootstrap's interval over problems.
+/// Estimates the paired difference in pass@1 between `new` and `old` on the same examples, with a
+/// percentile bootstrap interval over examples.
 ///
-/// Where no problem went differently that interval has no width; so it is widened to hold the one
-/// of Agresti and Min ("Simple improved confidence intervals for comparing matched proportions",
-/// Statistics in Medicine 24, 2005), which adds half an observation to each of the four outcomes of
-/// a pair: here half a completion's worth.
+/// That interval has zero width if no example differs, so it is widened to cover the interval of
+/// Agresti and Min ("Simple improved confidence intervals for comparing matched proportions",
+/// Statistics in Medicine 24, 2005). Their method adds half an observation to each of the four
+/// outcomes of a pair, which here is the weight of half a completion.
 ///
-/// `None` where there are no problems, or not the same number on both sides.
+/// Returns `None` if there are no examples or the two sides have different lengths.
 pub fn difference(new: &[Tally], old: &[Tally]) -> Option<Estimate> {
     if new.len() != old.len() || new.is_empty() {
         return None;
@@ -136,16 +137,16 @@ pub fn difference(new: &[Tally], old: &[Tally]) -> Option<Estimate> {
     })
 }
 
-/// The fewest completions that any problem has.
+/// Returns the smallest number of completions of any example.
 fn fewest(examples: &[Tally]) -> u32 {
     let samples = examples.iter().map(|tally| tally.samples);
     samples.min().unwrap_or(0)
 }
 
-/// The chance that one of k completions, drawn without putting back from the problem's n of which c
-/// are right, is right: `1 - C(n - c, k) / C(n, k)`, the unbiased estimate of Chen et al.
-/// ("Evaluating Large Language Models Trained on Code", arXiv 2107.03374, equation 1), as the
-/// product over i of `1 - k / i` that they give, in logarithms: small chances keep their digits.
+/// Computes the unbiased pass@k estimator `1 - C(n - c, k) / C(n, k)` for an example with c correct
+/// completions out of n (Chen et al., "Evaluating Large Language Models Trained on Code", arXiv
+/// 2107.03374, equation 1). It uses their product over i of `1 - k / i`, in log space to keep small
+/// probabilities precise.
 fn chance(Tally { samples, correct }: Tally, k: u32) -> f64 {
     let wrong = samples.saturating_sub(correct);
     if wrong < k {
@@ -157,8 +158,8 @@ fn chance(Tally { samples, correct }: Tally, k: u32) -> f64 {
     -none.exp_m1()
 }
 
-/// The mean of values between 0 and 1, one for each problem. `draws` says how many independent
-/// completions (or draws of k) are behind the value of a problem.
+/// Averages per-example values between 0 and 1. `draws` is the number of independent completions
+/// (or sets of k completions) that each value is based on.
 fn estimate(values: &[f64], draws: u32) -> Estimate {
     if values.is_empty() {
         return Estimate {
@@ -177,16 +178,16 @@ fn estimate(values: &[f64], draws: u32) -> Estimate {
     }
 }
 
-/// How many independent verdicts of right and wrong are worth as much as these values: so many that
-/// `p (1 - p) / n` is the variance of their mean (Korn and Graubard, "Confidence intervals for
-/// proportions with small expected number of positive counts estimated from survey data", Survey
-/// Methodology 24, 1998). At least one a problem, at most one a completion.
+/// Returns the effective sample size: the n for which `p (1 - p) / n` equals the variance of the
+/// mean (Korn and Graubard, "Confidence intervals for proportions with small expected number of
+/// positive counts estimated from survey data", Survey Methodology 24, 1998). It is clamped between
+/// the number of examples and the number of completions.
 fn effective(values: &[f64], mean: f64, draws: u32) -> f64 {
     let count = values.len() as f64;
     let spread = values.iter().map(|x| (x - mean).powi(2)).sum::<f64>() / (count - 1.0);
     let verdict = mean * (1.0 - mean);
-    // With one problem, or if all answers are right or all wrong, nothing is known about how
-    // problems differ.
+    // The variance between examples can't be estimated from one example, or if all completions are
+    // correct or all are incorrect.
     if values.len() < 2 || verdict <= 0.0 {
         return count;
     }
@@ -194,8 +195,8 @@ fn effective(values: &[f64], mean: f64, draws: u32) -> f64 {
     (count * verdict / spread).clamp(count, most)
 }
 
-/// Wilson's score interval ("Probable inference, the law of succession, and statistical inference",
-/// JASA 22, 1927) at 95 % for a share `p` of `n` verdicts.
+/// Computes the 95 % Wilson score interval for a proportion `p` of `n` trials ("Probable inference,
+/// the law of succession, and statistical inference", JASA 22, 1927).
 fn wilson(p: f64, n: f64) -> (f64, f64) {
     let z2 = Z * Z / n;
     let center = (p + z2 / 2.0) / (1.0 + z2);
@@ -205,8 +206,8 @@ fn wilson(p: f64, n: f64) -> (f64, f64) {
     (low.max(0.0), high.min(1.0))
 }
 
-/// Percentiles 2.5 and 97.5 of the mean over [`RESAMPLES`] draws of as many values, with putting
-/// back (Efron's percentile method).
+/// Returns the 2.5th and 97.5th percentiles of the mean over [`RESAMPLES`] resamples with
+/// replacement (Efron's percentile bootstrap).
 fn bootstrap(values: &[f64]) -> (f64, f64) {
     let flat = values.windows(2).all(|pair| pair[0] == pair[1]);
     if let (true, Some(&value)) = (flat, values.first()) {
@@ -254,7 +255,7 @@ mod tests {
         assert_eq!(pass_at_k(&examples, 3), None);
     }
 
-    /// C(n, k), exactly.
+    /// Computes the binomial coefficient C(n, k) exactly.
     fn binomial(n: u128, k: u128) -> u128 {
         (0..k).fold(1, |product, i| product * (n - i) / (i + 1))
     }
@@ -278,7 +279,8 @@ mod tests {
                 }
             }
         }
-        // With one right answer in a million, pass@k is k in a million, exact to the last digits.
+        // With one correct completion in a million, pass@k must be k in a million to full
+        // precision.
         let rare = Tally {
             samples: 1_000_000,
             correct: 1,
@@ -293,18 +295,19 @@ mod tests {
 
     #[test]
     fn where_all_problems_went_alike_the_interval_is_wilsons() {
-        // Closed form for all of n right: n / (n + z²) to 1.
+        // If all n are correct, the interval has the closed form n / (n + z²) to 1.
         let z2 = Z * Z;
         for n in [1usize, 30, 500] {
             let right = pass_at_1(&tallies(&vec![1; n], 1));
             close(right.low, n as f64 / (n as f64 + z2));
             assert_eq!((right.mean, right.high), (1.0, 1.0));
-            // More completions of the same problems say nothing about other problems.
+            // More completions of the same examples say nothing about other examples.
             let wrong = pass_at_1(&tallies(&vec![0; n], 64));
             close(wrong.high, z2 / (n as f64 + z2));
             assert_eq!((wrong.mean, wrong.low), (0.0, 0.0));
         }
-        // If half of the answers to every problem are right, each completion counts as evidence.
+        // If every example has a pass rate of one half, each completion counts as independent
+        // evidence.
         let half = pass_at_1(&tallies(&[8; 25], 16));
         close(half.high - half.low, 2.0 * Z * (0.25 / (400.0 + z2)).sqrt());
         let nothing = pass_at_1(&[]);
@@ -315,13 +318,13 @@ mod tests {
 
     #[test]
     fn many_problems_have_the_normal_interval() {
-        // 1,000 problems, 300 right: p ± z sqrt(p (1 - p) / n).
+        // With 300 of 1,000 examples correct, the interval is about p ± z sqrt(p (1 - p) / n).
         let correct: Vec<u32> = (0..1000).map(|i| u32::from(i % 10 < 3)).collect();
         let estimate = pass_at_1(&tallies(&correct, 1));
         let reach = Z * (0.21f64 / 1000.0).sqrt();
         assert!((estimate.low - (0.3 - reach)).abs() < 2e-3, "{estimate:?}");
         assert!((estimate.high - (0.3 + reach)).abs() < 2e-3, "{estimate:?}");
-        // If problems are always or never solved, asking them ten times is no more evidence.
+        // If examples are always or never solved, sampling each ten times adds no evidence.
         let ten = tallies(&correct.iter().map(|c| 10 * c).collect::<Vec<_>>(), 10);
         assert_eq!(pass_at_1(&ten), estimate);
     }
@@ -340,7 +343,7 @@ mod tests {
 
     #[test]
     fn a_difference_is_paired() {
-        // Both solve the same problems, except for 20 of 200 that only the new one solves.
+        // Both policies solve the same examples, except for 10 of 200 that only the new one solves.
         let old: Vec<u32> = (0..200).map(|i| i % 2).collect();
         let new: Vec<u32> = (0..200)
             .map(|i| u32::from(i % 2 == 1 || i % 20 < 2))
@@ -351,7 +354,7 @@ mod tests {
         assert!(gain.low > 0.01 && gain.high < 0.1, "{gain:?}");
         let loss = difference(&old, &new).unwrap();
         close(loss.mean, -0.05);
-        // If they weren't paired, either interval would contain the other's mean.
+        // Without pairing, each interval would contain the other policy's mean.
         assert!(pass_at_1(&new).low < pass_at_1(&old).mean);
 
         let same = difference(&old, &old).unwrap();

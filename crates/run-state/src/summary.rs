@@ -14,10 +14,10 @@ use crate::{
     statistics::Estimate,
 };
 
-/// How many steps a report shows.
+/// The number of recent steps included in a status report.
 pub const TAIL: usize = 32;
 
-/// Why a run ended before its last step, if [`has_stopped_improving`] says so.
+/// The message for a run that ended by early stopping. See [`has_stopped_improving`].
 pub const NO_GAIN: &str = "held-out answers got no better, so the run ended here (eval.patience)";
 
 /// The accuracy of an evaluation, with its interval.
@@ -29,15 +29,14 @@ pub fn accuracy_of(record: &v1::EvalRecord) -> Estimate {
     }
 }
 
-/// The mean reward of an evaluation with its interval, or `None` if the reward only says right or
-/// wrong.
+/// Returns an evaluation's mean reward with its interval, or `None` if the reward is binary.
 pub fn reward_of(record: &v1::EvalRecord) -> Option<Estimate> {
     let v1::MeanReward { mean, low, high } = record.reward?;
     Some(Estimate { mean, low, high })
 }
 
-/// The lower ends of the intervals of these evaluations, by which they are compared, since those are reliable. If rewards
-/// are graded, the mean reward counts instead of the accuracy.
+/// Returns each evaluation's lower confidence bound, which is a conservative basis for comparing
+/// them. The bound is on the mean reward if the reward is not binary, and on accuracy otherwise.
 fn lowest_values(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
     let is_graded = evals.iter().any(|record| record.reward.is_some());
     evals.iter().map(move |record| match record.reward {
@@ -47,15 +46,15 @@ fn lowest_values(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
     })
 }
 
-/// The step with the best evaluation. The later of equal steps wins.
+/// Returns the trained step with the best evaluation. Ties go to the later step.
 pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
     let trained = lowest_values(evals).filter(|(step, _)| *step > 0);
     let best = trained.max_by(|(a, low), (b, other)| low.total_cmp(other).then(a.cmp(b)));
     best.map(|(step, _)| step)
 }
 
-/// Whether training has nothing more to gain on the held-out problems: all answers are right, or the last `patience`
-/// evaluations were no better than one before them. With a patience of 0 that isn't asked.
+/// Decides on early stopping: held-out accuracy is perfect, or the last `patience` evaluations were
+/// no better than an earlier one. A patience of 0 disables early stopping.
 pub fn has_stopped_improving(evals: &[v1::EvalRecord], patience: u32) -> bool {
     let (mut best, mut without_gain) = (f64::NEG_INFINITY, 0);
     for (_, value) in lowest_values(evals) {
@@ -66,8 +65,8 @@ pub fn has_stopped_improving(evals: &[v1::EvalRecord], patience: u32) -> bool {
     patience > 0 && (is_perfect || without_gain >= patience)
 }
 
-/// Adds to a report what follows from the config, the counters and the records of steps and
-/// evaluations.
+/// Fills in the status fields that derive from the config, the counters and the step and evaluation
+/// records.
 pub fn complete_report(
     report: v1::RunStatus,
     config: &RunConfig,
@@ -91,8 +90,8 @@ pub fn complete_report(
     }
 }
 
-/// The report on a run that no coordinator works on, from its folder and its config. `None` means
-/// that the run was never begun.
+/// Builds the status of a run that has no active coordinator from its directory and config. Returns
+/// `None` if the run never started.
 pub fn of_ended_run(
     run_dir: &Path,
     config: &RunConfig,

@@ -20,7 +20,7 @@ use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, Stre
 use super::{EventLoop, RunEnd, RunEvent, TaskResult};
 
 impl EventLoop {
-    /// Executes a command of the scheduler. Events that follow from it are added to `pending`.
+    /// Executes a scheduler command. Any events that it causes are added to `pending`.
     pub(super) fn execute(&mut self, command: Command) {
         match command {
             Command::LoadAdapter {
@@ -109,7 +109,7 @@ impl EventLoop {
         self.tell_learner(stream, ToLearner::Welcome(welcome));
     }
 
-    /// Asks a worker for samples. Each call of an episode has a message of its own.
+    /// Sends a sampling request to a worker. Episodes need one request per model call.
     fn sample(&mut self, stream: StreamId, assignment: &Assignment) {
         if let Some(episodes) = &self.episodes {
             for sample in episodes.samples(assignment) {
@@ -132,7 +132,7 @@ impl EventLoop {
         }
     }
 
-    /// Reads the batch of the step after this version from the journal, in the background.
+    /// Reads the batch of the step after `version` from the journal, in the background.
     fn replay_batch(&self, stream: StreamId, version: Version) {
         let (journal, results) = (self.shared.journal.clone(), self.results.clone());
         tokio::spawn(async move {
@@ -181,8 +181,8 @@ impl EventLoop {
         self.pending.push_back(Event::Evaluated { is_last });
     }
 
-    /// Whether the run ends because its evaluations got no better, and tells so. They are in the journal, so a resumed run
-    /// ends at the same step.
+    /// Checks for early stopping (`eval.patience`) and notifies the user if it applies. The
+    /// evaluations are in the journal, so a resumed run stops at the same step.
     pub(super) fn has_stopped_improving(&self) -> bool {
         let has_stopped = !self.scheduler.has_fixed_policies()
             && self.scheduler.steps_done() < self.config.run.steps
@@ -210,8 +210,8 @@ impl EventLoop {
         self.policies.change(Change::RollBack(version.step, best));
     }
 
-    /// Sends the learner the groups of the step after this version. Judges that compare completions
-    /// are asked before, in the background.
+    /// Sends the learner the groups of the step after `version`. If LLM judges have to rank the
+    /// completions first, that happens in the background.
     pub(super) fn train(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
         if !self.scorer.must_rank(&groups) {
             let groups = self.finish(groups);
@@ -236,9 +236,8 @@ impl EventLoop {
         });
     }
 
-    /// Computes the rewards that depend on the whole group, and writes them to the journal. The
-    /// rewards of single completions are in the journal already, so a resumed run gets the same
-    /// result.
+    /// Computes the group-level rewards and writes them to the journal. The per-completion rewards
+    /// are already journaled, so a resumed run gets the same result.
     fn finish(&self, groups: Vec<Group>) -> Vec<Group> {
         let (groups, finished) = self.scorer.finish_round(groups);
         if !finished.is_empty() {
@@ -247,24 +246,23 @@ impl EventLoop {
         groups
     }
 
-    /// The groups that a step was trained on, out of all that were sampled for it. If groups
-    /// replaced each other, the last one counts.
+    /// Selects the groups that a step was trained on from all that were sampled for it. If a group
+    /// was resampled (dynamic sampling), only its last replacement counts.
     pub(super) fn trained_on(&self, sampled: Vec<Arc<Completion>>) -> Vec<Group> {
         let places = self.config.algorithm.prompts_per_step.max(1);
         let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
         for scored in sampled {
             let group = scored.id().group;
             let completions = groups.entry(group.number() % places).or_default();
-            // Completions come in the order of their groups, so a later group replaces an earlier
-            // one.
+            // Completions are ordered by group, so a later group replaces an earlier one.
             completions.retain(|other| other.id().group == group);
             completions.push(scored);
         }
         groups.into_values().collect()
     }
 
-    /// What the learner trains on in the step after this version. In a warm-up each prompt has its
-    /// example in place of sampled completions.
+    /// Builds the training batch for the step after `version`. In an SFT step, each prompt has one
+    /// SFT example instead of sampled completions.
     fn to_train(
         &self,
         version: Version,
@@ -276,7 +274,7 @@ impl EventLoop {
             let given = groups.map(|(group, one)| (group, vec![given(group, version, one)]));
             return given.collect();
         }
-        // If a warm-up learns from the model's own completions, the right ones are the examples.
+        // SFT on the model's own completions (rejection sampling) trains only on the correct ones.
         let is_warmup = round.step() <= self.config.sft.steps;
         let completion =
             |(scored, value): (&Arc<Completion>, Option<f64>)| v1::TrainingCompletion {
@@ -293,7 +291,7 @@ impl EventLoop {
         groups.iter().filter_map(group).collect()
     }
 
-    /// Sends the batch of the step after this version.
+    /// Streams the batch of the step after `version` to the learner.
     fn send_batch(&mut self, stream: StreamId, version: Version, groups: &[Group]) {
         let all = groups.iter().flatten();
         let known: BTreeSet<&Version> = all.flat_map(|scored| scored.versions()).collect();
@@ -305,7 +303,7 @@ impl EventLoop {
         };
         self.tell_learner(stream, ToLearner::BeginStep(begin));
         for (group, completions) in batch {
-            // Episodes have prompts of their own.
+            // Episodes carry their own prompts.
             let mut sampled = completions.iter().flat_map(|one| &one.completion);
             let prompt = if sampled.any(|completion| completion.episode.is_some()) {
                 None
@@ -345,12 +343,12 @@ impl EventLoop {
     }
 }
 
-/// An example of the warm-up, in the form of a completion.
+/// Wraps an SFT example as a training completion.
 fn given(group: GroupId, version: Version, example: &SftExample) -> v1::TrainingCompletion {
     let completion = v1::Completion {
         group_id: group.to_wire(),
         tokens: example.tokens.clone(),
-        // The learner expects log-probs, but doesn't use them for examples.
+        // The learner expects log-probs, but doesn't use them for SFT.
         logprobs: vec![0.0; example.tokens.len()],
         finish_reason: v1::FinishReason::Stop.into(),
         versions: vec![v1::VersionSpan {

@@ -1,6 +1,6 @@
-//! A checksum in each row's last column.
+//! Each row stores a checksum in its last column.
 //!
-//! SQLite notices a malformed page, but not one flipped bit of a log-prob.
+//! SQLite detects a malformed page, but not a flipped bit in a log-prob.
 
 use crc32fast::Hasher;
 use rusqlite::{
@@ -47,7 +47,7 @@ pub(super) fn of(values: &[&dyn ToSql]) -> rusqlite::Result<i64> {
     Ok(sum.finalize().into())
 }
 
-/// Whether the checksum of a whole row from one of [`TABLES`] is right.
+/// Verifies the checksum of a complete row from one of [`TABLES`].
 pub(super) fn holds(row: &Row<'_>) -> rusqlite::Result<bool> {
     let last = row.as_ref().column_count().saturating_sub(1);
     let mut sum = Hasher::new();

@@ -1,4 +1,4 @@
-//! Why a journal can't be used, with what to do about it.
+//! Journal errors. The messages tell the user how to recover.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use super::SCHEMA_VERSION;
 
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// The content of the file is not what was written.
+    /// The file is corrupted.
     #[error("{0}")]
     Damaged(String),
     #[error("{0}")]
@@ -14,7 +14,7 @@ pub enum JournalError {
 }
 
 impl JournalError {
-    /// An error that SQLite reported about the database at `path`.
+    /// Wraps an SQLite error for the database at `path`.
     pub(super) fn sqlite(path: &Path, source: &rusqlite::Error) -> Self {
         use rusqlite::ErrorCode as Code;
         let code = source.sqlite_error().map(|error| error.extended_code);
@@ -41,7 +41,7 @@ impl JournalError {
         ))
     }
 
-    /// The journal was written by a release that this one doesn't know.
+    /// Creates the error for a journal whose schema version this release doesn't support.
     pub(super) fn other_schema(path: &Path, found: &str) -> Self {
         Self::Other(format!(
             "journal {} has schema {found}, which this program can't read (it writes schema {SCHEMA_VERSION}): use the \
@@ -53,7 +53,7 @@ impl JournalError {
     /// Each of `differences` has the form `key: was A, is B`.
     pub(super) fn other_config(path: &Path, differences: &[String]) -> Self {
         let adapter = path.with_file_name("adapters").join("latest");
-        // An adapter doesn't fit if its shape or its model changed.
+        // The adapter can't be reused if the LoRA shape or the model changed.
         let fits = |line: &String| {
             let key = line.trim_start();
             !key.starts_with("model.") && !key.starts_with("lora.")

@@ -1,18 +1,20 @@
-//! The part of a config that decides what a run computes. A run is resumed only with the same.
+//! A run's fingerprint is the part of its config that determines the results. A run can only be
+//! resumed with the same fingerprint.
 
 use toml::{Table, Value};
 
 use tina_config::{RunConfig, with_documented_section, without_retired_keys};
 
-/// Sections that say where and how a run computes, but not what.
+/// These sections affect where and how fast a run computes, but not its results.
 const FREE_SECTIONS: [&str; 3] = ["rollout", "cluster", "cost"];
 
-/// The part of a config that decides what a run computes, as TOML.
+/// Returns the config's fingerprint as TOML.
 pub fn of(config: &RunConfig) -> String {
     without_free_keys(&config.to_toml())
 }
 
-/// The same keys of a stored config. Earlier releases had other keys, and fewer that may change.
+/// Normalizes a stored fingerprint. Earlier releases stored keys that have since been retired or
+/// may now change on resume.
 pub(super) fn of_stored(text: &str) -> String {
     without_free_keys(&without_retired_keys(text))
 }
@@ -35,8 +37,8 @@ fn without_free_keys(config: &str) -> String {
     table.to_string()
 }
 
-/// Keys that may name a file or folder. A run that moved to another machine finds its files
-/// elsewhere. Digests of the problems and of the model make sure that the content is the same.
+/// Keys that may hold a path. Paths change when a run moves to another machine, and the dataset and
+/// model digests ensure that the content is the same.
 const FILE_KEYS: [&str; 5] = [
     "source",
     "held_out_source",
@@ -46,8 +48,8 @@ const FILE_KEYS: [&str; 5] = [
     "model",
 ];
 
-/// `key: was A, is B` for every key in which two fingerprints differ. A key that the older one
-/// lacks is no difference, because the release that wrote it had no such key.
+/// Returns `key: was A, is B` for every key that differs between two fingerprints. A key that the
+/// older one lacks is ignored, because the release that wrote it didn't have that key.
 pub(super) fn differences(was: &str, is: &str) -> Vec<String> {
     if was == is {
         return Vec::new();
@@ -82,7 +84,7 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<String>) {
         }
         (Value::String(was), Some(Value::String(is)))
             if FILE_KEYS.contains(&key) && was.starts_with('/') && is.starts_with('/') => {}
-        // If a program's file lies beside the config, its whole path is stored.
+        // A program file next to the config is stored with its absolute path, which may change.
         (Value::String(was), Some(Value::String(is)))
             if path.contains("command.") && is_same_file_name(was, is) => {}
         (was, is) if Some(was) != is => {
@@ -94,13 +96,13 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<String>) {
     }
 }
 
-/// Whether both name a file with the same name, and at least one of them by its whole path.
+/// Whether both paths have the same file name and at least one of them is absolute.
 fn is_same_file_name(was: &str, is: &str) -> bool {
     let name = |path: &str| path.rsplit('/').next().map(str::to_owned);
     (was.starts_with('/') || is.starts_with('/')) && name(was) == name(is)
 }
 
-/// `key: was unset` for every top-level key of `is` that `was` doesn't have.
+/// Returns `key: was unset, is B` for every top-level key of `is` that `was` lacks.
 pub(super) fn missing(was: &str, is: &str) -> Vec<String> {
     let parse = |text: &str| text.parse::<Table>().unwrap_or_default();
     let was = parse(was);
@@ -111,7 +113,8 @@ pub(super) fn missing(was: &str, is: &str) -> Vec<String> {
         .collect()
 }
 
-/// `key = value` for every key that the config sets and that wasn't set when the run began.
+/// Returns `key = value` for every key that the config sets and that was unset when the run
+/// started.
 pub(super) fn additions(was: &str, config: &RunConfig) -> Vec<String> {
     let parse = |text: &str| text.parse::<Table>().map(Value::Table);
     let (Ok(was), Ok(is)) = (parse(was), parse(&of(config))) else {

@@ -1,7 +1,7 @@
-//! Journals of earlier releases: how they are read, and how they are brought up to date.
+//! Schema migrations, for reading and upgrading the journals of earlier releases.
 //!
-//! A new schema needs an entry in [`MIGRATIONS`], a journal of the release before in `tests/stored/`, and a line in
-//! docs/compatibility.md.
+//! A new schema needs an entry in [`MIGRATIONS`], a journal from the previous release in
+//! `tests/stored/`, and a line in docs/compatibility.md.
 
 use rusqlite::Connection;
 
@@ -10,24 +10,25 @@ use super::SCHEMA_VERSION;
 /// Creates the tables that a journal lacks.
 pub(super) const SCHEMA: &str = include_str!("schema.sql");
 
-/// Leads from one released schema to the next released one.
+/// A migration from one released schema to the next.
 struct Migration {
     from: u32,
-    /// Commands that only read run this. Temporary tables stand in for those that the journal
-    /// lacks, and the file doesn't change.
+    /// SQL that creates temporary substitutes for the tables that the journal lacks. Read-only
+    /// commands can run it, because it doesn't change the file.
     stand_in: &'static str,
-    /// This is run when the run is resumed. Tables that are missing after it are created.
+    /// SQL that runs when the run is resumed. Any tables that are still missing are created
+    /// afterwards.
     upgrade: &'static str,
 }
 
-/// Oldest first.
+/// The migrations are ordered from oldest to newest.
 const MIGRATIONS: [Migration; 2] = [
     Migration {
         from: 3,
         stand_in: "CREATE TEMP TABLE apart (
                        group_id INTEGER, sample_index INTEGER, thousandths BLOB, sum INTEGER
                    )",
-        // The table `metrics` can go, because the record of a step has its metrics too.
+        // The `metrics` table is redundant, because each step record contains its metrics.
         upgrade: "DROP TABLE temp.apart; DROP TABLE metrics",
     },
     Migration {
@@ -39,8 +40,8 @@ const MIGRATIONS: [Migration; 2] = [
     },
 ];
 
-/// The migrations that lead from this schema to today's, in order. `None` means that there is no
-/// way.
+/// Returns the migrations from `schema` to the current schema, in order, or `None` if the schema is
+/// unsupported.
 fn path_from(schema: u32) -> Option<&'static [Migration]> {
     if schema == SCHEMA_VERSION {
         return Some(&[]);
@@ -49,8 +50,8 @@ fn path_from(schema: u32) -> Option<&'static [Migration]> {
     MIGRATIONS.get(first..)
 }
 
-/// Makes a journal with this schema readable as one of today's, without changing it. Returns false
-/// if that isn't possible.
+/// Makes an older journal readable with the current schema, without changing the file. Returns
+/// false if its schema is unsupported.
 pub(super) fn stand_in(db: &Connection, schema: u32) -> rusqlite::Result<bool> {
     let Some(steps) = path_from(schema) else {
         return Ok(false);

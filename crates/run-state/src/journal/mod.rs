@@ -1,18 +1,20 @@
-//! The journal: all that a run must not lose, in SQLite (`run.db` in the run's folder).
+//! The journal is a run's durable state, stored in SQLite (`run.db` in the run directory).
 //!
-//! 1. On resuming, the whole database is checked: pages, indexes, and each row's checksum. A damaged one is
-//!    refused and never written to.
-//! 2. One thread writes. It takes all writes that wait and commits them in one transaction (group commit).
-//! 3. Only after the commit does it report them as written; workers get their acknowledgements then.
+//! 1. On resume, the whole database is verified: pages, indexes and each row's checksum. A
+//!    corrupted database is rejected and never written to.
+//! 2. A single writer thread commits all pending writes in one transaction (group commit).
+//! 3. Writes are reported, and acknowledged to workers, only after the commit.
 //!
-//! Readers have connections of their own, so a commit never waits for them. SQLite runs in WAL mode with
-//! `synchronous = NORMAL`: committed data survives the death of any process; a power cut may cost the last
-//! transactions, but never the database.
+//! Readers have their own connections, so a commit never waits for them. SQLite runs in WAL mode
+//! with `synchronous = NORMAL`, so committed data survives any process crash. A power failure may
+//! lose the last transactions, but doesn't corrupt the database.
 //!
-//! - [`Journal`]: the handle. [`Reader`]: reading. `store`: opening for writing; `write`: what is written.
-//! - `error`: why a journal can't be used. `fingerprint`: which config a journal belongs to. `sums`: checksums.
-//! - `migrations`: journals of earlier releases.
-//! - `verdicts`: rewards as text. `spans`: versions as bytes.
+//! - [`Journal`] is the handle for writing, and [`JournalReader`] is for reading. `store` opens the
+//!   database for writing, and `write` has the SQL for each write.
+//! - `error` has the errors, `fingerprint` ties a journal to its config, and `checksums` protects
+//!   rows.
+//! - `migrations` supports the journals of earlier releases.
+//! - `rewards_json` encodes rewards, and `spans` encodes policy versions.
 
 mod checksums;
 mod error;
@@ -47,8 +49,8 @@ use crate::{Completion, GroupId, Version};
 
 const COMMIT_LIMIT: usize = 4096;
 
-/// The schema version, which is written into every journal. `migrations` leads from the schema of
-/// every release to this one.
+/// The schema version stored in every journal. `migrations` upgrades the schemas of all earlier
+/// releases to it.
 pub const SCHEMA_VERSION: u32 = 6;
 
 #[derive(Clone, Debug)]
@@ -61,33 +63,34 @@ pub struct PromptRow {
     pub tokens: Vec<u32>,
 }
 
-/// Times and tokens of a run, summed over all its starts. The journal has them as JSON with these
-/// names.
+/// A run's cumulative times and token counts, across resumes. The journal stores them as JSON with
+/// these field names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counters {
-    /// How long the run has been going.
+    /// The run's wall-clock time.
     pub elapsed_seconds: f64,
-    /// How long the learner had no batch.
+    /// The time that the learner spent waiting for a batch.
     pub learner_wait_seconds: f64,
-    /// How long slots were free because the step was not done, weighted by their share.
+    /// The time that rollout slots were idle while waiting for a step to finish, weighted by the
+    /// idle fraction.
     pub rollout_wait_seconds: f64,
-    /// How long the coordinator itself worked.
+    /// The coordinator's own busy time.
     pub coordinator_seconds: f64,
     pub tokens_sampled: u64,
     pub tokens_trained: u64,
-    /// What language models that judge have cost.
+    /// The cost of LLM judges in dollars.
     pub judge_usd: f64,
 }
 
 impl Counters {
-    /// The run's cost: its machines, by `cost.usd_per_hour`, and its judges.
+    /// Returns the run's cost: machine time at `cost.usd_per_hour`, plus LLM judges.
     pub fn cost_usd(&self, config: &RunConfig) -> f64 {
         config.cost.usd_per_hour * self.elapsed_seconds / 3600.0 + self.judge_usd
     }
 
-    /// Seconds that the run may go, all its starts together, and the key that says so. Judges are
-    /// taken to cost as much per hour as so far.
+    /// Returns the run's total time limit in seconds, and the config key that imposes it. LLM
+    /// judges are assumed to keep their hourly cost so far.
     pub fn time_limit(&self, config: &RunConfig) -> Option<(f64, &'static str)> {
         let hours = self.elapsed_seconds.max(1.0) / 3600.0;
         config.time_limit(self.judge_usd / hours)
@@ -96,14 +99,13 @@ impl Counters {
 
 #[derive(Debug)]
 pub enum Write {
-    /// A version that no step made, and the base model's digest. It is the version that the run
-    /// starts from, or a fixed policy.
+    /// The initial policy version or a fixed policy to evaluate, with the base model's digest.
     Start(Version, String),
     Prompts(Vec<PromptRow>),
     Completion(Arc<Completion>),
-    /// Completions that are written already, now with the rewards that waited for their group.
+    /// Updates completions that are already stored with their group-level rewards.
     Rewards(Vec<Arc<Completion>>),
-    /// Where the learner's log-probs differ from the sampled ones.
+    /// The per-token differences between the learner's log-probs and the sampler's.
     LogprobMismatch(Vec<v1::LogprobsApart>),
     /// A finished step, and the counters at its end.
     Step(Box<v1::StepRecord>, Counters),
@@ -113,16 +115,17 @@ pub enum Write {
     Counters(Counters),
 }
 
-/// What the journal's thread reports after each transaction: the completions that are on disk now,
-/// and the time that it took. After an error nothing is written any more, and the run can't go on.
+/// The result of a journal transaction: the newly committed completions and the time taken. An
+/// error is fatal to the run, because nothing more is written after it.
 pub type Written = Result<(Vec<Arc<Completion>>, Duration), JournalError>;
 
-/// What the scheduler of a resumed run starts from.
+/// The state from which the scheduler of a resumed run starts.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
-    /// The versions of the steps done, starting with step 0. A new run has none.
+    /// The policy versions of all completed steps, starting with step 0. This is empty for a new
+    /// run.
     pub versions: Vec<Version>,
-    /// The steps after which the evaluation is done.
+    /// The steps whose evaluation has finished.
     pub evals: Vec<u64>,
     /// The completions of unfinished rounds, ordered by group.
     pub completions: Vec<Arc<Completion>>,
@@ -134,20 +137,21 @@ pub struct Restored {
 pub struct Resumed {
     pub restored: Restored,
     pub counters: Counters,
-    /// The newest steps, oldest first.
+    /// The most recent steps, oldest first.
     pub tail: Vec<v1::StepRecord>,
     pub evals: Vec<v1::EvalRecord>,
-    /// The id by which the run's processes know it.
+    /// The id that the run's processes use to identify it.
     pub run_id: String,
 }
 
 enum Request {
     Write(Write),
-    /// Asks for an answer when all earlier writes are on disk.
+    /// Requests a notification once all earlier writes are committed.
     Flush(oneshot::Sender<()>),
 }
 
-/// The journal of a run. When the last handle is dropped, its thread writes what waits and ends.
+/// A handle to a run's journal. When the last handle is dropped, the writer thread commits the
+/// pending writes and exits.
 #[derive(Clone, Debug)]
 pub struct Journal {
     path: Arc<Path>,
@@ -160,22 +164,21 @@ pub fn steps_done(path: &Path) -> Result<u64, JournalError> {
     Reader::open(path)?.map_or(Ok(0), |reader| reader.steps_done())
 }
 
-/// Copies the journal at `from`, even while its run goes on. Returns how many steps the copy has.
-/// Pages keep their places, so that most blocks of two copies are equal.
+/// Copies the journal at `from`, even while it is being written, and returns the number of steps in
+/// the copy. The page layout is preserved, so successive copies share most of their blocks.
 pub fn copy(from: &Path, to: &Path) -> Result<u64, JournalError> {
     store::copy(from, to).map_err(|source| JournalError::sqlite(from, &source))?;
     steps_done(to)
 }
 
 impl Journal {
-    /// Opens the journal at `path`, or begins it with `run_id` as the name of the new run. `report`
-    /// is called after each transaction. `fingerprint` is the part of the config that decides what
-    /// the run computes, as made by [`fingerprint`]. `problems` is the digest of the run's
-    /// problems.
+    /// Opens the journal at `path`, or creates one for a new run with the id `run_id`. `report` is
+    /// called after each transaction. `fingerprint` comes from [`fingerprint`], and `problems` is
+    /// the dataset's digest.
     ///
     /// # Errors
-    /// The database can't be used, is damaged, or belongs to another config, other problems or another program
-    /// version.
+    /// Fails if the database is inaccessible or corrupted, or if it belongs to a different config
+    /// or dataset or to an unsupported release.
     pub fn open(
         path: &Path,
         fingerprint: &str,
@@ -226,7 +229,7 @@ impl Journal {
         wait.await.map_err(|_| JournalError::thread_ended())
     }
 
-    /// Reads what was written before, on another thread than the one that writes.
+    /// Flushes pending writes, then runs `read` on a separate thread and connection.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Reader) -> Result<T, JournalError> + Send + 'static,
@@ -240,8 +243,8 @@ impl Journal {
         reading.await.map_err(|_| JournalError::thread_ended())?
     }
 
-    /// If this is the last handle, writes what waits and closes the database. Otherwise that
-    /// happens when the last one is dropped.
+    /// If this is the last handle, commits the pending writes and closes the database. Otherwise
+    /// that happens when the last handle is dropped.
     pub async fn close(self) {
         drop(self.requests);
         if let Some(thread) = Arc::into_inner(self.thread) {
@@ -250,7 +253,7 @@ impl Journal {
     }
 }
 
-/// Writes everything that waits in one transaction, then answers.
+/// Commits all pending writes in one transaction, then acknowledges the flush requests.
 fn serve(store: &mut Writer, requests: Vec<Request>, report: &dyn Fn(Written)) -> ControlFlow<()> {
     let began = Instant::now();
     let (mut writes, mut flushes) = (Vec::new(), Vec::new());
@@ -272,7 +275,7 @@ fn serve(store: &mut Writer, requests: Vec<Request>, report: &dyn Fn(Written)) -
         report(Ok((completions.collect(), began.elapsed())));
     }
     for done in flushes {
-        let _ = done.send(()); // nobody may be waiting any more
+        let _ = done.send(()); // The caller may have stopped waiting.
     }
     ControlFlow::Continue(())
 }

@@ -1,4 +1,4 @@
-//! Reads a journal: while its run goes on, after its end, or after a crash.
+//! Reads a journal, whether its run is active, finished or crashed.
 
 use std::{
     collections::HashMap,
@@ -25,8 +25,8 @@ use crate::{Completion, GroupId, RoundId, SampleId};
 
 type Result<T> = std::result::Result<T, JournalError>;
 
-/// An open journal. If it comes from [`Reader::open`], it is as it was at that moment, and reading neither changes
-/// the file nor blocks a writer.
+/// An open journal. A reader from [`JournalReader::open`] sees a snapshot from that moment, and
+/// neither changes the file nor blocks the writer.
 pub struct Reader {
     path: PathBuf,
     pub(super) db: Connection,
@@ -37,15 +37,15 @@ pub struct Reader {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Answer {
     pub sample: SampleId,
-    /// Whether `eval.reward` gave it full marks.
+    /// Whether `eval.reward` gave the completion at least 1.
     pub correct: bool,
     pub tokens: u32,
     pub truncated: bool,
-    /// Whether every reward that counts could judge it.
+    /// Whether all weighted rewards scored the completion.
     pub judged: bool,
 }
 
-/// An answer from an evaluation that serves as an example to learn from.
+/// An evaluation completion that is selected as an SFT example (rejection sampling).
 #[derive(Clone, Debug, PartialEq)]
 pub struct BestAnswer {
     pub prompt: Vec<u32>,
@@ -54,7 +54,7 @@ pub struct BestAnswer {
 }
 
 impl Reader {
-    /// Opens the journal at `path`. Returns `None` if there is none, or one that was never begun.
+    /// Opens the journal at `path`. Returns `None` if it is missing or uninitialized.
     pub fn open(path: &Path) -> Result<Option<Self>> {
         if !path.exists() {
             return Ok(None);
@@ -72,8 +72,8 @@ impl Reader {
         }
     }
 
-    /// Returns the journal if it was begun. One of an earlier release can be read as it is, and is
-    /// written to only after `Writer::upgrade`.
+    /// Returns the journal if it is initialized. A journal from an earlier release is readable as
+    /// is, but needs `JournalWriter::upgrade` before it can be written.
     pub(super) fn begun(mut self) -> Result<Option<Self>> {
         let tables: i64 = self.value("SELECT count(*) FROM sqlite_schema WHERE type = 'table'")?;
         if tables == 0 {
@@ -101,7 +101,7 @@ impl Reader {
         JournalError::damaged(&self.path, &what)
     }
 
-    /// The result of a query that has one row and one column.
+    /// Runs a query that returns a single value.
     pub(super) fn value<T: FromSql>(&self, select: &str) -> Result<T> {
         self.wrap(self.db.query_row(select, [], |row| row.get(0)))
     }
@@ -111,13 +111,13 @@ impl Reader {
         self.wrap(self.db.query_row(find, [key], |row| row.get(0)).optional())
     }
 
-    /// The run's [`fingerprint`](super::fingerprint) from when it began.
+    /// Returns the [`fingerprint`](super::fingerprint) that the run started with.
     pub fn config(&self) -> Result<String> {
         let stored = self.meta("config")?.unwrap_or_default();
         Ok(fingerprint::of_stored(&stored))
     }
 
-    /// The type of the base weights with which the run began.
+    /// Returns the dtype of the base weights that the run started with.
     pub fn weight_type(&self) -> Result<Dtype> {
         let stored: toml::Table = self.config()?.parse().unwrap_or_default();
         let dtype = stored.get("model").and_then(|model| model.get("dtype"));
@@ -125,7 +125,8 @@ impl Reader {
         Ok(named.unwrap_or_default())
     }
 
-    /// Keys that `config` sets and that weren't set when the run began, as `key = value`.
+    /// Returns the keys that `config` sets and that were unset when the run started, as `key =
+    /// value`.
     pub fn additions(&self, config: &RunConfig) -> Result<Vec<String>> {
         Ok(fingerprint::additions(&self.config()?, config))
     }
@@ -134,8 +135,8 @@ impl Reader {
         Ok(self.meta("problems")?.unwrap_or_default())
     }
 
-    /// How this config and these problems differ from those with which the journal was begun, as
-    /// `key: was A, is B`. The arguments are those of [`Journal::open`](super::Journal::open).
+    /// Lists how this fingerprint and dataset digest differ from the stored ones, as `key: was A,
+    /// is B`. The arguments are those of [`Journal::open`](super::Journal::open).
     pub fn differences(&self, fingerprint: &str, problems: &str) -> Result<Vec<String>> {
         let stored = self.config()?;
         let mut all = fingerprint::differences(&stored, fingerprint);
@@ -147,7 +148,7 @@ impl Reader {
         Ok(all)
     }
 
-    /// The id by which the run's processes know it. Another run in the same folder has another id.
+    /// Returns the run's id. A new run in the same directory gets a different id.
     pub fn run_id(&self) -> Result<String> {
         Ok(self.meta("run_id")?.unwrap_or_default())
     }
@@ -186,7 +187,7 @@ impl Reader {
         rows.into_iter().map(decode).collect()
     }
 
-    /// Applies `read` to each row.
+    /// Runs a query and maps each row with `read`.
     pub(super) fn rows<T>(
         &self,
         select: &str,
@@ -222,7 +223,7 @@ impl Reader {
         Ok(rows.into_iter().map(|(_, completion)| completion).collect())
     }
 
-    /// The episodes by group and sample.
+    /// Reads the matching episodes, keyed by group id and sample index.
     fn episodes(
         &self,
         condition: &str,
@@ -256,9 +257,9 @@ impl Reader {
         })
     }
 
-    /// The difference between the learner's log-probs of a group's completions and the sampled
-    /// ones, in thousandths of a nat for each token, by sample index. Completions without a
-    /// difference are missing, and so are those that the learner did not compute.
+    /// Returns the per-token differences between the learner's and the sampler's log-probs for a
+    /// group, in thousandths of a nat, keyed by sample index. Completions are omitted if they have
+    /// no difference or if the learner skipped them.
     pub fn logprob_mismatch(&self, group: GroupId) -> Result<HashMap<u32, Vec<i16>>> {
         let select = "SELECT sample_index, thousandths FROM apart WHERE group_id = ?1";
         let rows = self.rows(select, [group.to_wire() as i64], |row| {
@@ -267,8 +268,8 @@ impl Reader {
         Ok(rows.into_iter().collect())
     }
 
-    /// For each problem of an evaluation the first right one of its first `samples` completions, or
-    /// the first completion if none is right.
+    /// For each example of an evaluation, returns the first correct completion among its first
+    /// `samples`, or the first completion if none is correct.
     pub fn best_answers(&self, step: u64, samples: u32) -> Result<Vec<BestAnswer>> {
         // With min(), SQLite takes the other values from the row that has the minimum.
         let select = "SELECT prompts.tokens, completions.tokens, correct, min(sample_index - 1000000 * correct)
@@ -340,7 +341,7 @@ fn numbers<T, const N: usize>(blob: Vec<u8>, from: impl Fn([u8; N]) -> T) -> Vec
     chunks.iter().map(|&chunk| from(chunk)).collect()
 }
 
-/// A connection that can only read, and sees the database as it is at this moment.
+/// Opens a read-only connection with a consistent snapshot of the database.
 fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let open = |uri: String| {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY
@@ -355,13 +356,13 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let (uri, log) = (read_only_uri(path), path.with_extension("db-wal"));
     let unchanging = || open(uri.clone() + "&immutable=1");
     if !log.exists() && has_write_ahead_log(path) {
-        // Nobody has the journal open. Otherwise SQLite would leave an empty log and its index in
-        // the folder.
+        // No writer has the journal open, so open it as immutable. Otherwise SQLite would leave an
+        // empty write-ahead log and its index in the directory.
         return unchanging();
     }
     open(uri.clone()).or_else(|error| {
-        // If the folder is read-only, SQLite can't write an index for the log. Without a log it
-        // doesn't need one.
+        // In a read-only directory, SQLite can't create the index for the write-ahead log. If the
+        // log is empty, the database can be opened as immutable instead.
         if std::fs::metadata(log).is_ok_and(|log| log.len() > 0) {
             Err(error)
         } else {
@@ -373,8 +374,8 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
 /// Whether the writers of this database use a write-ahead log. The log's file exists as long as
 /// they have the database open.
 fn has_write_ahead_log(path: &Path) -> bool {
-    /// The offset of the bytes that say how a database is written and read, and their values for a
-    /// write-ahead log.
+    /// The offset of the write and read format versions in SQLite's header, and their values in WAL
+    /// mode.
     const VERSIONS: (u64, [u8; 2]) = (18, [2, 2]);
     let mut found = [0; 2];
     let read =

@@ -1,6 +1,6 @@
-//! Verdicts as the journal keeps them: `{"name": value}` in the config's order. Null: not judged;
-//! `{"length": ..., "value": ...}`: waits for its group; `{"value": ..., "reason": ..., "usd": ...}`: a verdict with its
-//! reason and its price, where it has them.
+//! Encodes rewards for the journal as `{"name": value}`, in config order. Each value is a number,
+//! null (unscored), `{"length": ..., "value": ...}` (a pending group-level reward), or `{"value":
+//! ..., "reason": ..., "usd": ...}` (a score with its reason and cost).
 
 use serde_json::{Map, Value, json};
 use tina_reward::Share;

@@ -1,5 +1,5 @@
-//! The journal's database as its thread has it open: created, brought up to date, checked, written to. `write` has what is
-//! written.
+//! Creates, upgrades, verifies and commits to the journal's database on the writer thread. The SQL
+//! for each write is in `write`.
 
 use std::{ops::Deref, path::Path, time::Duration};
 
@@ -22,9 +22,10 @@ impl Deref for Writer {
     }
 }
 
-/// Whether other machines may have the file open too, judged by the type of its file system.
+/// Whether the file is on a network file system, where other machines may have it open too.
 fn is_shared(path: &Path) -> bool {
-    /// The kernel's numbers for NFS, SMB, CIFS, Lustre, Ceph, GPFS, BeeGFS, AFS, OrangeFS and FUSE.
+    /// The `statfs` magic numbers of NFS, SMB, CIFS, Lustre, Ceph, GPFS, BeeGFS, AFS, OrangeFS and
+    /// FUSE.
     #[cfg(target_os = "linux")]
     const SHARED: [u32; 10] = [
         0x6969,
@@ -44,7 +45,7 @@ fn is_shared(path: &Path) -> bool {
     return path.as_os_str().is_empty();
 }
 
-/// Copies a database as it is at one moment.
+/// Copies a consistent snapshot of a database.
 pub(super) fn copy(from: &Path, to: &Path) -> rusqlite::Result<()> {
     let from = Connection::open_with_flags(from, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     from.busy_timeout(Duration::from_secs(60))?;
@@ -58,8 +59,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> rusqlite::Result<()> {
 type Result<T> = std::result::Result<T, JournalError>;
 
 impl Writer {
-    /// Opens the journal at `path` for writing. Returns `None` if there is none, or one that was
-    /// never begun.
+    /// Opens the journal at `path` for writing. Returns `None` if it is missing or uninitialized.
     pub(super) fn open(path: &Path) -> Result<Option<Self>> {
         if !path.exists() {
             return Ok(None);
@@ -79,12 +79,12 @@ impl Writer {
         Ok(store)
     }
 
-    /// `shared` says that other machines may read the file too.
+    /// `shared` means that other machines may read the file too.
     pub(super) fn connect(path: &Path, shared: bool) -> Result<Self> {
         let fail = |source| JournalError::sqlite(path, &source);
         let db = Connection::open(path).map_err(fail)?;
-        // A write-ahead log needs memory that all readers share, so it only works on one machine.
-        // Without it, a writer waits for readers.
+        // A write-ahead log needs shared memory, so it only works on one machine. Without it, the
+        // writer has to wait for readers.
         let (log, synchronous, patience) = if shared {
             ("TRUNCATE", "FULL", 60)
         } else {
@@ -98,7 +98,7 @@ impl Writer {
         Ok(Self(Reader::new(path, db)))
     }
 
-    /// Writes everything that `write` does, or nothing.
+    /// Runs `write` in a transaction.
     fn transaction(
         &mut self,
         write: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>,
@@ -112,7 +112,7 @@ impl Writer {
         self.wrap(done)
     }
 
-    /// Brings a journal of an earlier release up to date, completely or not at all.
+    /// Upgrades a journal from an earlier release in a single transaction.
     pub(super) fn upgrade(&mut self) -> Result<()> {
         let from = self.schema;
         if from == SCHEMA_VERSION {
@@ -130,7 +130,7 @@ impl Writer {
         self.transaction(|db| writes.iter().try_for_each(|write| apply(db, write)))
     }
 
-    /// Reads the whole database.
+    /// Verifies the integrity of the whole database and the checksum of every row.
     pub(super) fn check(&self) -> Result<()> {
         let found: String = self.value("PRAGMA integrity_check(1)")?;
         if found != "ok" {
@@ -146,7 +146,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Limits the database to its present pages and `more` new ones, as a full disk would.
+    /// Simulates a full disk by limiting the database to `more` additional pages.
     #[cfg(test)]
     pub(super) fn limit(&self, more: u32) {
         let pages: u32 = self.value("PRAGMA page_count").unwrap_or(0);

@@ -136,7 +136,7 @@ async fn the_best_answer_to_a_problem_is_its_first_right_one() {
         tokens: vec![number, 9],
     };
     journal.write(Write::Prompts((0..3).map(prompt).collect()));
-    // Which answers to each problem are right.
+    // Each inner array says which completions of one example are correct.
     let all = [[false, true, true], [false, false, true], [false; 3]];
     for (group, answers) in (0..).zip(all) {
         for (index, correct) in (0..).zip(answers) {
@@ -236,7 +236,7 @@ async fn a_journal_of_another_config_is_refused_with_the_keys_that_differ() {
         "{error}"
     );
     assert!(!error.contains("lora"), "{error}");
-    // What was learnt by then isn't lost.
+    // The error suggests continuing from the trained adapter if that is compatible.
     std::fs::create_dir_all(folder.path().join("adapters/latest")).unwrap();
     let error = |set: &str| open(&path, &config(&[set])).unwrap_err().to_string();
     assert!(error("learner.lr=0.5").contains("lora.init_from="));

@@ -5,8 +5,8 @@ use std::{fs, path::PathBuf};
 use super::{tests::*, *};
 use crate::{Completion, RoundId};
 
-/// A closed journal with two steps and half of a third, and the state that a resumed run gets from
-/// it.
+/// Creates a closed journal with two complete steps and a partial third. Returns its path and the
+/// state that a resumed run reads from it.
 async fn journal(folder: &Path) -> (PathBuf, String) {
     let path = folder.join("run.db");
     let (journal, _) = open(&path, &config(&[])).unwrap();
@@ -38,7 +38,7 @@ async fn journal(folder: &Path) -> (PathBuf, String) {
     (path, expected)
 }
 
-/// Everything that a resumed run would start from.
+/// Returns the full resume state as text, for comparison.
 async fn state(path: &Path) -> Result<String, JournalError> {
     let (journal, resumed) = open(path, &config(&[]))?;
     let mut text = format!("{resumed:?}");
@@ -49,7 +49,7 @@ async fn state(path: &Path) -> Result<String, JournalError> {
     Ok(text)
 }
 
-/// Writes the database without its log, as a plain copy would.
+/// Writes the database without its write-ahead log, as a plain file copy would.
 fn put(path: &Path, bytes: &[u8]) {
     for extension in ["db-wal", "db-shm"] {
         let _ = fs::remove_file(path.with_extension(extension));
@@ -69,7 +69,7 @@ async fn a_damaged_journal_is_refused_or_as_it_was() {
         flipped[at] ^= 1 << (at % 8);
         put(&path, &flipped);
         match state(&path).await {
-            // A bit that nothing is read from.
+            // The flipped bit is in unused space, so the state must be unchanged.
             Ok(found) => assert!(found == expected, "byte {at}: another state, silently"),
             Err(_) => refused += 1,
         }
@@ -85,7 +85,7 @@ async fn a_torn_journal_is_refused_and_named_with_what_to_do() {
     let folder = tempfile::tempdir().unwrap();
     let (path, _) = journal(folder.path()).await;
     let whole = fs::read(&path).unwrap();
-    // An empty file, which SQLite takes one of a single byte for, is a journal that was never begun.
+    // Start at 2 bytes, because SQLite treats a one-byte file as an empty, uninitialized database.
     for length in (2..whole.len()).step_by(1000) {
         put(&path, &whole[..length]);
         let error = state(&path).await.unwrap_err();
@@ -123,14 +123,15 @@ async fn a_log_that_is_torn_gives_the_state_before() {
     journal.flush().await.unwrap();
     journal.write(step(1));
     journal.flush().await.unwrap();
-    // As after a power cut: database and log as they are while it is open.
+    // Simulate a power failure by copying the database and its write-ahead log while they are open.
     let copy = folder.path().join("copy.db");
     let log = fs::read(path.with_extension("db-wal")).unwrap();
     let database = fs::read(&path).unwrap();
     for length in (0..log.len()).step_by(777) {
         put(&copy, &database);
         fs::write(copy.with_extension("db-wal"), &log[..length]).unwrap();
-        // Never begun, begun, version 0, or step 1: each was the state at some time.
+        // The recovered state must be one that existed at some point: uninitialized, empty, version
+        // 0 or step 1.
         if let Ok((journal, resumed)) = open(&copy, &config(&[])) {
             let all = [version(0), version(1)];
             assert!(all.starts_with(&resumed.restored.versions), "{resumed:?}");

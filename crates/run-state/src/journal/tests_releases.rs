@@ -1,11 +1,11 @@
-//! Journals of earlier releases.
+//! Tests reading and upgrading the journals of earlier releases.
 
 use std::{fs, path::PathBuf};
 
 use super::*;
 
-/// A copy of the journal that release a161531 wrote with schema 3, and what that release says of
-/// the run.
+/// Copies the schema 3 journal written by release a161531. Returns its path, its fingerprint and
+/// its dataset digest.
 fn of_schema_3(folder: &Path) -> (PathBuf, String, String) {
     let stored = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -47,7 +47,7 @@ async fn a_journal_of_schema_3_is_brought_up_to_date_when_its_run_is_resumed() {
         reader.logprob_mismatch(GroupId::from_wire(1)).unwrap()[&2],
         [3]
     );
-    // As it would be from the start.
+    // The upgraded journal opens like a newly created one.
     Journal::open(&path, &config, &problems, "", |_| {}).unwrap();
 }
 

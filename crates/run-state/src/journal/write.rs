@@ -1,4 +1,4 @@
-//! What the journal's thread writes: one row or several for each [`Write`], in the transaction of its batch.
+//! Turns each [`JournalWrite`] into rows, within the transaction of its batch.
 
 use prost::Message as _;
 use rusqlite::{OptionalExtension as _, ToSql, Transaction, params, params_from_iter, types::Null};
@@ -85,7 +85,7 @@ fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
     for table in ["completions", "episodes", "apart", "prompts"] {
         db.execute(&format!("DELETE FROM {table} WHERE group_id >= ?1"), [next])?;
     }
-    // The step was made again, so its record must name the new version.
+    // The step was recomputed, so its record must name the new version.
     let find = "SELECT record FROM steps WHERE step = ?1";
     let old: Option<Option<Vec<u8>>> = db.query_row(find, [step], |row| row.get(0)).optional()?;
     let Some(old) = old else { return Ok(()) };
@@ -103,8 +103,7 @@ fn set_counters(db: &Transaction<'_>, counters: &Counters) -> Result<()> {
     set_meta(db, "counters", &json!(counters).to_string())
 }
 
-/// Writes a completion. With `known` it is in the journal already, and only its verdicts are
-/// written.
+/// Writes a completion. If `known` is set, the row already exists and only its rewards are updated.
 fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) -> Result<()> {
     let wire = completion.wire();
     let group = wire.group_id as i64;
