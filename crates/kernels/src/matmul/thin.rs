@@ -42,7 +42,7 @@ pub(super) fn gradient_at(
     if rows == 0 || n == 0 {
         return;
     }
-    let whole = &Part {
+    let whole = &GradientTile {
         u: u.as_ptr(),
         x: x.as_ptr(),
         out: out.as_mut_ptr(),
@@ -58,7 +58,7 @@ pub(super) fn gradient_at(
         for r in (0..rank).step_by(TILE_RANKS) {
             // SAFETY: the tile lies inside u, x and out, and tasks write disjoint columns.
             unsafe {
-                let part = Part {
+                let part = GradientTile {
                     u: whole.u.add(r),
                     x: whole.x.add(first),
                     out: whole.out.add(r * n + first),
@@ -73,7 +73,7 @@ pub(super) fn gradient_at(
 
 /// A tile. The pointers begin at its first rank in u, its first column in x, and its corner in out.
 #[derive(Clone, Copy)]
-struct Part {
+struct GradientTile {
     u: *const f32,
     x: *const f32,
     out: *mut f32,
@@ -86,9 +86,9 @@ struct Part {
 }
 
 // SAFETY: tasks read u and x and write disjoint columns of out.
-unsafe impl Sync for Part {}
+unsafe impl Sync for GradientTile {}
 
-impl Part {
+impl GradientTile {
     /// # Safety
     /// The tile with this number of ranks lies inside u, x and out, and the processor has the level.
     unsafe fn run(&self, level: SimdLevel, ranks: usize) {
@@ -120,17 +120,17 @@ impl Part {
 /// Computes tiles of up to four ranks by 24 columns, and the remaining columns in plain loops.
 ///
 /// # Safety
-/// As [`Part::run`].
+/// As [`GradientTile::run`].
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma")]
-unsafe fn avx2(part: &Part, ranks: usize) {
+unsafe fn avx2(part: &GradientTile, ranks: usize) {
     const RANKS: usize = 4;
     const COLUMNS: usize = 24;
     for r in (0..ranks).step_by(RANKS) {
         for c in (0..part.columns).step_by(COLUMNS) {
             // SAFETY: the corner is inside the tile, which is the caller's promise.
             unsafe {
-                let tile = Part {
+                let tile = GradientTile {
                     u: part.u.add(r),
                     x: part.x.add(c),
                     out: part.out.add(r * part.n + c),
@@ -164,7 +164,7 @@ fn fetch(row: *const f32) {
 /// The processor has AVX2 and FMA, and the tile has 24 columns inside u, x and out.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma")]
-unsafe fn avx2_tile<const R: usize>(part: &Part) {
+unsafe fn avx2_tile<const R: usize>(part: &GradientTile) {
     let mut sums = [[_mm256_setzero_ps(); 3]; R];
     // SAFETY: the caller's promise.
     unsafe {
@@ -192,9 +192,9 @@ unsafe fn avx2_tile<const R: usize>(part: &Part) {
 /// Computes one rank at a time, in loops that the compiler can vectorise.
 ///
 /// # Safety
-/// As [`Part::run`].
+/// As [`GradientTile::run`].
 #[inline(always)]
-unsafe fn plain(part: &Part, ranks: usize) {
+unsafe fn plain(part: &GradientTile, ranks: usize) {
     for r in 0..ranks {
         let mut sums = [0f32; TASK];
         for row in 0..part.rows {
@@ -223,7 +223,7 @@ unsafe fn plain(part: &Part, ranks: usize) {
 /// The processor has AVX-512F, and the tile lies inside u, x and out.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f")]
-unsafe fn avx512<const R: usize>(part: &Part) {
+unsafe fn avx512<const R: usize>(part: &GradientTile) {
     let mut masks = [0u16; TILE_GROUPS];
     for (group, mask) in masks.iter_mut().enumerate() {
         let left = part.columns.saturating_sub(group * LANES).min(LANES);
