@@ -24,11 +24,11 @@ use std::{
 };
 
 /// How long a worker watches for the next call before it sleeps.
-const PATIENCE: Duration = Duration::from_micros(30);
+const SPIN_TIME: Duration = Duration::from_micros(30);
 /// The same time while somebody holds a [`Hot`], and the time for which a caller watches for the last tasks of others.
-const HOT_PATIENCE: Duration = Duration::from_micros(200);
+const LONG_SPIN_TIME: Duration = Duration::from_micros(200);
 /// How often the word is read before the clock is read again. This takes about a microsecond.
-const LOOKS: u32 = 64;
+const POLLS_PER_CLOCK_READ: u32 = 64;
 
 /// Calls `f(0)`, `f(1)`, ... `f(tasks - 1)` once each, on all threads including the caller's, and returns when all are
 /// done. Any thread may run any task, at any time.
@@ -236,7 +236,10 @@ impl ThreadPool {
     /// Returns when every worker has left the call, which must be closed.
     fn wait_for_workers(&self) {
         let empty = || (self.state.0.load(Ordering::Acquire) & INSIDE == 0).then_some(());
-        if empty().or_else(|| watch(|| HOT_PATIENCE, empty)).is_some() {
+        if empty()
+            .or_else(|| spin_until(|| LONG_SPIN_TIME, empty))
+            .is_some()
+        {
             return;
         }
         let mut lock = self.lock_sleep();
@@ -310,12 +313,12 @@ impl ThreadPool {
     /// Waits for an open call other than `last`, and returns its state.
     fn wait(&self, last: usize) -> usize {
         let fresh = |state: usize| state & OPEN > 0 && state & !INSIDE != last;
-        let look = || Some(self.state.0.load(Ordering::Acquire)).filter(|state| fresh(*state));
-        let patience = || match self.hot.load(Ordering::Relaxed) {
-            0 => PATIENCE,
-            _ => HOT_PATIENCE,
+        let poll = || Some(self.state.0.load(Ordering::Acquire)).filter(|state| fresh(*state));
+        let spin_time = || match self.hot.load(Ordering::Relaxed) {
+            0 => SPIN_TIME,
+            _ => LONG_SPIN_TIME,
         };
-        if let Some(state) = watch(patience, look) {
+        if let Some(state) = spin_until(spin_time, poll) {
             return state;
         }
         let mut lock = self.lock_sleep();
@@ -332,21 +335,21 @@ impl ThreadPool {
     }
 }
 
-/// Calls `look` until it returns a value, but no longer than `patience`.
-fn watch<T>(patience: impl Fn() -> Duration, look: impl Fn() -> Option<T>) -> Option<T> {
+/// Calls `poll` until it returns a value, but no longer than `spin_time`.
+fn spin_until<T>(spin_time: impl Fn() -> Duration, poll: impl Fn() -> Option<T>) -> Option<T> {
     let since = Instant::now();
     loop {
-        for _ in 0..LOOKS {
-            if let Some(found) = look() {
+        for _ in 0..POLLS_PER_CLOCK_READ {
+            if let Some(found) = poll() {
                 return Some(found);
             }
             spin_loop();
         }
-        let watched = since.elapsed();
-        if watched > patience() {
+        let waited = since.elapsed();
+        if waited > spin_time() {
             return None;
         }
-        if watched > PATIENCE {
+        if waited > SPIN_TIME {
             // Another thread may need this core. If none does, this costs little.
             thread::yield_now();
         }
@@ -405,7 +408,7 @@ mod tests {
             let done = AtomicUsize::new(0);
             thread_pool.run(7, &|i| {
                 // About as long as a caller watches, or several times that.
-                thread::sleep(HOT_PATIENCE * (i as u32 * call % 5));
+                thread::sleep(LONG_SPIN_TIME * (i as u32 * call % 5));
                 done.fetch_add(1, Ordering::Relaxed);
             });
             assert_eq!(done.into_inner(), 7);
@@ -425,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_reaches_the_caller_and_the_team_goes_on() {
+    fn a_panic_reaches_the_caller_and_the_pool_keeps_working() {
         let thread_pool = ThreadPool::start(3);
         for _ in 0..20 {
             let payload = catch_unwind(AssertUnwindSafe(|| {
