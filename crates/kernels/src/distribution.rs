@@ -63,18 +63,18 @@ pub enum Next<'a> {
 }
 
 impl Next<'_> {
-    /// The next token. `draw` must be the one that the pass got.
-    pub fn token(self, draw: &Draw, scratch: &mut Scratch) -> Sampled {
+    /// The next token. `spec` must be the one that the pass got.
+    pub fn token(self, spec: &Draw, scratch: &mut Scratch) -> Sampled {
         match self {
-            Self::Logits(logits) if draw.allowed == AllowedTokens::ALL => {
-                draw.distribution.sample(logits, draw.uniform, scratch)
+            Self::Logits(logits) if spec.allowed == AllowedTokens::ALL => {
+                spec.distribution.sample(logits, spec.uniform, scratch)
             }
             Self::Logits(logits) => {
                 let mut cut = std::mem::take(&mut scratch.cut);
                 cut.clear();
                 cut.extend_from_slice(logits);
-                draw.allowed.cut(&mut cut);
-                let sampled = draw.distribution.sample(&cut, draw.uniform, scratch);
+                spec.allowed.cut(&mut cut);
+                let sampled = spec.distribution.sample(&cut, spec.uniform, scratch);
                 scratch.cut = cut;
                 sampled
             }
