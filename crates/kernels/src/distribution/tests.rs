@@ -53,7 +53,7 @@ fn log_probs_and_entropy_equal_f64() {
 }
 
 #[test]
-fn draws_follow_the_probabilities_and_carry_the_log_prob_that_is_recomputed() {
+fn samples_follow_the_probabilities_and_match_the_recomputed_log_prob() {
     let (x, mut scratch) = (logits(600), Scratch::default());
     for dist in [
         Distribution {
@@ -68,9 +68,9 @@ fn draws_follow_the_probabilities_and_carry_the_log_prob_that_is_recomputed() {
         },
     ] {
         let mut count = vec![0u32; 600];
-        let draws = 40_000;
-        for i in 0..draws {
-            let u = (f64::from(i) + 0.5) / f64::from(draws);
+        let samples = 40_000;
+        for i in 0..samples {
+            let u = (f64::from(i) + 0.5) / f64::from(samples);
             let s = dist.sample(&x, u, &mut scratch);
             count[s.token as usize] += 1;
             if i % 997 == 0 {
@@ -80,7 +80,7 @@ fn draws_follow_the_probabilities_and_carry_the_log_prob_that_is_recomputed() {
         }
         for (token, n) in count.iter().enumerate().filter(|(_, n)| **n > 0) {
             let p = f64::from(dist.log_prob(&x, token as u32, &mut scratch).logprob).exp();
-            assert!((f64::from(*n) / f64::from(draws) - p).abs() < 1e-3);
+            assert!((f64::from(*n) / f64::from(samples) - p).abs() < 1e-3);
         }
     }
 }
