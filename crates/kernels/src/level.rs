@@ -45,7 +45,7 @@ impl SimdLevel {
 
 /// The level of the kernels. It is the fastest one for this processor, or the one that
 /// [`LEVEL_VARIABLE`] names. An invalid value is ignored here, because [`check_level`] refuses it.
-pub fn level() -> SimdLevel {
+pub fn simd_level() -> SimdLevel {
     static LEVEL: OnceLock<SimdLevel> = OnceLock::new();
     *LEVEL.get_or_init(|| check_level().unwrap_or_else(|_| best_simd_level()))
 }

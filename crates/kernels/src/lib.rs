@@ -16,7 +16,7 @@
 //! - [`math`]: exp, dot products and sums in lanes of 16
 //! - [`scatter`]: pseudo-random numbers from a position
 //!
-//! Loops over lanes of 16 are compiled three times (AVX-512, AVX2 + FMA, the target's baseline), and [`level()`]
+//! Loops over lanes of 16 are compiled three times (AVX-512, AVX2 + FMA, the target's baseline), and [`simd_level()`]
 //! chooses one at run time. All three give the same bits, with one exception that [`numerics`] names: dot products of
 //! bf16 by the processor's own instruction round differently from fused multiply-adds.
 
@@ -40,7 +40,7 @@ pub mod scatter;
 pub mod thread_pool;
 
 pub use self::{
-    level::{LEVEL_VARIABLE, SimdLevel, UnsupportedSimdLevel, check_level, level},
+    level::{LEVEL_VARIABLE, SimdLevel, UnsupportedSimdLevel, check_level, simd_level},
     matmul::numerics,
 };
 
@@ -69,7 +69,7 @@ macro_rules! dispatch {
                 fn avx2($($arg: $ty),*) $(-> $ret)? {
                     body($($arg),*)
                 }
-                match $crate::level() {
+                match $crate::simd_level() {
                     $crate::SimdLevel::Avx512 | $crate::SimdLevel::Avx512Bf16 => {
                         // SAFETY: `level` found these features on this processor.
                         return unsafe { avx512($($arg),*) };

@@ -17,7 +17,7 @@ use super::{
     with_scratch,
 };
 use crate::{
-    SimdLevel, level,
+    SimdLevel, simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -78,7 +78,7 @@ pub fn backward(
     gradients: [&mut [f32]; 3],
 ) {
     backward_at(
-        level(),
+        simd_level(),
         thread_pool::threads(),
         rows,
         out,
@@ -396,7 +396,7 @@ fn load_keys(
                 let j = page * PAGE + lane;
                 (j < n).then(|| &matrix[at(j)..][..width])
             });
-            transpose(level(), &rows, width, to);
+            transpose(simd_level(), &rows, width, to);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{
     with_scratch,
 };
 use crate::{
-    SimdLevel, level,
+    SimdLevel, simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -84,7 +84,7 @@ pub fn attend(
     out: &mut [f32],
     stats: Option<&mut [f32]>,
 ) {
-    attend_at(level(), pages, layer, spans, q, out, stats);
+    attend_at(simd_level(), pages, layer, spans, q, out, stats);
 }
 
 pub(super) fn attend_at(

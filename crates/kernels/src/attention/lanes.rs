@@ -433,7 +433,7 @@ macro_rules! dispatch_simd {
                 fn avx2($($arg: $ty),*) {
                     $body::<lanes::Avx2, 6, 1, 1>($($arg),*)
                 }
-                match level.min($crate::level()) {
+                match level.min($crate::simd_level()) {
                     // SAFETY: `kernels::level` found these features on this processor.
                     SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => return unsafe { avx512($($arg),*) },
                     // SAFETY: as above.

@@ -11,7 +11,7 @@ use super::{
     lanes::{LANES, Lanes, dispatch_simd},
 };
 use crate::{
-    level,
+    simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -284,7 +284,7 @@ fn fill(page: &mut [f32], shape: PageLayout, runs: &[KvRows<'_>]) {
                     .copy_from_slice(&v[h * width..(h + 1) * width]);
             }
         }
-        transpose(level(), &rows, width, k_page);
+        transpose(simd_level(), &rows, width, k_page);
     }
 }
 

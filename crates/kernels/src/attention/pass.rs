@@ -6,7 +6,7 @@ use super::{
     AttentionRows, CHUNK, Heads, PAGE, Pages, Segment, Span, forward::attend_at, pages::KvRows,
     trees,
 };
-use crate::{SimdLevel, level};
+use crate::{SimdLevel, simd_level};
 
 thread_local! {
     /// The pages of the last pass. The next call uses their memory again.
@@ -59,7 +59,7 @@ fn lay_out(segments: &[Segment]) -> (Vec<Source>, Vec<Vec<u32>>) {
 /// # Panics
 /// When a segment lies outside of the rows.
 pub fn forward(rows: AttentionRows<'_>, out: &mut [f32], stats: Option<&mut [f32]>) {
-    forward_at(level(), rows, out, stats);
+    forward_at(simd_level(), rows, out, stats);
 }
 
 pub(super) fn forward_at(

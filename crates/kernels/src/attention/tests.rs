@@ -1,6 +1,6 @@
 //! Compares attention with a computation in f64, and checks that every way to compute a row gives the same bits.
 use super::{backward::backward_at, forward::attend_at, pass::forward_at, *};
-use crate::{SimdLevel, level};
+use crate::{SimdLevel, simd_level};
 
 /// Heads, and the number of positions that a row sees.
 const SHAPES: [(Heads, usize); 8] = [
@@ -290,7 +290,7 @@ fn levels_give_the_same_bits() {
         let x = inputs(heads, rows, window);
         let want = bits(&x.forward(heads, &segments));
         for lower in [SimdLevel::Portable, SimdLevel::Avx2] {
-            if lower < level() {
+            if lower < simd_level() {
                 let mut out = vec![0.0; x.q.len()];
                 forward_at(lower, x.all(heads, &segments), &mut out, None);
                 assert_eq!(bits(&out), want, "{heads:?} {lower:?}");
@@ -317,7 +317,7 @@ fn what_stands_beyond_a_sequence_is_never_looked_at() {
         table: &table,
         window: NO_WINDOW,
     };
-    attend_at(level(), &pages, 0, &[span], &x.q, &mut out, None);
+    attend_at(simd_level(), &pages, 0, &[span], &x.q, &mut out, None);
     assert_eq!(bits(&out), want);
 }
 
@@ -415,7 +415,7 @@ fn gradients_equal_those_in_f64_however_they_are_shared_out() {
         let rows = rows + long + 40 * usize::from(long > 0);
         let x = inputs(heads, rows, window);
         let probe = wave(x.q.len(), 0.9);
-        let got = gradients(&x, heads, &segments, &probe, (level(), 1));
+        let got = gradients(&x, heads, &segments, &probe, (simd_level(), 1));
         let want = naive_gradients(&x, heads, &segments, &probe);
         for (got, want) in got.iter().zip(&want) {
             for (i, (a, b)) in got.iter().zip(want).enumerate() {
@@ -427,11 +427,11 @@ fn gradients_equal_those_in_f64_however_they_are_shared_out() {
             }
         }
         for how in [
-            (level(), 1000),
+            (simd_level(), 1000),
             (SimdLevel::Avx2, 1),
             (SimdLevel::Portable, 1000),
         ] {
-            if how.0 < level() && heads.width > 64 {
+            if how.0 < simd_level() && heads.width > 64 {
                 continue;
             }
             let again = gradients(&x, heads, &segments, &probe, how);
@@ -448,7 +448,7 @@ fn gradients_equal_finite_differences() {
     let (rows, segments) = pass();
     let x = inputs(heads, rows, NO_WINDOW);
     let probe = wave(x.q.len(), 0.9);
-    let got = gradients(&x, heads, &segments, &probe, (level(), 1));
+    let got = gradients(&x, heads, &segments, &probe, (simd_level(), 1));
     let loss = |x: &Inputs| -> f64 {
         let out = x.forward(heads, &segments);
         out.iter()

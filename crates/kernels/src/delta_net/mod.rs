@@ -37,7 +37,7 @@ use crate::{
         lanes::{LANES, Lanes, dispatch_simd},
         trees, with_scratch,
     },
-    level,
+    simd_level,
     thread_pool::{self, Shared},
 };
 
@@ -142,7 +142,7 @@ impl<'a> HeadRows<'a> {
     /// values * value_width]`.
     fn run(&self, rows: Range<usize>, state: &mut [f32], out: Option<&Shared<'_, f32>>) {
         assert_eq!(state.len(), self.rows.heads.head_state());
-        run_rows(level(), self, rows, state, out);
+        run_rows(simd_level(), self, rows, state, out);
     }
 }
 

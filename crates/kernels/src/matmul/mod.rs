@@ -37,7 +37,7 @@ pub use self::{
 use super::{
     SimdLevel,
     bf16::{to_bf16, to_f32},
-    level,
+    simd_level,
 };
 
 /// Rows of x, `[rows, K]`.
@@ -102,7 +102,7 @@ pub fn numerics(format: Format) -> &'static str {
 
 /// The fastest format on this machine, if f32's precision isn't needed.
 pub fn fastest_format() -> Format {
-    if level() == SimdLevel::Avx512Bf16 {
+    if simd_level() == SimdLevel::Avx512Bf16 {
         Format::Bf16
     } else {
         Format::Blocks
@@ -115,7 +115,7 @@ pub fn fastest_format() -> Format {
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the processor has no products of w's format.
 pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
-    matmul_at(level(), x, w, out, then);
+    matmul_at(simd_level(), x, w, out, then);
 }
 
 fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
@@ -128,7 +128,7 @@ fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: T
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
 pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
-    matmul_scaled_at(level(), x, w, out, scale);
+    matmul_scaled_at(simd_level(), x, w, out, scale);
 }
 
 fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {

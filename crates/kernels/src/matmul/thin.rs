@@ -3,7 +3,7 @@
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
 
-use crate::{SimdLevel, level, math::LANES, thread_pool};
+use crate::{SimdLevel, math::LANES, simd_level, thread_pool};
 
 const TILE_RANKS: usize = 8;
 /// The number of groups of 16 columns in one register tile.
@@ -21,7 +21,7 @@ const TASK: usize = TILE_GROUPS * LANES;
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
 pub fn thin_gradient(u: &[f32], rank: usize, x: &[f32], scale: f32, out: &mut [f32]) {
-    gradient_at(level(), u, rank, x, scale, out);
+    gradient_at(simd_level(), u, rank, x, scale, out);
 }
 
 /// Runs [`thin_gradient`] at a level that the processor has.
