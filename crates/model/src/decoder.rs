@@ -161,10 +161,12 @@ impl Decoder {
     /// # Errors
     /// When the device has no memory.
     pub fn new_cache(&self, slots: usize, max_tokens: usize) -> Result<KvCache> {
-        let (heads, layers) = (self.config.shape_of_heads(), self.config.attention_layers());
-        let states = self.config.recurrent.as_ref();
-        let hidden = self.config.hidden_size;
-        let states = states.map_or(0, |net| net.layers.len() * net.state_floats(hidden));
+        let heads = self.config.shape_of_heads();
+        let layers = self.config.attention_layers();
+        let states = match &self.config.recurrent {
+            Some(net) => net.layers.len() * net.state_floats(self.config.hidden_size),
+            None => 0,
+        };
         let gpu = match &self.backend {
             Backend::Cpu(_) => None,
             Backend::Cuda(model) => Some(&model.gpu),
@@ -195,8 +197,9 @@ impl Decoder {
     /// # Errors
     /// When the prompt is empty, too long for the cache or the model, or has an unknown id.
     pub fn open_prompt(&self, cache: &mut KvCache, prompt: &[u32]) -> Result<OpenPrompt> {
-        let last = prompt.len().checked_sub(1);
-        let last = last.ok_or_else(|| ModelError::OutOfRange("an empty prompt".into()))?;
+        let Some(last) = prompt.len().checked_sub(1) else {
+            return Err(ModelError::OutOfRange("the prompt is empty".into()));
+        };
         self.check_tokens(prompt, &[last as u32])?;
         cache.open_prompt(prompt)
     }

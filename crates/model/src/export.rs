@@ -42,22 +42,10 @@ impl Export {
         let model = source::open(source)?;
         let config = &model.text.config;
         let adapter = adapter.map(|adapter| adapter.load(config, &Device::Cpu));
-        let own = || -> Result<StoredAs> {
-            let name = "model.layers.0.self_attn.q_proj.weight";
-            let (inner, outer) = config.widths(0, LoraModule::Q);
-            if model.weights.is_quantised(name) {
-                return Ok(StoredAs::F16);
-            }
-            Ok(match model.weights.load(name, &[outer, inner])?.dtype() {
-                DType::BF16 => StoredAs::Bf16,
-                DType::F16 => StoredAs::F16,
-                _ => StoredAs::F32,
-            })
-        };
         Ok(Self {
             place: source::locate(source, Parts::All)?,
             adapter: adapter.transpose()?,
-            stored: stored.map_or_else(own, Ok)?,
+            stored: stored.map_or_else(|| original_dtype(&model), Ok)?,
             model,
         })
     }
@@ -109,4 +97,18 @@ impl Export {
     fn merged(&self) -> Merged<'_> {
         Merged::new(self.model.weights.as_ref(), self.adapter.as_ref())
     }
+}
+
+/// The dtype of a model's matrices, or f16 if they are quantized.
+fn original_dtype(model: &Model) -> Result<StoredAs> {
+    let name = "model.layers.0.self_attn.q_proj.weight";
+    let (inner, outer) = model.text.config.widths(0, LoraModule::Q);
+    if model.weights.is_quantised(name) {
+        return Ok(StoredAs::F16);
+    }
+    Ok(match model.weights.load(name, &[outer, inner])?.dtype() {
+        DType::BF16 => StoredAs::Bf16,
+        DType::F16 => StoredAs::F16,
+        _ => StoredAs::F32,
+    })
 }

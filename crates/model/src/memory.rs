@@ -204,10 +204,12 @@ fn cpu_memory(
     let layer = q + k + v + result + widths.raw + widths.gates + rest;
     // For each token the scratch buffers hold eight hidden-size vectors, four MLP-size vectors, the
     // attention output, q, k, v, the RoPE angles, and one LoRA vector.
-    let temp = match (config.qk_norm, config.result_norms) {
-        (_, true) => q.max(hidden),
-        (true, _) => q.max(v),
-        _ => 0,
+    let temp = if config.result_norms {
+        q.max(hidden)
+    } else if config.qk_norm {
+        q.max(v)
+    } else {
+        0
     };
     let widest_matmul = if config.attention_gate {
         inner.max(2 * q).max(v)

@@ -75,19 +75,22 @@ impl PackedRows {
     pub fn push_alike(&mut self, texts: &[Vec<u32>], shared: usize) -> Vec<Vec<u32>> {
         let prefix = texts.first().map_or(&[][..], |text| &text[..shared]);
         let prefix_rows = self.push_sequence(prefix);
-        let runs: Vec<(usize, usize)> = (shared > 0)
-            .then_some((prefix_rows.start, shared))
-            .into_iter()
-            .collect();
-        let mut push = |text: &Vec<u32>| {
+        let mut runs = Vec::new();
+        if shared > 0 {
+            runs.push((prefix_rows.start, shared));
+        }
+        let mut rows = Vec::with_capacity(texts.len());
+        for text in texts {
             let own = self.push(text, shared, runs.clone());
-            prefix_rows
-                .clone()
-                .chain(own)
-                .map(|row| row as u32)
-                .collect()
-        };
-        texts.iter().map(&mut push).collect()
+            rows.push(
+                prefix_rows
+                    .clone()
+                    .chain(own)
+                    .map(|row| row as u32)
+                    .collect(),
+            );
+        }
+        rows
     }
 
     /// Adds a prompt and its completions, and returns a target for each token of each completion.

@@ -160,11 +160,10 @@ fn sample(
             slots.push((2, &next[2..]));
         }
         // Step 1 mixes a prefill chunk with decoding sequences.
-        let mut prompts: Vec<_> = second
-            .iter_mut()
-            .filter(|_| step == 1)
-            .map(|p| (p, 3))
-            .collect();
+        let mut prompts = Vec::new();
+        if step == 1 {
+            prompts.push((second.as_mut().unwrap(), 3));
+        }
         decoder
             .advance(&mut cache, &mut prompts, &slots, adapter, &mut logits)
             .unwrap();

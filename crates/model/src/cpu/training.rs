@@ -122,9 +122,11 @@ impl CpuModel {
             hidden: Vec::new(),
             scored: None,
         };
-        let found = self.find_rows(rows, adapter);
-        let found = found.filter(|_| saved.requires_grad && saved.dropout.is_none());
-        if let (Some(found), Some(adapter)) = (found, adapter) {
+        if saved.requires_grad
+            && saved.dropout.is_none()
+            && let Some(adapter) = adapter
+            && let Some(found) = self.find_rows(rows, Some(adapter))
+        {
             let found = Arc::new(found);
             self.with_workspace(|w| self.complete(&mut saved, &found, rows, adapter, w))?;
             self.norm.run(&saved.last, &mut saved.hidden);

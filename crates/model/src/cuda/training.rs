@@ -276,19 +276,21 @@ impl CudaModel {
         // This estimate assumes completions of at least 16 tokens, each with at most one extra
         // page.
         let (pages, runs) = (rows / 8 + 1, rows / 16 + 1);
-        let state = config.recurrent.as_ref();
-        let state = state.map_or(0, |net| net.state_floats(config.hidden_size));
+        let state = config
+            .recurrent
+            .as_ref()
+            .map_or(0, |net| net.state_floats(config.hidden_size));
         let working = Arena::measure(|places| {
             SharedBuffers::new(places, &widths, [rows, runs, pages]);
             // This assumes that each prompt has eight completions.
             places.take::<f32>(runs.div_ceil(8) * state);
         });
-        let behind = (0..config.layers).flat_map(|layer| {
+        let lora_weights = (0..config.layers).flat_map(|layer| {
             let matmuls = widths.lora_cols.iter().zip(FUSED_MODULES);
             matmuls
                 .map(move |(lora_cols, modules)| lora_cols * matmul_columns(config, layer, modules))
         });
-        let columns = behind.sum::<usize>();
+        let columns = lora_weights.sum::<usize>();
         PassMemory {
             weights: gpu_weight_bytes(config, dtype) + size_of::<bf16>() * columns,
             layers: config.layers,
@@ -320,7 +322,7 @@ impl CudaModel {
         let on_gpu = adapter.map(|a| a.on_gpu(gpu, &self.config)).transpose()?;
         let lora = adapter.map(Adapter::config);
         let state = &mut *lock(&self.state);
-        let keep = keep.filter(|_| adapter.is_some());
+        let keep = if adapter.is_some() { keep } else { None };
         let plan = TrainingPlan::new(gpu, &self.config, rows)?;
         let mut saved = self.allocate_saved(state, plan, lora, keep)?;
         if let Some(dropout) = dropout.filter(|d| d.p > 0.0 && adapter.is_some()) {
@@ -387,8 +389,11 @@ impl CudaModel {
             };
             let mut all = Vec::with_capacity(layers);
             for index in 0..layers {
-                let shared = all.first().filter(|_| index < first_saved_layer).copied();
-                all.push(shared.unwrap_or_else(|| Activations::new(places, &widths, rows)));
+                if index > 0 && index < first_saved_layer {
+                    all.push(all[0]);
+                } else {
+                    all.push(Activations::new(places, &widths, rows));
+                }
             }
             (work, stream, all)
         };

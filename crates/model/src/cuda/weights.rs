@@ -228,9 +228,10 @@ pub(super) struct PairLayout {
 /// The output width of a fused matmul. The LoRA modules come first, and then DeltaNet's gate
 /// projections, which have no adapter.
 pub(super) fn matmul_columns(model: &ModelConfig, layer: usize, modules: &[LoraModule]) -> usize {
-    let net = model.recurrent_of(layer).and_then(|net| net.heads);
-    let gates = net.filter(|_| modules.contains(&Q));
-    let gates = gates.map_or(0, |heads| heads.value_row() + 2 * heads.values);
+    let gates = match model.recurrent_of(layer).and_then(|net| net.heads) {
+        Some(heads) if modules.contains(&Q) => heads.value_row() + 2 * heads.values,
+        _ => 0,
+    };
     let columns = modules.iter().map(|module| model.widths(layer, *module).1);
     columns.sum::<usize>() + gates
 }

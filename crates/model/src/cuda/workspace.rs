@@ -370,9 +370,9 @@ impl Workspace {
         let pitch = values.len() / tables.len();
         let buffer = Buffer::of(&model.gpu, &values)?;
         // Query tables follow the key tables. If there are none, queries use the key tables.
-        let behind = tables.len() - rope.len();
+        let first_query_table = tables.len() - rope.len();
         self.rope_at = RopeTables {
-            first: [buffer.at(0), buffer.at(behind * pitch)],
+            first: [buffer.at(0), buffer.at(first_query_table * pitch)],
             pitch: (pitch * size_of::<f32>()) as u64,
             positions: positions.len(),
             half: pitch / 2 / positions.len(),

@@ -167,8 +167,7 @@ impl KvCache {
     /// tokens in all layers).
     pub fn pages_held(&self) -> (usize, usize) {
         let pages = &self.pool.pages;
-        let page = pages.bytes().checked_div(pages.count());
-        let page = page.unwrap_or_default();
+        let page = pages.bytes().checked_div(pages.count()).unwrap_or_default();
         let held = (pages.count() - self.pool.free()) * page;
         (held + self.states.bytes(), page)
     }
@@ -208,7 +207,10 @@ impl KvCache {
     /// The number of new pages that `slot` needs for `tokens` more tokens. This includes the
     /// copy-on-write of its prompt's last page and recurrent state.
     pub fn pages_for(&self, slot: usize, tokens: usize) -> usize {
-        let Some(place) = self.slots.get(slot).filter(|_| tokens > 0) else {
+        if tokens == 0 {
+            return 0;
+        }
+        let Some(place) = self.slots.get(slot) else {
             return 0;
         };
         let own = place.own.as_ref().map_or(&[][..], Lease::pages);
@@ -283,8 +285,7 @@ impl KvCache {
     /// # Errors
     /// When the cache is on a GPU, or a slot is empty.
     pub fn copy_last(&mut self, from: usize, to: usize) -> Result<()> {
-        let last = self.len(from).checked_sub(1);
-        let last = last.ok_or_else(|| no_slot(from))?;
+        let last = self.len(from).checked_sub(1).ok_or_else(|| no_slot(from))?;
         let text_key = self.slots[from].text_key;
         let from = (self.slots[from].table[last / PAGE], last % PAGE);
         let place = self.slots.get_mut(to).ok_or_else(|| no_slot(to))?;
@@ -431,8 +432,8 @@ impl KvCache {
             pages.write(layer, span.table, span.first, k, v);
         }
         if let Some(places) = &plan.places {
-            let behind = end * row..;
-            pages.append(layer, places, &k[behind.clone()], &v[behind]);
+            let decode_rows = end * row..;
+            pages.append(layer, places, &k[decode_rows.clone()], &v[decode_rows]);
         }
         attention::attend(pages, layer, &spans, q, out, None);
         Ok(())

@@ -56,9 +56,10 @@ impl Reference<'_> {
             };
             x = layer.forward(&x)?;
         }
-        let head = match self.config.tied_embeddings {
-            true => table,
-            false => self.weight("lm_head.weight")?,
+        let head = if self.config.tied_embeddings {
+            table
+        } else {
+            self.weight("lm_head.weight")?
         };
         let logits = self.norm("model.norm.weight", &x)?.matmul(&head.t()?)?;
         logits / f64::from(multipliers.logits)
@@ -99,9 +100,10 @@ impl Layer<'_> {
     }
 
     fn result_norm(&self, name: &str, x: Tensor) -> Result<Tensor> {
-        match self.policy.config.result_norms {
-            true => self.norm(name, &x),
-            false => Ok(x),
+        if self.policy.config.result_norms {
+            self.norm(name, &x)
+        } else {
+            Ok(x)
         }
     }
 
@@ -230,7 +232,9 @@ impl Layer<'_> {
         if config.qk_norm {
             heads = self.norm(norm, &heads)?;
         }
-        if let Some(scaling) = config.query_scaling.filter(|_| norm.contains("q_norm")) {
+        if norm.contains("q_norm")
+            && let Some(scaling) = config.query_scaling
+        {
             let positions = self.rows.positions.iter();
             let factors: Vec<f64> = positions.map(|p| f64::from(scaling.at(*p))).collect();
             heads = heads.broadcast_mul(&Tensor::from_vec(factors, (rows, 1, 1), &Device::Cpu)?)?;
