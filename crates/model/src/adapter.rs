@@ -109,7 +109,7 @@ impl Adapter {
     /// Creates a new adapter as PEFT does: A uniform in ±1/√inner (Kaiming with a = √5), and B zero.
     ///
     /// # Errors
-    /// When `lora` is out of range.
+    /// Fails if `lora` is out of range.
     pub fn init(lora: &LoraConfig, model: &ModelConfig, seed: u64) -> Result<Self> {
         Self::build(lora, model, |layer, module, matrix| {
             let (inner, outer) = model.widths(layer, module);
@@ -231,7 +231,7 @@ impl Adapter {
         if let Some(matrix) = all.find(|m| !m.modules.iter().all(adapted)) {
             let names: Vec<_> = matrix.modules.iter().map(|m| m.name()).collect();
             return Err(ModelError::Adapter(format!(
-                "{} are one matrix in this model, {}: have all of them in lora.target_modules, or none",
+                "{} are fused into one matrix in this model ({}): list all of them in lora.target_modules, or none",
                 names.join(" and "),
                 matrix.path
             )));
@@ -359,7 +359,7 @@ impl Adapter {
     /// Writes PEFT's `adapter_model.safetensors`. The same weights give the same bytes.
     ///
     /// # Errors
-    /// When the weights can't be copied from their device.
+    /// Fails if the weights can't be copied from their device.
     pub fn to_safetensors(&self) -> Result<Vec<u8>> {
         let tensors = self.parameter_names().into_iter().zip(self.parameters());
         let metadata = HashMap::from([("format".to_owned(), "pt".to_owned())]);
@@ -408,7 +408,7 @@ fn read_view(name: &str, view: &TensorView<'_>, shape: &[usize; 2]) -> Result<Te
     let finite = |values: &[f32]| values.iter().fold(true, |all, v| all & v.is_finite());
     if !with_slices(&[&tensor], |s| finite(s[0]))? {
         return Err(ModelError::Adapter(format!(
-            "tensor `{name}` holds a number that is not finite"
+            "tensor `{name}` contains a value that is not finite (NaN or infinity)"
         )));
     }
     Ok(tensor)

@@ -36,7 +36,10 @@ pub struct Decoder {
 
 /// The weights in the layout of the device that runs the model.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a process has one")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a process has only one per model"
+)]
 pub(crate) enum Backend {
     Cpu(CpuModel),
     Cuda(CudaModel),
@@ -159,7 +162,7 @@ impl Decoder {
     /// Creates a paged KV cache for `slots` sequences of at most `max_tokens` tokens.
     ///
     /// # Errors
-    /// When the device has no memory.
+    /// Fails if the device has no memory.
     pub fn new_cache(&self, slots: usize, max_tokens: usize) -> Result<KvCache> {
         let heads = self.config.shape_of_heads();
         let layers = self.config.attention_layers();
@@ -179,13 +182,13 @@ impl Decoder {
         let size = self.config.vocab_size;
         if let Some(id) = tokens.iter().find(|id| **id as usize >= size) {
             return Err(ModelError::OutOfRange(format!(
-                "token id {id} in a vocabulary of {size}"
+                "token id {id} is outside the vocabulary of {size} tokens"
             )));
         }
         let last = positions.iter().max().map_or(0, |p| *p as usize + 1);
         if last > self.config.max_positions {
             return Err(ModelError::OutOfRange(format!(
-                "a sequence of {last} tokens; the model's context is {}",
+                "a sequence has {last} tokens, but the model's context is {}",
                 self.config.max_positions
             )));
         }
@@ -195,7 +198,7 @@ impl Decoder {
     /// Allocates KV cache pages for a prompt, which [`Decoder::advance`] then prefills.
     ///
     /// # Errors
-    /// When the prompt is empty, too long for the cache or the model, or has an unknown id.
+    /// Fails if the prompt is empty, too long for the cache or the model, or has an unknown id.
     pub fn open_prompt(&self, cache: &mut KvCache, prompt: &[u32]) -> Result<OpenPrompt> {
         let Some(last) = prompt.len().checked_sub(1) else {
             return Err(ModelError::OutOfRange("the prompt is empty".into()));
@@ -254,9 +257,10 @@ impl Decoder {
     /// Samples the first completion token for each of these prefilled prompts.
     ///
     /// # Errors
-    /// When a prompt belongs to another decoder.
+    /// Fails if a prompt belongs to another decoder.
     pub fn first_tokens<'a>(&self, prompts: &[(&'a PromptKv, Draw)]) -> Result<Vec<Next<'a>>> {
-        let another = || ModelError::OutOfRange("a prompt of another decoder".into());
+        let another =
+            || ModelError::OutOfRange("the prompt was prefilled by another decoder".into());
         let mut on_gpu = Vec::new();
         let mut found = Vec::with_capacity(prompts.len());
         for (prompt, params) in prompts {
@@ -314,12 +318,14 @@ impl Decoder {
         slots: &[(usize, &[u32])],
     ) -> Result<()> {
         if prompts.is_empty() && slots.is_empty() {
-            return Err(ModelError::OutOfRange("a pass without rows".into()));
+            return Err(ModelError::OutOfRange(
+                "the sampling pass has no tokens".into(),
+            ));
         }
         for (prompt, rows) in prompts.iter() {
             if *rows == 0 || *rows > prompt.rest() {
                 return Err(ModelError::OutOfRange(format!(
-                    "{rows} rows of a prompt that has {} left",
+                    "can't prefill {rows} tokens of a prompt that has {} left",
                     prompt.rest()
                 )));
             }

@@ -63,7 +63,7 @@ impl Export {
     /// Writes `config.json`, `model.safetensors` and the tokenizer's files into an existing folder.
     ///
     /// # Errors
-    /// When a file can't be written, or the format can't express something.
+    /// Fails if a file can't be written, or the format can't express something.
     pub fn write_folder(&self, folder: &Path) -> Result<()> {
         let dtype = match self.stored {
             StoredAs::F32 => DType::F32,
@@ -71,7 +71,8 @@ impl Export {
             StoredAs::Bf16 => DType::BF16,
             StoredAs::Q8_0 => {
                 return Err(ModelError::Unsupported(
-                    "q8_0 in a folder: it is a type of GGUF; say f16, bf16 or f32".into(),
+                    "q8_0 is a GGUF-only quantization; use f16, bf16 or f32 to export a folder"
+                        .into(),
                 ));
             }
         };
@@ -82,7 +83,7 @@ impl Export {
     /// they are.
     ///
     /// # Errors
-    /// When the file can't be written, or the format can't express something.
+    /// Fails if the file can't be written, or the format can't express something.
     pub fn write_gguf(&self, file: &Path, name: &str) -> Result<()> {
         let (text, merged) = (&self.model.text, self.merged());
         match &self.place {

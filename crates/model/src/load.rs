@@ -217,7 +217,8 @@ impl<'a> Loader<'a> {
         let config = self.config;
         let dtype = match self.options.dtype {
             Dtype::F32 => {
-                let message = "a GPU computes in bf16, not in f32: leave `model.dtype` at \"auto\"";
+                let message =
+                    "the GPU backend computes in bf16, not in f32: set `model.dtype` to \"auto\"";
                 return Err(ModelError::Unsupported(message.into()));
             }
             Dtype::Auto | Dtype::Bf16 => Dtype::Bf16,

@@ -172,8 +172,8 @@ pub(crate) fn check_room(config: &ModelConfig, options: &LoadOptions) -> Result<
     let needed = gpu_weight_bytes(config, options.dtype);
     match gpu.free_bytes() {
         Some(free) if free < needed => Err(ModelError::Other(format!(
-            "the model takes {:.1} GB on a GPU, and {:.1} GB are free there: take a smaller model, end other \
-             programs that use the GPU, or compute on the CPU (device `cpu`)",
+            "the model needs {:.1} GB of GPU memory, but only {:.1} GB are free: use a smaller model, \
+             stop other programs that use the GPU, or run on the CPU (device `cpu`)",
             needed as f64 / 1e9,
             free as f64 / 1e9
         ))),

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_stands_as_its_prompt_and_then_its_completions() {
+    fn a_group_is_packed_as_its_prompt_and_then_its_completions() {
         let mut rows = PackedRows::new();
         rows.push_sequence(&[1, 2]);
         let targets = rows.push_group(&[10, 11, 12], &[&[20, 21], &[30], &[40, 41, 42]]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn every_common_beginning_is_computed_once() {
+    fn every_shared_prefix_is_computed_once() {
         let texts = [
             vec![1, 2, 3, 4, 5],
             vec![1, 2, 9],

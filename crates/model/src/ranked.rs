@@ -57,7 +57,9 @@ impl Decoder {
         adapter: Option<&Adapter>,
     ) -> Result<Vec<Ranked>> {
         if first >= tokens.len() {
-            return Err(ModelError::OutOfRange("no tokens to rank".into()));
+            return Err(ModelError::OutOfRange(
+                "there are no tokens to compute log-probs for".into(),
+            ));
         }
         let vocab = self.config().vocab_size;
         let mut ranked = Vec::with_capacity(tokens.len());
@@ -101,7 +103,7 @@ mod tests {
     use tina_model_files::{config::ModelConfig, weights::MapWeights};
 
     #[test]
-    fn each_place_has_the_log_prob_of_what_stands_there_and_the_likeliest() {
+    fn each_position_has_the_next_tokens_log_prob_and_the_top_tokens() {
         let config = r#"{"model_type": "llama", "vocab_size": 40, "hidden_size": 64,
             "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2, "head_dim": 64,
             "num_key_value_heads": 1, "max_position_embeddings": 256, "rms_norm_eps": 1e-5,

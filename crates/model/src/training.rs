@@ -68,7 +68,7 @@ pub struct Tape {
 }
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a learner has few")]
+#[expect(clippy::large_enum_variant, reason = "a learner holds few at a time")]
 pub(crate) enum DeviceActivations {
     Cpu(CpuActivations),
     Cuda(CudaActivations),
@@ -93,7 +93,7 @@ impl Gradients {
     /// Adds `other` element by element. `a.add(b)` and `b.add(a)` give the same bits.
     ///
     /// # Errors
-    /// When `other` belongs to another adapter or kind of device.
+    /// Fails if `other` belongs to another adapter or kind of device.
     pub fn add(&mut self, other: Self) -> Result<()> {
         match (&mut self.0, other.0) {
             (None, other) => self.0 = other,
@@ -112,7 +112,7 @@ impl Gradients {
     /// Returns the gradients as one flat vector, which is empty if no pass has been added yet.
     ///
     /// # Errors
-    /// When a GPU fails.
+    /// Fails if a GPU fails.
     pub fn to_values(&self) -> Result<Vec<f32>> {
         match &self.0 {
             None => Ok(Vec::new()),
@@ -124,7 +124,7 @@ impl Gradients {
     /// The gradients in the order of [`Adapter::parameters`], or `None` if no pass was added yet.
     ///
     /// # Errors
-    /// When the gradients belong to another adapter, or a GPU fails.
+    /// Fails if the gradients belong to another adapter, or a GPU fails.
     pub fn into_tensors(self, adapter: &Adapter) -> Result<Option<Vec<Tensor>>> {
         let layers = match self.0 {
             None => return Ok(None),
@@ -169,7 +169,7 @@ fn transposed(values: &[f32], width: usize) -> Vec<f32> {
 }
 
 pub(crate) fn another_adapter() -> ModelError {
-    ModelError::Adapter("gradients of another adapter".into())
+    ModelError::Adapter("the gradients belong to another adapter".into())
 }
 
 /// Splits a flat gradient into the LoRA pairs of `adapter`.
@@ -187,7 +187,7 @@ fn check_count(adapter: &Adapter, values: &[f32]) -> Result<()> {
         return Ok(());
     }
     Err(ModelError::OutOfRange(format!(
-        "a gradient of {} values, for {parameters} parameters",
+        "the gradient has {} values, but the adapter has {parameters} parameters",
         values.len()
     )))
 }
@@ -196,7 +196,7 @@ impl Decoder {
     /// Runs the forward pass over packed sequences.
     ///
     /// # Errors
-    /// When there are no rows, an id is unknown, or a sequence is longer than the model's context.
+    /// Fails if there are no rows, an id is unknown, or a sequence is longer than the model's context.
     pub fn forward(
         &self,
         rows: &PackedRows,
@@ -204,7 +204,9 @@ impl Decoder {
         options: &ForwardOptions,
     ) -> Result<Tape> {
         if rows.is_empty() {
-            return Err(ModelError::OutOfRange("a pass of no rows".into()));
+            return Err(ModelError::OutOfRange(
+                "the training pass has no tokens".into(),
+            ));
         }
         self.check_tokens(&rows.tokens, &rows.positions)?;
         let keep = match options.keep {
@@ -237,7 +239,7 @@ impl Decoder {
     /// the targets of the last call.
     ///
     /// # Errors
-    /// When a target's row or token does not exist.
+    /// Fails if a target's row or token does not exist.
     pub fn log_probs(
         &self,
         saved: &mut Tape,
@@ -258,7 +260,7 @@ impl Decoder {
     ) -> Result<Vec<TokenLogProb>> {
         if let Some(target) = targets.iter().find(|t| t.row as usize >= saved.rows) {
             return Err(ModelError::OutOfRange(format!(
-                "row {} of a pass of {} rows",
+                "a target refers to row {}, but the pass has {} rows",
                 target.row, saved.rows
             )));
         }
@@ -283,7 +285,7 @@ impl Decoder {
     /// Restores gradients from [`Gradients::to_values`] of a decoder with the same numerics.
     ///
     /// # Errors
-    /// When the number of values doesn't fit `adapter`.
+    /// Fails if the number of values doesn't fit `adapter`.
     pub fn gradients_of(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients> {
         let sums = match &self.backend {
             Backend::Cpu(_) => Sums::Cpu(layers_of(adapter, values)?),
@@ -341,7 +343,7 @@ impl Decoder {
     /// The log-probs of all tokens of a sequence but the first.
     ///
     /// # Errors
-    /// When the sequence is longer than the context, or has an unknown id.
+    /// Fails if the sequence is longer than the context, or has an unknown id.
     pub fn sequence_log_probs(
         &self,
         tokens: &[u32],
@@ -372,18 +374,16 @@ fn check_scored<S>(
 ) -> Result<S> {
     if !requires_grad {
         return Err(ModelError::OutOfRange(
-            "a backward pass of a tape that kept nothing".into(),
+            "a backward pass needs a forward pass that saved its activations".into(),
         ));
     }
     let scored = scored.ok_or_else(|| {
-        ModelError::OutOfRange(
-            "a backward pass of a tape whose log-probs were not asked for".into(),
-        )
+        ModelError::OutOfRange("log-probs must be computed before the backward pass".into())
     })?;
     let count = targets(&scored).len();
     if count != logprob_grads.len() {
         return Err(ModelError::OutOfRange(format!(
-            "{} slopes for {count} targets",
+            "{} log-prob gradients were given for {count} targets",
             logprob_grads.len()
         )));
     }
@@ -391,7 +391,7 @@ fn check_scored<S>(
 }
 
 fn another_decoder() -> ModelError {
-    ModelError::OutOfRange("a tape or gradients of another decoder".into())
+    ModelError::OutOfRange("the saved activations or gradients belong to another decoder".into())
 }
 
 #[cfg(test)]

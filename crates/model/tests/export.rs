@@ -130,7 +130,7 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
         let base = log_probs(&source, None);
         assert!(
             relative_error(&base, &expected) > 0.04,
-            "the adapter does something"
+            "the adapter has an effect"
         );
 
         for stored in [StoredAs::F32, StoredAs::F16, StoredAs::Bf16, StoredAs::Q8_0] {
@@ -163,7 +163,10 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
                 Ok(()) => drop(check(ModelSource::Folder(out))),
                 Err(error) => {
                     assert_eq!(stored, StoredAs::Q8_0);
-                    assert!(error.to_string().contains("a type of GGUF"), "{error}");
+                    assert!(
+                        error.to_string().contains("GGUF-only quantization"),
+                        "{error}"
+                    );
                 }
             }
         }

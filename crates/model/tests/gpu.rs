@@ -242,7 +242,7 @@ fn qwen3_5_with_delta_nets_and_gated_attention() -> Result<(), String> {
 }
 
 #[test]
-fn weights_in_blocks() -> Result<(), String> {
+fn quantized_weights() -> Result<(), String> {
     let models = [
         (config("qwen2", 64, 6), BlockFormat::Q8_0),
         (gemma(), BlockFormat::Q4_0),
@@ -315,7 +315,7 @@ fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
 /// The quantized matmul chooses its kernel by the number of rows, and splits columns between warps
 /// only for small matrices. Neither choice may change the result.
 #[test]
-fn products_with_blocks_have_the_same_bits_for_any_number_of_rows() -> Result<(), String> {
+fn quantized_matmuls_have_the_same_bits_for_any_number_of_rows() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             layers: 1,
@@ -360,7 +360,7 @@ fn keys_and_values_make_do_with_the_addresses_and_memory_that_wsl2_gives() -> Re
 
 /// Decoding and prefill use different attention kernels, and one pass can run both.
 #[test]
-fn sequences_decode_to_the_same_bits_beside_a_prompt() -> Result<(), String> {
+fn sequences_decode_to_the_same_bits_in_a_batch_with_prefill() -> Result<(), String> {
     with_gpu(|| {
         for config in [config("llama", 64, 6), gemma(), qwen3_5()] {
             let [_, gpu] = decoders(&config);
@@ -403,7 +403,7 @@ fn decoding_works_without_graphs() -> Result<(), String> {
 }
 
 #[test]
-fn products_may_need_a_workspace() -> Result<(), String> {
+fn matmuls_may_need_a_workspace() -> Result<(), String> {
     with_gpu_where(&[("TINA_GPU_EMULATOR_WORKSPACE", "1048576")], || {
         compare(&config("llama", 64, 3));
     })

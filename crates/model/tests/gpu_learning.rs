@@ -295,7 +295,7 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
 }
 
 #[test]
-fn layers_that_are_computed_again_give_the_same_bits() -> Result<(), String> {
+fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
     with_gpu(|| {
         let config = config("qwen3", 64, 3);
         let [_, gpu] = load(&config, &MapWeights::random(&config, 1).unwrap(), true);

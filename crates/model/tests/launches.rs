@@ -27,12 +27,15 @@ fn a_decoding_step_reads_each_weight_once() -> Result<(), String> {
         .map(bytes_read);
         assert!((1.0..1.15).contains(&bf16), "{bf16} times the weights");
         // The adapter, the KV cache and the activations take the same reads for every weight dtype.
-        let beside = bf16 - 1.0;
+        let overhead = bf16 - 1.0;
         assert!(
-            eight - beside < 0.55,
-            "{eight}, {beside} beside the weights"
+            eight - overhead < 0.55,
+            "{eight}, of which {overhead} is overhead"
         );
-        assert!(four - beside < 0.35, "{four}, {beside} beside the weights");
+        assert!(
+            four - overhead < 0.35,
+            "{four}, of which {overhead} is overhead"
+        );
     })
 }
 
@@ -81,7 +84,7 @@ fn bytes_read(dtype: Dtype) -> f64 {
 /// splits them. A long decoding sequence must therefore use the decode kernel even in a mixed
 /// batch.
 #[test]
-fn a_long_sequence_that_decodes_beside_a_prompt_is_read_by_many_blocks() -> Result<(), String> {
+fn a_long_sequence_that_decodes_during_a_prefill_is_read_by_many_blocks() -> Result<(), String> {
     with_gpu(|| {
         let model = model();
         let weights = MapWeights::random(&model, 1).unwrap();

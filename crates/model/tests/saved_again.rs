@@ -40,7 +40,7 @@ fn values(tensor: &Tensor) -> Vec<f32> {
 }
 
 #[test]
-fn tensors_are_found_whatever_stands_before_their_names() {
+fn tensors_are_found_under_any_name_prefix() {
     let folder = tempfile::tempdir().unwrap();
     let text = config(false);
     let outer = json!({"model_type": "mistral3", "text_config": text});

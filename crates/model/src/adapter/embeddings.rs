@@ -13,8 +13,8 @@ use tina_model_files::{
 };
 
 /// Advice for users whose adapter has its own embeddings.
-const HELP: &str = "Tina adapts the layers alone. Merge the adapter in PEFT (merge_and_unload, then save_pretrained), and take \
-                    that model";
+const HELP: &str = "Tina doesn't support trained embeddings. Merge the adapter in PEFT (merge_and_unload, \
+                    then save_pretrained), and use the merged model";
 
 /// Returns the embedding and LM head tensors in an adapter's safetensors file.
 pub(super) fn of(file: &[u8]) -> Vec<(String, TensorView<'_>)> {
@@ -40,7 +40,8 @@ pub(super) fn check(
     let weights = base().and_then(|base| source::stored_weights(&base, names));
     let weights = weights.map_err(|error| {
         ModelError::Adapter(format!(
-            "it has embeddings of its own, and whether they differ from the base model's can't be told: {error}. Correct \
+            "the adapter includes embeddings, and the base model can't be read to check that they are \
+             unchanged: {error}. Correct \
              base_model_name_or_path in its adapter_config.json, or save it with save_embedding_layers=False"
         ))
     })?;

@@ -28,7 +28,7 @@ impl AdapterFolder {
     /// Reads the adapter's config and weights.
     ///
     /// # Errors
-    /// When a file can't be read, or the adapter needs a feature that Tina doesn't have.
+    /// Fails if a file can't be read, or the adapter needs a feature that Tina doesn't have.
     pub fn open(path: &Path) -> Result<Self> {
         let read = |name: &str| {
             let file = path.join(name);
@@ -38,13 +38,14 @@ impl AdapterFolder {
         let mut text = String::from_utf8_lossy(&read(ADAPTER_CONFIG)?).into_owned();
         let mut json: Value = serde_json::from_str(&text).unwrap_or_default();
         if json["peft_type"].is_null() && json["lora_parameters"].is_object() {
-            let message = "an adapter of mlx_lm, which PEFT doesn't read either: `mlx_lm.fuse --model BASE \
-                           --adapter-path FOLDER --save-path MODEL` makes a whole model of it, which Tina opens";
+            let message = "this is an mlx_lm adapter, and Tina reads only PEFT's format. Merge it with \
+                           `mlx_lm.fuse --model BASE --adapter-path FOLDER --save-path MODEL`, \
+                           and use the merged model";
             return Err(ModelError::bad_file(path, message));
         }
         let weights = read(ADAPTER_WEIGHTS)?;
         let file = SafeTensors::deserialize(&weights).map_err(|error| {
-            let message = format!("not a safetensors file ({error}); was it cut off?");
+            let message = format!("not a safetensors file ({error}); it may be truncated");
             ModelError::bad_file(&path.join(ADAPTER_WEIGHTS), message)
         })?;
         // Unsloth writes a regular expression here, so the tensor names are used to find the
@@ -116,7 +117,7 @@ impl AdapterFolder {
     /// Returns the base model as a model source in the syntax of Tina's config.
     ///
     /// # Errors
-    /// When the adapter doesn't name its base model.
+    /// Fails if the adapter doesn't name its base model.
     pub fn base_model(&self) -> Result<String> {
         let base = self.json["base_model_name_or_path"].as_str();
         let base = base.unwrap_or_default();
@@ -125,7 +126,7 @@ impl AdapterFolder {
         let is_hub_name = base.split('/').count() == 2 && !Path::new(base).exists();
         match (base, self.json["revision"].as_str()) {
             ("", _) => Err(ModelError::Adapter(format!(
-                "{} names no base model; give --model",
+                "{} names no base model; pass --model",
                 self.path.display()
             ))),
             _ if !is_hub_name || base.contains(':') => Ok(base.to_owned()),
@@ -139,13 +140,14 @@ impl AdapterFolder {
 fn unreadable(folder: &Path, error: &std::io::Error) -> String {
     if folder.join(PICKLED).exists() {
         return format!(
-            "not there, but {PICKLED} is, which can run code when it is read. Write it anew, in that folder: python -c \
+            "not found. The folder has {PICKLED}, but Tina doesn't load pickle files, because they \
+             can run code. Convert it by running this in the folder: python -c \
              \"import torch, safetensors.torch as s; s.save_file(torch.load('{PICKLED}', weights_only=True), \
              '{ADAPTER_WEIGHTS}')\""
         );
     }
     match folder_below(folder, ADAPTER_CONFIG) {
-        Some(other) => format!("not there; take {}", other.display()),
+        Some(other) => format!("not found; use the adapter in {}", other.display()),
         None => format!(
             "can't be read: {error} (an adapter is a folder with {ADAPTER_CONFIG} and {ADAPTER_WEIGHTS})"
         ),

@@ -8,7 +8,7 @@ impl Adapter {
     /// Creates a random adapter on all modules, with B uniform in ±0.05 and a LoRA scale of 2.
     ///
     /// # Errors
-    /// When `rank` is out of range.
+    /// Fails if `rank` is out of range.
     pub fn random(rank: usize, model: &ModelConfig, seed: u64) -> Result<Self> {
         let lora = LoraConfig {
             rank,

@@ -151,7 +151,7 @@ impl Gpu {
         if major < CAPABILITY {
             let name = gpu_name(ordinal).map_err(driver_message)?;
             return Err(format!(
-                "{name} has compute capability {major}.{minor}, and {CAPABILITY}.0 is needed (Ampere or newer)"
+                "{name} has compute capability {major}.{minor}, but Tina needs {CAPABILITY}.0 or higher (Ampere or newer)"
             ));
         }
         libraries::load_cublaslt(driver, major)
@@ -264,7 +264,7 @@ impl Gpu {
         let done = work();
         let graph = self.stream.end_capture(sys::CUgraphInstantiate_flags(0));
         done?;
-        let empty = || ModelError::Unsupported("a graph without launches".into());
+        let empty = || ModelError::Unsupported("a CUDA graph without kernel launches".into());
         Ok(Graph(graph?.ok_or_else(empty)?, Arc::clone(&self.stream)))
     }
 

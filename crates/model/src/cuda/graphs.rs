@@ -59,7 +59,8 @@ impl CudaGraphCache {
             Err(error) => {
                 self.failed = true;
                 tracing::warn!(
-                    "decoding goes on without CUDA graphs, which is slower for small batches: {error}"
+                    "CUDA graph capture failed, so decoding continues without CUDA graphs, \
+                     which is slower for small batches: {error}"
                 );
             }
         }

@@ -50,7 +50,7 @@ impl GrowingMemory {
             tracing::warn!(
                 wanted,
                 reserved,
-                "the driver reserves fewer bytes for keys and values than sequences may need"
+                "the driver reserved less address space than requested, which limits the KV cache"
             );
         }
         Ok(Self {

@@ -29,8 +29,8 @@ pub(super) fn load_driver() -> Result<i32, String> {
     // SAFETY: this only tries to load libcuda, whose initializers have no preconditions.
     if !unsafe { sys::is_culib_present() } {
         return Err(
-            "there is no NVIDIA driver (libcuda.so.1) here: `sudo apt install nvidia-driver-580` brings one, \
-             and `docker run --gpus all` takes it into a container"
+            "there is no NVIDIA driver (libcuda.so.1) here: install one with \
+             `sudo apt install nvidia-driver-580`, or start the container with `docker run --gpus all`"
                 .into(),
         );
     }
@@ -39,8 +39,8 @@ pub(super) fn load_driver() -> Result<i32, String> {
     let known = unsafe { sys::cuDriverGetVersion(&mut driver) }.result();
     if known.is_err() || driver < OLDEST.0 {
         return Err(format!(
-            "the NVIDIA driver is made for CUDA {}, and 12.0 is needed: `sudo apt install nvidia-driver-580` \
-             brings a newer one",
+            "the NVIDIA driver is made for CUDA {}, but Tina needs 12.0 or newer: upgrade it with \
+             `sudo apt install nvidia-driver-580`",
             driver_version(driver)
         ));
     }
@@ -96,8 +96,8 @@ fn first_fit<L>(
         }
     }
     Err(first_error.unwrap_or_else(|| {
-        "there is no cuBLASLt (libcublasLt.so.12 or newer) here: `pip install nvidia-cublas-cu12` brings it, \
-         into the environment whose `python` is on PATH"
+        "there is no cuBLASLt (libcublasLt.so.12 or newer) here: run `pip install nvidia-cublas-cu12` \
+         in the environment whose `python` is on PATH"
             .into()
     }))
 }
@@ -107,20 +107,22 @@ fn check(library: usize, driver: i32, capability: i32) -> Result<(), String> {
     let found = version(library);
     if library < OLDEST.1 {
         return Err(format!(
-            "cuBLASLt {found} is too old, and 12 or newer is needed: `pip install nvidia-cublas-cu12` brings it"
+            "cuBLASLt {found} is too old: install version 12 or newer with \
+             `pip install nvidia-cublas-cu12`"
         ));
     }
     if library / 10_000 > driver as usize / 1000 {
         return Err(format!(
             "cuBLASLt {found} needs a newer driver than the one here, which is made for CUDA {}: \
-             `sudo apt install nvidia-driver-580` brings it, or `pip install nvidia-cublas-cu12` an older cuBLASLt",
+             upgrade the driver with `sudo apt install nvidia-driver-580`, \
+             or install an older cuBLASLt with `pip install nvidia-cublas-cu12`",
             driver_version(driver)
         ));
     }
     if capability >= FOR_BLACKWELL.0 && library < FOR_BLACKWELL.1 {
         return Err(format!(
             "cuBLASLt {found} is older than this GPU, which needs 12.8 or newer: \
-             `pip install 'nvidia-cublas-cu12>=12.8'` brings it"
+             upgrade it with `pip install 'nvidia-cublas-cu12>=12.8'`"
         ));
     }
     Ok(())

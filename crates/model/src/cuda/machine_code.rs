@@ -23,7 +23,7 @@ pub(super) fn load(context: &Arc<CudaContext>) -> Result<HashMap<&'static str, C
         let module = context.load_module(Ptx::from_binary(cubin));
         module
             .inspect_err(|error| {
-                warn!("the driver refuses the installed kernels, so it compiles them: {error}")
+                warn!("the driver rejected the precompiled kernels; compiling from PTX: {error}")
             })
             .ok()
     });

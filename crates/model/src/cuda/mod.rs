@@ -24,7 +24,7 @@ pub(crate) mod backward;
 mod blocks;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
-#[allow(unsafe_code, reason = "as above")]
+#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod dropout;
 #[allow(unsafe_code, reason = "the driver is C")]
 pub(crate) mod gpu;
@@ -162,8 +162,9 @@ impl CudaModel {
             return Ok(());
         }
         Err(ModelError::Unsupported(format!(
-            "on a GPU, heads of {} values, {group} queries a key, rows of {} and {}; heads are of 64, 128 or 256, \
-             with at most 16 queries a key, and rows a multiple of 64",
+            "this model has heads of {} values, {group} query heads per KV head, hidden size {} and \
+             intermediate size {}. The GPU kernels need a head dimension of 64, 128 or 256, at most 16 \
+             query heads per KV head, and sizes that are multiples of 64. Use `--device cpu`",
             config.head_dim, config.hidden_size, config.intermediate_size
         )))
     }

@@ -27,7 +27,7 @@ impl Gpu {
     /// Measures the GPU by copying `8 size²` bytes, and by multiplying matrices of `size²` values.
     ///
     /// # Errors
-    /// When the GPU has too little memory, or fails.
+    /// Fails if the GPU has too little memory, or fails.
     pub fn measure(&self, size: usize) -> Result<GpuSpeed> {
         let values = size * size;
         let noise =

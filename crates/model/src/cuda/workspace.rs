@@ -299,7 +299,7 @@ impl Workspace {
 
     /// Returns the logits and sampled tokens of the last pass.
     pub(super) fn output(&self, vocab: usize) -> Result<PassOutput<'_>> {
-        let none = || ModelError::OutOfRange("no pass was made".into());
+        let none = || ModelError::OutOfRange("no sampling pass has run yet".into());
         Ok(PassOutput {
             logits: self.logits.as_ref().ok_or_else(none)?,
             sampled: self.sampled.as_ref().ok_or_else(none)?,

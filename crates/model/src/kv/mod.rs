@@ -134,7 +134,7 @@ impl KvCache {
     ) -> Result<Self> {
         if slots == 0 || max_tokens == 0 {
             return Err(ModelError::OutOfRange(format!(
-                "a cache of {slots} slots of {max_tokens} tokens"
+                "a KV cache with {slots} slots of {max_tokens} tokens can't hold a sequence"
             )));
         }
         let pool = PagePool::new(heads, layers, slots, max_tokens, gpu);
@@ -238,7 +238,7 @@ impl KvCache {
     pub(crate) fn check_prompt(&self, tokens: usize) -> Result<()> {
         if tokens > self.max_tokens {
             return Err(ModelError::OutOfRange(format!(
-                "a prompt of {tokens} tokens in a cache of {} tokens a slot",
+                "a prompt of {tokens} tokens exceeds the KV cache's limit of {} tokens per sequence",
                 self.max_tokens
             )));
         }
@@ -248,16 +248,18 @@ impl KvCache {
     /// Starts a completion of `prompt` in `slot`.
     ///
     /// # Errors
-    /// When there is no such slot, it is in use, the prompt doesn't fit, or another cache computed the prompt.
+    /// Fails if there is no such slot, it is in use, the prompt doesn't fit, or another cache computed the prompt.
     pub fn attach(&mut self, slot: usize, prompt: &PromptKv) -> Result<()> {
         self.check_prompt(prompt.len())?;
         let place = self.slots.get_mut(slot).ok_or_else(|| no_slot(slot))?;
         if place.prompt.is_some() {
-            return Err(ModelError::OutOfRange(format!("slot {slot} is taken")));
+            return Err(ModelError::OutOfRange(format!(
+                "KV cache slot {slot} is in use"
+            )));
         }
         if !self.pool.knows(&prompt.pages) {
             return Err(ModelError::OutOfRange(
-                "a prompt that another cache computed".into(),
+                "the prompt was prefilled into another KV cache".into(),
             ));
         }
         *place = Slot {
@@ -283,13 +285,13 @@ impl KvCache {
     /// the same sequence without that token.
     ///
     /// # Errors
-    /// When the cache is on a GPU, or a slot is empty.
+    /// Fails if the cache is on a GPU, or a slot is empty.
     pub fn copy_last(&mut self, from: usize, to: usize) -> Result<()> {
         let last = self.len(from).checked_sub(1).ok_or_else(|| no_slot(from))?;
         let text_key = self.slots[from].text_key;
         let from = (self.slots[from].table[last / PAGE], last % PAGE);
         let place = self.slots.get_mut(to).ok_or_else(|| no_slot(to))?;
-        debug_assert_eq!(place.len(), last, "the slots have other tokens");
+        debug_assert_eq!(place.len(), last, "the slots hold different sequences");
         let to = place.next_place(&mut self.pool)?;
         let Pages::Cpu(pages) = &mut self.pool.pages else {
             return Err(elsewhere());
@@ -340,20 +342,20 @@ impl KvCache {
             let place = self.slots.get(*slot).ok_or_else(|| no_slot(*slot))?;
             if place.prompt.is_none() {
                 return Err(ModelError::OutOfRange(format!(
-                    "slot {slot} holds no prompt"
+                    "KV cache slot {slot} holds no prompt"
                 )));
             }
             let new = tokens.len();
             if new == 0 || new > self.max_tokens.saturating_sub(place.len()) {
                 return Err(ModelError::OutOfRange(format!(
-                    "{new} more tokens in slot {slot}, which holds {} of {}",
+                    "can't add {new} tokens to KV cache slot {slot}, which holds {} of at most {}",
                     place.len(),
                     self.max_tokens
                 )));
             }
             if slots[..i].iter().any(|(other, _)| other == slot) {
                 return Err(ModelError::OutOfRange(format!(
-                    "slot {slot} stands twice in a step"
+                    "KV cache slot {slot} appears twice in one step"
                 )));
             }
         }
@@ -496,9 +498,9 @@ fn spans<'a>(
 }
 
 fn elsewhere() -> ModelError {
-    ModelError::OutOfRange("a cache of another device".into())
+    ModelError::OutOfRange("the KV cache is on another device".into())
 }
 
 fn no_slot(slot: usize) -> ModelError {
-    ModelError::OutOfRange(format!("there is no slot {slot}"))
+    ModelError::OutOfRange(format!("the KV cache has no slot {slot}"))
 }

@@ -50,7 +50,7 @@ impl OpenPrompt {
     pub fn finish(self) -> Result<PromptKv> {
         if self.rest() > 0 {
             return Err(ModelError::OutOfRange(format!(
-                "a prompt of {} tokens, of which {} are computed",
+                "the prompt has {} tokens, but only {} are prefilled",
                 self.kv.len(),
                 self.done
             )));

@@ -148,7 +148,7 @@ impl KvCache {
         let mut take = |state: Option<Arc<SequenceState>>, rows: usize| {
             let state = state.and_then(Arc::into_inner).ok_or_else(|| {
                 ModelError::OutOfRange(
-                    "the state of a sequence was lost in a pass that failed".into(),
+                    "a sequence's recurrent state was lost in a failed pass".into(),
                 )
             })?;
             taken.push((start..start + rows, state));

@@ -130,7 +130,7 @@ fn siblings_share_a_prompt_and_never_see_each_other() {
 }
 
 #[test]
-fn prompts_that_begin_alike_share_that_beginning() {
+fn prompts_share_their_common_prefix() {
     let free = |cache: &KvCache| cache.pool.free();
     for (first, second, shared) in [(40, 33, 32), (20, 50, 20), (32, 48, 32), (17, 17, 16)] {
         let mut cache = cache(2, 64);
@@ -171,7 +171,11 @@ fn pages_come_back_and_serve_again() {
     for _ in 0..15 {
         step(&mut cache, &[(0, 1), (1, 2)]);
     }
-    assert_eq!(free(&cache), all - 2 - 4, "a copy and a new page each");
+    assert_eq!(
+        free(&cache),
+        all - 2 - 4,
+        "each slot copies one page and allocates one"
+    );
     let bytes = cache.bytes();
     cache.release(0);
     assert_eq!(free(&cache), all - 2 - 2);
@@ -212,7 +216,7 @@ fn a_prompt_reuses_the_full_pages_of_a_finished_sequence() {
     (0..30).for_each(|_| drop(step(&mut cache, &[(0, 0)])));
     cache.finish(0, &[0; 31]);
     let all = cache.pool.pages.count();
-    assert_eq!(cache.pool.free(), all, "nobody holds its pages");
+    assert_eq!(cache.pool.free(), all, "all pages are unreferenced");
     for (tokens, reused) in [(70, 48), (49, 48), (48, 32), (16, 0)] {
         let open = cache.open_prompt(&vec![0; tokens]).unwrap();
         assert_eq!(open.computed(), reused, "a prompt of {tokens}");
@@ -224,7 +228,11 @@ fn a_prompt_reuses_the_full_pages_of_a_finished_sequence() {
         cache.release(1);
     }
     let open = cache.open_prompt(&[&[0; 32][..], &[1; 32]].concat());
-    assert_eq!(open.unwrap().computed(), 32, "another text from there on");
+    assert_eq!(
+        open.unwrap().computed(),
+        32,
+        "the prompt diverges after 32 tokens"
+    );
     cache.change_adapter();
     assert_eq!(cache.open_prompt(&[0; 70]).unwrap().computed(), 0);
 }
@@ -264,7 +272,11 @@ fn the_cache_grows_to_keep_conversations_but_not_single_turns() {
     turn(&mut cache);
     cache.grow_for_conversations(2 * cache.bytes());
     turn(&mut cache);
-    assert_eq!(pages_beside(&mut cache), 4, "the same prompt again");
+    assert_eq!(
+        pages_beside(&mut cache),
+        4,
+        "a repeated prompt is not a conversation"
+    );
     turn(&mut cache);
     let next = cache.open_prompt(&[0; 49]).unwrap();
     assert_eq!(next.computed(), 48);
@@ -272,6 +284,6 @@ fn the_cache_grows_to_keep_conversations_but_not_single_turns() {
     assert_eq!(pages_beside(&mut cache), 8);
     assert_eq!(cache.open_prompt(&[0; 49]).unwrap().computed(), 48);
     let large = [2, 3].map(|token| cache.open_prompt(&[token; 64]).unwrap());
-    assert_eq!(cache.pool.pages.count(), 8, "the limit");
+    assert_eq!(cache.pool.pages.count(), 8, "the cache stops at its limit");
     drop(large);
 }

@@ -154,7 +154,7 @@ fn lora_gradients_equal_finite_differences_in_f64() {
 }
 
 #[test]
-fn recomputed_and_kept_layers_give_the_same_gradient_bits_in_any_mixture() {
+fn activation_checkpointing_gives_the_same_gradient_bits() {
     let dropout = Some(Dropout { p: 0.2, seed: 8 });
     let cases = [
         ("qwen3", Dtype::F32),
@@ -229,7 +229,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
                 .unwrap();
         }
         let Backend::Cpu(model) = &decoder.backend else {
-            panic!("it isn't on a CPU");
+            panic!("expected the CPU backend");
         };
         // Only the prompt 1, 2, 3 and the completion 4, 5 have reusable activations.
         let found = model.find_rows(&rows().0, Some(&adapter)).unwrap();
@@ -300,7 +300,7 @@ fn groups(groups: u32, len: u32) -> (PackedRows, Vec<Target>) {
 }
 
 #[test]
-fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass() {
+fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pass() {
     for model_type in ["llama", "qwen3", "qwen3_5_text"] {
         let config = ModelConfig {
             layers: 5,
@@ -309,7 +309,7 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
         let weights = MapWeights::random(&config, 9).unwrap();
         let decoder = load(&config, &weights, Dtype::Auto);
         let Backend::Cpu(model) = &decoder.backend else {
-            panic!("a CPU computes with its own kernels");
+            panic!("expected the CPU backend");
         };
         let adapter = Adapter::random(3, &config, 2).unwrap();
         let mut largest = 0;
@@ -334,7 +334,7 @@ fn a_tape_holds_what_the_formula_says_and_the_pool_no_more_than_the_largest_pass
             let own = kept * (memory.layer - memory.input);
             largest = own.max(largest);
             let DeviceActivations::Cpu(cpu_saved) = &saved.backend else {
-                panic!("a tape of a CPU");
+                panic!("expected activations on the CPU");
             };
             let held = cpu_saved.layers.bytes();
             let formula = own + 5 * memory.input;
@@ -375,7 +375,7 @@ fn a_pass_that_ends_early_gives_its_memory_back() {
     let weights = MapWeights::random(&config, 9).unwrap();
     let decoder = load(&config, &weights, Dtype::Auto);
     let Backend::Cpu(model) = &decoder.backend else {
-        panic!("a CPU computes with its own kernels");
+        panic!("expected the CPU backend");
     };
     let adapter = Adapter::random(3, &config, 2).unwrap();
     let (rows, targets, _) = rows();
@@ -545,7 +545,7 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
 }
 
 #[test]
-fn a_tape_that_kept_nothing_has_no_backward() {
+fn backward_fails_without_saved_activations() {
     let config = config("llama");
     let weights = MapWeights::random(&config, 9).unwrap();
     let decoder = load(&config, &weights, Dtype::Auto);

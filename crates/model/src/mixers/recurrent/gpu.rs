@@ -131,8 +131,8 @@ impl CudaRecurrent {
             return Ok(());
         }
         Err(ModelError::Unsupported(format!(
-            "on a GPU, a delta net with {} value heads of {} and keys of {}; the widths are {HEAD} there, and the heads a \
-             multiple of 4",
+            "this model's DeltaNet has {} value heads, value dimension {} and key dimension {}. The GPU \
+             kernels need dimensions of {HEAD} and a multiple of 4 value heads. Use `--device cpu`",
             heads.values, heads.value_width, heads.key_width
         )))
     }
