@@ -41,10 +41,10 @@ impl EventStream {
     }
 
     /// Sends an answer. It ends when the client has gone, which cancels the rest of the answer.
-    pub(crate) async fn run(mut self, reply: &Reply, engine: &EngineHandle, by: &Tokenizer) {
+    pub(crate) async fn run(mut self, reply: &Reply, engine: &EngineHandle, tokenizer: &Tokenizer) {
         let client = self.client.clone();
         let last = tokio::select! {
-            choices = answer(reply, engine, by, Some(&mut self)) => choices,
+            choices = answer(reply, engine, tokenizer, Some(&mut self)) => choices,
             () = client.closed() => return,
         };
         let last = match last {
@@ -60,15 +60,16 @@ impl EventStream {
 pub(crate) async fn answer(
     reply: &Reply,
     engine: &EngineHandle,
-    by: &Tokenizer,
+    tokenizer: &Tokenizer,
     mut events: Option<&mut EventStream>,
 ) -> Result<Vec<Choice>, ApiError> {
     let plan = &reply.plan;
-    let choices = (0..plan.prompts.len() * plan.count as usize).map(|at| Choice::new(at, plan, by));
+    let choices =
+        (0..plan.prompts.len() * plan.count as usize).map(|at| Choice::new(at, plan, tokenizer));
     let mut choices: Vec<Choice> = choices.collect::<Result<_, _>>()?;
     if only_scores(plan) {
         for choice in &mut choices {
-            score(choice, reply, engine, by).await?;
+            score(choice, reply, engine, tokenizer).await?;
             tell(reply, choice, events.as_deref_mut()).await?;
         }
         return Ok(choices);
@@ -85,16 +86,16 @@ pub(crate) async fn answer(
         let (at, event) = event.ok_or_else(|| ApiError::internal("the engine has stopped"))?;
         let choice = &mut choices[at];
         match event {
-            SampleEvent::Tokens(tokens) => choice.push(&tokens, by)?,
+            SampleEvent::Tokens(tokens) => choice.push(&tokens, tokenizer)?,
             SampleEvent::Completed(completion) => {
                 left -= 1;
-                choice.finish(completion.finish_reason(), reply, by)?;
+                choice.finish(completion.finish_reason(), reply, tokenizer)?;
                 if let Some(count) = plan.ranked {
                     let prompt = plan.prompt_of(at);
                     let first = if plan.echo { 0 } else { prompt.len() - 1 };
                     let tokens = [prompt, &choice.tokens[..]].concat();
                     let ranked = engine.ranked(tokens, first, count).await?;
-                    add_logprobs(choice, &ranked, plan, by)?;
+                    add_logprobs(choice, &ranked, plan, tokenizer)?;
                 }
             }
             SampleEvent::Failed(error) => return Err(ApiError::internal(error)),
@@ -138,7 +139,7 @@ async fn score(
     choice: &mut Choice,
     reply: &Reply,
     engine: &EngineHandle,
-    by: &Tokenizer,
+    tokenizer: &Tokenizer,
 ) -> Result<(), ApiError> {
     let plan = &reply.plan;
     let count = plan.ranked.unwrap_or(0).max(1);
@@ -149,14 +150,14 @@ async fn score(
         && let Some((token, logprob)) = last.likeliest.first().copied()
     {
         last.logprob = Some(logprob);
-        choice.push(&[token], by)?;
+        choice.push(&[token], tokenizer)?;
         if plan.params.stop_token_ids.contains(&token) {
             reason = FinishReason::Stop;
         }
     }
-    choice.finish(reason, reply, by)?;
+    choice.finish(reason, reply, tokenizer)?;
     if plan.ranked.is_some() {
-        add_logprobs(choice, &ranked, plan, by)?;
+        add_logprobs(choice, &ranked, plan, tokenizer)?;
     }
     Ok(())
 }
@@ -167,7 +168,7 @@ fn add_logprobs(
     choice: &mut Choice,
     ranked: &[Ranked],
     plan: &Plan,
-    by: &Tokenizer,
+    tokenizer: &Tokenizer,
 ) -> Result<(), ApiError> {
     let (echoed, unknown) = if plan.echo {
         (plan.prompt_of(choice.index), Some(Ranked::default()))
@@ -181,6 +182,6 @@ fn add_logprobs(
     } else {
         logprobs::of_text
     };
-    choice.logprobs = write(by, &places)?;
+    choice.logprobs = write(tokenizer, &places)?;
     Ok(())
 }

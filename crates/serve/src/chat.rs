@@ -78,9 +78,9 @@ impl ChatRequest {
         &mut self,
         api: ChatApi,
         request: &Map<String, Value>,
-        by: &Tokenizer,
+        tokenizer: &Tokenizer,
     ) -> Result<(), ApiError> {
-        self.writer = api.writer(request, &self.plan, by)?;
+        self.writer = api.writer(request, &self.plan, tokenizer)?;
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl ChatRequest {
         &mut self,
         id: u64,
         completion: &Completion,
-        by: &Tokenizer,
+        tokenizer: &Tokenizer,
     ) -> Result<ChatResponse, ApiError> {
         let reply = Reply {
             id,
@@ -98,9 +98,9 @@ impl ChatRequest {
             model: self.model.clone(),
             plan: self.plan.clone(),
         };
-        let mut choice = Choice::new(0, &self.plan, by)?;
-        choice.push(&completion.tokens, by)?;
-        choice.finish(completion.finish_reason(), &reply, by)?;
+        let mut choice = Choice::new(0, &self.plan, tokenizer)?;
+        choice.push(&completion.tokens, tokenizer)?;
+        choice.finish(completion.finish_reason(), &reply, tokenizer)?;
         if self.plan.ranked.is_some() {
             let place = |logprob: &f32| Ranked {
                 logprob: Some(*logprob),
@@ -108,7 +108,7 @@ impl ChatRequest {
             };
             let ranked: Vec<Ranked> = completion.logprobs.iter().map(place).collect();
             let places: Vec<_> = completion.tokens.iter().copied().zip(&ranked).collect();
-            choice.logprobs = logprobs::of_chat(by, &places)?;
+            choice.logprobs = logprobs::of_chat(tokenizer, &places)?;
         }
         let call_ids = choice.calls(&reply).into_iter().map(|(id, _)| id).collect();
         let (content_type, body) = if self.plan.stream {

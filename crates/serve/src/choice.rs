@@ -62,11 +62,17 @@ pub(crate) struct Choice {
 
 impl Choice {
     /// The plan's answer with this number, without tokens yet. The answers to each prompt follow one another.
-    pub(crate) fn new(index: usize, plan: &Plan, by: &Tokenizer) -> Result<Self, ModelError> {
+    pub(crate) fn new(
+        index: usize,
+        plan: &Plan,
+        tokenizer: &Tokenizer,
+    ) -> Result<Self, ModelError> {
         let prompt = plan.prompt_of(index);
-        let echo = plan.echo.then(|| by.decode(prompt, false));
+        let echo = plan.echo.then(|| tokenizer.decode(prompt, false));
         let echo = echo.transpose()?.unwrap_or_default();
-        let thoughts = plan.has_grammar().then(|| ThoughtReader::new(prompt, by));
+        let thoughts = plan
+            .has_grammar()
+            .then(|| ThoughtReader::new(prompt, tokenizer));
         let has_tools = !plan.tools.is_empty();
         Ok(Self {
             index,
@@ -91,19 +97,23 @@ impl Choice {
         self.thoughts.as_ref()?.thoughts(is_last)
     }
 
-    pub(crate) fn push(&mut self, mut tokens: &[u32], by: &Tokenizer) -> Result<(), ModelError> {
+    pub(crate) fn push(
+        &mut self,
+        mut tokens: &[u32],
+        tokenizer: &Tokenizer,
+    ) -> Result<(), ModelError> {
         self.tokens.extend(tokens);
         if let Some(thoughts) = &mut self.thoughts {
-            let (text, rest) = thoughts.take(tokens, by)?;
+            let (text, rest) = thoughts.take(tokens, tokenizer)?;
             self.text += &text;
             tokens = rest;
         }
         let told = if self.has_tools {
-            tina_chat::without_other_specials(tokens, by)?
+            tina_chat::without_other_specials(tokens, tokenizer)?
         } else {
             tokens.to_vec()
         };
-        self.text += &self.stream.push(by, &told, false)?;
+        self.text += &self.stream.push(tokenizer, &told, false)?;
         Ok(())
     }
 
@@ -112,9 +122,9 @@ impl Choice {
         &mut self,
         reason: FinishReason,
         reply: &Reply,
-        by: &Tokenizer,
+        tokenizer: &Tokenizer,
     ) -> Result<(), ModelError> {
-        self.text += &self.stream.push(by, &[], true)?;
+        self.text += &self.stream.push(tokenizer, &[], true)?;
         let answer = &self.text[self.begin..];
         let stops = reply.plan.stop.iter();
         let found = stops.filter_map(|stop| Some((answer.find(stop)?, stop)));
