@@ -23,8 +23,8 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
     params.refuse("min_tokens", |value| value == 0)?;
     params.refuse("ignore_eos", |value| value == false)?;
     params.refuse("prompt_logprobs", |_| false)?;
-    let most = params.get("max_tokens")?.unwrap_or(u32::MAX);
-    if most == 0 {
+    let max_tokens = params.get("max_tokens")?.unwrap_or(u32::MAX);
+    if max_tokens == 0 {
         return Err(ApiError::field("max_tokens", "1 or more is possible"));
     }
     let ranked = params.get("logprobs")?;
@@ -37,7 +37,7 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
         ..Plan::default()
     };
     let prompts = ("token_ids", vec![prompt]);
-    let mut plan = request::common(plan, params, &served.format, prompts, most)?;
+    let mut plan = request::common(plan, params, &served.format, prompts, max_tokens)?;
     plan.params.form = Grammar::to_wire(grammar::of_answer(params)?);
     Ok(plan)
 }

@@ -152,11 +152,11 @@ pub(crate) fn chat_with(
         offered.retain(|tool| allowed.contains(&&tool["function"]["name"]));
     }
     let prompt = encode(&messages::text(fields, &offered, format, ask)?)?;
-    let most = match most_tokens(fields, "max_completion_tokens")? {
-        Some(most) => Some(most),
+    let max_tokens = match most_tokens(fields, "max_completion_tokens")? {
+        Some(max_tokens) => Some(max_tokens),
         None => most_tokens(fields, "max_tokens")?,
     };
-    if most == Some(0) {
+    if max_tokens == Some(0) {
         return Err(ApiError::field("max_tokens", "1 or more is possible"));
     }
     let ranked = match (fields.flag("logprobs")?, fields.get("top_logprobs")?) {
@@ -174,7 +174,13 @@ pub(crate) fn chat_with(
         ..Plan::default()
     };
     let prompts = ("messages", vec![prompt]);
-    let mut plan = common(plan, fields, format, prompts, most.unwrap_or(u32::MAX))?;
+    let mut plan = common(
+        plan,
+        fields,
+        format,
+        prompts,
+        max_tokens.unwrap_or(u32::MAX),
+    )?;
     plan.params.form = Grammar::to_wire(grammar::of_chat(fields, choice, &offered, format)?);
     plan.tools = offered;
     Ok(plan)
@@ -223,8 +229,8 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
         Some(value) == body.get("n") || value == 1
     })?;
     let echo = fields.flag("echo")?;
-    let most = most_tokens(fields, "max_tokens")?.unwrap_or(COMPLETION_TOKENS);
-    if most == 0 && !echo {
+    let max_tokens = most_tokens(fields, "max_tokens")?.unwrap_or(COMPLETION_TOKENS);
+    if max_tokens == 0 && !echo {
         return Err(ApiError::field(
             "max_tokens",
             "0 is possible with echo alone",
@@ -240,7 +246,7 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
         ..Plan::default()
     };
     let prompts = ("prompt", prompts(fields, format)?);
-    let mut plan = common(plan, fields, format, prompts, most)?;
+    let mut plan = common(plan, fields, format, prompts, max_tokens)?;
     plan.params.form = Grammar::to_wire(grammar::of_answer(fields)?);
     Ok(plan)
 }
@@ -287,7 +293,7 @@ pub(crate) fn common(
     fields: Fields<'_>,
     format: &ChatFormat,
     (param, prompts): (&str, Vec<Vec<u32>>),
-    most: u32,
+    max_tokens: u32,
 ) -> Result<Plan, ApiError> {
     for name in ["frequency_penalty", "presence_penalty"] {
         fields.refuse(name, |value| value.as_f64() == Some(0.0))?;
@@ -314,7 +320,7 @@ pub(crate) fn common(
     plan.token_ids = fields.flag("return_token_ids")?;
     plan.stop = stops(fields)?;
     plan.params = params(fields, format, &plan.stop)?;
-    plan.params.max_tokens = most;
+    plan.params.max_tokens = max_tokens;
     Ok(plan)
 }
 

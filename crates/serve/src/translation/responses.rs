@@ -55,8 +55,8 @@ pub(super) fn to_chat(request: &Map<String, Value>) -> Result<Map<String, Value>
     }
     fields.refuse("truncation", |value| value == "disabled" || value == "auto")?;
     let mut chat = conversation::to_chat(request, &OWN, messages(fields)?, functions, tool_choice)?;
-    if let Some(most) = fields.value("max_output_tokens") {
-        chat.insert("max_completion_tokens".to_owned(), most.clone());
+    if let Some(max_tokens) = fields.value("max_output_tokens") {
+        chat.insert("max_completion_tokens".to_owned(), max_tokens.clone());
     }
     if let Some(format) = fields.value("text").and_then(|text| text.get("format")) {
         chat.insert("response_format".to_owned(), response_format(format));
