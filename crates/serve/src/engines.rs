@@ -348,11 +348,11 @@ impl EngineHandle {
         first: usize,
         count: usize,
     ) -> Result<Vec<Ranked>, HttpError> {
-        let turn = Arc::clone(&self.scoring).acquire_owned().await;
-        let turn = turn.map_err(HttpError::internal)?;
+        let permit = Arc::clone(&self.scoring).acquire_owned().await;
+        let permit = permit.map_err(HttpError::internal)?;
         let (served, adapter) = (Arc::clone(&self.served), self.adapter.clone());
         let ranked = platform::run_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             let decoder = &served.decoder;
             decoder.ranked(&tokens, first, count, adapter.weights())
         });

@@ -227,10 +227,10 @@ async fn parse<T: Send + 'static>(
     f: impl FnOnce(&Map<String, Value>, &Served) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let served = Arc::clone(&api.served);
-    let turn = (body.len() > SMALL_BODY).then(|| Arc::clone(&api.large_request).acquire_owned());
-    let turn = OptionFuture::from(turn).await;
+    let permit = (body.len() > SMALL_BODY).then(|| Arc::clone(&api.large_request).acquire_owned());
+    let permit = OptionFuture::from(permit).await;
     let made = platform::run_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         let object = serde_json::from_slice(&body);
         let problem = |error| ApiError::new(400, format!("not a JSON object: {error}"));
         f(&object.map_err(problem)?, &served)
@@ -250,7 +250,7 @@ struct Admitted {
     engine: EngineHandle,
     writer: Box<dyn AnswerWriter>,
     /// The room that its answers take.
-    room: OwnedSemaphorePermit,
+    capacity: OwnedSemaphorePermit,
 }
 
 /// Checks a request, and finds its engine. `read` says what to do, and how the answer is written.
@@ -267,8 +267,8 @@ async fn admit(
     })
     .await?;
     let count = plan.prompts.len() as u32 * plan.count;
-    let room = Arc::clone(&api.answers).try_acquire_many_owned(count);
-    let room = room.map_err(|_| ApiError::new(429, "too many requests wait; try again"))?;
+    let capacity = Arc::clone(&api.answers).try_acquire_many_owned(count);
+    let capacity = capacity.map_err(|_| ApiError::new(429, "too many requests wait; try again"))?;
     let engine = api.engines.get(adapter).await?;
     let reply = Reply {
         id: REPLIES.fetch_add(1, Ordering::Relaxed),
@@ -280,7 +280,7 @@ async fn admit(
         reply,
         engine,
         writer,
-        room,
+        capacity,
     })
 }
 
@@ -294,7 +294,7 @@ async fn complete(
         reply,
         engine,
         mut writer,
-        room,
+        capacity,
     } = admit(api, body, read).await?;
     let tokenizer = api.served.format.text.tokenizer.clone();
     if !reply.plan.stream {
@@ -303,7 +303,7 @@ async fn complete(
     }
     let (client, chunks) = mpsc::channel(CHUNKS);
     tokio::spawn(async move {
-        let _room = room;
+        let _capacity = capacity;
         EventStream { writer, client }
             .run(&reply, &engine, &tokenizer)
             .await;
