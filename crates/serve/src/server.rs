@@ -69,20 +69,20 @@ impl Api {
 
 type Answer = Result<Response, ApiError>;
 
-/// Serves the API for as long as the process lives, and says where. `token`: what callers have to show; `page`: makes
+/// Serves the API for as long as the process lives, and says where. `token`: what callers have to show; `dashboard`: makes
 /// what answers all other paths.
 pub async fn serve(
     served: Served,
     options: &ListenOptions,
     token: Option<&str>,
-    page: impl FnOnce(Admission) -> Option<Router>,
+    dashboard: impl FnOnce(Admission) -> Option<Router>,
 ) -> Result<tina_http::Served, ListenError> {
     let listener = Listener::bind(options, token).await?;
     Ok(tina_http::serve(listener, |admission| {
-        let page = page(admission.clone());
+        let dashboard = dashboard(admission.clone());
         let api = router(served, admission);
-        match page {
-            Some(page) => api.fallback_service(page),
+        match dashboard {
+            Some(dashboard) => api.fallback_service(dashboard),
             None => api.fallback(missing),
         }
     }))
@@ -197,8 +197,8 @@ fn reading(
     })
 }
 
-fn chat(grammar: ChatApi) -> MethodRouter<Arc<Api>> {
-    let read = move |body: &_, served: &_| chat::plan(grammar, body, served);
+fn chat(chat_api: ChatApi) -> MethodRouter<Arc<Api>> {
+    let read = move |body: &_, served: &_| chat::plan(chat_api, body, served);
     post(async move |State(api): State<Arc<Api>>, body: Bytes| complete(&api, body, read).await)
 }
 
