@@ -44,7 +44,7 @@ pub(crate) struct Choice {
     /// Takes the model's thoughts out of an answer of a given form.
     thoughts: Option<ThoughtReader>,
     /// Whether a stream has been told the thoughts.
-    told_thoughts: bool,
+    sent_reasoning: bool,
     /// Whether the request has tools. Then the marks around calls are part of the text.
     has_tools: bool,
     pub(crate) text: String,
@@ -53,7 +53,7 @@ pub(crate) struct Choice {
     /// How much of `text` has been sent to a stream.
     told: usize,
     /// Whether a stream has been told the role.
-    introduced: bool,
+    sent_role: bool,
     /// The calls that follow `text`.
     calls: Vec<Call>,
     pub(crate) logprobs: Value,
@@ -79,12 +79,12 @@ impl Choice {
             tokens: Vec::new(),
             stream: TextStream::new(!has_tools),
             thoughts: thoughts.transpose()?,
-            told_thoughts: false,
+            sent_reasoning: false,
             has_tools,
             begin: echo.len(),
             text: echo,
             told: 0,
-            introduced: false,
+            sent_role: false,
             calls: Vec::new(),
             logprobs: Value::Null,
             end: None,
@@ -169,14 +169,14 @@ impl Choice {
     /// Returns what the answer has gained since the last call.
     pub(crate) fn take_deltas(&mut self, reply: &Reply) -> Vec<Delta> {
         let mut deltas = Vec::new();
-        if reply.plan.chat && !std::mem::replace(&mut self.introduced, true) {
+        if reply.plan.chat && !std::mem::replace(&mut self.sent_role, true) {
             deltas.push(Delta::Begin);
         }
-        if let Some(thoughts) = self.thoughts().filter(|_| !self.told_thoughts) {
+        if let Some(thoughts) = self.thoughts().filter(|_| !self.sent_reasoning) {
             deltas.push(Delta::Thoughts(thoughts.to_owned()));
-            self.told_thoughts = true;
+            self.sent_reasoning = true;
         }
-        let (text, logprobs) = (self.news(reply), self.logprobs.take());
+        let (text, logprobs) = (self.take_streamable_text(reply), self.logprobs.take());
         if !text.is_empty() || !logprobs.is_null() {
             deltas.push(Delta::Text { text, logprobs });
         }
@@ -190,7 +190,7 @@ impl Choice {
 
     /// The text that can be sent to a stream now. Text that may be cut off later, or may become a
     /// call, is held back.
-    fn news(&mut self, reply: &Reply) -> String {
+    fn take_streamable_text(&mut self, reply: &Reply) -> String {
         let plan = &reply.plan;
         let rest = self.text.get(self.told..).unwrap_or_default();
         let ready = if self.end.is_some() {
@@ -207,8 +207,8 @@ impl Choice {
                 ready
             }
         };
-        let news = rest[..ready].to_owned();
+        let take_streamable_text = rest[..ready].to_owned();
         self.told += ready;
-        news
+        take_streamable_text
     }
 }
