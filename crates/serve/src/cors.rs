@@ -23,18 +23,21 @@ pub(crate) async fn allow_local_pages(request: Request, next: Next) -> Response 
     let Some(origin) = local_origin(request.headers()) else {
         return next.run(request).await;
     };
-    let asked = request.headers().get(ACCESS_CONTROL_REQUEST_HEADERS);
-    let asked = asked.cloned();
-    let is_question = request.method() == Method::OPTIONS
+    let requested_headers = request.headers().get(ACCESS_CONTROL_REQUEST_HEADERS);
+    let requested_headers = requested_headers.cloned();
+    let is_preflight = request.method() == Method::OPTIONS
         && request
             .headers()
             .contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    let mut response = if is_question {
+    let mut response = if is_preflight {
         let mut response = typed(200, "text/plain", "");
         let headers = response.headers_mut();
         let methods = HeaderValue::from_static("GET, POST");
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-        headers.extend(asked.map(|asked| (ACCESS_CONTROL_ALLOW_HEADERS, asked)));
+        headers.extend(
+            requested_headers
+                .map(|requested_headers| (ACCESS_CONTROL_ALLOW_HEADERS, requested_headers)),
+        );
         response
     } else {
         next.run(request).await
