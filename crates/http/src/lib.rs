@@ -148,8 +148,8 @@ async fn read_body(
     next: Next,
 ) -> Result<Response, HttpError> {
     if request.headers().contains_key(CONTENT_ENCODING) {
-        let problem = "compressed bodies are not supported by Tina";
-        return Err(HttpError::new(400, problem));
+        let message = "compressed bodies are not supported by Tina";
+        return Err(HttpError::new(400, message));
     }
     let (head, body) = request.into_parts();
     let late = |_| HttpError::new(408, "the request took too long to come");
@@ -166,8 +166,8 @@ async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<V
     while let Some(part) = body.next().await {
         let part = part.map_err(|error| HttpError::new(400, error.to_string()))?;
         if bytes.len() + part.len() > max_bytes {
-            let problem = format!("a request has {} MiB at most", max_bytes >> 20);
-            return Err(HttpError::new(413, problem));
+            let message = format!("a request has {} MiB at most", max_bytes >> 20);
+            return Err(HttpError::new(413, message));
         }
         if bytes.len() + part.len() > SMALL_BODY {
             taken.merge(

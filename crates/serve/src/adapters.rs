@@ -41,11 +41,11 @@ pub(crate) fn find(
     let unknown = || {
         let names: Vec<&str> = all.iter().map(|(name, _)| &**name).collect();
         let name = name.unwrap_or(BASE);
-        let problem = format!("there is no {name:?}; there are {}", names.join(", "));
+        let message = format!("there is no {name:?}; there are {}", names.join(", "));
         ApiError {
             code: Some("model_not_found"),
             status: 404,
-            ..ApiError::field("model", problem)
+            ..ApiError::field("model", message)
         }
     };
     let is_meant = |known: &str| name.is_none_or(|name| name == known);

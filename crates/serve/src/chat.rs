@@ -53,8 +53,8 @@ impl ChatRequest {
     ) -> Result<Self, ApiError> {
         let plan = request::chat_with(body, format, None, encode)?;
         if plan.count != 1 {
-            let problem = "one answer at a time is possible here";
-            return Err(ApiError::field("n", problem));
+            let message = "one answer at a time is possible here";
+            return Err(ApiError::field("n", message));
         }
         let model = request::Fields(body).get("model")?.unwrap_or_default();
         let writer = Box::new(CompletionWriter);

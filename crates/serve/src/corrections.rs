@@ -80,9 +80,9 @@ impl CorrectionFormat<'_> {
             .filter(|(_, text)| !text.trim().is_empty())
         {
             let row = serde_json::from_str::<Row>(text).map_err(|error| error.to_string());
-            let new = row.and_then(|row| self.check(&row)).map_err(|problem| {
+            let new = row.and_then(|row| self.check(&row)).map_err(|message| {
                 format!(
-                    "{}, line {line}: {problem}; mend or delete this line",
+                    "{}, line {line}: {message}; mend or delete this line",
                     path.display()
                 )
             })?;

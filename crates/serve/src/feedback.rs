@@ -126,20 +126,20 @@ impl Feedback {
                 .filter_map(|line| read(&line))
                 .find(|one| one.id == id)
         };
-        let problem = "no recent answer has it; `tina serve --keep-conversations` keeps all of them, also over a restart";
+        let message = "no recent answer has it; `tina serve --keep-conversations` keeps all of them, also over a restart";
         found.or_else(kept).ok_or_else(|| ApiError {
             status: 404,
-            ..ApiError::field("id", problem)
+            ..ApiError::field("id", message)
         })
     }
 }
 
 fn of_run(served: &Served) -> Result<&Feedback, ApiError> {
-    let problem = "only a run learns from feedback: start `tina serve RUN`";
+    let message = "only a run learns from feedback: start `tina serve RUN`";
     served
         .feedback
         .as_ref()
-        .ok_or_else(|| ApiError::new(404, problem))
+        .ok_or_else(|| ApiError::new(404, message))
 }
 
 /// Adds a row to the corrections. The request names an answer by its `id`, or has a `prompt` with the `rated` answer.
@@ -187,7 +187,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
     }
     let checked = rows
         .check(&row)
-        .map_err(|problem| ApiError::field(field, problem))?;
+        .map_err(|message| ApiError::field(field, message))?;
     if checked.is_right() && !WantedCall::of_gold(&checked.answer).is_empty() {
         row.answer = serde_json::from_str(&checked.answer).ok();
     }
@@ -214,12 +214,12 @@ pub(crate) fn improve(body: &Map<String, Value>, served: &Served) -> Result<Valu
     let ended = command.output().map_err(ApiError::internal)?;
     serde_json::from_slice(&ended.stdout).map_err(|_| {
         let said = String::from_utf8_lossy(&ended.stderr);
-        let problem = said
+        let message = said
             .split_once("error: ")
-            .map(|(_, problem)| problem.trim().to_owned());
+            .map(|(_, message)| message.trim().to_owned());
         ApiError::new(
             409,
-            problem.unwrap_or_else(|| format!("tina improve ended with {}", ended.status)),
+            message.unwrap_or_else(|| format!("tina improve ended with {}", ended.status)),
         )
     })
 }

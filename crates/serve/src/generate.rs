@@ -29,8 +29,8 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
     }
     let ranked = params.get("logprobs")?;
     if ranked > Some(1) {
-        let problem = "0 or 1 is possible: the sampled token's";
-        return Err(ApiError::field("logprobs", problem));
+        let message = "0 or 1 is possible: the sampled token's";
+        return Err(ApiError::field("logprobs", message));
     }
     let plan = Plan {
         ranked,

@@ -53,8 +53,8 @@ pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError>
         refused.map_err(|error| error.within("structured_outputs"))?;
     }
     if grammars.len() > 1 {
-        let problem = "the request names several forms for its answer; one is possible";
-        return Err(ApiError::new(400, problem));
+        let message = "the request names several forms for its answer; one is possible";
+        return Err(ApiError::new(400, message));
     }
     Ok(grammars.pop())
 }
@@ -74,8 +74,8 @@ fn response_format(format: &Value) -> Result<Option<Grammar>, ApiError> {
             Some(schema.ok_or_else(|| ApiError::field(SCHEMA, "is missing"))?)
         }
         _ => {
-            let problem = "the types text, json_object and json_schema are possible";
-            return Err(ApiError::field("response_format", problem));
+            let message = "the types text, json_object and json_schema are possible";
+            return Err(ApiError::field("response_format", message));
         }
     };
     let grammar = match schema {
@@ -150,16 +150,16 @@ fn forced<'a>(
         _ => {
             let name = choice["function"]["name"].as_str();
             let name = name.ok_or_else(|| {
-                let problem = "auto, none, required and a function are possible";
-                ApiError::field("tool_choice", problem)
+                let message = "auto, none, required and a function are possible";
+                ApiError::field("tool_choice", message)
             })?;
             let of_name = |tool: &&Value| tool["function"]["name"] == name;
             offered.iter().filter(of_name).collect::<Vec<_>>()
         }
     };
     if forced.is_empty() {
-        let problem = "there is no such function in tools";
-        return Err(ApiError::field("tool_choice", problem));
+        let message = "there is no such function in tools";
+        return Err(ApiError::field("tool_choice", message));
     }
     Ok(Some(forced))
 }

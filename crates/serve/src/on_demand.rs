@@ -32,7 +32,7 @@ pub fn on_demand(
                 let served = platform::run_blocking(move || load(&name)).await;
                 let served = served
                     .map_err(ApiError::internal)?
-                    .map_err(|problem| ApiError::new(404, problem))?;
+                    .map_err(|message| ApiError::new(404, message))?;
                 server::router(served, inner)
             }
         };

@@ -166,8 +166,8 @@ async fn only_json(request: Request, next: Next) -> Result<Response, HttpError> 
     if request.method() == Method::POST
         && kind.is_none_or(|kind| !kind.starts_with("application/json"))
     {
-        let problem = "the header Content-Type: application/json is needed";
-        return Err(HttpError::new(400, problem));
+        let message = "the header Content-Type: application/json is needed";
+        return Err(HttpError::new(400, message));
     }
     Ok(next.run(request).await)
 }
@@ -232,8 +232,8 @@ async fn parse<T: Send + 'static>(
     let made = platform::run_blocking(move || {
         let _permit = permit;
         let object = serde_json::from_slice(&body);
-        let problem = |error| ApiError::new(400, format!("not a JSON object: {error}"));
-        f(&object.map_err(problem)?, &served)
+        let message = |error| ApiError::new(400, format!("not a JSON object: {error}"));
+        f(&object.map_err(message)?, &served)
     });
     made.await.map_err(ApiError::internal)?
 }

@@ -87,8 +87,8 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
             }
         }
         _ => {
-            let problem = "a text or a list of items is needed";
-            return Err(ApiError::field("input", problem));
+            let message = "a text or a list of items is needed";
+            return Err(ApiError::field("input", message));
         }
     }
     Ok(conversation.into_messages())
@@ -104,8 +104,8 @@ fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), 
                 Some("assistant") => conversation.say(&text),
                 Some(role @ ("user" | "system" | "developer")) => conversation.add(role, &text),
                 _ => {
-                    let problem = "user, assistant, system or developer is needed";
-                    return Err(ApiError::field(within("role"), problem));
+                    let message = "user, assistant, system or developer is needed";
+                    return Err(ApiError::field(within("role"), message));
                 }
             }
         }
@@ -131,10 +131,10 @@ fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), 
             conversation.result(&item["call_id"], &output);
         }
         other => {
-            let problem = format!(
+            let message = format!(
                 "{other} is not supported: messages, reasoning, function calls and their outputs are"
             );
-            return Err(ApiError::field(within("type"), problem));
+            return Err(ApiError::field(within("type"), message));
         }
     }
     Ok(())
