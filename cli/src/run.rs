@@ -379,7 +379,7 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
 
 /// Prints the results on the held-out examples before and after training.
 fn print_results(summary: &RunSummary) {
-    let tell = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
+    let print = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
         let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
         let problems = summary.problems;
         println!("{what} on {problems} held-out examples: {before} before training, {after} after");
@@ -392,10 +392,10 @@ fn print_results(summary: &RunSummary) {
             summary.reward_before.or(accuracies[0]),
             summary.reward_after.or(accuracies[1]),
         ];
-        tell("Mean reward", rewards, words::number);
+        print("Mean reward", rewards, words::number);
     }
     if !is_graded || summary.accuracy_after.is_some_and(|after| after.mean > 0.0) {
-        tell("Accuracy", accuracies, words::percent);
+        print("Accuracy", accuracies, words::percent);
     }
     if let Some(labels) = labels_text(&summary.labels) {
         println!("Correct per label: {labels}");

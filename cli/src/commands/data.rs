@@ -87,11 +87,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let data = Dataset::read(&config, &renderer, ReaderVersion::Current, &note)?;
     config.settle_steps(data.train_len());
     let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
-    let page = page(&config, &data, &text.tokenizer)?;
+    let summary = page(&config, &data, &text.tokenizer)?;
     if args.json {
-        println!("{}", serde_json::to_string(&page)?);
+        println!("{}", serde_json::to_string(&summary)?);
     } else {
-        print!("{}", words(&page));
+        print!("{}", words(&summary));
         if !derived.is_empty() {
             println!("\nderived from the model: {}", derived.join(", "));
         }
@@ -190,39 +190,39 @@ impl Lengths {
     }
 }
 
-fn words(page: &Page) -> String {
+fn words(summary: &Page) -> String {
     let mut lines: Vec<String> = Vec::new();
-    let sources = page.report.sources.iter();
+    let sources = summary.report.sources.iter();
     lines.extend(sources.flat_map(|source| about(source, "")));
-    if let Some(source) = &page.report.held_out_source {
+    if let Some(source) = &summary.report.held_out_source {
         lines.extend(about(source, " (held out)"));
     }
     lines.push(format!(
         "total: {} to train on, {} held out; steps per epoch: {:.1}, total steps: {}",
-        page.train, page.held_out, page.steps_per_epoch, page.steps
+        summary.train, summary.held_out, summary.steps_per_epoch, summary.steps
     ));
-    let all = &page.prompt_tokens;
+    let all = &summary.prompt_tokens;
     lines.push(format!(
         "prompt length in tokens: {} to {}, mean {:.1}; p50 {}, p90 {}, p95 {}, p99 {}",
         all.min, all.max, all.mean, all.p50, all.p90, all.p95, all.p99
     ));
-    let kinds = page.answers.kinds.iter();
+    let kinds = summary.answers.kinds.iter();
     if kinds.len() > 0 {
         lines.push("reference answers by kind, with the first of each:".to_owned());
     }
     lines.extend(kinds.map(|(name, kind)| format!("{:>9}  {name}: {}", kind.count, kind.example)));
-    if let Some(first) = &page.answers.first_unjudged {
+    if let Some(first) = &summary.answers.first_unjudged {
         lines.push(format!(
             "reward {:?} can't score against {} of them; the first is in example {}, {:?}: {}; {}",
             first.reward,
-            page.answers.unjudged,
+            summary.answers.unjudged,
             first.problem,
             first.reference,
             first.reason,
             first.help
         ));
     }
-    lines.extend(page.prompts.iter().map(ToString::to_string));
+    lines.extend(summary.prompts.iter().map(ToString::to_string));
     lines.join("\n") + "\n"
 }
 

@@ -111,8 +111,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     if let Some(repo) = &args.push {
         let summary = format!("{} by tina export", run.config.run.name);
-        let page = tina_hub::upload(repo, &files, args.private, &summary)?;
-        println!("{page}");
+        let url = tina_hub::upload(repo, &files, args.private, &summary)?;
+        println!("{url}");
     }
     Ok(())
 }

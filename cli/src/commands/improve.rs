@@ -199,7 +199,7 @@ async fn train(
 fn normalize_label_case(corrections: &mut [Correction], data: &Dataset) {
     let known: BTreeSet<String> = data
         .train()
-        .map(|problem| problem.reference.text().to_owned())
+        .map(|example| example.reference.text().to_owned())
         .collect();
     for correction in corrections {
         let typed = correction.answer.to_lowercase();

@@ -99,22 +99,22 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
     let mut config = parse_config(&text, &out.display().to_string(), folder, &[])?;
 
     let renderer = PromptRenderer::new(&config, &mut model)?;
-    let problems = Dataset::load(&config, &renderer)?;
-    let derived = fill_unset(&mut config, &model, &problems);
+    let dataset = Dataset::load(&config, &renderer)?;
+    let derived = fill_unset(&mut config, &model, &dataset);
 
     write(out, &text, args.overwrite)?;
     if let Some(judge) = draft.judge().filter(|judge| !judge.exists()) {
         write(judge, UNIT_TESTS, false)?;
     }
-    let fields = problems.report().sources.iter();
+    let fields = dataset.report().sources.iter();
     for fields in fields.filter_map(SourceReport::fields) {
         println!("{fields} (--question and --answer select other columns)");
     }
-    println!("{}", problems.summary());
-    for row in problems.report().first_bad() {
+    println!("{}", dataset.summary());
+    for row in dataset.report().first_bad() {
         println!("skipped: {row}");
     }
-    for prompt in data::first_prompts(&problems, &model.tokenizer)? {
+    for prompt in data::first_prompts(&dataset, &model.tokenizer)? {
         println!("{prompt}");
     }
     let name = out.display();
@@ -122,7 +122,7 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
         "\nWrote {name}. Derived from the model: {}",
         derived.join(", ")
     );
-    match ReferenceReport::of(&config, &problems, false).complaint() {
+    match ReferenceReport::of(&config, &dataset, false).complaint() {
         Some(complaint) => {
             println!(
                 "The run can't start yet: {complaint}\nAfter that, start it with: tina up {name}"

@@ -67,8 +67,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     // As in other commands, a run can be given by its name.
     let folder = report::folder(Path::new(&args.served));
     args.served = folder.display().to_string();
-    let asked = args.clone();
-    let (served, usage) = tokio::task::spawn_blocking(move || load(&asked)).await??;
+    let load_args = args.clone();
+    let (served, usage) = tokio::task::spawn_blocking(move || load(&load_args)).await??;
     let served_run = served.adapters.is_some();
     // For a run, the same port also serves the dashboard, which can chat with the base and trained
     // models.

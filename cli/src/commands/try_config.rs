@@ -107,15 +107,15 @@ fn answers(trial: &Trial) -> Vec<Shown> {
     let mut shown = Vec::new();
     let mut take = |count: usize, fits: &dyn Fn(&TriedAnswer) -> bool| {
         for _ in 0..count.min(SHOWN - shown.len()) {
-            let found = left.iter().enumerate().find_map(|(at, (problem, _))| {
-                let answer = problem.answers.iter().find(|answer| fits(answer))?;
+            let found = left.iter().enumerate().find_map(|(at, (example, _))| {
+                let answer = example.answers.iter().find(|answer| fits(answer))?;
                 Some((at, answer))
             });
             let Some((at, answer)) = found else { break };
-            let (problem, question) = left.remove(at);
+            let (example, question) = left.remove(at);
             shown.push(Shown {
                 question,
-                right_answer: problem.prompt.reference.text().to_owned(),
+                right_answer: example.prompt.reference.text().to_owned(),
                 answer: answer.completion.text.clone(),
                 correct: answer.completion.correct,
                 truncated: answer.completion.is_truncated(),

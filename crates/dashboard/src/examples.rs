@@ -44,7 +44,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
             tally.samples += 1;
             tally.correct += u32::from(answer.correct);
         }
-        let mut asked = BTreeMap::new();
+        let mut evaluated = BTreeMap::new();
         for (prompt, question) in prompts {
             let Some(tally) = counts.get(&prompt.group) else {
                 continue;
@@ -59,12 +59,12 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
                 all.problems.len() - 1
             });
             all.problems[at].right.push(Some(tally.share()));
-            asked.insert(at, *tally);
+            evaluated.insert(at, *tally);
         }
         all.steps.push(record.step);
         let missing = |problem: &mut Problem| problem.right.resize(all.steps.len(), None);
         all.problems.iter_mut().for_each(missing);
-        tallies.push(asked);
+        tallies.push(evaluated);
     }
     if let [first, .., last] = &tallies[..] {
         let pair = |(at, old): (&usize, &Tally)| Some((*last.get(at)?, *old));

@@ -9,12 +9,12 @@
 //! 1. Non-finite values are dropped. The curve is smoothed with a centered moving average over w
 //!    steps, where w is a twentieth of the run rounded down to an odd number, and at least 3. The
 //!    two ends, where the window is incomplete, are ignored.
-//! 2. A change in the smoothed curve is significant if it is at least `d = max(7 s / sqrt(w), 0.05
-//!    m)`. The first term is 7 standard errors of a smoothed value, which keeps false positives on
-//!    pure noise below 1 in 1,000 at any length. m is the largest absolute smoothed value. s is the
-//!    per-step noise, estimated by von Neumann's mean square successive difference, which is robust
-//!    to slow trends:
-//! `s^2 = sum (x[t+1] - x[t])^2 / (2 (n - 1))`.
+//! 2. A change in the smoothed curve is significant if it is at least
+//!    `d = max(7 s / sqrt(w), 0.05 m)`. The first term is 7 standard errors of a smoothed value,
+//!    which keeps false positives on pure noise below 1 in 1,000 at any length. m is the largest
+//!    absolute smoothed value. s is the per-step noise, estimated by von Neumann's mean square
+//!    successive difference, which is robust to slow trends:
+//!    `s^2 = sum (x[t+1] - x[t])^2 / (2 (n - 1))`.
 //! 3. The peak is the last maximum of the smoothed curve. It is a turning point if it is at least d
 //!    above both the lowest earlier value and the lowest later value. A trough is a peak of the
 //!    negated curve.

@@ -102,8 +102,8 @@ impl Baseline {
                 ));
             }
             let mut correct = Vec::new();
-            for ((problem, _), reply) in suite.problems.iter().zip(&replies) {
-                let (reference, prompt) = (&problem.answer, &problem.prompt);
+            for ((example, _), reply) in suite.problems.iter().zip(&replies) {
+                let (reference, prompt) = (&example.answer, &example.prompt);
                 let judged = self.judge.explain(reference, &reply.text, prompt);
                 correct.push(f64::from(judged.outcome.verdict() == Some(true)));
             }
@@ -127,20 +127,20 @@ impl Baseline {
 /// Builds the remote model's prompts for a suite. Labels that a prompt doesn't list are appended,
 /// because only the fine-tuned model knows them from training.
 fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
-    let problems = suite.problems.iter().map(|(problem, _)| problem);
-    let references: Vec<_> = problems.map(|one| (&*one.prompt, &one.answer)).collect();
+    let examples = suite.problems.iter().map(|(example, _)| example);
+    let references: Vec<_> = examples.map(|one| (&*one.prompt, &one.answer)).collect();
     let known = suite.answers.iter().map(|reference| ("", reference));
     let labels = match AnswerKind::of(&known.chain(references).collect::<Vec<_>>(), false) {
         AnswerKind::Labels(labels) => BTreeSet::from_iter(labels),
         _ => BTreeSet::new(),
     };
-    suite.problems.iter().map(move |(problem, system)| {
-        let mut problem = problem.clone();
-        if !labels.iter().all(|label| problem.prompt.contains(label)) {
+    suite.problems.iter().map(move |(example, system)| {
+        let mut example = example.clone();
+        if !labels.iter().all(|label| example.prompt.contains(label)) {
             let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-            problem.prompt += &format!("\nAnswer with one of: {}.", labels.join(", "));
+            example.prompt += &format!("\nAnswer with one of: {}.", labels.join(", "));
         }
-        Question::of(&problem, system.as_deref())
+        Question::of(&example, system.as_deref())
     })
 }
 

@@ -143,11 +143,14 @@ impl Card<'_> {
             let evals = journal.evals()?;
             let mut add_results = |[accuracy, reward]: [&'static str; 2], step: Option<u64>| {
                 let eval = evals.iter().find(|eval| Some(eval.step) == step);
-                let right = eval.map(|eval| {
+                let measured = eval.map(|eval| {
                     let percent = words::percent(accuracy_of(eval));
                     format!("{percent} of {} held-out examples", eval.problems)
                 });
-                rows.push((accuracy, right.unwrap_or_else(|| "not measured".to_owned())));
+                rows.push((
+                    accuracy,
+                    measured.unwrap_or_else(|| "not measured".to_owned()),
+                ));
                 // Binary rewards have no separate mean, because it equals the accuracy.
                 let mean = eval.and_then(reward_of).map(words::number);
                 rows.push((reward, mean.unwrap_or_default()));

@@ -121,17 +121,17 @@ impl Draft {
         let prompt_tokens = longest_prompt(&read.problems, model)? + TEMPLATE_TOKENS;
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
         // Duplicate examples count once.
-        let problems: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
+        let examples: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
         let facts = DatasetStats {
             answers: &answers,
-            count: problems.len(),
+            count: examples.len(),
             different_answers: texts.collect::<HashSet<_>>().len(),
             question_tokens: mean_length(&references, model)?,
         };
         let uses_sft = is_short || matches!(answers, AnswerKind::Choice) && !thinks;
         let sft = uses_sft.then(|| facts.schedule());
         let held_out = sft.as_ref().map(|schedule| schedule.held_out);
-        let held_out = held_out.unwrap_or(HELD_OUT.min(problems.len() / 4));
+        let held_out = held_out.unwrap_or(HELD_OUT.min(examples.len() / 4));
         let template = prompt_template(&instruction, uses_sft && !facts.are_long());
         Ok(Self {
             name: plain(source.name()),
@@ -139,7 +139,7 @@ impl Draft {
             source: from_folder_of(out, &args.problems)?,
             question: columns.question,
             answer: columns.answer,
-            trained_on: problems.len() - held_out,
+            trained_on: examples.len() - held_out,
             held_out,
             sft,
             bad_row: read.report.first_bad.first().map(ToString::to_string),
@@ -354,8 +354,8 @@ fn tool_reader(args: &Args) -> Result<ToolReader, Failure> {
     Ok(ToolReader::with(tools))
 }
 
-fn has_one_tool_list(problems: &[Example]) -> bool {
-    let chats = problems.iter().filter_map(|one| one.tool_chat.as_ref());
+fn has_one_tool_list(examples: &[Example]) -> bool {
+    let chats = examples.iter().filter_map(|one| one.tool_chat.as_ref());
     let mut lists = chats.map(|chat| chat.tools.text());
     let first = lists
         .next()
@@ -365,12 +365,12 @@ fn has_one_tool_list(problems: &[Example]) -> bool {
 
 /// Returns the token count of the longest question or conversation, plus that of the longest tool
 /// list.
-fn longest_prompt(problems: &[Example], model: &TextModel) -> Result<usize, Failure> {
-    let chats = || problems.iter().filter_map(|one| one.tool_chat.as_ref());
+fn longest_prompt(examples: &[Example], model: &TextModel) -> Result<usize, Failure> {
+    let chats = || examples.iter().filter_map(|one| one.tool_chat.as_ref());
     let message = |message: &serde_json::Value| message.to_string();
     let messages = |chat: &ToolChat| chat.messages.iter().map(message).collect::<String>();
     let messages: Vec<String> = chats().map(messages).collect();
-    let questions = problems.iter().map(|one| one.prompt.as_str());
+    let questions = examples.iter().map(|one| one.prompt.as_str());
     let longest_question = longest(questions.chain(messages.iter().map(String::as_str)), model)?;
     Ok(longest_question + longest(chats().map(|chat| chat.tools.text()), model)?)
 }
@@ -413,9 +413,9 @@ fn longest<'a>(texts: impl Iterator<Item = &'a str>, model: &TextModel) -> Resul
 }
 
 /// Estimates the mean number of tokens per question.
-fn mean_length(problems: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Result<usize, Failure> {
-    let every = problems.len().div_ceil(SAMPLE_SIZE).max(1);
-    let sample = problems.iter().step_by(every);
+fn mean_length(examples: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Result<usize, Failure> {
+    let every = examples.len().div_ceil(SAMPLE_SIZE).max(1);
+    let sample = examples.iter().step_by(every);
     let (mut tokens, count) = (0, sample.len());
     for (question, _) in sample {
         tokens += model.tokenizer.encode(question)?.len();
