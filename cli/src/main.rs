@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_told_once() {
+    fn causes_are_printed_once() {
         #[derive(Debug, thiserror::Error)]
         #[error("the file can't be read")]
         struct Outer(#[source] std::io::Error);

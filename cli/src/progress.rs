@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_told_once_until_it_changes() {
+    fn a_note_is_printed_once_until_it_changes() {
         let mut progress = Progress::new(true);
         let mut printed = |notes: &[&str]| {
             let notes = notes.iter().map(ToString::to_string).collect();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_file_hears_of_a_long_step() {
+    fn a_long_step_is_reported_without_a_terminal() {
         let mut progress = Progress::new(true);
         let begin = progress.last_line;
         let mut printed = |done, seconds| {

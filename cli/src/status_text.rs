@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_and_json_say_where_the_run_stands() {
+    fn text_and_json_show_the_status() {
         let status = v1::RunStatus {
             run_id: "mine".into(),
             phase: v1::Phase::Sampling.into(),

@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_told_with_what_it_was_taken_over() {
+    fn log_prob_mismatch_includes_the_token_count() {
         let mut metrics = v1::StepMetrics::default();
         assert!(log_prob_difference(&metrics).contains(": - ("));
         (metrics.tokens_trained, metrics.logprob_diff_max) = (12, 0.0025);

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sources_rows_are_told_by_reason() {
+    fn dropped_rows_are_listed_by_reason() {
         let report = SourceReport {
             source: "x.jsonl".to_owned(),
             share: Some(0.25),

@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_is_told_in_lines_of_name_labels_and_value() {
+    fn metrics_have_a_name_labels_and_a_value() {
         let status = RunStatus {
             step: 3,
             tokens_sampled: 70,

@@ -32,7 +32,7 @@ fn runs(folder: &std::path::Path) -> (Runs, String) {
 }
 
 #[tokio::test]
-async fn a_run_is_told_with_its_numbers() {
+async fn a_run_is_reported_with_its_metrics() {
     let run = FakeRun::begin((2, 4));
     run.evaluation(0, &[false, false, true, false]);
     for step in 1..=100 {
@@ -298,7 +298,7 @@ async fn what_is_wrong_is_said_in_sentences() {
 }
 
 #[tokio::test]
-async fn a_collapse_is_told_with_what_was_right_for_each_label() {
+async fn mode_collapse_is_reported_with_per_label_accuracy() {
     let run = FakeRun::begin((8, 4));
     let label = |label: &str, correct| v1::LabelRecord {
         label: label.to_owned(),
@@ -340,7 +340,7 @@ async fn a_collapse_is_told_with_what_was_right_for_each_label() {
 }
 
 #[tokio::test]
-async fn a_saved_page_brings_its_answers_along_and_no_folders() {
+async fn a_saved_dashboard_embeds_its_data_and_no_local_paths() {
     let run = FakeRun::begin((2, 2));
     run.evaluation(0, &[true, false]);
     (1..=20).for_each(|step| run.step(step));
@@ -370,7 +370,7 @@ async fn a_saved_page_brings_its_answers_along_and_no_folders() {
 }
 
 #[test]
-fn a_folder_without_a_run_is_refused_and_one_that_is_damaged_is_told() {
+fn missing_and_damaged_runs_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let error = Runs::open(folder.path()).unwrap_err().to_string();
     assert!(error.contains("no run found"), "{error}");

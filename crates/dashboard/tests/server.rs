@@ -30,7 +30,7 @@ async fn get(url: &str, path: &str, headers: &str) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn the_page_and_its_data_are_served_and_a_taken_port_is_no_trouble() {
+async fn the_dashboard_is_served_even_if_its_port_is_taken() {
     let run = FakeRun::begin((1, 1));
     run.flush().await;
     let runs = || Runs::open(run.folder.path()).unwrap();

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_model_of_an_environment_is_told_with_its_program() {
+    fn the_card_names_the_training_environment() {
         let config = "[run]\nname = \"game\"\n[model]\nsource = \"/home/me/model.gguf\"\n[data]\nsource = \"tasks.jsonl\"\n\
                       [environment]\ncommand = [\"python3\", \"/home/me/game.py\"]\n\
                       [teacher]\nadapter = \"/home/me/adapter\"\n";

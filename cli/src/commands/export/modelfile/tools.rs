@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_functions_stand_in_the_template_as_text() {
+    fn tools_are_embedded_in_the_template_as_text() {
         let turns = r#"[U]@q1@[A]<c>@f1@:{"@a@": 1}</c><c>@f2@:{"@a@": 1}</c>[T]@r1@[T]@r2@[A]@answer@[U]@q2@[A]"#;
         let with_system = format!("[S]@system@ f({{{{x)){turns}");
         let template = of_texts(&format!("[S]f(x){turns}"), &with_system).unwrap();
