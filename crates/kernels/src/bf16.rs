@@ -4,7 +4,7 @@ use half::bf16;
 
 use super::{dispatch, thread_pool};
 
-/// The fewest values that one task converts.
+/// The number of values that one task converts.
 const TASK: usize = 32 * 1024;
 
 /// The bf16 nearest to x, with ties to even. NaN stays NaN. `half` gives the same bits, but the compiler vectorises
@@ -53,7 +53,11 @@ pub fn to_f32(x: &[bf16], out: &mut [f32]) {
 }
 
 fn convert<A: Sync, B: Send>(x: &[A], out: &mut [B], convert: fn(&[A], &mut [B])) {
-    assert_eq!(x.len(), out.len(), "a conversion keeps the length");
+    assert_eq!(
+        x.len(),
+        out.len(),
+        "input and output must have the same length"
+    );
     thread_pool::for_each_chunk(out, TASK, |i, out| {
         convert(&x[i * TASK..i * TASK + out.len()], out);
     });

@@ -1,4 +1,5 @@
-//! Quantised matrices as files store them. Rows consist of blocks of 32 weights, and each block has its own scale.
+//! Block quantization of weights, as stored in GGUF files. Each row consists of blocks of 32
+//! weights, and each block has its own scale.
 
 use half::f16;
 
@@ -6,10 +7,10 @@ use super::{dispatch, memory::filled, thread_pool};
 
 pub const BLOCK: usize = 32;
 
-/// The fewest blocks that one task dequantises.
+/// The number of blocks that one task dequantizes.
 const TASK: usize = 1024;
 
-/// The number of bits in a level, which is the integer that a weight is stored as.
+/// The bit width of a quantization level, which is the integer that a weight is stored as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bits {
     /// Levels are 0 to 15.
@@ -18,17 +19,17 @@ pub enum Bits {
     Eight,
 }
 
-/// A matrix `[rows, inner]` in blocks. Each block has [`BLOCK`] weights of a row. A weight is `d ·
-/// level + m`, rounded once to f32.
+/// A quantized matrix `[rows, inner]`. Each block holds [`BLOCK`] weights of a row. A weight is `d
+/// · level + m`, rounded once to f32.
 #[derive(Clone, Debug)]
 pub struct Blocks {
     pub rows: usize,
     /// The number of weights in a row, which is a multiple of [`BLOCK`].
     pub inner: usize,
     pub bits: Bits,
-    /// d and m of each block, row by row. m is 0 if levels have eight bits.
+    /// The scale d and the offset m of each block, row by row. m is 0 for 8-bit quantization.
     pub scales: Vec<[f16; 2]>,
-    /// The level of each weight, row by row.
+    /// The quantization level of each weight, row by row.
     pub levels: Vec<i8>,
 }
 
@@ -105,7 +106,7 @@ impl Blocks {
         d.to_f32().mul_add(f32::from(self.levels[at]), m.to_f32())
     }
 
-    /// All weights, row by row.
+    /// Dequantizes all weights, row by row.
     pub fn values(&self) -> Vec<f32> {
         let mut values = filled(0f32, self.levels.len());
         thread_pool::for_each_chunk(&mut values, TASK * BLOCK, |i, values| {
@@ -117,7 +118,7 @@ impl Blocks {
 }
 
 dispatch!(
-    /// Computes the weights of whole blocks.
+    /// Dequantizes whole blocks.
     fn dequantise(scales: &[[f16; 2]], levels: &[i8], out: &mut [f32]) {
         let blocks = levels.chunks_exact(BLOCK).zip(out.chunks_exact_mut(BLOCK));
         for ((levels, out), scale) in blocks.zip(scales) {

@@ -1,8 +1,9 @@
 //! Sampling a token from a row of logits, and log-probs of given tokens.
 //!
-//! The worker samples and the learner recomputes log-probs with the same functions, so on a CPU both get the same bits.
-//! The order is [`AllowedTokens`], temperature, min-p, top-k, top-p. The probabilities of the kept tokens are scaled to a
-//! sum of 1.
+//! The rollout worker samples and the learner recomputes log-probs with the same functions, so on a
+//! CPU their results are bit-identical. The logits are processed in this order: the
+//! [`AllowedTokens`] mask, temperature, min-p, top-k, top-p. The probabilities of the remaining
+//! tokens are renormalized.
 
 mod allowed;
 
@@ -39,31 +40,31 @@ pub struct Distribution {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sampled {
     pub token: u32,
-    /// The natural log of the token's probability in the distribution that it was drawn from.
+    /// The token's log-prob under the distribution that it was sampled from.
     pub logprob: f32,
 }
 
-/// How the next token of a sequence is drawn.
+/// Everything that is needed, apart from the logits, to sample a sequence's next token.
 #[derive(Clone, Debug)]
 pub struct Draw {
     pub distribution: Distribution,
-    /// The tokens among which it is chosen.
+    /// The token mask for constrained decoding.
     pub allowed: AllowedTokens,
-    /// The point of the cumulative distribution at which the token is drawn, in [0, 1).
+    /// A uniform random number in [0, 1), which selects the token by inverse CDF.
     pub uniform: f64,
 }
 
-/// The result of a pass for the next token of a sequence.
+/// The output of a forward pass for a sequence's next token.
 #[derive(Clone, Copy, Debug)]
 pub enum Next<'a> {
-    /// On a CPU these are logits `[vocab]`. The token can be drawn from them on any thread.
+    /// The CPU backend returns logits `[vocab]`, so that the token can be sampled on any thread.
     Logits(&'a [f32]),
-    /// On a GPU the token was drawn already.
+    /// The GPU backend has already sampled the token.
     Drawn(Sampled),
 }
 
 impl Next<'_> {
-    /// The next token. `spec` must be the one that the pass got.
+    /// Returns the sampled token. `spec` must be the same as the one given to the forward pass.
     pub fn token(self, spec: &Draw, scratch: &mut Scratch) -> Sampled {
         match self {
             Self::Logits(logits) if spec.allowed == AllowedTokens::ALL => {
@@ -100,11 +101,11 @@ pub struct Scratch {
     exps: Vec<f32>,
     sums: Vec<f64>,
     kept: Vec<u32>,
-    /// The logits of a row in which some tokens are not allowed.
+    /// A copy of a row's logits with the token mask applied.
     cut: Vec<f32>,
 }
 
-/// The result for a row, whose exponentials are in the scratch memory.
+/// The softmax statistics of a row of logits. Its exponentials are in the scratch memory.
 struct SoftmaxRow {
     all: ExpSum,
     /// The sum of exponentials over the kept tokens, or `None` if all are kept.
@@ -132,7 +133,7 @@ impl Distribution {
         min_p: 0.0,
     };
 
-    /// Checks that something can be sampled. The error names the parameter that is out of range.
+    /// Checks that the sampling parameters are in range. The error names the invalid parameter.
     pub fn check(&self) -> Result<(), OutOfRange> {
         let Self {
             temperature,
@@ -141,18 +142,18 @@ impl Distribution {
             ..
         } = self;
         let problem = if !(temperature.is_finite() && *temperature >= 0.0) {
-            format!("temperature {temperature}: a number of 0 or more is possible")
+            format!("temperature {temperature}: must be a finite number, 0 or greater")
         } else if !(*top_p > 0.0 && *top_p <= 1.0) {
-            format!("top_p {top_p}: above 0 and up to 1 is possible")
+            format!("top_p {top_p}: must be greater than 0 and at most 1")
         } else if !(0.0..1.0).contains(min_p) {
-            format!("min_p {min_p}: 0 up to below 1 is possible")
+            format!("min_p {min_p}: must be at least 0 and less than 1")
         } else {
             return Ok(());
         };
         Err(OutOfRange(problem))
     }
 
-    /// Whether tokens may be cut off.
+    /// Whether top-p, top-k or min-p truncation is enabled.
     pub fn truncates(&self) -> bool {
         self.top_p < 1.0 || self.top_k > 0 || self.min_p > 0.0
     }
@@ -166,7 +167,7 @@ impl Distribution {
         }
     }
 
-    /// Draws a token by inverse CDF, in the order of ids, with `uniform` in [0, 1).
+    /// Samples a token by inverse CDF in token id order, using `uniform` in [0, 1).
     pub fn sample(&self, logits: &[f32], uniform: f64, scratch: &mut Scratch) -> Sampled {
         if self.temperature <= 0.0 {
             let token = argmax(logits);
@@ -192,8 +193,8 @@ impl Distribution {
         }
     }
 
-    /// The log-prob of `token`. A token that truncation cuts off counts as kept, because on a GPU
-    /// rounding can move the border by a token between worker and learner.
+    /// The log-prob of `token`. The token counts as kept even if truncation would remove it,
+    /// because GPU rounding can shift the cutoff by one token between the worker and the learner.
     pub fn log_prob(&self, logits: &[f32], token: u32, scratch: &mut Scratch) -> TokenLogProb {
         let row = self.scored().row(logits, Some(token), scratch);
         let total = row.total();
@@ -252,7 +253,8 @@ impl Distribution {
         }
     }
 
-    /// The probabilities in bf16 of the row for which `scratch` was used last. Tokens that are cut off have 0.
+    /// Writes the bf16 probabilities of the row that `scratch` was last used for. Truncated tokens
+    /// get 0.
     pub fn probabilities(&self, scratch: &Scratch, out: &mut [bf16]) {
         if self.scored().truncates() {
             let share = (1.0 / sum_of(&scratch.exps, &scratch.kept)) as f32;
@@ -266,8 +268,9 @@ impl Distribution {
         }
     }
 
-    /// A lower bound for the scaled logits of kept tokens. A vocabulary is far too long to sort, and the tokens among
-    /// the first `top_k`, or up to `top_p`, are mostly within a few nats of the likeliest.
+    /// Finds a lower bound on the scaled logits of the kept tokens, so that the whole vocabulary
+    /// need not be sorted. The tokens that top-k or top-p keep are usually within a few nats of the
+    /// likeliest token.
     fn bound(&self, logits: &[f32], all: ExpSum, scratch: &Scratch) -> f32 {
         // The margin is larger than the rounding errors of sums in different orders.
         let goal = (f64::from(self.top_p) + 1e-4) * all.sum;
@@ -280,14 +283,14 @@ impl Distribution {
                 within.sum >= goal
             }
         };
-        // Min-p is such a bound already.
+        // With min-p no search is needed, because it is already a lower bound.
         let applies = self.min_p == 0.0 && (self.top_k > 0 || self.top_p < 1.0);
+        if !applies {
+            return f32::NEG_INFINITY;
+        }
         let nats = [2.0, 4.0, 8.0, 12.0, 16.0, 24.0];
         let mut bounds = nats.into_iter().map(|nats| all.max - nats);
-        applies
-            .then(|| bounds.find(enough))
-            .flatten()
-            .unwrap_or(f32::NEG_INFINITY)
+        bounds.find(enough).unwrap_or(f32::NEG_INFINITY)
     }
 
     /// Writes the kept ids to `scratch.kept`, ascending, and returns the sum of their exponentials.
@@ -313,8 +316,8 @@ impl Distribution {
             let ids = likely.map(|(id, _)| id as u32);
             kept.extend(ids.filter(|id| exps[*id as usize] >= self.min_p));
         }
-        // Sorts the likeliest tokens first, and lower ids among equals. Exponentials can't decide, because many may be
-        // 0.
+        // Sort by descending logit, breaking ties by lower id. The exponentials can't be used for
+        // this, because many underflow to 0.
         let order = |a: &u32, b: &u32| {
             logits[*b as usize]
                 .total_cmp(&logits[*a as usize])

@@ -1,10 +1,10 @@
-//! Sums, scaled roundings, and the update of an optimiser.
+//! Elementwise operations and the AdamW optimizer step.
 
 use half::bf16;
 
 use super::{bf16::round, dispatch, math, thread_pool};
 
-/// The fewest floats for one task. With fewer, threads cost more than they save.
+/// The number of floats per task. With fewer, threading costs more than it saves.
 const TASK: usize = 16 * 1024;
 
 /// out += x, element by element; equal lengths.
@@ -51,22 +51,22 @@ dispatch!(
     }
 );
 
-/// The factors of an update by AdamW, which all parameters share.
+/// The coefficients of one AdamW step, which all parameters share.
 #[derive(Clone, Copy, Debug)]
 pub struct AdamWUpdate {
-    /// Gradients are first multiplied by this.
+    /// Gradients are first multiplied by this factor, for example for gradient clipping.
     pub gradient_scale: f32,
-    /// The decay of the first moment, and the share of the new gradient in it.
+    /// `[β1, 1 - β1]`: the weights of the old first moment and of the new gradient.
     pub first: [f32; 2],
-    /// The same two factors for the second moment.
+    /// `[β2, 1 - β2]`: the weights of the old second moment and of the squared gradient.
     pub second: [f32; 2],
-    /// 1 / the root of the second moment's bias correction.
+    /// The reciprocal square root of the second moment's bias correction.
     pub root_scale: f32,
-    /// This is added to the root of the second moment.
+    /// The ε that is added to the square root of the second moment.
     pub eps: f32,
-    /// The learning rate / the first moment's bias correction.
+    /// The learning rate divided by the first moment's bias correction.
     pub rate: f32,
-    /// The share of a parameter that weight decay leaves.
+    /// The factor by which decoupled weight decay multiplies each parameter.
     pub kept: f32,
 }
 
@@ -79,7 +79,8 @@ impl AdamWUpdate {
         first: &mut [f32],
         second: &mut [f32],
     ) {
-        // Adding 0.0 makes a negative zero positive, so equal runs write equal checkpoints in every release.
+        // Adding 0.0 turns -0.0 into 0.0, which keeps checkpoints bit-identical to those of earlier
+        // releases.
         let times = |a: f32, b: f32| a * b + 0.0;
         let moments = first.iter_mut().zip(second);
         for ((parameter, gradient), (first, second)) in

@@ -1,11 +1,11 @@
-//! The processor's instruction sets, and which of them the kernels use.
+//! Detects the processor's SIMD instruction sets and chooses the one that the kernels use.
 
 use std::sync::OnceLock;
 
 /// This environment variable limits the kernels to the instructions of an older processor.
 pub const LEVEL_VARIABLE: &str = "TINA_CPU";
 
-/// The instructions that the kernels use. Each level includes those before it.
+/// The SIMD instruction set that the kernels use. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SimdLevel {
     /// The target's baseline (on aarch64 that includes NEON).
@@ -17,10 +17,10 @@ pub enum SimdLevel {
     Avx512Bf16,
 }
 
-/// [`LEVEL_VARIABLE`] names no level, or one that this processor doesn't have.
+/// [`LEVEL_VARIABLE`] names an unknown SIMD level, or one that this processor doesn't support.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "not supported: {}={wanted}; this processor has {known}",
+    "not supported: {}={wanted}; this processor supports {known}",
     LEVEL_VARIABLE
 )]
 pub struct UnsupportedSimdLevel {
@@ -32,7 +32,7 @@ impl SimdLevel {
     /// All levels, the lowest first.
     pub const ALL: [Self; 4] = [Self::Portable, Self::Avx2, Self::Avx512, Self::Avx512Bf16];
 
-    /// The name for [`LEVEL_VARIABLE`].
+    /// The value of [`LEVEL_VARIABLE`] that selects this level.
     pub fn name(self) -> &'static str {
         match self {
             Self::Portable => "portable",
@@ -43,8 +43,8 @@ impl SimdLevel {
     }
 }
 
-/// The level of the kernels. It is the fastest one for this processor, or the one that
-/// [`LEVEL_VARIABLE`] names. An invalid value is ignored here, because [`check_level`] refuses it.
+/// Returns the SIMD level in use: the one that [`LEVEL_VARIABLE`] names, or else the fastest for
+/// this processor. An invalid value is ignored here, because [`check_level`] rejects it at startup.
 pub fn simd_level() -> SimdLevel {
     static LEVEL: OnceLock<SimdLevel> = OnceLock::new();
     *LEVEL.get_or_init(|| check_level().unwrap_or_else(|_| best_simd_level()))
@@ -67,8 +67,9 @@ fn named(wanted: &str, highest: SimdLevel) -> Result<SimdLevel, UnsupportedSimdL
     })
 }
 
-/// The fastest level for this processor. Intel's dot products of bf16 take four times as long as multiply-adds of f32,
-/// which halves the operations for each second (Sapphire Rapids). AMD's double them (Zen 4).
+/// Returns the fastest SIMD level for this processor. On Intel (Sapphire Rapids) a bf16 dot product
+/// takes four times as long as an f32 multiply-add, which halves the throughput. On AMD (Zen 4) it
+/// doubles the throughput.
 fn best_simd_level() -> SimdLevel {
     #[cfg(target_arch = "x86_64")]
     if highest() == SimdLevel::Avx512Bf16 {
@@ -90,11 +91,14 @@ pub(super) fn highest() -> SimdLevel {
         && is_x86_feature_detected!("avx512bw")
         && is_x86_feature_detected!("avx512dq")
         && is_x86_feature_detected!("avx512vl");
-    match (avx2, avx512) {
-        (true, true) if is_x86_feature_detected!("avx512bf16") => SimdLevel::Avx512Bf16,
-        (true, true) => SimdLevel::Avx512,
-        (true, false) => SimdLevel::Avx2,
-        _ => SimdLevel::Portable,
+    if !avx2 {
+        SimdLevel::Portable
+    } else if !avx512 {
+        SimdLevel::Avx2
+    } else if is_x86_feature_detected!("avx512bf16") {
+        SimdLevel::Avx512Bf16
+    } else {
+        SimdLevel::Avx512
     }
 }
 
@@ -117,7 +121,7 @@ mod tests {
             assert_eq!(
                 error,
                 format!(
-                    "not supported: TINA_CPU={wrong}; this processor has portable, avx2, avx512"
+                    "not supported: TINA_CPU={wrong}; this processor supports portable, avx2, avx512"
                 )
             );
         }

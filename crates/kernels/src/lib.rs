@@ -1,24 +1,27 @@
-//! The computations of a model on a CPU: plain functions on `f32` slices.
+//! The CPU kernels of the model, as plain functions on `f32` slices.
 //!
-//! Every kernel computes a row by one fixed sequence of operations, whatever else is in the batch and however many
-//! threads share the work. So a token's log-prob is the same to the last bit in a worker that decodes it beside 63
-//! others, and in a learner that runs whole sequences. Products are always summed over K in order.
+//! The kernels are batch-invariant: each computes a row by one fixed sequence of operations,
+//! regardless of the rest of the batch and of the number of threads. A token's log-prob is
+//! therefore bit-identical in a rollout worker that decodes it in a batch, and in a learner that
+//! processes whole sequences. Matmuls always sum over K in order.
 //!
 //! - [`thread_pool`]: the threads that share the work
-//! - [`matmul`]: products with a matrix packed once (frozen weights, LoRA factors, the vocabulary)
+//! - [`matmul`]: matrix multiplication with prepacked weights (frozen weights, LoRA factors, the LM
+//!   head)
 //! - [`bf16`]: rounding to bf16 and back
-//! - [`blocks`]: matrices as quantised files store them
-//! - [`memory`]: large vectors
-//! - [`attention`]: causal attention over pages of keys and values, and its backward pass
-//! - [`delta_net`]: gated delta nets and their backward pass
-//! - [`rows`]: RMSNorm, SiLU·up, rotary embedding
+//! - [`blocks`]: block-quantized weights
+//! - [`memory`]: allocation of large buffers
+//! - [`attention`]: causal attention over a paged KV cache, and its backward pass
+//! - [`delta_net`]: Gated DeltaNet and its backward pass
+//! - [`rows`]: RMSNorm, SwiGLU, GeGLU and RoPE
 //! - [`distribution`]: sampling a token from logits, and log-probs
 //! - [`math`]: exp, dot products and sums in lanes of 16
 //! - [`scatter`]: pseudo-random numbers from a position
 //!
-//! Loops over lanes of 16 are compiled three times (AVX-512, AVX2 + FMA, the target's baseline), and [`simd_level()`]
-//! chooses one at run time. All three give the same bits, with one exception that [`numerics`] names: dot products of
-//! bf16 by the processor's own instruction round differently from fused multiply-adds.
+//! Vectorized loops are compiled three times (AVX-512, AVX2 + FMA, the target's baseline), and
+//! [`simd_level()`] chooses one at run time. All three give bit-identical results, with one
+//! exception that [`numerics`] reports: hardware bf16 dot products round differently from fused
+//! multiply-adds.
 
 #![allow(
     unsafe_code,
@@ -71,10 +74,12 @@ macro_rules! dispatch {
                 }
                 match $crate::simd_level() {
                     $crate::SimdLevel::Avx512 | $crate::SimdLevel::Avx512Bf16 => {
-                        // SAFETY: `level` found these features on this processor.
+                        // SAFETY: this SIMD level is selected only if the processor has AVX-512,
+                        // AVX2, FMA and F16C.
                         return unsafe { avx512($($arg),*) };
                     }
-                    // SAFETY: as above.
+                    // SAFETY: this SIMD level is selected only if the processor has AVX2, FMA and
+                    // F16C.
                     $crate::SimdLevel::Avx2 => return unsafe { avx2($($arg),*) },
                     $crate::SimdLevel::Portable => {}
                 }

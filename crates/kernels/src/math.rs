@@ -152,7 +152,7 @@ dispatch!(
     }
 );
 
-/// The elements above a bound.
+/// The count and total weight of the logits that reach a lower bound.
 #[derive(Clone, Copy, Debug)]
 pub struct Within {
     pub count: usize,

@@ -19,7 +19,7 @@ unsafe extern "C" {
 #[cfg(target_os = "linux")]
 const MADV_HUGEPAGE: c_int = 14;
 
-/// A vector with `len` times `value`, and no spare capacity.
+/// Returns a vector of `len` copies of `value`, with no spare capacity.
 pub fn filled<T: Copy>(value: T, len: usize) -> Vec<T> {
     let mut new = Vec::with_capacity(len);
     advise(new.spare_capacity_mut().as_mut_ptr_range());
@@ -30,17 +30,17 @@ pub fn filled<T: Copy>(value: T, len: usize) -> Vec<T> {
 /// Numbers that are 0 if all of their bytes are 0.
 ///
 /// # Safety
-/// Bytes of 0 must be a value of the type.
+/// All-zero bytes must be a valid value of the type.
 pub unsafe trait ZeroBytes: Copy {}
 
-// SAFETY: bytes of 0 are 0.0.
+// SAFETY: all-zero bytes are the f32 value 0.0.
 unsafe impl ZeroBytes for f32 {}
-// SAFETY: as above.
+// SAFETY: all-zero bytes are the bf16 value 0.0.
 unsafe impl ZeroBytes for half::bf16 {}
 
-/// A vector with `len` zeros, and no spare capacity. The system provides large memory zeroed, page
-/// by page when each is first written to. So the threads that compute the values share that work,
-/// while [`filled`] writes everything on one thread.
+/// Returns a vector of `len` zeros, with no spare capacity. The operating system zeroes large
+/// allocations lazily, on the first write to each page. The threads that compute the values
+/// therefore share that work, whereas [`filled`] writes everything on one thread.
 pub fn zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
     let Ok(layout) = Layout::array::<T>(len) else {
         handle_alloc_error(Layout::new::<T>())
@@ -48,7 +48,8 @@ pub fn zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
     if layout.size() == 0 {
         return Vec::new();
     }
-    // SAFETY: the layout isn't empty, and is that of a vector with `len` values. Bytes of 0 are values of the type.
+    // SAFETY: the layout is non-empty and matches a vector of `len` values, and all-zero bytes are
+    // a valid `T`.
     let mut new = unsafe {
         let start = alloc_zeroed(layout);
         if start.is_null() {
@@ -60,7 +61,8 @@ pub fn zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
     new
 }
 
-/// Gives `buffer` the length `n`. Its values are arbitrary. If it has to grow, it gets no spare capacity.
+/// Resizes `buffer` to `n` elements with unspecified values. If it has to grow, it gets no spare
+/// capacity.
 pub fn sized<T: ZeroBytes>(buffer: &mut Vec<T>, n: usize) {
     if buffer.capacity() < n {
         // The old memory is freed first, and its values are not copied.
@@ -72,22 +74,24 @@ pub fn sized<T: ZeroBytes>(buffer: &mut Vec<T>, n: usize) {
         buffer.truncate(n);
         return;
     }
-    // SAFETY: the capacity is at least n, and bytes of 0 are values of the type. `Vec::resize` would write them one by one
-    // in crates that are compiled without optimisation.
+    // SAFETY: the capacity is at least n, and all-zero bytes are a valid `T`. `Vec::resize` is
+    // avoided because it writes elements one by one in unoptimized crates.
     unsafe {
         buffer.as_mut_ptr().add(before).write_bytes(0, n - before);
         buffer.set_len(n);
     }
 }
 
-/// Asks for huge pages for memory that nobody has written to. Systems without them ignore this.
+/// Requests transparent huge pages for memory that hasn't been written yet. Systems without them
+/// ignore this.
 fn advise<T>(bytes: Range<*mut T>) {
     let first = bytes.start.addr().next_multiple_of(HUGE);
     let end = bytes.end.addr() / HUGE * HUGE;
     #[cfg(target_os = "linux")]
     if first < end {
         let at = bytes.start.with_addr(first).cast();
-        // SAFETY: the pages lie inside the vector's memory, and advice changes nothing that they hold.
+        // SAFETY: the pages lie inside the vector's allocation, and this advice doesn't change
+        // their contents.
         unsafe { madvise(at, end - first, MADV_HUGEPAGE) };
     }
     #[cfg(not(target_os = "linux"))]

@@ -1,7 +1,8 @@
-//! Operations on rows: RMSNorm, activations of gated MLPs and rotary embeddings, with their gradients.
+//! Row-wise operations and their gradients: RMSNorm, gated MLP activations (SwiGLU, GeGLU) and
+//! rotary position embeddings (RoPE).
 //!
-//! Threads share the rows in chunks, and each row is computed as if it were alone. If a product in bf16 follows, the
-//! same pass also rounds the rows.
+//! Rows are split across threads, and each row is computed independently. If a bf16 matmul follows,
+//! the conversion to bf16 is fused into the same pass.
 
 use std::ops::Range;
 
@@ -14,7 +15,7 @@ use super::{
     thread_pool::{self, Shared},
 };
 
-/// The fewest floats for one task. With fewer, threads cost more than they save.
+/// The approximate number of floats per task. With fewer, threading costs more than it saves.
 const TASK_FLOATS: usize = 16 * 1024;
 
 /// Calls `f(first row, number of rows)` for all rows, about [`TASK_FLOATS`] at a time.
@@ -81,10 +82,14 @@ impl<'a> Rounded<'a> {
     }
 
     /// Like [`Shared::part`], but empty if the caller doesn't want the result.
-    #[allow(clippy::mut_from_ref, reason = "disjoint by the caller's promise")]
+    #[allow(
+        clippy::mut_from_ref,
+        reason = "the safety contract makes the slices disjoint"
+    )]
     unsafe fn part(&self, from: usize, len: usize) -> &mut [bf16] {
         match &self.0 {
-            // SAFETY: the caller's promise.
+            // SAFETY: this method has the contract of `Shared::part`: no other live slice overlaps
+            // this range.
             Some(rows) => unsafe { rows.part(from, len) },
             None => &mut [],
         }
@@ -137,7 +142,7 @@ pub enum Activation {
 
 /// An activation in the form x σ(s(x)).
 trait Gate {
-    /// Returns s(x) and its slope.
+    /// Returns s(x) and its derivative.
     fn inner(x: f32) -> (f32, f32);
 }
 
@@ -369,10 +374,10 @@ dispatch!(
     }
 );
 
-/// Applies the rotary embedding in its half-split form (Hugging Face's `rotate_half`) in place. The
-/// rows of x have `stride` floats. Those of `columns` are rotated, which are heads of `width` each.
-/// cos and sin are `[rows, half]`, for the first `2 * half` values of each head. `sign` is 1 to
-/// rotate forward, and −1 to rotate back, which gives the gradient.
+/// Applies RoPE in place, in its half-split form (Hugging Face's `rotate_half`). The rows of x have
+/// `stride` floats, of which `columns` are rotated, in heads of `width` floats. cos and sin are
+/// `[rows, half]`, and cover the first `2 * half` values of each head. `sign` is 1 for the forward
+/// pass, and −1 for the inverse rotation, which gives the gradient.
 pub fn rotate_in_place(
     x: &mut [f32],
     stride: usize,
@@ -525,7 +530,7 @@ mod tests {
         rotate(&x, &cos, &sin, 1.0, width, &mut there);
         rotate(&there, &cos, &sin, -1.0, width, &mut back);
         assert_close(&back, &x, 1e-6);
-        // Row 1, head 1, pair 2 by hand.
+        // Check row 1, head 1, pair 2 against the formula.
         let at = (heads + 1) * width + 2;
         let angle = width / 2 + 2;
         let want = x[at] * cos[angle] - x[at + 4] * sin[angle];

@@ -1,9 +1,9 @@
-//! Threads that share the tasks of one call after another.
+//! A low-latency thread pool for parallel loops.
 //!
-//! A decoding step has a few hundred products of some ten microseconds each, so a call must cost far less than that.
-//! That's why workers watch one word of memory and claim tasks from a counter. A call waits only for workers that have
-//! joined it, so one that sleeps, or that the machine runs late, delays nobody. A thread that has waited for long
-//! sleeps, so that others can use its processor.
+//! A decoding step has a few hundred matmuls of tens of microseconds each, so dispatching a loop
+//! must cost far less than that. Workers therefore spin on one atomic word and claim tasks from a
+//! counter. A call waits only for the workers that have joined it, so a sleeping or descheduled
+//! worker causes no delay. A thread that has spun for long goes to sleep, to free its core.
 //!
 //! One call runs at a time. A call that comes during another one, from another thread or from a task, runs its tasks on
 //! its own thread.
@@ -23,11 +23,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a worker watches for the next call before it sleeps.
+/// How long a worker spins while waiting for the next call, before it sleeps.
 const SPIN_TIME: Duration = Duration::from_micros(30);
-/// The same time while somebody holds a [`Hot`], and the time for which a caller watches for the last tasks of others.
+/// The spin time while a [`Hot`] is held. A caller also spins this long while waiting for the
+/// workers' last tasks.
 const LONG_SPIN_TIME: Duration = Duration::from_micros(200);
-/// How often the word is read before the clock is read again. This takes about a microsecond.
+/// The number of polls between two reads of the clock. They take about a microsecond.
 const POLLS_PER_CLOCK_READ: u32 = 64;
 
 /// Calls `f(0)`, `f(1)`, ... `f(tasks - 1)` once each, on all threads including the caller's, and returns when all are
@@ -56,7 +57,7 @@ pub fn threads() -> usize {
     thread_pool().workers + 1
 }
 
-/// While one is held, workers watch longer for the next call before they sleep.
+/// While this guard is held, workers spin longer before they sleep.
 #[must_use]
 #[derive(Debug)]
 pub struct Hot(());
@@ -80,7 +81,8 @@ pub(crate) struct Shared<'a, T> {
     slice: PhantomData<&'a mut [T]>,
 }
 
-// SAFETY: `part` returns each `&mut [T]` to one task only, by its contract.
+// SAFETY: the contract of `part` forbids overlapping slices, so each element is accessed by one
+// thread at a time, and `T` is `Send`.
 unsafe impl<T: Send> Sync for Shared<'_, T> {}
 
 impl<'a, T> Shared<'a, T> {
@@ -95,14 +97,18 @@ impl<'a, T> Shared<'a, T> {
     /// The `len` elements from `from` on.
     ///
     /// # Safety
-    /// No other part that is alive overlaps this one.
-    #[allow(clippy::mut_from_ref, reason = "disjoint by the caller's promise")]
+    /// No other live slice returned by this method may overlap this range.
+    #[allow(
+        clippy::mut_from_ref,
+        reason = "the safety contract makes the slices disjoint"
+    )]
     pub(crate) unsafe fn part(&self, from: usize, len: usize) -> &mut [T] {
         assert!(
             from <= self.len && len <= self.len - from,
-            "a part outside its slice"
+            "the range is outside of the shared slice"
         );
-        // SAFETY: the part is inside the slice, and the caller promises that no other overlaps it.
+        // SAFETY: the assertion keeps the range inside the slice, and the contract guarantees that
+        // no other live slice overlaps it.
         unsafe { std::slice::from_raw_parts_mut(self.start.add(from), len) }
     }
 }
@@ -111,14 +117,15 @@ impl<'a, T> Shared<'a, T> {
 #[repr(align(128))]
 struct Line<T>(T);
 
-// The fields of the word that workers watch: how many workers are inside a call, whether more may join it, whether its
-// caller sleeps until they have left, and the call's number.
+// The bit fields of the state word that workers poll: the number of workers inside the call,
+// whether more may join, whether the caller is sleeping until they leave, and the call's sequence
+// number.
 const OPEN: usize = 1 << 16;
 const INSIDE: usize = OPEN - 1;
 const AWAITED: usize = OPEN << 1;
 const CALL: usize = OPEN << 2;
 
-/// The task of a call. The closure is on the caller's stack.
+/// The work of one call. The closure lives on the caller's stack.
 #[derive(Clone, Copy)]
 struct Job {
     f: *const (dyn Fn(usize) + Sync),
@@ -149,7 +156,8 @@ struct ThreadPool {
 
 // SAFETY: `job` is written only while no worker is inside (see `run`), and all other fields are synchronised.
 unsafe impl Sync for ThreadPool {}
-// SAFETY: as above. The pointer in `job` is followed only during its call.
+// SAFETY: the pointer in `job` refers to a `Sync` closure and is dereferenced only during its call.
+// All other fields are `Send`.
 unsafe impl Send for ThreadPool {}
 
 fn thread_pool() -> &'static ThreadPool {
@@ -167,7 +175,8 @@ fn thread_count() -> usize {
 }
 
 impl ThreadPool {
-    /// Starts a team of `threads`, including the caller's. Its workers live as long as the process.
+    /// Starts a pool of `threads` threads, counting the caller. Its workers live as long as the
+    /// process.
     fn start(threads: usize) -> &'static Self {
         let thread_pool: &'static Self = Box::leak(Box::new(Self {
             workers: threads - 1,
@@ -183,13 +192,13 @@ impl ThreadPool {
             workers_left: Condvar::new(),
         }));
         for i in 0..thread_pool.workers {
-            let name = format!("tina-team-{}", i + 1);
-            // If the system refuses a thread, the others do its share.
+            let name = format!("tina-pool-{}", i + 1);
+            // If a thread can't be spawned, the other threads do its share of the work.
             if let Err(error) = thread::Builder::new()
                 .name(name)
                 .spawn(|| thread_pool.work())
             {
-                tracing::warn!(%error, "a thread could not be started");
+                tracing::warn!(%error, "could not start a compute thread; continuing with fewer threads");
             }
         }
         thread_pool
@@ -293,7 +302,8 @@ impl ThreadPool {
                 );
                 match joined {
                     Ok(_) => {
-                        // SAFETY: the caller doesn't write it while we are inside.
+                        // SAFETY: this worker is counted in `INSIDE`, and `job` is written only
+                        // while that count is zero.
                         if let Some(job) = unsafe { *self.job.get() } {
                             self.claim(job);
                         }
@@ -335,7 +345,7 @@ impl ThreadPool {
     }
 }
 
-/// Calls `poll` until it returns a value, but no longer than `spin_time`.
+/// Spins on `poll` until it returns a value or `spin_time` has passed.
 fn spin_until<T>(spin_time: impl Fn() -> Duration, poll: impl Fn() -> Option<T>) -> Option<T> {
     let since = Instant::now();
     loop {
@@ -392,7 +402,7 @@ mod tests {
                         });
                         assert_eq!(sum.into_inner(), tasks * (tasks + 1) / 2);
                         if call % 500 == 0 {
-                            // Long enough for the workers to fall asleep.
+                            // Sleep long enough for the workers to fall asleep.
                             thread::sleep(Duration::from_millis(2));
                         }
                     }
@@ -407,7 +417,7 @@ mod tests {
         for call in 0..100 {
             let done = AtomicUsize::new(0);
             thread_pool.run(7, &|i| {
-                // About as long as a caller watches, or several times that.
+                // Tasks take from zero to several times the caller's spin time.
                 thread::sleep(LONG_SPIN_TIME * (i as u32 * call % 5));
                 done.fetch_add(1, Ordering::Relaxed);
             });

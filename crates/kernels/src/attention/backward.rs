@@ -1,10 +1,11 @@
-//! Gradients of a pass's attention.
+//! The backward pass of attention.
 //!
-//! Keys are cut into strips of at most [`CHUNK`](super::CHUNK) keys of one segment. A strip collects the gradients of
-//! its own keys and values from the rows that see it, in order. A row's gradient is the sum over the strips that it
-//! sees, in order of position. So the result is the same whether strips are computed one after another or at once.
-//! Weights are computed again from the `stats` of [`forward`](super::forward()), as in FlashAttention (arXiv
-//! 2205.14135).
+//! Keys are split into strips of at most [`CHUNK`](super::CHUNK) keys of one segment. A strip
+//! accumulates the gradients of its keys and values from the query rows that attend to it, in
+//! order. A query's gradient is the sum over the strips that it attends to, in order of position.
+//! The result is therefore the same whether strips run sequentially or in parallel. Attention
+//! weights are recomputed from the `stats` of [`forward`](super::forward()), as in flash attention
+//! (arXiv 2205.14135).
 
 use std::ops::Range;
 
@@ -21,15 +22,15 @@ use crate::{
     thread_pool::{self, Shared},
 };
 
-/// The fewest rows in a block, counted over positions and the query heads of a key head.
+/// The minimum number of rows in a block. Each position has one row per query head of the KV head.
 const ROWS: usize = 48;
 /// The number of keys in a block. With this size its weights stay in the cache.
 const KEYS: usize = 64;
 /// The number of floats from one row of weights to the next.
 const STRIDE: usize = KEYS + LANES;
 
-/// The most bytes that strips may hold at once for gradients of queries. These grow with the square
-/// of a sequence's length.
+/// The memory limit for the per-strip query gradients when strips run in parallel. They grow
+/// quadratically with the sequence length.
 const PARTS_BYTES: usize = 256 << 20;
 
 /// The data that all tasks of a call share.
@@ -45,14 +46,14 @@ struct BackwardContext<'a> {
 }
 
 impl BackwardContext<'_> {
-    /// Whether this strip is the first to write to the gradients of the rows that see it.
+    /// Whether this strip is the first to write the query gradients of the rows that attend to it.
     fn is_first(&self, strip: &Strip) -> bool {
         strip.first == 0 && self.rows.window == NO_WINDOW
     }
 }
 
-/// The memory for gradients of queries. The one for the `h`-th query head of a key head in a row
-/// is at `base + row * stride + h * width`.
+/// The destination of query gradients. The gradient of a KV head's `h`-th query head is at `base +
+/// row * stride + h * width`.
 struct QueryGradients<'a> {
     to: &'a Shared<'a, f32>,
     base: isize,
@@ -116,7 +117,8 @@ pub(super) fn backward_at(
     }
     let trees = strips(segments, window);
     if window != NO_WINDOW {
-        // Some rows don't see the first strip, which would otherwise overwrite their gradients.
+        // With a sliding window some rows don't attend to the first strip, which would otherwise
+        // initialize their gradients.
         d_q.fill(0.0);
     }
     let call = BackwardContext {
@@ -130,7 +132,7 @@ pub(super) fn backward_at(
         d_v: Shared::new(d_v),
     };
     let d_q = Shared::new(d_q);
-    // The number of rows of gradients that the strips hold if they are computed at once.
+    // This is the number of gradient rows that must be buffered if all strips run in parallel.
     let held: usize = trees.iter().flatten().map(|s| s.rows().len()).sum();
     let fits = held * heads.query_row() * size_of::<f32>() <= PARTS_BYTES;
     if trees.len() * heads.keys < 2 * threads && fits {
@@ -150,8 +152,8 @@ pub(super) fn backward_at(
     });
 }
 
-/// Computes all strips at once, which keeps many threads busy even with few sequences. Each strip has its own gradients
-/// of the queries, which are added up at the end.
+/// Computes all strips in parallel, which keeps many threads busy even with few sequences. Each
+/// strip writes its own query gradients, and these are summed at the end.
 fn strips_at_once(
     level: SimdLevel,
     call: &BackwardContext<'_>,
@@ -192,7 +194,8 @@ fn strips_at_once(
                     for key_head in 0..heads.keys {
                         let from = part(s, key_head).at(row);
                         let to = row * heads.query_row() + key_head * size;
-                        // SAFETY: the strips are done, and each row belongs to one task.
+                        // SAFETY: the strip tasks have finished, and each row belongs to exactly
+                        // one task, so the slices don't overlap.
                         let (from, to) = unsafe { (parts.part(from, size), d_q.part(to, size)) };
                         add(to, from, call.is_first(strip));
                     }
@@ -218,7 +221,7 @@ fn block_positions(share: usize) -> usize {
     ROWS.div_ceil(share)
 }
 
-/// Computes one strip for one key head.
+/// Computes the gradients for one strip and one KV head.
 fn compute_strip(
     level: SimdLevel,
     call: &BackwardContext<'_>,
@@ -239,7 +242,7 @@ fn compute_strip(
     });
 }
 
-/// The matrices of a strip for one key head. Keys are filled up to whole pages.
+/// The matrices of a strip for one KV head. Keys are padded to whole pages.
 struct StripKeys {
     /// Keys and values, transposed: `[page][width][16]`.
     k_pages: *const f32,
@@ -250,14 +253,15 @@ struct StripKeys {
     d_v: *mut f32,
 }
 
-/// A block of rows for one key head. The matrices are `[rows][padded]`, or have one number for each row.
+/// A block of query rows for one KV head. Unless noted otherwise, the matrices are
+/// `[rows][padded]`.
 struct RowBlock {
     n: usize,
     /// The scaled queries, the gradients of the result, and the gradients of the queries.
     q: *const f32,
     d_out: *const f32,
     d_q: *mut f32,
-    /// The weights, and the gradients of the scores: `[rows][STRIDE]`.
+    /// The attention weights, and the gradients of the scores: `[rows][STRIDE]`.
     p: *mut f32,
     d_s: *mut f32,
     /// For each row: the largest score, 1 / sum, d_out · out, the number of the strip's keys up to
@@ -266,13 +270,13 @@ struct RowBlock {
 }
 
 impl RowBlock {
-    /// How many keys of the strip row `r` sees.
+    /// The number of the strip's keys that row `r` attends to.
     ///
     /// # Safety
-    /// The row exists.
+    /// `r` must be less than `self.n`.
     #[inline(always)]
     unsafe fn seen(&self, r: usize) -> usize {
-        // SAFETY: the caller's promise.
+        // SAFETY: `numbers` has `self.n` entries, and `r` is less than `self.n`.
         unsafe { (*self.numbers.add(r))[3] as usize }
     }
 }
@@ -332,7 +336,8 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
                 d_s: d_s.as_mut_ptr(),
                 numbers: numbers.as_ptr(),
             };
-            // SAFETY: the matrices above have the strip's keys and the block's rows.
+            // SAFETY: the scratch matrices were sized above for the strip's keys and the block's
+            // rows.
             unsafe { block_body::<V, M, P, C>(call.shape, &keys, &rows) };
             write_queries(call, strip, queries, block, d_q);
         }
@@ -340,7 +345,7 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     for j in 0..n {
         let at = (strip.keys.start + j) * heads.key_row() + key_head * width;
         for (d, from) in [(&call.d_k, &*d_k), (&call.d_v, &*d_v)] {
-            // SAFETY: each task has its own strip or key head.
+            // SAFETY: no two tasks have the same strip and KV head, so the slices don't overlap.
             let to = unsafe { d.part(at, width) };
             to.copy_from_slice(&from[j * padded..j * padded + width]);
         }
@@ -359,7 +364,7 @@ fn write_queries(
     let PageLayout { width, padded, .. } = call.shape;
     let share = call.heads.share();
     for (row, from) in block.zip(d_q.chunks_exact_mut(share * padded)) {
-        // SAFETY: the tasks of a call have different rows, heads or parts.
+        // SAFETY: concurrent tasks write different rows, different heads or different buffers.
         let to = unsafe { queries.to.part(queries.at(row), share * width) };
         for (to, from) in to
             .chunks_exact_mut(width)
@@ -374,7 +379,7 @@ fn write_queries(
     }
 }
 
-/// Copies the keys of a strip for one key head to `k`, and transposes keys and values into pages.
+/// Copies a strip's keys for one KV head to `k`, and transposes its keys and values into pages.
 #[inline(always)]
 fn load_keys(
     call: &BackwardContext<'_>,
@@ -401,7 +406,7 @@ fn load_keys(
     }
 }
 
-/// Copies the scaled query of a row and the gradient of its result. Returns the row's [`RowBlock::numbers`]. `out` is
+/// Copies a row's scaled query and output gradient, and returns its [`RowBlock::numbers`]. `out` is
 /// scratch memory.
 #[inline(always)]
 fn load_row<V: Lanes>(
@@ -443,10 +448,11 @@ dispatch_simd! {
     ) = strip_body
 }
 
-/// Computes a block of rows against a strip.
+/// Computes the gradients that a block of query rows and a strip of keys contribute.
 ///
 /// # Safety
-/// The matrices are as their fields say.
+/// The pointers in `keys` and `rows` must be valid for their documented shapes, and the block must
+/// not be empty.
 #[inline(always)]
 unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     shape: PageLayout,
@@ -454,21 +460,22 @@ unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     rows: &RowBlock,
 ) {
     let padded = shape.padded;
-    // SAFETY: the caller's promise, and a block isn't empty.
+    // SAFETY: the block is not empty, so `rows.n - 1` is a valid row.
     let most = unsafe { rows.seen(rows.n - 1) };
     for from in (0..most).step_by(KEYS) {
         let to = most.min(from + KEYS);
         let tiles = rows.n.div_ceil(M);
         for t in 0..tiles {
             let (first, end) = (t * rows.n / tiles, (t + 1) * rows.n / tiles);
-            // SAFETY: these are rows of the block and keys of the strip.
+            // SAFETY: `first..end` are rows of the block, and `from` is a key of the strip.
             by_rows!(end - first, M, |R| unsafe {
                 weights::<V, R, P, C>(shape, keys, rows, first, from);
             });
         }
         let mut row = 0;
         for page in (from..to).step_by(PAGE) {
-            // Earlier rows don't see this page. SAFETY: a later row of the block sees this page.
+            // Skip the rows that don't attend to this page.
+            // SAFETY: the block's last row attends to this page, so `row` stays below `rows.n`.
             while unsafe { rows.seen(row) } <= page {
                 row += 1;
             }
@@ -483,7 +490,8 @@ unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
                 };
                 let place = (page + first) * padded;
                 let (p, d_s) = (factors(rows.p), factors(rows.d_s));
-                // SAFETY: these are keys of the strip and rows of the block.
+                // SAFETY: `page + first..page + end` are keys of the strip, and `row..rows.n` are
+                // rows of the block.
                 by_rows!(end - first, M, |R| unsafe {
                     let (d_out, q) = (rows.d_out.add(row * padded), rows.q.add(row * padded));
                     let (d_v, d_k) = (keys.d_v.add(place), keys.d_k.add(place));
@@ -495,11 +503,12 @@ unsafe fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     }
 }
 
-/// Computes the weights and the gradients of the scores of R rows from `first` on, for the keys from `from` on. Adds to
-/// the gradients of the queries.
+/// Computes the attention weights and score gradients of R rows starting at `first`, for the keys
+/// starting at `from`, and accumulates the query gradients.
 ///
 /// # Safety
-/// The matrices are as their fields say.
+/// The pointers in `keys` and `rows` must be valid for their documented shapes, and `first + R`
+/// must not exceed `rows.n`.
 #[inline(always)]
 unsafe fn weights<V: Lanes, const R: usize, const P: usize, const C: usize>(
     shape: PageLayout,
@@ -509,7 +518,8 @@ unsafe fn weights<V: Lanes, const R: usize, const P: usize, const C: usize>(
     from: usize,
 ) {
     let PageLayout { width, padded, .. } = shape;
-    // SAFETY: the caller's promise, here and below.
+    // SAFETY: the R rows lie inside the block, and only pages that hold keys of the strip are read.
+    // At most `KEYS` weights are written per row, which fits into `STRIDE`.
     unsafe {
         let n: [usize; R] =
             std::array::from_fn(|r| rows.seen(first + r).saturating_sub(from).min(KEYS));
@@ -554,7 +564,7 @@ unsafe fn weights<V: Lanes, const R: usize, const P: usize, const C: usize>(
 /// `to[r] += Σ_l factors[r, l] · rows[l]`, for rows of `padded` floats.
 ///
 /// # Safety
-/// `to` has R rows, `rows` has n, and all factors exist.
+/// `to` must have R rows, `rows` must have n rows, and `factors` must be valid for R by n values.
 #[inline(always)]
 unsafe fn add_rows<V: Lanes, const R: usize, const C: usize>(
     factors: Factors,
@@ -565,7 +575,8 @@ unsafe fn add_rows<V: Lanes, const R: usize, const C: usize>(
 ) {
     let columns = padded / LANES;
     let mut c = 0;
-    // SAFETY: the caller's promise.
+    // SAFETY: `rows` has n rows and `to` has R rows of `padded` floats, and `c` stays below `padded
+    // / LANES`.
     unsafe {
         while c + C <= columns {
             let (from, to) = (rows.add(c * LANES), to.add(c * LANES));

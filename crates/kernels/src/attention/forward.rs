@@ -1,4 +1,4 @@
-//! Attention over pages of keys and values, for decoding, prefill in chunks and training passes.
+//! Attention over the paged KV cache, for decoding, chunked prefill and training.
 
 use std::ops::Range;
 
@@ -23,15 +23,16 @@ pub struct Span<'a> {
     pub len: usize,
     /// The position of the first row in its sequence.
     pub first: usize,
-    /// The sequence's pages, by position / [`PAGE`]. They already have the keys of these rows.
+    /// The sequence's page table, indexed by position / [`PAGE`]. The pages must already contain
+    /// the keys of these rows.
     pub table: &'a [u32],
-    /// How many positions a row sees, including its own. With [`NO_WINDOW`](super::NO_WINDOW) it
-    /// sees all up to its own.
+    /// The sliding window: how many positions a row attends to, including its own. With
+    /// [`NO_WINDOW`](super::NO_WINDOW) a row attends to all earlier positions.
     pub window: usize,
 }
 
 impl Span<'_> {
-    /// The chunks that the first row sees.
+    /// The chunks that the first row attends to.
     fn chunks(&self) -> Range<usize> {
         let seen = self.first + 1;
         seen.saturating_sub(self.window) / CHUNK..seen.div_ceil(CHUNK)
@@ -41,8 +42,8 @@ impl Span<'_> {
 /// How many positions of a span one task computes.
 const BLOCK: usize = 32;
 
-/// The number of floats from one row of scores to the next. It is a chunk and one register more, so
-/// that rows don't share the same lines of the cache.
+/// The row stride of the scores, in floats. It is one register longer than a chunk, so that rows
+/// map to different cache sets.
 const STRIDE: usize = CHUNK + LANES;
 
 /// The number of rows in the tallest register tile.
@@ -58,16 +59,18 @@ struct ForwardContext<'a> {
     spans: &'a [Span<'a>],
     out: Shared<'a, f32>,
     stats: Option<Shared<'a, f32>>,
-    /// The results of chunks, with `part` floats each.
+    /// The partial results of single chunks: the maximum, the sum and the weighted values of each
+    /// row.
     parts: Shared<'a, f32>,
 }
 
-/// Rows of a span for one key head.
+/// Rows of a span for one KV head.
 struct Task {
     span: usize,
     rows: Range<usize>,
     key_head: usize,
-    /// Set if the task computes only one chunk: the chunk, and the place of its result in `parts`.
+    /// If the task computes only one chunk, this holds the chunk and the index of its result in
+    /// `parts`.
     part: Option<(usize, usize)>,
 }
 
@@ -75,7 +78,8 @@ struct Task {
 /// queries * width]`. `stats` gets `[rows, queries, 2]`: the largest score and 1 / Σ exp(score - largest).
 ///
 /// # Panics
-/// When a span lies outside of q, out or its table, or before the last one.
+/// When a span lies outside of q, out or its page table, or starts before the end of the previous
+/// span.
 pub fn attend(
     pages: &Pages,
     layer: usize,
@@ -109,7 +113,7 @@ pub(super) fn attend_at(
     for s in spans {
         assert!(
             end <= s.start && s.start + s.len <= rows && s.first + s.len <= s.table.len() * PAGE,
-            "attend: a span out of order, or outside of its rows or pages"
+            "attend: a span is out of order, or outside of its rows or pages"
         );
         end = s.start + s.len;
     }
@@ -136,10 +140,11 @@ pub(super) fn attend_at(
     }
 }
 
-/// Splits the spans into tasks. Also returns how many of them compute a part.
+/// Splits the spans into tasks. Also returns how many tasks compute only a single chunk.
 fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
     let blocks: usize = spans.iter().map(|s| s.len.div_ceil(BLOCK)).sum();
-    // Threads share the chunks of a long sequence if it decodes beside few others.
+    // In a small decoding batch, the chunks of a long sequence are split across threads, as in
+    // flash decoding.
     let few = blocks * heads.keys < 4 * thread_pool::threads();
     let (mut tasks, mut parts) = (Vec::with_capacity(blocks * heads.keys), 0);
     for (i, span) in spans.iter().enumerate() {
@@ -166,7 +171,8 @@ fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
     (tasks, parts)
 }
 
-/// The state of R rows: the largest score, the sum of exponentials, and the weighted values `[R][padded]`.
+/// The online softmax state of R rows: the largest score, the sum of exponentials, and the weighted
+/// values `[R][padded]`.
 struct SoftmaxState<const R: usize> {
     max: [f32; R],
     sum: [f32; R],
@@ -194,7 +200,8 @@ dispatch_simd! {
     fn block(call: &ForwardContext<'_>, task: &Task, scratch: &mut [f32]) = block_body
 }
 
-/// Computes rows `from..from + R` of a task, counted over positions and the query heads of a key head.
+/// Computes rows `from..from + R` of a task. Each position has one row per query head of the KV
+/// head.
 #[inline(always)]
 fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     call: &ForwardContext<'_>,
@@ -218,7 +225,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
         }
     }
     let seen: [usize; R] = std::array::from_fn(|r| span.first + row(r) + 1);
-    // Positions before a row's window.
+    // These are the numbers of positions that lie before each row's sliding window.
     let hidden = seen.map(|n| n.saturating_sub(span.window));
     let mut state = SoftmaxState::<R> {
         max: [0.0; R],
@@ -239,7 +246,8 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
             sum: [0.0; R],
             values: if chunk == first { state.values } else { more },
         };
-        // SAFETY: the scratch slices hold R rows each.
+        // SAFETY: `q`, `scores`, `values` and `more` were split from the scratch memory with R rows
+        // each.
         unsafe {
             one_chunk::<V, R, P, C>(call, task, chunk, n, hidden, q, scores, &mut next);
             if chunk == first {
@@ -255,19 +263,20 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
         }
     }
     for r in 0..R {
-        // SAFETY: row r of the state.
+        // SAFETY: `state.values` holds R rows of `padded` floats, and r is less than R.
         let values = unsafe { std::slice::from_raw_parts(state.values.add(r * padded), padded) };
         write_row(call, task, from + r, state.max[r], state.sum[r], values);
     }
 }
 
-/// Writes the result of a task's row `r` to `out`, or to the task's part.
+/// Writes the result of a task's row `r` to `out`, or to `parts` if the task computes a single
+/// chunk.
 #[inline(always)]
 fn write_row(call: &ForwardContext<'_>, task: &Task, r: usize, max: f32, sum: f32, values: &[f32]) {
     let share = call.heads.share();
     if let Some((_, part)) = task.part {
         let size = values.len() + 2;
-        // SAFETY: each part is one task's.
+        // SAFETY: each partial result is written by exactly one task.
         let part = unsafe { call.parts.part((part * share + r) * size, size) };
         (part[0], part[1]) = (max, sum);
         part[2..].copy_from_slice(values);
@@ -278,8 +287,8 @@ fn write_row(call: &ForwardContext<'_>, task: &Task, r: usize, max: f32, sum: f3
     }
 }
 
-/// The softmax of a chunk. Of the chunk's positions row r sees those from `hidden[r]` to `n[r]`. Neither number is
-/// smaller in the next row.
+/// Computes attention over one chunk. Row r attends to the chunk's positions `hidden[r]..n[r]`.
+/// Both bounds are non-decreasing in r.
 ///
 /// # Safety
 /// `q` has R rows of `padded` floats, `scores` R of `STRIDE`, and `state.values` R of `padded`.
@@ -300,14 +309,16 @@ unsafe fn one_chunk<V: Lanes, const R: usize, const P: usize, const C: usize>(
     let at = task.key_head * call.shape.head();
     let page = |i: usize| call.pages.page(call.layer, table[i])[at..].as_ptr();
     let out = scores.as_mut_ptr();
-    // SAFETY: pages of this shape; the caller's promise for q and scores.
+    // SAFETY: each page holds `[width][16]` keys for this head, `q` has R rows of `padded` floats,
+    // and `scores` has R rows of `STRIDE` floats.
     unsafe { tile::all_scores::<V, R, P>(q.as_ptr(), padded, width, page, count, out, STRIDE) };
     for r in (0..R).filter(|r| n[*r] > 0) {
         // SAFETY: row r of the scores has n[r] floats, and space for whole registers.
         (state.max[r], state.sum[r]) =
             unsafe { softmax::<V>(out.add(r * STRIDE), n[r], hidden[r]) };
     }
-    // First the positions that all rows see, then those that only the later ones do.
+    // First sum over the positions that all rows attend to, then over those that only later rows
+    // attend to.
     let p = Factors {
         at: scores.as_ptr(),
         row: STRIDE,
@@ -315,11 +326,13 @@ unsafe fn one_chunk<V: Lanes, const R: usize, const P: usize, const C: usize>(
     };
     let values = |i: usize, column: usize| page(i).wrapping_add(call.shape.keys() + column * LANES);
     let columns = padded / LANES;
-    // SAFETY: pages of this shape, and R rows of factors and results.
+    // SAFETY: each page holds `[16][padded]` values for this head, and `scores` and `state.values`
+    // have R rows.
     unsafe { sum_columns::<V, R, C>(p, values, n[0], padded, state.values) };
     for r in (1..R).filter(|r| n[*r] > n[0]) {
         for c in 0..columns {
-            // SAFETY: as above, for row r.
+            // SAFETY: r is less than R, c is less than `columns`, and the `count` pages cover the
+            // first n[r] positions.
             unsafe {
                 let p = Factors {
                     at: p.at.add(r * STRIDE),
@@ -332,7 +345,8 @@ unsafe fn one_chunk<V: Lanes, const R: usize, const P: usize, const C: usize>(
     }
 }
 
-/// Computes the weighted values of the first `n` positions of a chunk, for R rows that see all of them.
+/// Computes the weighted values of the first `n` positions of a chunk, for R rows that attend to
+/// all of them.
 ///
 /// # Safety
 /// As for [`tile::sum_rows`].
@@ -346,7 +360,8 @@ unsafe fn sum_columns<V: Lanes, const R: usize, const C: usize>(
 ) {
     let columns = padded / LANES;
     let mut c = 0;
-    // SAFETY: the caller's promise.
+    // SAFETY: the values and the R rows of `out` have `padded` floats each, and `c` stays below
+    // `padded / LANES`.
     unsafe {
         while c + C <= columns {
             sum_values::<V, R, C>(p, |i| values(i, c), 0, n, padded, out.add(c * LANES));
@@ -359,8 +374,8 @@ unsafe fn sum_columns<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Adds the weighted values of positions `from..to` of a chunk to R rows of C registers, or writes them if `from` is 0.
-/// `page` returns the place of a page's values.
+/// Adds the weighted values of positions `from..to` of a chunk to R rows of C registers, or
+/// overwrites them if `from` is 0. `page` returns a pointer to a page's values.
 ///
 /// # Safety
 /// As for [`tile::sum_rows`].
@@ -373,7 +388,8 @@ unsafe fn sum_values<V: Lanes, const R: usize, const C: usize>(
     padded: usize,
     out: *mut f32,
 ) {
-    // SAFETY: the caller's promise.
+    // SAFETY: `out` has R rows of C registers, `p` has factors up to position `to`, and each step
+    // reads only within one page.
     unsafe {
         let mut acc = if from == 0 {
             [[V::splat(0.0); C]; R]
@@ -394,23 +410,24 @@ unsafe fn sum_values<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Replaces the first n scores by exp(score - largest), or by 0 if they are hidden, and fills the last register with
-/// zeros. Returns the largest score and the sum.
+/// Replaces the first n scores by exp(score - largest), or by 0 if they lie before the sliding
+/// window, and pads the last register with zeros. Returns the largest score and the sum.
 ///
 /// # Safety
 /// `scores` has n floats and space for whole registers, and n is above 0.
 #[inline(always)]
 unsafe fn softmax<V: Lanes>(scores: *mut f32, n: usize, hidden: usize) -> (f32, f32) {
     if hidden >= n {
-        // SAFETY: the caller's promise.
+        // SAFETY: `scores` is valid for n floats.
         unsafe { std::slice::from_raw_parts_mut(scores, n) }.fill(0.0);
         return (f32::NEG_INFINITY, 0.0);
     }
-    // SAFETY: as above.
+    // SAFETY: `scores` is valid for n floats, and `hidden` is less than n.
     unsafe { std::slice::from_raw_parts_mut(scores, hidden) }.fill(f32::NEG_INFINITY);
     let last = (n - 1) / LANES;
     let (mut max, mut sum) = (V::splat(f32::NEG_INFINITY), V::splat(0.0));
-    // SAFETY: the caller's promise.
+    // SAFETY: `scores` has room for n floats rounded up to whole registers, and `last` is the last
+    // of these registers.
     unsafe {
         let end = scores.add(last * LANES);
         let masked = V::load(end).first(n - last * LANES, f32::NEG_INFINITY);
@@ -447,7 +464,7 @@ unsafe fn combine<V: Lanes>(
     let (old, new) = (weight(max), weight(add.0));
     let total = V::splat(sum).fma(old, V::splat(add.1).mul(new));
     for at in (0..padded).step_by(LANES) {
-        // SAFETY: the caller's promise.
+        // SAFETY: both rows of values have `padded` floats, which is a multiple of `LANES`.
         unsafe {
             let more = V::load(add.2.add(at)).mul(new);
             V::load(values.add(at)).fma(old, more).store(values.add(at));
@@ -462,13 +479,15 @@ fn finish(call: &ForwardContext<'_>, row: usize, head: usize, max: f32, sum: f32
     let width = call.shape.width;
     let inverse = 1.0 / sum;
     let at = row * call.heads.query_row() + head * width;
-    // SAFETY: a row and head belong to one task, or to the thread that joins parts.
+    // SAFETY: each row and head is written once, either by its task or by the thread that combines
+    // partial results.
     let out = unsafe { call.out.part(at, width) };
     for (o, v) in out.iter_mut().zip(values) {
         *o = v * inverse;
     }
     if let Some(stats) = &call.stats {
-        // SAFETY: as above.
+        // SAFETY: the statistics of each row and head are written once, by the thread that writes
+        // its output.
         let stats = unsafe { stats.part((row * call.heads.queries + head) * 2, 2) };
         stats.copy_from_slice(&[max, inverse]);
     }
@@ -488,12 +507,13 @@ fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
         let part = task.part.map_or(0, |p| p.1);
         let chunks = chunks(task).len();
         for r in 0..share {
-            // SAFETY: the tasks are done, and these parts don't overlap.
+            // SAFETY: all tasks have finished, so only this thread accesses the partial results.
             let state = unsafe { call.parts.part((part * share + r) * size, size) };
             let (head, values) = state.split_at_mut(2);
             let (mut max, mut sum) = (head[0], head[1]);
             for chunk in 1..chunks {
-                // SAFETY: as above. Both have `padded` values.
+                // SAFETY: this chunk's partial result doesn't overlap the first chunk's, and both
+                // hold `padded` values.
                 unsafe {
                     let add = call.parts.part(((part + chunk) * share + r) * size, size);
                     let add = (add[0], add[1], add[2..].as_ptr());
@@ -507,6 +527,6 @@ fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 }
 
 dispatch_simd! {
-    /// Combines the parts of sequences whose chunks were computed by different tasks.
+    /// Combines the partial results of sequences whose chunks were computed by different tasks.
     fn join(call: &ForwardContext<'_>, tasks: &[Task]) = join_body
 }

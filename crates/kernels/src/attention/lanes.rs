@@ -1,22 +1,22 @@
-//! Sixteen floats at a time: one register of AVX-512, two of AVX2, or an array.
+//! A SIMD vector of sixteen floats: one AVX-512 register, two AVX2 registers, or a plain array.
 //!
 //! The attention kernels are written once over [`Lanes`] and compiled for each [`SimdLevel`](crate::Level). Every operation
 //! is one that IEEE 754 rounds exactly, so the levels agree to the last bit.
 
 pub(crate) use crate::math::LANES;
 
-/// Sixteen floats.
+/// A SIMD vector of sixteen floats.
 ///
-/// Operations may be called only where the processor has their instructions. That's inside of the functions that
-/// [`dispatch_simd`] makes, into which all of them are inlined.
+/// The operations may be called only on a processor that has their instructions. This holds inside
+/// the functions that [`dispatch_simd`] generates, into which they are all inlined.
 pub(crate) trait Lanes: Copy {
-    /// `x` in every lane.
+    /// Broadcasts `x` to every lane.
     fn splat(x: f32) -> Self;
     /// # Safety
-    /// Sixteen floats can be read at `at`.
+    /// `at` must be valid for reading sixteen floats.
     unsafe fn load(at: *const f32) -> Self;
     /// # Safety
-    /// Sixteen floats can be written at `at`.
+    /// `at` must be valid for writing sixteen floats.
     unsafe fn store(self, at: *mut f32);
     /// self * b + c, rounded once.
     fn fma(self, b: Self, c: Self) -> Self;
@@ -25,7 +25,7 @@ pub(crate) trait Lanes: Copy {
     fn mul(self, b: Self) -> Self;
     fn max(self, b: Self) -> Self;
     fn min(self, b: Self) -> Self;
-    /// 2^n of lanes that hold whole numbers from -126 to 127.
+    /// Computes 2^n in each lane, where n must be an integer from -126 to 127.
     fn power_of_two(self) -> Self;
     /// `self` where `of` is at least `floor`, and 0 elsewhere.
     fn zero_below(self, of: Self, floor: f32) -> Self;
@@ -39,7 +39,8 @@ pub(crate) trait Lanes: Copy {
     unsafe fn transpose(rows: &[*const f32; LANES], to: *mut f32) {
         for (j, row) in rows.iter().enumerate() {
             for d in 0..LANES {
-                // SAFETY: the caller's promise.
+                // SAFETY: each row is valid for 16 floats and `to` for 256, and both d and j are
+                // less than 16.
                 unsafe { *to.add(LANES * d + j) = *row.add(d) };
             }
         }
@@ -50,7 +51,7 @@ pub(crate) trait Lanes: Copy {
     fn prefetch(at: *const f32) {
         // Every x86-64 processor has this instruction.
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: the processor takes any address.
+        // SAFETY: a prefetch never faults, so any address is allowed.
         unsafe {
             use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
             _mm_prefetch::<_MM_HINT_T1>(at.cast());
@@ -82,7 +83,7 @@ pub(crate) trait Lanes: Copy {
     #[inline(always)]
     fn exp(self) -> Self {
         let splat = Self::splat;
-        // This is 1.5 * 2^23. Adding and subtracting it rounds to a whole number.
+        // This is 1.5 * 2^23. Adding and subtracting it rounds to an integer.
         let round = splat(12_582_912.0);
         let clamped = self.max(splat(-87.3)).min(splat(88.3));
         let n = clamped
@@ -118,7 +119,7 @@ fn fold(mut lanes: [f32; LANES], f: impl Fn(f32, f32) -> f32) -> f32 {
     lanes[0]
 }
 
-/// Sixteen floats on any processor.
+/// The portable implementation, which runs on any processor.
 #[derive(Clone, Copy)]
 pub(crate) struct Portable(pub(crate) [f32; LANES]);
 
@@ -136,12 +137,14 @@ impl Lanes for Portable {
     }
     #[inline(always)]
     unsafe fn load(at: *const f32) -> Self {
-        // SAFETY: the caller's promise; an array of floats needs no more than a float's alignment.
+        // SAFETY: `at` is valid for reading sixteen floats, and an array of floats has the
+        // alignment of a float.
         Self(unsafe { *at.cast::<[f32; LANES]>() })
     }
     #[inline(always)]
     unsafe fn store(self, at: *mut f32) {
-        // SAFETY: as for `load`.
+        // SAFETY: `at` is valid for writing sixteen floats, and an array of floats has the
+        // alignment of a float.
         unsafe { *at.cast::<[f32; LANES]>() = self.0 };
     }
     #[inline(always)]
@@ -194,8 +197,8 @@ pub(crate) use x86::{Avx2, Avx512};
 mod x86 {
     #![allow(
         clippy::undocumented_unsafe_blocks,
-        reason = "every block here is one instruction on registers, which `Lanes` allows; the callers promise that \
-                  loads and stores are valid"
+        reason = "every block here is one instruction on registers, which `Lanes` allows; pointers are valid by \
+                  the contracts of `load`, `store` and `transpose`"
     )]
 
     use std::arch::x86_64::*;
@@ -434,14 +437,17 @@ macro_rules! dispatch_simd {
                     $body::<lanes::Avx2, 6, 1, 1>($($arg),*)
                 }
                 match level.min($crate::simd_level()) {
-                    // SAFETY: `kernels::level` found these features on this processor.
+                    // SAFETY: the SIMD level is at most the detected one, so the processor has
+                    // AVX-512.
                     SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => return unsafe { avx512($($arg),*) },
-                    // SAFETY: as above.
+                    // SAFETY: the SIMD level is at most the detected one, so the processor has AVX2
+                    // and FMA.
                     SimdLevel::Avx2 => return unsafe { avx2($($arg),*) },
                     SimdLevel::Portable => {}
                 }
             }
-            // Without FMA each multiply-add is a call on x86-64, and larger tiles would only take longer to compile.
+            // Without FMA each multiply-add is a function call on x86-64, so larger tiles would
+            // only add compile time.
             #[cfg(target_arch = "x86_64")]
             $body::<$crate::attention::lanes::Portable, 1, 1, 1>($($arg),*);
             #[cfg(not(target_arch = "x86_64"))]

@@ -1,24 +1,26 @@
-//! Causal attention over pages of keys and values, for sampling, for prompts in chunks and for learning.
+//! Causal grouped-query attention over a paged KV cache, for decoding, chunked prefill and
+//! training.
 //!
-//! One sequence of operations fixes the bits of a row in all these cases. For a query row and head at position n - 1:
+//! All three use the same sequence of operations, so a row's result is bit-identical in each. For a
+//! query row and head at position n - 1:
 //!
 //! - The score of position j is (q · scale) · k_j, one chain of fused multiply-adds over the width, in order.
 //! - Positions are cut into chunks of [`CHUNK`]. With m the largest score in a chunk, p_j is exp(score_j - m). The p_j
 //!   are summed in 16 lanes (lane = position % 16), and then over the lanes as a tree. The weighted values are one
 //!   chain over the positions for each float.
-//! - Chunks are combined in order, rescaled to the larger maximum (FlashAttention's online softmax, arXiv 2205.14135),
-//!   and the result is divided by the sum.
+//! - Chunks are combined in order and rescaled to the larger maximum (the online softmax of flash
+//!   attention, arXiv 2205.14135), and the result is divided by the sum.
 //!
-//! Positions outside of a row's window take no part in this.
+//! Positions outside of a row's sliding window are excluded.
 //!
 //! So a result doesn't depend on which thread computes a chunk, on the other rows of a pass, or on whether pages were
 //! filled one token at a time.
 //!
 //! - `pages`: the layout of a page, and memory for pages
-//! - [`attend()`]: rows over pages; [`forward()`]: all rows of a pass
-//! - [`backward()`]: the gradients of a pass
+//! - [`attend()`]: attention over cached pages; [`forward()`]: the forward pass for training
+//! - [`backward()`]: the backward pass
 //! - `pass`: pages for the segments of a pass, and strips of their keys
-//! - `tile`, `lanes`: the innermost loops, written once for all levels
+//! - `tile`, `lanes`: the innermost loops, written once for all SIMD levels
 
 mod backward;
 mod forward;
@@ -42,8 +44,8 @@ pub use self::{
 /// The softmax is computed over this many positions at a time. The exact bits of results depend on this number.
 pub const CHUNK: usize = 512;
 
-/// Without a window, rows see all tokens before them. Otherwise the window says how many tokens a
-/// row sees, including its own.
+/// The window size that disables sliding-window attention, so that each row attends to all earlier
+/// tokens.
 pub const NO_WINDOW: usize = usize::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +72,7 @@ impl Heads {
         2 * self.queries
     }
 
-    /// The number of query heads for each key head.
+    /// The number of query heads per KV head, which is the group size of grouped-query attention.
     fn share(&self) -> usize {
         self.queries / self.keys
     }
@@ -80,15 +82,17 @@ impl Heads {
     }
 }
 
-/// Rows of a pass that form one sequence, or the end of one whose beginning other sequences share.
+/// Consecutive rows of a packed batch that form one sequence, or the continuation of a shared
+/// prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
     /// The index of the segment's first own row.
     pub start: usize,
     /// The number of the segment's own rows.
     pub len: usize,
-    /// The rows that the segment continues and sees, in the order of their positions, as runs of (start, length). Each run
-    /// begins where an earlier segment begins. Without a prefix the segment begins a sequence.
+    /// The rows of the prefix that this segment continues, as (start, length) ranges in order of
+    /// position. Each range starts where an earlier segment starts. A segment without a prefix
+    /// starts a new sequence.
     pub prefix: Vec<(usize, usize)>,
 }
 
@@ -103,15 +107,16 @@ impl Segment {
         self.prefix.iter().map(|(_, len)| len).sum()
     }
 
-    /// The prompt that a completion continues, as (start, length). Recurrent layers and GPUs support no longer prefix than
-    /// this one run.
+    /// The prompt that a completion continues, as (start, length). Recurrent layers and the GPU
+    /// backend support only prefixes that consist of this single range.
     pub fn prompt(&self) -> Option<(usize, usize)> {
-        debug_assert!(self.prefix.len() <= 1, "a prefix of several runs");
+        debug_assert!(self.prefix.len() <= 1, "the prefix must be a single range");
         self.prefix.first().copied()
     }
 }
 
-/// Splits a pass into trees. A tree is a segment without a prefix, and the segments after it that continue it.
+/// Splits a packed batch into prefix trees. A tree is a segment without a prefix, followed by the
+/// segments that continue it.
 pub(crate) fn trees(segments: &[Segment]) -> Vec<&[Segment]> {
     let trees = segments.chunk_by(|_, next| !next.prefix.is_empty());
     trees.collect()
@@ -128,7 +133,7 @@ pub struct AttentionRows<'a> {
     /// The shape is that of `k`.
     pub v: &'a [f32],
     pub segments: &'a [Segment],
-    /// How many positions a row sees, as in [`Span::window`].
+    /// The sliding window, as in [`Span::window`].
     pub window: usize,
 }
 

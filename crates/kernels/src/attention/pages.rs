@@ -1,10 +1,12 @@
-//! Pages with the keys and values of 16 consecutive positions of a sequence, for one layer.
+//! Storage for the paged KV cache. A page holds one layer's keys and values for 16 consecutive
+//! positions of a sequence.
 //!
-//! A sequence has a table of page ids by position / 16, as in PagedAttention (arXiv 2309.06180), so sequences with the
-//! same beginning share its pages. A page has the keys and then the values of each key head. Keys are transposed,
-//! `[width][16]`, so that a register holds one float of sixteen keys and a score is summed without crossing lanes.
-//! Values are `[16][width]`, with rows filled up to whole registers. Places without a token may hold anything, and are
-//! never used.
+//! Each sequence has a page table indexed by position / 16, as in PagedAttention (arXiv
+//! 2309.06180), so sequences with a shared prefix can share pages. A page holds the keys and then
+//! the values of each KV head. Keys are transposed, `[width][16]`, so that a register holds one
+//! component of sixteen keys and a score is summed without crossing lanes. Values are
+//! `[16][width]`, with rows padded to whole registers. Unused positions may hold any value, and
+//! never affect a result.
 
 use super::{
     Heads,
@@ -21,7 +23,7 @@ pub const PAGE: usize = LANES;
 #[repr(C, align(64))]
 struct CacheLine([f32; LANES]);
 
-/// Floats that fill whole cache lines. They are zero at first.
+/// A zero-initialized buffer of floats that is aligned to cache lines.
 #[derive(Debug)]
 pub(super) struct Aligned(Vec<CacheLine>);
 
@@ -42,7 +44,8 @@ impl Aligned {
 
     pub(super) fn as_mut_slice(&mut self) -> &mut [f32] {
         let len = self.len();
-        // SAFETY: as above, and `self` is borrowed exclusively.
+        // SAFETY: a line consists of `LANES` floats without padding, and `self` is borrowed
+        // exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.0.as_mut_ptr().cast(), len) }
     }
 }
@@ -85,18 +88,18 @@ pub struct Pages {
     heads: Heads,
     shape: PageLayout,
     layers: usize,
-    /// A slab has 2 to this power pages, so page `i` is in slab `i >> slab_bits`.
+    /// Each slab holds `2^slab_bits` pages, so page `i` is in slab `i >> slab_bits`.
     slab_bits: u32,
     /// Each slab is `[layer][page]`.
     slabs: Vec<Aligned>,
 }
 
-/// One position in each of several pages.
+/// A list of token positions, each in a different page.
 #[derive(Clone, Debug, Default)]
 pub struct Places(Vec<(u32, usize)>);
 
 impl Places {
-    /// Makes places from (page, position in the page). Returns `None` if a page occurs twice.
+    /// Takes (page, position in the page) pairs. Returns `None` if a page occurs twice.
     pub fn new(places: Vec<(u32, usize)>) -> Option<Self> {
         let mut pages: Vec<u32> = places.iter().map(|p| p.0).collect();
         pages.sort_unstable();
@@ -121,7 +124,7 @@ impl Pages {
         self.heads
     }
 
-    /// Makes room for more pages and returns their ids.
+    /// Allocates another slab of pages and returns their ids.
     pub fn grow(&mut self) -> std::ops::Range<u32> {
         let first = (self.slabs.len() as u32) << self.slab_bits;
         let floats = (self.layers * self.shape.page()) << self.slab_bits;
@@ -173,7 +176,8 @@ impl Pages {
         }
     }
 
-    /// Copies the keys and values of one position in every layer. Both places are a page and a position in it.
+    /// Copies the keys and values of one position in every layer. `from` and `to` are (page,
+    /// position in the page).
     pub fn copy_position(&mut self, from: (u32, usize), to: (u32, usize)) {
         let PageLayout { width, padded, .. } = self.shape;
         let (head, keys) = (self.shape.head(), self.shape.keys());
@@ -196,8 +200,8 @@ impl Pages {
         }
     }
 
-    /// Writes keys and values `[n, keys * width]` to the positions from `first` on of the sequence with the pages
-    /// `table`.
+    /// Writes keys and values `[n, keys * width]` to a sequence, starting at position `first`.
+    /// `table` is the sequence's page table.
     pub fn write(&mut self, layer: usize, table: &[u32], first: usize, k: &[f32], v: &[f32]) {
         let row = self.shape.heads * self.shape.width;
         let (shape, n) = (self.shape, k.len() / row);
@@ -230,7 +234,7 @@ impl Pages {
         let (offsets, slabs) = (&offsets, &slabs);
         thread_pool::for_each(places.0.len(), |i| {
             let (slab, at, lane) = offsets[i];
-            // SAFETY: `Places` has no page twice, so no other task has this one.
+            // SAFETY: `places` contains no page twice, so no other task accesses this page.
             let page = unsafe { slabs[slab as usize].part(at, shape.page()) };
             let range = i * row..(i + 1) * row;
             let run = KvRows {
@@ -242,7 +246,7 @@ impl Pages {
         });
     }
 
-    /// Fills the first `n` pages of the first slab, whose pages have one layer.
+    /// Fills the first `n` pages of the first slab. The cache must have a single layer.
     pub(super) fn fill_all<'a>(
         &mut self,
         n: usize,
@@ -261,7 +265,7 @@ impl Pages {
     }
 }
 
-/// Rows `[n, keys * width]` for the positions of a page from `lane` on.
+/// Keys and values `[n, keys * width]` for the positions of a page that start at `lane`.
 #[derive(Clone, Copy)]
 pub(super) struct KvRows<'a> {
     pub(super) k: &'a [f32],

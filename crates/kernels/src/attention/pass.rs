@@ -1,4 +1,5 @@
-//! Pages for the forward computation of a pass, and strips of keys for its gradients.
+//! Lays out a packed training batch as KV pages for the forward pass, and as strips of keys for the
+//! backward pass.
 
 use std::{cell::RefCell, ops::Range};
 
@@ -9,23 +10,24 @@ use super::{
 use crate::{SimdLevel, simd_level};
 
 thread_local! {
-    /// The pages of the last pass. The next call uses their memory again.
+    /// The pages of the previous forward pass, whose memory the next call reuses.
     static PASS_PAGES: RefCell<Option<(Heads, usize, Pages)>> = const { RefCell::new(None) };
 }
 
-/// Where the rows of a page come from: runs, each as (first row, number of rows, position in the page).
+/// The input rows that fill a page, as (first row, number of rows, position in the page) ranges.
 type Source = Vec<(usize, usize, usize)>;
 
-/// Returns the sources of all pages of a pass, and the table of pages of each segment.
+/// Returns the source rows of every page, and the page table of every segment.
 ///
-/// A segment uses the full pages of the rows that it continues. If these end inside a page, it has its own copy of that page.
+/// A segment shares the full pages of its prefix. If the prefix ends inside a page, the segment
+/// gets its own copy of that page.
 fn lay_out(segments: &[Segment]) -> (Vec<Source>, Vec<Vec<u32>>) {
     let mut sources: Vec<Source> = Vec::new();
     let mut tables: Vec<Vec<u32>> = Vec::with_capacity(segments.len());
     for segment in segments {
         let (before, end) = (segment.first(), segment.first() + segment.len);
         let mut table: Vec<u32> = match segment.prefix.last() {
-            // The last run belongs to the segment that this one continues.
+            // The last range of the prefix belongs to the parent segment.
             Some((start, _)) => {
                 let parent = segments.partition_point(|other| other.start < *start);
                 tables[parent][..before / PAGE].to_vec()
@@ -102,20 +104,21 @@ pub(super) fn forward_at(
     PASS_PAGES.set(Some((heads, room, pages)));
 }
 
-/// Some keys of one segment.
+/// A range of consecutive keys in one segment.
 pub(super) struct Strip {
     /// The rows of the keys.
     pub(super) keys: Range<usize>,
     /// The position of the first key.
     pub(super) first: usize,
-    /// The rows that see these keys.
+    /// The query rows that attend to these keys.
     pub(super) seen_by: Vec<SeenBy>,
 }
 
-/// Rows at consecutive positions.
+/// Query rows at consecutive positions that attend to a strip.
 pub(super) struct SeenBy {
     pub(super) rows: Range<usize>,
-    /// How many keys of the strip the first row sees. Each next row sees one more, up to `most`.
+    /// The number of the strip's keys that the first row attends to. Each later row attends to one
+    /// more, up to `most`.
     pub(super) first: usize,
     pub(super) most: usize,
     /// The position of the first row, counted from the strip's first key.
@@ -128,7 +131,7 @@ impl SeenBy {
         (self.position + row - self.rows.start + 1).saturating_sub(window)
     }
 
-    /// Drops rows that see none of the first `keys` keys.
+    /// Drops the rows whose sliding window contains none of the first `keys` keys.
     fn within(mut self, keys: usize, window: usize) -> Option<Self> {
         let rows = window
             .saturating_add(keys - 1)
@@ -182,7 +185,7 @@ fn tree_strips(tree: &[Segment], window: usize) -> Vec<Strip> {
 }
 
 impl Strip {
-    /// All rows from the strip's first key to the last row that sees the strip.
+    /// The rows from the strip's first key to the last query that attends to the strip.
     pub(super) fn rows(&self) -> Range<usize> {
         self.keys.start..self.seen_by.last().map_or(self.keys.start, |s| s.rows.end)
     }

@@ -2,7 +2,7 @@
 use super::{backward::backward_at, forward::attend_at, pass::forward_at, *};
 use crate::{SimdLevel, simd_level};
 
-/// Heads, and the number of positions that a row sees.
+/// The head configurations and sliding windows to test.
 const SHAPES: [(Heads, usize); 8] = [
     (shape(4, 2, 8), NO_WINDOW),
     (shape(9, 3, 64), NO_WINDOW),
@@ -49,7 +49,7 @@ fn pick(m: &[f32], row: usize, rows: impl IntoIterator<Item = usize>) -> Vec<f32
         .collect()
 }
 
-/// The keys that a row of a pass sees, in order.
+/// Returns the key rows that a query row attends to, in order.
 fn seen(segments: &[Segment], row: usize, window: usize) -> Vec<usize> {
     let s = segments
         .iter()
@@ -83,7 +83,8 @@ fn naive(heads: Heads, q: &[f32], k: &[f32], v: &[f32], row: usize, seen: &[usiz
     out
 }
 
-/// A pass with trees whose prompts end on and beside page borders. The last tree has branches on branches.
+/// Builds a packed batch whose prompts end on and near page boundaries. The last prefix tree has
+/// nested branches.
 fn pass() -> (usize, Vec<Segment>) {
     let mut segments = Vec::new();
     let mut at = 0;
@@ -338,7 +339,7 @@ fn a_copy_of_a_page_is_whole_and_its_own() {
     assert!(Places::new(vec![(a, 3), (a, 4)]).is_none());
 }
 
-/// d_q, d_k and d_v of Σ out · probe.
+/// Returns the gradients of Σ out · probe with respect to q, k and v.
 fn gradients(
     x: &Inputs,
     heads: Heads,
@@ -357,7 +358,7 @@ fn gradients(
     d
 }
 
-/// The same gradients in f64.
+/// Computes reference gradients in f64.
 fn naive_gradients(x: &Inputs, heads: Heads, segments: &[Segment], probe: &[f32]) -> [Vec<f64>; 3] {
     let (width, query_row, key_row) = (heads.width, heads.query_row(), heads.key_row());
     let mut d = [&x.q, &x.k, &x.v].map(|m| vec![0f64; m.len()]);

@@ -2,8 +2,8 @@
 
 use super::lanes::{LANES, Lanes};
 
-/// Scores of R rows against P groups of 16 keys: `out[r][16 p + j] = q[r] · keys[p][.., j]`. Meanwhile it prefetches
-/// the data after each group, which are a page's values.
+/// Computes the scores of R rows against P groups of 16 keys: `out[r][16 p + j] = q[r] ·
+/// keys[p][.., j]`. It also prefetches the page's values, which follow each group of keys.
 ///
 /// # Safety
 /// `q` has R rows of `width` floats, `q_stride` apart; each of `keys` is `[width][16]`; `out` has R
@@ -19,13 +19,13 @@ pub(super) unsafe fn scores<V: Lanes, const R: usize, const P: usize>(
 ) {
     let mut acc = [[V::splat(0.0); P]; R];
     for d in 0..width {
-        // SAFETY: the caller's promise.
+        // SAFETY: each group of keys is `[width][16]`, and d is less than `width`.
         let k: [V; P] = std::array::from_fn(|p| unsafe { V::load(keys[p].add(d * LANES)) });
         for key in keys {
             V::prefetch(key.wrapping_add((width + d) * LANES));
         }
         for r in 0..R {
-            // SAFETY: as above.
+            // SAFETY: `q` has R rows of `width` floats, `q_stride` apart.
             let q = V::splat(unsafe { *q.add(r * q_stride + d) });
             for p in 0..P {
                 acc[r][p] = q.fma(k[p], acc[r][p]);
@@ -34,7 +34,7 @@ pub(super) unsafe fn scores<V: Lanes, const R: usize, const P: usize>(
     }
     for r in 0..R {
         for p in 0..P {
-            // SAFETY: as above.
+            // SAFETY: `out` has R rows of 16 P floats, `out_stride` apart.
             unsafe { acc[r][p].store(out.add(r * out_stride + p * LANES)) };
         }
     }
@@ -55,7 +55,8 @@ pub(super) unsafe fn all_scores<V: Lanes, const R: usize, const P: usize>(
     out_stride: usize,
 ) {
     let mut i = 0;
-    // SAFETY: the caller's promise.
+    // SAFETY: only groups below `count` are read, `q` has R rows, and each row of `out` has room
+    // for `16 * count` scores.
     unsafe {
         while i + P <= count {
             let mut keys = [std::ptr::null(); P];
@@ -96,11 +97,11 @@ impl Factors {
     /// The factors from row `l` on.
     ///
     /// # Safety
-    /// Row `l` exists.
+    /// There must be a factor for row `l`.
     #[inline(always)]
     pub(super) unsafe fn from(self, l: usize) -> Self {
         Self {
-            // SAFETY: the caller's promise.
+            // SAFETY: row `l` exists, so the offset stays inside the factors.
             at: unsafe { self.at.add(l * self.step) },
             ..self
         }
@@ -127,11 +128,11 @@ pub(super) unsafe fn sum_rows<V: Lanes, const R: usize, const C: usize>(
                 V::prefetch(rows.wrapping_add(ahead + l * stride + c * LANES));
             }
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: `rows` has n rows of 16 C floats, `stride` apart.
         let row: [V; C] =
             std::array::from_fn(|c| unsafe { V::load(rows.add(l * stride + c * LANES)) });
         for r in 0..R {
-            // SAFETY: as above.
+            // SAFETY: `factors` is valid for R results by n rows.
             let f = V::splat(unsafe { *factors.at.add(r * factors.row + l * factors.step) });
             for c in 0..C {
                 acc[r][c] = f.fma(row[c], acc[r][c]);
@@ -143,14 +144,14 @@ pub(super) unsafe fn sum_rows<V: Lanes, const R: usize, const C: usize>(
 /// Loads R rows of C registers, `stride` floats apart.
 ///
 /// # Safety
-/// They can be read.
+/// `at` must be valid for reading all R rows.
 #[inline(always)]
 pub(super) unsafe fn load<V: Lanes, const R: usize, const C: usize>(
     at: *const f32,
     stride: usize,
 ) -> [[V; C]; R] {
     std::array::from_fn(|r| {
-        // SAFETY: the caller's promise.
+        // SAFETY: `at` is valid for reading R rows of 16 C floats, `stride` apart.
         std::array::from_fn(|c| unsafe { V::load(at.add(r * stride + c * LANES)) })
     })
 }
@@ -158,7 +159,7 @@ pub(super) unsafe fn load<V: Lanes, const R: usize, const C: usize>(
 /// Stores rows in the layout that [`load`] reads.
 ///
 /// # Safety
-/// They can be written.
+/// `at` must be valid for writing all R rows.
 #[inline(always)]
 pub(super) unsafe fn store<V: Lanes, const R: usize, const C: usize>(
     acc: &[[V; C]; R],
@@ -167,7 +168,7 @@ pub(super) unsafe fn store<V: Lanes, const R: usize, const C: usize>(
 ) {
     for r in 0..R {
         for c in 0..C {
-            // SAFETY: the caller's promise.
+            // SAFETY: `at` is valid for writing R rows of 16 C floats, `stride` apart.
             unsafe { acc[r][c].store(at.add(r * stride + c * LANES)) };
         }
     }
@@ -178,7 +179,7 @@ macro_rules! by_rows {
     ($rows:expr, $m:ident, |$r:ident| $call:expr) => {
         by_rows!($rows, $m, $r, $call; 1 from 1, 2 from 2, 3 from 2, 4 from 4, 5 from 4, 6 from 4)
     };
-    // Each R is compiled only for an M from which it can occur.
+    // Each R is instantiated only for the values of M with which it can occur.
     ($rows:expr, $m:ident, $r:ident, $call:expr; $($n:literal from $least:literal),+) => {
         match $rows {
             $($n if $m >= $least => {

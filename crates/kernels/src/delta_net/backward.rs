@@ -1,7 +1,7 @@
-//! Gradients of a learning pass's delta nets.
+//! The backward pass of Gated DeltaNet.
 //!
-//! They need the state after every token. The forward computation stores only some states, and those between are
-//! computed again, a few tokens at a time.
+//! The gradients need the state after every token. As in activation checkpointing, only some states
+//! are stored, and those in between are recomputed a few tokens at a time.
 
 use std::ops::Range;
 
@@ -16,14 +16,14 @@ use crate::{
 /// The number of tokens from one stored state to the next.
 pub(super) const INTERVAL: usize = 16;
 
-/// The scratch memory of a task that stores this many states, in floats.
+/// The scratch memory, in floats, of a task that stores `kept` states.
 pub(super) fn scratch(heads: DeltaHeads, kept: usize) -> usize {
     // Besides the stored states this counts those of an interval, a prompt's and a completion's last state, two
     // gradients of states, and two rows of values.
     (kept + INTERVAL + 5) * heads.head_state() + 2 * heads.value_width
 }
 
-/// The memory for the gradients of a pass's rows. Each slice is as long as the inputs whose gradients it gets.
+/// The output buffers for the gradients. Each is as long as the corresponding input.
 struct Gradients<'a> {
     q: Shared<'a, f32>,
     k: Shared<'a, f32>,
@@ -173,7 +173,8 @@ impl HeadRows<'_> {
         let (keys, values) = (self.key_range(row), self.value_range(row));
         let heads = self.rows.heads.values;
         let gate = 2 * row * heads + self.head;
-        // SAFETY: a key head of a row belongs to one task, together with the value heads that it serves.
+        // SAFETY: one task owns a row's key head and all the value heads that it serves, so no
+        // other task accesses these slices.
         unsafe {
             RowGradients {
                 q: all.q.part(keys.start, keys.len()),

@@ -13,7 +13,7 @@ const CHANNELS: usize = 256;
 pub struct Convolution {
     /// Whether SiLU follows the convolution.
     silu: bool,
-    /// `[taps, channels]`. The weights for a row's own token are the last.
+    /// The kernel as `[taps, channels]`. The last tap applies to the current token.
     weight: Vec<f32>,
     taps: usize,
 }
@@ -45,7 +45,7 @@ dispatch!(
     }
 );
 
-/// For each row of a learning pass, the row before it in its sequence.
+/// Returns, for each row of a packed batch, the previous row of the same sequence.
 pub fn previous_rows(segments: &[Segment]) -> Vec<Option<usize>> {
     let mut previous = Vec::new();
     for segment in segments {
@@ -80,7 +80,7 @@ impl Convolution {
         Self { silu: true, ..self }
     }
 
-    /// The number of earlier rows that a row sees.
+    /// The number of earlier tokens that each output depends on.
     pub fn history(&self) -> usize {
         self.taps - 1
     }
@@ -120,7 +120,8 @@ impl Convolution {
         }
     }
 
-    /// Applies [`Convolution::run`] to the rows `x` of a learning pass. `previous` comes from [`previous_rows`].
+    /// Applies [`Convolution::run`] to the rows `x` of a packed training batch. `previous` comes
+    /// from [`previous_rows`].
     pub fn forward(&self, x: &[f32], previous: &[Option<usize>], out: &mut [f32]) {
         self.run(|row, back| self.input(x, previous, row, back), out);
     }
@@ -156,7 +157,8 @@ impl Convolution {
         }
         d_x.fill(0.0);
         let (d_sum, d_x) = (&*d_out, Shared::new(d_x));
-        // Several completions see the last rows of a prompt, so each task computes some channels of all rows, in order.
+        // Several completions add gradients to the last rows of a shared prompt. Tasks are
+        // therefore split by channel, and each processes all rows in order.
         thread_pool::for_each(channels.div_ceil(CHANNELS), |task| {
             let first = task * CHANNELS;
             let len = CHANNELS.min(channels - first);

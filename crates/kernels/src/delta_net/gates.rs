@@ -1,6 +1,7 @@
-//! How fast states decay, and how much a token changes them.
+//! The gates of Gated DeltaNet: the state's decay (α), and the rate at which a token updates it
+//! (β).
 
-/// The learnt numbers for the decay of a layer's states, one for each value head.
+/// A layer's decay parameters, with one value per value head.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decay {
     /// exp(`A_log`), the factor on the softplus.

@@ -1,5 +1,5 @@
-//! Gated delta nets (arXiv 2412.06464). They are like attention, but remember by a matrix of fixed size instead of the
-//! keys and values of all tokens.
+//! Gated DeltaNet (arXiv 2412.06464), a form of linear attention that keeps a fixed-size recurrent
+//! state instead of a KV cache.
 //!
 //! Each value head has a state S `[key width, value width]`, zero at first. A token with query q, key k, value v, decay
 //! α and rate β changes it and reads from it:
@@ -10,12 +10,13 @@
 //! out = Sᵀ q
 //! ```
 //!
-//! Tokens are computed one after another, and each sum is one chain of fused multiply-adds in the order of the key's
-//! values. So a row's bits don't depend on how a sequence is cut into passes.
+//! Tokens are processed sequentially, and each sum is one chain of fused multiply-adds along the
+//! key dimension. A row's result is therefore bit-identical however the sequence is split into
+//! passes.
 //!
-//! - [`advance()`]: rows of sequences whose states are stored, for sampling
-//! - [`forward()`], [`backward()`]: the segments of a learning pass
-//! - [`Convolution`]: the step before, on queries, keys and values
+//! - [`advance()`]: inference, continuing from stored states
+//! - [`forward()`], [`backward()`]: training on a packed batch
+//! - [`Convolution`]: the short convolution that is first applied to queries, keys and values
 //! - [`gates()`]: decays and rates
 
 mod backward;
@@ -159,7 +160,7 @@ fn run_rows_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     while column < width {
         column += LANES
             * match (width - column) / LANES {
-                // These processors have enough registers.
+                // Only SIMD levels with C > 1 have enough registers for four vectors of columns.
                 4.. if C > 1 => run_columns::<V, 4>(head, rows.clone(), column, state, out),
                 2.. => run_columns::<V, 2>(head, rows.clone(), column, state, out),
                 _ => run_columns::<V, 1>(head, rows.clone(), column, state, out),
@@ -198,7 +199,7 @@ fn run_columns<V: Lanes, const N: usize>(
         }
         let mut update = read;
         for (update, at) in update.iter_mut().zip(columns(0)) {
-            // SAFETY: `v` has all columns.
+            // SAFETY: `v` was sliced to `N * LANES` floats, and `at` is at most `(N - 1) * LANES`.
             let v = unsafe { V::load(v.as_ptr().add(at)) };
             *update = v.sub(update.mul(decay)).mul(rate);
         }
@@ -207,7 +208,8 @@ fn run_columns<V: Lanes, const N: usize>(
             let (q, k) = (V::splat(*q), V::splat(*k));
             let both = result.iter_mut().zip(&update);
             for ((result, update), at) in both.zip(columns(i * width)) {
-                // SAFETY: as above.
+                // SAFETY: `i` is below the key width, and the assertion above keeps the columns
+                // inside the state's rows.
                 unsafe {
                     let new = k.fma(*update, V::load(state.add(at)).mul(decay));
                     new.store(state.add(at));
@@ -216,10 +218,10 @@ fn run_columns<V: Lanes, const N: usize>(
             }
         }
         let Some(out) = out else { continue };
-        // SAFETY: each task has its own head, or its own rows.
+        // SAFETY: concurrent tasks write different heads or different rows.
         let out = unsafe { out.part(head.value_range(row).start + first, N * LANES) };
         for (result, at) in result.iter().zip(columns(0)) {
-            // SAFETY: `out` has all columns.
+            // SAFETY: `out` has `N * LANES` floats, and `at` is at most `(N - 1) * LANES`.
             unsafe { result.store(out.as_mut_ptr().add(at)) };
         }
     }
@@ -237,7 +239,7 @@ pub struct DeltaRun<'a> {
 /// Passes the rows of several sequences through their states. `out` is `[rows, values * value_width]`.
 ///
 /// # Panics
-/// When the length of a slice doesn't fit the shapes, or runs overlap.
+/// When the length of a slice doesn't fit the shapes, or the rows of two sequences overlap.
 pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaRun<'_>], out: &mut [f32]) {
     let heads = input.heads;
     assert!(runs.windows(2).all(|w| w[0].rows.end <= w[1].rows.start));
@@ -247,14 +249,14 @@ pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaRun<'_>], out: &mut [f32])
     thread_pool::for_each(rows.len() * heads.values, |task| {
         let (run, head) = (task / heads.values, task % heads.values);
         let state = heads.head_state();
-        // SAFETY: each head of a run belongs to one task.
+        // SAFETY: each head of each sequence belongs to exactly one task.
         let state = unsafe { states[run].part(head * state, state) };
         input.head(head).run(rows[run].clone(), state, Some(&out));
     });
 }
 
-/// Computes all rows of a learning pass. `out` is `[rows, values * value_width]`. A segment with a
-/// prefix begins with the state that the prefix ends with.
+/// Runs the forward pass on a packed training batch. `out` is `[rows, values * value_width]`. A
+/// segment with a prefix starts from the prefix's final state.
 ///
 /// # Panics
 /// When a segment lies outside of the rows.

@@ -12,7 +12,7 @@ fn wave(n: usize, step: f32) -> Vec<f32> {
     (0..n).map(|i| ((i + 1) as f32 * step).sin()).collect()
 }
 
-/// Inputs for some rows: q, k, v and gates.
+/// Returns test inputs for n rows: q, k, v and gates.
 fn rows(n: usize) -> [Vec<f32>; 4] {
     let gates = wave(n * 2 * HEADS.values, 0.77);
     [
@@ -35,7 +35,7 @@ fn input(given: &[Vec<f32>; 4]) -> DeltaRows<'_> {
     }
 }
 
-/// A prompt of 20 tokens with two completions, and a sequence by itself.
+/// Returns a prompt of 20 tokens with two completions, followed by an independent sequence.
 fn segments() -> [Segment; 4] {
     let segment = |start, len, prefix| Segment { start, len, prefix };
     [
@@ -46,7 +46,7 @@ fn segments() -> [Segment; 4] {
     ]
 }
 
-/// Computes the definition in double precision.
+/// Computes the reference result from the recurrence, in f64.
 fn reference(given: &[Vec<f64>; 4]) -> Vec<f64> {
     let [q, k, v, gates] = given;
     let DeltaHeads {
@@ -193,7 +193,8 @@ fn a_convolution_sees_the_last_tokens_and_its_gradient_reaches_them() {
         out
     };
     let out = run(&x);
-    // The second row of the second completion sees one row of its own before it, and two of the prompt.
+    // The second token of the second completion depends on the completion's first token and on the
+    // last two tokens of the prompt.
     let sum: f32 = [18, 19, 23, 24]
         .iter()
         .enumerate()

@@ -1,8 +1,9 @@
-//! The first cut of a distribution: the tokens that an answer's form allows.
+//! The token mask for constrained decoding, which is applied before any other sampling step.
 
 use std::sync::Arc;
 
-/// The logit of a token that isn't allowed. Its probability is 0, and unlike infinity it can be multiplied by that.
+/// The logit of a masked token. Its probability is 0, and it is finite so that multiplying it by 0
+/// doesn't give NaN.
 const FORBIDDEN: f32 = -1e20;
 
 /// The tokens that may come next. By default all may.
@@ -13,18 +14,18 @@ impl AllowedTokens {
     /// Every token is allowed.
     pub const ALL: Self = Self(None);
 
-    /// The tokens whose bit is set. The first word has those of the tokens 0 to 31, beginning with the lowest bit.
+    /// Creates a mask from a bitset. Token i is allowed if bit `i % 32` of word `i / 32` is set.
     pub fn from_bits(words: &[u32]) -> Self {
         Self(Some(words.into()))
     }
 
-    /// Whether there is no choice.
+    /// Whether exactly one token is allowed.
     pub fn is_one(&self) -> bool {
         let count = |words: &Arc<[u32]>| words.iter().map(|word| word.count_ones()).sum::<u32>();
         self.0.as_ref().is_some_and(|words| count(words) == 1)
     }
 
-    /// The same bits for so many tokens.
+    /// Returns the mask as a bitset for a vocabulary of `count` tokens.
     pub fn to_bits(&self, count: usize) -> Vec<u32> {
         let (known, rest) = match &self.0 {
             Some(words) => (&words[..], 0),
@@ -34,7 +35,7 @@ impl AllowedTokens {
         words.take(count.div_ceil(u32::BITS as usize)).collect()
     }
 
-    /// Gives all other tokens the probability 0.
+    /// Masks the logits of all tokens that are not allowed, so that their probability is 0.
     pub fn cut(&self, logits: &mut [f32]) {
         let Some(words) = &self.0 else { return };
         let known = logits.len().min(words.len() * u32::BITS as usize);

@@ -1,6 +1,6 @@
-//! Products of whole numbers. x and w are levels, whose products are summed exactly over a block of 32 k, and one
-//! multiply-add then applies the scales of both. A processor computes this 1.5 times as fast as products in f32, or
-//! twice as fast with VNNI. Weights that are stored as levels need no conversion.
+//! Integer matmul kernels. x and w are quantized, their products are summed exactly over each block
+//! of 32 values, and one multiply-add then applies both scales. This is 1.5 times as fast as an f32
+//! matmul, or twice as fast with VNNI. Weights that are stored quantized need no conversion.
 
 use super::{
     kernel::{Kernel, end},
@@ -18,20 +18,21 @@ use crate::{
     thread_pool,
 };
 
-/// A block has this many pairs of k. A pair is i and i + 16.
+/// The number of pairs in a block. Element i is paired with element i + 16.
 pub(super) const PAIRS: usize = BLOCK / 2;
 
-/// A block of 32 values in a row of x. A value is `scale · level`.
+/// A quantized block of 32 values in a row of x. A value is `scale · level`.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(super) struct RowBlock {
-    /// The levels of two k in each word. The first is in the lower half.
+    /// Each word holds the 16-bit levels of one pair, with the first in the lower half.
     pairs: [u32; PAIRS],
     scale: f32,
     sum: f32,
 }
 
-/// The largest level of x for weights with `bits`. It keeps sums of 32 products below 2^31.
+/// The largest quantization level of x for weights of this bit width. It keeps a sum of 32 products
+/// below 2^31.
 fn largest(bits: Width) -> f32 {
     match bits {
         Width::Four | Width::Eight => 32_767.0,
@@ -40,11 +41,12 @@ fn largest(bits: Width) -> f32 {
 }
 
 dispatch!(
-    /// Rounds one row. Its blocks are `stride` apart.
+    /// Quantizes one row. Its blocks are written `stride` apart.
     fn round_row(x: &[f32], largest: f32, out: &mut [RowBlock], stride: usize) {
         let blocks = x.as_chunks::<BLOCK>().0;
         for (x, out) in blocks.iter().zip(out.iter_mut().step_by(stride)) {
-            // Compares the bits, in which NaN is larger than all numbers, so that a NaN in x gives NaN in the product.
+            // Compare bit patterns, in which NaN is larger than all numbers, so that a NaN in x
+            // propagates to the output.
             let mut most = 0u32;
             for x in x {
                 most = most.max(x.to_bits() << 1);
@@ -74,9 +76,9 @@ pub(super) fn blocks(inner: usize) -> usize {
     inner.div_ceil(BLOCK)
 }
 
-/// Rounds rows of x to levels for weights with `bits`. Each row has `inner` values. Tiles of
-/// `height` rows are written one after the other: the first block of all rows of a tile, then the
-/// second, and so on. A row's last block is filled up with zeros.
+/// Quantizes rows of x, each with `inner` values, for weights of the given bit width. The output is
+/// ordered by tiles of `height` rows: the first block of all rows of a tile, then the second, and
+/// so on. A row's last block is padded with zeros.
 pub(super) fn round_rows(
     x: &[f32],
     inner: usize,
@@ -100,32 +102,33 @@ pub(super) fn round_rows(
     });
 }
 
-/// Operations on sixteen words that have two levels each, or on sixteen sums of 32 bits. The rules of [`Lanes`] apply.
+/// SIMD operations on sixteen words that hold two 16-bit integers each, or on sixteen 32-bit sums.
+/// The processor requirements of [`Lanes`] apply.
 pub(super) trait Integers: Lanes {
     type Words: Copy;
     fn zero() -> Self::Words;
-    /// Repeats the word at `at` as [`dot`](Self::dot) needs x.
+    /// Broadcasts the word at `at`, in the layout that [`dot`](Self::dot) expects for x.
     ///
     /// # Safety
-    /// The word can be read.
+    /// `at` must be valid for reading one word.
     unsafe fn spread(at: *const u32) -> Self::Words;
     /// # Safety
-    /// 64 bytes can be read at `at`. The functions below need no more than this.
+    /// `at` must be valid for reading 64 bytes.
     unsafe fn words(at: *const f32) -> Self::Words;
     /// The four bits at `PLACE` (0 to 3) of each half-word.
     ///
     /// # Safety
-    /// As above.
+    /// `at` must be valid for reading 64 bytes.
     unsafe fn nibbles<const PLACE: usize>(at: *const f32) -> Self::Words;
     /// Reads 16 pairs of i8.
     ///
     /// # Safety
-    /// As above.
+    /// `at` must be valid for reading 32 bytes.
     unsafe fn bytes(at: *const f32) -> Self::Words;
     /// Reads sixteen f16.
     ///
     /// # Safety
-    /// As above.
+    /// `at` must be valid for reading 32 bytes.
     unsafe fn halves(at: *const f32) -> Self;
     /// sum + x\[0\] w\[0\] + x\[1\] w\[1\] for the two halves of each word. With `VNNI` this is one instruction, which
     /// only newer processors have.
@@ -133,10 +136,10 @@ pub(super) trait Integers: Lanes {
     fn floats(sum: Self::Words) -> Self;
 }
 
-/// How the blocks of a panel are stored.
+/// The storage layout of the quantized blocks in a panel.
 pub(super) trait Levels {
     const BITS: Width;
-    /// The levels of pair `4 four + PLACE` for all columns of a block.
+    /// Loads the levels of pair `4 * four + PLACE` for all columns of a block.
     ///
     /// # Safety
     /// The block can be read, and the processor has V's instructions.
@@ -144,10 +147,10 @@ pub(super) trait Levels {
     /// The scales d of a block's columns.
     ///
     /// # Safety
-    /// As above.
+    /// `block` must be valid for reading a block, and the processor must have V's instructions.
     #[inline(always)]
     unsafe fn scales<V: Integers>(block: *const f32) -> V {
-        // SAFETY: the caller's promise.
+        // SAFETY: the block starts with a cache line that holds sixteen f16 scales.
         unsafe { V::halves(block) }
     }
 }
@@ -160,7 +163,7 @@ impl Levels for Four {
     const BITS: Width = Width::Four;
     #[inline(always)]
     unsafe fn pair<V: Integers, const PLACE: usize>(block: *const f32, four: usize) -> V::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: a 4-bit block has five cache lines, and `1 + four` is at most 4.
         unsafe { V::nibbles::<PLACE>(block.add((1 + four) * LANES)) }
     }
 }
@@ -169,7 +172,8 @@ impl Levels for Eight {
     const BITS: Width = Width::Eight;
     #[inline(always)]
     unsafe fn pair<V: Integers, const PLACE: usize>(block: *const f32, four: usize) -> V::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: an 8-bit block has 32 bytes for each of its 16 pairs after the line of scales,
+        // and the pair index is below 16.
         unsafe { V::bytes(block.add(LANES + (4 * four + PLACE) * LANES / 2)) }
     }
 }
@@ -178,12 +182,13 @@ impl Levels for Sixteen {
     const BITS: Width = Width::Sixteen;
     #[inline(always)]
     unsafe fn pair<V: Integers, const PLACE: usize>(block: *const f32, four: usize) -> V::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: a 16-bit block has one cache line for each of its 16 pairs after the line of
+        // scales, and the pair index is below 16.
         unsafe { V::words(block.add((1 + 4 * four + PLACE) * LANES)) }
     }
     #[inline(always)]
     unsafe fn scales<V: Integers>(block: *const f32) -> V {
-        // SAFETY: the caller's promise.
+        // SAFETY: a 16-bit block starts with a cache line that holds sixteen f32 scales.
         unsafe { V::load(block) }
     }
 }
@@ -191,15 +196,16 @@ impl Levels for Sixteen {
 /// How many blocks ahead are prefetched. If there are few rows, loading a block takes longer than computing it.
 const AHEAD: usize = 4;
 
-/// Computes the sums of `H` rows with a panel, and finishes them.
+/// Multiplies `H` rows by one panel, and applies the epilogue.
 ///
 /// # Safety
 /// The tile lies inside x, w and out, and the processor has V's instructions.
 #[inline(always)]
 unsafe fn multiply<V: Integers, L: Levels, const H: usize, const VNNI: bool>(tile: &Tile<'_>) {
-    // These sums are in memory, because the sums of whole numbers need the registers.
+    // The float sums stay in memory, because the integer sums need all the registers.
     let (lines, mut sums) = (block_lines(L::BITS), [[0f32; LANES]; H]);
-    // SAFETY: rows and panels are inside x and w by the caller's promise.
+    // SAFETY: the tile lies inside x, w and out, and only its `H` rows and its blocks up to
+    // `tile.k` are accessed.
     unsafe {
         for b in 0..tile.k.div_ceil(BLOCK) {
             let block = tile.w.add(b * lines * LANES);
@@ -238,7 +244,8 @@ unsafe fn multiply<V: Integers, L: Levels, const H: usize, const VNNI: bool>(til
 /// Adds the products of one pair of k: the words of all rows at `x`, times `w`.
 ///
 /// # Safety
-/// As [`multiply`].
+/// `x` must point into the first of `H` consecutive [`RowBlock`]s, and the processor must have V's
+/// instructions.
 #[inline(always)]
 unsafe fn step<V: Integers, const H: usize, const VNNI: bool>(
     x: *const u32,
@@ -246,7 +253,7 @@ unsafe fn step<V: Integers, const H: usize, const VNNI: bool>(
     dots: &mut [V::Words; H],
 ) {
     for r in 0..H {
-        // SAFETY: the caller's promise.
+        // SAFETY: `x` points into the first of `H` consecutive blocks, and r is less than `H`.
         let x = unsafe { V::spread(x.add(r * size_of::<RowBlock>() / 4)) };
         dots[r] = V::dot::<VNNI>(x, w, dots[r]);
     }
@@ -278,7 +285,8 @@ macro_rules! class {
 
             $(#[target_feature(enable = $features)])?
             unsafe fn multiply<L: Levels, const H: usize>(tile: &Tile<'_>) {
-                // SAFETY: the caller's promise.
+                // SAFETY: the tile lies inside x, w and out, and `select` returns this kernel only
+                // if the processor has its features.
                 unsafe { super::multiply::<$lanes, L, H, $vnni>(tile) }
             }
 
@@ -335,8 +343,8 @@ class!(portable, Portable, false, [1, 2, 3, 4, 5, 6]);
 mod x86 {
     #![allow(
         clippy::undocumented_unsafe_blocks,
-        reason = "every block here is a few instructions, which `Lanes` allows; the callers promise that loads are \
-                  valid"
+        reason = "every block here is a few instructions, which `Lanes` allows; pointers are valid by the \
+                  contracts of `Integers`"
     )]
 
     use std::arch::{asm, x86_64::*};

@@ -30,13 +30,14 @@ fn fetch<V: Lanes>(tile: &Tile<'_>, k: usize) {
     }
 }
 
-/// Computes `Σ x[k] w[k]` for a tile, and finishes the sums.
+/// Computes `Σ x[k] w[k]` for a tile, and applies the epilogue.
 ///
 /// # Safety
 /// The tile lies inside x, w and out, and the processor has V's instructions.
 #[inline(always)]
 unsafe fn multiply<V: Lanes, const H: usize, const P: usize>(tile: &Tile<'_>) {
-    // SAFETY: rows and panels are inside x and w by the caller's promise.
+    // SAFETY: the tile lies inside x, w and out, and only its `H` rows, `P` panels and `tile.k`
+    // steps are accessed.
     unsafe {
         let mut rows = [tile.x.cast::<f32>(); H];
         for r in 0..H {
@@ -62,7 +63,7 @@ unsafe fn multiply<V: Lanes, const H: usize, const P: usize>(tile: &Tile<'_>) {
     }
 }
 
-/// Returns zeros for the first run of k, or the sums that the run before has stored.
+/// Returns zeros for the first slice of K, or else the partial sums that the previous slice stored.
 ///
 /// # Safety
 /// As [`multiply`].
@@ -72,7 +73,8 @@ unsafe fn begin<V: Lanes, const H: usize, const P: usize>(tile: &Tile<'_>) -> [[
     if !tile.first {
         for r in 0..H {
             for p in 0..P {
-                // SAFETY: the run before has stored it.
+                // SAFETY: the previous slice of K has stored `H` by `P` vectors of partial sums
+                // there.
                 sums[r][p] =
                     unsafe { V::load(tile.partial.add(r * tile.partial_stride + p * LANES)) };
             }
@@ -81,7 +83,8 @@ unsafe fn begin<V: Lanes, const H: usize, const P: usize>(tile: &Tile<'_>) -> [[
     sums
 }
 
-/// Stores the sums for the next run of k, or finishes them and writes the result.
+/// Stores the partial sums for the next slice of K. After the last slice it applies the epilogue
+/// and writes the result.
 ///
 /// # Safety
 /// As [`multiply`].
@@ -90,7 +93,8 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
     tile: &Tile<'_>,
     mut sums: [[V; P]; H],
 ) {
-    // SAFETY: by the caller's promise all addresses are inside of out and its summands.
+    // SAFETY: `partial` has room for the tile. out, the bias, the LoRA term and the addend are
+    // accessed only if all `P` panels lie inside the matrix, and their shapes were checked.
     unsafe {
         if !tile.last || tile.columns < P * LANES {
             for r in 0..H {
@@ -117,17 +121,17 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
                 }
             }
         }
-        if let Some(thin) = tile.finish.then.lora {
-            let rank = thin.b.inner();
-            let low = thin.low.as_ptr().add(tile.row * thin.stride);
-            let b = thin.b.groups().add(tile.column * rank);
+        if let Some(lora) = tile.finish.then.lora {
+            let rank = lora.b.inner();
+            let lora_hidden = lora.low.as_ptr().add(tile.row * lora.stride);
+            let b = lora.b.groups().add(tile.column * rank);
             for k in 0..rank {
                 let mut w = [V::splat(0.0); P];
                 for p in 0..P {
                     w[p] = V::load(b.add((p * rank + k) * LANES));
                 }
                 for r in 0..H {
-                    let x = V::splat(*low.add(r * thin.stride + k));
+                    let x = V::splat(*lora_hidden.add(r * lora.stride + k));
                     for p in 0..P {
                         sums[r][p] = x.fma(w[p], sums[r][p]);
                     }
@@ -151,8 +155,8 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
     }
 }
 
-/// Finishes the stored sums of a tile at the right edge of the matrix. The operations are those of [`end`], on one
-/// number at a time.
+/// Applies the epilogue to the stored sums of a tile at the right edge of the matrix. It performs
+/// the operations of [`end`] on one element at a time.
 ///
 /// # Safety
 /// As [`multiply`].
@@ -160,19 +164,20 @@ unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
     let Finish { scale, then } = &tile.finish;
     for (r, c) in (0..rows).flat_map(|r| (0..tile.columns).map(move |c| (r, c))) {
         let (row, column) = (tile.row + r, tile.column + c);
-        // SAFETY: the column belongs to the tile.
+        // SAFETY: r is a row of the tile and c is less than `tile.columns`, so both lie inside
+        // `partial`, out and the LoRA factor.
         unsafe {
             let mut sum = scale * *tile.partial.add(r * tile.partial_stride + c);
             if let Some(bias) = then.bias {
                 sum += bias[column];
             }
-            if let Some(thin) = then.lora {
-                let rank = thin.b.inner();
-                let b = thin
+            if let Some(lora) = then.lora {
+                let rank = lora.b.inner();
+                let b = lora
                     .b
                     .groups()
                     .add(column / LANES * rank * LANES + column % LANES);
-                for (k, x) in thin.low[row * thin.stride..][..rank].iter().enumerate() {
+                for (k, x) in lora.low[row * lora.stride..][..rank].iter().enumerate() {
                     sum = x.mul_add(*b.add(k * LANES), sum);
                 }
             }
@@ -187,7 +192,7 @@ unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
     }
 }
 
-/// Multiplies bf16 by bf16, with one instruction for each two k.
+/// Multiplies bf16 by bf16, with one dot-product instruction per two elements of K.
 ///
 /// # Safety
 /// The processor has AVX512-BF16, and the tile lies inside x, w and out.
@@ -196,10 +201,12 @@ unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
 unsafe fn dot<const H: usize, const P: usize>(tile: &Tile<'_>) {
     #[inline(always)]
     unsafe fn as_bf16(pairs: __m512i) -> __m512bh {
-        // SAFETY: both types have 512 bits, and any bits are 32 bf16.
+        // SAFETY: both types have 512 bits, and every bit pattern is a valid vector of 32 bf16
+        // values.
         unsafe { std::mem::transmute(pairs) }
     }
-    // SAFETY: rows and panels are inside x and w by the caller's promise.
+    // SAFETY: the tile lies inside x, w and out, panels are aligned to 64 bytes, and the last
+    // element of an odd K is read on its own.
     unsafe {
         let mut sums = begin::<Avx512, H, P>(tile);
         for k in 0..tile.k.div_ceil(2) {
@@ -236,8 +243,7 @@ macro_rules! instance {
     };
 }
 
-/// Selects a kernel among the shapes whose sums fit into this many registers. Blocks need registers too, so their tiles
-/// are smaller. If there are many rows, blocks are converted to floats in advance.
+/// Selects a kernel among the tile shapes whose sums fit into the given number of registers.
 macro_rules! shapes {
     (32, $($kernel:tt)+) => {
         instance!($($kernel)+;
@@ -256,23 +262,26 @@ macro_rules! shapes {
     };
 }
 
-/// The most rows of a register tile. More would not help a narrow matrix, because eight sums hide the latency of a
-/// multiply-add. And more rows of a long x than a cache set has ways would evict each other.
+/// The maximum number of rows in a register tile. Eight sums already hide the latency of a
+/// multiply-add, and with more rows than the cache's associativity, long rows of x would evict each
+/// other.
 pub(super) fn rows(level: SimdLevel) -> usize {
     match level {
         SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => 8,
-        // Here each multiply-add is a call. So registers don't matter, and larger tiles would only take longer to
-        // compile.
+        // Each multiply-add is a function call here, so larger tiles would only add compile time.
         SimdLevel::Portable if cfg!(target_arch = "x86_64") => 1,
         SimdLevel::Avx2 | SimdLevel::Portable => 6,
     }
 }
 
-/// The kernel for a tile of `height` rows and `width` panels, if there is one. Then there is also
-/// one for each lower height.
+/// Returns the kernel for a tile of `height` rows and `width` panels, if there is one. In that case
+/// there is also a kernel for each smaller height.
 pub(super) fn select(level: SimdLevel, kind: Kind, height: usize, width: usize) -> Option<Kernel> {
     if let Kind::Blocks(bits) = kind {
-        return integer::select(level, bits, height).filter(|_| width == 1);
+        if width != 1 {
+            return None;
+        }
+        return integer::select(level, bits, height);
     }
     match level {
         #[cfg(target_arch = "x86_64")]
@@ -285,7 +294,7 @@ pub(super) fn select(level: SimdLevel, kind: Kind, height: usize, width: usize) 
     }
 }
 
-/// Defines the kernels of a level.
+/// Defines the kernels of one SIMD level.
 macro_rules! level {
     ($name:ident, $lanes:ty, $registers:tt $(, $features:literal)?) => {
         mod $name {
@@ -293,7 +302,8 @@ macro_rules! level {
 
             $(#[target_feature(enable = $features)])?
             unsafe fn multiply<const H: usize, const P: usize>(tile: &Tile<'_>) {
-                // SAFETY: the caller's promise.
+                // SAFETY: the tile lies inside x, w and out, and `select` returns this kernel only
+                // for a SIMD level that has its features.
                 unsafe { super::multiply::<$lanes, H, P>(tile) }
             }
 

@@ -1,13 +1,14 @@
-//! Products with a packed matrix: `out = x · W`, where W is packed once in panels of 16 columns.
+//! Matrix multiplication (GEMM): `out = x · W`, where W is prepacked in panels of 16 columns.
 //!
-//! Every output is summed over k from 0 to K in order, whatever the batch, the threads and the blocks. So its bits
-//! depend only on its row of x and its column of W. Scale, bias, the thin product of LoRA and a residual are added in a
-//! fixed order while the sums are still in registers.
+//! Every output is summed over k from 0 to K in order, regardless of batch size, threads and
+//! blocking. It therefore depends only on its row of x and its column of W. A fused epilogue
+//! applies the scale, the bias, the LoRA term and a residual in a fixed order while the sums are
+//! still in registers.
 //!
-//! - `packed`: the layouts of W; `quantised`: the layout with blocks of whole numbers
-//! - `tile`: the division of a product into tasks, blocks and tiles
-//! - `kernel`: the computation of a tile, for all levels; `integer`: the same for whole numbers
-//! - `thin`: the gradient of a thin factor, `uᵀ · x`
+//! - `packed`: the layouts of W; `quantised`: the block-quantized layout
+//! - `tile`: the division of a matmul into tasks, blocks and tiles
+//! - `kernel`: the float microkernels for all SIMD levels; `integer`: the quantized ones
+//! - `lora_gradient`: the gradient of a LoRA factor, `uᵀ · x`
 
 mod integer;
 mod kernel;
@@ -56,19 +57,20 @@ impl Rows<'_> {
     }
 }
 
-/// A narrow product that is added to the frozen one: `+ low · B`.
+/// The LoRA term that is added to the matmul with the frozen weights: `+ lora_hidden · B`.
 #[derive(Clone, Copy, Debug)]
 pub struct Thin<'a> {
-    /// Rows of `stride` floats, of which the first `b.inner()` are read: `s · x Aᵀ`. Modules that have the same x can
-    /// use the same rows. Each then gets the slice that begins with its first column.
+    /// The output of LoRA's down-projection, `s · x Aᵀ`, in rows of `stride` floats, of which the
+    /// first `b.inner()` are read. Modules with the same input can share one buffer, each taking
+    /// the slice that starts at its first column.
     pub low: &'a [f32],
-    /// The number of floats from one row of `low` to the next.
+    /// The row stride of `lora_hidden`, in floats.
     pub stride: usize,
-    /// `[rank, N]`.
+    /// LoRA's up-projection, `[rank, N]`.
     pub b: &'a Packed,
 }
 
-/// The last summand.
+/// The last term that the epilogue adds.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Add<'a> {
     /// Nothing is added, and out is overwritten.
@@ -80,18 +82,19 @@ pub enum Add<'a> {
     Rows(&'a [f32]),
 }
 
-/// The steps after the product, in this order: `x · W + bias + low · B + add`.
+/// The fused operations after a matmul, in this order: `x · W + bias + lora_hidden · B + add`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Then<'a> {
-    /// `[N]`.
+    /// The bias, `[N]`.
     pub bias: Option<&'a [f32]>,
-    /// The product with a LoRA adapter.
+    /// The contribution of a LoRA adapter.
     pub lora: Option<Thin<'a>>,
-    /// For example a residual.
+    /// A final term, such as a residual connection.
     pub add: Add<'a>,
 }
 
-/// Identifies the arithmetic of products in a format. If two processes have the same name, they get the same bits.
+/// Names the matmul arithmetic of a weight format. Two processes that report the same name get
+/// bit-identical results.
 pub fn numerics(format: Format) -> &'static str {
     match format {
         Format::F32 => "f32",
@@ -109,11 +112,12 @@ pub fn fastest_format() -> Format {
     }
 }
 
-/// `out = x · W + bias + low · B + add`: x `[rows, K]`, out `[rows, N]`, both row-major. Rows are
-/// rounded as w's [`Format`] says.
+/// Computes `out = x · W + bias + lora_hidden · B + add`, with x `[rows, K]` and out `[rows, N]`,
+/// both row-major. x is rounded as the [`Format`] of w requires.
 ///
 /// # Panics
-/// When the length of a slice doesn't fit the shapes, or the processor has no products of w's format.
+/// When the length of a slice doesn't fit the shapes, or the processor doesn't support the format
+/// of w.
 pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
     matmul_at(simd_level(), x, w, out, then);
 }
@@ -136,19 +140,19 @@ fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], sc
     multiply(level, Rows::F32(x), w, out, Finish { scale, then });
 }
 
-/// Converts x to the type that the kernels read, and computes the product.
+/// Converts x to the type that the kernels read, and runs the matmul.
 fn multiply(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: Finish<'_>) {
     let (kind, inner, columns) = (w.kind(), w.inner(), w.columns());
     let rows = out.len().checked_div(columns).unwrap_or(0);
     assert!(
         x.len() == rows * inner && out.len() == rows * columns,
-        "product: x or out has the wrong length"
+        "matmul: x or out has the wrong length"
     );
     if out.is_empty() {
         return;
     }
     check(level, kind, rows, columns, &finish.then);
-    assert!(inner > 0, "product: a sum over nothing");
+    assert!(inner > 0, "matmul: the inner dimension is zero");
     let height = tile::height(level, rows);
     let mut go = |x: *const u8| {
         let job = Job {
@@ -187,8 +191,8 @@ fn multiply(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: 
     }
 }
 
-/// The first elements of a buffer. The buffer never shrinks: a product may be wider than the last
-/// one, and filling the buffer again would take longer than writing the product.
+/// Returns the first `len` elements of a buffer, growing it if needed. The buffer never shrinks,
+/// because zeroing it again for a wider matmul would cost more than writing its contents.
 fn first<T: Clone + Default>(buffer: &mut Vec<T>, len: usize) -> &mut [T] {
     if buffer.len() < len {
         buffer.resize(len, T::default());
@@ -196,35 +200,36 @@ fn first<T: Clone + Default>(buffer: &mut Vec<T>, len: usize) -> &mut [T] {
     &mut buffer[..len]
 }
 
-/// Panics if the processor can't compute this kind, or if a summand has the wrong shape.
+/// Panics if the processor doesn't support this arithmetic, or if a term of the epilogue has the
+/// wrong shape.
 fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, then: &Then<'_>) {
     assert!(
         kind != Kind::Dot || level == SimdLevel::Avx512Bf16,
-        "product: this processor has no products of bf16"
+        "matmul: this processor has no bf16 dot products"
     );
     assert!(
         then.bias.is_none_or(|b| b.len() == columns),
-        "product: the bias has the wrong length"
+        "matmul: the bias has the wrong length"
     );
-    if let Some(Thin { low, stride, b }) = then.lora {
-        let rank = b.inner();
+    if let Some(lora) = then.lora {
+        let rank = lora.b.inner();
         assert!(
-            b.columns() == columns
-                && stride >= rank
-                && low.len() >= rows.saturating_sub(1) * stride + rank,
-            "product: the thin product has the wrong shape"
+            lora.b.columns() == columns
+                && lora.stride >= rank
+                && lora.low.len() >= rows.saturating_sub(1) * lora.stride + rank,
+            "matmul: the LoRA term has the wrong shape"
         );
     }
     if let Add::Rows(add) = then.add {
         assert!(
             add.len() == rows * columns,
-            "product: what is added has the wrong length"
+            "matmul: the addend has the wrong length"
         );
     }
 }
 
 thread_local! {
-    /// The caller's rows in the type that the kernels read.
+    /// Scratch buffers for x, converted to the type that the kernels read.
     static ROUNDED: RefCell<Vec<bf16>> = const { RefCell::new(Vec::new()) };
     static LEVELS: RefCell<Vec<RowBlock>> = const { RefCell::new(Vec::new()) };
     static WIDENED: RefCell<Vec<f32>> = const { RefCell::new(Vec::new()) };

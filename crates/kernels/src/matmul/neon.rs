@@ -1,10 +1,10 @@
-//! [`Integers`] in NEON, which every aarch64 processor has. Two instructions multiply and add eight levels, as many as
-//! for eight floats.
+//! [`Integers`] in NEON, which every aarch64 processor has. Eight multiply-adds take two
+//! instructions, the same as in f32.
 
 #![allow(
     clippy::undocumented_unsafe_blocks,
-    reason = "every block here is a few instructions that every processor of the target has; the callers promise \
-              that loads are valid"
+    reason = "every block here is a few instructions that every processor of the target has; pointers are valid \
+              by the contracts of `Integers`"
 )]
 
 use std::{

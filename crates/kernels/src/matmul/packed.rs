@@ -1,8 +1,9 @@
 //! Matrices that are packed once for the kernels, in panels of 16 columns.
 //!
-//! A panel is a run of cache lines in the order of k. In f32 a line holds one k of the panel's columns, and in bf16
-//! two, side by side as dot-product instructions need them. `quantised` describes the layout of blocks. Columns beyond
-//! N are zeros, and the last line or block of K is filled up with zeros.
+//! A panel is a sequence of cache lines in order of k. In f32 a line holds one k for the panel's
+//! columns. In bf16 it holds two, interleaved as dot-product instructions require. `quantised`
+//! describes the quantized layout. Columns beyond N, and the last line or block of K, are padded
+//! with zeros.
 
 use std::ops::Deref;
 
@@ -24,25 +25,26 @@ use crate::{
 #[repr(C, align(64))]
 pub(super) struct Line(pub(super) [u32; LANES]);
 
-// SAFETY: the type consists of integers.
+// SAFETY: the type consists of integers, for which all-zero bytes are a valid value.
 unsafe impl ZeroBytes for Line {}
 
-/// The weights of 32 k and a panel's columns, before they are packed.
+/// Unpacked weights: 32 rows by the 16 columns of a panel.
 pub(super) type Tile = [[f32; LANES]; BLOCK];
 
-/// The weights of 16 k and a panel's columns.
+/// Unpacked weights: 16 rows by the 16 columns of a panel.
 pub(super) type HalfTile = [[f32; LANES]; LANES];
 
 /// How the weights of a frozen matrix are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Weights and rows are f32.
+    /// Weights and activations are f32.
     F32,
-    /// Weights and rows are rounded to bf16, and sums are f32. This is for processors with dot
-    /// products of bf16 ([`fastest_format`](super::fastest_format)).
+    /// Weights and activations are rounded to bf16, and accumulated in f32. This needs a processor
+    /// with bf16 dot products (see [`fastest_format`](super::fastest_format)).
     Bf16,
-    /// Weights are blocks of whole numbers. They have the bits of the stored blocks, or else 14
-    /// bits. Rows are rounded to at least as many bits, and sums over a block are exact.
+    /// Weights are block-quantized integers. They keep their stored bit width, or get 14 bits if
+    /// they were floats. Activations are quantized to at least as many bits, and sums over a block
+    /// are exact.
     Blocks,
 }
 
@@ -56,7 +58,8 @@ impl From<Format> for Kind {
     }
 }
 
-/// A frozen matrix of `inner` rows (K) and `columns` (N), packed for [`product`](super::product).
+/// A frozen weight matrix of `inner` rows (K) and `columns` (N), packed for
+/// [`matmul`](super::matmul()).
 #[derive(Debug)]
 pub struct Frozen {
     kind: Kind,
@@ -72,20 +75,21 @@ enum Source<'a> {
     Direct(&'a [f32]),
     /// A row-major `[columns, inner]` matrix.
     Transposed(&'a [f32]),
-    /// A packing of `columns` rows and `inner` columns.
+    /// An already packed matrix of `columns` rows and `inner` columns.
     Packed(&'a Frozen),
 }
 
 impl Frozen {
-    /// Packs the transpose of a row-major `[columns, inner]` matrix. The product is then `x · wᵀ`, as in the forward
-    /// pass of a linear layer. Weights are rounded to the nearest value of the format, with ties to even.
+    /// Packs the transpose of a row-major `[columns, inner]` matrix. The matmul then computes `x ·
+    /// wᵀ`, as in the forward pass of a linear layer. Weights are rounded to the nearest value of
+    /// the format, with ties to even.
     pub fn transposed(w: &[f32], columns: usize, inner: usize, format: Format) -> Self {
         assert_eq!(w.len(), columns * inner, "the matrix has the wrong length");
         let source = Source::Transposed(w);
         Self::pack(source, inner, columns, format.into(), Vec::new())
     }
 
-    /// Packs a row-major `[inner, columns]` matrix. The product is then `x · w`, which is the
+    /// Packs a row-major `[inner, columns]` matrix. The matmul then computes `x · w`, which is the
     /// gradient of a linear layer's input. Weights are rounded as in [`Frozen::transposed`].
     pub fn direct(w: &[f32], inner: usize, columns: usize, format: Format) -> Self {
         assert_eq!(w.len(), columns * inner, "the matrix has the wrong length");
@@ -93,7 +97,8 @@ impl Frozen {
         Self::pack(source, inner, columns, format.into(), Vec::new())
     }
 
-    /// Packs the transpose of a `[columns, inner]` matrix in blocks. The product is then `x · wᵀ`.
+    /// Packs the transpose of a quantized `[columns, inner]` matrix. The matmul then computes `x ·
+    /// wᵀ`.
     pub fn of_blocks(w: &Blocks) -> Self {
         Self {
             kind: Kind::Blocks(w.bits.into()),
@@ -103,10 +108,11 @@ impl Frozen {
         }
     }
 
-    /// Packs the transpose of this matrix. It uses the memory of the matrix that `room` held before.
+    /// Packs the transpose of this matrix into `room`, reusing the memory of the matrix that was
+    /// stored there.
     ///
-    /// In f32 and bf16 this gives the same bits as packing the original weights. Blocks are rounded
-    /// once more, because they then run along the other side of the matrix.
+    /// In f32 and bf16 the result is bit-identical to packing the original weights. Quantized
+    /// weights are requantized, because the blocks then run along the other dimension.
     pub fn transpose<'a>(&self, room: &'a mut Option<Self>) -> &'a Self {
         let lines = room.take().map(|before| before.lines).unwrap_or_default();
         let (inner, columns, kind) = (self.columns, self.inner, self.kind_of_transpose());
@@ -145,7 +151,7 @@ impl Frozen {
         self.inner
     }
 
-    /// N, the length of a row of the product.
+    /// N, the length of an output row.
     pub fn columns(&self) -> usize {
         self.columns
     }
@@ -202,7 +208,8 @@ impl Frozen {
         lines.unwrap_or_default()
     }
 
-    /// Reads 16 k of a panel, starting at `16 part`. Beyond the matrix they are zero.
+    /// Reads 16 rows of a panel, starting at row `16 * part`. Rows beyond the matrix are left as
+    /// zeros.
     #[inline(always)]
     fn read(&self, panel: usize, part: usize, out: &mut HalfTile) {
         let lines = self.panel(panel);
@@ -229,7 +236,7 @@ impl Frozen {
     }
 }
 
-/// The number of cache lines in a whole packing.
+/// The number of cache lines in a packed matrix.
 fn lines_of(kind: Kind, inner: usize, columns: usize) -> usize {
     columns.div_ceil(LANES) * kind.lines(inner)
 }
@@ -240,7 +247,7 @@ fn widen_pair(pair: u32) -> [f32; 2] {
     [pair << 16, pair & 0xffff_0000].map(f32::from_bits)
 }
 
-/// Writes the weights of 32 k, or as many as there are lines for.
+/// Packs 32 rows of a panel, or as many as `lines` has room for.
 #[inline(always)]
 fn write(kind: Kind, tile: &Tile, lines: &mut [Line]) {
     match kind {

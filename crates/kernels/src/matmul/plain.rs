@@ -13,28 +13,28 @@ impl Integers for Portable {
     }
     #[inline(always)]
     unsafe fn spread(at: *const u32) -> Self::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: `at` is valid for reading one word.
         [unsafe { *at }; LANES]
     }
     #[inline(always)]
     unsafe fn words(at: *const f32) -> Self::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: `at` is valid for reading 64 bytes, and `u32` has the alignment of `f32`.
         unsafe { at.cast::<Self::Words>().read() }.map(u32::from_le)
     }
     #[inline(always)]
     unsafe fn nibbles<const PLACE: usize>(at: *const f32) -> Self::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: `at` is valid for reading 64 bytes, as `words` requires.
         unsafe { Self::words(at) }.map(|word| word >> (4 * PLACE) & 0x000f_000f)
     }
     #[inline(always)]
     unsafe fn bytes(at: *const f32) -> Self::Words {
-        // SAFETY: the caller's promise.
+        // SAFETY: `at` is valid for reading 32 bytes, and `i8` needs no alignment.
         let pairs = unsafe { at.cast::<[[i8; 2]; LANES]>().read() };
         pairs.map(|[a, b]| i32::from(a) as u32 & 0xffff | (i32::from(b) as u32) << 16)
     }
     #[inline(always)]
     unsafe fn halves(at: *const f32) -> Self {
-        // SAFETY: the caller's promise.
+        // SAFETY: `at` is valid for reading 32 bytes, and `u8` needs no alignment.
         let halves = unsafe { at.cast::<[[u8; 2]; LANES]>().read() };
         Self(halves.map(|half| f16::from_le_bytes(half).to_f32()))
     }

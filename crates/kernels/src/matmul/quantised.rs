@@ -1,9 +1,9 @@
-//! Matrices in blocks of whole numbers, packed in panels of 16 columns. Quantised matrices keep their stored levels,
-//! and others are rounded to 14 bits.
+//! Block-quantized matrices, packed in panels of 16 columns. Weights that are stored quantized keep
+//! their levels, and float weights are quantized to 14 bits.
 //!
-//! A panel is a run of blocks with 32 k each. A weight is `d · level + m`. A block begins with a line for the scales of
-//! its columns: d and m in f16, or d in f32 if levels have 16 bits. The levels follow, with those of k = i and i + 16
-//! side by side:
+//! A panel is a sequence of blocks, each covering 32 values of k. A weight is `d · level + m`. A
+//! block starts with a cache line for the scales of its columns: d and m in f16, or d in f32 for
+//! 16-bit levels. The levels follow, with those of k = i and k = i + 16 interleaved:
 //!
 //! - 4 bits: four lines of 16 words, whose half-words hold the levels of four k.
 //! - 8 bits: 32 bytes for each pair of k.
@@ -22,14 +22,14 @@ use crate::{
     thread_pool,
 };
 
-/// The number of bits in a level.
+/// The bit width of a quantization level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Width {
     /// Levels are 0 to 15.
     Four,
     /// Levels are −128 to 127.
     Eight,
-    /// Levels are −8,191 to 8,191. Weights that are not stored in blocks get such levels.
+    /// Levels are −8,191 to 8,191. Float weights are quantized to this range.
     Sixteen,
 }
 
@@ -45,8 +45,8 @@ impl From<Bits> for Width {
 /// The largest level of [`Width::Sixteen`].
 pub(super) const LARGEST: f32 = 8_191.0;
 
-/// The size of one level, if the largest weight is `most`. It is a power of two, so a bf16 weight
-/// stays exact if its exponent is at most five below the largest.
+/// The quantization step for a block whose largest magnitude is `most`. It is a power of two, so a
+/// bf16 weight stays exact if its exponent is at most five below the largest.
 fn step(most: f32) -> f32 {
     let exponent = (most.to_bits() >> 23).clamp(13, 254);
     let step = f32::from_bits((exponent - 12) << 23);
@@ -92,7 +92,7 @@ pub(super) fn pack(w: &Blocks) -> Vec<Line> {
     lines
 }
 
-/// Reads the first weights of a column in a block.
+/// Dequantizes the first `out.len()` weights of a column in a block.
 pub(super) fn column(bits: Width, block: &[Line], lane: usize, out: &mut [f32]) {
     let [d, m] = scales(bits, block, lane);
     for (k, out) in out.iter_mut().enumerate() {
@@ -100,7 +100,7 @@ pub(super) fn column(bits: Width, block: &[Line], lane: usize, out: &mut [f32]) 
     }
 }
 
-/// Reads the first or second 16 k of a block.
+/// Dequantizes the first or the second 16 rows of a block.
 #[inline(always)]
 pub(super) fn read_half(bits: Width, block: &[Line], half: usize, out: &mut HalfTile) {
     // The compiler vectorises the code for a constant width.
@@ -125,7 +125,7 @@ fn read_half_of(bits: Width, block: &[Line], half: usize, out: &mut HalfTile) {
     }
 }
 
-/// Rounds a block to levels of 16 bits, and writes it.
+/// Quantizes a tile to 16-bit levels, and writes it as a block.
 #[inline(always)]
 pub(super) fn round_block(tile: &Tile, block: &mut [Line]) {
     let mut most = [0f32; LANES];
@@ -146,15 +146,15 @@ pub(super) fn round_block(tile: &Tile, block: &mut [Line]) {
     }
 }
 
-/// The whole number nearest to x, with ties to even. x must be below 2^22.
+/// Rounds x to the nearest integer, with ties to even. x must be below 2^22.
 #[inline(always)]
 pub(super) fn whole(x: f32) -> u32 {
-    // This is 1.5 * 2^23. After adding it, the lower bits hold the whole number.
+    // This is 1.5 * 2^23. After it is added, the low bits hold the rounded integer.
     const ROUND: f32 = 12_582_912.0;
     (x + ROUND).to_bits().wrapping_sub(ROUND.to_bits())
 }
 
-/// d and m of a column in a block.
+/// Returns the scale d and the offset m of a column in a block.
 #[inline(always)]
 fn scales(bits: Width, block: &[Line], lane: usize) -> [f32; 2] {
     let scales = &block[0].0;
@@ -167,13 +167,13 @@ fn scales(bits: Width, block: &[Line], lane: usize) -> [f32; 2] {
     })
 }
 
-/// The word of a block's first line that has d (0) or m (1) of a column, and the number of bits below it.
+/// Locates d (i = 0) or m (i = 1) of a column in a block's first line, as (word, bit offset).
 #[inline(always)]
 fn place_of_scale(i: usize, lane: usize) -> (usize, usize) {
     (8 * i + lane / 2, 16 * (lane % 2))
 }
 
-/// The line and word that have the level of a k and column, and the number of bits below it.
+/// Locates the level of row k and a column in a block, as (line, word, bit offset).
 #[inline(always)]
 fn place(bits: Width, k: usize, lane: usize) -> (usize, usize, usize) {
     let (pair, half) = (k % PAIRS, k / PAIRS);

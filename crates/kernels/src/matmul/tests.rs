@@ -21,7 +21,8 @@ fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|v| v.to_bits()).collect()
 }
 
-/// Rows, K, N: whole and broken tiles, one panel and many, K beyond a block, K odd.
+/// Test shapes as (rows, K, N). They cover full and partial tiles, one panel and many, K larger
+/// than a cache block, and odd K.
 const SHAPES: [(usize, usize, usize); 14] = [
     (1, 3, 5),
     (8, 64, 48),
@@ -39,7 +40,7 @@ const SHAPES: [(usize, usize, usize); 14] = [
     (2, 128, 99),
 ];
 
-/// Everything that can follow a product.
+/// The inputs for every term of the epilogue.
 struct Extras {
     bias: Vec<f32>,
     low: Vec<f32>,
@@ -75,13 +76,13 @@ impl Extras {
         }
     }
 
-    /// Finishes a sum, one operation after the other.
+    /// Applies the epilogue to one sum with scalar operations.
     fn follow(&self, row: usize, column: usize, mut sum: f32) -> f32 {
         let mut b = vec![0f32; Self::RANK];
         self.b.column(column, &mut b);
         sum += self.bias[column];
-        for (low, b) in self.low[row * self.stride..].iter().zip(&b) {
-            sum = low.mul_add(*b, sum);
+        for (hidden, b) in self.low[row * self.stride..].iter().zip(&b) {
+            sum = hidden.mul_add(*b, sum);
         }
         sum + self.add[row * self.bias.len() + column]
     }
@@ -89,13 +90,13 @@ impl Extras {
     fn at(&self, row: usize, column: usize) -> f64 {
         let mut b = vec![0f32; Self::RANK];
         self.b.column(column, &mut b);
-        let low = &self.low[row * self.stride..];
-        let thin: f64 = low
+        let hidden = &self.low[row * self.stride..];
+        let lora: f64 = hidden
             .iter()
             .zip(&b)
             .map(|(x, b)| f64::from(*x) * f64::from(*b))
             .sum();
-        f64::from(self.bias[column]) + thin + f64::from(self.add[row * self.bias.len() + column])
+        f64::from(self.bias[column]) + lora + f64::from(self.add[row * self.bias.len() + column])
     }
 }
 
@@ -145,7 +146,7 @@ fn matmuls_equal_f64_at_every_level_for_both_packings() {
 
 const FORMATS: [Format; 3] = [Format::F32, Format::Bf16, Format::Blocks];
 
-/// The levels of this machine that can compute a format.
+/// The SIMD levels of this machine that support a weight format.
 fn levels_of(format: Format) -> impl Iterator<Item = SimdLevel> {
     levels().filter(move |level| format != Format::Bf16 || *level == SimdLevel::Avx512Bf16)
 }
@@ -199,7 +200,8 @@ fn fused_multiply_adds_give_the_scalar_bits_at_every_level() {
     }
 }
 
-/// One step of the dot-product instruction: the odd product first, each sum rounded to nearest.
+/// Emulates one step of the bf16 dot-product instruction, which adds the odd product first and
+/// rounds each sum to nearest.
 fn dot_step(sum: f32, x: [f32; 2], w: [f32; 2]) -> f32 {
     x[0].mul_add(w[0], x[1].mul_add(w[1], sum))
 }
@@ -230,7 +232,7 @@ fn the_dot_product_gives_its_scalar_reference_bits() {
 #[test]
 fn a_processor_without_bf16_dot_products_rejects_bf16_matmuls() {
     let w = Frozen::direct(&[1.0; 32], 2, 16, Format::Bf16);
-    let product = || {
+    let run = || {
         let (x, mut out) = ([1.0; 2], [0.0; 16]);
         matmul_at(
             SimdLevel::Portable,
@@ -240,11 +242,11 @@ fn a_processor_without_bf16_dot_products_rejects_bf16_matmuls() {
             Then::default(),
         );
     };
-    let refused = std::panic::catch_unwind(product).unwrap_err();
-    let said = refused.downcast_ref::<&str>();
+    let refused = std::panic::catch_unwind(run).unwrap_err();
+    let message = refused.downcast_ref::<&str>();
     assert_eq!(
-        said,
-        Some(&"product: this processor has no products of bf16")
+        message,
+        Some(&"matmul: this processor has no bf16 dot products")
     );
 }
 
@@ -265,7 +267,8 @@ fn rows_in_bf16_and_rows_rounded_to_it_are_one() {
     }
 }
 
-/// A matrix in blocks, `[columns, inner]`, with scales of both signs and all levels.
+/// Builds a quantized `[columns, inner]` matrix with scales of both signs and the full range of
+/// levels.
 fn blocks(columns: usize, inner: usize, bits: Bits) -> Blocks {
     let count = columns * inner / BLOCK;
     let half = |v: f32| half::f16::from_f32(v);
@@ -287,7 +290,7 @@ fn blocks(columns: usize, inner: usize, bits: Bits) -> Blocks {
     }
 }
 
-/// One column of a matrix in blocks: d and m of each, and all levels.
+/// One column of a quantized matrix: d and m of each block, and all levels.
 struct Column {
     scales: Vec<[f32; 2]>,
     levels: Vec<i64>,
@@ -327,7 +330,8 @@ impl Column {
         }
     }
 
-    /// The product of a row with this column: whole sums over each block of 32, then the scales.
+    /// The reference dot product of a row with this column: an integer sum over each block of 32,
+    /// which is then scaled.
     fn product(&self, x: &[f32]) -> f32 {
         let blocks = x.chunks(BLOCK).zip(self.levels.chunks(BLOCK));
         blocks
@@ -346,8 +350,8 @@ impl Column {
     }
 }
 
-/// Checks that a product with a matrix in blocks has the reference's bits at every level, and that it equals the
-/// product of floats except for the rounding of x, whose error is at most `tolerance` for each row.
+/// Checks that a quantized matmul is bit-identical to the reference at every SIMD level, and within
+/// `tolerance` of the float matmul.
 fn check_blocks(k: usize, columns: &[Column], packed: &Frozen, dense: &[f32], tolerance: f64) {
     let n = columns.len();
     assert_eq!((packed.inner(), packed.columns()), (k, n));
@@ -394,7 +398,7 @@ fn matrices_in_blocks_give_the_scalar_reference_bits_at_every_level() {
             assert_eq!(packed.bytes(), n.div_ceil(16) * 16 * k / BLOCK * bytes);
         }
     }
-    // Weights that are stored otherwise, K beyond the last whole block.
+    // Float weights are quantized when packed. K = 70 leaves a partial last block.
     for (k, n) in [(70, 20), (1056, 33)] {
         let w = values(k * n, 34);
         let transposed: Vec<f32> = (0..n * k).map(|i| w[i % k * n + i / k]).collect();
@@ -404,7 +408,7 @@ fn matrices_in_blocks_give_the_scalar_reference_bits_at_every_level() {
     }
 }
 
-/// The bits of a product at every level for a format.
+/// Returns the output bits of a matmul at every SIMD level that supports the format.
 fn matmul_bits(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
     let matmul_at = |level| {
         let mut out = vec![f32::NAN; x.len() / w.inner() * w.columns()];
@@ -416,7 +420,7 @@ fn matmul_bits(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
 
 #[test]
 fn a_packing_made_from_that_of_the_transpose_gives_the_bits_of_one_made_directly() {
-    // Used for all of them, larger and smaller.
+    // One buffer is reused for all matrices, so it both grows and shrinks.
     let mut room = None;
     let mut check = |forward: &Frozen, format| {
         let (k, n) = (forward.columns(), forward.inner());
@@ -494,8 +498,8 @@ fn stores_scale() {
             matmul_scaled_at(level, &x, &w, &mut out, scale);
             out
         };
-        let product = at(1.0, f32::NAN);
-        let scaled: Vec<f32> = product.iter().map(|p| 2.5 * p).collect();
+        let unscaled = at(1.0, f32::NAN);
+        let scaled: Vec<f32> = unscaled.iter().map(|p| 2.5 * p).collect();
         assert_eq!(at(2.5, f32::NAN), scaled);
     }
 }
@@ -518,7 +522,7 @@ fn columns_come_back_as_they_went_in() {
 
 #[test]
 fn a_matrix_in_mapped_memory_is_like_any() {
-    // Above a huge page, so mapped.
+    // The matrix is larger than a huge page, so its memory is mapped.
     let (m, k, n) = (3, 701, 1601);
     let (x, w) = (coarse(&values(m * k, 25)), coarse(&values(k * n, 26)));
     for format in [Format::F32, fastest_format()] {

@@ -24,7 +24,7 @@ pub fn thin_gradient(u: &[f32], rank: usize, x: &[f32], scale: f32, out: &mut [f
     gradient_at(simd_level(), u, rank, x, scale, out);
 }
 
-/// Runs [`thin_gradient`] at a level that the processor has.
+/// Runs [`thin_gradient`] at the given SIMD level, which the processor must support.
 pub(super) fn gradient_at(
     level: SimdLevel,
     u: &[f32],
@@ -37,7 +37,7 @@ pub(super) fn gradient_at(
     let n = out.len().checked_div(rank).unwrap_or(0);
     assert!(
         u.len() == rows * rank && x.len() == rows * n && out.len() == rank * n,
-        "thin_gradient: a slice has the wrong length"
+        "lora_gradient: a slice has the wrong length"
     );
     if rows == 0 || n == 0 {
         return;
@@ -71,7 +71,8 @@ pub(super) fn gradient_at(
     });
 }
 
-/// A tile. The pointers begin at its first rank in u, its first column in x, and its corner in out.
+/// A tile of the gradient. The pointers start at its first rank in u, its first column in x, and
+/// its top left corner in out.
 #[derive(Clone, Copy)]
 struct GradientTile {
     u: *const f32,
@@ -90,7 +91,7 @@ unsafe impl Sync for GradientTile {}
 
 impl GradientTile {
     /// # Safety
-    /// The tile with this number of ranks lies inside u, x and out, and the processor has the level.
+    /// A tile of `ranks` rows must lie inside u, x and out, and the processor must support `level`.
     unsafe fn run(&self, level: SimdLevel, ranks: usize) {
         #[cfg(not(target_arch = "x86_64"))]
         let _ = level;
@@ -106,13 +107,15 @@ impl GradientTile {
                 7 => avx512::<7>,
                 _ => avx512::<8>,
             };
-            // SAFETY: the processor has the level, and the caller promises the rest.
+            // SAFETY: the processor has AVX-512 at this level, and the tile lies inside u, x and
+            // out.
             return unsafe { kernel(self) };
         } else if level == SimdLevel::Avx2 {
-            // SAFETY: as above.
+            // SAFETY: the processor has AVX2 and FMA at this level, and the tile lies inside u, x
+            // and out.
             return unsafe { avx2(self, ranks) };
         }
-        // SAFETY: the caller's promise.
+        // SAFETY: the tile lies inside u, x and out.
         unsafe { plain(self, ranks) }
     }
 }
@@ -128,7 +131,8 @@ unsafe fn avx2(part: &GradientTile, ranks: usize) {
     const COLUMNS: usize = 24;
     for r in (0..ranks).step_by(RANKS) {
         for c in (0..part.columns).step_by(COLUMNS) {
-            // SAFETY: the corner is inside the tile, which is the caller's promise.
+            // SAFETY: r and c are inside the tile, and each subtile is clipped to the remaining
+            // ranks and columns.
             unsafe {
                 let tile = GradientTile {
                     u: part.u.add(r),
@@ -166,7 +170,7 @@ fn fetch(row: *const f32) {
 #[target_feature(enable = "avx2,fma")]
 unsafe fn avx2_tile<const R: usize>(part: &GradientTile) {
     let mut sums = [[_mm256_setzero_ps(); 3]; R];
-    // SAFETY: the caller's promise.
+    // SAFETY: the tile has R ranks and 24 columns inside u, x and out.
     unsafe {
         for row in 0..part.rows {
             let from = part.x.add(row * part.n);

@@ -1,4 +1,4 @@
-//! Divides a product into tasks, blocks and register tiles, and chooses the kernel of each tile.
+//! Divides a matmul into tasks, blocks and register tiles, and chooses the kernel for each tile.
 //!
 //! A tile of some rows by some panels stays in registers while k runs from 0 to K in order. Shapes and blocks change
 //! which outputs are computed together, but never the order in which one output is summed.
@@ -13,37 +13,37 @@ use super::{
 };
 use crate::{SimdLevel, blocks::BLOCK, math::LANES, thread_pool};
 
-/// The most rows of x that a task multiplies with the panels. They fit into the second-level cache.
+/// The maximum number of rows of x per task, chosen so that they fit into the L2 cache.
 const BLOCK_ROWS: usize = 96;
-/// After this many bytes of a row of x, a tile's sums are stored for later. A group of panels then
-/// stays in the second-level cache for all rows of the block.
+/// K is split into slices of this many bytes of x, with partial sums stored in between. A slice of
+/// the panels then stays in the L2 cache for all rows of the block.
 const BLOCK_BYTES: usize = 4096;
 /// The number of panels in the widest tile with more than four rows.
 const TILE_PANELS: usize = 3;
 /// The most cache lines that a tile prefetches while it reads one group of w.
 pub(super) const MAX_LINES: usize = 3;
-/// The fewest multiplications in a task, which take some microseconds. If there are few rows,
-/// reading w takes as long as eight rows would.
+/// The minimum number of multiplications per task, which take a few microseconds. Fewer than eight
+/// rows count as eight, because reading w then dominates.
 const TASK: usize = 1 << 19;
 
-/// The arithmetic of a product.
+/// The arithmetic that a matmul uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// x and w are f32, with one fused multiply-add for each k.
     F32,
-    /// x and w are bf16, with the processor's dot product for each two k.
+    /// x and w are bf16, with one dot-product instruction per two elements of K.
     Dot,
-    /// x and w are blocks of whole numbers.
+    /// x and w are block-quantized integers.
     Blocks(Width),
 }
 
 impl Kind {
-    /// The size of an element of x in bytes, if x isn't in blocks.
+    /// The size of an element of x in bytes. It doesn't apply to quantized x.
     fn size(self) -> usize {
         if self == Self::Dot { 2 } else { 4 }
     }
 
-    /// The number of cache lines for the first `k` k of a panel.
+    /// The number of cache lines that hold the first `k` rows of a panel.
     pub(super) fn lines(self, k: usize) -> usize {
         match self {
             Self::F32 => k,
@@ -52,19 +52,19 @@ impl Kind {
         }
     }
 
-    /// The number of floats in these lines.
+    /// The number of floats that hold the first `k` rows of a panel.
     fn panel(self, k: usize) -> usize {
         self.lines(k) * LANES
     }
 }
 
-/// A product: the rows of x, the packed w, and the place for the result.
+/// The operands and the output of one matmul.
 pub(super) struct Job<'a> {
     pub(super) level: SimdLevel,
     pub(super) kind: Kind,
-    /// `[rows, inner]` of f32 or bf16, or tiles of [`RowBlock`]s. The kind decides.
+    /// Depending on `kind`, this is `[rows, inner]` of f32 or bf16, or tiles of [`RowBlock`]s.
     pub(super) x: *const u8,
-    /// Groups of 64 bytes, one panel after the other.
+    /// The packed weights, in groups of 64 bytes, one panel after the other.
     pub(super) w: *const f32,
     pub(super) rows: usize,
     /// The number of rows in a tile, from [`height`].
@@ -76,7 +76,8 @@ pub(super) struct Job<'a> {
     pub(super) finish: Finish<'a>,
 }
 
-/// The steps that finish a sum, in this order: `s · sum + bias + low · B + add`.
+/// The scale and the epilogue, which are applied in this order: `s · sum + bias + lora_hidden · B +
+/// add`.
 #[derive(Clone, Copy)]
 pub(super) struct Finish<'a> {
     pub(super) scale: f32,
@@ -86,30 +87,30 @@ pub(super) struct Finish<'a> {
 // SAFETY: tasks read x and w and write disjoint parts of out (see `run`).
 unsafe impl Sync for Job<'_> {}
 
-/// A register tile in some panels, for a run of k.
+/// The arguments of a microkernel: one register tile and one slice of K.
 #[derive(Clone, Copy)]
 pub(super) struct Tile<'a> {
-    /// The first row, starting at the run's first k, and the number of bytes to the next row. For
-    /// blocks it is the number to the next block.
+    /// The first row at the start of the slice, and the row stride in bytes. For quantized x it is
+    /// the stride between blocks.
     pub(super) x: *const u8,
     pub(super) x_stride: usize,
-    /// The first panel, starting at the run's first k, and the number of floats to the next panel.
+    /// The first panel at the start of the slice, and the panel stride in floats.
     pub(super) w: *const f32,
     pub(super) w_stride: usize,
-    /// The address to prefetch meanwhile, and how many cache lines for each group of w.
+    /// The address to prefetch, and how many cache lines to prefetch per group of w.
     pub(super) fetch: *const f32,
     pub(super) fetch_lines: usize,
-    /// How many k are in the run.
+    /// The length of the slice of K.
     pub(super) k: usize,
-    /// The tile's place in out, and the number of floats to the next row.
+    /// The tile's top left corner in out, and the row stride in floats.
     pub(super) out: *mut f32,
     pub(super) out_stride: usize,
-    /// The sums between two runs of k. Each row has this many floats.
+    /// The buffer for partial sums between slices of K, and its row stride in floats.
     pub(super) partial: *mut f32,
     pub(super) partial_stride: usize,
-    /// Whether the run begins at k = 0.
+    /// Whether this is the first slice of K.
     pub(super) first: bool,
-    /// Whether the run ends at K.
+    /// Whether this is the last slice of K.
     pub(super) last: bool,
     /// The first row and column, and the number of columns from there to N.
     pub(super) row: usize,
@@ -118,9 +119,9 @@ pub(super) struct Tile<'a> {
     pub(super) finish: Finish<'a>,
 }
 
-/// The number of rows in the tiles of a product with `rows` rows. The last tile may have fewer.
-/// Small tiles wait for their own sums, so all tiles get about the same height. Above 49 rows it is
-/// the largest height, of which [`BLOCK_ROWS`] is a multiple.
+/// The tile height for a matmul with `rows` rows. The last tile may be shorter. Short tiles are
+/// limited by the latency of their sums, so all tiles get about the same height. Above 49 rows this
+/// is the maximum height, which divides [`BLOCK_ROWS`].
 pub(super) fn height(level: SimdLevel, rows: usize) -> usize {
     rows.div_ceil(rows.div_ceil(kernel::rows(level)))
 }
@@ -135,13 +136,14 @@ fn width(level: SimdLevel, kind: Kind, rows: usize, left: usize) -> usize {
         .unwrap_or(1)
 }
 
-/// Computes the product.
+/// Runs the matmul on the thread pool.
 ///
 /// # Safety
 /// The pointers are valid for the shapes, and no other thread uses out.
 pub(super) unsafe fn run(job: &Job<'_>) {
-    // Tasks are blocks of rows by runs of panels. If there is enough work, each thread gets eight, so that all threads
-    // end at about the same time. The bits don't depend on which thread computes a task.
+    // Each task is a block of rows by a range of panels. With enough work each thread gets eight
+    // tasks, so that all threads finish at about the same time. The result doesn't depend on which
+    // thread runs a task.
     let panels = job.columns.div_ceil(LANES);
     let unit = width(job.level, job.kind, job.height, panels);
     let threads = thread_pool::threads();
@@ -169,11 +171,11 @@ pub(super) unsafe fn run(job: &Job<'_>) {
     });
 }
 
-/// Memory for the sums of a task between two runs of k.
+/// The buffer for a task's partial sums between slices of K.
 #[repr(C, align(64))]
 struct PartialSums([f32; BLOCK_ROWS * TILE_PANELS * LANES]);
 
-/// Computes one task: the product of some rows and panels, tile by tile.
+/// Runs one task: multiplies a block of rows by a range of panels, tile by tile.
 ///
 /// # Safety
 /// Rows and panels lie inside the job, whose pointers are valid, and no other thread uses these outputs.
@@ -194,15 +196,15 @@ unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
                 width,
                 k: k0..job.inner.min(k0 + block_k),
             };
-            // SAFETY: the run lies inside the job. The room fits a block of rows by `TILE_PANELS`, and wider tiles have
-            // at most four rows.
+            // SAFETY: the slice lies inside the job. The buffer fits a block of rows by
+            // `TILE_PANELS`, and wider tiles have at most four rows.
             unsafe { run.compute(job, room) };
         }
         panel += width;
     }
 }
 
-/// A run of k in some panels, and the rows that are multiplied with them.
+/// A slice of K in a few panels, and the rows that are multiplied by it.
 struct KSlice {
     rows: Range<usize>,
     panel: usize,
@@ -212,14 +214,15 @@ struct KSlice {
 
 impl KSlice {
     /// # Safety
-    /// The run lies inside the job, whose pointers are valid, no other thread uses these outputs, and the room fits the
-    /// sums.
+    /// The slice must lie inside the job, whose pointers must be valid. No other thread may use
+    /// these outputs, and `room` must fit the partial sums.
     unsafe fn compute(&self, job: &Job<'_>, room: *mut PartialSums) {
         let width = self.width;
         let tiles = self.rows.len().div_ceil(job.height);
         let panel = job.kind.panel(job.inner);
-        // The first tile would wait for each of the next panels, so the tiles before prefetch them together. With few
-        // rows, and with blocks, the processor's own prefetching is faster.
+        // The tiles share the work of prefetching the next panels, so that the first tile there
+        // doesn't stall. With few rows, or with quantized weights, the hardware prefetcher is
+        // faster.
         let share = (width * panel / LANES).div_ceil(tiles);
         let fetch_lines = if self.rows.len() >= 4
             && self.k.len() == job.inner
@@ -229,7 +232,7 @@ impl KSlice {
         } else {
             0
         };
-        // SAFETY: the panels and this run of k are inside w.
+        // SAFETY: the panels and this slice of K lie inside w.
         let w = unsafe { job.w.add(self.panel * panel + job.kind.panel(self.k.start)) };
         let partial = room.cast::<f32>();
         for (tile, row) in self.rows.clone().step_by(job.height).enumerate() {
@@ -246,7 +249,8 @@ impl KSlice {
             };
             let column = self.panel * LANES;
             let fetch = (self.panel + width) * panel + tile * share * LANES;
-            // SAFETY: as above.
+            // SAFETY: the rows, the panels and this slice of K lie inside x, w and out, `room` fits
+            // the partial sums, and the processor supports `job.level`.
             unsafe {
                 let tile = Tile {
                     x: job.x.add(x),
@@ -269,7 +273,7 @@ impl KSlice {
                 };
                 match kernel::select(job.level, job.kind, height, width) {
                     Some(kernel) => kernel(&tile),
-                    None => unreachable!("no tile of {height} rows by {width} panels"),
+                    None => unreachable!("no kernel for a tile of {height} rows by {width} panels"),
                 }
             }
         }
