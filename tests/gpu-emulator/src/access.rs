@@ -7,7 +7,7 @@ use crate::registers::{Row, lanes};
 use crate::shared::Accessor;
 use crate::warp::{Block, Copy, Warp};
 
-/// Which memory a generic address means, and where there.
+/// Resolves a generic address to a state space and an address within that space.
 fn resolve(space: Space, address: u64) -> (Space, u64) {
     match space {
         Space::Generic if address >> 40 == SHARED_WINDOW >> 40 => {
@@ -23,7 +23,12 @@ impl Block<'_> {
         let value: [u8; N] = match resolve(space, address) {
             (Space::Parameter, address) => {
                 let bytes = self.parameters.get(address as usize..address as usize + N);
-                let outside = || Fault::new(FaultKind::OutOfBounds, "behind the last parameter");
+                let outside = || {
+                    Fault::new(
+                        FaultKind::OutOfBounds,
+                        "read past the last kernel parameter",
+                    )
+                };
                 bytes
                     .and_then(|bytes| bytes.try_into().ok())
                     .ok_or_else(outside)?
@@ -56,7 +61,7 @@ impl Block<'_> {
     }
 }
 
-/// Joins two values, for atomics and `redux.sync`.
+/// Combines two values, for atomics and `redux.sync`.
 pub(crate) fn reduce(how: Reduction, old: u32, value: u32) -> u32 {
     match how {
         Reduction::Add => old.wrapping_add(value),
@@ -78,9 +83,10 @@ impl Warp {
     }
 
     fn value(&self, Register { row, wide }: Register, lane: usize) -> u64 {
-        match wide {
-            true => self.registers.get64(row, lane),
-            false => self.registers.get(row, lane).into(),
+        if wide {
+            self.registers.get64(row, lane)
+        } else {
+            self.registers.get(row, lane).into()
         }
     }
 
@@ -105,9 +111,10 @@ impl Warp {
             let all = fetch(block, *space, address, who).map_err(|fault| fault.in_lane(lane))?;
             for (index, register) in registers.iter().enumerate() {
                 let value = (all >> (8 * bytes * index)) as u64;
-                let value = match signed {
-                    true => ((value << unused) as i64 >> unused) as u64,
-                    false => value << unused >> unused,
+                let value = if *signed {
+                    ((value << unused) as i64 >> unused) as u64
+                } else {
+                    value << unused >> unused
                 };
                 self.registers.set(register.row, lane, value as u32);
                 if register.wide {
@@ -173,7 +180,8 @@ impl Warp {
         Ok(())
     }
 
-    /// "cp.async": the source is read now, the target written when its thread has waited.
+    /// Starts a `cp.async`. The source is read now, and the destination is written once the thread
+    /// waits for the copy.
     pub(crate) fn copy(
         &mut self,
         block: &mut Block<'_>,
@@ -203,7 +211,8 @@ impl Warp {
         Ok(())
     }
 
-    /// "cp.async.wait_group": each lane waits for its own copies, but for those of its last `groups` commits.
+    /// Executes `cp.async.wait_group`: each lane completes its own copies, except those in its
+    /// latest `groups` commit groups.
     pub(crate) fn await_copies(
         &mut self,
         block: &mut Block<'_>,

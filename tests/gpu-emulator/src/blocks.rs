@@ -1,18 +1,20 @@
-//! What blocks of one launch may know of each other. They have no order but the one that they make: a block
-//! writes, fences, and adds to a word by an atomic; another, whose atomic on that word comes later, fences, and
-//! may then read what the first wrote (PTX manual, "Memory Consistency Model").
+//! Tracks the happens-before order between the thread blocks of one launch. Blocks are unordered
+//! unless they synchronize: one block writes, fences and updates a word atomically. Another block,
+//! whose atomic on that word comes later, may read those writes after its own fence (PTX manual,
+//! "Memory Consistency Model").
 
 use std::collections::{HashMap, HashSet};
 
-/// Blocks are named by their stamps.
+/// The synchronization state of a launch. Blocks are identified by their timestamps.
 #[derive(Default)]
 pub(crate) struct Blocks {
-    /// For each word that atomics changed, the blocks that are done when it is seen.
+    /// For each atomically updated word, the blocks whose writes are published through it.
     words: HashMap<u64, HashSet<u32>>,
-    /// Those that the running block saw done, and after a fence may read from.
+    /// The blocks that the running block has observed through atomics. A fence moves them to
+    /// `before`, after which their writes may be read.
     seen: HashSet<u32>,
     before: HashSet<u32>,
-    /// The running block has written nothing since its last fence.
+    /// Whether the running block has fenced and written nothing since.
     fenced: bool,
 }
 
@@ -28,7 +30,8 @@ impl Blocks {
         self.before.extend(self.seen.drain());
     }
 
-    /// A plain write: it isn't told of before the next fence, and ends a word's time as one for atomics.
+    /// Records a non-atomic write. It is unpublished until the next fence, and any word that it
+    /// overwrites no longer synchronizes blocks.
     pub(crate) fn wrote(&mut self, address: u64, len: usize) {
         self.fenced = false;
         if !self.words.is_empty() {
@@ -41,7 +44,8 @@ impl Blocks {
         self.words.contains_key(&address)
     }
 
-    /// Says whether it told others that all before its fence is done.
+    /// Records an atomic operation. Returns whether it published the block's earlier writes, which
+    /// requires a fence before it.
     pub(crate) fn atomic(&mut self, address: u64, me: u32) -> bool {
         let done = self.words.entry(address).or_default();
         self.seen.extend(done.iter());

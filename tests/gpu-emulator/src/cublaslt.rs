@@ -1,5 +1,6 @@
-//! The functions of `libcublasLt.so` that a product takes: D = alpha op(A) op(B) + beta C, columns first, of
-//! bf16 or f32, summed in f32 in a fixed order. Anything else is refused by name.
+//! Emulates the matmul functions of `libcublasLt.so`: D = alpha op(A) op(B) + beta C, column-major,
+//! in bf16 or f32, accumulated in f32 in a fixed order. Any other feature fails with an error that
+//! names it.
 
 use std::ffi::c_void;
 use std::fmt;
@@ -19,7 +20,7 @@ const NOT_SUPPORTED: i32 = 15;
 /// `CUDA_R_32F` and `CUDA_R_16BF`.
 const F32: i32 = 0;
 const BF16: i32 = 14;
-/// Rows of op(A) that are worked on together.
+/// The number of rows of op(A) that are processed together.
 const TILE: usize = 64;
 
 /// `cublasLtMatrixLayout_t`.
@@ -28,7 +29,7 @@ pub(crate) struct Layout {
     kind: i32,
     rows: usize,
     columns: usize,
-    /// Elements from one column to the next, and from one matrix to the next.
+    /// The leading dimension and the batch stride, in elements.
     pitch: usize,
     stride: usize,
     batch: usize,
@@ -40,17 +41,17 @@ pub(crate) struct MatmulDesc {
     transposed: [bool; 2],
 }
 
-/// `cublasLtMatmulPreference_t`: what the addresses of A, B, C and D are promised to be multiples of, and the size of the
-/// workspace.
+/// `cublasLtMatmulPreference_t`: the guaranteed alignments of A, B, C and D, and the workspace
+/// size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Preference([u64; 4], usize);
 
-/// The attribute with the size of the workspace.
+/// The preference attribute that sets the workspace size.
 const WORKSPACE: i32 = 1;
 
-/// The attribute with the promise about A.
+/// The preference attribute that sets the alignment of A. Those for B, C and D follow it.
 const ALIGNMENT: i32 = 5;
-/// What cuBLASLt takes for granted where nothing was promised.
+/// The alignments that cuBLASLt assumes by default.
 const ALIGNED: [u64; 4] = [256; 4];
 
 #[derive(Clone, Copy, Debug)]
@@ -59,11 +60,11 @@ struct Matrix {
     layout: Layout,
 }
 
-/// Algorithms, by their first number. On some GPUs cuBLASLt has one for few columns of D that splits each sum within a
-/// block, which rounds otherwise.
+/// Algorithm ids. On some GPUs cuBLASLt uses a split-K algorithm when D has few columns, and that
+/// rounds differently.
 const WHOLE: u64 = 1;
 const SPLIT: u64 = 2;
-/// Columns of D from which on sums are never split.
+/// Split-K is never used if D has at least this many columns.
 const MANY_COLUMNS: usize = 64;
 
 /// One call of `cublasLtMatmul`.
@@ -115,7 +116,7 @@ impl Matrix {
         self.address + ((batch * stride + column * pitch + row) * self.size()) as u64
     }
 
-    /// A part of a column.
+    /// Reads consecutive elements of a column. `at` is [batch, column, row].
     fn read(&self, memory: &mut Memory, at: [usize; 3], to: &mut [f32]) -> Result<()> {
         let [batch, column, row] = at;
         let bytes = memory.read(self.place(batch, column, row), to.len() * self.size())?;
@@ -148,7 +149,8 @@ impl Matrix {
         Ok(())
     }
 
-    /// Vectors along the summed index, `len` of them from `first` on. `along`: they are the matrix's columns.
+    /// Reads `len` vectors along K, starting at `first`. They are the matrix's columns if `along`
+    /// is set, and its rows otherwise.
     fn vectors(
         &self,
         memory: &mut Memory,
@@ -173,7 +175,7 @@ impl Matrix {
     }
 }
 
-/// The same order whatever else is computed.
+/// Computes a dot product in a fixed order that doesn't depend on the rest of the matmul.
 fn dot(a: &[f32], b: &[f32]) -> f32 {
     let mut sums = [0.0; 16];
     let (a_chunks, b_chunks) = (a.chunks_exact(16), b.chunks_exact(16));
@@ -192,13 +194,13 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
 }
 
 impl Matmul {
-    /// What the heuristic chooses.
+    /// Returns the algorithm that the emulated heuristic chooses.
     fn best(&self, alignment: [u64; 4]) -> Algorithm {
         let whole = [90, 100].contains(&capability()) || self.d.layout.columns >= MANY_COLUMNS;
         Algorithm::new(if whole { WHOLE } else { SPLIT }, alignment)
     }
 
-    /// Rows and columns of D, and the summed index.
+    /// Returns the dimensions m, n and k.
     fn sizes(&self) -> [usize; 3] {
         let Layout { rows, columns, .. } = self.a.layout;
         let inner = if self.matmul_desc.transposed[0] {
@@ -233,22 +235,26 @@ impl Matmul {
         let known = all
             .iter()
             .all(|matrix| [F32, BF16].contains(&matrix.layout.kind));
-        match (fits, known) {
-            (true, true) => Ok(()),
-            (false, _) => Err(Fault::refused(format!("shapes that don't fit: {self:?}"))),
-            _ => Err(Fault::refused(format!(
-                "a type that is neither bf16 nor f32: {self:?}"
-            ))),
+        if !fits {
+            return Err(Fault::refused(format!(
+                "the matrix shapes don't match: {self:?}"
+            )));
         }
+        if !known {
+            return Err(Fault::refused(format!(
+                "only bf16 and f32 are supported: {self:?}"
+            )));
+        }
+        Ok(())
     }
 
-    /// Refuses addresses that the algorithm is not made for.
+    /// Rejects addresses that lack the alignment that the algorithm requires.
     fn check_addresses(&self) -> Result<()> {
         let all = [&self.a, &self.b, &self.c, &self.d];
         for (matrix, alignment) in all.into_iter().zip(self.algorithm.alignment) {
             if !matrix.address.is_multiple_of(alignment) {
                 let what = format!(
-                    "a matrix at {:#x}, no multiple of {alignment}",
+                    "the matrix at {:#x} is not aligned to {alignment} bytes",
                     matrix.address
                 );
                 return Err(Fault::new(FaultKind::Misaligned, what));
@@ -302,7 +308,7 @@ fn unsupported(message: String) -> Failure {
     Failure::new(NOT_SUPPORTED, message)
 }
 
-/// An attribute's value, of 4 or 8 bytes.
+/// Reads an attribute value of 4 or 8 bytes.
 fn integer(from: *const c_void, len: usize) -> Outcome<u64> {
     if len == 8 {
         take(from)
@@ -311,7 +317,7 @@ fn integer(from: *const c_void, len: usize) -> Outcome<u64> {
     }
 }
 
-/// `cublasLtMatmulAlgo_t` and what is told of it.
+/// `cublasLtMatmulHeuristicResult_t`.
 #[repr(C)]
 pub(crate) struct Choice {
     algorithm: Algorithm,
@@ -352,9 +358,9 @@ exported! {
     }
     fn cublasLtDestroy(_driver, _handle: usize) { Ok(()) }
     fn cublasLtMatmulDescCreate(driver, out: *mut usize, compute: i32, scale: i32) {
-        // CUBLAS_COMPUTE_32F, and its forms of less precision.
+        // This range is CUBLAS_COMPUTE_32F and its reduced-precision variants.
         if !(68..=77).contains(&compute) || scale != F32 {
-            return Err(unsupported(format!("products by {compute} and {scale}, only by f32")));
+            return Err(unsupported(format!("compute type {compute} with scale type {scale}: only f32 is supported")));
         }
         write_output(out, driver.matmul_desc.add(MatmulDesc::default()))
     }
@@ -365,9 +371,10 @@ exported! {
         let (matmul_desc, value) = (driver.matmul_desc.get(matmul_desc)?, integer(from, len)?);
         match (attribute, value) {
             (3 | 4, 0 | 1) => matmul_desc.transposed[attribute as usize - 3] = value == 1,
-            // Pointers of the host for alpha and beta; no epilogue; all multiprocessors.
+            // Only the defaults are accepted: host pointers for alpha and beta, no epilogue, and
+            // all multiprocessors.
             (2 | 5 | 15, 0) | (7, 1) => {}
-            _ => return Err(unsupported(format!("attribute {attribute} of products as {value}"))),
+            _ => return Err(unsupported(format!("unsupported matmul attribute {attribute} = {value}"))),
         }
         Ok(())
     }
@@ -389,7 +396,7 @@ exported! {
             4 => layout.pitch = value,
             5 => layout.batch = value,
             6 => layout.stride = value,
-            _ => return Err(unsupported(format!("attribute {attribute} of a layout as {value}"))),
+            _ => return Err(unsupported(format!("unsupported layout attribute {attribute} = {value}"))),
         }
         Ok(())
     }
@@ -414,14 +421,14 @@ exported! {
         driver, _handle: usize, matmul_desc: usize, a: usize, b: usize, c: usize, d: usize,
         preference: usize, wanted: i32, choices: *mut Choice, found: *mut i32
     ) {
-        // As cuBLASLt 13 does it.
-        let capturing = |_| Failure::new(INTERNAL_ERROR, "not while a stream is captured, and the capture is lost");
+        // Like cuBLASLt 13, this fails during stream capture and invalidates the capture.
+        let capturing = |_| Failure::new(INTERNAL_ERROR, "not allowed during stream capture; the capture is invalidated");
         driver.not_capturing().map_err(capturing)?;
         if capability() >= 100 && cublasLtGetVersion() < 120_800 {
-            return Err(Failure::new(ARCH_MISMATCH, "no code for this GPU"));
+            return Err(Failure::new(ARCH_MISMATCH, "this cuBLASLt has no kernels for this GPU"));
         }
         if wanted < 1 {
-            return Err(Failure::new(code::INVALID_VALUE, "no choice is wanted"));
+            return Err(Failure::new(code::INVALID_VALUE, "at least one algorithm must be requested"));
         }
         let matmul = driver.matmul(matmul_desc, [a, b, c, d], [0; 4], [1.0, 0.0])?;
         let Preference(alignment, workspace) = *driver.preferences.get(preference)?;
@@ -509,7 +516,7 @@ extern "C" fn cublasLtMatmul(
         driver.check_room_for_matmul()?;
         driver.submit(stream, Action::Multiply(Box::new(matmul)))
     });
-    // `cublasStatus_t` has numbers of its own: invalid value, not supported, execution failed.
+    // Translate to `cublasStatus_t`, where 7 is "invalid value" and 13 is "execution failed".
     match status {
         0 => 0,
         code::INVALID_VALUE | code::INVALID_HANDLE => 7,

@@ -1,8 +1,9 @@
-//! The functions of `libcuda.so` that cudarc calls, as `cuda.h` declares them. A program that calls another one
-//! is told its name by cudarc.
+//! Emulates the functions of `libcuda.so` that cudarc calls, with the signatures from `cuda.h`. If
+//! a program calls a missing function, cudarc reports its name.
 //!
-//! Work runs when it is called for. A fault goes to the error output as `gpu-emulator: ...`, is the call's
-//! result, and stays the result of every later call, as on a GPU.
+//! Work runs synchronously when it is submitted. A fault is printed to stderr as `gpu-emulator:
+//! ...` and returned as the call's error. As on a real GPU the error is sticky, so every later call
+//! returns it too.
 
 pub(crate) mod card;
 pub(crate) mod context;
@@ -24,9 +25,9 @@ use crate::launch::Launch;
 use crate::memory::Memory;
 use crate::ptx::Module;
 
-/// Each line that tells of a fault begins with it.
+/// The prefix of every line that reports a fault.
 pub(crate) const MARK: &str = "gpu-emulator: ";
-/// Bytes of device memory, unless `TINA_GPU_EMULATOR_MB` says otherwise.
+/// The device memory in bytes, unless `TINA_GPU_EMULATOR_MB` overrides it.
 pub(crate) const TOTAL: usize = 4 << 30;
 
 /// `CUresult`.
@@ -45,12 +46,12 @@ pub(crate) mod code {
     pub(crate) const CAPTURE_ISOLATION: i32 = 905;
 }
 
-/// What a call answers instead of success.
+/// The error of a driver call.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: i32,
     message: String,
-    /// Every later call fails too.
+    /// Whether every later call fails too.
     sticky: bool,
 }
 
@@ -82,7 +83,8 @@ impl From<Fault> for Failure {
 
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
-/// What a stream is given to do, now or with each launch of a graph. Addresses of the host are plain numbers.
+/// An operation on a stream, which runs immediately or is captured in a CUDA graph. Host addresses
+/// are stored as integers.
 #[derive(Clone)]
 pub(crate) enum Action {
     Launch {
@@ -113,7 +115,7 @@ pub(crate) enum Action {
     Multiply(Box<Matmul>),
 }
 
-/// Things that a program has by a number.
+/// A table of objects that the program refers to by opaque handles.
 pub(crate) struct Handles<T>(HashMap<usize, T>);
 
 impl<T> Default for Handles<T> {
@@ -123,7 +125,7 @@ impl<T> Default for Handles<T> {
 }
 
 impl<T> Handles<T> {
-    /// Keeps a thing under a number that no other has, of any kind.
+    /// Stores an object under a new handle, which is unique across all tables.
     pub(crate) fn add(&mut self, thing: T) -> usize {
         static LAST: Mutex<usize> = Mutex::new(0x1000);
         let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,12 +135,7 @@ impl<T> Handles<T> {
     }
 
     pub(crate) fn get(&mut self, handle: usize) -> Outcome<&mut T> {
-        let missing = || {
-            Failure::new(
-                code::INVALID_HANDLE,
-                format!("nothing has the handle {handle:#x}"),
-            )
-        };
+        let missing = || Failure::new(code::INVALID_HANDLE, format!("unknown handle {handle:#x}"));
         self.0.get_mut(&handle).ok_or_else(missing)
     }
 
@@ -146,7 +143,7 @@ impl<T> Handles<T> {
         self.get(handle)?;
         self.0
             .remove(&handle)
-            .ok_or_else(|| Failure::new(code::INVALID_HANDLE, "removed"))
+            .ok_or_else(|| Failure::new(code::INVALID_HANDLE, "the handle was already destroyed"))
     }
 }
 
@@ -154,12 +151,12 @@ impl<T> Handles<T> {
 pub(crate) struct Driver {
     pub(crate) memory: Memory,
     contexts: usize,
-    /// The GPU that the program opened last. All of its memory counts for that one.
+    /// The GPU that the program opened last. All of the program's memory is attributed to it.
     gpu: i32,
-    /// Bytes of memory that other processes know of.
+    /// The memory usage in bytes that was last published to other processes.
     noted: usize,
     streams: Handles<streams::Stream>,
-    /// Those that every context has, made when first used.
+    /// The default stream, which is created on first use.
     default_stream: Option<usize>,
     events: Handles<streams::Event>,
     graphs: Handles<Arc<Vec<Action>>>,
@@ -168,7 +165,7 @@ pub(crate) struct Driver {
     host: memory::HostMemory,
     physical: Handles<mapping::Physical>,
     pool: memory::Pool,
-    /// Memory that is mapped, in the order of mapping.
+    /// The mapped memory ranges, in the order in which they were mapped.
     pieces: Vec<mapping::Piece>,
     pub(crate) matmul_desc: Handles<MatmulDesc>,
     pub(crate) layouts: Handles<Layout>,
@@ -178,16 +175,17 @@ pub(crate) struct Driver {
 
 static DRIVER: LazyLock<Mutex<Driver>> = LazyLock::new(Mutex::default);
 
-/// How a copy to the host is logged.
+/// The name under which a device-to-host copy is logged.
 pub(crate) const TO_HOST: &str = "to host";
-/// Names a file that gets a line a launch and a copy to the host: name, bytes read, bytes written, operations.
+/// This variable names a log file with one line per launch and per device-to-host copy: name, bytes
+/// read, bytes written and FLOPs.
 pub(crate) const LOG: &str = "TINA_GPU_EMULATOR_LOG";
 static LOGGED: LazyLock<Option<File>> = LazyLock::new(|| {
     let path = std::env::var_os(LOG)?;
     File::options().create(true).append(true).open(path).ok()
 });
 
-/// Runs a call and gives its `CUresult`.
+/// Runs a driver call and returns its `CUresult`.
 pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32 {
     let mut driver = DRIVER.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(code) = driver.broken {
@@ -202,7 +200,8 @@ pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32
     else {
         return 0;
     };
-    // A program has to cope with too little memory, and with a GPU that lacks a feature.
+    // These errors are not reported as faults, because a program must handle low memory and missing
+    // features.
     if ![code::OUT_OF_MEMORY, code::NOT_READY, code::NOT_SUPPORTED].contains(&code) {
         eprintln!("{MARK}{name}: {message}");
     }
@@ -212,15 +211,16 @@ pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32
     code
 }
 
-/// Writes a result where the caller wants it.
+/// Writes a value to an output parameter.
 pub(crate) fn write_output<T>(to: *mut T, value: T) -> Outcome {
     if to.is_null() {
         return Err(Failure::new(
             code::INVALID_VALUE,
-            "a null pointer for a result",
+            "an output pointer is null",
         ));
     }
-    // SAFETY: the caller of a C function promises room for its results.
+    // SAFETY: the pointer is non-null, and the CUDA API requires an output parameter to be aligned
+    // and writable for its type.
     unsafe { to.write(value) };
     Ok(())
 }
@@ -230,10 +230,11 @@ pub(crate) fn take<T: Copy>(from: *const c_void) -> Outcome<T> {
     if from.is_null() {
         return Err(Failure::new(
             code::INVALID_VALUE,
-            "a null pointer for a value",
+            "an input pointer is null",
         ));
     }
-    // SAFETY: the caller of a C function promises a value of the type that the manual names.
+    // SAFETY: the pointer is non-null, and the CUDA API requires it to point to an initialized
+    // value of the documented type.
     Ok(unsafe { from.cast::<T>().read_unaligned() })
 }
 
@@ -249,7 +250,7 @@ macro_rules! exported {
 pub(crate) use exported;
 
 impl Driver {
-    /// Does it now.
+    /// Executes an action immediately.
     fn perform(&mut self, stream: usize, action: &Action, in_graph: bool) -> Outcome {
         static IS_IDLE: LazyLock<bool> =
             LazyLock::new(|| context::setting("TINA_GPU_EMULATOR_IDLE") == Some(1));
@@ -291,7 +292,8 @@ impl Driver {
             let counts = self.memory.counts;
             let numbers = [counts.read, counts.written, counts.operations].map(|n| n.to_string());
             let written = writeln!(log, "{name}\t{}", numbers.join("\t"));
-            let failed = |error| Failure::new(code::INVALID_VALUE, format!("the log: {error}"));
+            let failed =
+                |error| Failure::new(code::INVALID_VALUE, format!("can't write the log: {error}"));
             written.map_err(failed)?;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Lanes of a warp exchange values ("Parallel Synchronization and Communication Instructions").
+//! Warp-level shuffles, votes and reductions (PTX manual, "Parallel Synchronization and
+//! Communication Instructions").
 
 use crate::access::reduce;
 use crate::fault::{Fault, FaultKind, Result};
@@ -7,7 +8,8 @@ use crate::registers::{LANES, Row, lanes};
 use crate::warp::Warp;
 
 impl Warp {
-    /// All lanes that take part are here.
+    /// Executes a shuffle, vote or reduction. All participating lanes must have reached the
+    /// instruction.
     pub(crate) fn exchange(
         &mut self,
         how: Exchange,
@@ -40,7 +42,7 @@ impl Warp {
         Ok(())
     }
 
-    /// "shfl.sync", by the manual's formulas.
+    /// Executes `shfl.sync`, following the formulas in the PTX manual.
     fn shuffle(&mut self, how: Exchange, to: Row, from: Row, active: u32) -> Result<()> {
         let (Exchange::Up(by, clamp, found)
         | Exchange::Down(by, clamp, found)
@@ -72,7 +74,7 @@ impl Warp {
                 lane
             };
             if active >> source & 1 == 0 {
-                let what = format!("takes the value of lane {source}, which doesn't take part");
+                let what = format!("shuffles from lane {source}, which is inactive");
                 return Err(Fault::new(FaultKind::Diverged, what).in_lane(lane));
             }
             self.registers.set(to, lane, values[source]);

@@ -1,33 +1,36 @@
-//! What a kernel or its caller did wrong, and where.
+//! The errors that the emulator detects in a kernel or its caller, with their locations.
 
 use std::fmt;
 
-/// The kinds of faults, each with a test of its own in `tests/faults.rs`.
+/// The kinds of faults. Each has a test in `tests/emulator/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// Outside of every allocation, or in one that was freed.
+    /// An access outside of every allocation, or a use after free.
     OutOfBounds,
-    /// An address that is no multiple of what is read or written there.
+    /// An address that is not a multiple of the access size.
     Misaligned,
-    /// Read, though nobody wrote it.
+    /// A read of uninitialized memory.
     Unwritten,
-    /// Two threads, no barrier between them, and one of them writes.
+    /// A data race: two threads access the same memory without a barrier, and one of them writes.
     Race,
-    /// Two streams, no event between them, and one of them writes.
+    /// Two streams access the same memory without an event that orders them, and one of them
+    /// writes.
     Unordered,
-    /// Bytes of a `cp.async` that nobody waited for.
+    /// The destination of a `cp.async` is used before the copy has been waited for.
     CopyInFlight,
     /// A barrier, shuffle or matrix instruction that not all of its threads reach.
     Diverged,
-    /// Memory that was never given back.
+    /// Memory that was never freed.
     Leak,
     /// Pinned memory that the host changed or freed before the GPU was done with it.
     HostMemory,
-    /// A launch, call or PTX text that a driver would refuse, or that the emulator doesn't know.
+    /// A launch, call or PTX program that a real driver would reject, or that the emulator doesn't
+    /// support.
     Refused,
 }
 
-/// A fault with its story. Boxed, since kernels return millions of results that have none.
+/// A fault with its message and location. It is boxed to keep the millions of successful results
+/// small.
 #[derive(Clone, Debug)]
 pub struct Fault(Box<FaultDetails>);
 
@@ -39,7 +42,6 @@ struct FaultDetails {
     place: String,
 }
 
-/// A result with a fault.
 pub type Result<T> = std::result::Result<T, Fault>;
 
 impl Fault {
@@ -59,14 +61,15 @@ impl Fault {
         Self::new(FaultKind::Refused, what)
     }
 
-    /// Says which lane of its warp did it.
+    /// Records which lane of the warp caused the fault.
     #[cold]
     pub(crate) fn in_lane(mut self, lane: usize) -> Self {
         self.0.lane = Some(lane);
         self
     }
 
-    /// Says where: the kernel, or its instruction.
+    /// Records the kernel or instruction at which the fault occurred, unless a location is already
+    /// set.
     #[cold]
     pub(crate) fn at(mut self, place: impl FnOnce(Option<usize>) -> String) -> Self {
         if self.0.place.is_empty() {
@@ -79,13 +82,13 @@ impl Fault {
         &self.0.place
     }
 
-    /// Replaces where, by a longer story of it.
+    /// Replaces the location with a more detailed one.
     pub(crate) fn over(mut self, place: String) -> Self {
         self.0.place = place;
         self
     }
 
-    /// What kind it is.
+    /// Returns the kind of the fault.
     pub fn kind(&self) -> FaultKind {
         self.0.kind
     }

@@ -1,5 +1,5 @@
-//! A launch: its blocks one after another, and the warps of a block from barrier to barrier. Every second
-//! launch runs both from the last to the first, so that what depends on their order shows.
+//! Runs a kernel launch: blocks run sequentially, and a block's warps run from barrier to barrier.
+//! Every second launch reverses both orders, to expose code that depends on them.
 
 use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::{Counts, Memory};
@@ -8,22 +8,22 @@ use crate::registers::{LANES, lanes};
 use crate::shared::Shared;
 use crate::warp::{Block, Stop, Warp};
 
-/// Shared memory that a block gets without asking ("cuFuncSetAttribute"), and what it can have at most on the
-/// smallest GPU that the kernels are for (compute capability 8.6).
+/// The shared memory limit per block, in bytes, unless `cuFuncSetAttribute` raises it.
 pub const SHARED_DEFAULT: usize = 48 << 10;
-/// See `SHARED_DEFAULT`.
+/// The maximum shared memory per block, in bytes, on the smallest supported GPU (compute capability
+/// 8.6).
 pub const SHARED_LIMIT: usize = 99 << 10;
 
-/// What `cuLaunchKernel` is told.
+/// The arguments of `cuLaunchKernel`.
 #[derive(Clone, Debug)]
 pub struct Launch {
-    /// Blocks along x, y, z.
+    /// The number of blocks along x, y and z.
     pub grid: [u32; 3],
-    /// Threads of a block along x, y, z.
+    /// The number of threads per block along x, y and z.
     pub block: [u32; 3],
-    /// Bytes of shared memory beside the kernel's own.
+    /// The dynamic shared memory in bytes.
     pub shared: usize,
-    /// The parameters, as they stand in memory.
+    /// The kernel parameters, in their in-memory layout.
     pub parameters: Vec<u8>,
 }
 
@@ -56,19 +56,19 @@ fn check(kernel: &Kernel, launch: &Launch) -> Result<(usize, usize)> {
     if blocks == 0 || threads == 0 || limits.iter().any(|(side, most)| side > most) {
         let Launch { grid, block, .. } = launch;
         return Err(Fault::refused(format!(
-            "a grid of {grid:?} blocks of {block:?} threads"
+            "invalid grid of {grid:?} blocks of {block:?} threads"
         )));
     }
     if threads > kernel.threads {
         let most = kernel.threads;
         return Err(Fault::refused(format!(
-            "{threads} threads a block, the kernel has at most {most}"
+            "{threads} threads per block exceed the kernel's limit of {most}"
         )));
     }
     let shared = kernel.shared + launch.shared;
     if shared > SHARED_LIMIT {
         return Err(Fault::refused(format!(
-            "{shared} bytes of shared memory, at most {SHARED_LIMIT}"
+            "{shared} bytes of shared memory exceed the limit of {SHARED_LIMIT}"
         )));
     }
     Ok((blocks, threads))
@@ -81,7 +81,7 @@ pub fn run(memory: &mut Memory, stream: usize, kernel: &Kernel, launch: &Launch)
         check(kernel, launch).map_err(|fault| fault.at(|_| format!("`{name}`")))?;
     if !memory.streams.has_room(blocks) {
         return Err(Fault::refused(
-            "2 billion blocks have run: start the program anew",
+            "out of timestamps after 2 billion blocks: restart the program",
         ));
     }
     memory.begin(stream, blocks as u32, &name.into());
@@ -134,7 +134,7 @@ fn run_block(block: &mut Block<'_>, warps: &mut [Warp]) -> Result<()> {
         }
         if ended > 0 {
             let what = format!(
-                "{ended} of {} warps end while others wait at a barrier",
+                "{ended} of {} warps exit while others wait at a barrier",
                 warps.len()
             );
             return Err(Fault::new(FaultKind::Diverged, what));

@@ -1,44 +1,46 @@
-//! A GPU for tests: it runs the PTX that ships, on a CPU, and finds what a GPU would punish.
+//! A GPU emulator for tests. It runs Tina's PTX on a CPU and detects memory errors and races, much
+//! like compute-sanitizer.
 //!
-//! The crate is built as a shared library that stands in for `libcuda.so`, `libcublasLt.so` and `libnccl.so.2`. A
-//! program finds it through `LD_LIBRARY_PATH`:
+//! The crate is built as a shared library that replaces `libcuda.so`, `libcublasLt.so` and
+//! `libnccl.so.2` through `LD_LIBRARY_PATH`. There are three ways to use it:
 //!
-//! - a test in its own process: `with_gpu(|| { ... })`, with cudarc inside;
-//! - other processes: set `LD_LIBRARY_PATH` to `library_path()`, and look for `gpu-emulator: ` in what they say;
-//! - a kernel alone, without any driver: `Module::new`, `Memory`, `run`.
+//! - To run a test that uses cudarc in its own process, call `with_gpu(|| { ... })`.
+//! - For other processes, set `LD_LIBRARY_PATH` to `library_path()`, and look for `gpu-emulator: `
+//!   in their stderr.
+//! - To run a single kernel without a driver, use `Module::new`, `Memory` and `run`.
 //!
-//! Settings in the environment:
+//! These environment variables configure it, with defaults in parentheses:
 //!
-//! | `TINA_GPU_EMULATOR_...` | |
+//! | `TINA_GPU_EMULATOR_...` | meaning |
 //! |---|---|
 //! | `GPUS` | number of devices (1) |
 //! | `MB` | memory of each device, which all processes share (4096) |
-//! | `CONTEXT_MB` | what the driver takes of it for each process (0) |
-//! | `CARD` | the file in which processes note how much they have; those with the same file share the devices (a file beside the library) |
+//! | `CONTEXT_MB` | memory that the CUDA context takes in each process (0) |
+//! | `CARD` | the file in which processes record their memory usage; processes with the same file share the devices (a file next to the library) |
 //! | `CAPABILITY` | ten times the compute capability (86) |
-//! | `DRIVER`, `CUBLASLT` | versions as the libraries say theirs (13000, 130000) |
-//! | `GRAPHS` | 0: streams can't be captured |
-//! | `WORKSPACE` | bytes that each algorithm for a product needs (0) |
-//! | `PRODUCT_MB` | products fail while less is free, as cuBLASLt does when it has no room for a kernel (0) |
-//! | `WSL_MB` | allocations that would leave less free fail with "not ready", as on WSL2 (0) |
-//! | `ADDRESSES_MB` | the most addresses that can be reserved at once (any number) |
-//! | `IDLE` | 1: no work is done, so that only the host's part takes time |
-//! | `LOG` | a file that gets a line for each launch, product and copy to the host: name, bytes read, bytes written, floating point operations |
+//! | `DRIVER`, `CUBLASLT` | the versions that the libraries report (13000, 130000) |
+//! | `GRAPHS` | 0 disables CUDA graph capture |
+//! | `WORKSPACE` | workspace bytes that every matmul algorithm needs (0) |
+//! | `PRODUCT_MB` | matmuls fail while less memory is free, as when cuBLASLt can't load a kernel (0) |
+//! | `WSL_MB` | allocations that would leave less memory free fail with "not ready", as on WSL2 (0) |
+//! | `ADDRESSES_MB` | the largest address range that can be reserved (unlimited) |
+//! | `IDLE` | 1 skips all device work, to measure host overhead |
+//! | `LOG` | a file that gets a line for each launch, matmul and copy to the host: name, bytes read, bytes written, floating point operations |
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `ptx.rs`, `ptx/` | text to kernels: syntax, names, instructions |
-//! | `launch.rs` | blocks, one after another |
-//! | `warp.rs` | 32 lanes: branches, barriers |
-//! | `access.rs`, `exchange.rs`, `matrix.rs` | its loads and stores, shuffles, tensor cores |
-//! | `memory.rs`, `shared.rs` | device and shared memory: bounds, what was written, races |
-//! | `streams.rs`, `blocks.rs` | which work comes before which |
+//! | `ptx.rs`, `ptx/` | parses and decodes PTX |
+//! | `launch.rs` | runs the blocks of a launch |
+//! | `warp.rs` | runs a warp, with branches and barriers |
+//! | `access.rs`, `exchange.rs`, `matrix.rs` | loads and stores, shuffles, and tensor core instructions |
+//! | `memory.rs`, `shared.rs` | device and shared memory: bounds, initialization and race checks |
+//! | `streams.rs`, `blocks.rs` | the happens-before order of streams and blocks |
 //! | `driver.rs`, `driver/` | the functions of `libcuda.so` |
-//! | `cublaslt.rs`, `nccl.rs` | those of `libcublasLt.so` and `libnccl.so.2` |
+//! | `cublaslt.rs`, `nccl.rs` | the functions of `libcublasLt.so` and `libnccl.so.2` |
 //!
-//! What it can't tell: time, faults of `ptxas`, the last bits of approximate functions and of sums within a
-//! matrix instruction, races between warps of a block through global memory (but every second launch runs them
-//! the other way round).
+//! The emulator can't check timing, bugs in `ptxas`, or the last bits of approximate functions and
+//! of tensor core sums. It also doesn't detect global memory races between the warps of one block,
+//! although every second launch runs the warps in reverse order.
 
 mod access;
 mod blocks;

@@ -1,5 +1,6 @@
-//! "Warp-Level Matrix Instructions". Which lane holds which element is the manual's, and `tests/fragments.rs`
-//! has it a second time. `group` is a lane's number / 4, `pair` the rest.
+//! Tensor core instructions (PTX manual, "Warp-Level Matrix Instructions"). The fragment layouts
+//! follow the manual, and `tests/emulator/fragments.rs` checks them independently. `group` is the
+//! lane number / 4, and `pair` is the lane number % 4.
 
 use crate::fault::Result;
 use crate::ptx::{Address, from_bf16};
@@ -7,7 +8,8 @@ use crate::registers::{LANES, Row};
 use crate::warp::{Block, Warp};
 
 impl Warp {
-    /// "ldmatrix": up to 4 matrices of 8 x 8; lane `8 i + r` has the address of row r of matrix i.
+    /// Executes `ldmatrix` for up to four 8 x 8 matrices. Lane `8 i + r` supplies the address of
+    /// row r of matrix i.
     pub(crate) fn load_matrix(
         &mut self,
         block: &mut Block<'_>,
@@ -27,9 +29,10 @@ impl Warp {
             };
             for lane in 0..LANES {
                 let (group, pair) = (lane / 4, lane % 4);
-                let halves = match transposed {
-                    false => [element(group, 2 * pair), element(group, 2 * pair + 1)],
-                    true => [element(2 * pair, group), element(2 * pair + 1, group)],
+                let halves = if transposed {
+                    [element(2 * pair, group), element(2 * pair + 1, group)]
+                } else {
+                    [element(group, 2 * pair), element(group, 2 * pair + 1)]
                 };
                 self.registers
                     .set(*target, lane, halves[0] | halves[1] << 16);
@@ -38,7 +41,8 @@ impl Warp {
         Ok(())
     }
 
-    /// "mma.m16n8k16" of bf16: D [16 x 8] = A [16 x 16] B [16 x 8] + C, summed in f32 by rising k.
+    /// Executes `mma.m16n8k16` on bf16: D [16 x 8] = A [16 x 16] B [16 x 8] + C, accumulated in f32
+    /// in order of k.
     pub(crate) fn multiply(&mut self, d: &[Row; 4], a: &[Row; 4], b: &[Row; 2], c: &[Row; 4]) {
         let halves = |row: Row, lane| {
             let bits = self.registers.get(row, lane);

@@ -1,8 +1,9 @@
-//! Device memory. An address is never given out twice, so an old pointer is always found out.
+//! Emulates device memory. Addresses are never reused, so a dangling pointer is always detected.
 //!
-//! Beside the bytes stand two stamps (`streams.rs`) for every 4 of them: who wrote them last, and who read them
-//! last. A read asks whether anyone wrote them, and whether that was before; a write also whether the readers
-//! were done. Of two blocks that touch halves of the same 4 bytes nothing is said.
+//! Every 4 bytes have two timestamps (see `streams.rs`), for the last write and the last read. A
+//! read checks that the bytes were written, and that the write happened before it. A write also
+//! checks that earlier reads happened before it. Races between blocks that access different halves
+//! of the same 4 bytes are not reported.
 
 use std::sync::Arc;
 
@@ -10,35 +11,36 @@ use crate::blocks::Blocks;
 use crate::fault::{Fault, FaultKind, Result};
 use crate::streams::{ActiveWork, Streams};
 
-/// Bytes that share their stamps.
+/// The number of bytes that share one pair of timestamps.
 const GRANULE: usize = 4;
-/// What `cuMemAlloc` aligns to, and more than a kernel strays by accident.
+/// The alignment of `cuMemAlloc`. It is also the gap between allocations, which is wide enough to
+/// catch typical overruns.
 const ALIGNMENT: u64 = 512;
 const FIRST_ADDRESS: u64 = 0x7000_0000_0000;
 
 struct Allocation {
     start: u64,
     len: usize,
-    /// Empty once it is freed.
+    /// The contents, which are empty after the allocation is freed.
     bytes: Vec<u8>,
     written: Vec<u32>,
     read: Vec<u32>,
-    /// Bytes read so far, each as often as it was read.
+    /// The total number of bytes read so far, counting repeated reads.
     loaded: u64,
 }
 
-/// What a launch did with memory and arithmetic.
+/// The memory traffic and arithmetic of a launch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Bytes of device memory that were read, each counted once.
     pub read: u64,
     /// Bytes of device memory that were written, each counted once.
     pub written: u64,
-    /// Additions and multiplications of floating point; a fused one is two.
+    /// Floating-point operations. A fused multiply-add counts as two.
     pub operations: u64,
 }
 
-/// All allocations, and what runs on them.
+/// All device allocations, and the state of the work that accesses them.
 #[derive(Default)]
 pub struct Memory {
     allocations: Vec<Allocation>,
@@ -48,14 +50,14 @@ pub struct Memory {
     pub(crate) now: ActiveWork,
     pub(crate) counts: Counts,
     pub(crate) blocks: Blocks,
-    /// Launches so far.
+    /// The number of launches so far.
     pub(crate) launches: usize,
-    /// Who comes before whom.
+    /// The happens-before order between streams.
     pub streams: Streams,
 }
 
 impl Memory {
-    /// Gives out `len` bytes that nobody has written yet.
+    /// Allocates `len` uninitialized bytes.
     pub fn allocate(&mut self, len: usize) -> u64 {
         let start = self.next_address(ALIGNMENT);
         let stamps = len.div_ceil(GRANULE);
@@ -79,7 +81,7 @@ impl Memory {
         end.next_multiple_of(alignment)
     }
 
-    /// Sets addresses aside that have no memory until [`Memory::extend`] gives them some.
+    /// Reserves an address range, which has no memory until [`Memory::extend`] maps some.
     pub(crate) fn reserve(&mut self, len: usize, alignment: u64) -> u64 {
         let start = self.next_address(alignment);
         self.allocations.push(Allocation {
@@ -93,7 +95,7 @@ impl Memory {
         start
     }
 
-    /// Gives memory to reserved addresses, right behind those that have some.
+    /// Maps memory into a reserved range, directly after the part that is already mapped.
     pub(crate) fn extend(&mut self, address: u64, len: usize) -> Result<()> {
         let after = self
             .allocations
@@ -104,7 +106,8 @@ impl Memory {
             offset == reserved.bytes.len() && offset + len <= reserved.len
         };
         let Some(reserved) = reserved.filter(fits) else {
-            let what = format!("{len} bytes at {address:#x}: not the next reserved ones");
+            let what =
+                format!("{len} bytes at {address:#x}: not the next unmapped part of a reservation");
             return Err(Fault::refused(what));
         };
         let end = reserved.bytes.len() + len;
@@ -114,14 +117,14 @@ impl Memory {
         Ok(())
     }
 
-    /// Takes memory back from reserved addresses, from this one on.
+    /// Unmaps a reserved range from `address` to its end.
     pub(crate) fn truncate(&mut self, address: u64, stream: usize) -> Result<()> {
         let index = self.search(address, 0)?;
         let offset = (address - self.allocations[index].start) as usize;
         self.take_back(index, offset, stream)
     }
 
-    /// Takes an allocation back, behind all that uses it.
+    /// Frees an allocation. All work that uses it must be ordered before this call.
     pub fn free(&mut self, address: u64, stream: usize) -> Result<()> {
         let index = self.search(address, 0)?;
         if self.allocations[index].start != address {
@@ -132,7 +135,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Takes back what an allocation has from `offset` on.
+    /// Releases the memory of an allocation from `offset` to its end.
     fn take_back(&mut self, index: usize, offset: usize, stream: usize) -> Result<()> {
         self.recent = index;
         self.begin(stream, 1, &"free".into());
@@ -159,7 +162,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Addresses and sizes of what was never freed.
+    /// Returns the addresses and sizes of the allocations that have not been freed.
     pub fn left(&self) -> impl Iterator<Item = (u64, usize)> + '_ {
         let held = self
             .allocations
@@ -168,26 +171,26 @@ impl Memory {
         held.map(|allocation| (allocation.start, allocation.len))
     }
 
-    /// Bytes that were read of an allocation so far, each as often as a thread, a copy or a product read it. On a GPU
-    /// they come from its caches or its memory.
+    /// Returns the total number of bytes that threads, copies and matmuls have read from an
+    /// allocation, counting repeated reads. A real GPU would serve some of these from its caches.
     pub fn loaded(&self, address: u64) -> Result<u64> {
         let index = self.search(address, 0)?;
         Ok(self.allocations[index].loaded)
     }
 
-    /// Bytes that are given out.
+    /// The number of bytes that are currently allocated.
     pub(crate) fn held(&self) -> usize {
         self.held
     }
 
-    /// Work of so many blocks begins on a stream.
+    /// Starts an operation with the given number of thread blocks on a stream.
     pub fn begin(&mut self, stream: usize, blocks: u32, name: &Arc<str>) {
         self.now = self.streams.begin(stream, blocks, name);
         self.counts = Counts::default();
         self.blocks = Blocks::default();
     }
 
-    /// The next block of the work begins.
+    /// Advances to the next thread block of the current launch.
     pub(crate) fn next_block(&mut self) {
         self.now.own += 2;
         self.now.stamp = self.now.own;
@@ -216,7 +219,7 @@ impl Memory {
             .allocations
             .partition_point(|allocation| allocation.start <= address);
         let near = match after.checked_sub(1).map(|index| &self.allocations[index]) {
-            None => "in no allocation".to_owned(),
+            None => "outside of any allocation".to_owned(),
             Some(Allocation {
                 start, len, bytes, ..
             }) => {
@@ -237,7 +240,8 @@ impl Memory {
         )
     }
 
-    /// Where in the recent allocation an access stands.
+    /// Makes the allocation that contains the access the recent one, and returns the offset within
+    /// it.
     fn locate(&mut self, address: u64, len: usize) -> Result<usize> {
         if let Some(Allocation { start, bytes, .. }) = self.allocations.get(self.recent) {
             let offset = address.wrapping_sub(*start) as usize;
@@ -249,12 +253,12 @@ impl Memory {
         Ok((address - self.allocations[self.recent].start) as usize)
     }
 
-    /// Someone used the address who may not have come before: a fault, if so.
+    /// Returns a fault unless the access with timestamp `other` happened before the current one.
     #[cold]
     fn conflict(&self, address: u64, other: u32, does: &str, len: usize) -> Result<()> {
         let now = &self.now;
         if other >= now.first {
-            // Blocks may write neighbouring halves.
+            // Accesses smaller than a granule are allowed, because blocks may write its two halves.
             if len < GRANULE || self.blocks.came_before(other) {
                 return Ok(());
             }
@@ -277,7 +281,7 @@ impl Memory {
         }
     }
 
-    /// Checks and notes a read of the recent allocation.
+    /// Checks and records a read of the recent allocation.
     fn note_read(&mut self, offset: usize, len: usize) -> Result<()> {
         let now = self.now;
         self.allocations[self.recent].loaded += len as u64;
@@ -287,7 +291,7 @@ impl Memory {
             if written.wrapping_sub(1) >= now.floor - 1 && written < now.own {
                 let address = allocation.start + (granule * GRANULE) as u64;
                 if written == 0 {
-                    let what = format!("reads {address:#x}, which nobody has written");
+                    let what = format!("reads {address:#x}, which is uninitialized");
                     return Err(Fault::new(FaultKind::Unwritten, what));
                 }
                 self.conflict(address, written, "reads", len)?;
@@ -303,7 +307,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Checks and notes a write to the recent allocation.
+    /// Checks and records a write to the recent allocation.
     fn note_write(&mut self, offset: usize, len: usize) -> Result<()> {
         let now = self.now;
         for granule in offset / GRANULE..(offset + len).div_ceil(GRANULE) {
@@ -334,7 +338,8 @@ impl Memory {
         Ok(value)
     }
 
-    /// For loads that may see an old value, if the same launch writes there.
+    /// Checks a non-coherent load (`ld.global.nc`), which could see stale data if the same launch
+    /// has written the address.
     pub(crate) fn check_constant(&mut self, address: u64) -> Result<()> {
         let granule = self.locate(address, 1)? / GRANULE;
         if self.allocations[self.recent].written[granule] < self.now.first {
@@ -355,7 +360,8 @@ impl Memory {
         Ok(())
     }
 
-    /// Changes a word at once, which several blocks may do to the same one. Gives what was there.
+    /// Updates a word atomically and returns its old value. Several blocks may update the same
+    /// word.
     pub(crate) fn atomic(&mut self, address: u64, change: impl Fn(u32) -> u32) -> Result<u32> {
         let offset = self.locate(address, GRANULE)?;
         aligned(address, GRANULE)?;
@@ -364,7 +370,8 @@ impl Memory {
         if self.blocks.is_atomic(address) {
             written[granule] = stamp;
         }
-        // It counts as a write alone: other blocks' atomics don't race with its reading.
+        // An atomic counts only as a write, so that its read doesn't race with the atomics of other
+        // blocks.
         let reader = read[granule];
         self.note_read(offset, GRANULE)?;
         self.allocations[self.recent].read[granule] = reader;
@@ -380,14 +387,14 @@ impl Memory {
         Ok(before)
     }
 
-    /// Reads a stretch, as copies and products do.
+    /// Reads a range of bytes, for copies and matmuls.
     pub fn read(&mut self, address: u64, len: usize) -> Result<&[u8]> {
         let offset = self.locate(address, len)?;
         self.note_read(offset, len)?;
         Ok(&self.allocations[self.recent].bytes[offset..offset + len])
     }
 
-    /// A stretch to be written whole.
+    /// Returns a range of bytes, which the caller must overwrite completely.
     pub fn write(&mut self, address: u64, len: usize) -> Result<&mut [u8]> {
         let offset = self.locate(address, len)?;
         self.note_write(offset, len)?;

@@ -1,4 +1,4 @@
-//! The functions of `libnccl.so.2` that Tina calls, between two ends in one process.
+//! Emulates the functions of `libnccl.so.2` that Tina calls, for two ranks in one process.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, c_char, c_void};
@@ -14,11 +14,11 @@ const INVALID_ARGUMENT: i32 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Id([u8; 128]);
 
-/// What two ranks share.
+/// The state that two ranks share.
 #[derive(Debug, Default)]
 struct Link {
     joined: [bool; 2],
-    /// Sent, and not received yet.
+    /// Messages that have been sent but not yet received.
     sent: Vec<Vec<u8>>,
 }
 
@@ -26,7 +26,7 @@ struct Link {
 struct Links {
     names: u64,
     by_id: HashMap<Id, Link>,
-    /// The link and the rank of each communicator, which is a number from 1 on.
+    /// The link and rank of each communicator. A communicator's handle is its index plus one.
     communicators: Vec<(Id, usize)>,
 }
 
@@ -37,7 +37,7 @@ fn lock() -> MutexGuard<'static, Links> {
     LINKS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits until `ready` gives something.
+/// Blocks until `ready` returns a value.
 fn wait<T>(mut links: MutexGuard<'_, Links>, mut ready: impl FnMut(&mut Links) -> Option<T>) -> T {
     loop {
         if let Some(found) = ready(&mut links) {
@@ -53,7 +53,7 @@ extern "C" fn ncclGetUniqueId(out: *mut Id) -> i32 {
     links.names += 1;
     let mut id = [1; 128];
     id[..8].copy_from_slice(&links.names.to_le_bytes());
-    // SAFETY: the caller promises room for a name.
+    // SAFETY: the NCCL API requires `out` to point to a writable `ncclUniqueId`.
     unsafe { out.write(Id(id)) };
     0
 }
@@ -71,7 +71,7 @@ extern "C" fn ncclCommInitRank(out: *mut usize, ranks: i32, id: Id, rank: i32) -
     wait(links, |links| {
         (links.by_id[&id].joined == [true; 2]).then_some(())
     });
-    // SAFETY: the caller promises room for a communicator.
+    // SAFETY: the NCCL API requires `out` to point to a writable communicator handle.
     unsafe { out.write(communicator) };
     0
 }
@@ -87,13 +87,13 @@ extern "C" fn ncclBroadcast(
     stream: usize,
 ) -> i32 {
     let links = lock();
-    // `ncclUint8`.
+    // Only data type 1, `ncclUint8`, is supported.
     let (1, Some(&(id, rank))) = (kind, links.communicators.get(communicator.wrapping_sub(1)))
     else {
         return INVALID_ARGUMENT;
     };
     if rank == root as usize {
-        // Others may use the GPU meanwhile.
+        // Release the lock, so that other threads can proceed during the copy.
         drop(links);
         let mut bytes = vec![0u8; len];
         let failed = cuMemcpyDtoHAsync_v2(bytes.as_mut_ptr().cast(), from, len, stream);

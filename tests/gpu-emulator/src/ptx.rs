@@ -1,4 +1,5 @@
-//! PTX text to kernels. What the emulator doesn't know is an error at load, with its text.
+//! Decodes PTX text into kernels. An unsupported instruction fails at load time, with an error that
+//! quotes it.
 
 mod arithmetic;
 mod convert;
@@ -19,18 +20,18 @@ pub struct Module {
 }
 
 impl Module {
-    /// Reads PTX as a compiler writes it: see `parse.rs` for what is left out.
+    /// Parses compiler-generated PTX. `parse.rs` lists the unsupported features.
     pub fn new(text: &str) -> Result<Self> {
         parse::module(text).map(|kernels| Self { kernels })
     }
 
-    /// A kernel.
+    /// Looks up a kernel by name.
     pub fn kernel(&self, name: &str) -> Result<&Kernel> {
         let missing = || Fault::refused(format!("the module has no kernel `{name}`"));
         self.kernels.get(name).ok_or_else(missing)
     }
 
-    /// All names.
+    /// Returns the names of all kernels.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.kernels.keys().map(String::as_str)
     }
@@ -41,14 +42,14 @@ impl Module {
 pub struct Kernel {
     pub(crate) name: String,
     pub(crate) code: Vec<Instruction>,
-    /// Registers as a warp begins: constants are in, all else is 0.
+    /// A warp's initial registers. Constants are preloaded, and everything else is 0.
     pub(crate) registers: Registers,
     pub(crate) specials: Vec<(Special, Row)>,
     /// Offset and size of each parameter.
     pub parameters: Vec<(usize, usize)>,
     /// Bytes of shared memory that the kernel itself declares.
     pub shared: usize,
-    /// `.maxntid`: threads that a block may have.
+    /// The maximum number of threads per block, from `.maxntid`.
     pub threads: usize,
 }
 
@@ -61,8 +62,8 @@ impl Kernel {
     }
 }
 
-/// One instruction: the predicate that guards it (and whether it must be false), what it does, how many
-/// floating point operations that are a lane, and its text.
+/// A decoded instruction: its guard predicate and whether that is negated, its operation, its FLOPs
+/// per lane, and its source line and text.
 pub(crate) struct Instruction {
     pub(crate) guard: Option<(Row, bool)>,
     pub(crate) operation: Operation,
@@ -71,7 +72,7 @@ pub(crate) struct Instruction {
     pub(crate) text: String,
 }
 
-/// "Special Registers".
+/// A special register (PTX manual, "Special Registers").
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Special {
     Thread(usize),
@@ -84,15 +85,16 @@ pub(crate) enum Special {
     LanesBelow,
 }
 
-/// "State Spaces".
+/// A state space (PTX manual, "State Spaces").
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Space {
     Parameter,
     Global,
-    /// Global, through a cache that sees no writes of the same launch (`ld.global.nc`).
+    /// Global memory read through the non-coherent cache (`ld.global.nc`), which doesn't see writes
+    /// of the same launch.
     Constant,
     Shared,
-    /// Global or shared, as the address says.
+    /// Global or shared memory, depending on the address.
     Generic,
 }
 
@@ -105,14 +107,14 @@ pub(crate) struct Address {
     pub(crate) offset: i64,
 }
 
-/// A register of 32 bits or less, or (`wide`) of 64.
+/// A register of up to 32 bits, or of 64 bits if `wide` is set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Register {
     pub(crate) row: Row,
     pub(crate) wide: bool,
 }
 
-/// A load or store: of each register so many `bytes`, side by side in memory.
+/// A load or store of `bytes` bytes per register, contiguous in memory.
 pub(crate) struct Access {
     pub(crate) space: Space,
     pub(crate) bytes: usize,
@@ -137,13 +139,14 @@ pub(crate) enum Reduction {
 pub(crate) struct Atomic {
     pub(crate) space: Space,
     pub(crate) how: Reduction,
-    /// Gets what was there.
+    /// The register that receives the previous value.
     pub(crate) old: Option<Row>,
     pub(crate) address: Address,
     pub(crate) value: Row,
 }
 
-/// A `cp.async`: of so many `bytes` only the `valid` ones are read, the rest is 0.
+/// A `cp.async` of `bytes` bytes. Only the first `valid` bytes are read, and the rest are filled
+/// with zeros.
 pub(crate) struct CopyAsync {
     pub(crate) to: Address,
     pub(crate) from: Address,
@@ -151,28 +154,29 @@ pub(crate) struct CopyAsync {
     pub(crate) valid: Row,
 }
 
-/// What lanes do with each other's values.
+/// An operation that exchanges values between the lanes of a warp.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Exchange {
-    /// "shfl": the lanes' distance or number, the clamp, and whether a lane is found.
+    /// The `shfl` modes. Their operands are the lane offset or index, the clamp, and the predicate
+    /// that is set if the source lane is in range.
     Up(Row, Row, Option<Row>),
     Down(Row, Row, Option<Row>),
     Butterfly(Row, Row, Option<Row>),
     Index(Row, Row, Option<Row>),
-    /// "vote", of a predicate or (true) its contrary.
+    /// The `vote` modes. The flag is true if the predicate is negated.
     All(bool),
     Any(bool),
     Ballot(bool),
-    /// "redux".
+    /// A `redux` reduction across lanes.
     Reduce(Reduction),
 }
 
 pub(crate) enum Operation {
-    /// Each lane by itself.
+    /// An operation that each lane computes independently.
     Lanes(Compute, [Row; 5]),
     Branch(usize),
     Return,
-    /// Tells other blocks what this one wrote, and the other way round.
+    /// A memory fence, which orders this block's accesses with those of other blocks.
     Fence,
     Nothing,
     Load(Access),
@@ -180,15 +184,16 @@ pub(crate) enum Operation {
     Atomic(Atomic),
     Copy(CopyAsync),
     CopyCommit,
-    /// Waits until only so many groups are on their way; none for all copies.
+    /// Waits until at most the given number of copy groups are pending. `None` waits for all
+    /// copies.
     CopyWait(Option<Row>),
-    /// Target, source, and the lanes that take part.
+    /// The operands are the destination, the source, and the mask of participating lanes.
     Exchange(Exchange, [Row; 3]),
     ActiveMask(Row),
     WarpBarrier(Row),
     Barrier,
-    /// Transposed or not.
+    /// An `ldmatrix`. The flag says whether the matrices are transposed.
     LoadMatrix(bool, Vec<Row>, Address),
-    /// D, A, B and C.
+    /// An `mma`, with the operands D, A, B and C.
     Multiply([Row; 4], [Row; 4], [Row; 2], [Row; 4]),
 }

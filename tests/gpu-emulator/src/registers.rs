@@ -1,14 +1,14 @@
-//! A warp's registers. One register of all 32 lanes is a row; one of 64 bits takes two rows, the lower half
-//! first. Predicates are masks, a bit a lane. Constants and `%tid` have rows too, so every operand is one.
+//! A warp's register file. A row holds one 32-bit register for all 32 lanes, and a 64-bit register
+//! takes two rows, with the lower half first. Predicates are masks with one bit per lane. Constants
+//! and `%tid` also have rows, so that every operand is a row.
 
-/// Threads of a warp.
+/// The number of threads in a warp.
 pub(crate) const LANES: usize = 32;
 /// The number of a register's (first) row, or of a predicate.
 pub(crate) type Row = u16;
-/// All lanes.
+/// The mask of all lanes.
 pub(crate) const ALL: u32 = u32::MAX;
 
-/// What a warp computes with.
 #[derive(Clone, Default)]
 pub(crate) struct Registers {
     pub(crate) rows: Vec<[u32; LANES]>,
@@ -29,7 +29,7 @@ impl Registers {
     }
 }
 
-/// The lanes of a mask.
+/// Iterates over the lanes that are set in a mask.
 pub(crate) fn lanes(mask: u32) -> impl Iterator<Item = usize> {
     (0..LANES).filter(move |lane| mask >> lane & 1 == 1)
 }
@@ -139,10 +139,11 @@ impl Lane for bool {
     }
 }
 
-/// What an instruction does whose lanes know nothing of each other: target row first, then its sources.
+/// The implementation of an instruction that each lane computes independently. The destination row
+/// comes first, followed by the source rows.
 pub(crate) type Compute = Box<dyn Fn(&mut Registers, &[Row; 5], u32) + Send + Sync>;
 
-/// An instruction of one source.
+/// Builds an instruction with one source operand.
 pub(crate) fn one<A: Lane, D: Lane>(f: impl Fn(A) -> D + Send + Sync + 'static) -> Compute {
     Box::new(move |registers, rows, mask| {
         let a = A::read(registers, rows[1]);
@@ -150,7 +151,7 @@ pub(crate) fn one<A: Lane, D: Lane>(f: impl Fn(A) -> D + Send + Sync + 'static) 
     })
 }
 
-/// An instruction of two sources.
+/// Builds an instruction with two source operands.
 pub(crate) fn two<A: Lane, B: Lane, D: Lane>(
     f: impl Fn(A, B) -> D + Send + Sync + 'static,
 ) -> Compute {
@@ -160,7 +161,7 @@ pub(crate) fn two<A: Lane, B: Lane, D: Lane>(
     })
 }
 
-/// An instruction of three sources.
+/// Builds an instruction with three source operands.
 pub(crate) fn three<A: Lane, B: Lane, C: Lane, D: Lane>(
     f: impl Fn(A, B, C) -> D + Send + Sync + 'static,
 ) -> Compute {
@@ -176,7 +177,7 @@ pub(crate) fn three<A: Lane, B: Lane, C: Lane, D: Lane>(
     })
 }
 
-/// An instruction of four sources.
+/// Builds an instruction with four source operands.
 pub(crate) fn four<A: Lane, B: Lane, C: Lane, E: Lane, D: Lane>(
     f: impl Fn(A, B, C, E) -> D + Send + Sync + 'static,
 ) -> Compute {

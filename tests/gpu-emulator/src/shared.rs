@@ -1,15 +1,15 @@
-//! Shared memory of a block. Every 2 bytes remember who wrote and who read them since the last barrier, so a
-//! race shows whatever order the warps run in.
+//! Emulates a block's shared memory. Every 2 bytes record which threads have written and read them
+//! since the last barrier, so a race is detected regardless of the order in which warps run.
 //!
-//! Threads are ordered by `bar.sync`, those of one warp also by `bar.warp.sync`. Two threads that write the
-//! same value are let be.
+//! `bar.sync` orders all threads of a block, and `bar.warp.sync` orders those of one warp. Two
+//! threads that write the same value are not reported.
 
 use crate::fault::{Fault, FaultKind, Result};
 
-/// Bytes that share a cell: a bf16.
+/// The number of bytes tracked per cell, which is the size of a bf16.
 const GRANULE: usize = 2;
 
-/// Who used a cell.
+/// The threads that accessed a cell.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum User {
     #[default]
@@ -18,11 +18,12 @@ enum User {
     /// Several threads of a warp.
     Warp(u16),
     Several,
-    /// Atomics, which bear each other.
+    /// Atomic operations, which don't race with each other.
     Atomic,
 }
 
-/// The last use of a kind: after which barrier, after how many of its warp's, and by whom.
+/// The last read or write of a cell: how many block and warp barriers preceded it, and which
+/// threads made it.
 #[derive(Clone, Copy, Default)]
 struct Use {
     phase: u32,
@@ -31,21 +32,26 @@ struct Use {
 }
 
 impl Use {
-    /// Who has read by now. Of its own warp a reader need only know since the warp's last barrier.
+    /// Merges a new read into this record. Reads by the same warp are forgotten after a warp
+    /// barrier.
     fn and(self, now: Use, phase: u32) -> Use {
-        let (User::Thread(me), true) = (now.user, self.phase == phase) else {
+        let User::Thread(me) = now.user else {
             return now;
         };
-        let ours = match self.user {
+        if self.phase != phase {
+            return now;
+        }
+        let same_warp = match self.user {
             User::Thread(thread) => thread / 32 == me / 32,
             User::Warp(warp) => warp == me / 32,
             _ => false,
         };
-        let user = match ours {
-            _ if self.user == now.user => now.user,
-            true if self.warp_phase != now.warp_phase => now.user,
-            true => User::Warp(me / 32),
-            false => User::Several,
+        let user = if self.user == now.user || (same_warp && self.warp_phase != now.warp_phase) {
+            now.user
+        } else if same_warp {
+            User::Warp(me / 32)
+        } else {
+            User::Several
         };
         Use { user, ..now }
     }
@@ -55,7 +61,7 @@ impl Use {
 struct Cell {
     written: Use,
     read: Use,
-    /// A `cp.async` is on its way here.
+    /// Whether a `cp.async` to this cell is in flight.
     awaited: bool,
 }
 
@@ -67,7 +73,8 @@ pub(crate) struct Accessor {
 }
 
 impl Accessor {
-    /// Whether what another did since the block's last barrier can't be told to come before.
+    /// Whether another access since the last block barrier is unordered with respect to this
+    /// thread.
     fn races(self, other: Use) -> bool {
         let warp = (self.thread / 32) as u16;
         let same = self.warp_phase == other.warp_phase;
@@ -85,7 +92,7 @@ impl Accessor {
 pub(crate) struct Shared {
     bytes: Vec<u8>,
     cells: Vec<Cell>,
-    /// Barriers so far, over all blocks.
+    /// The number of barriers so far, counted across all blocks.
     phase: u32,
     /// The phase in which this block began.
     begun: u32,
@@ -102,18 +109,18 @@ impl Shared {
         }
     }
 
-    /// All warps are past a barrier.
+    /// Records that all warps have passed a barrier.
     pub(crate) fn barrier(&mut self) {
         self.phase += 1;
     }
 
-    /// The next block begins: nothing is written.
+    /// Starts the next block, for which all shared memory is uninitialized.
     pub(crate) fn begin_block(&mut self) {
         self.phase += 1;
         self.begun = self.phase;
     }
 
-    /// Checks an address.
+    /// Checks the alignment and bounds of an access, and returns the cells that it covers.
     fn cells(&mut self, address: u64, len: usize) -> Result<std::ops::Range<usize>> {
         crate::memory::aligned(address, len)?;
         let (start, size) = (address as usize, self.bytes.len());
@@ -155,14 +162,14 @@ impl Shared {
                 return Err(self.fault(
                     FaultKind::Unwritten,
                     index,
-                    "reads what nobody wrote, or not yet for want of a barrier, in",
+                    "reads uninitialized (is a barrier missing?)",
                 ));
             }
             if cell.written.phase == phase && who.races(cell.written) {
                 return Err(self.fault(
                     FaultKind::Race,
                     index,
-                    "reads what another thread writes in",
+                    "read races with another thread's write to",
                 ));
             }
             cell.read = cell.read.and(now, phase);
@@ -196,7 +203,7 @@ impl Shared {
                 return Err(self.fault(
                     FaultKind::CopyInFlight,
                     index,
-                    "writes where a copy is on its way in",
+                    "writes during a pending copy to",
                 ));
             }
             let atomics = written.user == User::Atomic && user == User::Atomic;
@@ -207,7 +214,7 @@ impl Shared {
                 return Err(self.fault(
                     FaultKind::Race,
                     index,
-                    "writes what another thread uses in",
+                    "write races with another thread's access to",
                 ));
             }
             self.cells[index].written = Use {
@@ -220,7 +227,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Changes 4 bytes at once. Gives what was there.
+    /// Updates 4 bytes atomically, and returns the old value.
     pub(crate) fn atomic(
         &mut self,
         address: u64,
@@ -229,11 +236,7 @@ impl Shared {
     ) -> Result<u32> {
         let first = self.cells(address, 4)?.start;
         if self.cells[first].written.phase < self.begun {
-            return Err(self.fault(
-                FaultKind::Unwritten,
-                first,
-                "counts on what nobody wrote in",
-            ));
+            return Err(self.fault(FaultKind::Unwritten, first, "atomic on uninitialized"));
         }
         let place = address as usize..address as usize + 4;
         let mut before = [0; 4];
@@ -243,7 +246,7 @@ impl Shared {
         Ok(before)
     }
 
-    /// A `cp.async` sets out.
+    /// Marks a range as the destination of a `cp.async` that is in flight.
     pub(crate) fn expect(&mut self, address: u64, len: usize, who: Accessor) -> Result<()> {
         for index in self.cells(address, len)? {
             let Cell { read, awaited, .. } = self.cells[index];
@@ -251,14 +254,14 @@ impl Shared {
                 return Err(self.fault(
                     FaultKind::CopyInFlight,
                     index,
-                    "copies where a copy is on its way in",
+                    "copies during a pending copy to",
                 ));
             }
             if read.phase == self.phase && who.races(read) {
                 return Err(self.fault(
                     FaultKind::Race,
                     index,
-                    "copies over what another thread reads in",
+                    "copy races with another thread's read of",
                 ));
             }
             self.cells[index].awaited = true;
@@ -266,7 +269,7 @@ impl Shared {
         Ok(())
     }
 
-    /// It arrives, as a write of the thread that waited for it.
+    /// Completes a `cp.async`. It counts as a write by the thread that waited for it.
     pub(crate) fn arrive(&mut self, address: u64, value: &[u8], who: Accessor) -> Result<()> {
         for index in self.cells(address, value.len())? {
             self.cells[index].awaited = false;

@@ -1,10 +1,11 @@
-//! Which work comes before which. Work runs at once here, in the order of the calls; a GPU promises only the
-//! order that streams, events and waits of the host make. So each launch or copy takes a range of stamps (two a
-//! block), and each stream keeps the newest stamp of every stream that it is ordered behind.
+//! Tracks the happens-before order between streams with vector clocks. The emulator runs work in
+//! call order, but a real GPU guarantees only the order given by streams, events and host
+//! synchronization. Each launch or copy therefore gets a range of timestamps, two per thread block.
+//! Each stream records the latest timestamp of every stream that it is ordered after.
 
 use std::sync::Arc;
 
-/// For each stream, the newest stamp that comes before.
+/// A vector clock: for each stream, the latest timestamp that happened before.
 #[derive(Clone, Debug, Default)]
 pub struct Clock(Vec<u32>);
 
@@ -20,23 +21,24 @@ impl Clock {
         }
     }
 
-    /// Whether a stamp of a stream comes before.
+    /// Whether the given timestamp of a stream happened before this clock.
     pub(crate) fn saw(&self, stream: usize, stamp: u32) -> bool {
         self.of(stream) >= stamp
     }
 }
 
-/// One launch or copy that runs now.
+/// The launch or copy that is currently running.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ActiveWork {
     pub(crate) stream: usize,
-    /// The stamp of the block that runs; behind it is another, for what it does once it has told others.
+    /// The running block's first timestamp. Its second one covers accesses after it has published
+    /// its writes.
     pub(crate) own: u32,
-    /// Which of the two it is now.
+    /// The one of these two timestamps that currently applies.
     pub(crate) stamp: u32,
-    /// The first stamp of the launch, which stands for several blocks.
+    /// The launch's first timestamp, which marks accesses by more than one block.
     pub(crate) first: u32,
-    /// Every stamp below it is of work that came before.
+    /// All timestamps below this one belong to work that happened before.
     pub(crate) floor: u32,
 }
 
@@ -46,7 +48,7 @@ struct Started {
     name: Arc<str>,
 }
 
-/// All streams, and the host as one that waits for them.
+/// The clocks of all streams and of the host.
 #[derive(Default)]
 pub struct Streams {
     clocks: Vec<Clock>,
@@ -56,18 +58,19 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// A stream's number.
+    /// Creates a stream and returns its number.
     pub fn create(&mut self) -> usize {
         self.clocks.push(Clock::default());
         self.clocks.len() - 1
     }
 
-    /// Whether there are stamps for so many more blocks. They last for days.
+    /// Whether enough timestamps are left for this many blocks. They run out only after days.
     pub(crate) fn has_room(&self, blocks: usize) -> bool {
         self.last as usize + 2 * blocks < u32::MAX as usize
     }
 
-    /// Begins work of so many blocks: behind all of its stream, and all that the host waited for.
+    /// Starts an operation with the given number of blocks. It is ordered after earlier work on its
+    /// stream, and after all work that the host has waited for.
     pub(crate) fn begin(&mut self, stream: usize, blocks: u32, name: &Arc<str>) -> ActiveWork {
         if self
             .clocks
@@ -104,7 +107,8 @@ impl Streams {
         }
     }
 
-    /// The name and stream of work that isn't ordered before this stream's; none where it is.
+    /// Returns the name and stream of the work with this timestamp, or `None` if that work is
+    /// ordered before `stream`.
     pub(crate) fn unordered(&self, stream: usize, stamp: u32) -> Option<(&str, usize)> {
         let after = self
             .started
@@ -114,29 +118,29 @@ impl Streams {
         (!before).then_some((&*started.name, started.stream))
     }
 
-    /// What an event holds that is recorded now.
+    /// Returns the clock that an event captures if it is recorded now.
     pub fn record(&self, stream: usize) -> Clock {
         self.clocks[stream].clone()
     }
 
-    /// The stream goes on behind what the event holds.
+    /// Orders the stream's later work after the event.
     pub fn wait(&mut self, stream: usize, event: &Clock) {
         self.clocks[stream].join(event);
     }
 
-    /// The host waits for an event.
+    /// Synchronizes the host with an event.
     pub fn host_waits(&mut self, event: &Clock) {
         self.host.join(event);
     }
 
-    /// The host waits for everything.
+    /// Synchronizes the host with all streams.
     pub fn host_waits_for_all(&mut self) {
         for clock in &self.clocks {
             self.host.join(clock);
         }
     }
 
-    /// What the host has waited for.
+    /// The clock of the work that the host has synchronized with.
     pub(crate) fn host(&self) -> &Clock {
         &self.host
     }

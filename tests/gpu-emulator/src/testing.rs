@@ -1,4 +1,4 @@
-//! How a test comes to have the emulator for its GPU.
+//! Helpers for running a test on the emulated GPU.
 
 use std::io;
 use std::os::unix::fs::symlink;
@@ -8,13 +8,14 @@ use std::process::Command;
 use crate::driver::{LOG, MARK, TO_HOST, card::CARD};
 use crate::memory::Counts;
 
-/// Set in a process that has the emulator for its GPU.
+/// This variable is set in a process that runs on the emulated GPU.
 const INSIDE: &str = "TINA_GPU_EMULATOR";
-/// What that process says at its test's end.
+/// The child process prints this when its test has finished.
 const DONE: &str = "done on the emulated GPU";
 
-/// A folder for `LD_LIBRARY_PATH` in which `libcuda.so`, `libcublasLt.so` and `libnccl.so.2` are the emulator: one
-/// library, so that all see the same memory.
+/// Returns a folder for `LD_LIBRARY_PATH` in which `libcuda.so`, `libcublasLt.so` and
+/// `libnccl.so.2` all link to the emulator. They are one library, so they share the same device
+/// memory.
 pub fn library_path() -> io::Result<PathBuf> {
     let program = std::env::current_exe()?;
     let mut folders = program
@@ -34,7 +35,7 @@ pub fn library_path() -> io::Result<PathBuf> {
     let library = library.ok_or_else(missing)?;
     let folder = library.with_file_name("gpu-emulator");
     std::fs::create_dir_all(&folder)?;
-    // A folder that is copied with all that was built has its own.
+    // The link is relative, so that it still works if the build folder is copied.
     let beside = PathBuf::from("../libtina_gpu_emulator.so");
     for name in ["libcuda.so", "libcublasLt.so", "libnccl.so.2"] {
         match symlink(&beside, folder.join(name)) {
@@ -45,13 +46,13 @@ pub fn library_path() -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Whether this process has the emulator for its GPU.
+/// Whether this process runs on the emulated GPU.
 pub fn has_gpu() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Runs a test in a process of its own, whose GPU is the emulator. What that reports fails the test, also where
-/// the program took no notice.
+/// Runs a test in a child process on the emulated GPU. Any fault that the emulator reports fails
+/// the test, even if the program ignored the error.
 ///
 /// ```ignore
 /// #[test]
@@ -63,20 +64,21 @@ pub fn with_gpu<Test: FnOnce()>(test: Test) -> Result<(), String> {
     with_gpu_where(&[], test)
 }
 
-/// The same with a GPU of so many megabytes.
+/// Like [`with_gpu`], with a GPU memory size in megabytes.
 pub fn with_gpu_of<Test: FnOnce()>(megabytes: usize, test: Test) -> Result<(), String> {
     with_gpu_where(&[("TINA_GPU_EMULATOR_MB", &megabytes.to_string())], test)
 }
 
-/// The same with settings of the emulator, which the crate's documentation lists.
+/// Like [`with_gpu`], with the emulator settings that the crate's documentation lists.
 pub fn with_gpu_where<Test: FnOnce()>(settings: &[(&str, &str)], test: Test) -> Result<(), String> {
     if has_gpu() {
         test();
         println!("{DONE}");
-        // What follows is for the process that started this one.
+        // Exit here, because the rest of the test checks the result in the parent process.
         std::process::exit(0);
     }
-    // `crate::module::test::{{closure}}`
+    // The closure's type name has the form `crate::module::test::{{closure}}`, which gives the
+    // test's name.
     let path = std::any::type_name::<Test>().trim_end_matches("::{{closure}}");
     let name = path.split_once("::").map_or(path, |(_, name)| name);
     let run = || {
@@ -94,21 +96,22 @@ pub fn with_gpu_where<Test: FnOnce()>(settings: &[(&str, &str)], test: Test) -> 
             .output()
     };
     let output = run().map_err(|error| format!("{name}: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     let reported = String::from_utf8_lossy(&output.stderr);
-    eprintln!("{said}{reported}");
+    eprintln!("{stdout}{reported}");
     let fault = reported.lines().find_map(|line| line.strip_prefix(MARK));
-    match (said.contains(DONE), fault) {
-        (true, None) => Ok(()),
-        (true, Some(fault)) => Err(fault.to_owned()),
-        (false, fault) => Err(format!(
-            "{name} failed; {}",
-            fault.unwrap_or("the GPU was used well")
-        )),
+    if !stdout.contains(DONE) {
+        let cause = fault.unwrap_or("the emulator reported no fault");
+        return Err(format!("{name} failed; {cause}"));
+    }
+    match fault {
+        None => Ok(()),
+        Some(fault) => Err(fault.to_owned()),
     }
 }
 
-/// What the GPU of this process has done so far, in a test of [`with_gpu`]: each launch and product by name.
+/// Returns the name and counts of each kernel launch and matmul so far. Call it inside
+/// [`with_gpu`].
 pub fn launched() -> io::Result<Vec<(String, Counts)>> {
     let mut all = logged()?;
     all.retain(|(name, _)| name != TO_HOST);

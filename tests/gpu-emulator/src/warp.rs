@@ -1,6 +1,6 @@
-//! A warp runs: 32 lanes, in groups that stand at different instructions after a branch. The group that is
-//! furthest behind runs, and groups that meet go on as one. An instruction that needs lanes of other groups
-//! has its group wait for them.
+//! Executes a warp of 32 lanes. After a divergent branch the lanes form groups at different
+//! instructions. The group at the earliest instruction runs first, and groups reconverge when they
+//! meet. A group waits if its instruction needs lanes from other groups.
 
 use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::Memory;
@@ -8,7 +8,7 @@ use crate::ptx::{Instruction, Kernel, Operation};
 use crate::registers::{ALL, LANES, Registers, Row, lanes};
 use crate::shared::{Accessor, Shared};
 
-/// What the warps of a block have in common.
+/// The state that the warps of a block share.
 pub(crate) struct Block<'a> {
     pub(crate) kernel: &'a Kernel,
     pub(crate) memory: &'a mut Memory,
@@ -18,17 +18,17 @@ pub(crate) struct Block<'a> {
 
 #[derive(Clone, Copy)]
 struct Group {
-    /// Index of its next instruction.
+    /// The index of the group's next instruction.
     next: usize,
     mask: u32,
-    /// For lanes of other groups.
+    /// Whether the group is waiting for lanes of other groups.
     waits: bool,
 }
 
-/// A `cp.async` on its way.
+/// A `cp.async` that is in flight.
 pub(crate) struct Copy {
     pub(crate) lane: usize,
-    /// Which of the lane's commits it belongs to.
+    /// The index of the lane's commit group that contains this copy.
     pub(crate) commit: u32,
     pub(crate) to: u64,
     pub(crate) bytes: Vec<u8>,
@@ -45,9 +45,9 @@ pub(crate) struct Warp {
     pub(crate) index: usize,
     pub(crate) registers: Registers,
     groups: Vec<Group>,
-    /// The lanes that it has: fewer than 32 at the end of an odd block.
+    /// The mask of existing lanes. A block's last warp may have fewer than 32.
     whole: u32,
-    /// Barriers of its own so far.
+    /// The number of warp barriers passed so far.
     phase: u16,
     pub(crate) copies: Vec<Copy>,
     pub(crate) commits: [u32; LANES],
@@ -67,7 +67,7 @@ impl Warp {
         }
     }
 
-    /// Stands at the kernel's first instruction.
+    /// Resets the warp to the kernel's first instruction.
     pub(crate) fn restart(&mut self) {
         self.groups = vec![Group {
             next: 0,
@@ -83,7 +83,7 @@ impl Warp {
         }
     }
 
-    /// Joins groups that met, and picks the one that runs.
+    /// Merges groups that have reconverged, and picks the group to run next.
     fn pick(&mut self) -> Result<Option<usize>> {
         if self.groups.len() > 1 {
             self.groups.sort_unstable_by_key(|group| group.next);
@@ -99,7 +99,7 @@ impl Warp {
         match self.groups.iter().position(|group| !group.waits) {
             None if !self.groups.is_empty() => Err(Fault::new(
                 FaultKind::Diverged,
-                "lanes that this instruction needs never come here: they ended, or wait elsewhere",
+                "lanes that this instruction needs never reach it: they exited or wait elsewhere",
             )),
             found => Ok(found),
         }
@@ -177,7 +177,7 @@ impl Warp {
         }
     }
 
-    /// The lanes `taken` go on at the target, the others behind the branch.
+    /// Sends the lanes in `taken` to the branch target. The other lanes fall through.
     fn branch(&mut self, index: usize, taken: u32, target: usize) {
         let group = &mut self.groups[index];
         let rest = group.mask & !taken;
@@ -209,7 +209,8 @@ impl Warp {
         }
     }
 
-    /// Does what needs memory or other lanes. False if lanes that it needs aren't here yet.
+    /// Executes a memory or cross-lane operation. Returns false if some required lanes haven't
+    /// arrived yet.
     fn execute(&mut self, block: &mut Block<'_>, what: &Operation, active: u32) -> Result<bool> {
         let are_here = match what {
             Operation::LoadMatrix(..) | Operation::Multiply(..) => active == ALL,
@@ -241,7 +242,7 @@ impl Warp {
             }
             Operation::WarpBarrier(_) => self.phase = self.phase.wrapping_add(1),
             Operation::Fence => block.memory.blocks.fence(),
-            // The flow is `run`'s.
+            // `run` handles these operations itself.
             Operation::Lanes(..) | Operation::Branch(_) | Operation::Return => {}
             Operation::Barrier | Operation::Nothing => {}
         }

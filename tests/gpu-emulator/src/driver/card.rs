@@ -1,5 +1,5 @@
-//! The memory that all processes together have on an emulated GPU. They note it in one file, so that each sees how much
-//! the others leave.
+//! Accounts for the memory that all processes use on an emulated GPU. Each process records its
+//! usage in a shared file, so that the others see how much is free.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -9,10 +9,11 @@ use std::sync::LazyLock;
 use super::context::{setting, total};
 use super::{Driver, Failure, Outcome, code};
 
-/// Names the file. Without it the file is beside the library.
+/// This variable sets the path of the shared file. By default the file is next to the library.
 pub(crate) const CARD: &str = "TINA_GPU_EMULATOR_CARD";
 
-/// The file, or `None` if the emulator is a part of the program and not a library.
+/// The path of the shared file, or `None` if the emulator is linked into the program instead of
+/// loaded as a library.
 static NOTES: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     if let Some(file) = std::env::var_os(CARD) {
         return Some(file.into());
@@ -25,7 +26,7 @@ static NOTES: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     Some(Path::new(libraries.next()?).with_extension("memory"))
 });
 
-/// What one process has on one GPU.
+/// The memory that one process uses on one GPU.
 struct Share {
     process: u32,
     gpu: i32,
@@ -42,14 +43,15 @@ impl Share {
         })
     }
 
-    /// Whether the process still runs. A GPU takes the memory of a killed process back, also before its parent has
-    /// waited for it.
+    /// Whether the process is still running. A GPU reclaims a killed process's memory even while
+    /// that process is a zombie.
     fn is_alive(&self) -> bool {
         std::fs::read_link(format!("/proc/{}/exe", self.process)).is_ok()
     }
 }
 
-/// Notes how much this process has on a GPU, if the others leave room for it. Returns what the others have.
+/// Records this process's memory usage on a GPU if it fits, and returns the usage of all other
+/// processes.
 fn note(gpu: i32, bytes: usize) -> io::Result<usize> {
     let Some(path) = &*NOTES else { return Ok(0) };
     let options = &mut File::options();
@@ -77,19 +79,25 @@ fn note(gpu: i32, bytes: usize) -> io::Result<usize> {
 }
 
 impl Driver {
-    /// Notes how much memory the program has now, and returns what other processes have on the same GPU.
+    /// Records the program's current memory usage, and returns that of other processes on the same
+    /// GPU.
     pub(super) fn held_by_others(&mut self) -> Outcome<usize> {
         self.note(self.held())
     }
 
     fn note(&mut self, bytes: usize) -> Outcome<usize> {
-        let failed = |error| Failure::new(code::NOT_FOUND, format!("the file of {CARD}: {error}"));
+        let failed = |error| {
+            Failure::new(
+                code::NOT_FOUND,
+                format!("can't update the file that {CARD} names: {error}"),
+            )
+        };
         let others = note(self.gpu, bytes).map_err(failed)?;
         self.noted = bytes;
         Ok(others)
     }
 
-    /// Tells other processes when the program has more or less memory than before.
+    /// Publishes the program's memory usage to other processes if it has changed.
     pub(super) fn note_changes(&mut self) -> Outcome {
         if self.held() != self.noted {
             self.held_by_others()?;
@@ -97,10 +105,10 @@ impl Driver {
         Ok(())
     }
 
-    /// Refuses more memory than the GPU has left.
+    /// Fails if the GPU has fewer than `bytes` free.
     pub(super) fn check_room(&mut self, bytes: usize) -> Outcome {
         if bytes == 0 {
-            return Err(Failure::new(code::INVALID_VALUE, "no bytes"));
+            return Err(Failure::new(code::INVALID_VALUE, "can't allocate 0 bytes"));
         }
         let held = self.held();
         let others = self.note(held + bytes)?;
@@ -113,11 +121,14 @@ impl Driver {
         } else {
             code::OUT_OF_MEMORY
         };
-        let message = format!("{bytes} bytes beside {held} and {others}, of {}", total());
+        let message = format!(
+            "can't allocate {bytes} bytes: this process uses {held} and others use {others} of {}",
+            total()
+        );
         Err(Failure::new(code, message))
     }
 
-    /// Refuses a product while too little memory is free for its kernel.
+    /// Fails a matmul if too little memory is free to load its kernel.
     pub(crate) fn check_room_for_matmul(&mut self) -> Outcome {
         match setting("TINA_GPU_EMULATOR_PRODUCT_MB") {
             Some(megabytes) => self.check_room(megabytes << 20),

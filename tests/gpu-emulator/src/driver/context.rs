@@ -1,5 +1,5 @@
-//! The device and its context. It is the smallest GPU that the kernels are for, with compute capability 8.6 unless the
-//! environment says otherwise.
+//! Emulates the device and its context. The device is the smallest GPU that the kernels support,
+//! with compute capability 8.6 unless the environment overrides it.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char};
@@ -14,17 +14,17 @@ thread_local! {
     static CURRENT: Cell<usize> = const { Cell::new(0) };
 }
 
-/// A setting of the emulator, from the environment.
+/// Reads a numeric setting of the emulator from the environment.
 pub(crate) fn setting(variable: &str) -> Option<usize> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Bytes of the GPU's memory.
+/// The GPU's total memory in bytes.
 pub(super) fn total() -> usize {
     setting("TINA_GPU_EMULATOR_MB").map_or(TOTAL, |megabytes| megabytes << 20)
 }
 
-/// What the driver itself has of the memory for a process that uses the GPU.
+/// The device memory in bytes that the CUDA context takes in each process.
 pub(super) fn context_bytes() -> usize {
     setting("TINA_GPU_EMULATOR_CONTEXT_MB").unwrap_or(0) << 20
 }
@@ -33,7 +33,7 @@ fn devices() -> i32 {
     setting("TINA_GPU_EMULATOR_GPUS").map_or(1, |devices| devices as i32)
 }
 
-/// What the driver says of itself: 1000 times the version of CUDA that it is made for.
+/// The version that the driver reports, which is 1000 times its CUDA version.
 pub(crate) fn driver_version() -> i32 {
     setting("TINA_GPU_EMULATOR_DRIVER").map_or(13_000, |version| version as i32)
 }
@@ -43,30 +43,30 @@ pub(crate) fn capability() -> i32 {
     setting("TINA_GPU_EMULATOR_CAPABILITY").map_or(86, |capability| capability as i32)
 }
 
-/// `CUdevice_attribute`, by the numbers of `cuda.h`.
+/// Returns the value of a `CUdevice_attribute`, numbered as in `cuda.h`.
 fn attribute(number: i32) -> i32 {
     match number {
-        1..=3 => 1024,              // threads a block, and along x, y
-        4 => 64,                    // along z
+        1..=3 => 1024,              // threads per block, in total and along x and y
+        4 => 64,                    // threads per block along z
         5 => i32::MAX,              // blocks along x
-        6 | 7 => 65_535,            // along y, z
-        8 => SHARED_DEFAULT as i32, // shared memory a block
-        10 => 32,                   // threads a warp
-        12 | 82 => 65_536,          // registers a block, a multiprocessor
+        6 | 7 => 65_535,            // blocks along y and z
+        8 => SHARED_DEFAULT as i32, // shared memory per block
+        10 => 32,                   // threads per warp
+        12 | 82 => 65_536,          // registers per block and per multiprocessor
         16 => 84,                   // multiprocessors
         38 => 6 << 20,              // bytes of the L2 cache
-        39 => 1536,                 // threads a multiprocessor
+        39 => 1536,                 // threads per multiprocessor
         75 => capability() / 10,
         76 => capability() % 10,
-        81 => SHARED_LIMIT as i32 + 1024, // shared memory a multiprocessor
-        97 => SHARED_LIMIT as i32,        // a block that asks for it
-        115 => 1,                         // memory pools
+        81 => SHARED_LIMIT as i32 + 1024, // shared memory per multiprocessor
+        97 => SHARED_LIMIT as i32,        // opt-in shared memory per block
+        115 => 1,                         // memory pools are supported
         _ => 0,
     }
 }
 
-/// Has the process keep the memory that a launch gave back: the next one takes as much, and two thirds of the time
-/// went into getting it anew.
+/// Stops malloc from returning freed memory to the system. Each launch needs about as much as the
+/// previous one, and reacquiring it took two thirds of the run time.
 #[cfg(target_env = "gnu")]
 fn keep_memory() {
     unsafe extern "C" {
@@ -74,7 +74,7 @@ fn keep_memory() {
     }
     const TRIM_THRESHOLD: i32 = -1;
     const MMAP_THRESHOLD: i32 = -3;
-    // SAFETY: both are numbers that malloc reads.
+    // SAFETY: `mallopt` takes only integers, and both parameters are valid tuning options of glibc.
     unsafe {
         mallopt(TRIM_THRESHOLD, i32::MAX);
         mallopt(MMAP_THRESHOLD, 32 << 20);
@@ -93,7 +93,7 @@ exported! {
     fn cuDeviceGetCount(_driver, out: *mut i32) { write_output(out, devices()) }
     fn cuDeviceGet(_driver, out: *mut i32, ordinal: i32) {
         if !(0..devices()).contains(&ordinal) {
-            return Err(Failure::new(101, format!("device {ordinal} of {}, from 0", devices())));
+            return Err(Failure::new(101, format!("device {ordinal} doesn't exist; there are {}", devices())));
         }
         write_output(out, ordinal)
     }
@@ -138,7 +138,7 @@ exported! {
     }
 }
 
-/// `CUresult` by name.
+/// Returns the name of a `CUresult`.
 fn error_name(number: i32) -> &'static CStr {
     match number {
         0 => c"CUDA_SUCCESS",
@@ -159,7 +159,8 @@ fn error_name(number: i32) -> &'static CStr {
     }
 }
 
-/// These two are asked when something else has failed, so they never do.
+/// This function and `cuGetErrorString` are called after another call has failed, so they ignore
+/// sticky errors.
 #[unsafe(no_mangle)]
 extern "C" fn cuGetErrorName(number: i32, out: *mut *const c_char) -> i32 {
     write_output(out, error_name(number).as_ptr()).map_or_else(|failure| failure.code, |()| 0)

@@ -1,18 +1,20 @@
-//! Reserved addresses, and memory that is mapped to them.
+//! Emulates CUDA's virtual memory management: address reservations, and physical memory that is
+//! mapped into them.
 //!
-//! Stricter than a driver: pieces are mapped in the order of their addresses, and unmapped from the last one on.
+//! This is stricter than a real driver. Ranges must be mapped in order of address, and unmapped in
+//! reverse order.
 
 use std::ffi::c_void;
 
 use super::context::context_bytes;
 use super::{Driver, Failure, Outcome, code, exported, take, write_output};
 
-/// What the driver maps is a multiple of so many bytes.
+/// The size of a mapping must be a multiple of this many bytes.
 const GRANULARITY: usize = 2 << 20;
 /// `CU_MEM_ACCESS_FLAGS_PROT_READWRITE`.
 const READ_AND_WRITE: u32 = 3;
 
-/// Memory that `cuMemCreate` gave, until it is neither mapped nor held.
+/// An allocation from `cuMemCreate`. It lives until it is both unmapped and released.
 pub(super) struct Physical {
     len: usize,
     holders: usize,
@@ -23,7 +25,7 @@ pub(super) struct Piece {
     at: u64,
     len: usize,
     memory: usize,
-    /// `cuMemSetAccess` was called for it.
+    /// Whether `cuMemSetAccess` has been called for this range.
     accessible: bool,
 }
 
@@ -50,22 +52,23 @@ fn invalid(message: impl Into<String>) -> Failure {
     Failure::new(code::INVALID_VALUE, message)
 }
 
-/// Refuses memory of another kind than a device's, and sizes that the driver doesn't map.
+/// Rejects allocations that are not device memory, or whose size is not a multiple of the
+/// granularity.
 fn check(kind: *const c_void, len: usize) -> Outcome {
     let AllocationProp { kind, location, .. } = take(kind)?;
     if (kind, location) != (1, 1) {
-        return Err(invalid("memory that is not a device's"));
+        return Err(invalid("only device memory is supported"));
     }
     if len == 0 || !len.is_multiple_of(GRANULARITY) {
         return Err(invalid(format!(
-            "{len} bytes, no multiple of {GRANULARITY}"
+            "{len} bytes is not a multiple of {GRANULARITY}"
         )));
     }
     Ok(())
 }
 
 impl Driver {
-    /// Bytes that the program has of the device's memory.
+    /// The device memory that the program uses, in bytes.
     pub(super) fn held(&self) -> usize {
         let physical = self.physical.0.values().map(|memory| memory.len);
         let context = if self.contexts > 0 {
@@ -93,16 +96,16 @@ exported! {
     }
     fn cuMemAddressReserve(driver, out: *mut u64, len: usize, _alignment: usize, _wish: u64, _flags: u64) {
         if len == 0 || !len.is_multiple_of(GRANULARITY) {
-            return Err(invalid(format!("{len} bytes, no multiple of {GRANULARITY}")));
+            return Err(invalid(format!("{len} bytes is not a multiple of {GRANULARITY}")));
         }
         if super::context::setting("TINA_GPU_EMULATOR_ADDRESSES_MB").is_some_and(|most| len > most << 20) {
-            return Err(Failure::new(code::OUT_OF_MEMORY, "too many addresses"));
+            return Err(Failure::new(code::OUT_OF_MEMORY, "the address range is too large"));
         }
         write_output(out, driver.memory.reserve(len, GRANULARITY as u64))
     }
     fn cuMemAddressFree(driver, at: u64, len: usize) {
         if driver.pieces.iter().any(|piece| (at..at + len as u64).contains(&piece.at)) {
-            return Err(invalid("addresses that memory is mapped to"));
+            return Err(invalid("the address range is still mapped"));
         }
         Ok(())
     }
@@ -116,7 +119,7 @@ exported! {
     fn cuMemMap(driver, at: u64, len: usize, offset: usize, memory: usize, _flags: u64) {
         let physical = driver.physical.get(memory)?;
         if (offset, len) != (0, physical.len) {
-            return Err(invalid("a part of the memory"));
+            return Err(invalid("only whole allocations can be mapped"));
         }
         physical.holders += 1;
         driver.pieces.push(Piece { at, len, memory, accessible: false });
@@ -126,17 +129,18 @@ exported! {
         let Access { flags, .. } = take(access)?;
         let piece = driver.pieces.iter_mut().find(|piece| (piece.at, piece.len) == (at, len));
         let piece = piece.filter(|piece| !piece.accessible && (flags, count) == (READ_AND_WRITE, 1));
-        let piece = piece.ok_or_else(|| invalid(format!("{len} bytes at {at:#x}: no piece that was mapped")))?;
+        let piece = piece.ok_or_else(|| invalid(format!("{len} bytes at {at:#x}: not a mapped range")))?;
         piece.accessible = true;
         Ok(driver.memory.extend(at, len)?)
     }
     fn cuMemUnmap(driver, at: u64, len: usize) {
         driver.not_capturing()?;
         let piece = driver.pieces.iter().position(|piece| (piece.at, piece.len) == (at, len));
-        let piece = piece.ok_or_else(|| invalid(format!("{len} bytes at {at:#x}: no piece that was mapped")))?;
+        let piece = piece.ok_or_else(|| invalid(format!("{len} bytes at {at:#x}: not a mapped range")))?;
         let piece = driver.pieces.remove(piece);
         if piece.accessible {
-            // Ordered behind what the host waited for, and nothing else.
+            // Unmapping runs on a new stream, so that it is ordered only after work that the host
+            // has synchronized with.
             let nobody = driver.memory.streams.create();
             driver.memory.truncate(at, nobody)?;
         }

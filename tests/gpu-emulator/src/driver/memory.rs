@@ -1,5 +1,6 @@
-//! Device memory for a program, and pinned memory of the host. A copy to pinned memory arrives when the host
-//! has waited for it, and not before; what a copy reads there must stay as it is until then.
+//! Emulates device allocations and pinned host memory. A copy to pinned memory becomes visible only
+//! when the host synchronizes with it. The source of a copy from pinned memory must stay unchanged
+//! until then.
 
 use std::collections::BTreeMap;
 use std::ffi::c_void;
@@ -18,7 +19,7 @@ struct Pending {
 
 #[derive(Default)]
 pub(super) struct HostMemory {
-    /// Pinned memory by its address, in words of 16 bytes.
+    /// The pinned allocations by address, stored as 16-byte words.
     pinned: BTreeMap<usize, Vec<u128>>,
     pending: Vec<Pending>,
 }
@@ -30,11 +31,12 @@ impl HostMemory {
     }
 }
 
-/// What `cuMemFreeAsync` has taken back, and the system doesn't have yet.
+/// The memory pool, which holds memory that `cuMemFreeAsync` has freed but not yet released to the
+/// system.
 #[derive(Default)]
 pub(super) struct Pool {
     pub(super) kept: usize,
-    /// Bytes that may stay here when the host waits for the GPU.
+    /// The number of bytes that the pool may keep when the host synchronizes.
     threshold: usize,
 }
 
@@ -42,12 +44,14 @@ pub(super) struct Pool {
 const RELEASE_THRESHOLD: i32 = 4;
 
 fn host_bytes<'a>(address: usize, len: usize) -> &'a [u8] {
-    // SAFETY: the caller of a copy promises `len` bytes there, until the copy is done.
+    // SAFETY: the CUDA API requires the host buffer of a copy to be valid for `len` bytes until the
+    // copy completes.
     unsafe { std::slice::from_raw_parts(address as *const u8, len) }
 }
 
 fn host_bytes_mut<'a>(address: usize, len: usize) -> &'a mut [u8] {
-    // SAFETY: as above, and nobody else uses them meanwhile.
+    // SAFETY: the CUDA API requires the destination of a copy to be valid for `len` bytes, and not
+    // otherwise accessed, until the copy completes.
     unsafe { std::slice::from_raw_parts_mut(address as *mut u8, len) }
 }
 
@@ -70,7 +74,8 @@ impl Driver {
         Ok(())
     }
 
-    /// To ordinary memory a copy is done when the call returns, but not in a graph.
+    /// Copies from device to host. A copy to pageable memory completes before the call returns,
+    /// except inside a graph.
     pub(super) fn download(
         &mut self,
         stream: usize,
@@ -82,7 +87,8 @@ impl Driver {
         self.memory.begin(stream, 1, &"download".into());
         let bytes = self.memory.read(from, len)?.to_vec();
         let stamp = self.memory.now.stamp;
-        // What the host had there went to the GPU before, or is lost.
+        // Stop checking pending uploads from this range, because this download overwrites their
+        // source.
         let elsewhere = |copy: &Pending| copy.at >= to + len || to >= copy.at + copy.bytes.len();
         self.host
             .pending
@@ -141,7 +147,8 @@ exported! {
     }
     fn cuMemAllocAsync(driver, out: *mut u64, bytes: usize, stream: usize) {
         driver.not_in_capture(stream)?;
-        // Where that is not enough, the pool gives back all that it kept.
+        // Allocate from the pool first. If memory is still short, the pool releases everything that
+        // it holds.
         let kept = driver.pool.kept;
         driver.pool.kept = kept.saturating_sub(bytes);
         if driver.check_room(bytes).is_err() {
@@ -167,7 +174,7 @@ exported! {
     fn cuDeviceGetMemPool(_driver, out: *mut usize, _device: i32) { write_output(out, 1) }
     fn cuMemPoolSetAttribute(driver, _pool: usize, attribute: i32, value: *const c_void) {
         if attribute != RELEASE_THRESHOLD {
-            return Err(Failure::new(code::INVALID_VALUE, format!("attribute {attribute} of a pool")));
+            return Err(Failure::new(code::INVALID_VALUE, format!("unsupported pool attribute {attribute}")));
         }
         driver.pool.threshold = take::<u64>(value)? as usize;
         Ok(())
@@ -196,11 +203,11 @@ exported! {
     }
     fn cuMemFreeHost(driver, address: usize) {
         let Some(words) = driver.host.pinned.remove(&address) else {
-            return Err(Failure::new(code::INVALID_VALUE, format!("{address:#x} is no pinned memory")));
+            return Err(Failure::new(code::INVALID_VALUE, format!("{address:#x} is not pinned memory")));
         };
         let within = address..address + 16 * words.len();
         if driver.host.pending.iter().any(|copy| within.contains(&copy.at)) {
-            let what = format!("{address:#x} is freed, and nobody waited for a copy from or to it");
+            let what = format!("{address:#x} was freed while a copy from or to it was pending");
             return Err(Fault::new(FaultKind::HostMemory, what).into());
         }
         Ok(())

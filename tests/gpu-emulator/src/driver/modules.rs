@@ -1,4 +1,4 @@
-//! Modules, their functions, and launches.
+//! Emulates module loading and kernel launches.
 
 use std::ffi::{CStr, c_char, c_void};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ const DYNAMIC_SHARED: i32 = 8;
 pub(super) struct Function {
     module: Arc<Module>,
     name: String,
-    /// Bytes of shared memory that a launch may ask for beside the kernel's own.
+    /// The maximum dynamic shared memory of a launch, in bytes.
     dynamic: usize,
 }
 
@@ -27,10 +27,11 @@ fn text(from: *const c_char) -> Outcome<String> {
     if from.is_null() {
         return Err(Failure::new(
             code::INVALID_VALUE,
-            "a null pointer for a text",
+            "a string pointer is null",
         ));
     }
-    // SAFETY: the caller promises a text that ends with a zero.
+    // SAFETY: the pointer is non-null, and the CUDA API requires it to point to a NUL-terminated
+    // string.
     Ok(unsafe { CStr::from_ptr(from) }
         .to_string_lossy()
         .into_owned())
@@ -69,7 +70,7 @@ exported! {
         }
         let (bytes, own) = (value.max(0) as usize, function.kernel()?.shared);
         if own + bytes > SHARED_LIMIT {
-            let message = format!("{own} + {bytes} bytes of shared memory, at most {SHARED_LIMIT}");
+            let message = format!("{own} + {bytes} bytes of shared memory exceed {SHARED_LIMIT}");
             return Err(Failure::new(code::INVALID_VALUE, message));
         }
         function.dynamic = bytes;
@@ -83,7 +84,7 @@ exported! {
         let (kernel, shared) = (function.kernel()?, shared as usize);
         if shared > function.dynamic {
             let (name, most) = (&function.name, function.dynamic);
-            let message = format!("`{name}` with {shared} bytes of shared memory, it was promised {most}");
+            let message = format!("`{name}` requests {shared} bytes of shared memory; its limit is {most}");
             return Err(Failure::new(code::INVALID_VALUE, message));
         }
         let mut bytes = vec![0; kernel.parameter_bytes()];

@@ -1,4 +1,5 @@
-//! Streams, events, and graphs: the calls of one stream, recorded, with the addresses that they had then.
+//! Emulates streams, events and CUDA graphs. A graph records the operations of one stream, with the
+//! addresses that they had during capture.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,20 +16,21 @@ pub(super) struct Stream {
 #[derive(Default)]
 struct Capture {
     actions: Vec<Action>,
-    /// A call came between that can't be in a graph.
+    /// Whether a call that can't be captured has invalidated the capture.
     broken: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Event {
     recorded: Option<(Clock, Instant)>,
-    /// Recorded in a stream that was being captured.
+    /// Whether the event was recorded on a stream during graph capture.
     captured: bool,
 }
 
 impl Driver {
-    /// A stream by its handle. Null and the two of `cuda.h` are one default stream; it waits for no other, and
-    /// a program that relies on that finds out here.
+    /// Looks up a stream by its handle. The null, legacy and per-thread handles all refer to one
+    /// default stream. It doesn't synchronize implicitly with other streams, so a program that
+    /// relies on that gets a fault.
     fn stream(&mut self, handle: usize) -> Outcome<&mut Stream> {
         if handle > 2 {
             return self.streams.get(handle);
@@ -53,7 +55,8 @@ impl Driver {
         self.stream(handle).map(|stream| stream.number)
     }
 
-    /// For calls that can't be part of a graph. Gives the stream's number.
+    /// Returns the stream's number, for calls that can't be captured. If the stream is capturing,
+    /// this fails and invalidates the capture.
     pub(super) fn not_in_capture(&mut self, handle: usize) -> Outcome<usize> {
         let stream = self.stream(handle)?;
         let Some(capture) = &mut stream.capture else {
@@ -62,11 +65,11 @@ impl Driver {
         capture.broken = true;
         Err(Failure::new(
             code::CAPTURE_UNSUPPORTED,
-            "not while the stream is captured",
+            "not allowed while this stream is capturing",
         ))
     }
 
-    /// For calls that wait for all streams.
+    /// Fails if any stream is capturing. Calls that synchronize with all streams use this.
     pub(crate) fn not_capturing(&mut self) -> Outcome {
         let mut captures = self
             .streams
@@ -79,11 +82,11 @@ impl Driver {
         capture.broken = true;
         Err(Failure::new(
             code::CAPTURE_UNSUPPORTED,
-            "not while a stream is captured",
+            "not allowed during stream capture",
         ))
     }
 
-    /// Does it, or notes it for a graph.
+    /// Executes an action, or records it if the stream is capturing a graph.
     pub(crate) fn submit(&mut self, handle: usize, action: Action) -> Outcome {
         let stream = self.stream(handle)?;
         if let Some(capture) = &mut stream.capture {
@@ -134,7 +137,7 @@ exported! {
                 return Err(Failure::new(code::CAPTURE_ISOLATION, message));
             }
             (None, true) => {
-                let message = "a second stream in a graph, which the emulator doesn't know";
+                let message = "the emulator doesn't support graphs that span several streams";
                 return Err(Failure::new(code::CAPTURE_UNSUPPORTED, message));
             }
         }
@@ -168,13 +171,13 @@ exported! {
         };
         match (time(start)?, time(end)?) {
             (Some(start), Some(end)) => write_output(out, (end - start).as_secs_f32() * 1e3),
-            _ => Err(Failure::new(code::INVALID_HANDLE, "an event that was never recorded")),
+            _ => Err(Failure::new(code::INVALID_HANDLE, "an event was never recorded")),
         }
     }
 
     fn cuStreamBeginCapture_v2(driver, stream: usize, _mode: u32) {
         if setting("TINA_GPU_EMULATOR_GRAPHS") == Some(0) {
-            return Err(Failure::new(code::NOT_SUPPORTED, "no graphs"));
+            return Err(Failure::new(code::NOT_SUPPORTED, "CUDA graphs are disabled"));
         }
         driver.not_in_capture(stream)?;
         driver.stream(stream)?.capture = Some(Capture::default());
@@ -190,8 +193,8 @@ exported! {
     fn cuStreamEndCapture(driver, stream: usize, out: *mut usize) {
         match driver.stream(stream)?.capture.take() {
             Some(Capture { actions, broken: false }) => write_output(out, driver.graphs.add(Arc::new(actions))),
-            Some(_) => Err(Failure::new(code::CAPTURE_INVALIDATED, "a call broke the capture")),
-            None => Err(Failure::new(code::INVALID_VALUE, "the stream isn't captured")),
+            Some(_) => Err(Failure::new(code::CAPTURE_INVALIDATED, "an earlier call invalidated the capture")),
+            None => Err(Failure::new(code::INVALID_VALUE, "the stream is not capturing")),
         }
     }
     fn cuGraphInstantiateWithFlags(driver, out: *mut usize, graph: usize, _flags: u64) {
@@ -208,7 +211,7 @@ exported! {
     fn cuGraphDestroy(driver, graph: usize) { driver.graphs.remove(graph).map(|_| ()) }
 }
 
-/// Of drivers before CUDA 12.8.
+/// Drivers before CUDA 12.8 export the function under this name.
 #[unsafe(no_mangle)]
 extern "C" fn cuEventElapsedTime(out: *mut f32, start: usize, end: usize) -> i32 {
     cuEventElapsedTime_v2(out, start, end)

@@ -1,5 +1,5 @@
-//! Instructions whose lanes know nothing of each other, by their text. Beside each stands its section of the
-//! PTX manual ("PTX ISA", chapter "Instructions").
+//! Decodes the instructions that each lane computes independently. Quoted titles refer to sections
+//! of the chapter "Instructions" in the PTX manual.
 
 use crate::registers::{Compute, four, one, split, three, two};
 
@@ -12,7 +12,7 @@ pub(crate) fn to_bf16(value: f32) -> u16 {
     ((bits + 0x7fff + (bits >> 16 & 1)) >> 16) as u16
 }
 
-/// The value of a bf16.
+/// Converts the bits of a bf16 to f32.
 pub(crate) fn from_bf16(bits: u16) -> f32 {
     f32::from_bits(u32::from(bits) << 16)
 }
@@ -29,7 +29,7 @@ macro_rules! closure {
     ($type:ty, ($($arg:ident),*), $body:expr) => { |$($arg: $type),*| -> $type { $body } };
 }
 
-/// The same closure for each of an instruction's types.
+/// Instantiates a closure for each of an instruction's types.
 macro_rules! typed {
     ($kind:expr, $make:ident, $args:tt => $body:expr; $($name:literal $type:ty),*) => {
         match $kind { $($name => Some($make(closure!($type, $args, $body))),)* _ => None }
@@ -49,7 +49,8 @@ macro_rules! bits {
     };
 }
 
-/// What an instruction computes, by its parts: `["add", "s32"]`. None if it isn't known.
+/// Returns the implementation of an opcode that was split at its dots, such as `["add", "s32"]`, or
+/// `None` if it is unsupported.
 pub(crate) fn compute(parts: &[&str]) -> Option<Compute> {
     let (&kind, &name) = (parts.last()?, parts.first()?);
     let middle = &parts[1..parts.len().max(2) - 1];
@@ -61,7 +62,7 @@ pub(crate) fn compute(parts: &[&str]) -> Option<Compute> {
     }
 }
 
-/// "Integer Arithmetic Instructions".
+/// Decodes the "Integer Arithmetic Instructions".
 fn integer(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
     match (name, middle) {
         ("add", []) => integers!(kind, two, (a, b) => a.wrapping_add(b)),
@@ -90,7 +91,7 @@ fn integer(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
             })),
             _ => None,
         },
-        // By zero a GPU gives all ones, and the dividend as what is left.
+        // On a GPU, division by zero gives all ones, and the remainder is the dividend.
         ("div", []) => integers!(kind, two, (a, b) => a.checked_div(b).unwrap_or(!0)),
         ("rem", []) => integers!(kind, two, (a, b) => a.checked_rem(b).unwrap_or(a)),
         ("min", []) => integers!(kind, two, (a, b) => a.min(b)),
@@ -120,7 +121,7 @@ fn integer(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
     }
 }
 
-/// `b` with the lowest `len` bits of `a` from `start` on.
+/// Inserts the lowest `len` bits of `a` into `b` at bit `start`.
 fn insert(a: u64, b: u64, start: u32, len: u32) -> u64 {
     let field = 1u64.checked_shl(len & 255).map_or(u64::MAX, |bit| bit - 1);
     let cut = field.checked_shl(start & 255).unwrap_or(0);
@@ -141,7 +142,7 @@ fn choose<T>(a: T, b: T, first: bool) -> T {
     if first { a } else { b }
 }
 
-/// "Logic and Shift Instructions", and the moves and choices of "Data Movement" and "Comparison".
+/// Decodes the "Logic and Shift Instructions", and `mov`, `selp` and `prmt`.
 fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
     match (name, middle) {
         ("and", []) => bits!(kind, two, (a, b) => a & b),
@@ -154,7 +155,7 @@ fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
             "b64" => Some(two(|a: u64, by: u32| a.checked_shl(by).unwrap_or(0))),
             _ => None,
         },
-        // Beyond the width the sign is left.
+        // A signed shift by more than the width fills the result with the sign bit.
         ("shr", []) => match kind {
             "b16" | "u16" => Some(two(|a: u16, by: u32| a.checked_shr(by).unwrap_or(0))),
             "b32" | "u32" => Some(two(|a: u32, by: u32| a.checked_shr(by).unwrap_or(0))),
@@ -169,7 +170,7 @@ fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
             (0..4).fold(0, |out, at| {
                 let choice = selector >> (4 * at) & 15;
                 let byte = (bytes >> (8 * (choice & 7))) as u8;
-                // The selector's highest bit asks for the byte's sign.
+                // If the selector's highest bit is set, the byte's sign bit is replicated.
                 let byte = if choice & 8 == 0 {
                     byte
                 } else {
@@ -178,7 +179,7 @@ fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
                 out | u32::from(byte) << (8 * at)
             })
         })),
-        // What moves has no type but its width.
+        // A move depends only on the width of its type.
         ("mov", []) => bits!(width(kind)?, one, (a) => a),
         ("selp", []) => match width(kind)? {
             "b16" => Some(three(choose::<u16>)),
@@ -186,7 +187,7 @@ fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
             "b64" => Some(three(choose::<u64>)),
             _ => None,
         },
-        // `mov.b32 d, {a, b}` and back, as the parser names them.
+        // The decoder turns `mov.b32 d, {a, b}` into `pack`, and the reverse into `unpack`.
         ("pack", []) if kind == "b32" => Some(two(join)),
         ("pack", []) if kind == "b64" => Some(two(|low: u32, high: u32| {
             u64::from(low) | u64::from(high) << 32
@@ -197,7 +198,8 @@ fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
     }
 }
 
-/// "Floating Point Instructions". Approximate ones are as exact here as the host is.
+/// Decodes the "Floating Point Instructions". Approximate instructions use the host's full
+/// precision.
 fn float(name: &str, middle: &[&str]) -> Option<Compute> {
     let known = ["rn", "approx", "full", "ftz"];
     let down = middle.contains(&"rm");
@@ -226,7 +228,7 @@ fn float(name: &str, middle: &[&str]) -> Option<Compute> {
         "fma" => {
             three(|a: f32, b: f32, c: f32| (f64::from(a) * f64::from(b) + f64::from(c)) as f32)
         }
-        // Of a number and a NaN both give the number.
+        // If one operand is NaN, `min` and `max` return the other operand.
         "min" => two(|a: f32, b: f32| a.min(b)),
         "max" => two(|a: f32, b: f32| a.max(b)),
         "neg" => one(|a: f32| -a),
@@ -259,7 +261,7 @@ fn unordered(a: f32, b: f32) -> bool {
     a.is_nan() | b.is_nan()
 }
 
-/// "Comparison and Selection Instructions: setp".
+/// Decodes `setp` ("Comparison and Selection Instructions").
 fn compare(parts: &[&str]) -> Option<Compute> {
     let (how, kind) = match parts {
         [_, how, kind] | [_, how, "ftz", kind] => (*how, *kind),
@@ -272,7 +274,7 @@ fn compare(parts: &[&str]) -> Option<Compute> {
         "u32" | "b32" => comparison!(how, u32),
         "s64" => comparison!(how, i64),
         "u64" | "b64" => comparison!(how, u64),
-        // Those that end in u hold for NaN, the others don't.
+        // Comparisons that end in `u` are unordered, so they are true if an operand is NaN.
         "f32" => Some(match how {
             "ne" => two(|a: f32, b: f32| a != b && !unordered(a, b)),
             "equ" => two(|a: f32, b: f32| a == b || unordered(a, b)),

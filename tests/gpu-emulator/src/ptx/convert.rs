@@ -1,4 +1,4 @@
-//! "Data Movement and Conversion Instructions: cvt".
+//! Decodes `cvt` (PTX manual, "Data Movement and Conversion Instructions").
 
 use half::f16;
 
@@ -22,7 +22,8 @@ macro_rules! from_integer {
     };
 }
 
-/// `cvt` with its rounding, target and source.
+/// Returns the implementation of a `cvt` with the given rounding mode, destination type and source
+/// type.
 pub(super) fn compute(parts: &[&str]) -> Option<Compute> {
     let &[_, ref how @ .., to, from] = parts else {
         return None;
@@ -58,12 +59,12 @@ fn from_float(how: &[&str], to: &str) -> Option<Compute> {
         _ => |a| a,
     };
     Some(match to {
-        // Beyond the range both give its end, and for NaN 0.
+        // Both PTX and Rust saturate out-of-range values, and convert NaN to 0.
         "s32" => one(move |a: f32| round(a) as i32),
         "u32" => one(move |a: f32| round(a) as u32),
         "s64" => one(move |a: f32| round(a) as i64),
         "u64" => one(move |a: f32| round(a) as u64),
-        // To 0 .. 1, and NaN to 0; `expf` leans on it.
+        // Saturation clamps to [0, 1] and maps NaN to 0. `expf` relies on this.
         "f32" if how.contains(&"sat") => {
             one(|a: f32| if a.is_nan() { 0.0 } else { a.clamp(0.0, 1.0) })
         }

@@ -1,5 +1,5 @@
-//! Instructions that touch memory, other lanes or the flow; the rest is `arithmetic.rs`. Titles are sections
-//! of the PTX manual's chapter "Instructions".
+//! Decodes memory, warp-level and control flow instructions. `arithmetic.rs` handles the rest.
+//! Quoted titles refer to sections of the chapter "Instructions" in the PTX manual.
 
 use super::names::size;
 use super::parse::Operand;
@@ -8,7 +8,7 @@ use super::{SHARED_WINDOW, Space, arithmetic};
 use crate::fault::{Fault, Result};
 use crate::registers::{Row, one};
 
-/// What an instruction does, and its floating point operations a lane.
+/// Returns an instruction's operation and its FLOPs per lane.
 pub(super) fn decode(opcode: &str, operands: &[Operand]) -> Result<(Operation, u32)> {
     let parts: Vec<&str> = opcode.split('.').collect();
     let operation = match parts[0] {
@@ -19,7 +19,8 @@ pub(super) fn decode(opcode: &str, operands: &[Operand]) -> Result<(Operation, u
         // "Warp-Level Matrix Instructions".
         "ldmatrix" => load_matrix(&parts, operands),
         "mma" => multiply(&parts, operands),
-        // "Control Flow Instructions". The label is looked up when all are known.
+        // "Control Flow Instructions". The parser fills in the branch target once all labels are
+        // known.
         "bra" => Some(Operation::Branch(0)),
         "ret" | "exit" => Some(Operation::Return),
         // "Parallel Synchronization and Communication Instructions".
@@ -32,13 +33,13 @@ pub(super) fn decode(opcode: &str, operands: &[Operand]) -> Result<(Operation, u
     };
     let weight = match parts[0] {
         _ if parts.last() != Some(&"f32") => 0,
-        // 16 x 8 x 16 products and sums, over 32 lanes.
+        // One `mma` does 16 x 8 x 16 multiply-adds, spread over 32 lanes.
         "mma" => 128,
         "fma" => 2,
         "add" | "sub" | "mul" | "div" | "rcp" | "sqrt" | "rsqrt" | "ex2" | "lg2" => 1,
         _ => 0,
     };
-    let unknown = || format!("the emulator doesn't know `{opcode}` with these operands");
+    let unknown = || format!("the emulator doesn't support `{opcode}` with these operands");
     Ok((operation.ok_or_else(|| Fault::refused(unknown()))?, weight))
 }
 
@@ -68,7 +69,8 @@ fn lanes(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     arithmetic::compute(&parts).map(|compute| Operation::Lanes(compute, rows))
 }
 
-/// Cache hints, orders and scopes: what runs at once and in order needs none of them.
+/// Whether a modifier is a cache hint, memory ordering or scope. The emulator runs sequentially, so
+/// it ignores these.
 fn is_hint(part: &str) -> bool {
     let known = "weak volatile relaxed acquire release acq_rel gpu sys cta ca cg cs lu cv wb wt";
     known.split(' ').any(|known| known == part)
@@ -76,7 +78,8 @@ fn is_hint(part: &str) -> bool {
         || part.starts_with("L2::")
 }
 
-/// Space and elements of `ld.global.nc.v4.u32`, and whatever else is in it.
+/// Splits modifiers such as those of `ld.global.nc.v4.u32` into the state space, the vector length
+/// and the rest.
 fn space<'a>(parts: &[&'a str]) -> (Space, usize, Vec<&'a str>) {
     let (mut space, mut count, mut rest) = (Space::Generic, 1, Vec::new());
     for part in parts {
@@ -102,7 +105,7 @@ fn registers(operand: &Operand) -> Option<Vec<Register>> {
     }
 }
 
-/// "Data Movement and Conversion Instructions: ld, st".
+/// Decodes `ld` and `st` ("Data Movement and Conversion Instructions").
 fn access(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     let [name, middle @ .., kind] = parts else {
         return None;
@@ -141,7 +144,7 @@ fn reduction(how: &str, kind: &str) -> Option<Reduction> {
     })
 }
 
-/// "atom" and "red".
+/// Decodes `atom` and `red`.
 fn atomic(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     let [_, middle @ .., kind] = parts else {
         return None;
@@ -165,7 +168,7 @@ fn atomic(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     }))
 }
 
-/// "cp.async", "cp.async.commit_group", "cp.async.wait_group".
+/// Decodes `cp.async` and its commit and wait instructions.
 fn copy(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     match (&parts[1..], operands) {
         (["async", "commit_group"], []) => Some(Operation::CopyCommit),
@@ -196,7 +199,7 @@ fn copy(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     }
 }
 
-/// "cvta": shared memory has a window of its own among the generic addresses.
+/// Decodes `cvta`. Shared memory has its own window in the generic address space.
 fn cvta(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     let [to, from] = operands else { return None };
     let compute = match &parts[1..] {
@@ -240,11 +243,11 @@ fn multiply(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     (parts.join(".") == known).then_some(operation)
 }
 
-/// "bar", "bar.warp.sync", "shfl.sync", "vote.sync", "redux.sync", "activemask".
+/// Decodes `bar`, `bar.warp.sync`, `shfl.sync`, `vote.sync`, `redux.sync` and `activemask`.
 fn communicate(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     let (how, rows) = match (parts, operands) {
         (["bar", "warp", "sync"], [members]) => return Some(Operation::WarpBarrier(row(members)?)),
-        // Barrier 0, of the whole block.
+        // Every barrier is treated as barrier 0, which covers the whole block.
         (["bar" | "barrier", "sync", ..], [Operand::Value(_)]) => return Some(Operation::Barrier),
         (["activemask", "b32"], [to]) => return Some(Operation::ActiveMask(row(to)?)),
         (["shfl", "sync", how, "b32"], [to, from, by, clamp, members]) => {

@@ -1,4 +1,4 @@
-//! What the words of a kernel stand for: registers, constants, variables. All become rows.
+//! A kernel's symbol table, which resolves registers, constants and variables to register rows.
 
 use std::collections::HashMap;
 
@@ -19,11 +19,11 @@ pub(super) struct Names {
     pub(super) specials: Vec<(Special, Row)>,
     declared: HashMap<String, Declared>,
     constants: HashMap<u64, Row>,
-    /// Parameters and shared variables, by their offsets.
+    /// The offsets of parameters and shared variables, by name.
     variables: HashMap<String, u64>,
-    /// Bytes of shared memory so far.
+    /// The shared memory declared so far, in bytes.
     pub(super) shared: usize,
-    /// The variable of dynamic size, which stands behind the others.
+    /// The dynamic shared memory variable, which is placed after the static ones.
     dynamic: Option<(String, Row)>,
 }
 
@@ -38,7 +38,7 @@ impl Names {
         Ok(row)
     }
 
-    /// "Parameterized Variable Names" too: `%r<10>` stands for `%r0` to `%r9`.
+    /// Declares a register. With a count it declares a range, so `%r<10>` declares `%r0` to `%r9`.
     pub(super) fn declare(&mut self, kind: &str, name: &str, count: Option<u64>) -> Result<()> {
         let names = match count {
             None => vec![name.to_owned()],
@@ -67,12 +67,12 @@ impl Names {
         Ok(())
     }
 
-    /// A variable in memory, at its offset.
+    /// Declares a variable at the given memory offset.
     pub(super) fn variable(&mut self, name: &str, offset: usize) {
         self.variables.insert(name.to_owned(), offset as u64);
     }
 
-    /// A variable in shared memory; of dynamic size without `len`.
+    /// Declares a variable in shared memory. Without `len` it is dynamically sized.
     pub(super) fn shared(&mut self, name: &str, align: usize, len: Option<usize>) -> Result<()> {
         match len {
             Some(len) => {
@@ -85,7 +85,7 @@ impl Names {
         Ok(())
     }
 
-    /// Places what has a dynamic size, when all else is placed.
+    /// Places the dynamic shared memory after all static variables.
     pub(super) fn finish(&mut self) {
         if let Some((_, row)) = self.dynamic {
             self.shared = self.shared.next_multiple_of(16);
@@ -110,7 +110,7 @@ impl Names {
         (self.registers.predicates.len() - 1) as Row
     }
 
-    /// What a word stands for; none for a label.
+    /// Resolves an operand's name. Returns `None` for a label.
     pub(super) fn find(&mut self, word: &str) -> Result<Option<Declared>> {
         if let Some(declared) = self.declared.get(word) {
             return Ok(Some(*declared));
@@ -154,7 +154,7 @@ impl Names {
     }
 }
 
-/// "Special Registers", by name.
+/// Looks up a special register by name.
 fn special(word: &str) -> Option<Special> {
     if let Some((name, axis)) = word.rsplit_once('.') {
         let axis = ["x", "y", "z"].iter().position(|known| *known == axis)?;
@@ -174,7 +174,7 @@ fn special(word: &str) -> Option<Special> {
     })
 }
 
-/// "Constants": `12`, `-12`, `0x1F`, and `0f3F800000`, which is 1.0.
+/// Parses a PTX constant, such as `12`, `-12`, `0x1F`, or `0f3F800000` for 1.0.
 pub(super) fn number(word: &str) -> Option<u64> {
     if let Some(word) = word.strip_prefix('-') {
         return number(word).map(u64::wrapping_neg);
@@ -188,16 +188,16 @@ pub(super) fn number(word: &str) -> Option<u64> {
     }
 }
 
-/// Bytes of a "Fundamental Type": its digits.
+/// Returns the size of a fundamental PTX type in bytes.
 pub(super) fn size(kind: &str) -> Result<usize> {
     match kind.trim_start_matches('.') {
         "f64" => Err(Fault::refused(
-            "f64: a GPU is slow at it, and the emulator hasn't got it",
+            "f64 is unsupported, because it is slow on GPUs",
         )),
         "b8" | "u8" | "s8" => Ok(1),
         "b16" | "u16" | "s16" => Ok(2),
         "b32" | "u32" | "s32" | "f32" => Ok(4),
         "b64" | "u64" | "s64" => Ok(8),
-        _ => Err(Fault::refused(format!("the type `{kind}`"))),
+        _ => Err(Fault::refused(format!("unsupported type `{kind}`"))),
     }
 }

@@ -1,6 +1,6 @@
-//! The syntax of PTX: directives, declarations, statements. Left out on purpose, since kernels do without:
-//! functions and calls, variables in global, constant and local memory (a GPU pays dearly for arrays that
-//! registers can't hold), f64, textures.
+//! Parses PTX directives, declarations and statements. Features that Tina's kernels avoid are
+//! deliberately unsupported: function calls, f64, textures, and variables in global, constant or
+//! local memory. Arrays that spill to local memory are very slow on a GPU.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,7 +9,7 @@ use super::{Address, Instruction, Kernel, Operation, Register, decode};
 use crate::fault::{Fault, Result};
 use crate::registers::Row;
 
-/// A word, a sign or a string, and its line.
+/// A word, punctuation mark or string literal, with its line number.
 #[derive(Clone, Copy)]
 struct Token<'a> {
     text: &'a str,
@@ -51,7 +51,7 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
                 }
                 _ if rest.starts_with("/*") => {
                     return Err(Fault::refused(format!(
-                        "line {number}: a comment of this kind"
+                        "line {number}: block comments are unsupported"
                     )));
                 }
                 _ => first.len_utf8(),
@@ -73,7 +73,7 @@ struct Parser<'a> {
     shared: Vec<(&'a str, usize, Option<usize>)>,
 }
 
-/// All kernels of a text.
+/// Parses all kernels of a PTX module.
 pub(super) fn module(text: &str) -> Result<BTreeMap<String, Kernel>> {
     let mut parser = Parser {
         tokens: tokens(text)?,
@@ -95,8 +95,13 @@ pub(super) fn module(text: &str) -> Result<BTreeMap<String, Kernel>> {
                 })?;
                 kernels.insert(name.to_owned(), kernel);
             }
-            ".func" => return Err(Fault::refused("functions: have the compiler inline them")),
-            // A compiler writes down every constant. A kernel that really loads one doesn't find it.
+            ".func" => {
+                return Err(Fault::refused(
+                    "functions are unsupported: have the compiler inline them",
+                ));
+            }
+            // Compilers emit unused constants, so these declarations are skipped. A kernel that
+            // does load one fails to decode.
             ".global" | ".const" => while !matches!(parser.next().text, ";" | "") {},
             _ => {}
         }
@@ -105,7 +110,7 @@ pub(super) fn module(text: &str) -> Result<BTreeMap<String, Kernel>> {
 }
 
 impl<'a> Parser<'a> {
-    /// The next token; behind the end an empty one.
+    /// Consumes the next token. At the end of the input it returns an empty token.
     fn next(&mut self) -> Token<'a> {
         let token = self.tokens.get(self.at).copied();
         self.at += 1;
@@ -129,7 +134,7 @@ impl<'a> Parser<'a> {
         }
         let Token { text: found, line } = found;
         Err(Fault::refused(format!(
-            "line {line}: `{found}` where `{text}` should be"
+            "line {line}: expected `{text}`, found `{found}`"
         )))
     }
 
@@ -137,17 +142,18 @@ impl<'a> Parser<'a> {
         let Token { text, line } = self.next();
         let value = number(text).map(|value| value as usize);
         value.ok_or_else(|| {
-            Fault::refused(format!("line {line}: `{text}` where a number should be"))
+            Fault::refused(format!("line {line}: expected a number, found `{text}`"))
         })
     }
 
-    /// `.align 4 .b8 name[16]`, as variables and parameters are declared: name, alignment, length.
+    /// Parses a declaration such as `.align 4 .b8 name[16]`, and returns the name, alignment and
+    /// length.
     fn variable(&mut self) -> Result<(&'a str, usize, Option<usize>)> {
         let (mut align, mut each) = (1, 1);
         let name = loop {
             match self.next().text {
                 ".align" => align = self.number()?.max(align),
-                // What a pointer points to.
+                // Skip the attributes of a pointer's target.
                 ".ptr" => {
                     while self.peek().starts_with('.') && !self.take(".align") {
                         self.next();
@@ -210,7 +216,7 @@ impl<'a> Parser<'a> {
         let (mut labels, mut branches, mut depth) = (HashMap::new(), Vec::new(), 1);
         while depth > 0 {
             match self.peek() {
-                "" => return Err(Fault::refused("the text ends within a kernel")),
+                "" => return Err(Fault::refused("the PTX ends inside a kernel")),
                 "{" => depth += 1,
                 "}" => depth -= 1,
                 ";" => {}
@@ -222,7 +228,9 @@ impl<'a> Parser<'a> {
                 }
                 ".pragma" => self.at += 1,
                 word if word.starts_with('.') => {
-                    return Err(Fault::refused(format!("`{word}` in a kernel")));
+                    return Err(Fault::refused(format!(
+                        "unsupported directive `{word}` in a kernel"
+                    )));
                 }
                 word if self
                     .tokens
@@ -243,14 +251,14 @@ impl<'a> Parser<'a> {
             self.next();
         }
         for (index, label) in branches {
-            let missing = || Fault::refused(format!("a branch to `{label}`, which isn't there"));
+            let missing = || Fault::refused(format!("branch to the undefined label `{label}`"));
             let target = *labels.get(&label).ok_or_else(missing)?;
             kernel.code[index].operation = Operation::Branch(target);
         }
         Ok(())
     }
 
-    /// `.reg .b32 %r<10>, other`, up to its semicolon.
+    /// Parses a declaration such as `.reg .b32 %r<10>, other`, up to its semicolon.
     fn registers(&mut self, names: &mut Names) -> Result<()> {
         self.next();
         let kind = self.next().text;
@@ -268,7 +276,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// One instruction up to its semicolon, and the label that it branches to.
+    /// Parses one instruction up to its semicolon. For a branch it also returns the target label.
     fn instruction(&mut self, names: &mut Names) -> Result<(Instruction, Option<String>)> {
         let start = self.at;
         let end = start
@@ -286,21 +294,25 @@ impl<'a> Parser<'a> {
         if self.take("@") {
             match self.operand(names).map_err(located)? {
                 Operand::Predicate(row, negated) => guard = Some((row, negated)),
-                _ => return Err(located(Fault::refused("a guard that is no predicate"))),
+                _ => return Err(located(Fault::refused("a guard must be a predicate"))),
             }
         }
         let opcode = self.next().text;
         let mut operands = Vec::new();
         while self.at < end {
             let mut operand = self.operand(names).map_err(located)?;
-            if let (true, Operand::Value(constant)) = (opcode.ends_with(".pred"), &operand) {
+            if opcode.ends_with(".pred")
+                && let Operand::Value(constant) = &operand
+            {
                 operand = Operand::Predicate(names.constant_predicate(*constant), false);
             }
             operands.push(operand);
             self.take(",");
         }
         let mut target = None;
-        if let (true, [Operand::Label(label)]) = (opcode.starts_with("bra"), &operands[..]) {
+        if opcode.starts_with("bra")
+            && let [Operand::Label(label)] = &operands[..]
+        {
             target = Some(label.clone());
         }
         let (operation, weight) = decode::decode(opcode, &operands).map_err(located)?;
@@ -335,7 +347,9 @@ impl<'a> Parser<'a> {
             while !self.take("}") {
                 match self.word(names)? {
                     Operand::Value(register) => registers.push(register),
-                    other => return Err(Fault::refused(format!("{other:?} in a vector"))),
+                    other => {
+                        return Err(Fault::refused(format!("unexpected {other:?} in a vector")));
+                    }
                 }
                 self.take(",");
             }
@@ -343,7 +357,9 @@ impl<'a> Parser<'a> {
         }
         if self.take("[") {
             let Operand::Value(base) = self.word(names)? else {
-                return Err(Fault::refused("an address that is no register or variable"));
+                return Err(Fault::refused(
+                    "an address must be a register or a variable",
+                ));
             };
             let mut offset = 0;
             if self.take("+") {
@@ -361,7 +377,7 @@ impl<'a> Parser<'a> {
                     Ok(Operand::Both(value, row))
                 }
                 _ => Err(Fault::refused(
-                    "two targets that are no value and predicate",
+                    "`a|b` needs a value register and a predicate",
                 )),
             };
         }

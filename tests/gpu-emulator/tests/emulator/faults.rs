@@ -1,9 +1,9 @@
-//! Each kind of fault, by a kernel that does it, beside one that does it right.
+//! Tests each kind of fault with a kernel that triggers it and a corrected kernel that doesn't.
 
 use crate::gpu::Gpu;
 use tina_gpu_emulator::FaultKind;
 
-/// The fault of a kernel over 64 words of 1, on one block.
+/// Runs a kernel in one block on a buffer of 64 ones, and returns the fault that it triggers.
 #[track_caller]
 fn fault(threads: u32, body: &str) -> FaultKind {
     let mut gpu = Gpu::new();
@@ -59,7 +59,7 @@ fn memory_that_was_freed() {
     let mut gpu = Gpu::new();
     let words = gpu.put(&[1; 64]);
     gpu.memory.free(words, gpu.stream).unwrap();
-    // The next allocation doesn't take its place.
+    // A new allocation must not reuse the freed address.
     gpu.put(&[1; 64]);
     let fault = gpu
         .run("ld.global.u32 %r4, [%address];", 1, 1, [words, 0])
@@ -91,7 +91,7 @@ fn what_nobody_wrote() {
 
 #[test]
 fn shared_memory_of_the_block_before() {
-    // The first of two blocks to run writes.
+    // Only block 0 writes shared memory, so block 1 reads it uninitialized.
     let body = "setp.ne.u32 %p0, %ctaid.x, 0;
         @%p0 bra read;
         st.shared.u32 [shared], %r1;
@@ -106,7 +106,7 @@ fn shared_memory_of_the_block_before() {
     );
 }
 
-/// Each thread writes its word and reads another's.
+/// Each thread writes its own word of shared memory and reads another thread's.
 const EXCHANGE: &str = "
     mov.u32 %r3, shared;
     add.s32 %r4, %r3, %r2;
@@ -127,10 +127,10 @@ fn a_barrier_that_is_missing() {
         fault(64, &with("bar.warp.sync -1;", first_warps)),
         FaultKind::Race
     );
-    // Lanes of one warp need one too, but a smaller one does.
+    // Lanes of one warp also need a barrier, but a warp barrier is enough.
     passes(64, &with("bar.warp.sync -1;", neighbours));
     assert_eq!(fault(64, &with("", neighbours)), FaultKind::Race);
-    // What was read may not be written before all have read it.
+    // A word must not be overwritten until all threads have read it.
     let again = format!(
         "{} st.shared.u32 [%r4], %r6;",
         with("bar.sync 0;", first_warps)
@@ -149,12 +149,12 @@ fn a_barrier_that_is_missing() {
 fn blocks_that_read_what_others_write() {
     let mut gpu = Gpu::new();
     let (words, other) = (gpu.put(&[1; 64]), gpu.put(&[0; 64]));
-    // All blocks read the first word, and each writes a word to the second allocation: fine.
+    // There is no race if all blocks read the same word and write to separate words.
     let body = "ld.global.u32 %r4, [%b]; st.global.u32 [%address], %r4;";
     gpu.run(body, 2, 32, [other, words]).unwrap();
     let race = gpu.run(body, 2, 32, [other, other]).unwrap_err();
     assert_eq!(race.kind(), FaultKind::Race, "{race}");
-    // All add to one word: an atomic can.
+    // All blocks may add to the same word if they use an atomic.
     gpu.run("red.global.add.u32 [%b], 1;", 2, 32, [other, words])
         .unwrap();
     assert_eq!(gpu.get(words, 1).unwrap(), [65]);
@@ -165,7 +165,8 @@ fn blocks_that_read_what_others_write() {
     );
 }
 
-/// The last block to arrive sums up what the others left.
+/// The last block to finish sums the results of the other blocks, which needs a fence on both
+/// sides.
 #[test]
 fn a_fence_that_is_missing() {
     let body = "st.global.u32 [%address], %r1;
@@ -186,7 +187,7 @@ fn a_fence_that_is_missing() {
     };
     let mut gpu = Gpu::new();
     let words = gpu.put(&[0; 8]);
-    // What a launch before left behind is in order.
+    // Writes from an earlier launch are ordered before this launch, so repeating it is not a race.
     for _ in 0..3 {
         run(&mut gpu, words, "membar.gl;", "membar.gl;").unwrap();
         assert_eq!(gpu.get(words, 8).unwrap(), [0, 6, 0, 0, 0, 1, 2, 3]);
@@ -198,7 +199,7 @@ fn a_fence_that_is_missing() {
     }
 }
 
-/// Thread 0 tells that its block is done while another warp still writes.
+/// Without a barrier, thread 0 signals that its block is done while another warp is still writing.
 #[test]
 fn a_barrier_that_is_missing_before_an_atomic() {
     let body = "st.global.u32 [%address], %r1;
@@ -222,7 +223,7 @@ fn a_barrier_that_is_missing_before_an_atomic() {
     for _ in 0..2 {
         run("bar.sync 0;").unwrap();
     }
-    // Run backwards, the warps happen to do it in order.
+    // In reverse order the warps happen to run correctly, so the second launch has no fault.
     let faults = [run(""), run("")].map(|outcome| outcome.err().map(|fault| fault.kind()));
     assert_eq!(faults, [Some(FaultKind::Race), None]);
 }
@@ -234,7 +235,8 @@ fn a_constant_that_is_written() {
     passes(1, "ld.global.nc.u32 %r4, [%address];");
 }
 
-/// Between warps of a block global memory isn't watched, but the next launch runs them the other way round.
+/// Global memory races within a block are not detected, but every second launch reverses the order
+/// of the warps.
 #[test]
 fn an_order_of_warps_that_nothing_promises() {
     let body = "st.global.u32 [%b], %r0;";
@@ -290,7 +292,7 @@ fn lanes_that_never_come() {
         32,
         &half.replace("WHAT", "shfl.sync.bfly.b32 %r4, %r0, 1, 31, 0xFFFF0000;"),
     );
-    // A whole warp that is gone while the other waits.
+    // One warp exits while the other waits at the barrier.
     assert_eq!(
         fault(64, "setp.lt.u32 %p0, %r0, 32; @%p0 ret; bar.sync 0;"),
         FaultKind::Diverged
@@ -312,7 +314,7 @@ fn two_streams_without_an_order() {
     let event = gpu.memory.streams.record(first);
     gpu.memory.streams.wait(second, &event);
     gpu.run(read, 1, 32, [words, 0]).unwrap();
-    // Nor may the first write again before the second has read, or free it.
+    // The first stream must not overwrite or free the memory until the second stream has read it.
     gpu.stream = first;
     assert_eq!(
         gpu.run(write, 1, 32, [words, 0]).unwrap_err().kind(),

@@ -1,6 +1,7 @@
-//! Which lane holds which element of a matrix, written from the PTX manual and not from the emulator:
-//! "Matrix Fragments for mma.m16n8k16 with floating point type" and "ldmatrix". On a real GPU this is what to
-//! try first: kernels and emulator could share a wrong belief.
+//! Checks the tensor core fragment layouts against the PTX manual ("Matrix Fragments for
+//! mma.m16n8k16 with floating point type" and "ldmatrix"), independently of the emulator's code.
+//! Verify these first on a real GPU, because the kernels and the emulator could share a misreading
+//! of the manual.
 
 use crate::gpu::Gpu;
 use half::bf16;
@@ -9,8 +10,9 @@ const M: usize = 16;
 const N: usize = 8;
 const K: usize = 16;
 
-/// Row and column of element `i` that a lane holds of A. The manual: row is groupID for i in 0..2 and 4..6, else
-/// groupID + 8; column is threadID_in_group * 2 + (i & 1), and 8 more from i = 4 on.
+/// Returns the row and column of a lane's element `i` of A. In the manual, the row is groupID for i
+/// in 0..2 and 4..6, and groupID + 8 otherwise. The column is threadID_in_group * 2 + (i & 1), plus
+/// 8 if i >= 4.
 fn of_a(lane: usize, i: usize) -> (usize, usize) {
     let row = if (0..2).contains(&i) || (4..6).contains(&i) {
         lane >> 2
@@ -21,19 +23,21 @@ fn of_a(lane: usize, i: usize) -> (usize, usize) {
     (row, if i < 4 { column } else { column + 8 })
 }
 
-/// Of B: row is threadID_in_group * 2 + (i & 1), and 8 more from i = 2 on; column is groupID.
+/// Returns the row and column of a lane's element `i` of B. The row is threadID_in_group * 2 + (i &
+/// 1), plus 8 if i >= 2. The column is groupID.
 fn of_b(lane: usize, i: usize) -> (usize, usize) {
     let row = (lane % 4) * 2 + (i & 1);
     (if i < 2 { row } else { row + 8 }, lane >> 2)
 }
 
-/// Of C and D: row is groupID, and 8 more from i = 2 on; column is threadID_in_group * 2 + (i & 1).
+/// Returns the row and column of a lane's element `i` of C or D. The row is groupID, plus 8 if i >=
+/// 2. The column is threadID_in_group * 2 + (i & 1).
 fn of_c(lane: usize, i: usize) -> (usize, usize) {
     let row = lane >> 2;
     (if i < 2 { row } else { row + 8 }, (lane % 4) * 2 + (i & 1))
 }
 
-/// Small whole numbers, so that every sum is exact, and no two rows or columns are alike.
+/// Returns small integers, so that every sum is exact. No two rows or columns are equal.
 fn value(row: usize, column: usize, seed: usize) -> f32 {
     ((row * 7 + column * 13 + row * column * 3 + seed) % 31) as f32 - 15.0
 }
@@ -101,8 +105,9 @@ fn mma_multiplies_the_manuals_matrices() {
     }
 }
 
-/// The manual: threads 0 to 7 have the addresses of matrix 0's rows, 8 to 15 of matrix 1's, and so on; of each,
-/// thread t receives the elements 2 (t % 4) and the next one of row t / 4. With .trans rows are columns.
+/// According to the manual, threads 0 to 7 supply the row addresses of matrix 0, threads 8 to 15
+/// those of matrix 1, and so on. From each matrix, thread t receives elements 2 (t % 4) and 2 (t %
+/// 4) + 1 of row t / 4. `.trans` swaps rows and columns.
 #[test]
 fn ldmatrix_deals_out_rows() {
     let mut gpu = Gpu::new();

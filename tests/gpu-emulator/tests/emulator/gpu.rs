@@ -1,8 +1,9 @@
-//! A GPU of a test's own, without any driver.
+//! A test fixture that runs kernels on the emulator directly, without the driver API.
 
 use tina_gpu_emulator::{Counts, Launch, Memory, Module, Result, run};
 
-/// What threads of every test kernel start with: `%address` is `a` plus 4 bytes a thread of the whole grid.
+/// The prologue of every test kernel. It sets `%address` to `a` plus 4 bytes times the global
+/// thread index.
 const HEAD: &str = "
 .version 8.4
 .target sm_80
@@ -19,7 +20,7 @@ const HEAD: &str = "
     shl.b32 %r2, %r0, 2;
 ";
 
-/// The emulator's parts that a kernel needs.
+/// The emulator state that is needed to run a kernel.
 pub(crate) struct Gpu {
     pub(crate) memory: Memory,
     pub(crate) stream: usize,
@@ -32,7 +33,7 @@ impl Gpu {
         Self { memory, stream }
     }
 
-    /// An allocation with these words in it.
+    /// Allocates device memory and fills it with these words.
     pub(crate) fn put(&mut self, words: &[u32]) -> u64 {
         let address = self.memory.allocate(4 * words.len());
         self.memory.begin(self.stream, 1, &"put".into());
@@ -53,7 +54,7 @@ impl Gpu {
             .collect())
     }
 
-    /// Runs a kernel's body on so many blocks of so many threads.
+    /// Runs a kernel body with the given numbers of blocks and of threads per block.
     pub(crate) fn run(
         &mut self,
         body: &str,

@@ -1,8 +1,8 @@
-//! Instructions at the edges that the PTX manual speaks of, where compilers lean on them.
+//! Tests the edge cases of instructions that the PTX manual specifies and compilers rely on.
 
 use crate::gpu::Gpu;
 
-/// What an instruction leaves in `%r9`, given `%r4`, `%r5` and `%r6`.
+/// Asserts the value that an instruction writes to `%r9`, given inputs in `%r4`, `%r5` and `%r6`.
 #[track_caller]
 fn gives(instruction: &str, inputs: [u32; 3], expected: u32) {
     let mut gpu = Gpu::new();
@@ -106,12 +106,12 @@ fn lanes_exchange() {
         run("shfl.sync.bfly.b32 %r9, %r0, 5, 31, -1"),
         expected(|i| i ^ 5)
     );
-    // Without a source a lane keeps its own.
+    // A lane whose source is out of range keeps its own value.
     assert_eq!(
         run("shfl.sync.up.b32 %r9, %r0, 3, 0, -1"),
         expected(|i| if i < 3 { i } else { i - 3 })
     );
-    // Segments of 8 lanes: the clamp's upper byte is 0b11000.
+    // The clamp's upper byte is 0b11000, which splits the warp into segments of 8 lanes.
     assert_eq!(
         run("shfl.sync.idx.b32 %r9, %r0, 1, 0x181f, -1"),
         expected(|i| i / 8 * 8 + 1)

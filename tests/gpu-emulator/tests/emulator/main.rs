@@ -1,4 +1,4 @@
-//! The emulator itself: what it computes, and what it finds.
+//! Tests of the emulator itself: the results that it computes and the faults that it detects.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -10,6 +10,6 @@ mod faults;
 mod fragments;
 mod gpu;
 mod instructions;
-// Elsewhere no `LD_LIBRARY_PATH` leads to the emulator.
+// The emulator is loaded through `LD_LIBRARY_PATH`, which works only on Linux.
 #[cfg(target_os = "linux")]
 mod program;

@@ -1,5 +1,5 @@
-//! A program that knows nothing of the emulator: cudarc as it is, with the emulator for its GPU.
-// cudarc has launches and products as unsafe calls.
+//! Runs unmodified cudarc code against the emulator.
+// Kernel launches and matmuls are unsafe functions in cudarc.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -53,8 +53,9 @@ fn pointer<T>(value: &T) -> *const c_void {
 
 fn stream() -> Arc<CudaStream> {
     let context = CudaContext::new(0).unwrap();
-    // Else no graph can be captured.
-    // SAFETY: the tests order their work themselves, and one of them fails to on purpose.
+    // Event tracking must be off for graph capture.
+    // SAFETY: the tests synchronize their streams themselves. The one that deliberately doesn't
+    // runs only on the emulator, which detects it.
     unsafe { context.disable_event_tracking() };
     context.new_stream().unwrap()
 }
@@ -89,7 +90,7 @@ fn launches_and_captures_a_graph() -> Result<(), String> {
             .end_capture(sys::CUgraphInstantiate_flags(0))
             .unwrap()
             .unwrap();
-        // Nothing has run yet, and a launch sees what the memory holds by then.
+        // Capturing runs nothing. Each graph launch reads the memory as it is at launch time.
         assert_eq!(stream.clone_dtoh(&sum).unwrap(), expected(2.0));
         graph.launch().unwrap();
         assert_eq!(stream.clone_dtoh(&sum).unwrap(), expected(6.0));
@@ -133,7 +134,7 @@ fn memory_that_is_never_given_back() {
     );
 }
 
-/// Another process sees what this one has, and what it had itself is free when it is dead.
+/// A second process sees this process's allocations, and its own memory is reclaimed when it dies.
 #[test]
 fn processes_share_the_memory_of_a_gpu() -> Result<(), String> {
     const SECOND: &str = "TINA_SECOND_PROCESS";
@@ -172,22 +173,24 @@ fn streams_that_nothing_orders() {
     assert!(fault.unwrap_err().contains("Unordered: stream 1 reads"));
 }
 
-/// A copy to pinned memory is there when the host has waited for it.
+/// A copy to pinned memory becomes visible only after the host synchronizes.
 #[test]
 fn pinned_memory_before_and_after_its_copy() {
     let fault = with_gpu(|| {
         let stream = stream();
         let mut x = stream.clone_htod(&[7u32; 4]).unwrap();
-        // SAFETY: 16 bytes for 4 words, which nobody else has, freed behind their last use.
+        // SAFETY: the flags are valid, and the uninitialized memory is written by a copy before it
+        // is read.
         let pinned = unsafe { result::malloc_host(16, 0) }.unwrap().cast::<u32>();
-        // SAFETY: as above.
+        // SAFETY: the allocation has 16 bytes for 4 words, has no other reference, and is freed
+        // after the slice's last use.
         let words = unsafe { std::slice::from_raw_parts_mut(pinned, 4) };
         stream.memcpy_dtoh(&x, words).unwrap();
         assert_ne!(words, [7; 4]);
         stream.synchronize().unwrap();
         assert_eq!(words, [7; 4]);
 
-        // There and back through the same memory is in order.
+        // An upload followed by a download into the same pinned buffer is not a fault.
         stream.memcpy_htod(words, &mut x).unwrap();
         stream.memcpy_dtoh(&x, words).unwrap();
         stream.synchronize().unwrap();
@@ -196,7 +199,7 @@ fn pinned_memory_before_and_after_its_copy() {
         stream.memcpy_htod(words, &mut x).unwrap();
         words[0] = 8;
         assert!(stream.synchronize().is_err());
-        // SAFETY: as above.
+        // SAFETY: `pinned` came from `malloc_host`, and `words` is not used after this.
         let _ = unsafe { result::free_host(pinned.cast::<c_void>()) };
     });
     assert!(
@@ -206,7 +209,7 @@ fn pinned_memory_before_and_after_its_copy() {
     );
 }
 
-/// 2 MB at reserved addresses, through the functions that the driver has for it.
+/// Reserves an address range and maps 2 MB into it, using CUDA's virtual memory API.
 unsafe fn mapped() -> u64 {
     const BYTES: usize = 2 << 20;
     let location = sys::CUmemLocation {
@@ -217,12 +220,14 @@ unsafe fn mapped() -> u64 {
         location,
         flags: sys::CUmemAccess_flags::CU_MEM_ACCESS_FLAGS_PROT_READWRITE,
     };
-    // SAFETY: numbers, and no handle of another kind.
+    // SAFETY: this C struct holds only integers, enums and a pointer, for which all-zero bytes are
+    // valid.
     let mut kind: sys::CUmemAllocationProp = unsafe { std::mem::zeroed() };
     kind.type_ = sys::CUmemAllocationType::CU_MEM_ALLOCATION_TYPE_PINNED;
     kind.location = location;
     let (mut start, mut memory) = (0, 0);
-    // SAFETY: the sizes are those of the reservation.
+    // SAFETY: the output pointers refer to live locals, and the mapped range lies inside the
+    // reservation.
     unsafe {
         let reserved = sys::cuMemAddressReserve(&mut start, 2 * BYTES, 0, 0, 0);
         reserved.result().unwrap();
@@ -241,7 +246,8 @@ unsafe fn mapped() -> u64 {
 fn memory_is_unmapped_under_a_kernel() {
     let fault = with_gpu(|| {
         let stream = stream();
-        // SAFETY: the fault is the point.
+        // SAFETY: the memset stays inside the mapped range. The early unmap is deliberate, and
+        // affects only emulated device memory.
         unsafe {
             let start = mapped();
             result::memset_d8_async(start, 1, 2 << 20, stream.cu_stream()).unwrap();
@@ -251,16 +257,17 @@ fn memory_is_unmapped_under_a_kernel() {
     assert!(fault.unwrap_err().contains("cuMemUnmap: Unordered"));
 }
 
-/// Whole numbers in bf16, so that sums are exact.
+/// Returns small integers in bf16, so that sums are exact.
 fn numbers(count: usize, seed: usize) -> Vec<bf16> {
     (0..count)
         .map(|i| bf16::from_f32(((i * 7 + seed) % 17) as f32 - 8.0))
         .collect()
 }
 
-/// y = x Wᵀ as a layer has it, rows first: for cublasLt, which goes by columns, y = Wᵀ x.
+/// A linear layer computes y = x Wᵀ in row-major order. cuBLASLt is column-major, so there it is y
+/// = Wᵀ x.
 #[test]
-fn products_by_cublaslt() -> Result<(), String> {
+fn matmul_with_cublaslt() -> Result<(), String> {
     with_gpu(|| {
         let stream = stream();
         let (rows, outputs, inputs, pitch) = (5, 70, 33, 40);
@@ -301,7 +308,8 @@ fn products_by_cublaslt() -> Result<(), String> {
     })
 }
 
-/// cuBLASLt 13 can't choose an algorithm while a stream is captured, and the capture is lost.
+/// cuBLASLt 13 can't choose an algorithm during stream capture, and the attempt invalidates the
+/// capture.
 #[test]
 fn a_choice_of_cublaslt_within_a_capture() {
     let fault = with_gpu(|| {
@@ -338,11 +346,11 @@ fn a_choice_of_cublaslt_within_a_capture() {
     assert!(
         fault
             .unwrap_err()
-            .starts_with("cublasLtMatmulAlgoGetHeuristic: not while a stream is captured")
+            .starts_with("cublasLtMatmulAlgoGetHeuristic: not allowed during stream capture")
     );
 }
 
-/// Matrices that stand one behind the other.
+/// Creates the layout of a strided batch of contiguous matrices.
 fn layout(kind: lt::cudaDataType, sides: [usize; 2], count: usize) -> lt::cublasLtMatrixLayout_t {
     use lt::cublasLtMatrixLayoutAttribute_t as Attribute;
     let [rows, columns] = sides;
@@ -351,7 +359,7 @@ fn layout(kind: lt::cudaDataType, sides: [usize; 2], count: usize) -> lt::cublas
     let (count, stride) = (count as i32, (rows * columns) as i64);
     let counts = Attribute::CUBLASLT_MATRIX_LAYOUT_BATCH_COUNT;
     let strides = Attribute::CUBLASLT_MATRIX_LAYOUT_STRIDED_BATCH_OFFSET;
-    // SAFETY: an i32 and an i64, as the attributes are.
+    // SAFETY: the pointers refer to an i32 and an i64, which are the types of these attributes.
     unsafe {
         blas::set_matrix_layout_attribute(layout, counts, pointer(&count), 4).unwrap();
         blas::set_matrix_layout_attribute(layout, strides, pointer(&stride), 8).unwrap();
@@ -359,9 +367,10 @@ fn layout(kind: lt::cudaDataType, sides: [usize; 2], count: usize) -> lt::cublas
     layout
 }
 
-/// Three products D = A Bᵀ in one call, bf16 in and f32 out, by the functions that an engine calls itself.
+/// Computes a batched matmul D = A Bᵀ with bf16 inputs and f32 outputs, through the low-level
+/// functions that the CUDA backend uses.
 #[test]
-fn products_in_batches() -> Result<(), String> {
+fn batched_matmul() -> Result<(), String> {
     with_gpu(|| {
         let stream = stream();
         let (m, n, k, batch) = (6, 5, 20, 3);
@@ -371,27 +380,28 @@ fn products_in_batches() -> Result<(), String> {
             stream.clone_htod(&b).unwrap(),
         );
         let mut d = stream.alloc_zeros::<f32>(batch * m * n).unwrap();
-        // SAFETY: pointers are to what each function wants, and the layouts are the slices'.
+        // SAFETY: every pointer refers to a live value of the type that the function expects, and
+        // the layouts match the sizes of the slices.
         unsafe {
             let compute = lt::cublasComputeType_t::CUBLAS_COMPUTE_32F;
             let (f32, bf16) = (lt::cudaDataType::CUDA_R_32F, lt::cudaDataType::CUDA_R_16BF);
-            let product = blas::create_matmul_desc(compute, f32).unwrap();
+            let desc = blas::create_matmul_desc(compute, f32).unwrap();
             let transposed = lt::cublasLtMatmulDescAttributes_t::CUBLASLT_MATMUL_DESC_TRANSB;
-            blas::set_matmul_desc_attribute(product, transposed, pointer(&TRANSPOSED), 4).unwrap();
+            blas::set_matmul_desc_attribute(desc, transposed, pointer(&TRANSPOSED), 4).unwrap();
             let a_layout = layout(bf16, [m, k], batch);
             let b_layout = layout(bf16, [n, k], batch);
             let d_layout = layout(f32, [m, n], batch);
             let preference = blas::create_matmul_pref().unwrap();
             let library = blas::create_handle().unwrap();
             let choice = blas::get_matmul_algo_heuristic(
-                library, product, a_layout, b_layout, d_layout, d_layout, preference,
+                library, desc, a_layout, b_layout, d_layout, d_layout, preference,
             );
             let (a, b) = (a_there.device_ptr(&stream).0, b_there.device_ptr(&stream).0);
             let d = d.device_ptr_mut(&stream).0;
             let (one, zero) = (1.0f32, 0.0f32);
             blas::matmul(
                 library,
-                product,
+                desc,
                 pointer(&one),
                 pointer(&zero),
                 a as _,

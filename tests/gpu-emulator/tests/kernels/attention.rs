@@ -1,5 +1,5 @@
-//! `rotate` and attention together: sequences in pages, a prompt in chunks (`prefill`, `low_rank`), then steps of decoding
-//! (`attend`, `join`).
+//! Tests RoPE (`rotate`) together with paged attention: chunked prefill (`prefill`, `low_rank`),
+//! followed by decoding steps (`attend`, `join`).
 
 use std::f64::consts::LOG2_E;
 
@@ -13,10 +13,10 @@ struct AttentionShape {
     heads: usize,
     kv_heads: usize,
     width: usize,
-    /// Whether q and k have norms (Qwen3), or all a bias (Qwen2).
+    /// Whether q and k are normalized (Qwen3), and whether q, k and v have a bias (Qwen2).
     norms: bool,
     bias: bool,
-    /// Positions that a token sees.
+    /// The sliding window, in positions.
     window: usize,
 }
 
@@ -58,12 +58,12 @@ impl AttentionShape {
         self.heads + 2 * self.kv_heads
     }
 
-    /// As kernels are told of it.
+    /// The sliding window as a kernel parameter.
     fn window(&self) -> i32 {
         i32::try_from(self.window).unwrap_or(i32::MAX)
     }
 
-    /// The product's rows of a sequence.
+    /// Returns a random output of the QKV projection for a sequence.
     fn qkv(&self, sequence: usize, tokens: usize) -> Vec<f32> {
         numbers(sequence as u32 + 10, tokens * self.all() * self.width, 3.0)
     }
@@ -76,13 +76,14 @@ impl AttentionShape {
         numbers(9, self.width, 2.0)
     }
 
-    /// Cosine and sine of pair `i` at a position.
+    /// Returns the RoPE cosine and sine of pair `i` at a position.
     fn rope_angle(&self, position: usize, i: usize) -> (f32, f32) {
         let angle = position as f32 * 10_000f32.powf(-2.0 * i as f32 / self.width as f32);
         (angle.cos(), angle.sin())
     }
 
-    /// Head `head` of a row of qkv as attention takes it: queries are scaled before they are rounded.
+    /// Returns one head of a qkv row as the attention kernel reads it. Queries are scaled before
+    /// they are rounded to bf16.
     fn head(&self, row: &[f32], head: usize, position: usize) -> Vec<f64> {
         let scale = if head < self.heads {
             LOG2_E / (self.width as f64).sqrt()
@@ -124,7 +125,7 @@ impl AttentionShape {
         x
     }
 
-    /// Attention's output for the last of a sequence's rows.
+    /// Computes the reference attention output for a sequence's last token.
     fn attention(&self, qkv: &[f32]) -> Vec<f64> {
         let rows: Vec<&[f32]> = qkv.chunks_exact(self.all() * self.width).collect();
         let oldest = rows.len().saturating_sub(self.window);
@@ -156,10 +157,10 @@ impl AttentionShape {
     }
 }
 
-/// The position of a row without a token.
+/// The position that marks a padding row.
 const NOWHERE: usize = usize::MAX;
 
-/// Rows of a step: (sequence, position) each.
+/// The rows of a step, as (sequence, position) pairs.
 type Step<'a> = &'a [(usize, usize)];
 
 struct Engine<'a> {
@@ -167,9 +168,9 @@ struct Engine<'a> {
     model: &'a AttentionShape,
     pages: u64,
     tables: u64,
-    /// Pages of a sequence.
+    /// The number of pages per sequence.
     table: usize,
-    /// Blocks that share the splits of a row when decoding.
+    /// The number of thread blocks that share a row's KV splits during decoding.
     dealt: usize,
 }
 
@@ -178,7 +179,7 @@ impl<'a> Engine<'a> {
         let (mut gpu, table) = (Gpu::new(), longest.div_ceil(PAGE));
         let size = model.kv_heads * 2 * PAGE * model.width;
         let pages = gpu.put(&vec![bf16::ZERO; 2 * table * size]);
-        // Two sequences, page by page.
+        // The pages of the two sequences are interleaved.
         let tables = (0..2 * table).map(|i| (i % table * 2 + i / table) as i32);
         let tables = gpu.put(&tables.collect::<Vec<_>>());
         Self {
@@ -191,7 +192,8 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// The product's rows, and how they are rotated.
+    /// Builds the kernel parameters for the QKV projection's output, with its bias, norms and RoPE
+    /// table.
     fn heads(&mut self, step: Step<'_>) -> Parameters {
         let (gpu, model) = (&mut self.gpu, self.model);
         let (width, longest) = (model.width, self.table * PAGE);
@@ -231,7 +233,8 @@ impl<'a> Engine<'a> {
         heads.and(width as i32 / 2).and(0i32)
     }
 
-    /// Rotates the rows into the queries that are returned, and into the pages.
+    /// Applies RoPE, writes the keys and values to the KV cache, and returns the address of the
+    /// queries.
     fn rotate(&mut self, step: Step<'_>, heads: Parameters, cache: &Parameters) -> u64 {
         let (gpu, model, width) = (&mut self.gpu, self.model, self.model.width);
         let q = gpu.room::<bf16>(step.len() * model.heads * width);
@@ -241,7 +244,8 @@ impl<'a> Engine<'a> {
         q
     }
 
-    /// Attention's output of each row, `[rows, heads * width + lora_columns]`. Compares it, if `expect`.
+    /// Runs one step and returns each row's attention output, followed by its LoRA hidden state. If
+    /// `expect` is set, the output is compared with the reference.
     fn step(&mut self, step: Step<'_>, expect: bool) -> Vec<bf16> {
         let (model, table) = (self.model, self.table);
         let (rows, width, longest) = (step.len(), model.width, table * PAGE);
@@ -324,7 +328,8 @@ impl<'a> Engine<'a> {
         self.gpu.launch(&name, grid, 256, pass.with(cache));
     }
 
-    /// First row and count: neighbours of one sequence, as many as fill 128 rows with their queries of a key head.
+    /// Returns the prefill tiles as (first row, count). A tile has as many consecutive tokens of
+    /// one sequence as give 128 query rows for a KV head.
     fn tiles(&self, step: Step<'_>) -> Vec<i32> {
         let most = 128 / (self.model.heads / self.model.kv_heads);
         let mut tiles: Vec<i32> = Vec::new();
@@ -342,14 +347,15 @@ impl<'a> Engine<'a> {
     }
 }
 
-/// A prompt in two chunks, the second beside the start of another sequence; then steps of decoding.
+/// Prefills a prompt in two chunks, batching the second with the start of another sequence, and
+/// then runs decoding steps.
 fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
     let mut engine = Engine::new(model, prompt + 2, dealt);
     let chunk = |from: usize, to: usize| (from..to).map(|at| (0, at)).collect::<Vec<_>>();
     let first = engine.step(&chunk(0, prompt - 5), false);
     let second = [chunk(prompt - 5, prompt), vec![(1, 0), (1, 1)]].concat();
     let second = engine.step(&second, true);
-    // Decoded alone, a token has the same bits.
+    // Decoding a token alone must give a bit-identical result to prefill.
     let rows: Vec<&[bf16]> = first
         .chunks_exact(first.len() / (prompt - 5))
         .chain(second.chunks_exact(second.len() / 7))

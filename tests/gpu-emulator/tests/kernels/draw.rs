@@ -1,8 +1,9 @@
-//! `draw` beside the rules of crates/kernels/src/distribution.rs, in f64 and with a whole sort.
+//! Compares the sampling kernel `draw` with a reference that follows
+//! crates/kernels/src/distribution.rs, using f64 and a full sort.
 
 use crate::gpu::{Gpu, Parameters, numbers};
 
-/// `Distribution` of draw.cu.
+/// Mirrors the struct `Distribution` in draw.cu.
 #[derive(Clone, Copy, Debug)]
 struct Distribution {
     temperature: f32,
@@ -39,7 +40,7 @@ const PLAIN: Distribution = Distribution {
     token: -1,
 };
 
-/// The token that `d` draws, or names, and its log-prob.
+/// Returns the token that `d` samples or specifies, and its log-prob.
 fn expected(logits: &[f32], d: &Distribution) -> (usize, f64) {
     let greedy = d.temperature == 0.0;
     let temperature = if greedy {
@@ -88,13 +89,13 @@ fn expected(logits: &[f32], d: &Distribution) -> (usize, f64) {
 
 fn check(vocabulary: usize, scale: f32, distributions: &[Distribution]) {
     let (mut gpu, rows) = (Gpu::new(), distributions.len());
-    // A few likely tokens among many, as a model has them.
+    // As in a real model, a few tokens are much more likely than the rest.
     let logits = numbers(5, rows * vocabulary, 1.0);
     let logits: Vec<f32> = logits.iter().map(|x| x.powi(5) * scale + 0.0).collect();
     let start = gpu.put(&logits);
     let by = distributions.iter().enumerate();
     let by = by.flat_map(|(row, d)| d.words(start + (row * vocabulary * size_of::<f32>()) as u64));
-    // Of the row behind the last nothing is asked.
+    // Append a padding row, for which the kernel must do nothing.
     let by: Vec<i32> = by.chain([0; 8]).collect();
     let sampled = gpu.room::<[i32; 2]>(rows);
     let parameters = Parameters::default().and(gpu.put(&by)).and(sampled);
@@ -161,7 +162,7 @@ fn tokens_are_sampled_as_on_a_cpu() {
         ]);
     }
     check(5003, 12.0, &all);
-    // Even tokens: the lower ids are kept.
+    // When all logits are equal, top-k keeps the lowest ids.
     check(
         1000,
         0.0,
@@ -198,7 +199,7 @@ fn tokens_that_a_grammar_forbids_get_no_probability() {
     let (mut gpu, vocabulary, rows) = (Gpu::new(), 300, 2);
     let words = 300_usize.div_ceil(32);
     let before = numbers(5, rows * vocabulary, 1.0);
-    // Every third token, and in the second row all others.
+    // The first row allows every third token, and the second row allows all the others.
     let bits = (0..rows * words * 32)
         .map(|bit| ((bit % (words * 32)).is_multiple_of(3)) == (bit < words * 32));
     let bits: Vec<bool> = bits.collect();

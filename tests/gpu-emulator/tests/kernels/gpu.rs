@@ -1,16 +1,16 @@
-//! What the tests launch kernels with: memory, arguments, numbers.
+//! Fixtures for the kernel tests: device memory, kernel parameters and test data.
 
 use half::bf16;
 use tina_gpu_emulator::{Launch, Memory, Module, run};
 
 const KERNELS: &str = include_str!("../../../../crates/model/src/cuda/kernels.ptx");
-/// Columns of x that a block takes, and rows.
+/// The numbers of columns and rows of x that one thread block processes.
 const SLICE: usize = 256;
 const TILE: usize = 16;
-/// Keys of a split.
+/// The number of keys in one split of split-KV decoding.
 pub(crate) const SPLIT: usize = 256;
 
-/// A number in device memory.
+/// A scalar type that can be stored in device memory.
 pub(crate) trait Number: Copy {
     fn bytes(self) -> Vec<u8>;
     fn new(bytes: &[u8]) -> Self;
@@ -30,8 +30,8 @@ macro_rules! number {
 }
 number!(i32, u64, f32, bf16);
 
-/// A kernel's parameters, one field after another as C lays them out. A struct that ends in a number of 4 bytes is
-/// followed by an address in all kernels, so its end needs no care.
+/// A kernel's parameters, in C struct layout. Trailing struct padding is not handled, because in
+/// every kernel a struct that ends in a 4-byte field is followed by a pointer.
 #[derive(Clone, Default)]
 pub(crate) struct Parameters(Vec<u8>);
 
@@ -43,7 +43,7 @@ impl Parameters {
         self
     }
 
-    /// A struct with addresses.
+    /// Appends a struct that contains pointers, and is therefore aligned to 8 bytes.
     pub(crate) fn with(mut self, other: &Self) -> Self {
         self.0.resize(self.0.len().next_multiple_of(8), 0);
         self.0.extend(&other.0);
@@ -51,7 +51,7 @@ impl Parameters {
     }
 }
 
-/// The device, with the kernels.
+/// An emulated GPU with Tina's kernels loaded.
 pub(crate) struct Gpu {
     memory: Memory,
     stream: usize,
@@ -69,7 +69,7 @@ impl Gpu {
         }
     }
 
-    /// Memory with these numbers.
+    /// Allocates device memory and fills it with these values.
     pub(crate) fn put<T: Number>(&mut self, values: &[T]) -> u64 {
         let bytes: Vec<u8> = values.iter().flat_map(|value| value.bytes()).collect();
         let address = self.memory.allocate(bytes.len());
@@ -81,7 +81,7 @@ impl Gpu {
         address
     }
 
-    /// Memory that nobody has written.
+    /// Allocates uninitialized device memory.
     pub(crate) fn room<T>(&mut self, len: usize) -> u64 {
         self.memory.allocate(len * size_of::<T>())
     }
@@ -92,12 +92,13 @@ impl Gpu {
         bytes.chunks_exact(size_of::<T>()).map(T::new).collect()
     }
 
-    /// Bytes that were read of what begins at this address, each as often as it was read.
+    /// Returns the total number of bytes read from the allocation at this address, counting
+    /// repeated reads.
     pub(crate) fn loaded(&self, address: u64) -> u64 {
         self.memory.loaded(address).unwrap()
     }
 
-    /// Runs a kernel. The emulator fails it for what a GPU would punish.
+    /// Runs a kernel, and panics if the emulator detects a fault.
     pub(crate) fn launch(
         &mut self,
         name: &str,
@@ -119,7 +120,7 @@ impl Gpu {
     }
 }
 
-/// Rows for a product, with the A that is multiplied to them.
+/// The input rows x of a linear layer, and the LoRA factor A that they are multiplied by.
 pub(crate) struct LinearInput {
     x: u64,
     sums: u64,
@@ -147,12 +148,12 @@ impl LinearInput {
         self.shape[0]
     }
 
-    /// Values from one row to the next.
+    /// The row stride, in elements.
     pub(crate) fn pitch(&self) -> usize {
         self.shape[1] + self.shape[2]
     }
 
-    /// Runs a kernel that writes them; `before` are its other parameters.
+    /// Runs a kernel that writes these rows. `before` holds the kernel's leading parameters.
     pub(crate) fn write(&self, gpu: &mut Gpu, name: &str, before: Parameters) {
         let [rows, inner, lora_columns] = self.shape;
         let a = if lora_columns == 0 {
@@ -174,13 +175,13 @@ impl LinearInput {
         );
     }
 
-    /// All that was written: x, and x Aᵀ behind it.
+    /// Reads back the rows. Each holds x followed by x Aᵀ.
     pub(crate) fn get(&self, gpu: &mut Gpu) -> Vec<bf16> {
         let [rows, inner, lora_columns] = self.shape;
         gpu.get(self.x, rows * (inner + lora_columns))
     }
 
-    /// Compares x with `expected`, `[rows, inner]`, and what is behind it with x Aᵀ.
+    /// Compares x with `expected`, `[rows, inner]`, and the LoRA columns after it with x Aᵀ.
     pub(crate) fn check(&self, gpu: &mut Gpu, expected: &[f64]) {
         let [rows, inner, lora_columns] = self.shape;
         assert_eq!(expected.len(), rows * inner);
@@ -203,7 +204,7 @@ impl LinearInput {
     }
 }
 
-/// Fails where a number is off by more than `tolerance` of the largest.
+/// Asserts that no value differs by more than `tolerance` times the largest expected magnitude.
 pub(crate) fn close(found: &[f64], expected: &[f64], tolerance: f64) {
     assert_eq!(found.len(), expected.len());
     let largest = expected.iter().fold(0.0, |most: f64, x| most.max(x.abs()));
@@ -216,7 +217,7 @@ pub(crate) fn close(found: &[f64], expected: &[f64], tolerance: f64) {
     }
 }
 
-/// Numbers of about -`scale` to `scale`, as bf16 holds them.
+/// Returns pseudo-random numbers between about -`scale` and `scale`, rounded to bf16.
 pub(crate) fn numbers(seed: u32, len: usize, scale: f32) -> Vec<f32> {
     let mut state = seed.wrapping_mul(0x9E37_79B9) | 1;
     let mut next = || {

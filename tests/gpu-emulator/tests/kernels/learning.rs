@@ -1,4 +1,4 @@
-//! The kernels of a learning pass: gradients beside those of the formulas, in f64.
+//! Tests the training kernels by comparing their gradients with f64 references.
 
 use std::f64::consts::LN_2;
 
@@ -22,7 +22,7 @@ fn dot(a: &[f64], b: &[f64]) -> f64 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
-/// The gradient of d · f(x), by differences.
+/// Computes the gradient of d · f(x) by finite differences.
 fn gradient(x: &[f64], d: &[f64], f: impl Fn(&[f64]) -> Vec<f64>) -> Vec<f64> {
     let moved = |i: usize, by: f64| {
         let mut x = x.to_vec();
@@ -85,7 +85,7 @@ fn a_norm_goes_back_onto_the_residual_stream() {
 #[test]
 fn a_result_goes_through_a_norm_onto_the_residual_stream() {
     let (rows, inner) = (5, 192);
-    // Weights have more digits than bf16 has.
+    // The offset gives the weights more precision than bf16 can represent.
     let weight = numbers(2, inner, 2.0)
         .into_iter()
         .map(|weight| weight + 0.001);
@@ -166,7 +166,7 @@ fn gate_back(kernel: &str, activation: fn(f64) -> f64) {
     close(&found, &expected.collect::<Vec<_>>(), 0.004);
 }
 
-/// Two rows of four queries, two keys and two values.
+/// Checks the RoPE backward kernel on two rows with four query heads and two KV heads.
 fn rotate(width: usize, norms: bool) {
     let (heads, kv_heads, rows, positions) = (4, 2, 2, [5, 1]);
     let all = heads + 2 * kv_heads;
@@ -255,7 +255,7 @@ fn rope_backward_matches_finite_differences() {
     rotate(256, true);
 }
 
-/// A run of rows: first, count, and the prompt before them.
+/// A segment of a packed batch: its first row, its length, and the prompt that it continues.
 type Segment = (usize, usize, Option<(usize, usize)>);
 const SEGMENTS: [Segment; 5] = [
     (0, 150, None),
@@ -265,7 +265,7 @@ const SEGMENTS: [Segment; 5] = [
     (199, 40, Some((190, 9))),
 ];
 
-/// `window`: positions that a row sees; 0: all up to its own.
+/// Checks the attention backward kernels. `window` is the sliding window, and 0 disables it.
 fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
     let (rows, lora_columns) = (239, 16);
     let pitch = heads * width + lora_columns;
@@ -351,7 +351,7 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
         let all = SEGMENTS.iter().enumerate().flat_map(each);
         all.map(|x| x as i32).collect()
     };
-    // Keys: all rows behind them, up to the end of the sequence or group.
+    // A tile of keys gets gradients from all later rows, up to the end of its sequence or group.
     let of_keys = tiles(|segment, first, _| {
         let end = [190, 187, 190, 239, 239][segment];
         [first, 0, end - first, 0]
@@ -390,7 +390,7 @@ fn attention_goes_back_through_sliding_windows() {
     attend(2, 1, 256, 141);
 }
 
-/// `mix` of crates/kernels/src/scatter.rs.
+/// A copy of `mix` in crates/kernels/src/scatter.rs.
 fn mix(x: u64) -> u64 {
     let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -433,7 +433,7 @@ fn values_are_dropped_as_on_a_cpu() {
     close(&found, &expected, 0.004);
 }
 
-/// Scores a token of each row, of which the likeliest `top_k` are kept.
+/// Checks the log-prob, entropy and gradient of one token per row, with top-k truncation.
 fn score(vocabulary: usize, temperature: f32, top_k: usize, tokens: &[i32]) {
     let (mut gpu, rows) = (Gpu::new(), tokens.len());
     let pitch = vocabulary.next_multiple_of(8);

@@ -1,16 +1,17 @@
-//! How often attention loads keys and values in a learning pass. Each block loads all keys and values that its queries
-//! see, so the more queries a block has, the fewer loads there are.
+//! Measures the KV memory traffic of attention during training. Each thread block loads all keys
+//! and values that its queries attend to, so more queries per block mean fewer loads.
 
 use half::bf16;
 
 use crate::gpu::{Gpu, Parameters};
 
-/// Heads of Qwen2.5-1.5B.
+/// The attention shape of Qwen2.5-1.5B.
 const HEADS: usize = 12;
 const KV_HEADS: usize = 2;
 const WIDTH: usize = 128;
 
-/// Tokens whose queries share what a block loads: forward with those of all heads of a key head, backward of one head.
+/// The number of tokens per thread block. In the forward pass a block handles all query heads of a
+/// KV head, and in the backward pass one query head.
 #[derive(Clone, Copy)]
 struct Tiles {
     forward: usize,
@@ -21,16 +22,17 @@ const NOW: Tiles = Tiles {
     forward: 128 / (HEADS / KV_HEADS),
     backward: 128,
 };
-/// Of commit b4f79bc, whose blocks had 16 rows of queries forward.
+/// The tile sizes at commit b4f79bc, whose forward blocks had 16 query rows.
 const REFERENCE: Tiles = Tiles {
     forward: 16 / (HEADS / KV_HEADS),
     backward: 64,
 };
 
 impl Tiles {
-    /// Bytes of keys and values that a layer loads for a sequence of so many tokens, forward and backward.
+    /// Predicts the bytes of keys and values that one layer loads for a sequence, in the forward
+    /// and backward passes together.
     fn loads(self, tokens: usize) -> u64 {
-        // Keys up to a tile's last token, in steps.
+        // Each tile loads the keys up to its last token, rounded up to a multiple of `step`.
         let seen = |tile: usize, step: usize| -> usize {
             let tiles = (0..tokens).step_by(tile);
             let last = tiles.map(|first| tokens.min(first + tile));
@@ -45,7 +47,7 @@ impl Tiles {
     }
 }
 
-/// The same as the emulator counts it.
+/// Measures the bytes of keys and values that are loaded, by running the kernels on the emulator.
 fn counted(tokens: usize) -> u64 {
     let mut gpu = Gpu::new();
     let pages = tokens.div_ceil(16);
@@ -108,11 +110,12 @@ fn counted(tokens: usize) -> u64 {
     gpu.loaded(cache) + gpu.loaded(packed)
 }
 
-/// Four sequences load four times what one does, so one stands for a pass of 4 x 4,096 tokens. The emulator would take
-/// hours for it: that it counts what `Tiles::loads` says is seen with a short one.
+/// Loads are proportional to the number of sequences, so one sequence represents a batch of 4 x
+/// 4,096 tokens. Emulating that would take hours, so the test validates `Tiles::loads` on a short
+/// sequence and then uses the formula.
 #[test]
 fn attention_loads_a_quarter_of_the_keys_and_values_that_it_did() {
-    // What the emulator counted with the kernels of b4f79bc.
+    // The emulator measured this value with the kernels of commit b4f79bc.
     assert_eq!(REFERENCE.loads(150), 11_796_480);
     assert_eq!(NOW.loads(150), counted(150));
     let (now, before) = (NOW.loads(4096), REFERENCE.loads(4096));

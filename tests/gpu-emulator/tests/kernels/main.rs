@@ -1,4 +1,4 @@
-//! The GPU's kernels, as they ship, on the emulator: each beside the same sums in f64.
+//! Runs Tina's shipped GPU kernels on the emulator, and compares each with an f64 reference.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

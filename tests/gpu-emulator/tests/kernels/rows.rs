@@ -27,7 +27,8 @@ fn embedding_rows_become_the_residual_stream() {
     );
 }
 
-/// The norm of `h`, `[rows, inner]`, and x Aᵀ. Takes the rows of `which`, or all.
+/// Checks RMSNorm of `h`, `[rows, inner]`, and the fused x Aᵀ. `which` selects the rows, and
+/// defaults to all.
 fn norm(h: &[f32], which: Option<&[i32]>, inner: usize, lora_columns: usize) -> Vec<bf16> {
     let (mut gpu, weight, eps) = (Gpu::new(), numbers(2, inner, 2.0), 1e-5);
     let rows = which.map_or(h.len() / inner, <[i32]>::len);
@@ -56,7 +57,7 @@ fn a_norm_also_writes_the_lora_hidden_state() {
     for (rows, inner, lora_columns) in [(1, 576, 64), (19, 576, 0), (18, 1536, 128), (3, 64, 192)] {
         let h = numbers(3, rows * inner, 30.0);
         let all = norm(&h, None, inner, lora_columns);
-        // A row alone has the same bits.
+        // A row's result must be bit-identical when it is computed alone.
         let last = norm(&h[(rows - 1) * inner..], None, inner, lora_columns);
         assert_eq!(all[(rows - 1) * (inner + lora_columns)..], last);
     }
