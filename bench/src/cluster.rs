@@ -1,8 +1,8 @@
-//! `tina-bench cluster`: a real coordinator under many simulated workers.
+//! `tina-bench cluster`: measures a real coordinator under load from many simulated workers.
 //!
-//! `tina up bench/cluster.toml` is a process of its own, with its journal. The workers and the learner are
-//! simulated in this one, each over a connection of its own: a worker answers every sample at once, the learner
-//! every batch with an adapter of 4 KiB.
+//! `tina up bench/cluster.toml` runs as a separate process, with its journal. This process
+//! simulates the workers and the learner, each over its own connection. A worker responds to every
+//! sampling request immediately, and the learner responds to every batch with a 4 KiB adapter.
 
 use std::{fs, path::Path, process::Stdio, sync::Arc, time::Duration};
 
@@ -27,29 +27,30 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{Result, peak_mib};
 
-/// Steps before those that are timed, and steps after them, which are there to be sampled ahead.
+/// The number of untimed steps before the timed ones, and also after them. The trailing steps let
+/// workers keep sampling ahead during the timed steps.
 const AROUND: usize = 2;
-/// Samples that a worker takes at a time.
+/// The number of sequences that a worker samples concurrently.
 const SLOTS: u32 = 4;
 
-/// Time a coordinator's hand-off with many simulated rollout workers
+/// Measure a coordinator's throughput with many simulated rollout workers
 ///
-/// Completions a second from the workers through dispatch, scoring and journal to the learner, the
-/// coordinator's processor time for one, and its peak memory.
+/// Reports completions/s from the workers through dispatch, scoring and the journal to the learner,
+/// the coordinator's CPU time per completion, and its peak memory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Simulated workers
+    /// Number of simulated workers
     #[arg(long, default_value_t = 100)]
     workers: usize,
-    /// Steps that are timed
+    /// Number of timed steps
     #[arg(long, default_value_t = 4)]
     steps: usize,
-    /// Set a key of bench/cluster.toml: section.key=value
+    /// Override a key of bench/cluster.toml: section.key=value
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
 }
 
-/// The coordinator, as it was when a batch had arrived.
+/// A measurement of the coordinator, taken when a batch has reached the learner.
 struct Mark {
     at: Instant,
     completions: usize,
@@ -82,7 +83,7 @@ async fn measure(args: &Args) -> Result<()> {
         let client = rollouts_client(connect(&coordinator).await?, coordinator.interceptor()?);
         workers.spawn(worker(client, number));
     }
-    // Workers need a policy first: the run begins with the learner.
+    // Workers need a policy before they can sample, so the run starts when the learner connects.
     let (marks, peak) = learner(&coordinator, &process).await?;
     while let Some(ended) = workers.join_next().await {
         ended??;
@@ -92,7 +93,7 @@ async fn measure(args: &Args) -> Result<()> {
     let (first, last) = (&timed[0], &timed[args.steps]);
     let completions: usize = timed[1..].iter().map(|mark| mark.completions).sum();
     println!(
-        "{} workers: {:.0} completions/s, {:.0} us of the coordinator's processor time each, {peak:.0} MiB at most",
+        "{} workers: {:.0} completions/s, {:.0} us of coordinator CPU time per completion, {peak:.0} MiB peak memory",
         args.workers,
         completions as f64 / (last.at - first.at).as_secs_f64(),
         (last.cpu - first.cpu).as_secs_f64() * 1e6 / completions as f64,
@@ -100,7 +101,7 @@ async fn measure(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Where the coordinator listens, once it does.
+/// Waits until the coordinator is listening, and returns its address.
 async fn address(up: &mut Child, file: &Path) -> Result<String> {
     loop {
         if let Ok(text) = fs::read_to_string(file)
@@ -109,14 +110,14 @@ async fn address(up: &mut Child, file: &Path) -> Result<String> {
             return Ok(text.trim().to_owned());
         }
         if let Some(status) = up.try_wait()? {
-            return Err(format!("`tina up` ended ({status})").into());
+            return Err(format!("`tina up` exited before it was listening ({status})").into());
         }
         sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Processor time of a process so far. `stat` counts it in hundredths of a second, in its 14th and 15th field;
-/// the second, a name, may hold anything.
+/// Returns the CPU time that a process has used. Fields 14 and 15 of `stat` hold it in hundredths
+/// of a second. Field 2 is the process name, which may contain spaces.
 fn cpu(process: &str) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
@@ -133,13 +134,14 @@ fn device() -> Option<DeviceInfo> {
     })
 }
 
-/// The same from every role: the coordinator compares them.
+/// Returns fixed log-probs for the probe tokens. The coordinator requires all roles to agree on
+/// them.
 fn probe(spec: Option<RunSpec>) -> Vec<f32> {
     let tokens = spec.map_or(0, |spec| spec.probe_tokens.len());
     vec![-1.0; tokens.saturating_sub(1)]
 }
 
-/// Publishes an adapter of 4 KiB that no other step has; gives its version and size.
+/// Publishes a 4 KiB adapter that is unique to this step, and returns its version and size.
 async fn publish(adapters: &GrpcTransport, step: u64) -> Result<(Option<PolicyVersion>, u64)> {
     let mut bytes = vec![0; 4096];
     bytes[..8].copy_from_slice(&step.to_le_bytes());
@@ -149,8 +151,8 @@ async fn publish(adapters: &GrpcTransport, step: u64) -> Result<(Option<PolicyVe
     Ok((Some(version), bytes.len() as u64))
 }
 
-/// Takes every batch, and answers with an adapter, until the run is over. Gives a mark for each batch, and the
-/// coordinator's peak memory.
+/// Responds to every batch with an adapter until the run ends. Returns one measurement per batch,
+/// and the coordinator's peak memory.
 async fn learner(coordinator: &ClientOptions, process: &str) -> Result<(Vec<Mark>, f64)> {
     use learner_command::Command as C;
     use learner_message::Message as M;
@@ -160,7 +162,7 @@ async fn learner(coordinator: &ClientOptions, process: &str) -> Result<(Vec<Mark
     let (outgoing, messages) = mpsc::channel(64);
     let send = async |message| {
         let message = Some(message);
-        // Where the stream is over, its commands say why.
+        // A send error is ignored, because the command stream reports why the connection closed.
         let _ = outgoing.send(LearnerMessage { message }).await;
     };
     send(M::Hello(LearnerHello {
@@ -212,17 +214,17 @@ async fn learner(coordinator: &ClientOptions, process: &str) -> Result<(Vec<Mark
             C::SendAdapter(_) => {}
         }
     }
-    Err("the learner lost its coordinator".into())
+    Err("the learner lost its connection to the coordinator".into())
 }
 
-/// Answers every sample at once, until the run is over.
+/// Responds to every sampling request immediately, until the run ends.
 async fn worker(mut client: RolloutsClient<AuthChannel>, number: usize) -> Result<()> {
     use worker_command::Command as C;
     use worker_message::Message as M;
     let (outgoing, messages) = mpsc::channel(64);
     let send = async |message| {
         let message = Some(message);
-        // Where the stream is over, its commands say why.
+        // A send error is ignored, because the command stream reports why the connection closed.
         let _ = outgoing.send(WorkerMessage { message }).await;
     };
     send(M::Hello(WorkerHello {
@@ -265,10 +267,11 @@ async fn worker(mut client: RolloutsClient<AuthChannel>, number: usize) -> Resul
             C::Cancel(_) | C::CompletionAck(_) => {}
         }
     }
-    Err(format!("worker {number} lost its coordinator").into())
+    Err(format!("worker {number} lost its connection to the coordinator").into())
 }
 
-/// As long as may be, of ids that are text in any vocabulary.
+/// Builds a completion of the maximum length, from token ids that are ordinary text in any
+/// vocabulary.
 fn completion(sample: &Sample, sample_index: u32) -> Completion {
     let tokens = sample.params.as_ref().map_or(1, |params| params.max_tokens);
     let first = 256 + (sample.group_id as u32 % 64) * 100 + sample_index;

@@ -1,4 +1,5 @@
-//! `tina-bench cpu`: sampling and learning beside the peers, in turns, each turn a fresh process.
+//! `tina-bench cpu`: compares inference and training speed with other frameworks. The contenders
+//! run alternately, each time in a fresh process.
 
 use std::{
     ffi::OsStr,
@@ -12,36 +13,37 @@ use serde_json::Value;
 
 use crate::{Result, peak_mib, side::ModelArgs};
 
-/// Sequences, tokens of a prompt, tokens sampled after it.
+/// The inference workloads: batch size, prompt tokens and generated tokens.
 const SAMPLING: [[usize; 3]; 4] = [[64, 64, 64], [16, 64, 64], [1, 64, 64], [1, 4032, 64]];
-/// Sequences of a training step that share a prompt.
+/// The group sizes of the training workloads: how many sequences share a prompt.
 const GROUPS: [usize; 2] = [1, 8];
-/// What torch is fastest with on a CPU. The loader goes on without it where it is not installed.
+/// The allocator with which PyTorch is fastest on a CPU. The dynamic loader skips it if it is not
+/// installed.
 const ALLOCATOR: &str = "libtcmalloc_minimal.so.4";
 
-/// Time sampling and learning on this CPU, in turns with the peers
+/// Compare inference and training speed on this CPU with other frameworks
 ///
-/// A line for each side: the median over the rounds, how much better ours is (above 1: ours is better), and
-/// peak memory. Every side runs in a fresh process; loading is not timed. Only those peers take part whose
-/// options are given.
+/// Prints one line per framework: the median over the rounds, Tina's speedup (above 1 means Tina is
+/// faster) and peak memory. Each measurement runs in a fresh process, and model loading is not
+/// timed. A framework is included only if its options are given.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds; in each every side has one turn
+    /// Number of rounds; each framework runs once per round
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// What to measure; everything without it
+    /// Measure only this workload (default: both)
     #[arg(long, value_enum)]
     only: Option<Workload>,
-    /// The same model for transformers and PEFT: its name on the Hub, or a folder
+    /// The same model for transformers and PEFT: a Hub name or a folder
     #[arg(long, value_name = "MODEL")]
     peer_model: Option<PathBuf>,
-    /// Python with bench/peers/requirements.txt installed
+    /// Python interpreter with bench/peers/requirements.txt installed
     #[arg(long, value_name = "PYTHON", default_value = "python3")]
     python: PathBuf,
-    /// llama-batched-bench (bench/peers/build_llama.sh makes it)
+    /// Path of llama-batched-bench (built by bench/peers/build_llama.sh)
     #[arg(long, value_name = "PROGRAM", requires = "gguf")]
     llama: Option<PathBuf>,
-    /// The same model for llama.cpp; each file is a side
+    /// The same model for llama.cpp; each file is measured separately
     #[arg(long, value_name = "FILE", value_delimiter = ',')]
     gguf: Vec<PathBuf>,
     #[command(flatten)]
@@ -50,7 +52,7 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Workload {
-    /// Prompts and decoding
+    /// Prefill and decoding
     Decode,
     /// A training step
     Train,
@@ -78,7 +80,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
                 ("warm-up", 16),
             ];
             let sides = args.sides("train", "train_step_peft.py", &shape)?;
-            let name = format!("training step, 64 x 64+64, {group} to a prompt");
+            let name = format!("training step, 64 x 64+64, group size {group}");
             args.compare(&name, sides, &["seconds"])?;
         }
     }
@@ -86,7 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 impl Args {
-    /// Ours, and the peer's script where there is a model for it.
+    /// Returns Tina's command, and the PyTorch script's command if `--peer-model` is given.
     fn sides(&self, kind: &str, script: &str, shape: &[(&str, usize)]) -> Result<Vec<Contender>> {
         let shape = shape
             .iter()
@@ -108,7 +110,7 @@ impl Args {
         Ok(sides)
     }
 
-    /// llama.cpp once for each file.
+    /// Returns one llama.cpp command per GGUF file.
     fn llama(&self, sequences: usize, prompt: usize, new: usize) -> Result<Vec<Contender>> {
         let Some(program) = &self.llama else {
             return Ok(Vec::new());
@@ -134,7 +136,8 @@ impl Args {
         Ok(self.gguf.iter().map(side).collect())
     }
 
-    /// Has every side take its turns, another one first in each round, and prints a line for each.
+    /// Runs every contender once per round, rotating which goes first, and prints a result line for
+    /// each.
     fn compare(&self, name: &str, mut sides: Vec<Contender>, figures: &[&str]) -> Result<()> {
         let mut measurements = vec![Vec::new(); sides.len()];
         for round in 0..self.runs as usize {
@@ -162,7 +165,8 @@ impl Args {
     }
 }
 
-/// Runs a program to its end and gives the JSON object that it printed last, with its peak memory.
+/// Runs a program to completion and returns the last JSON object that it printed, with its peak
+/// memory added.
 fn run_once(command: &mut Command) -> Result<Value> {
     let command = command.stdin(Stdio::null()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
@@ -175,9 +179,13 @@ fn run_once(command: &mut Command) -> Result<Value> {
     let text = String::from_utf8_lossy(&output.stdout);
     let last = text.lines().rfind(|line| line.starts_with('{'));
     let (Some(last), true) = (last, output.status.success()) else {
-        return Err(format!("no figures ({})\n{text}", output.status).into());
+        return Err(format!(
+            "the benchmark failed or printed no results ({})\n{text}",
+            output.status
+        )
+        .into());
     };
-    // llama.cpp's names, and ours.
+    // Translate llama.cpp's field names to ours.
     let last = last.replace("speed_tg", "decode");
     let mut report: Value = serde_json::from_str(&last.replace("speed_pp", "prefill"))?;
     report["peak_mib"] = peak.into();

@@ -1,4 +1,4 @@
-//! Sampling by the engine: prompts, then decoding.
+//! Measures the inference engine's prefill and decoding throughput.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -11,24 +11,26 @@ use tina_sampler::{Engine, EngineOptions, PolicyAdapter};
 
 use crate::{Result, peak_mib, side::Model};
 
-/// How much is sampled: different prompts, one completion each, none ending early.
+/// An inference workload: distinct prompts with one completion each. No completion stops early.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Sampling {
-    /// Sequences at a time
+    /// Number of concurrent sequences
     #[arg(long)]
     pub(crate) sequences: u32,
-    /// Tokens of a prompt
+    /// Tokens per prompt
     #[arg(long)]
     pub(crate) prompt: u32,
-    /// Tokens sampled after each
+    /// Tokens to generate per prompt
     #[arg(long, value_parser = clap::value_parser!(u32).range(2..))]
     pub(crate) new: u32,
 }
 
-/// Tokens a second: `prefill` of prompts until each has its first sampled token, `decode` of those after.
+/// Measures throughput in tokens/s. `prefill` covers the prompts up to each one's first sampled
+/// token, and `decode` covers the tokens after that.
 pub(crate) fn measure(model: &Model, sampling: &Sampling) -> Result<Value> {
     let mut engine = engine(model, sampling)?;
-    // As many sequences, so that memory is there and threads are awake.
+    // The untimed first run uses the full batch size, so that memory is allocated and the threads
+    // are awake.
     let warm_up = Sampling {
         prompt: sampling.prompt.min(8),
         new: sampling.new.min(4),
@@ -44,7 +46,8 @@ pub(crate) fn measure(model: &Model, sampling: &Sampling) -> Result<Value> {
     }))
 }
 
-/// The engine with a fresh adapter, unmerged as in every run.
+/// Creates an engine with a freshly initialized LoRA adapter, which is left unmerged as in a
+/// training run.
 pub(crate) fn engine(model: &Model, sampling: &Sampling) -> Result<Engine> {
     let decoder = &model.decoder;
     let tokenizer = Arc::new(model.tokenizer.clone());
@@ -62,7 +65,8 @@ pub(crate) fn engine(model: &Model, sampling: &Sampling) -> Result<Engine> {
     Ok(engine)
 }
 
-/// Samples a completion of each of the prompts from `first_group` on; see [`measure`].
+/// Samples one completion per prompt, with group ids starting at `first_group`. Returns the prefill
+/// and decoding throughput.
 fn sample(
     model: &Model,
     engine: &mut Engine,
@@ -96,7 +100,8 @@ fn sample(
         return Err(format!("only {sampled} tokens were sampled: {events:?}").into());
     }
     let rate = (sampled - beside_prompts) as f64 / decode_seconds;
-    // Each prompt gives its first token; further ones that came beside prompts took as long as those after.
+    // Prefill yields each prompt's first token. Any other tokens sampled during prefill are assumed
+    // to have been decoded at the later rate, and their time is subtracted.
     let decoded = beside_prompts.saturating_sub(sequences) as f64;
     Ok((all_prompts as f64 / (prompt_seconds - decoded / rate), rate))
 }

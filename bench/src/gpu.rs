@@ -1,11 +1,13 @@
-//! `tina-bench gpu`: what ten minutes on a GPU can tell. Is it right, and how fast is it? Models have random weights, so
-//! nothing is fetched.
+//! `tina-bench gpu`: a self-test of a GPU's correctness and speed. The models have random weights,
+//! so nothing is downloaded.
 //!
-//! - `check`: small models beside the CPU
-//! - `speed`: decoding and learning at a real model's size; `decoding` has the sequences
-//! - `report`: what was found, kept after every line
+//! - `check`: compares small models with the CPU backend
+//! - `speed`: measures decoding and training at a real model's size; `decoding` sets up the
+//!   sequences
+//! - `report`: stores the results after every row
 //!
-//! Each part has a process of its own: a GPU that faults is of no use to the process that it faulted in.
+//! Each part runs in its own process, because a CUDA error leaves the GPU unusable for the rest of
+//! the process.
 
 mod check;
 mod decoding;
@@ -28,59 +30,59 @@ use tina_model::{
 use self::{decoding::Decoding, report::GpuReport};
 use crate::Result;
 
-/// Find out what a GPU computes and how fast, in ten minutes, with random weights
+/// Check a GPU's results against the CPU and measure its speed, using random weights
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
-    /// All of it in small, and on a tiny model unless another is named, to see that it runs
+    /// Run a small smoke test of every part, on a tiny model unless --model is given
     #[arg(long)]
     quick: bool,
-    /// The GPU
+    /// The GPU to test
     #[arg(long, default_value = "cuda:0")]
     device: String,
-    /// What is found goes to this file, and with `.json` for `.md` to another
+    /// Path of the Markdown report; a JSON copy is written with the extension `.json`
     #[arg(long, default_value = "gpu.md")]
     report: PathBuf,
-    /// This part alone, added to the report
+    /// Run only this part, and append its results to the report
     #[arg(long, value_parser = PARTS)]
     part: Option<String>,
-    /// A model of which the shape is known here, or a config.json
+    /// The name of a built-in model shape, or the path of a config.json
     #[arg(long, default_value = SHAPES[0].0)]
     model: String,
-    /// Sequences that decode together
+    /// Batch sizes for decoding
     #[arg(long, value_delimiter = ',', default_value = "1,32,128,512")]
     batch: Vec<usize>,
-    /// Tokens that each sequence has
+    /// Context length of each sequence, in tokens
     #[arg(long, default_value_t = 1024)]
     context: usize,
-    /// The type of the weights for speeds
+    /// Data type of the weights for the speed measurements
     #[arg(long, default_value = "bf16")]
     dtype: Dtype,
-    /// Rank of the adapter, on all linear layers; 0: none
+    /// LoRA rank, applied to all linear layers; 0 disables the adapter
     #[arg(long, default_value_t = 32)]
     rank: usize,
 }
 
-/// In the order of what is worth most.
+/// The parts of the self-test, most important first.
 const PARTS: [&str; 12] = [
     "gpu", "llama", "qwen2", "qwen3", "q8_0", "q4_0", "qwen3_5", "gemma3", "lfm2", "wide",
     "decoding", "learning",
 ];
-/// The model of `--quick`.
-const TINY: &str = "a tiny one";
-/// A part that takes longer hangs, or keeps those behind it from their time.
+/// The name of the model that `--quick` uses.
+const TINY: &str = "tiny model";
+/// A part that runs longer than this is killed, so that a hang doesn't block the remaining parts.
 const PART_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The GPU, and what is asked of it.
+/// The GPU under test and the command-line options.
 struct Bench<'a> {
     args: &'a Args,
     device: Device,
 }
 
-/// Name and `model_type`; vocabulary, hidden and inner width, layers, heads, key heads, width of a head; whether the
-/// output projection is the embedding.
+/// A model's name; its `model_type`; its vocabulary size, hidden size, intermediate size, layers,
+/// attention heads, KV heads and head dimension; and whether its embeddings are tied.
 type ModelShape = (&'static str, &'static str, [usize; 7], bool);
 
-/// As the models' `config.json` have them.
+/// These values are copied from the models' `config.json` files.
 #[rustfmt::skip] // A row for each model.
 const SHAPES: [ModelShape; 6] = [
     ("Qwen2.5-1.5B", "qwen2", [151_936, 1536, 8960, 28, 12, 2, 128], true),
@@ -111,9 +113,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     bench.run_part(name, &mut report)
 }
 
-/// All parts, each in its process; what fails is in the report, too.
+/// Runs each part in its own process. Failed parts are listed in the report.
 fn run_parts(args: &Args) -> Result<()> {
-    // What is missing is said once.
+    // Check the device up front, so that a missing GPU is reported only once.
     parse_device(&args.device)?;
     let mut failed = Vec::new();
     GpuReport::begin(&args.report)?;
@@ -140,7 +142,7 @@ fn run_parts(args: &Args) -> Result<()> {
             failed.push(name);
         }
     }
-    println!("\nAll of it: {}", args.report.display());
+    println!("\nFull report: {}", args.report.display());
     if failed.is_empty() {
         return Ok(());
     }
@@ -166,14 +168,14 @@ impl Bench<'_> {
             "q8_0" | "q4_0" => ("llama", 3, 64),
             other => (other, 3, 64),
         };
-        // Two parts are types of weights.
+        // The parts `q8_0` and `q4_0` are named after the weight type that they test.
         let dtype = part.parse().unwrap_or(Dtype::Bf16);
         check::run(self, report, part, (&small(family, heads, width)?, dtype))
     }
 
     fn describe(&self, report: &mut GpuReport) -> Result<()> {
         let Device::Cuda(gpu) = &self.device else {
-            return Err("`--device` is cuda:N here".into());
+            return Err("`--device` must be a GPU, such as cuda:0".into());
         };
         let speed = gpu.measure(if self.args.quick { 64 } else { 8192 })?;
         let row = json!({
@@ -184,7 +186,7 @@ impl Bench<'_> {
         report.add("GPU", row)
     }
 
-    /// The model that speed is measured with.
+    /// Returns the config of the model used for the speed measurements.
     fn model(&self) -> Result<ModelConfig> {
         if self.args.model == TINY {
             return small("qwen2", 6, 64);
@@ -192,7 +194,7 @@ impl Bench<'_> {
         shape(&self.args.model)
     }
 
-    /// That model, and an adapter.
+    /// Loads that model with random weights, and creates a random adapter unless the rank is 0.
     fn decoder(&self) -> Result<(Decoder, Option<Adapter>)> {
         let model = self.model()?;
         let options = LoadOptions {
@@ -206,12 +208,12 @@ impl Bench<'_> {
     }
 }
 
-/// Of a model that a CPU computes in no time.
+/// Returns the config of a model that is small enough to run quickly on a CPU.
 fn small(family: &str, heads: usize, width: usize) -> Result<ModelConfig> {
     config(family, [200, 192, 320, 2, heads, heads / 3, width], false)
 }
 
-/// The shape that goes by this name, or that the file has.
+/// Looks up a built-in model shape by name, or else reads `name` as a `config.json`.
 fn shape(name: &str) -> Result<ModelConfig> {
     if let Some((_, family, sizes, tied)) = SHAPES.iter().find(|shape| shape.0 == name) {
         return config(family, *sizes, *tied);
@@ -222,7 +224,7 @@ fn shape(name: &str) -> Result<ModelConfig> {
     Ok(ModelConfig::from_hf_json(&text)?)
 }
 
-/// `sizes` as in [`ModelShape`].
+/// Builds a model config. `sizes` is ordered as in [`ModelShape`].
 fn config(family: &str, sizes: [usize; 7], tied: bool) -> Result<ModelConfig> {
     let [vocab, hidden, inner, layers, heads, key_heads, width] = sizes;
     let mut config = json!({
@@ -231,7 +233,7 @@ fn config(family: &str, sizes: [usize; 7], tied: bool) -> Result<ModelConfig> {
         "head_dim": width, "max_position_embeddings": 32768, "rms_norm_eps": 1e-6, "hidden_act": "silu",
         "tie_word_embeddings": tied,
     });
-    // With layers of each kind.
+    // Hybrid models get one layer of each type.
     let own = match family {
         "qwen3_5_text" => json!({
             "layer_types": ["linear_attention", "full_attention"], "partial_rotary_factor": 0.25,

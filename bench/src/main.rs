@@ -1,9 +1,9 @@
-//! `tina-bench`: how fast Tina is, in figures that anyone can take again. See `bench/README.md`.
+//! `tina-bench`: reproducible benchmarks of Tina's speed. See `bench/README.md`.
 //!
-//! - `cpu`: sampling and learning on this machine's CPU, beside the peers.
-//! - `side`: ours alone; `decode`, `turns` and `train` are what it measures.
-//! - `gpu`: sampling and learning on a GPU.
-//! - `cluster`: a coordinator under many simulated workers.
+//! - `cpu`: inference and training on this machine's CPU, compared with other frameworks.
+//! - `side`: a single measurement of Tina alone, implemented in `decode`, `turns` and `train`.
+//! - `gpu`: inference and training on a GPU.
+//! - `cluster`: a coordinator under load from many simulated workers.
 
 mod cluster;
 mod cpu;
@@ -19,7 +19,7 @@ use clap::{Parser, Subcommand};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Benchmarks of Tina, and side-by-side runs against peers
+/// Benchmarks of Tina, and comparisons with other frameworks
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {
@@ -30,7 +30,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Cpu(cpu::Args),
-    /// Measure ours alone, and print the figures as a line of JSON
+    /// Measure Tina alone, and print the results as one line of JSON
     #[command(subcommand)]
     Side(side::Side),
     Gpu(gpu::Args),
@@ -53,7 +53,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Peak resident memory of a process (`self`, or its number) in MiB; 0 once it has ended.
+/// Returns the peak resident memory of a process (`self` or a PID) in MiB, or 0 if the process has
+/// exited.
 fn peak_mib(process: &str) -> f64 {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

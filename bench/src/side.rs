@@ -1,4 +1,4 @@
-//! `tina-bench side`: one measurement of ours, alone in its process.
+//! `tina-bench side`: runs one measurement of Tina in its own process.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -21,24 +21,24 @@ use crate::{
 
 const PROBE_TOKENS: usize = 8;
 
-/// What is measured.
+/// The workload to measure.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Side {
-    /// Sample with the rollout worker's engine
+    /// Measure prefill and decoding with the rollout worker's inference engine
     Decode {
         #[command(flatten)]
         sampling: Sampling,
         #[command(flatten)]
         model: ModelArgs,
     },
-    /// Sample conversations of several turns, with and without reuse of what earlier turns computed
+    /// Measure multi-turn conversations, with and without prefix caching across turns
     Turns {
         #[command(flatten)]
         conversations: Conversations,
         #[command(flatten)]
         model: ModelArgs,
     },
-    /// Take a training step with the learner's trainer
+    /// Measure a training step with the learner's trainer
     Train {
         #[command(flatten)]
         training: Training,
@@ -47,18 +47,18 @@ pub(crate) enum Side {
     },
 }
 
-/// Which model, and what a run does with it.
+/// Selects the model and its settings through a run config.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ModelArgs {
-    /// The run's config
+    /// Path of the run config
     #[arg(long, default_value = "deploy/quickstart.toml")]
     pub(crate) config: PathBuf,
-    /// Set a key of the config: section.key=value
+    /// Override a config key: section.key=value
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) sets: Vec<String>,
 }
 
-/// A model as a role of a run has it.
+/// A model loaded in the same way as in a training run.
 pub(crate) struct Model {
     pub(crate) decoder: Arc<Decoder>,
     pub(crate) tokenizer: Tokenizer,
@@ -81,7 +81,8 @@ pub(crate) fn run(side: &Side) -> Result<()> {
 }
 
 impl Model {
-    /// As the learner loads it where `train`, else as a rollout worker does.
+    /// Loads the model as the learner does if `train` is set, and as a rollout worker does
+    /// otherwise.
     fn load(args: &ModelArgs, train: bool) -> Result<Self> {
         let config = load_config(&args.config, &args.sets)?;
         let model = tina_model::open(&config.model.source.parse::<ModelSource>()?)?;
@@ -103,7 +104,8 @@ impl Model {
         self.random_tokens(0, PROBE_TOKENS)
     }
 
-    /// A request whose completion ends only at its limit, if the form of the run's completions has no end before.
+    /// Builds a request without stop tokens, so it generates `max_tokens` tokens unless the run's
+    /// grammar ends it earlier.
     pub(crate) fn request(&self, id: u64, prompt: Vec<u32>, max_tokens: u32) -> Arc<Request> {
         let params = SamplingParams {
             temperature: 1.0,

@@ -1,4 +1,4 @@
-//! A LoRA training step by the learner's trainer.
+//! Measures one LoRA training step with the learner's trainer.
 
 use std::{sync::Arc, time::Instant};
 
@@ -14,30 +14,31 @@ use tina_trainer::{Progress, TrainingSequence};
 
 use crate::{Result, peak_mib, side::Model};
 
-/// What is learnt from: random tokens, every completion with an advantage.
+/// A training workload of random tokens, in which every completion has a non-zero advantage.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Training {
-    /// Sequences of the step
+    /// Number of sequences in the step
     #[arg(long)]
     pub(crate) sequences: usize,
-    /// Of them, as many share a prompt
+    /// Number of sequences that share a prompt
     #[arg(long)]
     pub(crate) group: usize,
-    /// Tokens of a prompt
+    /// Tokens per prompt
     #[arg(long)]
     pub(crate) prompt: usize,
-    /// Tokens of a completion
+    /// Tokens per completion
     #[arg(long)]
     pub(crate) completion: usize,
-    /// Sequences of the step before, which warms up
+    /// Number of sequences in the untimed step that runs first
     #[arg(long)]
     pub(crate) warm_up: usize,
 }
 
-/// Seconds of the step and of its parts.
+/// Measures the duration of the step and of its phases, in seconds.
 pub(crate) fn measure(model: &Model, training: &Training) -> Result<Value> {
     let mut config = model.config.clone();
-    // Lets a batch carry completions that only lend the others an advantage; see `group`.
+    // Masking lets a batch include completions that exist only to give the others an advantage. See
+    // `group`.
     config.algorithm.mask_truncated = true;
     let settings = Settings {
         run_id: String::new(),
@@ -83,7 +84,8 @@ pub(crate) fn measure(model: &Model, training: &Training) -> Result<Value> {
     }))
 }
 
-/// Completions of random tokens, with the log-probs that a worker would have recorded.
+/// Builds groups of random completions, with the log-probs that a rollout worker would have
+/// recorded.
 fn groups(model: &Model, training: &Training, sequences: usize) -> Result<Vec<Group>> {
     let mut seeds = 1..;
     let mut random = |count| model.random_tokens(seeds.next().unwrap_or_default(), count);
@@ -102,8 +104,9 @@ fn groups(model: &Model, training: &Training, sequences: usize) -> Result<Vec<Gr
     Ok(groups)
 }
 
-/// A group whose completions all have an advantage. It takes two rewards for that: a completion that
-/// is alone gets the company of one that hit its limit, which is in no pass and in no loss.
+/// Builds a group in which every completion has a non-zero advantage. That needs at least two
+/// rewards, so a single completion is paired with a truncated one, which is masked out of the
+/// forward pass and the loss.
 fn group(id: u64, prompt: Vec<u32>, mut completions: Vec<(Vec<u32>, Vec<f32>)>) -> Group {
     let count = completions.len();
     if count == 1 {
@@ -116,7 +119,7 @@ fn group(id: u64, prompt: Vec<u32>, mut completions: Vec<(Vec<u32>, Vec<f32>)>) 
             logprobs: logprobs.into(),
             ..TrainingSequence::new(prompt.clone(), tokens)
         }],
-        // All different and none the mean.
+        // The rewards are distinct, and none equals their mean.
         reward: Some(((index + 1) as f64).ln()),
         truncated: index >= count,
         staleness: (0, 0),

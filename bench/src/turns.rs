@@ -1,4 +1,5 @@
-//! Conversations of several turns, each of which begins with all that came before.
+//! Measures prefix caching in multi-turn conversations, where each prompt contains all earlier
+//! turns.
 
 use std::{sync::atomic::Ordering, time::Instant};
 
@@ -11,25 +12,25 @@ use crate::{
     side::Model,
 };
 
-/// Conversations that take their turns together.
+/// A batch of conversations that advance in lockstep.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Conversations {
-    /// Conversations at a time
+    /// Number of concurrent conversations
     #[arg(long, default_value_t = 8)]
     conversations: u32,
-    /// Turns of each
+    /// Turns per conversation
     #[arg(long, default_value_t = 6)]
     turns: u32,
-    /// Tokens that a turn adds before it is answered
+    /// Prompt tokens added in each turn
     #[arg(long, default_value_t = 64)]
     prompt: u32,
-    /// Tokens of an answer
+    /// Tokens generated in each turn
     #[arg(long, default_value_t = 64)]
     new: u32,
 }
 
-/// Seconds and computed prompt tokens: by one engine, which reuses what it computed in earlier turns, and by a new one
-/// for each turn.
+/// Measures the time and the number of prefilled tokens twice: with one engine, which caches the
+/// prefixes from earlier turns, and with a new engine for each turn.
 pub(crate) fn measure(model: &Model, size: &Conversations) -> Result<Value> {
     let (new_engines, one_engine) = (converse(model, size, false)?, converse(model, size, true)?);
     Ok(json!({ "one_engine": one_engine, "new_engines": new_engines }))
@@ -59,7 +60,7 @@ fn converse(model: &Model, size: &Conversations, one_engine: bool) -> Result<Val
         while !engine.is_idle() {
             for event in engine.step() {
                 let Event::Completed { completion, .. } = event else {
-                    return Err(format!("not a completion: {event:?}").into());
+                    return Err(format!("expected a completion, got {event:?}").into());
                 };
                 texts[completion.group_id as usize].extend(completion.tokens);
             }

@@ -1,4 +1,4 @@
-//! The commands of `tina-bench gpu` that docs/gpu.md has, in small, on the emulated GPU.
+//! Runs the `tina-bench gpu` commands from docs/gpu.md with `--quick` on the emulated GPU.
 
 use std::{io, path::Path, process::Command};
 
@@ -6,7 +6,8 @@ use serde_json::Value;
 
 const GPU_PAGE: &str = include_str!("../../docs/gpu.md");
 
-/// Arguments of each such command that the page has, in blocks of code or between backticks.
+/// Returns the arguments of each `tina-bench` command in the document's code blocks and inline
+/// code.
 fn documented() -> Vec<Vec<&'static str>> {
     let code = GPU_PAGE.split('`').skip(1).step_by(2).flat_map(str::lines);
     let arguments = code.filter_map(|line| Some(line.split_once("target/release/tina-bench ")?.1));
@@ -15,7 +16,7 @@ fn documented() -> Vec<Vec<&'static str>> {
         .collect()
 }
 
-/// Runs it with a tiny model, and a report of its own.
+/// Runs `tina-bench` with a tiny model, writing to the given report file.
 fn run(arguments: &[&str], report: &Path) -> io::Result<()> {
     let quick = (!arguments.contains(&"--quick")).then_some("--quick");
     let output = Command::new(env!("CARGO_BIN_EXE_tina-bench"))

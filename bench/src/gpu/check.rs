@@ -1,4 +1,5 @@
-//! Whether a GPU computes what the CPU does, whether it does so every time, and whether a row's bits depend on its batch.
+//! Checks that a GPU's results match the CPU's, that they are deterministic, and whether they
+//! depend on the batch size.
 
 use serde_json::json;
 use tina_model::{
@@ -9,21 +10,21 @@ use tina_model::{
 use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
-/// What rounding to bf16 may make of logits, as a share of the largest; of a log-prob; and of a gradient, as a share
-/// of its length.
+/// The errors allowed for bf16 rounding: in logits, relative to the largest logit; in log-probs,
+/// absolute; and in gradients, relative to their L2 norm.
 const TOLERANCES: [f32; 3] = [0.02, 0.05, 0.1];
-/// Tokens of the prompt (attention takes 256 keys at a time), and how often everything is computed; and the same where it is
-/// to be quick.
+/// The prompt length and the number of repetitions, for a full run and for `--quick`. The full
+/// prompt is longer than the 256 keys that attention processes at a time.
 const SIZES: [(usize, usize); 2] = [(300, 5), (40, 2)];
-/// Sequences that decode together, at most.
+/// The largest decoding batch size that is checked.
 const BATCH: usize = 32;
 
-/// What a device computes.
+/// The results that are compared between devices.
 #[derive(PartialEq)]
 struct Outputs {
     logits: Vec<f32>,
     logprobs: Vec<f32>,
-    /// By parameter.
+    /// One gradient per adapter parameter.
     gradients: Vec<Vec<f32>>,
 }
 
@@ -87,10 +88,13 @@ pub(super) fn run(
     if correct && deterministic {
         return Ok(());
     }
-    Err(format!("{name}: the GPU computes something else").into())
+    Err(format!(
+        "{name}: the GPU's results differ from the CPU's or are not deterministic; see the report"
+    )
+    .into())
 }
 
-/// Prompts, some steps of decoding, and a learning pass.
+/// Runs prefill, a few decoding steps, and a forward and backward pass.
 fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Outputs> {
     let mut cache = decoder.new_cache(2, prompt + 16)?;
     let (prompt, other) = (tokens(decoder, prompt, 1), tokens(decoder, 21, 2));
@@ -134,7 +138,7 @@ fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Output
     })
 }
 
-/// How many rows of a batch have other bits than in the batch of half its size.
+/// Counts the rows whose results differ bitwise from those in a batch of half the size.
 fn batch_size_mismatches(gpu: &Decoder, adapter: &Adapter) -> Result<usize> {
     let mut decoding = Decoding::new(gpu, Some(adapter), BATCH, 32)?;
     decoding.fill(BATCH)?;
@@ -146,7 +150,7 @@ fn length(values: impl Iterator<Item = f32>) -> f32 {
     values.map(|x| f64::from(x * x)).sum::<f64>().sqrt() as f32
 }
 
-/// The largest difference; NaN where there is one.
+/// Returns the largest absolute difference, or NaN if any difference is NaN.
 fn largest(a: &[f32], b: &[f32]) -> f32 {
     let differences = a.iter().zip(b).map(|(a, b)| (a - b).abs());
     differences.fold(

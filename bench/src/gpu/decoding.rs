@@ -1,4 +1,4 @@
-//! Sequences that decode, behind prompts of random tokens.
+//! Sets up sequences with random prompts for decoding measurements.
 
 use tina_model::{
     Adapter, AllowedTokens, Decoder, Distribution, Draw, KvCache, Next, OpenPrompt, PREFILL_ROWS,
@@ -7,7 +7,8 @@ use tina_model::{
 
 use crate::Result;
 
-/// Tokens of a page of keys and values: so many steps stay in the last one, and no slot copies a page.
+/// Tokens per KV cache page. This many decoding steps fit into the last page, so no slot has to
+/// copy a page.
 const PAGE: usize = 16;
 const SAMPLE_SPEC: Draw = Draw {
     distribution: Distribution::FULL,
@@ -15,18 +16,18 @@ const SAMPLE_SPEC: Draw = Draw {
     uniform: 0.5,
 };
 
-/// A decoder with an adapter, and prompts of one length in its memory.
+/// A decoder with an adapter, and prompts of equal length in its KV cache.
 pub(super) struct Decoding<'a> {
     decoder: &'a Decoder,
     adapter: Option<&'a Adapter>,
     cache: KvCache,
     prompts: Vec<PromptKv>,
-    /// Tokens of each.
+    /// The number of tokens in each prompt.
     pub(super) prompt: usize,
 }
 
 impl<'a> Decoding<'a> {
-    /// Room for `most` sequences of `context` tokens.
+    /// Allocates a KV cache for `most` sequences of `context` tokens.
     pub(super) fn new(
         decoder: &'a Decoder,
         adapter: Option<&'a Adapter>,
@@ -43,7 +44,7 @@ impl<'a> Decoding<'a> {
         })
     }
 
-    /// Computes prompts until there are `count`.
+    /// Prefills prompts until `count` of them are cached.
     pub(super) fn fill(&mut self, count: usize) -> Result<()> {
         for number in self.prompts.len()..count {
             let tokens = tokens(self.decoder, self.prompt, number);
@@ -62,13 +63,13 @@ impl<'a> Decoding<'a> {
             }
             self.prompts.push(open.finish()?);
         }
-        // What follows the last one is there when the GPU is done.
+        // Sampling a token for the last prompt waits until the GPU has finished.
         let last = self.prompts.last().map(|prompt| (prompt, SAMPLE_SPEC));
         self.decoder.first_tokens(last.as_slice())?;
         Ok(())
     }
 
-    /// Has the first `count` slots stand behind their prompts.
+    /// Resets the first `count` slots to the end of their prompts.
     pub(super) fn restart(&mut self, count: usize) -> Result<()> {
         for (slot, prompt) in self.prompts.iter().enumerate().take(count) {
             self.cache.release(slot);
@@ -77,7 +78,7 @@ impl<'a> Decoding<'a> {
         Ok(())
     }
 
-    /// The next token of each of the first `count` slots.
+    /// Samples the next token in each of the first `count` slots.
     pub(super) fn step(&mut self, count: usize) -> Result<Vec<Sampled>> {
         let mut logits = Vec::new();
         let tokens = tokens(self.decoder, count, 0);
@@ -98,7 +99,8 @@ impl<'a> Decoding<'a> {
         Ok(sampled_tokens.collect())
     }
 
-    /// By batch, up to `most`: rows whose bits are others than in the batch of half its size.
+    /// For each power-of-two batch size up to `most`, counts the rows whose results differ bitwise
+    /// from those in a batch of half the size.
     pub(super) fn batch_size_mismatches(&mut self, most: usize) -> Result<Vec<(usize, usize)>> {
         let mut found = Vec::new();
         let mut before: Vec<Sampled> = Vec::new();
@@ -116,7 +118,7 @@ impl<'a> Decoding<'a> {
     }
 }
 
-/// Tokens without a pattern.
+/// Returns deterministic pseudo-random token ids.
 pub(super) fn tokens(decoder: &Decoder, count: usize, seed: usize) -> Vec<u32> {
     let vocab = decoder.config().vocab_size;
     let token = |i: usize| ((i * 7919 + seed * 104_729 + i * i * 31) % vocab) as u32;

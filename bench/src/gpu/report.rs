@@ -1,5 +1,5 @@
-//! What was found, in a file for people and one for programs. Both are written after every line, so a run that is cut
-//! keeps what it has.
+//! The self-test's report, as Markdown and as JSON. Both files are rewritten after every row, so an
+//! interrupted run keeps its results.
 
 use std::{
     fs,
@@ -10,14 +10,14 @@ use serde_json::{Map, Value};
 
 use crate::Result;
 
-/// Tables by title; a row's keys are its columns.
+/// The report's tables, keyed by title. The keys of a row are the column names.
 pub(super) struct GpuReport {
     path: PathBuf,
     tables: Map<String, Value>,
 }
 
 impl GpuReport {
-    /// An empty one.
+    /// Writes an empty report, replacing any earlier one.
     pub(super) fn begin(path: &Path) -> Result<()> {
         let report = Self {
             path: path.to_owned(),
@@ -26,7 +26,7 @@ impl GpuReport {
         report.write()
     }
 
-    /// With what is there.
+    /// Loads the existing report, or starts an empty one.
     pub(super) fn open(path: &Path) -> Self {
         let text = fs::read_to_string(path.with_extension("json")).unwrap_or_default();
         Self {
@@ -35,7 +35,7 @@ impl GpuReport {
         }
     }
 
-    /// Adds a row to a table, and says it.
+    /// Appends a row to a table, and prints it.
     pub(super) fn add(&mut self, table: &str, row: Value) -> Result<()> {
         let fields = row.as_object().into_iter().flatten();
         let fields: Vec<String> = fields
@@ -79,7 +79,7 @@ impl GpuReport {
     }
 }
 
-/// Numbers with three or four digits.
+/// Formats a table cell. Floats get at least three significant digits.
 fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -1,4 +1,5 @@
-//! How fast a GPU decodes and learns, and how near that is to what it copies and multiplies.
+//! Measures a GPU's decoding and training throughput, with the memory bandwidth and FLOP/s that
+//! they achieve.
 
 use std::time::Instant;
 
@@ -8,10 +9,10 @@ use tina_model::{Distribution, ForwardOptions, Keep, PackedRows, PassShape};
 use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
-/// Steps that are timed as a worker takes them, and those before that warm up.
+/// The number of timed decoding steps, and of the untimed steps before them.
 const STEPS: usize = 11;
 const WARM_UP: usize = 3;
-/// Tokens of a learning pass: completions of one prompt.
+/// The training pass has one prompt of this length, shared by several completions.
 const PROMPT: usize = 64;
 const COMPLETIONS: usize = 4;
 
@@ -59,7 +60,7 @@ pub(super) fn decoding(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> 
 
 pub(super) fn learning(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> {
     let (decoder, adapter) = bench.decoder()?;
-    let adapter = adapter.ok_or("without an adapter there is nothing to learn: `--rank`")?;
+    let adapter = adapter.ok_or("training needs an adapter: set `--rank` to 1 or more")?;
     let prompt = tokens(&decoder, PROMPT, 0);
     let completion = |seed| tokens(&decoder, bench.args.context, seed);
     let completions: Vec<Vec<u32>> = (1..=COMPLETIONS).map(completion).collect();
@@ -67,7 +68,7 @@ pub(super) fn learning(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> 
     let all: Vec<&[u32]> = completions.iter().map(Vec::as_slice).collect();
     let targets = rows.push_group(&prompt, &all);
     let (first, targets) = (targets[0].len(), targets.concat());
-    // The rest is for what a pass works in.
+    // Half of the free memory is for activations. The other half is workspace.
     let options = ForwardOptions {
         keep: Keep::Activations {
             bytes: decoder.available_bytes().unwrap_or_default() / 2,
@@ -76,7 +77,7 @@ pub(super) fn learning(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> 
     };
     let slopes = vec![1.0; targets.len()];
     let (mut times, mut learned) = ([0.0; 2], Vec::new());
-    // The first pass warms up.
+    // Only the second pass is reported, because the first one allocates memory and loads kernels.
     for _ in 0..2 {
         let began = Instant::now();
         let mut tape = decoder.forward(&rows, Some(&adapter), &options)?;
@@ -90,7 +91,8 @@ pub(super) fn learning(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> 
     let pairs = learned[..first].iter().zip(&sampled[PROMPT - 1..]);
     let logprob_mismatch = pairs.map(|(learned, sampled)| (learned.logprob - sampled).abs());
     let seconds = times[0] + times[1];
-    // Forward, and the gradient of what the weights multiply.
+    // Each frozen weight costs two FLOPs per token in the forward pass, and two for the input
+    // gradient.
     let operations = 4 * decoder.config().parameter_count() as usize * rows.len();
     report.add(
         "Learning",
