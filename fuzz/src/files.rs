@@ -1,4 +1,4 @@
-//! Models, tokenizers and adapters, read as a run reads them.
+//! Fuzz targets that load models, tokenizers and adapters in the same way as a training run.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use tina_model::{
 
 use crate::{file, place, texts};
 
-/// Tokens of the tiny model's vocabulary.
+/// The vocabulary size of the tiny model.
 const VOCABULARY: usize = 32;
 
-/// `config.json` of a model of two layers.
+/// Returns the `config.json` of a tiny two-layer model.
 fn config() -> Value {
     json!({
         "model_type": "llama", "architectures": ["LlamaForCausalLM"], "vocab_size": VOCABULARY,
@@ -28,12 +28,13 @@ fn config() -> Value {
     })
 }
 
-/// The tiny model's shape.
+/// Returns the tiny model's parsed config.
 fn shape() -> ModelConfig {
     ModelConfig::from_hf_json(&config().to_string()).expect("a config")
 }
 
-/// Letters of GPT-2's byte alphabet, two merges' worth of pairs, and two special tokens.
+/// Returns the vocabulary: the letters, two special tokens, GPT-2's space symbol and three merged
+/// tokens.
 fn tokens() -> Vec<String> {
     let letters = (b'a'..=b'z').map(|letter| char::from(letter).to_string());
     let others = ["<|end|>", "<|start|>", "\u{120}", "ab", "cd", "abcd"].map(str::to_owned);
@@ -77,13 +78,12 @@ fn read_whole(source: &ModelSource) -> Option<()> {
     Some(())
 }
 
-/// A GGUF file: header, metadata, tokenizer, template, and tensors of several types.
-/// Opens it as a model.
+/// Loads the input as a GGUF model, including its metadata, tokenizer, chat template and tensors.
 pub fn gguf(bytes: &[u8]) -> Option<()> {
     read_whole(&ModelSource::Gguf(file("model.gguf", bytes)))
 }
 
-/// A Llama in blocks of four and eight bits, and a Qwen in floats.
+/// Returns a Llama model with 4-bit and 8-bit quantization, and a Qwen model with float weights.
 pub fn gguf_seeds() -> Vec<Vec<u8>> {
     use GgmlDType as T;
     vec![
@@ -98,7 +98,7 @@ fn seed(architecture: &str, types: &[GgmlDType]) -> Vec<u8> {
     let tokens = tokens().iter().map(|token| text(token)).collect();
     let kinds = (0..VOCABULARY).map(|id| V::I32(if id == 26 || id == 27 { 3 } else { 1 }));
     let template = "{% for m in messages %}{{ m.content }}{% endfor %}";
-    // A key that begins with a dot is the architecture's.
+    // Keys that start with a dot get the architecture's name as a prefix.
     let metadata = [
         ("general.architecture", text(architecture)),
         ("general.alignment", V::U32(32)),
@@ -119,9 +119,12 @@ fn seed(architecture: &str, types: &[GgmlDType]) -> Vec<u8> {
         ("tokenizer.ggml.add_bos_token", V::Bool(false)),
         ("tokenizer.chat_template", text(template)),
     ];
-    let metadata = metadata.map(|(key, value)| match key.starts_with('.') {
-        true => (format!("{architecture}{key}"), value),
-        false => (key.to_owned(), value),
+    let metadata = metadata.map(|(key, value)| {
+        if key.starts_with('.') {
+            (format!("{architecture}{key}"), value)
+        } else {
+            (key.to_owned(), value)
+        }
     });
     let metadata = metadata.each_ref().map(|(key, value)| (&key[..], value));
     let shape = ModelConfig {
@@ -166,7 +169,7 @@ fn gguf_name(name: &str) -> String {
         .fold(name.to_owned(), |name, (from, to)| name.replace(from, to))
 }
 
-/// A folder in Hugging Face layout with this file in it.
+/// Writes the file into a model folder in the Hugging Face layout.
 fn folder(of: &str, name: &str, bytes: &[u8]) -> ModelSource {
     let there = format!("{of}/config.json");
     if !place(&there).exists() {
@@ -178,13 +181,12 @@ fn folder(of: &str, name: &str, bytes: &[u8]) -> ModelSource {
     ModelSource::Folder(place(of))
 }
 
-/// `model.safetensors`: header and weights.
-/// Opens it with a folder around it.
+/// Loads the input as the `model.safetensors` of an otherwise valid model folder.
 pub fn safetensors(bytes: &[u8]) -> Option<()> {
     read_whole(&folder("plain", "model.safetensors", bytes))
 }
 
-/// All weights, in f32 and in bf16; and a header alone.
+/// Returns the full weights in f32 and in bf16, and a file with a single tensor.
 pub fn safetensors_seeds() -> Vec<Vec<u8>> {
     let weights = MapWeights::random(&shape(), 5).expect("weights").0;
     let narrow = weights
@@ -196,8 +198,7 @@ pub fn safetensors_seeds() -> Vec<Vec<u8>> {
     [weights, narrow, small].map(safetensors_of).to_vec()
 }
 
-/// `model.safetensors.index.json`.
-/// Opens it with a folder and one shard around it.
+/// Loads the input as the `model.safetensors.index.json` of a model folder with one shard.
 pub fn shard_index(bytes: &[u8]) -> Option<()> {
     if !place("sharded/one.safetensors").exists() {
         let weights = MapWeights::random(&shape(), 5).expect("weights").0;
@@ -206,7 +207,7 @@ pub fn shard_index(bytes: &[u8]) -> Option<()> {
     read_whole(&folder("sharded", "model.safetensors.index.json", bytes))
 }
 
-/// All weights in one shard.
+/// Returns a complete and an incomplete index, both for a single shard.
 pub fn shard_index_seeds() -> Vec<Vec<u8>> {
     let names = shape().tensors().into_iter().map(|(name, _)| name);
     let map: BTreeMap<String, &str> = names.map(|name| (name, "one.safetensors")).collect();
@@ -217,8 +218,8 @@ pub fn shard_index_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
-/// `config.json`, and the ids that end a completion.
-/// Reads it, and computes what a decoder first asks of it.
+/// Parses the input as `config.json`, and derives the stop tokens, RoPE frequencies and parameter
+/// count from it.
 pub fn hf_config(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
     let _ = stop_token_ids(text, Some(text));
@@ -229,7 +230,7 @@ pub fn hf_config(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Llama and Qwen, with each way to stretch positions.
+/// Returns Llama configs with each type of RoPE scaling, and a Qwen3 config.
 pub fn hf_config_seeds() -> Vec<Vec<u8>> {
     let ropes = [
         Value::Null,
@@ -255,8 +256,7 @@ pub fn hf_config_seeds() -> Vec<Vec<u8>> {
     texts(all)
 }
 
-/// `tokenizer.json`.
-/// Reads it, and goes from a text to ids and back.
+/// Loads the input as `tokenizer.json`, and encodes and decodes a text with it.
 pub fn tokenizer(bytes: &[u8]) -> Option<()> {
     let tokenizer = Tokenizer::from_json(bytes).ok()?;
     if let Ok(ids) = tokenizer.encode("abcd ab\u{e9}\u{1f600}<|end|> zz") {
@@ -267,7 +267,7 @@ pub fn tokenizer(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Byte-level BPE, and whole words.
+/// Returns a byte-level BPE tokenizer and a word-level tokenizer.
 pub fn tokenizer_seeds() -> Vec<Vec<u8>> {
     let mut words = tokenizer_json();
     words["model"] = json!({ "type": "WordLevel", "vocab": { "ab": 0, "?": 1 }, "unk_token": "?" });
@@ -276,7 +276,7 @@ pub fn tokenizer_seeds() -> Vec<Vec<u8>> {
     texts([tokenizer_json(), words])
 }
 
-/// The tiny adapter's shape.
+/// Returns the LoRA config of the tiny adapter.
 fn lora() -> LoraConfig {
     LoraConfig {
         rank: 2,
@@ -287,8 +287,8 @@ fn lora() -> LoraConfig {
     }
 }
 
-/// PEFT's `adapter_model.safetensors`, which also crosses the wire.
-/// Reads it as the adapter of the tiny model; what is taken is written alike.
+/// Loads the input as PEFT's `adapter_model.safetensors`, the format that weight sync also uses. An
+/// accepted adapter must survive a round trip unchanged.
 pub fn adapter(bytes: &[u8]) -> Option<()> {
     let read = |bytes: &[u8]| {
         Adapter::from_safetensors(bytes, &lora(), &shape(), &tina_model::Device::Cpu)
@@ -302,7 +302,7 @@ pub fn adapter(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// One that was just made, in f32, and the same in bf16.
+/// Returns a freshly initialized adapter in f32 and in bf16.
 pub fn adapter_seeds() -> Vec<Vec<u8>> {
     let fresh = Adapter::init(&lora(), &shape(), 1).expect("an adapter");
     let names = fresh.parameter_names().into_iter();
@@ -316,8 +316,8 @@ pub fn adapter_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// PEFT's `adapter_config.json`.
-/// Reads it; what is taken is written alike.
+/// Parses the input as PEFT's `adapter_config.json`. An accepted config must survive a round trip
+/// unchanged.
 pub fn adapter_config(bytes: &[u8]) -> Option<()> {
     let config = LoraConfig::from_peft_json(std::str::from_utf8(bytes).ok()?).ok()?;
     let again = LoraConfig::from_peft_json(&config.peft_json(&base(), Architecture::Llama));
@@ -329,7 +329,7 @@ fn base() -> ModelSource {
     "hf:acme/tiny@v1".parse().expect("a source")
 }
 
-/// One as Tina writes it.
+/// Returns an adapter config as Tina writes it.
 pub fn adapter_config_seeds() -> Vec<Vec<u8>> {
     vec![lora().peft_json(&base(), Architecture::Llama).into_bytes()]
 }

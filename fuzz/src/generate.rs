@@ -1,4 +1,5 @@
-//! Valid messages, made from the wire's own description: every field is set, so a new one is tried too.
+//! Generates valid messages from the protobuf descriptors. Every field is set, so new fields are
+//! fuzzed automatically.
 
 use std::sync::LazyLock;
 
@@ -12,10 +13,10 @@ use prost_types::{
 };
 use tina_proto::{FILE_DESCRIPTOR_SET, v1::PolicyVersion};
 
-/// The bytes of an adapter.
+/// The contents of a dummy adapter.
 pub(crate) const DATA: [u8; 16] = [0, 0, 128, 63, 0, 0, 0, 0, 0, 0, 0, 192, 0, 0, 0, 63];
 
-/// The longest sequence of the run that [`SPEC`] describes.
+/// The maximum sequence length of the run that [`SPEC`] describes.
 pub(crate) const MAX_TOKENS: usize = 32;
 
 const SPEC: &str = r#"
@@ -27,12 +28,12 @@ const SPEC: &str = r#"
     learner = { lr = 1e-4, schedule_steps = 10, warmup_steps = 1 }
 "#;
 
-/// Numbers by the last words of their field's path; all others are 1.
+/// The values of numeric fields, keyed by a suffix of the field's path. All other numbers are 1.
 const NUMBERS: &[(&str, f64)] = &[
-    // Of step 0, as the version is that a learner comes with.
+    // This group belongs to step 0, like the policy version with which a learner connects.
     ("last_result.apart.group_id", 1.0),
     ("adapter_bytes", DATA.len() as f64),
-    // Group 1 of step 1.
+    // This is the wire id of group 1 of step 1.
     ("group_id", ((1 << 25) + 1) as f64),
     ("known.step", 0.0),
     ("logprobs", -0.5),
@@ -40,7 +41,7 @@ const NUMBERS: &[(&str, f64)] = &[
     ("max_tokens", 8.0),
     ("min_p", 0.01),
     ("offset", 0.0),
-    // All tokens of the completion that has the episode.
+    // This must equal the token count of the completion that carries the episode.
     ("sampled_tokens", 2.0),
     ("slots", 4.0),
     ("start", 0.0),
@@ -49,11 +50,11 @@ const NUMBERS: &[(&str, f64)] = &[
     ("version.step", 0.0),
 ];
 
-/// Texts; all others are one letter.
+/// The values of string fields. All other strings are a single letter.
 const TEXTS: &[(&str, &str)] = &[("config", SPEC), ("error", "")];
 
 static DESCRIPTORS: LazyLock<Vec<DescriptorProto>> = LazyLock::new(|| {
-    let files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("the wire's description");
+    let files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("valid protobuf descriptors");
     let messages = files.file.into_iter().flat_map(|file| file.message_type);
     messages.collect()
 });
@@ -62,30 +63,31 @@ fn fields(message: &str) -> &'static [FieldDescriptorProto] {
     let name = message.rsplit('.').next();
     let mut all = DESCRIPTORS.iter();
     let found = all.find(|descriptor| descriptor.name.as_deref() == name);
-    &found.expect("a message of the wire").field
+    &found.expect("a known protobuf message").field
 }
 
-/// A stream's messages of this type, each behind its length: one of each of these kinds.
+/// Encodes a stream of length-delimited messages of the given type, one for each listed `oneof`
+/// field.
 pub(crate) fn stream(message: &str, kinds: &[&str]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for kind in kinds {
         let mut all = fields(message).iter();
         let field = all.find(|field| field.name() == *kind);
-        let one = encoded(field.expect("a kind of the message"), "");
+        let one = encoded(field.expect("a field of the message"), "");
         encode_varint(one.len() as u64, &mut bytes);
         bytes.extend(one);
     }
     bytes
 }
 
-/// A message of this type.
+/// Builds a valid message of the named type.
 pub(crate) fn message<M: Message + Default>(name: &str) -> M {
     let fields = fields(name).iter();
     let bytes: Vec<u8> = fields.flat_map(|field| encoded(field, "")).collect();
     M::decode(&*bytes).expect("a valid message")
 }
 
-/// The first entry whose path this one ends with.
+/// Returns the value of the first entry whose key is a suffix of `path`.
 fn known<T: Copy>(table: &[(&str, T)], path: &str) -> Option<T> {
     let mut table = table.iter();
     let found = table.find(|(end, _)| {
@@ -95,7 +97,7 @@ fn known<T: Copy>(table: &[(&str, T)], path: &str) -> Option<T> {
     found.map(|(_, value)| *value)
 }
 
-/// A field with its value; `path`: the fields around it.
+/// Encodes a field with a valid value. `path` is the path of the enclosing message.
 fn encoded(field: &FieldDescriptorProto, path: &str) -> Vec<u8> {
     let path = format!("{path}.{}", field.name());
     let number = known(NUMBERS, &path).unwrap_or(1.0);
@@ -113,7 +115,7 @@ fn encoded(field: &FieldDescriptorProto, path: &str) -> Vec<u8> {
             let value = match field.name() {
                 "data" | "thousandths" => DATA.to_vec(),
                 "gpu_link" => Vec::new(),
-                // Keys, and digests of the data.
+                // The remaining byte fields are keys or digests of the adapter data.
                 _ => PolicyVersion::of_bytes(0, &DATA).digest,
             };
             (WireType::LengthDelimited, value)
@@ -127,7 +129,8 @@ fn encoded(field: &FieldDescriptorProto, path: &str) -> Vec<u8> {
         }
     };
     if field.label() == Label::Repeated && wire != WireType::LengthDelimited {
-        // Two numbers, the second 0; but there is a log-prob for each of two targets.
+        // Repeated fields get two numbers, of which the second is 0. `is_target` repeats its value
+        // instead, because there are two log-probs and each needs a target.
         match field.name() {
             "is_target" => value.extend(value.clone()),
             _ => value.extend(vec![0; value.len()]),

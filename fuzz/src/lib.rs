@@ -1,17 +1,19 @@
-//! Whatever arrives, from a file or a wire, is answered with a value or an error: never with a
-//! panic, never with more memory than its size accounts for, and in bounded time.
+//! Fuzz targets for everything that Tina reads from a file or the network. Any input must yield a
+//! value or an error, without a panic, in bounded time, and with memory proportional to its size.
 //!
-//! A [`Target`] is a function that takes any bytes, and some valid inputs to begin from.
-//! - [`files`]: models, tokenizers, adapters. [`texts`]: configs, data, templates, answers.
-//!   [`wire`]: messages of every stream, up to what they do to the scheduler. [`ranks`]: those between
-//!   a learner's ranks. [`tinker`]: requests of the Tinker API. `generate`: valid messages.
-//! - [`mutate`]: valid inputs, broken.
+//! A [`Target`] is a function that accepts arbitrary bytes, together with valid seed inputs.
+//! - [`files`]: models, tokenizers and adapters.
+//! - [`texts`]: configs, datasets, chat templates and completions.
+//! - [`wire`]: the messages of every gRPC stream, including their effect on the scheduler.
+//! - [`ranks`]: messages between the learner's data-parallel ranks.
+//! - [`tinker`]: requests to the Tinker API.
+//! - `generate`: builds valid protobuf messages.
+//! - [`mutate`]: corrupts valid inputs.
 //!
-//! `tests/mutations.rs` breaks each target's inputs some thousands of times on any toolchain. cargo-fuzz
-//! runs them, too, one at a time:
-//! `TINA_FUZZ_TARGET=gguf cargo +nightly fuzz run target fuzz/corpus/gguf`, in this folder, after
-//! `TINA_FUZZ_CORPUS=fuzz/corpus cargo test -p tina-fuzz corpus`, which writes the valid inputs
-//! there.
+//! `tests/mutations.rs` runs thousands of mutations per target on any toolchain. To use cargo-fuzz,
+//! first write the seeds with `TINA_FUZZ_CORPUS=fuzz/corpus cargo test -p tina-fuzz corpus`. Then
+//! run one target in this folder: `TINA_FUZZ_TARGET=gguf cargo +nightly fuzz run target
+//! fuzz/corpus/gguf`.
 
 #![allow(
     clippy::unwrap_used,
@@ -32,22 +34,22 @@ use std::{fs, path::PathBuf};
 
 use tempfile::TempDir;
 
-/// A way in for files or messages.
+/// A fuzz target: one entry point for untrusted files or messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// As `TINA_FUZZ_TARGET` names it.
+    /// The value of `TINA_FUZZ_TARGET` that selects this target.
     pub name: &'static str,
-    /// Takes any bytes, and says whether they were understood; a panic is a bug.
+    /// Processes arbitrary bytes, and returns `Some` if they were accepted. A panic is a bug.
     pub run: fn(&[u8]) -> Option<()>,
-    /// Valid inputs, and some that are valid in part.
+    /// Returns the seed inputs. Most are valid, and some are only partly valid.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Mutations that a test tries: some ten seconds' worth for all targets together.
+    /// The number of mutations that the test suite runs for this target.
     pub mutations: u64,
 }
 
 macro_rules! targets {
     ($($module:ident::$name:ident, $seeds:path, $mutations:literal;)*) => {
-        /// All targets.
+        /// All fuzz targets.
         pub const TARGETS: &[Target] = &[$(Target {
             name: stringify!($name),
             run: $module::$name,
@@ -82,7 +84,7 @@ targets! {
     tinker::tinker_sampling, tinker::tinker_sampling_seeds, 20_000;
 }
 
-/// A place in a folder of this thread's own.
+/// Returns a path inside this thread's temporary folder.
 fn place(name: &str) -> PathBuf {
     thread_local! {
         static FOLDER: TempDir = TempDir::new().expect("a folder");
@@ -90,13 +92,14 @@ fn place(name: &str) -> PathBuf {
     FOLDER.with(|folder| folder.path().join(name))
 }
 
-/// A file there, with these bytes.
+/// Writes a file into this thread's temporary folder.
 fn file(name: &str, bytes: &[u8]) -> PathBuf {
     let path = place(name);
     if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
         fs::create_dir_all(folder).expect("a folder");
     }
-    // Some file systems wait for the disk where a file is cut and written again.
+    // Remove the file first, because some file systems flush to disk when a file is truncated and
+    // rewritten.
     let _ = fs::remove_file(&path);
     fs::write(&path, bytes).expect("written");
     path

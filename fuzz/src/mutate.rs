@@ -1,10 +1,10 @@
-//! Valid inputs, broken: bits and bytes, lengths and counts, pieces left out, doubled or taken from
-//! another input. A mutation is a function of its number alone.
+//! Corrupts valid inputs by changing bits, bytes and lengths, and by deleting, repeating or
+//! splicing ranges. Each mutation is determined by its number, so failures are reproducible.
 
 use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-/// Numbers that lengths and counts get wrong.
+/// Boundary values for binary length and count fields.
 const NUMBERS: [u64; 14] = [
     0,
     1,
@@ -22,7 +22,7 @@ const NUMBERS: [u64; 14] = [
     u64::MAX,
 ];
 
-/// The same, as texts write them.
+/// Boundary values for text formats.
 const WORDS: [&str; 16] = [
     "0",
     "-1",
@@ -42,7 +42,8 @@ const WORDS: [&str; 16] = [
     "\u{fffd}\u{10ffff}",
 ];
 
-/// Mutation number `number` of one of `seeds`; never longer than 1 MiB.
+/// Returns the mutation with the given number, derived from one of `seeds`. The result is at most 1
+/// MiB long.
 pub fn mutation(seeds: &[Vec<u8>], number: u64) -> Vec<u8> {
     let mut rng = ChaCha8Rng::seed_from_u64(number);
     let mut bytes = seeds.choose(&mut rng).cloned().unwrap_or_default();
@@ -81,7 +82,7 @@ fn once(bytes: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut ChaCha8Rng) {
             bytes.splice(at..at, piece);
         }
         8 => {
-            // A word for a word, where it is a text.
+            // In text inputs, this replaces a whole word with a boundary value.
             let word = |byte: &u8| byte.is_ascii_alphanumeric() || b"-+._".contains(byte);
             let from = bytes[..at].iter().rposition(|byte| !word(byte));
             let from = from.map_or(0, |from| from + 1);

@@ -1,27 +1,25 @@
-//! What a learner's ranks send each other.
+//! Fuzz targets for the messages between the learner's data-parallel ranks.
 
 use tina_learner::ranks::trial;
 
 use crate::wire::BATCH_LIMITS;
 
-/// What rank 0 sends another rank.
-/// Checks jobs up to where they would be computed.
+/// Validates the input as a job that rank 0 sends to another rank, without computing it.
 pub fn rank_commands(bytes: &[u8]) -> Option<()> {
     trial::try_job(bytes, &BATCH_LIMITS).then_some(())
 }
 
-/// A job with an adapter and two passes.
+/// Returns a job with an adapter and two passes.
 pub fn rank_commands_seeds() -> Vec<Vec<u8>> {
     vec![trial::job()]
 }
 
-/// What another rank sends rank 0.
-/// Checks outcomes and gradients.
+/// Validates the input as the results and gradients that another rank sends to rank 0.
 pub fn rank_messages(bytes: &[u8]) -> Option<()> {
     trial::try_answer(bytes).then_some(())
 }
 
-/// The gradient of a pass.
+/// Returns a message with the gradient of one pass.
 pub fn rank_messages_seeds() -> Vec<Vec<u8>> {
     vec![trial::answer()]
 }

@@ -1,4 +1,4 @@
-//! Configs, problems, templates, and what a policy answers.
+//! Fuzz targets for configs, datasets, chat templates and completions.
 
 use std::{path::Path, sync::Arc};
 
@@ -21,8 +21,8 @@ fn parse(text: &str, sets: &[String]) -> Option<RunConfig> {
     parse_config(text, "run.toml", Path::new("/nowhere"), sets).ok()
 }
 
-/// A run's config, and one `--set` of the command line: what stands behind the last NUL.
-/// Reads it; what is taken is written alike.
+/// Parses the input as a run config. Any text after the last NUL is used as a `--set` override. An
+/// accepted config must survive a round trip unchanged.
 pub fn config(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (text, set) = match text.rsplit_once('\0') {
@@ -35,7 +35,8 @@ pub fn config(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The configs that come with the project, and one with a mixture of sources.
+/// Returns the quickstart config, with and without overrides, and a config with a mixture of
+/// datasets.
 pub fn config_seeds() -> Vec<Vec<u8>> {
     let quickstart = include_str!("../../deploy/quickstart.toml");
     let mixture = "
@@ -69,7 +70,7 @@ workers = [{ device = \"cpu\", slots = 4 }]
     texts([quickstart, mixture, &set, &reward])
 }
 
-/// Reads problems, by a template with a path into the rows and a filter, and plainly.
+/// Reads a dataset twice: once with a filter and nested field paths, and once with plain columns.
 fn read_dataset(path: &Path) -> Option<()> {
     let source = path.display().to_string().parse::<Source>().ok()?;
     let template = |text| PromptTemplate::parse(text).expect("a template");
@@ -88,13 +89,12 @@ fn read_dataset(path: &Path) -> Option<()> {
     read.contains(&true).then_some(())
 }
 
-/// A file of problems, one JSON object a line.
-/// Reads problems from it.
+/// Reads the input as a JSONL dataset.
 pub fn json_lines(bytes: &[u8]) -> Option<()> {
     read_dataset(&file("problems.jsonl", bytes))
 }
 
-/// Plain rows, nested ones, and JSON inside of texts.
+/// Returns datasets with flat rows, nested rows, and JSON embedded in strings.
 pub fn json_lines_seeds() -> Vec<Vec<u8>> {
     let plain = r#"{"id": "x", "question": "1 + 1?", "answer": "2"}
 {"question": "2 + 2?", "answer": 4, "level": 3}
@@ -107,13 +107,12 @@ pub fn json_lines_seeds() -> Vec<Vec<u8>> {
     texts([plain, nested])
 }
 
-/// A Parquet file of problems.
-/// Reads problems from it.
+/// Reads the input as a Parquet dataset.
 pub fn parquet(bytes: &[u8]) -> Option<()> {
     read_dataset(&file("problems.parquet", bytes))
 }
 
-/// Two row groups, by each compression.
+/// Returns a file with two row groups for each compression codec.
 pub fn parquet_seeds() -> Vec<Vec<u8>> {
     [
         Compression::UNCOMPRESSED,
@@ -125,7 +124,7 @@ pub fn parquet_seeds() -> Vec<Vec<u8>> {
     .to_vec()
 }
 
-/// Values, definition levels, repetition levels.
+/// A Parquet column's values, definition levels and repetition levels.
 type Column<'a> = (&'a [&'a str], &'a [i16], Option<&'a [i16]>);
 
 fn seed(compression: Compression) -> Vec<u8> {
@@ -173,8 +172,7 @@ fn seed(compression: Compression) -> Vec<u8> {
     writer.into_inner().expect("written")
 }
 
-/// A chat template.
-/// Compiles it and renders two conversations.
+/// Compiles the input as a chat template, and renders two conversations with it.
 pub fn chat_template(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
     let special = [("bos_token".to_owned(), "<s>".to_owned())];
@@ -190,7 +188,7 @@ pub fn chat_template(bytes: &[u8]) -> Option<()> {
     rendered.contains("1 + 1?").then_some(())
 }
 
-/// What templates of models do.
+/// Returns templates with the Jinja features that real models use.
 pub fn chat_template_seeds() -> Vec<Vec<u8>> {
     texts([
         "{% for m in messages %}<|im_start|>{{ m['role'] }}\n{{ m['content'] | trim }}<|im_end|>\n\
@@ -205,15 +203,15 @@ pub fn chat_template_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
-/// An answer, and its gold in the first line.
-/// Any two texts get a verdict, a person's and those of published code.
+/// Treats the first line as the reference answer and the rest as the completion. Every verifier
+/// must score any such pair without panicking.
 pub fn verify(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (reference, completion) = text.split_once('\n').unwrap_or((text, text));
     ReferenceAnswer::read(reference).judge(completion, Some(reference));
     for config in [MathConfig::reference(), MathConfig::tina()] {
         config.verify(reference, completion);
-        // The whole of it inside of a box reaches the parser more often.
+        // Wrapping the completion in `\boxed` makes it reach the LaTeX parser more often.
         config.verify(
             &format!("${reference}$"),
             &format!("\\boxed{{{completion}}}"),
@@ -222,7 +220,7 @@ pub fn verify(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Answers of several kinds.
+/// Returns pairs of a reference answer and a completion, for several kinds of mathematical answers.
 pub fn verify_seeds() -> Vec<Vec<u8>> {
     texts([
         "\\frac{1}{2}\nso the answer is $\\boxed{0.5}$",
@@ -234,13 +232,13 @@ pub fn verify_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
-/// What `run.store` has of a run.
+/// Parses the input as the manifest of a run in `run.store`.
 pub fn manifest(bytes: &[u8]) -> Option<()> {
     let _ = Manifest::read(bytes).ok()?.bytes();
     Some(())
 }
 
-/// One with a file of two parts and a link.
+/// Returns a manifest with a two-part file and a link.
 pub fn manifest_seeds() -> Vec<Vec<u8>> {
     texts([
         r#"{"format":1,"run_id":"a-1","step":3,"writer":"b:7","files":[{"path":"adapters/000003/a.json","size":5,

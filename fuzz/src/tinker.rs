@@ -1,4 +1,4 @@
-//! Requests of the Tinker API, as its SDK sends them.
+//! Fuzz targets for Tinker API requests, with seeds in the format that its SDK sends.
 
 use std::collections::HashMap;
 
@@ -10,12 +10,12 @@ use tina_tinker::{
 
 use crate::texts;
 
-/// The body of `forward_backward`.
+/// Validates the input as the body of a `forward_backward` request.
 pub fn tinker_training(bytes: &[u8]) -> Option<()> {
     check::training(bytes).ok()
 }
 
-/// One sequence, its weights dense and sparse.
+/// Returns requests for one sequence, with dense and with sparse loss weights.
 pub fn tinker_training_seeds() -> Vec<Vec<u8>> {
     let i64s = |values: &[i64]| {
         values
@@ -67,12 +67,12 @@ pub fn tinker_training_seeds() -> Vec<Vec<u8>> {
     vec![request(dense(1, one.repeat(3))), request(sparse)]
 }
 
-/// The body of `asample`.
+/// Validates the input as the body of an `asample` request.
 pub fn tinker_sampling(bytes: &[u8]) -> Option<()> {
     check::sampling(bytes).ok()
 }
 
-/// A few ways to stop.
+/// Returns requests with each supported type of `stop`.
 pub fn tinker_sampling_seeds() -> Vec<Vec<u8>> {
     let ask = |stop: &str| {
         format!(

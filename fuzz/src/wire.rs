@@ -1,5 +1,5 @@
-//! Messages of every stream: decoded, checked, and handled. An input is a sequence of messages, each behind
-//! its length.
+//! Fuzz targets that decode, validate and handle the messages of every gRPC stream. An input is a
+//! sequence of length-delimited messages.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -21,13 +21,14 @@ use crate::generate::{DATA, MAX_TOKENS, message, stream};
 /// The messages of an input, up to the first that can't be decoded.
 pub(crate) fn messages<M: Message + Default>(mut bytes: &[u8]) -> impl Iterator<Item = M> {
     std::iter::from_fn(move || {
-        (!bytes.is_empty())
-            .then(|| M::decode_length_delimited(&mut bytes).ok())
-            .flatten()
+        if bytes.is_empty() {
+            return None;
+        }
+        M::decode_length_delimited(&mut bytes).ok()
     })
 }
 
-/// What an honest coordinator, worker and learner say.
+/// Valid messages, as a well-behaved coordinator, worker and learner would send them.
 struct ValidMessages {
     spec: v1::RunSpec,
     ready: v1::WorkerReady,
@@ -44,13 +45,13 @@ static VALID: LazyLock<ValidMessages> = LazyLock::new(|| ValidMessages {
     learner_ready: message("LearnerReady"),
 });
 
-/// A scheduler with its scorer and its journal, which answer at once.
+/// A scheduler with a simulated scorer and journal, which both respond immediately.
 struct Run {
     scheduler: Scheduler,
     now: Duration,
 }
 
-/// Streams: of an honest worker, of a learner, and of the worker under test.
+/// The stream ids of a well-behaved worker, the learner, and the worker under test.
 const HONEST: u64 = 1;
 const LEARNER: u64 = 2;
 const UNDER_TEST: u64 = 3;
@@ -67,7 +68,7 @@ const LIMITS: Limits = Limits {
     probe_logprobs: 4,
 };
 
-/// Bounds on what a learner and its ranks take.
+/// The limits that the learner and its ranks apply to a batch.
 pub(crate) const BATCH_LIMITS: SequenceLimits = SequenceLimits {
     vocab_size: 32,
     max_sequence_tokens: MAX_TOKENS,
@@ -152,14 +153,14 @@ impl Run {
         self.learner(FromLearner::Ready(VALID.learner_ready.clone()));
     }
 
-    /// A message of a worker, as the coordinator takes it.
+    /// Validates and delivers a worker's message, as the coordinator does.
     fn worker(&mut self, stream: u64, message: FromWorker) {
         if let Ok(event) = LIMITS.worker_event(stream, message) {
             self.send(event);
         }
     }
 
-    /// A message of the learner, as the coordinator takes it.
+    /// Validates and delivers a learner's message, as the coordinator does.
     fn learner(&mut self, message: FromLearner) {
         if let Ok(event) = LIMITS.learner_event(LEARNER, message) {
             self.send(event);
@@ -167,14 +168,14 @@ impl Run {
     }
 }
 
-/// What a worker sends, up to what the scheduler makes of it.
-/// Beside an honest worker and a learner, in lock step and ahead.
+/// Feeds the input to the scheduler as a worker's messages, while a well-behaved worker and a
+/// learner are connected. It runs both on-policy and off-policy.
 pub fn worker_stream(bytes: &[u8]) -> Option<()> {
     let mut accepted = true;
     for max_staleness in [0, 2] {
         let mut run = Run::new(max_staleness);
         run.learner_joins();
-        // The first gets the first samples.
+        // The worker under test joins first, so that it gets the first sampling requests.
         run.worker_joins(UNDER_TEST);
         run.worker_joins(HONEST);
         for message in messages::<v1::WorkerMessage>(bytes).filter_map(|m| m.message) {
@@ -187,7 +188,7 @@ pub fn worker_stream(bytes: &[u8]) -> Option<()> {
     accepted.then_some(())
 }
 
-/// One of each.
+/// Returns a stream with one worker message of each kind.
 pub fn worker_stream_seeds() -> Vec<Vec<u8>> {
     let kinds = [
         "ready",
@@ -199,8 +200,8 @@ pub fn worker_stream_seeds() -> Vec<Vec<u8>> {
     vec![stream("WorkerMessage", &kinds)]
 }
 
-/// What a learner sends, up to what the scheduler makes of it.
-/// After a worker has sampled the first batch.
+/// Feeds the input to the scheduler as the learner's messages, after a worker has sampled the first
+/// batch.
 pub fn learner_stream(bytes: &[u8]) -> Option<()> {
     let mut run = Run::new(0);
     run.learner_joins();
@@ -221,7 +222,7 @@ pub fn learner_stream(bytes: &[u8]) -> Option<()> {
     (run.scheduler.steps_done() == 1).then_some(())
 }
 
-/// A step's result, and what else there is.
+/// Returns a stream with a step result and the other kinds of learner message.
 pub fn learner_stream_seeds() -> Vec<Vec<u8>> {
     let kinds = [
         "heartbeat",
@@ -240,8 +241,8 @@ fn model() -> ModelConfig {
     ModelConfig::from_hf_json(config).expect("a config")
 }
 
-/// What a coordinator sends a worker.
-/// Checks the run's specification and the samples asked for.
+/// Validates the input as a worker validates the coordinator's commands: the run specification and
+/// sampling requests.
 pub fn worker_commands(bytes: &[u8]) -> Option<()> {
     use v1::worker_command::Command as C;
     let model = model();
@@ -268,13 +269,13 @@ pub fn worker_commands(bytes: &[u8]) -> Option<()> {
     accepted.then_some(())
 }
 
-/// A welcome and samples.
+/// Returns a stream with a welcome and a sampling request.
 pub fn worker_commands_seeds() -> Vec<Vec<u8>> {
     vec![stream("WorkerCommand", &["welcome", "sample"])]
 }
 
-/// What a coordinator sends a learner.
-/// Checks the run's specification and the batches.
+/// Validates the input as the learner validates the coordinator's commands: the run specification
+/// and batches.
 pub fn learner_commands(bytes: &[u8]) -> Option<()> {
     use v1::learner_command::Command as C;
     let held = v1::PolicyVersion::of_bytes(0, &DATA);
@@ -311,17 +312,17 @@ pub fn learner_commands(bytes: &[u8]) -> Option<()> {
     accepted.then_some(())
 }
 
-/// A welcome and a batch.
+/// Returns a stream with a welcome and one batch.
 pub fn learner_commands_seeds() -> Vec<Vec<u8>> {
     let kinds = ["welcome", "begin_step", "group", "end_step"];
     vec![stream("LearnerCommand", &kinds)]
 }
 
-/// Largest adapter taken.
+/// The maximum adapter size that the store accepts, in bytes.
 const LIMIT: u64 = 1 << 12;
 
-/// An adapter that is published in pieces.
-/// Two attempts on one store: what a broken one left is there for the next.
+/// Uploads the input as the chunks of an adapter. It runs twice on the same store, so that the
+/// second attempt sees any state that a failed upload left.
 pub fn adapter_chunks(bytes: &[u8]) -> Option<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -337,7 +338,8 @@ pub fn adapter_chunks(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Whole; in two pieces; a question for what is held.
+/// Returns an upload in one chunk, an upload in two chunks, and an empty chunk that queries the
+/// stored offset followed by a partial upload.
 pub fn adapter_chunks_seeds() -> Vec<Vec<u8>> {
     let whole: v1::AdapterChunk = message("AdapterChunk");
     let chunk = |from: usize, to: usize| v1::AdapterChunk {

@@ -1,5 +1,5 @@
-//! Every target's valid inputs, broken some thousands of times: no panic, memory in proportion to
-//! the input, an end in bounded time. What fails is written to a file that cargo-fuzz takes.
+//! Runs thousands of mutations of every target's seeds, and checks for panics, excessive memory and
+//! timeouts. Each failing input is saved to a file that cargo-fuzz can replay.
 
 #![allow(
     clippy::unwrap_used,
@@ -23,14 +23,14 @@ use std::{
 
 use tina_fuzz::{TARGETS, mutate::mutation};
 
-/// Memory that an input may take: so much whatever it is, and so much for each of its bytes. JSON
-/// takes the most: `[[],[],...` is 72 bytes for 3.
+/// An input may use a fixed amount of memory plus an amount per input byte. JSON needs the most:
+/// `[[],[],...` takes 72 bytes for every 3.
 const BASE_MEMORY: usize = 16 << 20;
 const MEMORY_PER_INPUT_BYTE: usize = 256;
-/// No input may take longer, on however busy a machine.
+/// The time limit per input. It is generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The system's allocator, with a count.
+/// Wraps the system allocator to track current and peak memory.
 struct Counting;
 
 static HELD: AtomicUsize = AtomicUsize::new(0);
@@ -42,30 +42,32 @@ fn took(bytes: usize) {
 }
 
 #[allow(unsafe_code, reason = "an allocator can't be written without")]
-// SAFETY: every call is handed to the system's allocator as it came.
+// SAFETY: every call is forwarded unchanged to `System`, which upholds the `GlobalAlloc` contract.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         took(layout.size());
-        // SAFETY: the caller's promises are this call's.
+        // SAFETY: `GlobalAlloc::alloc` guarantees that `layout` has a non-zero size.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         took(layout.size());
-        // SAFETY: the caller's promises are this call's.
+        // SAFETY: `GlobalAlloc::alloc_zeroed` guarantees that `layout` has a non-zero size.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         HELD.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are this call's.
+        // SAFETY: `at` was allocated by `System` with this layout, because all allocations are
+        // forwarded to it.
         unsafe { System.dealloc(at, layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         took(size);
         HELD.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller's promises are this call's.
+        // SAFETY: `at` was allocated by `System` with this layout, and `GlobalAlloc::realloc`
+        // guarantees a valid non-zero size.
         unsafe { System.realloc(at, layout, size) }
     }
 }
@@ -73,14 +75,14 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Where failing inputs go.
+/// Saves a failing input to a temporary file, and returns its path.
 fn keep(name: &str, number: u64, bytes: &[u8]) -> std::path::PathBuf {
     let path = std::env::temp_dir().join(format!("tina-fuzz-{name}-{number}"));
     fs::write(&path, bytes).unwrap();
     path
 }
 
-/// One test at a time: what is counted is the whole process's memory.
+/// Serializes the tests, because the allocator counts the memory of the whole process.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
@@ -88,12 +90,13 @@ fn alone() -> MutexGuard<'static, ()> {
 }
 
 #[test]
-fn whatever_arrives_is_answered() {
+fn mutated_inputs_cause_no_panic_timeout_or_excess_memory() {
     let _alone = alone();
     let only = std::env::var("TINA_FUZZ_TARGET").ok();
     let wanted = std::env::var("TINA_FUZZ_MUTATIONS").ok();
     let wanted: Option<u64> = wanted.map(|count| count.parse().unwrap());
-    // Some libraries assert, and their callers catch it: only what isn't caught is told.
+    // Some dependencies panic and Tina catches it. Silence the hook, so that only uncaught panics
+    // are reported.
     panic::set_hook(Box::new(|_| {}));
     let mut failures = Vec::new();
     for target in TARGETS {
@@ -102,7 +105,8 @@ fn whatever_arrives_is_answered() {
         }
         let began = Instant::now();
         let seeds = (target.seeds)();
-        // What is made once is made now.
+        // Run the seeds first, so that lazy initialization doesn't count towards a mutation's
+        // memory.
         for seed in &seeds {
             let _ = (target.run)(seed);
         }
@@ -119,7 +123,7 @@ fn whatever_arrives_is_answered() {
             let problem = if let Err(panic) = ended {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
                 let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-                format!("panicked: {}", text.unwrap_or("without a word"))
+                format!("panicked: {}", text.unwrap_or("(no message)"))
             } else if memory > BASE_MEMORY + MEMORY_PER_INPUT_BYTE * bytes.len() {
                 format!("{} bytes of input took {memory} bytes", bytes.len())
             } else if took > TIMEOUT {
@@ -138,7 +142,7 @@ fn whatever_arrives_is_answered() {
             }
         }
         println!(
-            "{}: {:.1} s; one took at most {longest:?} and {largest} bytes",
+            "{}: {:.1} s; at most {longest:?} and {largest} bytes per input",
             target.name,
             began.elapsed().as_secs_f64()
         );
@@ -147,13 +151,13 @@ fn whatever_arrives_is_answered() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-/// Valid inputs are valid: breaking what is broken already would test little.
+/// The seeds must be accepted, because mutating an already invalid input would test little.
 #[test]
-fn valid_inputs_are_taken() {
+fn valid_inputs_are_accepted() {
     let _alone = alone();
     for target in TARGETS {
         for (at, seed) in (target.seeds)().iter().enumerate() {
-            // Of these the last has a few tensors alone.
+            // For these targets only the first seed is required to be a complete model.
             let in_part = ["safetensors", "shard_index"].contains(&target.name) && at > 0;
             let taken = (target.run)(seed).is_some();
             assert!(taken || in_part, "{}: input {at}", target.name);

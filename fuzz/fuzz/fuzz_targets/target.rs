@@ -1,4 +1,4 @@
-//! The target that `TINA_FUZZ_TARGET` names.
+//! Runs the fuzz target that `TINA_FUZZ_TARGET` selects.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -11,7 +11,8 @@ static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     target.expect("TINA_FUZZ_TARGET names a target of tina_fuzz::TARGETS")
 });
 
-// Libraries assert what a damaged file can break; such a panic is caught, and no finding.
+// Some dependencies panic on corrupt files, and Tina catches these panics. Replace libFuzzer's
+// aborting hook, so that they don't count as crashes.
 libfuzzer_sys::fuzz_target!(
     init: std::panic::set_hook(Box::new(|panic| eprintln!("{panic}"))),
     |bytes: &[u8]| {
