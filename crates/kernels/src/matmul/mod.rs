@@ -12,6 +12,7 @@
 
 mod integer;
 mod kernel;
+mod lora_gradient;
 #[cfg(target_arch = "aarch64")]
 mod neon;
 mod packed;
@@ -20,7 +21,6 @@ mod plain;
 mod quantised;
 #[cfg(test)]
 mod tests;
-mod thin;
 mod tile;
 
 use std::cell::RefCell;
@@ -32,8 +32,8 @@ use self::{
     tile::{Finish, Job, Kind},
 };
 pub use self::{
+    lora_gradient::thin_gradient,
     packed::{Format, Frozen, Packed},
-    thin::thin_gradient,
 };
 use super::{
     SimdLevel,

@@ -1,4 +1,4 @@
-use super::{super::levels, thin::gradient_at, *};
+use super::{super::levels, lora_gradient::gradient_at, *};
 use crate::blocks::{BLOCK, Bits, Blocks};
 
 fn values(n: usize, seed: u32) -> Vec<f32> {
