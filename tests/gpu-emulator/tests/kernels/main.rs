@@ -7,8 +7,8 @@
 )]
 
 mod attention;
-mod draw;
 mod gpu;
-mod learning;
 mod loads;
 mod rows;
+mod sampling;
+mod training;
