@@ -229,7 +229,7 @@ impl Pool {
     fn failed(&self, job: Job, failure: Option<String>) {
         // Another process may succeed. If none does, the program is abandoned.
         let may_succeed = failure.is_none() || !self.has_answered.load(Ordering::Relaxed);
-        if let Some(jobs) = self.again.upgrade().filter(|_| may_succeed) {
+        if may_succeed && let Some(jobs) = self.again.upgrade() {
             let _ = jobs.send(job);
         } else {
             let reason = format!("its program {}", failure.unwrap_or_default());

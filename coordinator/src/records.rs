@@ -34,12 +34,15 @@ pub(crate) fn step_record(
     let judged = || all().filter(|scored| scored.judged);
     let reward_mean = mean(judged().map(|scored| scored.reward));
     let variance = mean(judged().map(|scored| (scored.reward - reward_mean).powi(2)));
-    let asked = prompts.iter().zip(&done.groups);
-    let asked = asked.map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
+    let prompt_groups = prompts
+        .iter()
+        .zip(&done.groups)
+        .map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
     // After a resume, some completions were sampled by the previous process, so their recorded
     // decode time is a lower bound on the sampling time.
-    let decoded = all().filter(|scored| scored.wire().episode.is_none());
-    let decoded = decoded.map(|scored| scored.wire().decode_seconds);
+    let decoded = all()
+        .filter(|scored| scored.wire().episode.is_none())
+        .map(|scored| scored.wire().decode_seconds);
     let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
     let comparison = Comparison::new(config);
     let is_alike = |group: &Group| !comparison.differ(group);
@@ -62,7 +65,7 @@ pub(crate) fn step_record(
         seconds_rollout_wait: since(|counters| counters.rollout_wait_seconds),
         no_signal: no_signal(&done.groups, &comparison, config.algorithm.mask_truncated).into(),
         workers: worker_shares(all()),
-        common_answer: common_answer(asked),
+        common_answer: common_answer(prompt_groups),
         ..done.record
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct Episodes {
     /// discarded.
     generation: u64,
     /// Whether an unscored episode has been reported to the user. Only the first one is.
-    told: bool,
+    reported_unscored: bool,
     results: UnboundedSender<TaskResult>,
 }
 
@@ -52,10 +52,10 @@ impl Episodes {
             system: config.data.system_prompt.clone(),
             tools: Vec::new(),
         };
-        let (calls, mut asked) = mpsc::unbounded_channel();
+        let (calls, mut incoming) = mpsc::unbounded_channel();
         let called = results.clone();
         tokio::spawn(async move {
-            while let Some(call) = asked.recv().await {
+            while let Some(call) = incoming.recv().await {
                 let _ = called.send(TaskResult::Called(call));
             }
         });
@@ -69,7 +69,7 @@ impl Episodes {
             calls: BTreeMap::new(),
             playing: BTreeMap::new(),
             generation: 0,
-            told: false,
+            reported_unscored: false,
             results,
         }))
     }
@@ -100,17 +100,11 @@ impl Episodes {
             params,
             generation: self.generation,
         };
-        let (environment, generation) = (Arc::clone(&self.environment), self.generation);
+        let environment = Arc::clone(&self.environment);
+        let generation = self.generation;
         let results = self.results.clone();
         let playing = tokio::spawn(async move {
-            let result = match environment.play(spec).await {
-                Ok(played) => {
-                    let read = run_blocking(move || to_completion(played, environment.tokenizer()));
-                    read.await.map_err(|error| error.to_string()).flatten()
-                }
-                Err(error) => Err(error.to_string()),
-            };
-            let _ = results.send(match result {
+            let _ = results.send(match run_episode(environment, spec).await {
                 Ok(completion) => TaskResult::Played(generation, completion),
                 Err(reason) => TaskResult::Failed(reason),
             });
@@ -146,8 +140,11 @@ impl Episodes {
         self.calls.retain(|call, _| episode_of(*call) != id);
         let mut rewards = completion.rewards.iter();
         let reason = rewards.find_map(|reward| reward.reason.as_ref());
-        if let Some(reason) = reason.filter(|_| !completion.judged && !self.told) {
-            self.told = true;
+        if !completion.judged
+            && !self.reported_unscored
+            && let Some(reason) = reason
+        {
+            self.reported_unscored = true;
             let text = format!("an episode could not be judged, and is left out: {reason}");
             reporter.send(RunEvent::Note(text));
         }
@@ -158,9 +155,12 @@ impl Episodes {
     /// so it needs its own request.
     pub(super) fn samples(&self, assignment: &Assignment) -> Vec<v1::Sample> {
         let group = assignment.group;
-        let sample = |&index: &u32| {
-            let call = self.calls.get(&SampleId { group, index })?;
-            Some(v1::Sample {
+        let mut samples = Vec::new();
+        for &index in &assignment.indices {
+            let Some(call) = self.calls.get(&SampleId { group, index }) else {
+                continue;
+            };
+            samples.push(v1::Sample {
                 group_id: group.to_wire(),
                 prompt_tokens: call.prompt.clone(),
                 sample_indices: vec![index],
@@ -168,10 +168,23 @@ impl Episodes {
                 params: Some(call.params.clone()),
                 version: Some(assignment.version.to_wire()),
                 exact: assignment.exact,
-            })
-        };
-        assignment.indices.iter().filter_map(sample).collect()
+            });
+        }
+        samples
     }
+}
+
+async fn run_episode(
+    environment: Arc<Environment>,
+    spec: EpisodeSpec,
+) -> Result<Completion, String> {
+    let played = environment
+        .play(spec)
+        .await
+        .map_err(|error| error.to_string())?;
+    run_blocking(move || to_completion(played, environment.tokenizer()))
+        .await
+        .map_err(|error| error.to_string())?
 }
 
 /// Derives a 31-bit seed, which the random number generator of any programming language accepts.
@@ -188,32 +201,38 @@ fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, St
     let episode = played.completion.episode.iter();
     let conversations = episode.flat_map(|episode| &episode.conversations);
     for turn in conversations.flat_map(|conversation| &conversation.turns) {
-        let (own, behind) = rest.split_at(turn.sampled_tokens as usize);
-        let text = tokenizer.decode(own, true);
+        let (turn_tokens, remaining) = rest.split_at(turn.sampled_tokens as usize);
+        let text = tokenizer.decode(turn_tokens, true);
         texts.push(text.map_err(|error| error.to_string())?);
-        rest = behind;
+        rest = remaining;
     }
     let mut completion = Completion::new(played.completion)
         .map_err(|what| format!("an episode came to a completion {what}"))?;
-    let value = |name: &str, value, reason| RewardValue {
-        name: name.into(),
-        value,
-        reason,
-        ..RewardValue::default()
-    };
     let (reward, reason) = match played.answer.verdict {
         Verdict::Scored(reward) => (Some(reward), None),
         Verdict::NotJudged(reason) => (None, Some(reason)),
     };
-    let metrics = played.answer.metrics.iter();
-    let metrics = metrics.map(|(name, found)| value(name, Some(*found), None));
+    let metrics = played
+        .answer
+        .metrics
+        .iter()
+        .map(|(name, value)| reward_value(name, Some(*value), None));
     completion.text = texts.join("\n");
     completion.worker = played.worker;
     completion.judged = reward.is_some();
     completion.reward = reward.unwrap_or_default();
     completion.correct = reward.is_some_and(|reward| reward >= 1.0);
-    completion.rewards = std::iter::once(value(ENVIRONMENT_REWARD, reward, reason))
+    completion.rewards = std::iter::once(reward_value(ENVIRONMENT_REWARD, reward, reason))
         .chain(metrics)
         .collect();
     Ok(completion)
+}
+
+fn reward_value(name: &str, value: Option<f64>, reason: Option<String>) -> RewardValue {
+    RewardValue {
+        name: name.into(),
+        value,
+        reason,
+        ..RewardValue::default()
+    }
 }

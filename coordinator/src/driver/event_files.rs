@@ -119,9 +119,11 @@ impl EventFile {
             ("completions/clipped_ratio", record.truncated_share),
         ];
         let reward = record.reward.map(|reward| ("reward", reward.mean));
-        let scalars = scalars.into_iter().chain(reward);
-        let scalars = scalars.map(|(name, value)| scalar("eval", name, value));
-        self.send_scalars(record.step, scalars.collect());
+        let values = scalars
+            .into_iter()
+            .chain(reward)
+            .map(|(name, value)| scalar("eval", name, value));
+        self.send_scalars(record.step, values.collect());
     }
 
     fn send_scalars(&self, step: u64, value: Vec<Value>) {
@@ -173,10 +175,15 @@ fn step_scalars(record: &v1::StepRecord) -> Vec<Value> {
         ("seconds/total", record.seconds_total),
         ("cost_usd", record.cost_usd),
     ];
-    let rewards = record.rewards.iter();
-    let rewards = rewards.map(|reward| scalar("train/rewards", &reward.name, reward.mean));
-    let scalars = scalars.map(|(name, value)| scalar("train", name, value));
-    scalars.into_iter().chain(rewards).collect()
+    let rewards = record
+        .rewards
+        .iter()
+        .map(|reward| scalar("train/rewards", &reward.name, reward.mean));
+    scalars
+        .into_iter()
+        .map(|(name, value)| scalar("train", name, value))
+        .chain(rewards)
+        .collect()
 }
 
 fn record(event: &Event) -> Vec<u8> {

@@ -118,7 +118,8 @@ impl EventLoop {
     ) -> Result<Self, CoordinatorError> {
         let episodes = Episodes::start(&prepared, folder, results.clone()).await?;
         let plan = plan::plan(&prepared);
-        let (mut adapters, mut curves) = (None, None);
+        let mut adapters = None;
+        let mut curves = None;
         if prepared.trains() {
             let best = best_step(&resumed.evals);
             adapters = Some(open_adapters(&prepared, folder, best, results.clone())?);
@@ -127,7 +128,7 @@ impl EventLoop {
                 curves = Some(EventFile::of_run(folder, done)?);
             }
         }
-        let keep = |saver| {
+        let uploader = prepared.saver.map(|saver| {
             StoreUploader::start(UploadTask {
                 saver,
                 folder: folder.path().into(),
@@ -136,8 +137,9 @@ impl EventLoop {
                 events: events.clone(),
                 results: results.clone(),
             })
-        };
-        let (config, journal) = (prepared.config, shared.journal.clone());
+        });
+        let config = prepared.config;
+        let journal = shared.journal.clone();
         let write = move |prompts| journal.write(Write::Prompts(prompts));
         let scorer = Scorer::start(&config, Some(&folder.logs()));
         Ok(Self {
@@ -152,7 +154,7 @@ impl EventLoop {
             in_training: (0, Vec::new()),
             tokenizer: Arc::new(prepared.text.tokenizer),
             unscored: Vec::new(),
-            uploader: prepared.saver.map(keep),
+            uploader,
             reporter: Reporter::new(
                 config.clone(),
                 shared.clone(),
@@ -180,7 +182,7 @@ impl EventLoop {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
-        let mut asked = 0;
+        let mut stop_requests = 0;
         if self.has_stopped_improving() {
             self.scheduler.end_here();
         }
@@ -194,8 +196,8 @@ impl EventLoop {
                     let count = *shutdown.borrow_and_update();
                     if count >= 2 {
                         self.outcome = Some(RunEnd::Interrupted);
-                    } else if count > asked {
-                        asked = count;
+                    } else if count > stop_requests {
+                        stop_requests = count;
                         self.handle(Event::Stop);
                     }
                 }
@@ -334,18 +336,26 @@ impl EventLoop {
             self.scheduler.handle(now, event, &mut commands);
             let policy = self.scheduler.policy();
             // The commands may start a weight sync, so the adapter must be in memory first.
-            let adopted = policy.map_or(Ok(false), |version| self.policies.adopt(version));
-            let is_new = adopted.unwrap_or_else(|reason| {
-                self.fail(reason);
-                false
-            });
+            let is_new = policy.is_some_and(|version| self.adopt_policy(version));
             for command in commands.drain(..) {
                 self.execute(command);
             }
             // Save after executing the commands, because a rollback among them removes later
             // adapters.
-            if let Some(version) = policy.filter(|_| is_new) {
+            if is_new && let Some(version) = policy {
                 self.policies.save(version);
+            }
+        }
+    }
+
+    /// Makes a version's adapter available to the workers, and returns whether the version is new.
+    /// The run fails if the adapter can't be read.
+    fn adopt_policy(&mut self, version: Version) -> bool {
+        match self.policies.adopt(version) {
+            Ok(is_new) => is_new,
+            Err(reason) => {
+                self.fail(reason);
+                false
             }
         }
     }

@@ -51,8 +51,9 @@ pub(super) fn processes(
         secret,
     };
     let mut processes = Vec::new();
-    let sharing = config.sharing_worker().filter(|_| prepared.trains());
+    let mut sharing = None;
     if prepared.trains() {
+        sharing = config.sharing_worker();
         processes.push(launch.learner(url, sharing)?);
         let run = folder.path().to_string_lossy();
         for (device, rank) in rank_devices(config).iter().zip(1..) {
@@ -74,7 +75,8 @@ impl Launch<'_> {
     /// Describes the learner process. If `sharing` is set, that rollout worker is colocated in the
     /// same process.
     fn learner(&self, url: &str, sharing: Option<usize>) -> Result<ProcessSpec, ServiceError> {
-        let (learner, cluster) = (&self.config.learner, &self.config.cluster);
+        let learner = &self.config.learner;
+        let cluster = &self.config.cluster;
         let mut args = vec!["learner", "--coordinator", url];
         if learner.ranks > 1 {
             args.extend(["--ranks-listen", &learner.ranks_listen]);

@@ -181,7 +181,8 @@ pub(crate) fn drive(
         keep_for_the_page(&prepared, &folder)?;
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
-        let (config, model) = (&prepared.config, &prepared.text.config);
+        let config = &prepared.config;
+        let model = &prepared.text.config;
         let spec = run_spec(&prepared, &folder, &resumed.run_id, longest)?;
         let shared = Arc::new(Shared {
             inbound,
@@ -194,21 +195,24 @@ pub(crate) fn drive(
             journal: journal.clone(),
             store: prepared.saver.as_ref().map(|saver| saver.store.clone()),
         });
-        let (address, url) = (services.listener.address(), services.listener.local_url());
+        let address = services.listener.address();
+        let url = services.listener.local_url();
         let processes = launch::processes(&prepared, &folder, &url, services.secret.as_deref())?;
         folder.write_address(&url, config.cluster.advertise.as_deref())?;
         let stop = CancellationToken::new();
         let server = services.serve(shared.clone(), stop.clone()).await?;
         let run_dir = folder.path().to_owned();
         let _ = events.send(RunEvent::Bound { address, run_dir });
-        let ((exited, exits), statuses) = (mpsc::unbounded_channel(), status.subscribe());
+        let (exited, exits) = mpsc::unbounded_channel();
+        let statuses = status.subscribe();
         let event_loop = EventLoop::new(
             prepared, &folder, resumed, shared, status, events, results, started,
         );
         let mut event_loop = event_loop.await?;
         let supervisor = Supervisor::start(processes, &exited, &statuses);
-        let running = event_loop.run(&mut arrivals, &mut received, exits, shutdown);
-        let outcome = running.await;
+        let outcome = event_loop
+            .run(&mut arrivals, &mut received, exits, shutdown)
+            .await;
         supervisor.expect_end();
         let uploader = event_loop.uploader.take();
         let end = event_loop.end(outcome, &folder, &mut received);
@@ -246,14 +250,16 @@ fn with_store(
     failure: Option<String>,
 ) -> Result<RunSummary, CoordinatorError> {
     let summary = summary?;
-    match failure.filter(|_| unsaved.is_some()) {
-        None => Ok(RunSummary { unsaved, ..summary }),
-        Some(reason) => Err(CoordinatorError::Failed {
+    if unsaved.is_some()
+        && let Some(reason) = failure
+    {
+        return Err(CoordinatorError::Failed {
             reason,
             steps: summary.steps,
             run_dir: summary.run_dir,
-        }),
+        });
     }
+    Ok(RunSummary { unsaved, ..summary })
 }
 
 /// Waits up to a second for the server to stop. All clients already have the final status, so a
@@ -282,8 +288,11 @@ fn keep_for_the_page(prepared: &PreparedRun, folder: &RunFolder) -> Result<(), C
     if !prepared.trains() {
         return Ok(());
     }
-    let json = prepared.text.tokenizer.to_json();
-    let json = json.map_err(unopened(&prepared.config))?;
+    let json = prepared
+        .text
+        .tokenizer
+        .to_json()
+        .map_err(unopened(&prepared.config))?;
     folder.replace(TOKENIZER_FILE, &json)?;
     folder.replace(PROBLEMS_FILE, &prepared.data.summary())?;
     Ok(())

@@ -22,8 +22,10 @@ const PROBE_TOLERANCE: f32 = 0.5;
 /// Returns the run's maximum sequence length in tokens. Fails early on settings that the workers
 /// and the learner would only reject after loading the model.
 pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, CoordinatorError> {
-    let (config, text) = (&prepared.config, &prepared.text);
-    let (vocabulary, positions) = (text.config.vocab_size, text.config.max_positions);
+    let config = &prepared.config;
+    let text = &prepared.text;
+    let vocabulary = text.config.vocab_size;
+    let positions = text.config.max_positions;
     let unfit = |key, message: String| Err(CoordinatorError::of_key(key, &message));
     let stops = config.sampling_params(&text.stop_token_ids).stop_token_ids;
     if let Some(id) = stops.iter().find(|&&id| id as usize >= vocabulary) {
@@ -159,24 +161,31 @@ pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> 
 /// Returns an upper bound on the adapter's size in bytes: its f32 weights plus headers.
 pub(super) fn adapter_bytes(config: &RunConfig, model: &ModelConfig) -> u64 {
     let rank = u64::from(config.lora.rank);
-    let tensors = model.tensors();
-    let adapted = tensors.iter().filter(|(name, _)| {
+    let mut bytes: u64 = 1 << 20;
+    for (name, shape) in &model.tensors() {
         let module = name.trim_end_matches(".weight").rsplit('.').next();
-        let mut targets = config.lora.target_modules.iter();
-        targets.any(|target| Some(target.name()) == module)
-    });
-    let bytes = adapted.map(|(_, shape)| {
-        let header = 1024;
-        header + 4 * rank * shape.iter().map(|&size| size as u64).sum::<u64>()
-    });
-    bytes.sum::<u64>() + (1 << 20)
+        if config
+            .lora
+            .target_modules
+            .iter()
+            .any(|target| Some(target.name()) == module)
+        {
+            let header = 1024;
+            bytes += header + 4 * rank * shape.iter().map(|&size| size as u64).sum::<u64>();
+        }
+    }
+    bytes
 }
 
 /// Returns the number of sequences that a worker samples concurrently. A per-worker setting
 /// overrides `rollout.slots`.
 pub(super) fn slots_of(config: &RunConfig, worker: &str) -> u32 {
-    let launched = config.rollout.workers.iter().enumerate();
-    let mut own = launched.filter(|(index, _)| worker_id(*index) == worker);
-    let own = own.next().and_then(|(_, worker)| worker.slots);
-    own.unwrap_or(config.rollout.slots)
+    config
+        .rollout
+        .workers
+        .iter()
+        .enumerate()
+        .find(|(index, _)| worker_id(*index) == worker)
+        .and_then(|(_, section)| section.slots)
+        .unwrap_or(config.rollout.slots)
 }

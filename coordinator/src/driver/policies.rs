@@ -84,7 +84,8 @@ impl Policies {
 
     /// Saves a trained adapter to disk. The initial adapter (step 0) is not saved.
     pub(super) fn save(&self, version: Version) {
-        if let Some(folder) = self.folder.as_ref().filter(|_| version.step > 0)
+        if version.step > 0
+            && let Some(folder) = &self.folder
             && let Some(bytes) = self.memory.get(&version.digest)
         {
             folder.change(Change::Save(version.step, bytes));

@@ -66,14 +66,17 @@ impl Prompts {
     /// Returns the prompt of a group. The first lookup in a round writes all of that round's
     /// prompts to the journal.
     pub(super) fn get(&mut self, group: GroupId) -> Option<Arc<Prompt>> {
-        let (id, number) = (group.round(), group.number());
+        let id = group.round();
+        let number = group.number();
         let round = self.rounds.entry(id).or_insert_with(|| {
             let first = match id.purpose() {
                 Purpose::Train => self.data.prompts_of_step(id.step()),
                 Purpose::Eval => self.data.held_out(self.eval_problems),
             };
-            let rows = first.iter().zip(0..);
-            let rows = rows.map(|(prompt, number)| row(id.group(number), prompt));
+            let rows = first
+                .iter()
+                .zip(0..)
+                .map(|(prompt, number)| row(id.group(number), prompt));
             (self.write)(rows.collect());
             (0..).zip(first).collect()
         });

@@ -215,12 +215,17 @@ impl Reporter {
     pub(super) fn without_signal(&mut self) -> Option<(NoSignal, String)> {
         let in_a_row = self.tail.len().min(self.without_signal as usize + 1);
         let steps = &self.tail[self.tail.len() - in_a_row..];
-        let found = nothing_to_learn(steps, &self.evals, &self.config);
-        self.without_signal = found.as_ref().map_or(0, |_| self.without_signal + 1);
+        let Some((reason, cause)) = nothing_to_learn(steps, &self.evals, &self.config) else {
+            self.without_signal = 0;
+            return None;
+        };
+        self.without_signal += 1;
         let count = self.without_signal;
-        let (reason, text) = found.filter(|_| count == self.config.run.max_steps_without_signal)?;
+        if count != self.config.run.max_steps_without_signal {
+            return None;
+        }
         let text =
-            format!("{text} This happened {count} steps in a row (run.max_steps_without_signal).");
+            format!("{cause} This happened {count} steps in a row (run.max_steps_without_signal).");
         Some((reason, text))
     }
 
@@ -256,7 +261,8 @@ impl Reporter {
     /// Publishes the run's status if the phase or step changed, or if the report interval has
     /// passed.
     pub(super) fn report(&mut self, scheduler: &Scheduler) {
-        let (phase, step) = (scheduler.phase(), scheduler.steps_done());
+        let phase = scheduler.phase();
+        let step = scheduler.steps_done();
         let (last, last_phase, last_step) = self.reported;
         if (phase, step) != (last_phase, last_step) || last.elapsed() >= REPORT {
             self.report_now(scheduler);
@@ -264,7 +270,8 @@ impl Reporter {
     }
 
     pub(super) fn report_now(&mut self, scheduler: &Scheduler) {
-        let (phase, step) = (scheduler.phase(), scheduler.steps_done());
+        let phase = scheduler.phase();
+        let step = scheduler.steps_done();
         self.reported = (Instant::now(), phase, step);
         let mut counters = self.counters(scheduler);
         if self.counted.elapsed() > COUNT {
@@ -281,16 +288,20 @@ impl Reporter {
         };
         let limit = counters.time_limit(&self.config);
         let left = limit.map_or(f64::INFINITY, |(limit, _)| limit - elapsed);
-        let report = v1::RunStatus {
+        let partial = v1::RunStatus {
             run_id: self.shared.spec.run_id.clone(),
             run_dir: self.shared.spec.run_dir.clone(),
             remaining_seconds: remaining.min(left).max(0.0),
             warnings: self.warnings.clone(),
             ..scheduler.snapshot()
         };
-        let (tail, evals) = (self.tail.clone(), self.evals.clone());
-        let report = complete_report(report, &self.config, &counters, tail, evals);
-        let report = Arc::new(report);
+        let report = Arc::new(complete_report(
+            partial,
+            &self.config,
+            &counters,
+            self.tail.clone(),
+            self.evals.clone(),
+        ));
         let _ = self.status.send_replace(report.clone());
         self.send(RunEvent::Status(report));
     }
@@ -303,7 +314,8 @@ impl Reporter {
         folder: &RunFolder,
     ) -> RunSummary {
         let evaluation = |step: u64| self.evals.iter().find(|record| record.step == step);
-        let (before, after) = (evaluation(0), evaluation(steps).filter(|_| steps > 0));
+        let before = evaluation(0);
+        let after = if steps > 0 { evaluation(steps) } else { None };
         RunSummary {
             problems: self.evals.last().map_or(0, |record| record.problems),
             accuracy_before: before.map(accuracy_of),

@@ -71,7 +71,8 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
             return Ok(());
         }
     }
-    let (place, step) = (store.place(), state.step);
+    let place = store.place();
+    let step = state.step;
     let megabytes = state.bytes().div_ceil(1_000_000);
     notify(&format!(
         "restoring the run's state of step {step} from {place}: {megabytes} MB"
@@ -79,21 +80,30 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
     let name = config.run.name.as_str();
     let back = folder.with_file_name(format!(".{name}.restoring"));
     store.restore(&state, &back).await?;
-    let put_in_place = || {
-        let _ = fs::remove_file(folder.join(LOCK));
-        if folder.exists() && fs::remove_dir(&folder).is_err() {
-            let mut names = (1..).map(|n| folder.with_file_name(format!("{name}.older-{n}")));
-            let older = names.find(|older| !older.exists()).unwrap_or_default();
-            fs::rename(&folder, &older)?;
-            notify(&format!(
-                "the previous folder was moved to {}",
-                older.display()
-            ));
-        }
-        fs::rename(&back, &folder)
-    };
-    put_in_place().map_err(|source| FolderError::file(&folder, &source))?;
+    install_restored(&back, &folder, name, notify)
+        .map_err(|source| FolderError::file(&folder, &source))?;
     Ok(())
+}
+
+/// Moves the downloaded directory `restored` to `folder`. Existing contents are kept in
+/// `NAME.older-N`.
+fn install_restored(
+    restored: &Path,
+    folder: &Path,
+    name: &str,
+    notify: impl Fn(&str),
+) -> io::Result<()> {
+    let _ = fs::remove_file(folder.join(LOCK));
+    if folder.exists() && fs::remove_dir(folder).is_err() {
+        let mut names = (1..).map(|n| folder.with_file_name(format!("{name}.older-{n}")));
+        let older = names.find(|older| !older.exists()).unwrap_or_default();
+        fs::rename(folder, &older)?;
+        notify(&format!(
+            "the previous folder was moved to {}",
+            older.display()
+        ));
+    }
+    fs::rename(restored, folder)
 }
 
 /// Claims the run's location in `run.store` for a new or resumed run.
@@ -131,9 +141,11 @@ pub(super) struct StoreUploader {
 impl StoreUploader {
     /// Uploads the current state, and a new snapshot after each call to [`StoreUploader::save`].
     pub(super) fn start(mut upload: UploadTask) -> Self {
-        let (changed, end) = (Arc::new(Notify::new()), CancellationToken::new());
+        let changed = Arc::new(Notify::new());
+        let end = CancellationToken::new();
         changed.notify_one();
-        let (changes, ends) = (changed.clone(), end.clone());
+        let changes = changed.clone();
+        let ends = end.clone();
         let task = tokio::spawn(async move { upload.run(&changes, &ends).await });
         Self { changed, end, task }
     }
@@ -167,7 +179,8 @@ pub(super) struct UploadTask {
 
 impl UploadTask {
     async fn run(&mut self, changed: &Notify, end: &CancellationToken) -> Option<String> {
-        let (mut failing, mut pause) = (false, Duration::ZERO);
+        let mut failing = false;
+        let mut pause = Duration::ZERO;
         loop {
             let wanted = async {
                 sleep(pause).await;
@@ -216,7 +229,8 @@ impl UploadTask {
 
     async fn save(&mut self) -> Result<(), CoordinatorError> {
         self.journal.flush().await?;
-        let (folder, stage) = (self.folder.clone(), self.folder.join(STAGING));
+        let folder = self.folder.clone();
+        let stage = self.folder.join(STAGING);
         let place = stage.clone();
         let staged = platform::run_blocking(move || freeze(&folder, &place)).await;
         let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
@@ -229,22 +243,23 @@ impl UploadTask {
 /// Takes an immutable snapshot of the run directory, made of hard links and a copy of the journal.
 /// Returns the number of steps in the snapshot.
 fn freeze(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
-    let links = || {
-        remove_folder(stage)?;
-        fs::create_dir(stage)?;
-        // Link these before copying the journal, because the learner can only resume from a
-        // checkpoint that is at most one step ahead of the journal.
-        for part in ["checkpoints", "adapters", TENSORBOARD, PASS_RATES] {
-            link_all(&folder.join(part), &stage.join(part))?;
-        }
-        for file in [CONFIG_FILE, TOKENIZER_FILE, PROBLEMS_FILE] {
-            link(&folder.join(file), &stage.join(file))?;
-        }
-        Ok(())
-    };
-    links().map_err(|source| FolderError::file(stage, &source))?;
+    // Link the files before copying the journal, because the learner can only resume from a
+    // checkpoint that is at most one step ahead of the journal.
+    link_run_files(folder, stage).map_err(|source| FolderError::file(stage, &source))?;
     let steps = journal::copy(&folder.join(JOURNAL_FILE), &stage.join(JOURNAL_FILE))?;
     Ok(steps)
+}
+
+fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
+    remove_folder(stage)?;
+    fs::create_dir(stage)?;
+    for part in ["checkpoints", "adapters", TENSORBOARD, PASS_RATES] {
+        link_all(&folder.join(part), &stage.join(part))?;
+    }
+    for file in [CONFIG_FILE, TOKENIZER_FILE, PROBLEMS_FILE] {
+        link(&folder.join(file), &stage.join(file))?;
+    }
+    Ok(())
 }
 
 /// Hard-links the contents of a directory. An entry that is deleted concurrently is skipped

@@ -194,8 +194,10 @@ impl Episode {
         };
         let reply = {
             let mut state = self.open_state()?;
-            let abandoned = state.abandoned.get_mut(&key).and_then(VecDeque::pop_front);
-            let known = abandoned.or_else(|| state.replies.get(&key).filter(|_| is_retry).cloned());
+            let mut known = state.abandoned.get_mut(&key).and_then(VecDeque::pop_front);
+            if known.is_none() && is_retry {
+                known = state.replies.get(&key).cloned();
+            }
             known.unwrap_or_else(|| {
                 let (sender, reply) = watch::channel(None);
                 let call = Arc::clone(self).call(api, body);

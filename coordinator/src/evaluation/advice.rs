@@ -239,7 +239,11 @@ fn has_instruction(config: &RunConfig, judge: Option<Judge>) -> bool {
 }
 
 fn instruction(config: &RunConfig, found: &Findings) -> String {
-    let subject = subject(&config.data.answer_field).filter(|_| !found.given.are_asked_for);
+    let subject = if found.given.are_asked_for {
+        None
+    } else {
+        subject(&config.data.answer_field)
+    };
     match &found.given.kind {
         _ if found.judge == Some(Judge::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
         // A reward program may score something other than code, so keep the instruction generic.

@@ -323,8 +323,10 @@ fn read_suite(
     let (run, name) = (&options.config, suite.name.clone());
     let limit = options.limit.unwrap_or(usize::MAX);
     if let Some(source) = &suite.source {
-        let system = run.data.system_prompt.clone();
-        let system = system.filter(|_| options.prompt == PromptStyle::Config);
+        let system = match options.prompt {
+            PromptStyle::Config => run.data.system_prompt.clone(),
+            PromptStyle::Paper => None,
+        };
         let problems = suites::read(suite, source, run, options.prompt, limit)?;
         let prompts = problems
             .iter()

@@ -252,7 +252,10 @@ fn is_readable(
     judge: Option<Judge>,
     labels: &[ReferenceAnswer],
 ) -> bool {
-    let Some(judge) = judge.filter(|_| !completion.correct) else {
+    if completion.correct {
+        return completion.judged;
+    }
+    let Some(judge) = judge else {
         return completion.judged;
     };
     let explain = |reference| judge.explain(reference, &completion.text, &prompt.text);

@@ -74,13 +74,16 @@ pub(super) struct JudgeClient {
 
 impl JudgeClient {
     pub(super) fn new(name: &str, config: &LlmJudge) -> Self {
-        let (model, key) = (config.model.as_deref(), config.key_env.as_deref());
-        let patience = Duration::from_secs_f64(config.timeout_s);
-        let server = OpenAiServer::new(&config.url, model, key);
+        let timeout = Duration::from_secs_f64(config.timeout_s);
+        let server = OpenAiServer::new(
+            &config.url,
+            config.model.as_deref(),
+            config.key_env.as_deref(),
+        );
         Self {
             name: name.to_owned(),
             config: config.clone(),
-            server: server.map(|server| Arc::new(server.with_patience(patience))),
+            server: server.map(|server| Arc::new(server.with_patience(timeout))),
             slots: Semaphore::new(config.slots as usize),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),
@@ -104,12 +107,15 @@ impl JudgeClient {
         completion: &str,
     ) -> Result<JudgeScore, ProgramFailed> {
         let criteria = &self.config.criteria;
-        let asked = criteria.iter().map(async |criterion| {
+        let requests = criteria.iter().map(async |criterion| {
             let (reply, usd) = self.ask(task.question(completion, criterion)).await?;
             Ok((reply.and_then(|reply| read_verdict(&reply)), usd))
         });
-        let (mut met, mut usd, mut reasons, mut failure) = (0.0, 0.0, Vec::new(), None);
-        for (criterion, (verdict, cost)) in criteria.iter().zip(try_join_all(asked).await?) {
+        let mut met = 0.0;
+        let mut usd = 0.0;
+        let mut reasons = Vec::new();
+        let mut failure = None;
+        for (criterion, (verdict, cost)) in criteria.iter().zip(try_join_all(requests).await?) {
             usd += cost;
             match verdict {
                 Ok((is_met, reason)) => {
@@ -120,8 +126,11 @@ impl JudgeClient {
                 Err(reason) => failure = Some(reason),
             }
         }
-        let all: f64 = criteria.iter().map(|criterion| criterion.weight).sum();
-        let verdict = failure.map_or_else(|| Ok((met / all, reasons.join("\n"))), Err);
+        let total_weight: f64 = criteria.iter().map(|criterion| criterion.weight).sum();
+        let verdict = match failure {
+            Some(reason) => Err(reason),
+            None => Ok((met / total_weight, reasons.join("\n"))),
+        };
         Ok(JudgeScore { verdict, usd })
     }
 
@@ -145,14 +154,18 @@ impl JudgeClient {
                 (Ok((ranking.all_equal(), reason)), 0.0)
             }
         };
-        let judged = |at: usize| JudgeScore {
-            verdict: match &read {
-                Ok((values, reason)) => Ok((values[at], reason.clone())),
+        let mut scores = Vec::with_capacity(completions.len());
+        for index in 0..completions.len() {
+            let verdict = match &read {
+                Ok((values, reason)) => Ok((values[index], reason.clone())),
                 Err(reason) => Err(reason.clone()),
-            },
-            usd: usd / completions.len() as f64,
-        };
-        Ok((0..completions.len()).map(judged).collect())
+            };
+            scores.push(JudgeScore {
+                verdict,
+                usd: usd / completions.len() as f64,
+            });
+        }
+        Ok(scores)
     }
 
     /// Returns the judge's reply and its cost. A cached reply costs nothing.
@@ -212,20 +225,22 @@ impl JudgeClient {
         ]);
         let body =
             json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
-        let answer = platform::run_blocking(move || server.chat(body)).await;
-        let answer = answer.map_err(|error| Failure::Passing(error.to_string()))??;
+        let response = platform::run_blocking(move || server.chat(body))
+            .await
+            .map_err(|error| Failure::Passing(error.to_string()))??;
         self.has_answered.store(true, Relaxed);
-        let content = answer["choices"][0]["message"]["content"].as_str();
-        let content =
-            content.ok_or_else(|| Failure::Passing("the judge's answer has no text".into()))?;
-        let usd = self.price(&answer["usage"]);
+        let Some(content) = response["choices"][0]["message"]["content"].as_str() else {
+            return Err(Failure::Passing("the judge's answer has no text".into()));
+        };
+        let usd = self.price(&response["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);
         Ok((content.to_owned(), usd))
     }
 
     fn price(&self, usage: &Value) -> f64 {
         let tokens = |field: &str| usage[field].as_f64().unwrap_or(0.0);
-        let (read, written) = (tokens("prompt_tokens"), tokens("completion_tokens"));
-        (read * self.config.input_price + written * self.config.output_price) / 1e6
+        let input_tokens = tokens("prompt_tokens");
+        let output_tokens = tokens("completion_tokens");
+        (input_tokens * self.config.input_price + output_tokens * self.config.output_price) / 1e6
     }
 }

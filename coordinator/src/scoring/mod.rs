@@ -57,7 +57,7 @@ enum ExternalScorer {
 struct ConfiguredReward {
     name: Arc<str>,
     reward: Reward,
-    asked: Option<ExternalScorer>,
+    external: Option<ExternalScorer>,
 }
 
 /// The data that reward programs and LLM judges receive about a completion.
@@ -70,7 +70,62 @@ struct ScoringInput {
     completion: String,
 }
 
+/// Completions to which the built-in rewards have been applied.
+struct ScoredBatch {
+    ready: Vec<Completion>,
+    /// Completions that still need a reward program or an LLM judge.
+    pending: Vec<(Completion, ScoringInput)>,
+    elapsed: Duration,
+}
+
 impl ConfiguredReward {
+    /// Starts the reward's program or judge client, if it has one. `index` is the reward's position
+    /// in the config.
+    fn start(index: usize, reward: &Reward, logs: Option<&Path>) -> Self {
+        let external = match &reward.kind {
+            RewardKind::External(program) => {
+                let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
+                Some(ExternalScorer::Program(start_program(
+                    &reward.name,
+                    program,
+                    log,
+                )))
+            }
+            RewardKind::LlmJudge(judge) => {
+                let client = JudgeClient::new(&reward.name, judge);
+                Some(ExternalScorer::Judge(Box::new(client)))
+            }
+            _ => None,
+        };
+        Self {
+            name: reward.name.as_str().into(),
+            reward: reward.clone(),
+            external,
+        }
+    }
+
+    /// Fills in `value` from this reward's program or LLM judge. Built-in rewards and judges that
+    /// rank whole groups leave it unchanged.
+    async fn score_externally(
+        &self,
+        value: &mut RewardValue,
+        input: &ScoringInput,
+    ) -> Result<(), ProgramFailed> {
+        match &self.external {
+            Some(ExternalScorer::Program(program)) => {
+                let request = input.request.clone();
+                let response = program.ask(Box::new(move |_| request.clone())).await?;
+                *value = self.value(response.verdict.into());
+            }
+            Some(ExternalScorer::Judge(judge)) if value.share.is_none() => {
+                let score = judge.judge(input.task(), &input.completion).await?;
+                *value = self.judged(score);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn value(&self, finding: Finding) -> RewardValue {
         let (value, share, reason) = match finding {
             Finding::Share(share) => (None, Some(share), None),
@@ -106,14 +161,14 @@ impl ConfiguredReward {
     }
 
     fn judge(&self) -> Option<&JudgeClient> {
-        match &self.asked {
+        match &self.external {
             Some(ExternalScorer::Judge(judge)) => Some(judge),
             _ => None,
         }
     }
 }
 
-fn start(name: &str, program: &External, log: Option<PathBuf>) -> Programs {
+fn start_program(name: &str, program: &External, log: Option<PathBuf>) -> Programs {
     Programs::start(ProgramSpec {
         name: format!("reward {name:?}"),
         command: program.command.clone(),
@@ -138,23 +193,14 @@ impl Scorer {
     /// a Tokio runtime. Their stderr goes to `reward-N.log` in `logs`, where N is the reward's
     /// index in the config, or is inherited if `logs` is `None`.
     pub fn start(config: &RunConfig, logs: Option<&Path>) -> Self {
-        let rule = |(at, reward): (usize, &Reward)| ConfiguredReward {
-            name: reward.name.as_str().into(),
-            reward: reward.clone(),
-            asked: match &reward.kind {
-                RewardKind::External(program) => {
-                    let log = logs.map(|folder| folder.join(format!("reward-{at}.log")));
-                    Some(ExternalScorer::Program(start(&reward.name, program, log)))
-                }
-                RewardKind::LlmJudge(judge) => {
-                    let client = JudgeClient::new(&reward.name, judge);
-                    Some(ExternalScorer::Judge(Box::new(client)))
-                }
-                _ => None,
-            },
-        };
+        let rules = config
+            .reward
+            .iter()
+            .enumerate()
+            .map(|(index, reward)| ConfiguredReward::start(index, reward, logs))
+            .collect();
         Self {
-            rules: config.reward.iter().enumerate().map(rule).collect(),
+            rules,
             eval: config.eval_reward(),
         }
     }
@@ -170,7 +216,7 @@ impl Scorer {
     /// Whether any reward comes from a program or an LLM judge. Scores then arrive one completion
     /// at a time.
     fn has_external_scorers(&self) -> bool {
-        self.rules.iter().any(|rule| rule.asked.is_some())
+        self.rules.iter().any(|rule| rule.external.is_some())
     }
 
     /// Returns the cost of LLM judges since this scorer was created, in dollars.
@@ -193,22 +239,12 @@ impl Scorer {
         rewards: &mut [RewardValue],
         input: &ScoringInput,
     ) -> Result<(), ProgramFailed> {
-        let asked = self.rules.iter().zip(rewards).map(async |(rule, reward)| {
-            match &rule.asked {
-                Some(ExternalScorer::Program(program)) => {
-                    let request = input.request.clone();
-                    let answer = program.ask(Box::new(move |_| request.clone())).await?;
-                    *reward = rule.value(answer.verdict.into());
-                }
-                Some(ExternalScorer::Judge(judge)) if reward.share.is_none() => {
-                    let judged = judge.judge(input.task(), &input.completion);
-                    *reward = rule.judged(judged.await?);
-                }
-                _ => {}
-            }
-            Ok(())
-        });
-        join_all(asked).await.into_iter().collect()
+        let requests = self
+            .rules
+            .iter()
+            .zip(rewards)
+            .map(|(rule, reward)| rule.score_externally(reward, input));
+        join_all(requests).await.into_iter().collect()
     }
 
     /// Scores completions outside a training run and returns the rewards in the same order. Each
@@ -221,19 +257,18 @@ impl Scorer {
         completions: &[(CompletionView<'_>, Option<&str>)],
     ) -> Result<Vec<Vec<RewardValue>>, ProgramFailed> {
         let judged = completions.iter().map(|(completion, row)| {
-            let input = || ScoringInput::new(completion, *row, completion.prompt.to_owned());
-            (
-                self.judge(completion),
-                self.has_external_scorers().then(input),
-            )
+            let input = self
+                .has_external_scorers()
+                .then(|| ScoringInput::new(completion, *row, completion.prompt.to_owned()));
+            (self.judge(completion), input)
         });
-        let asked = stream::iter(judged).map(async |(mut rewards, input)| {
+        let requests = stream::iter(judged).map(async |(mut rewards, input)| {
             if let Some(input) = input {
                 self.score_externally(&mut rewards, &input).await?;
             }
             Ok(rewards)
         });
-        asked.buffered(MAX_PENDING_REQUESTS).try_collect().await
+        requests.buffered(MAX_PENDING_REQUESTS).try_collect().await
     }
 
     /// Computes the weighted sum of the rewards. A reward with weight 0 can't make the completion
@@ -268,7 +303,8 @@ impl Scorer {
                 if share(rewards).is_some()
                     && let Some(reward) = rewards.get_mut(at)
                 {
-                    (reward.value, reward.share) = (values.next(), None);
+                    reward.value = values.next();
+                    reward.share = None;
                 }
             }
         }
@@ -287,15 +323,16 @@ impl Scorer {
         for (at, rule) in self.rules.iter().enumerate() {
             let Some(judge) = rule.judge() else { continue };
             let rewards = group.iter_mut().map(|rewards| rewards.get_mut(at));
-            let waiting = texts.iter().zip(rewards);
-            let (texts, waiting): (Vec<&str>, Vec<&mut RewardValue>) = waiting
+            let (pending_texts, waiting): (Vec<&str>, Vec<&mut RewardValue>) = texts
+                .iter()
+                .zip(rewards)
                 .filter_map(|(text, reward)| Some((*text, reward?)))
                 .filter(|(_, reward)| reward.share.is_some())
                 .unzip();
-            if !texts.is_empty() {
-                let judged = judge.rank(task, &texts).await?;
-                for (reward, judged) in waiting.into_iter().zip(judged) {
-                    *reward = rule.judged(judged);
+            if !pending_texts.is_empty() {
+                let scores = judge.rank(task, &pending_texts).await?;
+                for (reward, score) in waiting.into_iter().zip(scores) {
+                    *reward = rule.judged(score);
                 }
             }
         }
@@ -304,12 +341,17 @@ impl Scorer {
 
     /// Whether an LLM judge still has to rank any of these groups before they can be trained on.
     pub fn must_rank(&self, groups: &[Group]) -> bool {
-        let judges = || self.rules.iter().map(|rule| rule.judge().is_some());
-        let waits = |one: &Arc<Completion>| {
-            let mut rewards = judges().zip(&one.rewards);
-            rewards.any(|(is_judge, reward)| is_judge && reward.share.is_some())
-        };
-        groups.iter().flatten().any(waits)
+        groups
+            .iter()
+            .flatten()
+            .any(|completion| self.awaits_ranking(completion))
+    }
+
+    fn awaits_ranking(&self, completion: &Completion) -> bool {
+        self.rules
+            .iter()
+            .zip(&completion.rewards)
+            .any(|(rule, reward)| rule.judge().is_some() && reward.share.is_some())
     }
 
     /// Applies [`Scorer::rank`] to a training group and updates its total rewards.
@@ -333,22 +375,32 @@ impl Scorer {
 
     /// Calls [`Scorer::finish`] for each group of a round. Returns all groups, and the completions
     /// that changed.
-    pub fn finish_round(&self, groups: Vec<Group>) -> (Vec<Group>, Vec<Arc<Completion>>) {
-        let waits = |one: &Arc<Completion>| one.rewards.iter().any(|r| r.share.is_some());
+    pub fn finish_round(&self, mut groups: Vec<Group>) -> (Vec<Group>, Vec<Arc<Completion>>) {
         let mut changed = Vec::new();
-        let finish = |group: Group| {
-            if !group.iter().any(waits) {
-                return group;
+        for group in &mut groups {
+            if has_pending_rewards(group) {
+                *group = self.finish_group(group);
+                changed.extend(group.iter().cloned());
             }
-            let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();
-            let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
-            self.finish(&mut rewards);
-            own.iter_mut().for_each(|one| self.set_total(one));
-            let group: Group = own.into_iter().map(Arc::new).collect();
-            changed.extend(group.iter().cloned());
-            group
-        };
-        (groups.into_iter().map(finish).collect(), changed)
+        }
+        (groups, changed)
+    }
+
+    /// Returns a copy of the group with its group-level rewards and updated totals.
+    fn finish_group(&self, group: &Group) -> Group {
+        let mut completions: Vec<Completion> = group
+            .iter()
+            .map(|shared| Completion::clone(shared))
+            .collect();
+        let mut rewards: Vec<_> = completions
+            .iter_mut()
+            .map(|completion| &mut completion.rewards)
+            .collect();
+        self.finish(&mut rewards);
+        for completion in &mut completions {
+            self.set_total(completion);
+        }
+        completions.into_iter().map(Arc::new).collect()
     }
 
     /// Scores completions from the workers, each paired with its prompt. `done` is called as scores
@@ -362,35 +414,49 @@ impl Scorer {
         arrived: Vec<(Completion, Option<Arc<Prompt>>)>,
         done: impl Fn(Vec<Completion>, Duration),
     ) -> Result<(), ProgramFailed> {
-        let done = |mut scored: Vec<Completion>, took| {
-            for completion in &mut scored {
-                self.set_total(completion);
-                log_unscored(completion);
-            }
-            done(scored, took);
-        };
         let scorer = self.clone();
-        let judging = platform::run_blocking(move || {
-            let began = Instant::now();
-            let (mut ready, mut to_ask) = (Vec::new(), Vec::new());
-            for (mut completion, prompt) in arrived {
-                match scorer.score_text(&tokenizer, &mut completion, prompt.as_deref()) {
-                    Some(input) => to_ask.push((completion, input)),
-                    None => ready.push(completion),
-                }
+        let mut batch = platform::run_blocking(move || scorer.score_batch(&tokenizer, arrived))
+            .await
+            .map_err(|error| ProgramFailed(format!("scoring: {error}")))?;
+        for completion in &mut batch.ready {
+            self.set_total(completion);
+            log_unscored(completion);
+        }
+        done(batch.ready, batch.elapsed);
+        let requests = batch
+            .pending
+            .into_iter()
+            .map(async |(mut completion, input)| {
+                self.score_externally(&mut completion.rewards, &input)
+                    .await?;
+                self.set_total(&mut completion);
+                log_unscored(&completion);
+                done(vec![completion], Duration::ZERO);
+                Ok(())
+            });
+        join_all(requests).await.into_iter().collect()
+    }
+
+    /// Decodes the completions and applies the built-in rewards. This is CPU-bound.
+    fn score_batch(
+        &self,
+        tokenizer: &Tokenizer,
+        arrived: Vec<(Completion, Option<Arc<Prompt>>)>,
+    ) -> ScoredBatch {
+        let started = Instant::now();
+        let mut ready = Vec::new();
+        let mut pending = Vec::new();
+        for (mut completion, prompt) in arrived {
+            match self.score_text(tokenizer, &mut completion, prompt.as_deref()) {
+                Some(input) => pending.push((completion, input)),
+                None => ready.push(completion),
             }
-            (ready, to_ask, began.elapsed())
-        });
-        let failed = |error| ProgramFailed(format!("scoring: {error}"));
-        let (ready, to_ask, took) = judging.await.map_err(failed)?;
-        done(ready, took);
-        let asked = to_ask.into_iter().map(async |(mut completion, input)| {
-            self.score_externally(&mut completion.rewards, &input)
-                .await?;
-            done(vec![completion], Duration::ZERO);
-            Ok(())
-        });
-        join_all(asked).await.into_iter().collect()
+        }
+        ScoredBatch {
+            ready,
+            pending,
+            elapsed: started.elapsed(),
+        }
     }
 
     /// Decodes a completion and applies the built-in rewards. Returns the input for external
@@ -403,18 +469,20 @@ impl Scorer {
     ) -> Option<ScoringInput> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         // Some models delimit tool calls with special tokens, which the tool call verifier needs.
-        let text = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
+        let decoded = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
             tina_chat::text_with_marks(completion.tokens(), tokenizer)
         } else {
             tokenizer.decode(completion.tokens(), true)
         };
-        let text = match text {
+        let text = match decoded {
             Ok(text) => text,
             Err(error) => {
-                let not_judged = |rule: &ConfiguredReward| {
-                    rule.value(Verdict::NotJudged(error.to_string()).into())
-                };
-                completion.rewards = self.rules.iter().map(not_judged).collect();
+                let verdict = Verdict::NotJudged(error.to_string());
+                completion.rewards = self
+                    .rules
+                    .iter()
+                    .map(|rule| rule.value(verdict.clone().into()))
+                    .collect();
                 return None;
             }
         };
@@ -428,12 +496,17 @@ impl Scorer {
             outcomes: OutcomeCache::default(),
         };
         let row = prompt.and_then(|prompt| prompt.row.as_deref());
-        let input = || ScoringInput::new(&view, row, plain(tokenizer, prompt));
-        let input = self.has_external_scorers().then(input);
-        let judge = self.rules.get(self.eval);
-        let judge = judge.and_then(|rule| rule.reward.kind.rule().judge());
-        let (rewards, answer) = (self.judge(&view), judge.and_then(|by| view.answer(by)));
-        (completion.rewards, completion.answer) = (rewards, answer);
+        let input = self
+            .has_external_scorers()
+            .then(|| ScoringInput::new(&view, row, plain(tokenizer, prompt)));
+        let verifier = self
+            .rules
+            .get(self.eval)
+            .and_then(|rule| rule.reward.kind.rule().judge());
+        let rewards = self.judge(&view);
+        let answer = verifier.and_then(|verifier| view.answer(verifier));
+        completion.rewards = rewards;
+        completion.answer = answer;
         completion.text = text;
         input
     }
@@ -445,6 +518,13 @@ impl Scorer {
         completion.judged = total.judged;
         completion.correct = total.correct;
     }
+}
+
+fn has_pending_rewards(group: &Group) -> bool {
+    group
+        .iter()
+        .flat_map(|completion| &completion.rewards)
+        .any(|reward| reward.share.is_some())
 }
 
 fn log_unscored(completion: &Completion) {

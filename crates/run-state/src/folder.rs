@@ -126,9 +126,13 @@ pub fn end_of_log(path: &Path, most: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.take(most).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    let whole = text.split_once('\n').map(|(_, rest)| rest);
-    let whole = whole.filter(|rest| begin > 0 && !rest.is_empty());
-    Ok(whole.unwrap_or(&text).to_owned())
+    if begin > 0
+        && let Some((_, rest)) = text.split_once('\n')
+        && !rest.is_empty()
+    {
+        return Ok(rest.to_owned());
+    }
+    Ok(text.into_owned())
 }
 
 /// The folder of a run. It is locked as long as this value lives.

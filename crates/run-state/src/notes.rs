@@ -245,8 +245,10 @@ fn right(history: &RecentHistory<'_>) -> Option<f64> {
     }
     let reward = config.reward.get(config.eval_reward())?;
     let of_step = |step: &StepRecord| reward_mean(step, &reward.name).unwrap_or(0.0);
-    let says_it = reward.kind.rule().says_what_is_right();
-    mean(history, of_step).filter(|_| says_it)
+    if !reward.kind.rule().says_what_is_right() {
+        return None;
+    }
+    mean(history, of_step)
 }
 
 fn no_signal(history: &RecentHistory<'_>) -> Option<String> {

@@ -210,7 +210,7 @@ fn wilson(p: f64, n: f64) -> (f64, f64) {
 /// replacement (Efron's percentile bootstrap).
 fn bootstrap(values: &[f64]) -> (f64, f64) {
     let flat = values.windows(2).all(|pair| pair[0] == pair[1]);
-    if let (true, Some(&value)) = (flat, values.first()) {
+    if flat && let Some(&value) = values.first() {
         return (value, value);
     }
     let mut rng = ChaCha8Rng::seed_from_u64(SEED);

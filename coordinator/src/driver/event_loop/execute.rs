@@ -134,7 +134,8 @@ impl EventLoop {
 
     /// Reads the batch of the step after `version` from the journal, in the background.
     fn replay_batch(&self, stream: StreamId, version: Version) {
-        let (journal, results) = (self.shared.journal.clone(), self.results.clone());
+        let journal = self.shared.journal.clone();
+        let results = self.results.clone();
         tokio::spawn(async move {
             let round = RoundId::train(version.step + 1);
             let batch = journal.read(move |reader| reader.batch(round)).await;
@@ -213,24 +214,33 @@ impl EventLoop {
     /// Sends the learner the groups of the step after `version`. If LLM judges have to rank the
     /// completions first, that happens in the background.
     pub(super) fn train(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
-        if !self.scorer.must_rank(&groups) {
-            let groups = self.finish(groups);
-            self.send_batch(stream, version, &groups);
-            self.in_training = (version.step + 1, groups);
+        if self.scorer.must_rank(&groups) {
+            self.start_ranking(stream, version, groups);
             return;
         }
-        let (scorer, results) = (self.scorer.clone(), self.results.clone());
+        let finished = self.finish(groups);
+        self.send_batch(stream, version, &finished);
+        self.in_training = (version.step + 1, finished);
+    }
+
+    /// Lets the LLM judges rank the groups. The result arrives as [`TaskResult::Ranked`].
+    fn start_ranking(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
+        let mut with_prompts = Vec::with_capacity(groups.len());
+        for group in groups {
+            let prompt = group
+                .first()
+                .and_then(|first| self.prompts.get(first.id().group));
+            with_prompts.push((prompt, group));
+        }
+        let scorer = self.scorer.clone();
+        let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
-        let groups = groups.into_iter().map(|group| {
-            let first = group.first().map(|one| one.id().group);
-            (first.and_then(|first| self.prompts.get(first)), group)
-        });
-        let groups: Vec<_> = groups.collect();
         tokio::spawn(async move {
-            let ranked = groups.into_iter();
-            let ranked = ranked.map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));
-            let _ = results.send(match try_join_all(ranked).await {
-                Ok(groups) => TaskResult::Ranked(stream, version, groups),
+            let rankings = with_prompts
+                .into_iter()
+                .map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));
+            let _ = results.send(match try_join_all(rankings).await {
+                Ok(ranked) => TaskResult::Ranked(stream, version, ranked),
                 Err(error) => TaskResult::Failed(error.to_string()),
             });
         });
@@ -270,25 +280,32 @@ impl EventLoop {
     ) -> Vec<(GroupId, Vec<v1::TrainingCompletion>)> {
         let round = RoundId::train(version.step + 1);
         if let Some(examples) = self.examples.get(version.step as usize) {
-            let groups = (0..).map(|number| round.group(number)).zip(examples);
-            let given = groups.map(|(group, one)| (group, vec![given(group, version, one)]));
-            return given.collect();
+            let mut batch = Vec::new();
+            for (number, example) in (0..).zip(examples) {
+                let group = round.group(number);
+                batch.push((group, vec![sft_completion(group, version, example)]));
+            }
+            return batch;
         }
         // SFT on the model's own completions (rejection sampling) trains only on the correct ones.
-        let is_warmup = round.step() <= self.config.sft.steps;
-        let completion =
-            |(scored, value): (&Arc<Completion>, Option<f64>)| v1::TrainingCompletion {
-                completion: Some(scored.wire().clone()),
-                reward: value.unwrap_or(0.0),
-                judged: value.is_some() && (scored.correct || !is_warmup),
-            };
+        let is_sft = round.step() <= self.config.sft.steps;
         let comparison = Comparison::new(&self.config);
-        let group = |group: &Group| {
-            let id = group.first()?.id().group;
-            let values = comparison.values(group);
-            Some((id, group.iter().zip(values).map(completion).collect()))
-        };
-        groups.iter().filter_map(group).collect()
+        let mut batch = Vec::new();
+        for group in groups {
+            let Some(first) = group.first() else {
+                continue;
+            };
+            let mut completions = Vec::with_capacity(group.len());
+            for (scored, reward) in group.iter().zip(comparison.values(group)) {
+                completions.push(v1::TrainingCompletion {
+                    completion: Some(scored.wire().clone()),
+                    reward: reward.unwrap_or(0.0),
+                    judged: reward.is_some() && (scored.correct || !is_sft),
+                });
+            }
+            batch.push((first.id().group, completions));
+        }
+        batch
     }
 
     /// Streams the batch of the step after `version` to the learner.
@@ -310,13 +327,13 @@ impl EventLoop {
             } else {
                 self.prompts.get(group)
             };
-            let group = v1::TrainingGroup {
+            let message = v1::TrainingGroup {
                 group_id: group.to_wire(),
                 params: Some(self.prompts.params(group.round(), prompt.as_deref())),
                 prompt_tokens: prompt.map_or_else(Vec::new, |prompt| prompt.tokens.clone()),
                 completions,
             };
-            self.tell_learner(stream, ToLearner::Group(group));
+            self.tell_learner(stream, ToLearner::Group(message));
         }
         let step = version.step + 1;
         self.tell_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
@@ -326,13 +343,13 @@ impl EventLoop {
         if self.unscored.is_empty() {
             return;
         }
-        let unscored = take(&mut self.unscored).into_iter();
-        let with_prompt = |completion: Completion| {
+        let mut unscored = Vec::with_capacity(self.unscored.len());
+        for completion in take(&mut self.unscored) {
             let prompt = self.prompts.get(completion.id().group);
-            (completion, prompt)
-        };
-        let unscored: Vec<_> = unscored.map(with_prompt).collect();
-        let (scorer, results) = (self.scorer.clone(), self.results.clone());
+            unscored.push((completion, prompt));
+        }
+        let scorer = self.scorer.clone();
+        let results = self.results.clone();
         let tokenizer = self.tokenizer.clone();
         tokio::spawn(async move {
             let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
@@ -344,7 +361,11 @@ impl EventLoop {
 }
 
 /// Wraps an SFT example as a training completion.
-fn given(group: GroupId, version: Version, example: &SftExample) -> v1::TrainingCompletion {
+fn sft_completion(
+    group: GroupId,
+    version: Version,
+    example: &SftExample,
+) -> v1::TrainingCompletion {
     let completion = v1::Completion {
         group_id: group.to_wire(),
         tokens: example.tokens.clone(),

@@ -232,9 +232,13 @@ impl Reader {
         let select = format!("SELECT * FROM episodes WHERE {condition}");
         let rows = self.rows(&select, params, |row| {
             let bytes: Vec<u8> = row.get("episode")?;
-            let episode = v1::Episode::decode(&*bytes).ok();
+            let episode = if checksums::holds(row) == Ok(true) {
+                v1::Episode::decode(&*bytes).ok()
+            } else {
+                None
+            };
             let id = (row.get("group_id")?, row.get("sample_index")?);
-            Ok((id, episode.filter(|_| checksums::holds(row) == Ok(true))))
+            Ok((id, episode))
         })?;
         let sound = |(id, episode): ((i64, u32), Option<v1::Episode>)| {
             let message = || self.damaged("an episode is not what was written");

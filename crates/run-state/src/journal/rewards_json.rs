@@ -29,7 +29,11 @@ pub(super) fn from_json(text: &str) -> Vec<RewardValue> {
 
 fn read(name: &str, value: &Value) -> RewardValue {
     let share = share(value);
-    let explained = value.get("value").filter(|_| share.is_none());
+    let explained = if share.is_none() {
+        value.get("value")
+    } else {
+        None
+    };
     RewardValue {
         name: name.into(),
         value: explained.unwrap_or(value).as_f64(),
