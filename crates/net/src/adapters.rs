@@ -1,9 +1,9 @@
-//! Transfers adapters between processes, and identifies them by their content.
+//! Weight sync: transfers LoRA adapters between processes, and identifies them by content hash.
 //!
-//! [`GrpcTransport`] works everywhere. It sends chunks over the service `Adapters`, checks sizes
+//! [`GrpcTransport`] works everywhere. It sends chunks over the `Adapters` service, checks sizes
 //! before it allocates memory, resumes after a broken stream, and accepts an adapter only if its
-//! SHA-256 is right. [`AdapterStore`] is the server's part. Between GPUs of one machine an adapter
-//! may be sent over a [link](crate::gpu_link) instead.
+//! SHA-256 matches. [`AdapterStore`] is the server side. Between GPUs of one machine, an adapter
+//! may be sent over [NCCL](crate::gpu_link) instead.
 
 mod assembly;
 mod inbox;
@@ -33,15 +33,15 @@ pub use store::AdapterStore;
 
 use assembly::Assembly;
 
-/// How many bytes of an adapter are in one message.
+/// The number of adapter bytes in one gRPC message.
 pub const CHUNK_BYTES: usize = 512 << 10;
 /// The largest adapter that is accepted: twice the size of one with rank 128 on all seven
 /// projections of a 7B model.
 pub const MAX_ADAPTER_BYTES: u64 = 4 << 30;
-/// A transfer fails after this many attempts in a row that brought no byte.
+/// A transfer fails after this many consecutive attempts without progress.
 const FRUITLESS_ATTEMPTS: u32 = 6;
 
-/// Why an adapter did not arrive. `version` is the one that was asked for.
+/// An adapter transfer failed. `version` is the requested policy version.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
     #[error(transparent)]
@@ -50,25 +50,25 @@ pub enum TransportError {
     #[error("adapter {version}: its bytes have SHA-256 {found}; the sender holds another adapter")]
     WrongContent {
         version: String,
-        /// Hex digest of what arrived.
+        /// The hex digest of the received bytes.
         found: String,
     },
-    /// A chunk doesn't fit what came before it.
+    /// A chunk is inconsistent with the earlier chunks.
     #[error("adapter {version}: {reason}")]
     BadChunk { version: String, reason: String },
-    /// The other side refuses, and would refuse again.
+    /// The peer rejected the request, and a retry would not help.
     #[error("adapter {version}: refused: {status}")]
     Refused {
         version: String,
         status: Box<Status>,
     },
-    /// No byte arrived in several attempts.
+    /// Several consecutive attempts made no progress.
     #[error("adapter {version}: gave up after {attempts} attempts at {held} bytes: {last}")]
     GaveUp {
         version: String,
-        /// Attempts since the last byte that arrived.
+        /// The number of attempts since the last progress.
         attempts: u32,
-        /// How many bytes had arrived.
+        /// The number of bytes transferred so far.
         held: u64,
         last: String,
     },
@@ -81,18 +81,19 @@ pub struct GrpcTransport {
     limit: u64,
     /// The longest wait between two attempts.
     longest_wait: Duration,
-    /// How long a fetch waits for the next chunk before it asks again.
+    /// How long a fetch waits for the next chunk before it retries.
     chunk_deadline: Duration,
 }
 
-/// Why one attempt ended before the whole adapter was there.
+/// The reason why a transfer attempt ended before the adapter was complete.
 enum Broken {
     /// Another attempt may succeed.
     Passing(String),
     Final(TransportError),
 }
 
-/// Waits for a call about `version`. `what` names its result in the error for a missed deadline.
+/// Awaits an RPC about `version` with a timeout. `what` names the expected response in the timeout
+/// error.
 async fn within<T>(
     deadline: Duration,
     what: &str,
@@ -117,7 +118,7 @@ async fn within<T>(
     })
 }
 
-/// Counts attempts that brought no byte, and waits between them.
+/// Counts attempts without progress, and backs off between them.
 struct Attempts {
     version: String,
     backoff: Backoff,
@@ -135,7 +136,8 @@ impl Attempts {
         }
     }
 
-    /// Waits until the next attempt is due, or fails if there is none. `held` bytes have arrived so far.
+    /// Waits until the next attempt is due, or fails if no retry is left. `held` is the number of
+    /// bytes transferred so far.
     async fn after(&mut self, broken: Broken, held: u64) -> Result<(), TransportError> {
         let last = match broken {
             Broken::Passing(why) => why,
@@ -162,7 +164,7 @@ impl Attempts {
 }
 
 impl GrpcTransport {
-    /// The limit is [`MAX_ADAPTER_BYTES`].
+    /// Creates a transport that accepts adapters of up to [`MAX_ADAPTER_BYTES`].
     pub fn new(channel: Channel, auth: AuthInterceptor) -> Self {
         Self {
             client: adapters_client(channel, auth),
@@ -198,7 +200,7 @@ impl GrpcTransport {
         Ok(())
     }
 
-    /// Sends the bytes that the server lacks, and returns how many it has then.
+    /// Sends the bytes that the server lacks, and returns how many bytes the server has afterwards.
     async fn publish_once(
         &self,
         version: &PolicyVersion,
@@ -218,7 +220,7 @@ impl GrpcTransport {
             return Ok(held);
         }
         let rest = chunk_iter(version.clone(), Arc::clone(bytes), held);
-        // The slowest connection for which this waits transfers one MiB in a second.
+        // The timeout allows for connections as slow as 1 MiB/s.
         let deadline = CHUNK_DEADLINE + Duration::from_secs((total - held) >> 20);
         self.send(version, stream::iter(rest), deadline).await
     }
@@ -233,7 +235,8 @@ impl GrpcTransport {
         assembly.finish()
     }
 
-    /// Receives an adapter of this size that is being sent over a link. If that fails, it is fetched.
+    /// Receives an adapter of the given size over NCCL. If that fails, falls back to fetching it
+    /// over gRPC.
     pub async fn receive(
         &self,
         version: &PolicyVersion,
@@ -249,8 +252,7 @@ impl GrpcTransport {
         }
     }
 
-    /// Sends the adapter. Returns when the other side has all of it, and has found that its digest
-    /// is the version's.
+    /// Uploads the adapter. Returns once the server has all of it and has verified its digest.
     pub async fn publish(
         &self,
         version: &PolicyVersion,
@@ -290,10 +292,10 @@ impl GrpcTransport {
     }
 }
 
-/// The server's answer to Fetch: the adapter's chunks, starting at `offset`.
+/// Builds the response to a Fetch call: the adapter's chunks, starting at `offset`.
 ///
 /// # Errors
-/// The offset lies beyond its end.
+/// Fails if the offset is past the end of the adapter.
 pub fn chunks(
     version: PolicyVersion,
     bytes: Arc<[u8]>,

@@ -1,9 +1,10 @@
-//! Roles, and how a caller proves that it has one.
+//! Authentication and role-based authorization.
 //!
-//! - [`Role`], [`Roles`]: the roles; [`demand`]: which of them may make a call.
-//! - [`token`](TokenCheck): the shared secret, and the tokens of single roles that follow from it.
-//! - [`certificate_roles`]: the roles that a client's certificate names.
-//! - [`Gate`]: all of it, around a service.
+//! - [`Role`] and [`Roles`] define the roles, and [`allowed_roles`] lists those that may make a
+//!   call.
+//! - [`TokenCheck`] verifies the shared secret and the role tokens derived from it.
+//! - [`certificate_roles`] reads the roles from a client certificate.
+//! - [`AuthGate`] wraps a service with all of these checks.
 
 mod gate;
 mod role;

@@ -1,17 +1,17 @@
-//! Exponential back-off with random waits. It is pure: the caller sleeps, and provides the seed.
+//! Exponential backoff with jitter. This module is pure: the caller sleeps, and provides the seed.
 
 use std::time::Duration;
 
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-/// The ceiling of the first wait.
+/// The upper bound of the first delay.
 const FIRST: Duration = Duration::from_millis(200);
-/// The longest wait, unless something else is asked for.
+/// The default maximum delay.
 pub const LONGEST: Duration = Duration::from_secs(10);
 
-/// Random waits between half of a growing ceiling and the ceiling, so that many processes which
-/// lost the same server don't all come back at once.
+/// Produces random delays between half of a growing ceiling and the ceiling, so that processes
+/// which lost the same server don't all reconnect at once.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     longest: Duration,
@@ -20,7 +20,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Waits up to `longest`. The same seed gives the same waits.
+    /// Creates a backoff with delays of at most `longest`. The same seed gives the same delays.
     pub fn new(longest: Duration, seed: u64) -> Self {
         Self {
             longest,
@@ -29,7 +29,7 @@ impl Backoff {
         }
     }
 
-    /// A seed that differs from process to process and from name to name.
+    /// Derives a seed from the process id and `name`, so that processes get different jitter.
     pub fn seed_for(name: &str) -> u64 {
         let mut text = name.as_bytes().to_vec();
         text.extend(crate::platform::process_id().to_le_bytes());
@@ -45,7 +45,7 @@ impl Backoff {
         wait
     }
 
-    /// Makes the next wait a first one again, after a success.
+    /// Restarts from the shortest delay. Call this after a success.
     pub fn reset(&mut self) {
         self.ceiling = FIRST.min(self.longest);
     }

@@ -1,4 +1,4 @@
-//! Dialling a coordinator: TLS, the token, keep-alive, and every deadline and size limit.
+//! The gRPC client for the coordinator: TLS, authentication, keep-alive, timeouts and size limits.
 
 use std::{fmt, time::Duration};
 
@@ -19,16 +19,16 @@ use tina_proto::v1::{
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The deadline for the TCP (and TLS) connection.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// The deadline for a call that is answered with one message.
+/// The deadline for a unary call.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
-/// The deadline for the first answer on a stream, its headers.
+/// The deadline for the response headers of a streaming call.
 pub const STREAM_OPEN_DEADLINE: Duration = Duration::from_secs(10);
-/// The longest silence between two chunks of an adapter.
+/// The maximum time between two chunks of an adapter.
 pub const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
 /// The time between HTTP/2 pings. A peer that vanished is noticed after this interval plus the
 /// timeout.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The longest wait for the answer to a ping.
+/// The timeout for the response to a ping.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A coordinator's address, and what to authenticate with.
@@ -38,16 +38,15 @@ pub struct ClientOptions {
     pub url: String,
     /// The shared secret, or a role's token.
     pub token: Option<String>,
-    /// The certificate (PEM) of the authority that signed the coordinator's. It makes the
-    /// connection TLS.
+    /// The CA certificate (PEM) that signed the coordinator's certificate. Setting it enables TLS.
     pub ca_pem: Option<Vec<u8>>,
-    /// The certificate for a coordinator that asks for one (mutual TLS).
+    /// The client certificate, for a coordinator that requires mutual TLS.
     pub identity: Option<ClientIdentity>,
 }
 
 #[derive(Clone)]
 pub struct ClientIdentity {
-    /// The certificate chain (PEM), with the client's own first.
+    /// The certificate chain (PEM), leaf first.
     pub cert_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
 }
@@ -97,7 +96,7 @@ pub enum ClientError {
     Other(String),
 }
 
-/// The cause at the bottom. tonic's own message is only "transport error".
+/// Returns the root cause of an error, because tonic's own message is only "transport error".
 fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
@@ -107,7 +106,7 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 impl ClientOptions {
-    /// The address with its scheme, which is https if there is an authority's certificate.
+    /// Returns the address with its scheme, which is https if a CA certificate is set.
     pub fn full_url(&self) -> Result<String, ClientError> {
         let bad = |problem: &str| ClientError::BadUrl {
             url: self.url.clone(),
@@ -132,7 +131,8 @@ impl ClientOptions {
         }
     }
 
-    /// Without a token, the interceptor leaves calls as they are.
+    /// Creates the interceptor that adds the token to each call. Without a token, it leaves calls
+    /// unchanged.
     pub fn interceptor(&self) -> Result<AuthInterceptor, ClientError> {
         let Some(token) = &self.token else {
             return Ok(AuthInterceptor { header: None });
@@ -147,7 +147,7 @@ impl ClientOptions {
     }
 }
 
-/// Dials once. Callers wait and try again, see [`crate::backoff`].
+/// Makes one connection attempt. Callers retry with [`crate::backoff`].
 pub async fn connect(options: &ClientOptions) -> Result<Channel, ClientError> {
     let url = options.full_url()?;
     let mut endpoint = Endpoint::from_shared(url.clone())
@@ -177,8 +177,8 @@ pub async fn connect(options: &ClientOptions) -> Result<Channel, ClientError> {
         .map_err(|source| ClientError::Connect { url, source })
 }
 
-/// A status in words: its message, or else the description of its code. For a broken connection it
-/// is the cause.
+/// Describes a gRPC status: the root cause for a broken connection, otherwise its message, or the
+/// description of its code if the message is empty.
 pub fn reason(status: &Status) -> String {
     use std::error::Error as _;
     if let Some(source) = status.source() {
@@ -190,7 +190,7 @@ pub fn reason(status: &Status) -> String {
     }
 }
 
-/// A request with [`CALL_DEADLINE`] as its deadline.
+/// Wraps a message in a request with [`CALL_DEADLINE`] as its deadline.
 pub fn call<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(CALL_DEADLINE);
@@ -224,7 +224,7 @@ impl Interceptor for AuthInterceptor {
 
 pub type AuthChannel = InterceptedService<Channel, AuthInterceptor>;
 
-/// Makes a function for each service's client.
+/// Defines a client constructor for each service.
 macro_rules! clients {
     ($($(#[$doc:meta])* $name:ident -> $client:ident;)*) => {$(
         $(#[$doc])*
@@ -239,9 +239,10 @@ macro_rules! clients {
 clients! {
     rollouts_client -> RolloutsClient;
     learning_client -> LearningClient;
-    /// For the learner's other ranks, which dial the learner.
+    /// Creates the client with which the other data-parallel ranks connect to the learner.
     ranks_client -> RanksClient;
-    /// For workers and learners, mostly through [`crate::adapters::GrpcTransport`].
+    /// Creates the client for weight sync, which is mostly used through
+    /// [`crate::adapters::GrpcTransport`].
     adapters_client -> AdaptersClient;
     status_client -> StatusClient;
     control_client -> ControlClient;

@@ -1,16 +1,18 @@
-//! Adapters from GPU to GPU inside one machine: an extra beside gRPC, which may fail.
+//! Optional weight sync over NCCL between GPUs of one machine, with gRPC as the fallback. A link is
+//! an NCCL communicator of two ranks, identified by its NCCL unique id.
 //!
-//! 1. One of two processes [names](GpuLinks::name) a link and tells the other over gRPC.
-//! 2. The learner says there which adapter comes, and [sends](GpuLinks::send) it.
-//! 3. The receiver checks it against the SHA-256 that it was [told](GpuLinks::receive).
+//! 1. One of the two processes creates a [unique id](NcclTransport::unique_id) and sends it to the
+//!    other over gRPC.
+//! 2. The learner announces the adapter over gRPC, and [sends](NcclTransport::send) it over NCCL.
+//! 3. The other process [receives](NcclTransport::receive) it and checks the announced SHA-256.
 //!
-//! NCCL moves the bytes and decides nothing. Its calls block until the other end is there, so they run
-//! on a thread of their own under a deadline. After the first failure, of whatever kind, a process uses
-//! its links no more, and everything goes by gRPC.
+//! NCCL only moves the bytes. Its calls block until the peer joins, so they run on a dedicated
+//! thread with a timeout. After the first failure of any kind, the process disables NCCL and uses
+//! gRPC for all transfers.
 
-#[allow(unsafe_code, reason = "NCCL is C")]
+#[allow(unsafe_code, reason = "calls NCCL's C API")]
 mod nccl;
-#[allow(unsafe_code, reason = "as above")]
+#[allow(unsafe_code, reason = "loads NCCL's C API at run time")]
 mod nccl_library;
 #[cfg(test)]
 mod tests;
@@ -30,29 +32,31 @@ use tracing::warn;
 use crate::adapters::MAX_ADAPTER_BYTES;
 use tina_proto::version::{hex, sha256};
 
-/// Bytes of a link's name.
+/// The size of an `ncclUniqueId`.
 pub const NAME_BYTES: usize = 128;
-/// Names the interface that NCCL's own sockets listen on. Tina asks for it to be set (`lo`), as
-/// NCCL by itself takes one that other machines can reach, and knows no token.
+/// Selects the network interface of NCCL's own sockets. Tina requires it to be set (to `lo`),
+/// because by default NCCL listens, without authentication, on an interface that other machines can
+/// reach.
 pub const INTERFACE_VARIABLE: &str = "NCCL_SOCKET_IFNAME";
-/// How long one file may take, waiting for the other end included.
+/// The timeout for one transfer, including the wait for the peer.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Which end of a link a process is; it stays so.
+/// A process's role in a link. The role is fixed for the lifetime of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// It gives the bytes.
+    /// The process provides the data.
     Sends,
-    /// It gives room for them, and gets it back filled.
+    /// The process provides a buffer, which is returned filled.
     Receives,
 }
 
-/// What moves the bytes. Every call may block for ever; an error says what is wrong, for a person.
+/// The NCCL operations, behind a trait so that tests can mock them. Any call may block
+/// indefinitely. Errors are human-readable messages.
 pub trait NcclBackend {
-    /// A new link's name: [`NAME_BYTES`].
+    /// Creates an NCCL unique id of [`UNIQUE_ID_BYTES`] bytes for a new link.
     fn name(&mut self) -> Result<Vec<u8>, String>;
 
-    /// Joins the link, or comes back to it, and takes part in moving one file.
+    /// Joins the link, or reuses its communicator, and sends or receives one file.
     fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, String>;
 }
 
@@ -60,7 +64,7 @@ type Opened = Result<Box<dyn NcclBackend>, String>;
 type Open = Box<dyn FnOnce() -> Opened + Send>;
 type Job = Box<dyn FnOnce(&mut dyn NcclBackend) + Send>;
 
-/// This process's ends of links. Nothing of the GPU is touched before the first use.
+/// Sends and receives adapters over NCCL. The GPU is not initialized before the first use.
 #[derive(Clone)]
 pub struct GpuLinks {
     thread: Arc<Mutex<Thread>>,
@@ -68,15 +72,15 @@ pub struct GpuLinks {
 }
 
 enum Thread {
-    /// The function is called on the thread that will use the mover.
+    /// The thread has not started. The function is called on that thread to create the backend.
     Unused(Open),
     Running(mpsc::Sender<Job>),
     Off,
 }
 
 impl GpuLinks {
-    /// For a process that computes on `device`. Where that is no GPU or there is no NCCL, the first use says so,
-    /// and gRPC does the work.
+    /// Creates the transport for a process that computes on `device`. If the device is not a GPU or
+    /// NCCL is not installed, transfers fail and callers fall back to gRPC.
     pub fn on_device(device: &str) -> Self {
         let device = device.to_owned();
         let thread = if device.starts_with("cuda") {
@@ -90,7 +94,7 @@ impl GpuLinks {
         }
     }
 
-    /// A new link's name; empty where there can be no links.
+    /// Creates the unique id of a new link. The id is empty if NCCL is unavailable.
     pub async fn name(&self) -> Vec<u8> {
         self.run(|backend| backend.name()).await.unwrap_or_default()
     }
@@ -98,7 +102,7 @@ impl GpuLinks {
     /// Sends a file.
     ///
     /// # Errors
-    /// What is wrong, for a person. The links are off from then on.
+    /// Returns a human-readable message. A failed transfer disables NCCL for this process.
     pub async fn send(&self, link: &[u8], bytes: Vec<u8>) -> Result<(), String> {
         let link = link.to_vec();
         check(&link, bytes.len() as u64)?;
@@ -106,10 +110,10 @@ impl GpuLinks {
             .await
     }
 
-    /// Receives a file of so many bytes and this SHA-256.
+    /// Receives a file of the given size, and checks it against the SHA-256 `digest`.
     ///
     /// # Errors
-    /// What is wrong, for a person. The links are off from then on.
+    /// Returns a human-readable message. A failed transfer disables NCCL for this process.
     pub async fn receive(&self, link: &[u8], bytes: u64, digest: &[u8]) -> Result<Vec<u8>, String> {
         check(link, bytes)?;
         let (link, digest) = (link.to_vec(), digest.to_vec());
@@ -126,8 +130,8 @@ impl GpuLinks {
         .await
     }
 
-    /// Runs `work` on the thread. The links are off until it has succeeded. They stay off after a failure, and
-    /// where the caller stopped waiting: the thread may be stuck.
+    /// Runs `work` on the NCCL thread. The state is `Off` until the work succeeds, so NCCL stays
+    /// disabled after a failure or a cancelled wait, when the thread may be stuck.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut dyn NcclBackend) -> Result<T, String> + Send + 'static,
@@ -141,7 +145,8 @@ impl GpuLinks {
             }
         };
         let (answer, answered) = oneshot::channel();
-        // Where the thread has ended, the answer is dropped with the job.
+        // If the thread has ended, the job and its reply channel are dropped, which is detected
+        // below.
         let _ = jobs.send(Box::new(move |backend| drop(answer.send(work(backend)))));
         let outcome = match timeout(self.deadline, answered).await {
             Ok(Ok(outcome)) => outcome,
@@ -159,7 +164,7 @@ impl GpuLinks {
     }
 }
 
-/// Starts the thread; where `open` fails, it ends with all its jobs.
+/// Starts the NCCL thread. If `open` fails, the thread exits and its queued jobs are dropped.
 fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
     let (jobs, inbox) = mpsc::channel::<Job>();
     std::thread::Builder::new()

@@ -1,4 +1,4 @@
-//! Names this machine and its device, for the Hello of every role.
+//! Describes this machine and its device for the Hello message of each role.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ pub fn name() -> String {
         .unwrap_or_else(|| "localhost".to_owned())
 }
 
-/// Whether `HOST` or `HOST:PORT` is a name that this machine has for itself.
+/// Returns whether `HOST` or `HOST:PORT` is `localhost` or a loopback address.
 pub fn is_loopback(named: &str) -> bool {
     let (host, _) = named
         .rsplit_once(':')
@@ -23,7 +23,7 @@ pub fn is_loopback(named: &str) -> bool {
     host == "localhost" || ip.is_ok_and(crate::listener::is_loopback)
 }
 
-/// Whether `URL` or `HOST:PORT` names this machine.
+/// Returns whether a URL or `HOST:PORT` refers to a loopback host.
 pub fn is_loopback_url(url: &str) -> bool {
     is_loopback(url.split_once("://").map_or(url, |(_, host)| host))
 }
@@ -50,7 +50,7 @@ pub fn device_info(device: &str, numerics: String, threads: usize) -> DeviceInfo
     }
 }
 
-/// The first processor's model name, from the text of /proc/cpuinfo.
+/// Returns the first processor's model name from the contents of /proc/cpuinfo.
 fn processor(cpuinfo: &str) -> Option<String> {
     let line = cpuinfo
         .lines()
@@ -59,8 +59,8 @@ fn processor(cpuinfo: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// The name that the NVIDIA driver gives the GPU. The driver's folders are named by bus, in the
-/// order in which GPUs are counted.
+/// Returns the GPU's model name from the NVIDIA driver. The driver's directories are named by PCI
+/// bus id, so sorting them gives the order of the device ordinals.
 fn gpu(ordinal: usize) -> Option<String> {
     let mut folders: Vec<_> = fs::read_dir("/proc/driver/nvidia/gpus")
         .ok()?

@@ -1,16 +1,17 @@
-//! How Tina's processes talk to each other: connections, who may call what, and adapters on their
-//! way. The messages themselves are in `proto/`.
+//! Networking between Tina's processes: connections, authentication and weight sync. The messages
+//! themselves are defined in `proto/`.
 //!
-//! - [`client`]: dialling a coordinator: deadlines, keep-alive, size limits, TLS, credentials.
-//! - [`session`]: a role's stream to the process that commands it: opened, kept, opened again.
-//! - [`backoff`]: how long to wait before dialling again (pure).
-//! - [`listener`]: whether a port may be opened to others, and how it is served.
-//! - [`auth`]: roles, the calls that each may make, and how a caller proves its role.
-//! - [`tls`]: where a caller finds its certificates.
-//! - [`adapters`]: adapters by content over the wire: chunked, bounded, resumable, verified.
-//! - [`gpu_link`]: files from GPU to GPU of one machine, where that works.
-//! - [`host`]: the names of machine and device.
-//! - [`platform`]: connections and threads: the system's, or a simulated world's.
+//! - [`client`]: connects to a coordinator, with timeouts, keep-alive, size limits, TLS and
+//!   credentials.
+//! - [`session`]: keeps a role's command stream open, and reconnects when it breaks.
+//! - [`backoff`]: computes the delay before a retry.
+//! - [`listener`]: opens and serves a port, and refuses insecure settings.
+//! - [`auth`]: authenticates callers and checks their roles.
+//! - [`tls`]: locates and reads certificates.
+//! - [`adapters`]: weight sync over gRPC, which is chunked, size-limited, resumable and verified.
+//! - [`gpu_link`]: optional weight sync over NCCL between GPUs of one machine.
+//! - [`host`]: describes the machine and its device.
+//! - [`platform`]: provides real or simulated connections and threads.
 
 pub mod adapters;
 pub mod auth;

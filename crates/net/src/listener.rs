@@ -1,7 +1,8 @@
-//! A port for other processes: whether it may be opened, and how it is served.
+//! Opens and serves a listening port, and enforces its security requirements.
 //!
-//! [`Listener::bind`] is the only way to open one. On loopback every process of this machine may call. Beyond
-//! it callers need a token or a certificate, and TLS, unless the user trusts the network.
+//! [`Listener::bind`] is the only way to open a port. On loopback, every local process may connect.
+//! On any other address, callers need a token or a certificate, and TLS is required unless the user
+//! trusts the network.
 
 use std::{
     fmt, io,
@@ -24,19 +25,20 @@ use crate::{
 /// How long the TLS handshake of a connection may take.
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The server's certificate, and whether clients have to show one.
+/// The server's TLS certificate, and optionally a CA for client certificates.
 #[derive(Clone)]
 pub struct ServerTls {
     /// The server's certificate chain (PEM).
     pub cert_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
-    /// The authority (PEM) of the certificates that clients have to show (mutual TLS). With `None`
-    /// they need none.
+    /// The CA certificate (PEM) that client certificates must be signed by (mutual TLS). With
+    /// `None`, clients need no certificate.
     pub client_ca_pem: Option<Vec<u8>>,
 }
 
 impl ServerTls {
-    /// Reads the files of a certificate, its key and the clients' authority. `None` without a certificate.
+    /// Reads the certificate, its key and the client CA from files. Returns `None` unless both a
+    /// certificate and a key are given.
     pub fn read<P: AsRef<Path>>(
         cert: &Option<P>,
         key: &Option<P>,
@@ -64,15 +66,15 @@ impl fmt::Debug for ServerTls {
 
 #[derive(Clone, Debug)]
 pub struct ListenOptions {
-    /// IP address and port. With port 0 any free one is taken.
+    /// The IP address and port. Port 0 selects any free port.
     pub address: String,
     pub tls: Option<ServerTls>,
-    /// Allows a port beyond loopback without TLS. Such a port needs a token all the same.
+    /// Allows a non-loopback address without TLS. A token is still required.
     pub insecure: bool,
 }
 
 impl Default for ListenOptions {
-    /// A free port on loopback, without TLS.
+    /// Listens on a free loopback port, without TLS.
     fn default() -> Self {
         Self {
             address: "127.0.0.1:0".to_owned(),
@@ -105,7 +107,7 @@ pub enum ListenError {
     Other(String),
 }
 
-/// An open port. Calls wait until it is served.
+/// A bound port. Incoming connections wait until [`Listener::serve`] is called.
 pub struct Listener {
     socket: Socket,
     address: SocketAddr,
@@ -115,7 +117,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Opens the port, if that is allowed. `token` is what callers have to show.
+    /// Binds the port if the security settings allow it. Callers must then present `token`.
     pub async fn bind(options: &ListenOptions, token: Option<&str>) -> Result<Self, ListenError> {
         let address = options.address.parse::<SocketAddr>();
         let address = address.map_err(|_| {
@@ -140,8 +142,8 @@ impl Listener {
         })
     }
 
-    /// Like [`Listener::bind`], but takes any free port if another process, perhaps another run,
-    /// has that one.
+    /// Like [`Listener::bind`], but falls back to any free port if the requested port is in use,
+    /// for example by another run.
     pub async fn bind_or_free_port(
         options: &ListenOptions,
         token: Option<&str>,
@@ -158,12 +160,12 @@ impl Listener {
         }
     }
 
-    /// The address, with the port that was chosen.
+    /// Returns the bound address, including the port that the system chose.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The address that processes on this machine dial.
+    /// Returns the address that processes on this machine connect to.
     pub fn local_address(&self) -> SocketAddr {
         dialled_here(self.address)
     }
@@ -172,12 +174,13 @@ impl Listener {
         format!("{}://{}", self.scheme, self.local_address())
     }
 
-    /// A server to add services to, and what their [gates](crate::auth::Gate) ask of callers.
+    /// Returns a server to add services to, and the policy that their
+    /// [gates](crate::auth::AuthGate) enforce.
     pub fn server(&self) -> (Server, Admission) {
         (self.server.clone(), self.admission.clone())
     }
 
-    /// Serves until `stop` is done. The task ends when all calls have ended.
+    /// Serves until `stop` completes. The task ends when all calls have ended.
     pub fn serve(
         self,
         router: Router,
@@ -187,8 +190,8 @@ impl Listener {
     }
 }
 
-/// Whether a port on this address may be opened. `known` says that callers show a token or a
-/// certificate, and `private` that there is TLS or the user trusts the network.
+/// Checks that a port may be opened on this address. `known` means that callers authenticate with a
+/// token or a certificate, and `private` that TLS is on or the user trusts the network.
 fn may_listen(address: SocketAddr, known: bool, private: bool) -> Result<(), ListenError> {
     if is_loopback(address.ip()) {
         Ok(())
@@ -201,12 +204,13 @@ fn may_listen(address: SocketAddr, known: bool, private: bool) -> Result<(), Lis
     }
 }
 
-/// Whether only this machine reaches the address.
+/// Returns whether the address is loopback, including IPv4-mapped IPv6 addresses.
 pub fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-/// The address at which this machine dials a listener.
+/// Replaces a wildcard address such as `0.0.0.0` with loopback, so that local clients can connect
+/// to it.
 fn dialled_here(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(match address {
@@ -217,7 +221,7 @@ fn dialled_here(mut address: SocketAddr) -> SocketAddr {
     address
 }
 
-/// A server that sends pings, so that it notices when a peer has vanished.
+/// Builds a server that sends keep-alive pings, so that it detects dead peers.
 fn server(tls: Option<&ServerTls>) -> Result<Server, Error> {
     let server = Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))

@@ -1,8 +1,8 @@
-//! Connections, and threads for blocking work: the system's, or a simulated world's.
+//! Provides connections and blocking threads, either real or for deterministic simulation.
 //!
-//! A thread that has been given a simulated [`World`] ([`simulate`]) uses that world's connections, and
-//! does all work itself, in the time that the world says. The same services run in both. In a simulated
-//! world everything depends on its seed alone.
+//! After [`simulate`], a thread uses the connections of a simulated [`World`] and runs blocking
+//! work inline, in simulated time. The same services run in both modes. A simulation depends only
+//! on its seed.
 
 use std::{cell::RefCell, io, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -22,10 +22,10 @@ mod connection;
 use self::connection::Dial;
 pub use self::connection::{Connection, Duplex};
 
-/// The pause after a connection could not be accepted.
+/// The delay before retrying after `accept` fails.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// A simulated network, and the time that things take in it.
+/// A simulated network and its timing.
 pub trait World: Send + Sync {
     /// Connects the calling host to a port of another.
     fn dial(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<Connection>>;
@@ -33,15 +33,15 @@ pub trait World: Send + Sync {
     /// Listens on a port of the calling host.
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Simulated>>;
 
-    /// How long the next piece of blocking work takes.
+    /// Returns the simulated duration of the next blocking job.
     fn duration(&self) -> Duration;
 
-    /// The id that every simulated process has.
+    /// Returns the process id that all simulated processes share.
     fn process_id(&self) -> u32;
 }
 
 pub struct Simulated {
-    /// The address, with the port that was chosen.
+    /// The bound address, including the port that was chosen.
     pub address: SocketAddr,
     pub incoming: BoxStream<'static, io::Result<Connection>>,
 }
@@ -66,7 +66,7 @@ impl Drop for Simulation {
     }
 }
 
-/// The simulated world of this thread, if there is one.
+/// Returns this thread's simulated world, if there is one.
 pub fn world() -> Option<Arc<dyn World>> {
     WORLD.with_borrow(Clone::clone)
 }
@@ -75,7 +75,7 @@ pub fn process_id() -> u32 {
     world().map_or_else(std::process::id, |world| world.process_id())
 }
 
-/// An open port to listen on.
+/// A listening socket, real or simulated.
 pub enum Socket {
     System(TcpListener),
     Simulated(Simulated),
@@ -89,7 +89,7 @@ impl Socket {
         }
     }
 
-    /// The address, with the port that was chosen.
+    /// Returns the bound address, including the port that was chosen.
     pub fn address(&self) -> io::Result<SocketAddr> {
         match self {
             Self::System(listener) => listener.local_addr(),
@@ -98,8 +98,8 @@ impl Socket {
     }
 }
 
-/// Serves incoming connections until `stop` is done. The task ends when all calls have ended. All
-/// roles share this function, because a server takes long to compile.
+/// Serves incoming connections until `stop` completes. The task ends when all calls have ended. All
+/// roles share this non-generic function, because a tonic server is slow to compile.
 pub fn serve(
     router: Router,
     socket: Socket,
@@ -109,7 +109,8 @@ pub fn serve(
         Socket::System(listener) => TcpIncoming::from(listener)
             .with_nodelay(Some(true))
             .map_ok(Connection::accepted)
-            // Without free file descriptors each try fails at once, which would keep a core busy.
+            // When file descriptors run out, every `accept` fails immediately, and the loop would
+            // spin without this delay.
             .or_else(|error| sleep(ACCEPT_RETRY).map(|()| Err(error)))
             .boxed(),
         Socket::Simulated(simulated) => simulated.incoming,
@@ -124,7 +125,7 @@ pub(crate) async fn connect(endpoint: Endpoint) -> Result<Channel, Error> {
     endpoint.connect_with_connector(Dial(world)).await
 }
 
-/// Runs blocking work on a thread of its own, beside the async tasks.
+/// Runs blocking work on a separate thread, so that it doesn't stall async tasks.
 pub fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     match world() {
         None => tokio::task::spawn_blocking(work),
@@ -138,18 +139,18 @@ pub fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     }
 }
 
-/// Does blocking jobs one after the other.
+/// Runs blocking jobs sequentially.
 #[derive(Debug)]
 pub enum BlockingWorker {
-    /// Outside of a simulation it is a thread.
+    /// Outside a simulation, the worker is an OS thread.
     Thread(std::thread::JoinHandle<()>),
-    /// In a simulation it is a task.
+    /// In a simulation, the worker is an async task.
     Task(JoinHandle<()>),
 }
 
 impl BlockingWorker {
-    /// Calls `work` with the jobs that wait, at most `most` at a time, until `work` breaks off or
-    /// all senders are gone.
+    /// Calls `work` with batches of at most `most` queued jobs, until `work` returns `Break` or all
+    /// senders are dropped.
     pub fn start<J: Send + 'static>(
         name: &str,
         most: usize,
@@ -180,7 +181,7 @@ impl BlockingWorker {
         Ok((sender, Self::Task(task)))
     }
 
-    /// Returns when the last job is done. All senders must be gone.
+    /// Waits for the last job to finish. All senders must have been dropped.
     pub async fn done(self) {
         let _ = match self {
             Self::Thread(thread) => tokio::task::spawn_blocking(move || drop(thread.join())).await,

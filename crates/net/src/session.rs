@@ -1,16 +1,15 @@
-//! A role's connection to the process that commands it. Worker, learner and rank all use [`run`].
+//! The connection from a role to the server that sends it commands. Workers, the learner and
+//! data-parallel ranks all use [`run`].
 //!
-//! 1. The role connects, opens the stream and says Hello.
+//! 1. The role connects, opens the stream and sends Hello.
 //! 2. [`Role::serve`] receives commands. The first must come within 30 s.
-//! 3. When the stream is lost, the role connects again, with back-off, until it has been without contact
-//!    for too long. On an error that waiting doesn't cure it reports the error, where the service has a
-//!    message for that, and gives up.
-//! 4. When the process is asked to exit, the role says Goodbye, so that the server doesn't take its
-//!    departure for a crash.
+//! 3. When the stream breaks, the role reconnects with backoff until it has been disconnected for
+//!    too long. On a permanent error it reports the error, if the service has a message for that,
+//!    and gives up.
+//! 4. On shutdown the role sends Goodbye, so that the server doesn't treat the exit as a crash.
 //!
-//! A role keeps what it holds (a model, an adapter, completions) over all its sessions. A session never
-//! waits without a deadline, except for the next command; there the connection's keep-alive shows whether
-//! the other end is alive.
+//! A role keeps its state (model, adapter, completions) across sessions. Every wait has a timeout,
+//! except the wait for the next command, where the connection's keep-alive detects a dead peer.
 
 use std::{
     convert::Infallible,
@@ -35,23 +34,23 @@ use crate::{
     client::{AuthInterceptor, ClientError, ClientOptions, STREAM_OPEN_DEADLINE, connect, reason},
 };
 
-/// How long the other end may take to answer a Hello.
+/// The timeout for the server's response to Hello.
 const WELCOME_DEADLINE: Duration = Duration::from_secs(30);
-/// How long a message may wait for room on the stream.
+/// How long a send may block on a full stream.
 const SEND_DEADLINE: Duration = Duration::from_secs(30);
-/// How long the other end may take to read a role's last message and end the stream.
+/// How long the server may take to read a role's last message and close the stream.
 const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
-/// The shortest and the longest time between heartbeats that a server may ask for, in milliseconds.
+/// The minimum and maximum heartbeat interval that a server may request, in milliseconds.
 const HEARTBEAT_MS: (u32, u32) = (100, 60_000);
-/// How many messages may wait to be sent.
+/// The capacity of the queue of outgoing messages.
 const OUTGOING: usize = 16;
 
-/// The messages of a role, in the form that its gRPC client takes.
+/// A role's outgoing messages, as the stream type that its gRPC client takes.
 pub type Messages<M> = ReceiverStream<M>;
-/// The commands of a service. `None` is a command that this program doesn't know.
+/// The stream of commands from a server. `None` is a command that this version doesn't know.
 pub type Commands<C> = BoxStream<'static, Result<Option<C>, Status>>;
 
-/// The commands of a stream that a service has opened. `inner` takes each out of its message.
+/// Converts a response stream into commands. `inner` extracts the command from each message.
 pub fn commands<M: Send + 'static, C: 'static>(
     opened: Response<Streaming<M>>,
     inner: fn(M) -> Option<C>,
@@ -59,22 +58,22 @@ pub fn commands<M: Send + 'static, C: 'static>(
     opened.into_inner().map_ok(inner).boxed()
 }
 
-/// What distinguishes the sessions of one role from those of another.
+/// The role-specific part of a session.
 pub trait Role: Send + Sized {
     type Message: Send + 'static;
     type Command: Send + 'static;
-    /// An error that ends the role before its run does.
+    /// An error that stops the role before the run has ended.
     type Error: From<SessionError> + fmt::Display + Send;
 
-    /// The role's name for people, such as "worker".
+    /// The role's name in messages, such as "worker".
     const NAME: &'static str;
-    /// The longest wait before the server is dialled again.
+    /// The maximum delay before reconnecting.
     const LONGEST_WAIT: Duration = backoff::LONGEST;
 
-    /// The server's name for people, such as "the coordinator at URL".
+    /// Describes the server for messages, such as "the coordinator at URL".
     fn server(&self) -> String;
 
-    /// How to dial the server now. After an error the role tries again later.
+    /// Returns the current connection options. After an error the role retries later.
     fn client(&self) -> Result<ClientOptions, String>;
 
     fn hello(&mut self) -> Self::Message;
@@ -85,7 +84,7 @@ pub trait Role: Send + Sized {
         messages: Messages<Self::Message>,
     ) -> impl Future<Output = Result<Commands<Self::Command>, Status>> + Send;
 
-    /// Carries out commands until the session ends.
+    /// Executes commands until the session ends.
     fn serve(
         &mut self,
         session: &mut Session<Self>,
@@ -102,14 +101,14 @@ pub trait Role: Send + Sized {
         None
     }
 
-    /// Whether a stream that ended with this status would end the same way again. `welcomed` says
-    /// whether a command had come.
+    /// Returns whether this status is a permanent rejection, so that reconnecting would not help.
+    /// `welcomed` is true if a command was received in this session.
     fn is_refusal(code: Code, _welcomed: bool) -> bool {
         is_refusal(code)
     }
 }
 
-/// Whether a status says that the caller or its call is refused for good.
+/// Returns whether a status code permanently rejects the caller or its call.
 pub fn is_refusal(code: Code) -> bool {
     matches!(
         code,
@@ -125,9 +124,9 @@ pub fn is_refusal(code: Code) -> bool {
 pub enum End<E> {
     /// The run is over.
     Stopped(String),
-    /// This process was asked to exit.
+    /// This process received a shutdown request.
     Shutdown,
-    /// The stream broke, and dialling again may help.
+    /// The stream broke, and reconnecting may help.
     Lost(String),
     /// Trying again would not help.
     Failed(E),
@@ -145,10 +144,10 @@ impl<E> From<E> for End<E> {
     }
 }
 
-/// Why a role can't go on.
+/// A session error that stops the role.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// The role can't dial at all.
+    /// The connection options are invalid.
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error("{server} refuses this {role}: {}", status.message())]
@@ -164,17 +163,17 @@ pub enum SessionError {
         server: String,
         role: &'static str,
         seconds: u64,
-        /// The result of the last attempt.
+        /// The error of the last connection attempt.
         last: String,
     },
 }
 
-/// Why a role ended without an error.
+/// The reason why a role exited without an error.
 #[derive(Debug)]
 pub enum Exit {
     /// The server ended the run, for this reason.
     RunOver(String),
-    /// This process was asked to exit before the run was over.
+    /// This process received a shutdown request before the run was over.
     Shutdown,
 }
 
@@ -187,8 +186,8 @@ impl Exit {
     }
 }
 
-/// Runs sessions, and reconnects between them, until the run is over or `shutdown` completes. It gives
-/// up once it has had no contact for `give_up_after`. `id` is the name of this process.
+/// Runs sessions, and reconnects between them, until the run is over or `shutdown` completes. Gives
+/// up after being disconnected for `give_up_after`. `id` names this process and seeds its backoff.
 pub async fn run<R: Role>(
     role: &mut R,
     id: String,
@@ -233,7 +232,7 @@ pub async fn run<R: Role>(
     }
 }
 
-/// Holds one session, from dialling to its end. Also returns whether a command came at all.
+/// Runs one session from connecting to its end. Also returns whether any command was received.
 async fn hold<R: Role>(
     role: &mut R,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
@@ -267,13 +266,13 @@ pub struct Session<R: Role> {
     server: String,
     messages: mpsc::Sender<R::Message>,
     commands: Commands<R::Command>,
-    /// The deadline of the first command, until it has come.
+    /// The deadline for the first command, or `None` once it has arrived.
     welcome_by: Option<Instant>,
     adapters: GrpcTransport,
 }
 
 impl<R: Role> Session<R> {
-    /// Dials, opens the stream and sends Hello.
+    /// Connects, opens the stream and sends Hello.
     async fn open(role: &mut R) -> Result<Self, End<R::Error>> {
         let server = role.server();
         let client = role.client().map_err(End::Lost)?;
@@ -285,7 +284,7 @@ impl<R: Role> Session<R> {
             Err(error) => return Err(failed(error)),
         };
         let (messages, outgoing) = mpsc::channel(OUTGOING);
-        // The channel is new and has room.
+        // The channel is new, so this send can't fail.
         let _ = messages.try_send(role.hello());
         let opening = R::open(channel.clone(), auth.clone(), ReceiverStream::new(outgoing));
         let commands = match timeout(STREAM_OPEN_DEADLINE, opening).await {
@@ -316,7 +315,7 @@ impl<R: Role> Session<R> {
                     self.welcome_by = None;
                     return Ok(command);
                 }
-                // The server is newer than this program.
+                // The server runs a newer version of Tina.
                 Ok(Some(Ok(None))) => warn!("{server} sent a command that is not known here"),
                 Ok(Some(Err(status))) => {
                     let welcomed = self.welcome_by.is_none();
@@ -348,18 +347,18 @@ impl<R: Role> Session<R> {
         let _ = timeout(FAREWELL_DEADLINE, delivered).await;
     }
 
-    /// A channel for messages from outside the session's own loop.
+    /// Returns a sender, so that other tasks can send messages on this session.
     pub fn sender(&self) -> mpsc::Sender<R::Message> {
         self.messages.clone()
     }
 
-    /// Transfers adapters beside the stream, over the same connection.
+    /// Returns an adapter transport that shares this session's connection.
     pub fn adapters(&self) -> GrpcTransport {
         self.adapters.clone()
     }
 }
 
-/// The end of a session whose stream ended with this status: refused for good, or lost.
+/// Classifies the status that ended a stream as a permanent rejection or a lost connection.
 fn ended<R: Role>(server: String, status: Status, welcomed: bool) -> End<R::Error> {
     if !R::is_refusal(status.code(), welcomed) {
         return End::Lost(reason(&status));
@@ -373,7 +372,7 @@ fn ended<R: Role>(server: String, status: Status, welcomed: bool) -> End<R::Erro
     End::Failed(refused.into())
 }
 
-/// Ticks when heartbeats are due, as often as the Welcome asks for. 0 means every second.
+/// Creates the heartbeat timer with the interval from the Welcome message. 0 means one second.
 pub fn heartbeats(every_ms: u32) -> Interval {
     let (least, most) = HEARTBEAT_MS;
     let every = match every_ms {

@@ -1,15 +1,15 @@
-//! Where certificates are: the environment variables that name a client's, and their files.
+//! The environment variables that locate a client's TLS certificates, and a reader for PEM files.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// The environment variable with the file of the authority's certificate, where none is named.
+/// The environment variable with the path of the CA certificate, used if no path is given.
 pub const CA_VARIABLE: &str = "TINA_CA";
-/// The environment variable with the file of the caller's own certificate.
+/// The environment variable with the path of the client certificate.
 pub const CERT_VARIABLE: &str = "TINA_CERT";
-/// The environment variable with the file of its private key.
+/// The environment variable with the path of the client's private key.
 pub const KEY_VARIABLE: &str = "TINA_KEY";
 
 /// A file with a certificate or a key can't be read.

@@ -1,7 +1,8 @@
-//! `accuracy`, `boxed` and `numeric`: 1 where the answer equals the gold answer, else 0.
+//! The `accuracy`, `boxed` and `numeric` rewards: 1 if the answer equals the reference answer, else
+//! 0.
 //!
-//! Source: Open-R1 `src/open_r1/rewards.py`, `accuracy_reward`, which Tina's is a copy of; `after` is
-//! TRL's `trl/rewards/accuracy_rewards.py`, `reasoning_accuracy_reward`.
+//! Source: `accuracy_reward` in Open-R1's `src/open_r1/rewards.py`, which the Tina paper copies.
+//! The `after` key follows `reasoning_accuracy_reward` in TRL's `trl/rewards/accuracy_rewards.py`.
 
 use tina_config_schema::section;
 use tina_verifier::{Difference, Outcome};
@@ -9,27 +10,29 @@ use tina_verifier::{Difference, Outcome};
 use crate::{Compat, CompletionView, Finding, Judge, Rule, VerifierName};
 
 section! {
-    /// 1 if the answer equals the gold answer, else 0.
+    /// 1 if the completion's answer equals the reference answer, else 0.
     Accuracy {
-        /// How the answer is compared. Unset: both answers are interpreted as a person would (with `compat`, as
-        /// the published code does); `boxed`, `numeric`: as the rewards of that name do.
+        /// The rule-based verifier that compares the answers. Unset: the general answer verifier
+        /// (with `compat`, that of the published code). `boxed` and `numeric` compare like the
+        /// rewards of the same name.
         judge: Option<VerifierName> = None;
-        /// Judge only the text after a marker such as `</think>`: the first of these that occurs in the
-        /// completion, at its last occurrence. If none occurs, the answer is wrong. Empty: judge the whole text.
+        /// Verify only the text after a marker such as `</think>`. The first listed marker that
+        /// occurs in the completion is used, at its last occurrence. If none occurs, the answer is
+        /// incorrect. Empty: verify the whole completion.
         #[check = no_empty_text]
         after: Vec<String> = Vec::new();
-        /// Reproduce the results of this published code.
+        /// Reproduce the scores of this published implementation.
         compat: Option<Compat> = None;
     }
 }
 
 section! {
-    /// 1 if the last `\boxed{…}` of the completion is the gold answer, else 0.
+    /// 1 if the last `\boxed{…}` of the completion equals the reference answer, else 0.
     Boxed {}
 }
 
 section! {
-    /// 1 if the last number of the completion is exactly the gold answer, else 0.
+    /// 1 if the last number of the completion is exactly the reference answer, else 0.
     Numeric {}
 }
 
@@ -64,7 +67,8 @@ impl Rule for Accuracy {
         };
         let correct = match self.compat {
             Some(Compat::OpenR1Base) => Ok(outcome.published()),
-            // As published, what can't be judged though there is a gold answer is wrong.
+            // The published code scores 0 if there is a reference answer but verification is
+            // inconclusive.
             Some(_) if !outcome.lacks_gold() => Ok(outcome == Outcome::Equal),
             _ => outcome.decided(),
         };
@@ -72,7 +76,7 @@ impl Rule for Accuracy {
     }
 }
 
-/// Kinds that say what the judge of the same name does.
+/// Implements the rewards that return the result of the verifier of the same name.
 macro_rules! verifier_rewards {
     ($($rule:ident),*) => {$(
         impl Rule for $rule {

@@ -1,5 +1,5 @@
-//! Finds calls of functions in a model's answers. `reader` reads the calls, and `literal` their arguments.
-//! `wanted` says which calls are right.
+//! The tool call parser: finds function calls in a model's output. `reader` parses the calls,
+//! `literal` parses their arguments, and `expected` compares them with the reference answer.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ use reader::Reader;
 pub(crate) use wanted::judge;
 pub use wanted::{WantedCall, calls_of_answer, names_of_gold, share_of_calls, shown_gold};
 
-/// Marks that may open calls, with the models that write them.
+/// Markers that open tool calls, with the models that emit them.
 const OPEN: [&str; 9] = [
     "<tool_call>",            // Qwen, SmolLM3, Granite 4, and most that others have trained
     "<|tool_call_start|>",    // LFM2
@@ -29,7 +29,7 @@ const OPEN: [&str; 9] = [
     "<｜tool▁calls▁begin｜>", // DeepSeek
     "<｜tool▁call▁begin｜>",
 ];
-/// Marks that may close them.
+/// Markers that close tool calls.
 const CLOSE: [&str; 7] = [
     "</function>",
     "</tools>",
@@ -39,9 +39,9 @@ const CLOSE: [&str; 7] = [
     "<｜tool▁calls▁end｜>",
     "<｜tool▁call▁end｜>",
 ];
-/// Text that begins a call without another mark, in the forms of MiniCPM5 and Qwen3.5.
+/// Tags that begin a tool call without an opening marker, in the formats of MiniCPM5 and Qwen3.5.
 const FUNCTION: [&str; 2] = ["<function name=", "<function="];
-/// After a new line, these may begin a call without a mark.
+/// Line prefixes that may begin a tool call without a marker.
 const LINES: [&str; 6] = [
     "\n{",
     "\n[",
@@ -50,14 +50,14 @@ const LINES: [&str; 6] = [
     "\n```\n{",
     "\n```\n[",
 ];
-/// Stands between the name of a function and its arguments.
+/// Separates a function's name from its arguments.
 const ARGUMENTS: &str = "[ARGS]";
 const CALL_ID: &str = "[CALL_ID]";
 const SEPARATOR: &str = "<｜tool▁sep｜>";
-/// Special tokens that stand inside of calls.
+/// Special tokens that occur inside tool calls.
 const INSIDE: [&str; 5] = [ARGUMENTS, CALL_ID, SEPARATOR, "<param", "</param>"];
 
-/// A function call that a model wrote.
+/// A tool call parsed from a model's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     pub name: String,
@@ -72,13 +72,13 @@ impl Call {
     }
 }
 
-/// Whether this text begins one of the marks that stand around or inside of calls.
+/// Returns whether `text` is a prefix of any tool call marker.
 pub fn begins_mark(text: &str) -> bool {
     let marks = OPEN.iter().chain(&CLOSE).chain(&FUNCTION);
     marks.chain(&INSIDE).any(|mark| mark.starts_with(text))
 }
 
-/// A call as people read it: `play_music(artist="Air", year=1998)`.
+/// Formats the call for display, such as `play_music(artist="Air", year=1998)`.
 impl fmt::Display for Call {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fields: Map<String, Value> = serde_json::from_str(&self.arguments).unwrap_or_default();
@@ -88,7 +88,8 @@ impl fmt::Display for Call {
     }
 }
 
-/// How much of `text` stands before `mark`. The text may end in the middle of the mark.
+/// Returns the number of bytes of `text` before `mark`. A partial marker at the end of the text
+/// also counts as a match.
 pub fn before(text: &str, mark: &str) -> usize {
     let begun = || {
         let mut lengths = mark.char_indices().map(|(at, _)| at).rev();
@@ -97,9 +98,9 @@ pub fn before(text: &str, mark: &str) -> usize {
     text.find(mark).unwrap_or_else(begun)
 }
 
-/// How much of an unfinished answer is certainly not part of a call. White space at its end is left
-/// out, since a call may follow it. `begins` says that the text is the answer's beginning, and not
-/// a later part.
+/// Returns the length of the prefix of a partial output that can't belong to a tool call, and so is
+/// safe to stream. Trailing whitespace is held back, since a call may follow it. `begins` is true
+/// if `text` starts at the beginning of the output.
 pub fn certainly_text(text: &str, begins: bool, tools: &[Value]) -> usize {
     if opens_call(text.trim_start()) {
         return 0;
@@ -109,7 +110,7 @@ pub fn certainly_text(text: &str, begins: bool, tools: &[Value]) -> usize {
     text[..end].trim_end().len()
 }
 
-/// How much of a text stands before a line that may be a call without a mark.
+/// Returns the number of bytes before the first line that may be a tool call without a marker.
 fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
     let functions = tools.iter().map(|tool| &tool["function"]);
     let names = functions.filter_map(|function| function["name"].as_str());
@@ -124,8 +125,9 @@ fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
     places.fold(text.len(), usize::min)
 }
 
-/// The calls in an answer, and how much of it stands before them. If one can't be read, there are
-/// none, so that the client sees what the model wrote. `tools` are those of the request.
+/// Parses the tool calls in an output, and returns the length of the text before them and the
+/// calls. If any call is malformed, returns `None`, so that the client sees the raw text. `tools`
+/// are the tool definitions of the request.
 pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<Call>)> {
     let said = behind_thoughts(answer);
     let begin = answer.len() - said.len();
@@ -134,7 +136,7 @@ pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<Call>)> {
     }
     let read = |start: usize| Some((start, Reader { tools }.calls(&said[start..])?));
     let marked = first_mark(said);
-    // Without a mark, a call must name a known function. Marks may stand in its arguments.
+    // A call without a marker must name a known function. Its arguments may contain markers.
     let line = before_line(said, begin == 0, tools);
     let line = Some(line).filter(|line| marked.is_none_or(|mark| *line < mark));
     let is_known = |call: &Call| reader::find(tools, &call.name).is_some();
@@ -144,12 +146,13 @@ pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<Call>)> {
     Some((answer[..begin + start].trim_end().len(), calls))
 }
 
-/// Where the beginning of a call begins, at the end of a text: at its mark, or else with its JSON.
+/// Returns where the partial tool call at the end of a text starts: at its marker, or else at its
+/// JSON object.
 pub fn begin_of_call(text: &str) -> Option<usize> {
     first_mark(text).or_else(|| text.rfind('{'))
 }
 
-/// The mark with which a call begins, if it has one.
+/// Returns the opening marker of a tool call, if it has one.
 pub fn mark_of_call(call: &str) -> Option<&str> {
     let remainder = skip_any(call, &OPEN)?;
     Some(&call[..call.len() - remainder.len()])

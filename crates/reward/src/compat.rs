@@ -1,34 +1,35 @@
-//! `compat`: numbers that published code gives, where they differ from a reward's formula as meant.
-//! `docs/rewards.md` lists the differences.
+//! The `compat` key reproduces the scores of published implementations where they deviate from a
+//! reward's intended formula. `docs/reward-reference.md` lists the differences.
 
 use tina_config_schema::choices;
 
 choices! {
-    /// Whose published numbers a reward reproduces.
+    /// The published implementation whose scores a reward reproduces.
     Compat {
         /// `shangshang-wang/Tina`, commit c6274cd.
         Tina = "tina",
         /// `huggingface/open-r1`, commit 1416fa0.
         OpenR1 = "open-r1",
-        /// The commit of Open-R1 that Tina starts from, 7041fbc.
+        /// The Open-R1 commit that the Tina paper's code is based on, 7041fbc.
         OpenR1Base = "open-r1-base",
         /// `huggingface/trl` of 2026.
         Trl = "trl",
-        /// math-verify 0.9.0, as it is without arguments; for accuracy alone.
+        /// math-verify 0.9.0 with its default arguments. Only the `accuracy` reward supports it.
         MathVerify = "math-verify",
     }
 }
 
 impl Compat {
-    /// Those that count characters, reverse verdicts and leave curves unclipped.
+    /// The implementations that count characters instead of tokens, swap the verifier's arguments
+    /// and don't clip curves.
     pub(crate) const EARLY: [Self; 3] = [Self::Tina, Self::OpenR1, Self::OpenR1Base];
 
-    /// True for the numbers of [`Compat::EARLY`].
+    /// Returns whether `compat` is one of [`Compat::EARLY`].
     pub(crate) fn is_early(compat: Option<Self>) -> bool {
         compat.is_some_and(|compat| Self::EARLY.contains(&compat))
     }
 
-    /// The rule of a key for a reward that these published, and no others.
+    /// Returns a check for the `compat` key that accepts only the implementations in `known`.
     pub(crate) fn one_of(known: &[Self]) -> impl Fn(&Option<Self>) -> Option<String> {
         |compat| {
             let other = compat.filter(|compat| !known.contains(compat))?;
@@ -37,7 +38,7 @@ impl Compat {
         }
     }
 
-    /// The rule of a key for a reward that early code and TRL published.
+    /// Checks the `compat` key of a reward that the early implementations and TRL provide.
     pub(crate) fn early_or_trl(compat: &Option<Self>) -> Option<String> {
         Self::one_of(&Self::ALL[..4])(compat)
     }

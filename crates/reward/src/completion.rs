@@ -1,4 +1,4 @@
-//! The completion that rewards score: a view of what the caller has, with a cache that the rewards share.
+//! The borrowed view of a completion that reward functions score, with a cache that they share.
 
 use std::{borrow::Cow, cell::RefCell};
 
@@ -6,12 +6,12 @@ use tina_verifier::{Judgement, Outcome};
 
 use crate::{Compat, Judge, ReferenceAnswer};
 
-/// What is known of a completion's tokens.
+/// The available information about a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tokens<'a> {
-    /// Nothing: rewards that count tokens can't judge.
+    /// Nothing is known, so rewards that count tokens leave the completion unscored.
     Unknown,
-    /// How many there are, the token that ended the completion among them.
+    /// The number of tokens, including the stop token.
     Count(usize),
     Ids(&'a [u32]),
 }
@@ -26,28 +26,28 @@ impl Tokens<'_> {
     }
 }
 
-/// A completion as rewards see it.
+/// The input of a reward function.
 #[derive(Debug)]
 pub struct CompletionView<'a> {
-    /// Its text, special tokens left out.
+    /// The completion's text, without special tokens.
     pub text: &'a str,
     pub tokens: Tokens<'a>,
     pub reference: &'a ReferenceAnswer,
-    /// The whole text that the model was to continue; empty: not known.
+    /// The full prompt text. It is empty if the prompt is unknown.
     pub prompt: &'a str,
-    /// It was cut off by the token limit.
+    /// True if the completion was truncated by the token limit.
     pub truncated: bool,
-    /// Whether its answer is right is judged once, however many rewards ask.
+    /// Each verifier runs only once per completion, however many rewards use it.
     pub outcomes: OutcomeCache,
 }
 
-/// What judges said of a completion's answer so far.
+/// Caches each verifier's result for one completion.
 #[derive(Debug, Default)]
 pub struct OutcomeCache(RefCell<Vec<(Judge, Judgement)>>);
 
 impl CompletionView<'_> {
-    /// The text with the tags before it that the prompt ends in: a template that ends in `<think>` has
-    /// opened it.
+    /// Returns the completion, prefixed with any tags that end the prompt. For example, a chat
+    /// template that ends in `<think>` has already opened that tag.
     pub(crate) fn turn(&self) -> Cow<'_, str> {
         const TAGS: [&str; 3] = ["<think>", "</think>", "<answer>"];
         let mut before = self.prompt.trim_end();
@@ -64,7 +64,7 @@ impl CompletionView<'_> {
         self.verification(verifier).outcome
     }
 
-    /// What the judge takes for the completion's answer.
+    /// Returns the answer that the verifier extracted from the completion.
     pub fn answer(&self, verifier: Judge) -> Option<String> {
         self.verification(verifier).answer
     }
@@ -88,9 +88,9 @@ impl CompletionView<'_> {
         count.ok_or_else(|| "the number of its tokens is not known".to_owned())
     }
 
-    /// Its length in tokens, and whether its answer is right; or why one of them is not known. Early
-    /// published code has the length in characters (as Python counts them, Unicode scalar values), and
-    /// every answer right where there is no gold answer.
+    /// Returns the length in tokens and whether the answer is correct, or the reason why either is
+    /// unknown. The early implementations measure the length in characters (Unicode scalar values,
+    /// like Python), and count every answer as correct if there is no reference answer.
     pub(crate) fn measure(
         &self,
         verifier: Judge,
@@ -147,7 +147,8 @@ mod tests {
                 assert_eq!(score(rule, prompt, text), scored(expected), "{at} {prompt}");
             }
         }
-        // Opened with a new line; opened and closed at once, as where thinking is switched off.
+        // The prompt may open the tag with a newline, or open and close it, as when thinking is
+        // disabled.
         assert_eq!(score(&open_r1, "?<think>\n", &text[1..]), scored(1.0));
         let closed = "assistant\n<think>\n\n</think>\n\n";
         assert_eq!(score(&think, closed, "4"), scored(1.0));

@@ -1,4 +1,4 @@
-//! Whether a completion's answer is right: the question that several rewards share.
+//! The rule-based verifiers that rewards use to decide whether an answer is correct.
 
 use tina_config_schema::choices;
 use tina_verifier::{Judgement, MathConfig, Outcome};
@@ -6,35 +6,35 @@ use tina_verifier::{Judgement, MathConfig, Outcome};
 use crate::{Compat, ReferenceAnswer, calls};
 
 choices! {
-    /// A judge that a config can ask for.
+    /// A verifier that the `judge` key of a config can select.
     VerifierName {
         Boxed = "boxed",
         Numeric = "numeric",
     }
 }
 
-/// What decides whether an answer is right.
+/// A rule-based verifier, which decides whether an answer is correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judge {
-    /// As a person would: [`ReferenceAnswer::judge`].
+    /// The general answer verifier, [`ReferenceAnswer::verify`].
     Answer,
-    /// The last closed box is the gold answer.
+    /// The last closed `\boxed{…}` must equal the reference answer.
     Boxed,
-    /// The last number is the gold answer.
+    /// The last number must equal the reference answer.
     Numeric,
-    /// The calls of functions are those of the gold answer.
+    /// The tool calls must match those of the reference answer.
     Calls,
-    /// math-verify as it is without arguments.
+    /// math-verify with its default arguments.
     MathVerify,
     /// math-verify as the paper's rewards configure it.
     Paper,
-    /// The same as Open-R1's length and cosine rewards do, and its accuracy at first: the gold answer
-    /// is looked for in LaTeX only, and is compared with the answer's place taken.
+    /// math-verify as Open-R1's length and cosine rewards, and its first accuracy reward, call it:
+    /// the reference answer is extracted from LaTeX only, and the two arguments are swapped.
     Reversed,
 }
 
 impl Judge {
-    /// The judge that is asked for, or that published code has.
+    /// Returns the verifier that the config selects, or else the one that `compat` implies.
     pub(crate) fn of(asked: Option<VerifierName>, compat: Option<Compat>, reversed: bool) -> Self {
         match (asked, compat) {
             (Some(VerifierName::Boxed), _) => Self::Boxed,
@@ -46,22 +46,24 @@ impl Judge {
         }
     }
 
-    /// [`Judge::of`] a reward that weighs lengths too.
+    /// Like [`Verifier::from_config`], for a reward that also depends on the completion's length.
     pub(crate) fn beside_length(asked: Option<VerifierName>, compat: Option<Compat>) -> Self {
         Self::of(asked, compat, Compat::is_early(compat))
     }
 
-    /// Why it can judge no completion beside this gold answer; `None`: it can.
+    /// Returns why this verifier can't score any completion against this reference answer, or
+    /// `None` if it can.
     pub fn unjudged(self, reference: &ReferenceAnswer) -> Option<String> {
         self.explain(reference, "", "").outcome.decided().err()
     }
 
-    /// Whether a completion's text has the gold answer, why not, and what was taken for its answer. `prompt`:
-    /// what the model was to continue; empty: not known. Of several gold answers any is right.
+    /// Verifies a completion, and returns the outcome and the extracted answer. `prompt` is empty
+    /// if it is unknown. If there are several reference answers, matching any of them is correct.
     pub fn explain(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
         let rank = |verification: &Judgement| match verification.outcome {
             Outcome::Equal => 0,
-            // The one that can't be judged might have been right, unless this judge has no use for it.
+            // An inconclusive comparison might have matched, so it outranks a mismatch, unless this
+            // verifier can't use that reference answer at all.
             Outcome::NotJudged(_) if verification.outcome.lacks_gold() => 3,
             Outcome::NotJudged(_) => 1,
             Outcome::Different(_) => 2,

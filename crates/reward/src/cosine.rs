@@ -1,38 +1,40 @@
-//! `cosine`: a right answer is worth less the longer it is, and a wrong one costs less ("Demystifying
-//! Long Chain-of-Thought Reasoning", arXiv 2502.03373, appendix C.1).
+//! The `cosine` reward: longer correct answers earn less, and longer incorrect answers are
+//! penalized less ("Demystifying Long Chain-of-Thought Reasoning", arXiv 2502.03373, appendix C.1).
 //!
-//! `r = end + (start - end) / 2 * (1 + cos(π * min(1, len / max_len)))`, where `start` is the value
-//! at length 0 and `end` that from `max_len` on: `max_correct` to `min_correct` for a right answer,
-//! `min_wrong` to `max_wrong` for a wrong one. Lengths are in tokens; TRL's
-//! `get_cosine_scaled_reward` is the same.
+//! `r = end + (start - end) / 2 * (1 + cos(π * min(1, len / max_len)))`, where `start` is the
+//! reward at length 0 and `end` the reward at `max_len` and beyond. It runs from `max_correct` to
+//! `min_correct` for a correct answer, and from `min_wrong` to `max_wrong` for an incorrect one.
+//! Lengths are in tokens. This matches TRL's `get_cosine_scaled_reward`.
 
 use tina_config_schema::section;
 
 use crate::{Compat, CompletionView, Finding, Judge, Rule, Verdict, VerifierName};
 
-/// Characters at which the curve of early code ends, where the config doesn't say.
+/// The default `max_len` of the early implementations, in characters.
 const EARLY_MAX_LEN: u64 = 1000;
 
 section! {
-    /// Longer correct answers earn less, and longer wrong answers are penalised less.
+    /// Cosine length scaling: longer correct answers earn less, and longer incorrect answers are
+    /// penalised less.
     Cosine {
-        /// How the answer is compared, as for `accuracy`.
+        /// The verifier that compares the answers, as for `accuracy`.
         judge: Option<VerifierName> = None;
         /// Length at which the curve ends. Unset: sampling.max_tokens. With the `compat` values `tina`, `open-r1`
         /// and `open-r1-base` it is in characters, and 1000 if unset.
         #[unit = "tokens"]
         #[range = 1..]
         max_len: Option<u64> = None;
-        /// Value of a wrong answer of length 0. Unset: -1, or 0 with the `compat` values `tina`, `open-r1` and
-        /// `open-r1-base`.
+        /// Reward of an incorrect answer of length 0. Unset: -1, or 0 with the `compat` values
+        /// `tina`, `open-r1` and `open-r1-base`.
         min_wrong: Option<f64> = None;
-        /// Value of a wrong answer of length max_len.
+        /// Reward of an incorrect answer of length max_len.
         max_wrong: f64 = -0.5;
-        /// Value of a correct answer of length max_len.
+        /// Reward of a correct answer of length max_len.
         min_correct: f64 = 0.5;
-        /// Value of a correct answer of length 0.
+        /// Reward of a correct answer of length 0.
         max_correct: f64 = 1.0;
-        /// Reproduce the results of this published code: `tina`, `open-r1`, `open-r1-base`, `trl`.
+        /// Reproduce the scores of this published implementation: `tina`, `open-r1`,
+        /// `open-r1-base`, `trl`.
         #[check = Compat::early_or_trl]
         compat: Option<Compat> = None;
     }

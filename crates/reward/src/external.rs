@@ -1,29 +1,31 @@
-//! `external`: a program of the user's says what a completion is worth. The coordinator runs it; here are its
-//! keys.
+//! The `external` reward: a custom reward function that runs as a separate program. This module
+//! defines its config keys, and the coordinator runs the program.
 
 use tina_config_schema::{positive_to, section};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 
 section! {
-    /// Value from an external program, in any language; `docs/rewards.md` describes the protocol.
+    /// A custom reward function: an external program in any language. `docs/rewards.md` describes
+    /// the protocol.
     External {
-        /// The program and its arguments. It runs in the folder where tina is started, and reads and writes JSON
-        /// lines. A file that isn't in that folder is looked for beside the config.
+        /// The custom reward program and its arguments. It runs in the directory where tina is
+        /// started, and reads and writes JSON lines. A file that isn't in that directory is looked
+        /// up next to the config.
         #[check = program]
         command: Vec<String>;
-        /// Number of processes, each of which judges one completion at a time.
+        /// Number of processes, each of which scores one completion at a time.
         #[resume = may_change]
         #[unit = "processes"]
         #[range = 1..=256]
         slots: u32 = 1;
-        /// Time limit for one completion. A process that exceeds it is killed and restarted, and the completion
-        /// is not judged.
+        /// Time limit for one completion. A process that exceeds it is killed and restarted, and
+        /// the completion is unscored.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 10.0;
-        /// Additional time for a process to start, up to its first answer. Unset: 60.
+        /// Additional time for a process to start, up to its first response. Unset: 60.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]

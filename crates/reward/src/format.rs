@@ -1,4 +1,5 @@
-//! `format`: 1 where the completion keeps to a form, else 0. Published rules, by name.
+//! The `format` reward: 1 if the completion has the required format, else 0.
+//! `docs/reward-reference.md` lists the format rules.
 
 use regex::regex;
 use tina_config_schema::{choices, section};
@@ -6,31 +7,35 @@ use tina_config_schema::{choices, section};
 use crate::{CompletionView, Finding, Rule, Verdict};
 
 choices! {
-    /// A published rule of form.
+    /// A format rule from a published implementation.
     FormatRule {
-        /// `\n</think>\n` stands in it exactly once; occurrences don't overlap. `<think>` is part of the
-        /// paper's prompt, so it is not asked for (Tina `tina/post_train_hf/rewards.py`,
-        /// `format_reward`; the same in Open-RS).
+        /// The completion contains `\n</think>\n` exactly once, counting non-overlapping
+        /// occurrences. `<think>` is not required, because it is part of the paper's prompt
+        /// (`format_reward` in the paper's `tina/post_train_hf/rewards.py`, and the same in
+        /// Open-RS).
         Tina = "tina",
-        /// `^<think>\n.*?\n</think>\n<answer>\n.*?\n</answer>$` at the start of the text; `$` is any
-        /// line's end, so a new line may follow (Open-R1 `src/open_r1/rewards.py`, `format_reward`).
+        /// The completion matches `^<think>\n.*?\n</think>\n<answer>\n.*?\n</answer>$`, where `$`
+        /// is the end of any line, so more lines may follow (`format_reward` in Open-R1's
+        /// `src/open_r1/rewards.py`).
         OpenR1 = "open-r1",
-        /// `^<think>.*?</think>\s*<answer>.*?</answer>$` (the same at the commit that Tina starts from,
-        /// 7041fbc).
+        /// The completion matches `^<think>.*?</think>\s*<answer>.*?</answer>$` (Open-R1's
+        /// `format_reward` at commit 7041fbc, which the paper's code is based on).
         OpenR1Base = "open-r1-base",
-        /// `<think>` at the start and nowhere else, and `</think>` after it (TRL
-        /// `trl/rewards/format_rewards.py`, `think_format_reward`).
+        /// The completion starts with its only `<think>`, and `</think>` follows later
+        /// (`think_format_reward` in TRL's `trl/rewards/format_rewards.py`).
         Think = "think",
-        /// As `OpenR1`, with a fenced block of the language in the answer (Open-R1,
-        /// `get_code_format_reward`).
+        /// Like `OpenR1`, but the answer must contain a fenced code block in the configured
+        /// language (Open-R1's `get_code_format_reward`).
         Code = "code",
     }
 }
 
 section! {
-    /// 1 if the completion has the required format, else 0; `docs/rewards.md` lists the formats.
+    /// 1 if the completion has the required format, else 0; `docs/reward-reference.md` lists the
+    /// formats.
     Format {
-        /// The required format.
+        /// The required format of the `<think>` and `<answer>` tags; `docs/reward-reference.md`
+        /// lists the formats.
         rule: FormatRule = FormatRule::Tina;
         /// For rule `code`: the language of the fenced code block. Unset: python.
         language: Option<String> = None;
@@ -69,8 +74,8 @@ impl Format {
     }
 }
 
-/// The answer of a text in Open-R1's format. Where tags are repeated it is the longest possible
-/// one, so that it contains every other.
+/// Returns the answer of a text in Open-R1's format. If tags are repeated, the longest match is
+/// returned, because it contains all the others.
 fn open_r1_answer(text: &str) -> Option<&str> {
     let format = regex!(r"(?s)^<think>\n.*?\n</think>\n<answer>\n(.*)\n</answer>(?:\n|$)");
     Some(format.captures(text)?.get(1)?.as_str())
@@ -131,7 +136,7 @@ mod tests {
             "```",
         ];
         let format = format(FormatRule::Code, "rust");
-        // These are all texts of up to six pieces.
+        // Check all texts of up to six pieces.
         let mut texts = vec!["<think>\n".to_owned()];
         for _ in 0..6 {
             let longer = |text: &String| pieces.map(|piece| format!("{text}{piece}"));

@@ -1,12 +1,13 @@
-//! `l1_exact` and `l1_max`: right, and as long as asked for ("L1: Controlling How Long A Reasoning
-//! Model Thinks", arXiv 2503.04697, equations 1 and 2).
+//! The `l1_exact` and `l1_max` rewards for length control: the answer should be correct and have
+//! the requested length ("L1: Controlling How Long A Reasoning Model Thinks", arXiv 2503.04697,
+//! equations 1 and 2).
 //!
 //! - exact: `correct - alpha * |target - len|`
 //! - max: `correct * clip(alpha * (target - len) + delta, 0, 1)`
 //!
-//! with `alpha` 0.0003 and `delta` 0.5, lengths in tokens. The target is a number of the config, or
-//! stands in the prompt ("Think for 1024 tokens."). Published as `len_reward_l1_exact` and
-//! `len_reward_l1_max` (Tina).
+//! By default `alpha` is 0.0003 and `delta` is 0.5. Lengths are in tokens. The target length comes
+//! from the config or from the prompt ("Think for 1024 tokens."). The Tina paper's code calls these
+//! `len_reward_l1_exact` and `len_reward_l1_max`.
 
 use regex::{Regex, regex};
 use tina_config_schema::section;
@@ -16,13 +17,14 @@ use crate::{
     rule::range,
 };
 
-/// Declares a kind: the keys that both have, its own, and its value.
+/// Declares an L1 reward from its own keys and its formula, and adds the keys that both variants
+/// share.
 macro_rules! l1 {
     ($(#[doc = $doc:literal])* $kind:ident { $($own:tt)* } $($value:tt)*) => {
         section! {
             $(#[doc = $doc])*
             $kind {
-                /// How the answer is compared, as for `accuracy`.
+                /// The verifier that compares the answers, as for `accuracy`.
                 judge: Option<VerifierName> = None;
                 /// The requested length. Unset: read from the prompt.
                 #[unit = "tokens"]
@@ -34,7 +36,7 @@ macro_rules! l1 {
                 #[range = 0.0..]
                 alpha: f64 = 0.0003;
                 $($own)*
-                /// Reproduce the results of this published code: `tina`.
+                /// Reproduce the scores of this published implementation: `tina`.
                 #[check = Compat::one_of(&[Compat::Tina])]
                 compat: Option<Compat> = None;
             }
@@ -68,7 +70,7 @@ l1! {
 l1! {
     /// Between 0 and 1 for a correct answer, less the longer it is relative to the requested length; else 0.
     L1Max {
-        /// Value of a correct answer of exactly the requested length.
+        /// Reward of a correct answer of exactly the requested length.
         delta: f64 = 0.5;
     }
 
@@ -78,7 +80,7 @@ l1! {
     }
 }
 
-/// What both kinds are asked alike.
+/// The settings that both L1 rewards share.
 struct Keys<'a> {
     verifier: Judge,
     target: Option<u64>,
@@ -87,7 +89,8 @@ struct Keys<'a> {
 }
 
 impl Keys<'_> {
-    /// The length asked for: of the config, or of the last match in the prompt.
+    /// Returns the target length from the config, or else from the pattern's last match in the
+    /// prompt.
     fn target(&self, prompt: &str) -> Result<u64, String> {
         if let Some(target) = self.target {
             return Ok(target);
@@ -111,7 +114,7 @@ impl<T: L1> Rule for T {
         Some((keys.verifier, keys.compat))
     }
 
-    /// As published.
+    /// Only the published implementation depends on the other completions of the group.
     fn is_relative(&self) -> bool {
         self.keys().compat.is_some()
     }
@@ -130,7 +133,7 @@ impl<T: L1> Rule for T {
         }
     }
 
-    /// As published: all get 0 where all are equally long.
+    /// The published implementation gives every completion 0 if all have the same length.
     fn finish(&self, shares: &[Share]) -> Vec<f64> {
         let same = range(shares).is_none();
         let value = |share: &Share| if same { 0.0 } else { share.value };

@@ -1,22 +1,23 @@
-//! `length`: shorter than the others of the group is better (Kimi k1.5, arXiv 2501.12599, section
-//! 2.3.3, "length penalty").
+//! The `length` reward: a length penalty relative to the other completions of the group (Kimi k1.5,
+//! arXiv 2501.12599, section 2.3.3).
 //!
-//! `λ = 0.5 - (len - min_len) / (max_len - min_len)` over the completions of one prompt; a right
-//! answer gets `λ`, a wrong one `min(0, λ)`; where all are equally long, all get 0.
+//! `λ = 0.5 - (len - min_len) / (max_len - min_len)` over the completions of one prompt. A correct
+//! answer gets `λ`, and an incorrect one gets `min(0, λ)`. If all have the same length, all get 0.
 //!
-//! Lengths are in tokens, and a completion whose answer could not be judged takes no part. Published as
-//! `len_reward` (Tina and Open-R1).
+//! Lengths are in tokens, and unscored completions are excluded. The Tina paper's code and Open-R1
+//! call this `len_reward`.
 
 use tina_config_schema::section;
 
 use crate::{Compat, CompletionView, Finding, Judge, Rule, Share, VerifierName, rule::range};
 
 section! {
-    /// Completions that are shorter than the others of their group earn more.
+    /// Length penalty: completions that are shorter than the others of their group earn more.
     Length {
-        /// How the answer is compared, as for `accuracy`.
+        /// The verifier that compares the answers, as for `accuracy`.
         judge: Option<VerifierName> = None;
-        /// Reproduce the results of this published code: `tina`, `open-r1`, `open-r1-base`.
+        /// Reproduce the scores of this published implementation: `tina`, `open-r1`,
+        /// `open-r1-base`.
         #[check = Compat::one_of(&Compat::EARLY)]
         compat: Option<Compat> = None;
     }
@@ -32,7 +33,7 @@ impl Rule for Length {
         true
     }
 
-    /// The share's value is 1 for a right answer, 0 for a wrong one.
+    /// The pending score's value is 1 for a correct answer and 0 for an incorrect one.
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
         let verifier = Judge::beside_length(self.judge, self.compat);
         let measured = completion.measure(verifier, self.compat);

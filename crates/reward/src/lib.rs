@@ -1,16 +1,18 @@
-//! Verdicts on text: pure functions from a completion and a gold answer to a number.
+//! Reward functions: pure functions from a completion and a reference answer to a score.
 //!
-//! - [`Reward`]: one `[[reward]]` of a config; `reward` lists the kinds. Each is a [`Rule`]: [`Rule::score`]
-//!   looks at one completion. Where the verdict depends on all completions of the prompt
-//!   ([`Rule::is_relative`]), it gives a [`Share`], and [`Rule::finish`] the values.
+//! - [`Reward`] is one `[[reward]]` of a config, and `reward` lists the kinds. Each kind implements
+//!   [`Rule`], whose [`Rule::score`] scores one completion. If the score depends on the whole group
+//!   ([`Rule::is_relative`]), it returns a [`PendingScore`], and [`Rule::finish`] computes the
+//!   final scores.
 //! - `accuracy`, `format`, `tag_count`, `reasoning_steps`, `length`, `cosine`, `repetition`, `l1`,
-//!   `soft_overlong`, `pattern`, `external`, `llm_judge`, `tool_call`: one file a reward, with its keys, its formula and its source.
-//! - [`CompletionView`]: the completion that is judged.
-//! - `correct`: the judges that rewards can ask whether an answer is the [`ReferenceAnswer`] one. They come from `tina-verifier`.
-//!   `compat`: published numbers.
-//! - [`calls`]: calls of functions in what a model wrote.
+//!   `soft_overlong`, `pattern`, `external`, `llm_judge` and `tool_call` each define a reward, with
+//!   its config keys, formula and source.
+//! - [`CompletionView`] is the completion being scored.
+//! - `verifier` selects the verifier from `tina-verifier` that compares an answer with the
+//!   [`ReferenceAnswer`]. `compat` selects a published implementation to reproduce.
+//! - [`calls`] parses and scores tool calls (function calling).
 //!
-//! Every verdict takes bounded work, whatever the text is, and none depends on a clock or on chance.
+//! Scoring is deterministic, and takes bounded work for any input.
 
 mod accuracy;
 pub mod calls;
@@ -43,10 +45,11 @@ pub use tina_verifier::{
     Comma, Kind, MathConfig, Outcome, ReferenceAnswer, behind_thoughts, literal,
 };
 
-/// What a reward says of a completion.
+/// The result of one reward function for one completion.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     Scored(f64),
-    /// Could not be judged, and why: not the same as 0.
+    /// The completion could not be scored, for the given reason. This is different from a score of
+    /// 0.
     NotJudged(String),
 }

@@ -1,12 +1,12 @@
-//! `regex`: a regular expression matches somewhere in the completion. The engine has no
-//! backtracking: a match takes time linear in the text.
+//! The `regex` reward: 1 if a regular expression matches anywhere in the completion. The engine
+//! doesn't backtrack, so matching takes linear time.
 
 use regex::RegexBuilder;
 use tina_config_schema::{FromNode, Reader, section, toml, tree::Node};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 
-/// Bytes that a compiled pattern may take; `(a{1000}){1000}` is refused, not built.
+/// The size limit of a compiled pattern in bytes. It rejects patterns such as `(a{1000}){1000}`.
 const SIZE_LIMIT: usize = 1 << 20;
 
 section! {
@@ -27,7 +27,7 @@ fn score(regex: &regex::Regex, completion: &str) -> Verdict {
     Verdict::Scored(f64::from(regex.is_match(completion)))
 }
 
-/// A regular expression of a config.
+/// A compiled regular expression from a config.
 #[derive(Clone, Debug)]
 pub struct Pattern(pub(crate) regex::Regex);
 

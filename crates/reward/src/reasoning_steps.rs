@@ -1,9 +1,10 @@
-//! `reasoning_steps`: signs of step-by-step reasoning, `min(1, signs / steps)`.
+//! The `reasoning_steps` reward counts markers of step-by-step reasoning: `min(1, markers /
+//! steps)`.
 //!
-//! Source: Open-R1 `src/open_r1/rewards.py`, `reasoning_steps_reward`; Tina's is a copy. A sign is
-//! `Step 3:`, a numbered line (`3.`), a bullet (`-` or `*` after a line's end) or one of `First,`
-//! `Second,` `Next,` `Finally,`. The published pattern lacks the flag that lets `^` match at every
-//! line, against its own docstring: there a number counts at the text's start only.
+//! Source: `reasoning_steps_reward` in Open-R1's `src/open_r1/rewards.py`, which the Tina paper
+//! copies. A marker is `Step 3:`, a numbered line (`3.`), a bullet (`-` or `*` after a newline) or
+//! one of `First,` `Second,` `Next,` `Finally,`. Contrary to its docstring, the published pattern
+//! lacks the multiline flag, so there a number only counts at the start of the text.
 
 use regex::regex;
 use tina_config_schema::section;
@@ -11,12 +12,13 @@ use tina_config_schema::section;
 use crate::{Compat, CompletionView, Finding, Rule, Verdict};
 
 section! {
-    /// Counts signs of step-by-step reasoning, such as numbered steps.
+    /// Counts markers of step-by-step (chain-of-thought) reasoning, such as numbered steps.
     ReasoningSteps {
-        /// Number of signs for the full value of 1.
+        /// Number of reasoning markers that earns the full reward of 1.
         #[range = 1..]
         steps: u32 = 3;
-        /// Reproduce the results of this published code: `tina`, `open-r1`, `open-r1-base`.
+        /// Reproduce the scores of this published implementation: `tina`, `open-r1`,
+        /// `open-r1-base`.
         #[check = Compat::one_of(&Compat::EARLY)]
         compat: Option<Compat> = None;
     }

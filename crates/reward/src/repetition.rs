@@ -1,10 +1,10 @@
-//! `repetition_penalty`: repeated n-grams cost ("Demystifying Long Chain-of-Thought Reasoning", arXiv
-//! 2502.03373, appendix C.2).
+//! The `repetition_penalty` reward penalizes repeated n-grams ("Demystifying Long Chain-of-Thought
+//! Reasoning", arXiv 2502.03373, appendix C.2).
 //!
-//! `r = max_penalty * (1 - distinct / all)` over the n-grams; fewer than n items: 0. The paper and TRL
-//! (`get_repetition_penalty_reward`) take n-grams of tokens; Tina and Open-R1 those of lower-cased
-//! words between white space. (Open-R1's segmentation of Chinese words, by jieba, is not here: tokens
-//! serve every language.)
+//! `r = max_penalty * (1 - distinct / all)` over the n-grams, or 0 if there are fewer than n items.
+//! That paper and TRL (`get_repetition_penalty_reward`) use n-grams of tokens. The Tina paper's
+//! code and Open-R1 use lowercased, whitespace-separated words. Open-R1's jieba segmentation for
+//! Chinese is not implemented, because tokens work for every language.
 
 use std::{collections::HashSet, hash::Hash};
 
@@ -18,10 +18,11 @@ section! {
         /// Length of an n-gram in tokens; in words with the `compat` values `tina`, `open-r1` and `open-r1-base`.
         #[range = 1..]
         ngram: u32 = 3;
-        /// Value if a single n-gram is repeated endlessly; 0 or less.
+        /// Reward of a completion that repeats a single n-gram endlessly; 0 or less.
         #[check = no_bonus]
         max_penalty: f64 = -1.0;
-        /// Reproduce the results of this published code: `tina`, `open-r1`, `open-r1-base`, `trl`.
+        /// Reproduce the scores of this published implementation: `tina`, `open-r1`,
+        /// `open-r1-base`, `trl`.
         #[check = Compat::early_or_trl]
         compat: Option<Compat> = None;
     }
@@ -67,7 +68,8 @@ impl RepetitionPenalty {
     }
 }
 
-/// What Python's `str.split` splits at: Unicode's white space, and four separators of ASCII.
+/// Returns whether Python's `str.split` splits at this character: Unicode whitespace, or one of
+/// four ASCII separators.
 fn is_python_space(c: char) -> bool {
     c.is_whitespace() || ('\u{1c}'..='\u{1f}').contains(&c)
 }

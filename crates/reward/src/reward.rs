@@ -1,4 +1,4 @@
-//! One `[[reward]]` of a config: the keys that all have, and the kind's own.
+//! Parses one `[[reward]]` table of a config: the common keys, and the keys of its kind.
 
 use tina_config_schema::{
     FromNode, Reader, Section, SectionInfo, choices, section, toml,
@@ -7,17 +7,18 @@ use tina_config_schema::{
 
 use crate::Rule;
 
-/// Lists the kinds: each by its name in a config and its section, which implements [`Rule`].
+/// Declares the reward kinds, each with its name in a config and its config section, which
+/// implements [`Rule`].
 macro_rules! kinds {
     ($($name:literal: $module:ident::$rule:ident,)*) => {
-        /// What a reward looks at, with the keys of its own.
+        /// A reward function together with its kind-specific settings.
         #[derive(Clone, Debug, PartialEq)]
         pub enum RewardKind {
             $(#[doc = concat!("`", $name, "`")] $rule(crate::$module::$rule),)*
         }
 
         choices! {
-            /// The name of a kind.
+            /// The name of a reward kind.
             Kind { $($rule = $name,)* }
         }
 
@@ -30,7 +31,7 @@ macro_rules! kinds {
                 match self { $(Self::$rule => crate::$module::$rule::info(),)* }
             }
 
-            /// Reads the keys of its own.
+            /// Reads the kind-specific keys.
             fn read_keys(
                 self,
                 entries: &[Entry],
@@ -45,7 +46,7 @@ macro_rules! kinds {
         }
 
         impl RewardKind {
-            /// As the config writes it.
+            /// Returns the kind's name as it is written in a config.
             pub fn as_str(&self) -> &'static str {
                 match self { $(Self::$rule(_) => $name,)* }
             }
@@ -85,9 +86,9 @@ kinds! {
 }
 
 choices! {
-    /// What to do with a completion that a reward could not judge.
+    /// How to handle a completion that a reward function could not score.
     NotJudged {
-        /// It is left out of its group.
+        /// The completion is left out of its group.
         Skip = "skip",
         /// The reward counts as 0.
         Zero = "zero",
@@ -95,28 +96,29 @@ choices! {
 }
 
 section! {
-    /// A reward function. The reward of a completion is the weighted sum of all of them; write one `[[reward]]`
-    /// for each. Every kind has these keys, and its own ones below.
+    /// A reward function. A completion's reward is the weighted sum of all reward functions; write
+    /// one `[[reward]]` for each. Every kind has these keys, in addition to its own keys below.
     Common {
-        /// The reward function; `docs/rewards.md` has the formula and source of each.
+        /// The reward function; `docs/reward-reference.md` has the formula and source of each.
         kind: Kind;
         /// Name in logs and metrics. Unset: its kind.
         name: Option<String> = None;
         /// Weight in the sum. 0: the value is logged but doesn't count.
         weight: f64 = 1.0;
-        /// What to do with a completion that can't be judged (the gold answer can't be parsed, a program doesn't
-        /// answer). `skip`: leave the completion out of its group; `zero`: count the reward as 0.
+        /// How to handle an unscored completion (the reference answer can't be parsed, or a reward
+        /// program doesn't respond). `skip`: leave the completion out of its group; `zero`: count
+        /// the reward as 0.
         not_judged: NotJudged = NotJudged::Skip;
     }
 }
 
-/// One reward of a run.
+/// One configured reward function of a run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reward {
-    /// What journal and metrics call it.
+    /// The reward's name in the journal and in metrics.
     pub name: String,
     pub weight: f64,
-    /// What becomes of a completion that it can't judge.
+    /// How to handle a completion that this reward can't score.
     pub not_judged: NotJudged,
     pub kind: RewardKind,
 }
@@ -133,18 +135,18 @@ impl From<RewardKind> for Reward {
 }
 
 impl Reward {
-    /// What is known of the keys that every reward has.
+    /// Returns the schema of the keys that every reward has.
     pub fn info() -> SectionInfo {
         Common::info()
     }
 
-    /// Each kind's name, and what is known of its own keys.
+    /// Returns each kind's name and the schema of its own keys.
     pub fn kinds() -> impl Iterator<Item = (&'static str, SectionInfo)> {
         let described = |kind: Kind| (kind.as_str(), kind.info());
         Kind::ALL.into_iter().map(described)
     }
 
-    /// Set keys in order.
+    /// Returns the keys that are set, with their values, in declaration order.
     pub fn entries(&self) -> Vec<(&'static str, toml::Value)> {
         let common = [
             ("kind", self.kind.as_str().into()),

@@ -1,15 +1,17 @@
-//! What every kind of reward is: a [`Rule`].
+//! The [`Rule`] trait, which every reward function implements.
 
 use crate::{Compat, CompletionView, Judge, Tokens, Verdict};
 
-/// A kind of reward: what it must know of a completion, and what it says.
+/// A reward function: it declares which inputs it needs, and scores completions.
 pub trait Rule {
-    /// How a reward that weighs lengths judges the answers, and its `compat`; `None`: lengths don't matter.
+    /// Returns the verifier and `compat` of a reward that combines correctness with length, or
+    /// `None` for any other reward.
     fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
         None
     }
 
-    /// What must be known of a completion's tokens. Early published code counts characters.
+    /// Returns the token information that this reward needs. The early implementations count
+    /// characters, so they only need the text.
     fn needs(&self) -> Needs {
         match self.weighs_lengths() {
             Some((_, compat)) if !Compat::is_early(compat) => Needs::Count,
@@ -17,45 +19,46 @@ pub trait Rule {
         }
     }
 
-    /// What decides whether an answer is right; `None`: it doesn't matter.
+    /// Returns the verifier that this reward uses, or `None` if it doesn't depend on correctness.
     fn judge(&self) -> Option<Judge> {
         self.weighs_lengths().map(|(judge, _)| judge)
     }
 
-    /// True when 1 is said of right answers and of no others.
+    /// Returns whether the reward is 1 exactly for correct answers, so that it can measure
+    /// accuracy.
     fn says_what_is_right(&self) -> bool {
         self.judge().is_some() && self.weighs_lengths().is_none()
     }
 
-    /// True when the verdict depends on the other completions of the same prompt.
+    /// Returns whether the score depends on the other completions of the same prompt.
     fn is_relative(&self) -> bool {
         false
     }
 
-    /// Fills in unset keys that follow from the longest completion, in tokens.
+    /// Fills in unset keys whose defaults depend on the maximum completion length in tokens.
     fn settle(&mut self, _max_tokens: u64) {}
 
-    /// A key that doesn't fit the others, and what is wrong with it.
+    /// Checks that the keys are consistent. Returns an offending key and the error message.
     fn validate(&self) -> Option<(&'static str, &'static str)> {
         None
     }
 
-    /// What is to be said of one completion alone. Work linear in the text, but for the verifier of
-    /// mathematics, whose fuel is bounded.
+    /// Scores one completion independently of its group. The work is linear in the text, except for
+    /// the math verifier, which has a fixed work budget.
     fn score(&self, completion: &CompletionView<'_>) -> Finding;
 
-    /// The values of a group, from the shares of those of its completions that could be judged, in
-    /// their order.
+    /// Computes a group's final scores from the pending scores of its scored completions, in the
+    /// same order.
     fn finish(&self, shares: &[Share]) -> Vec<f64> {
         shares.iter().map(|share| share.value).collect()
     }
 }
 
-/// What a reward says of one completion alone.
+/// The output of a reward function for one completion, before its group is complete.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Finding {
     Verdict(Verdict),
-    /// The verdict depends on the others of its group: [`Rule::finish`] gives it.
+    /// The score depends on the rest of the group, and [`Rule::finish`] computes it.
     Share(Share),
 }
 
@@ -65,29 +68,29 @@ impl From<Verdict> for Finding {
     }
 }
 
-/// A value, or why there is none.
+/// Converts a score, or the reason why the completion is unscored.
 impl From<Result<f64, String>> for Finding {
     fn from(value: Result<f64, String>) -> Self {
         Self::Verdict(value.map_or_else(Verdict::NotJudged, Verdict::Scored))
     }
 }
 
-/// What the verdicts of a group need to know of one completion.
+/// One completion's input to a group-relative reward.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Share {
-    /// Its length, in the unit of the reward.
+    /// The completion's length, in the reward's unit (tokens or characters).
     pub length: u64,
     pub value: f64,
 }
 
-/// The shortest and the longest of a group; `None` where all are equally long.
+/// Returns the minimum and maximum length in a group, or `None` if all lengths are equal.
 pub(crate) fn range(shares: &[Share]) -> Option<(u64, u64)> {
     let lengths = || shares.iter().map(|share| share.length);
     let (min, max) = (lengths().min()?, lengths().max()?);
     (min < max).then_some((min, max))
 }
 
-/// What must be known of a completion's tokens.
+/// The token information that a reward function needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Needs {
     Text,
@@ -96,7 +99,7 @@ pub enum Needs {
 }
 
 impl Tokens<'_> {
-    /// True when this is enough for a reward with such needs.
+    /// Returns whether this information is enough for a reward with the given needs.
     pub fn suffice(&self, needs: Needs) -> bool {
         match self {
             Self::Unknown => needs == Needs::Text,

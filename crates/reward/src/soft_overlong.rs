@@ -1,17 +1,18 @@
-//! `soft_overlong`: the last tokens before a limit cost more and more (DAPO, arXiv 2503.14476,
-//! equation 13).
+//! The `soft_overlong` reward: DAPO's soft overlong punishment, which grows over the last tokens
+//! before a length limit (arXiv 2503.14476, equation 13).
 //!
-//! 0 up to `max_len - cache`; then `((max_len - cache) - len) / cache`, down to -1 at `max_len`; -1
-//! beyond it. In tokens, as Open-R1 and TRL (`get_soft_overlong_punishment`).
+//! The reward is 0 up to `max_len - cache`, then `((max_len - cache) - len) / cache`, and -1 from
+//! `max_len` on. Lengths are in tokens, as in Open-R1 and TRL (`get_soft_overlong_punishment`).
 
 use tina_config_schema::section;
 
 use crate::{CompletionView, Finding, Needs, Rule};
 
 section! {
-    /// Penalty that grows over the last tokens before a length limit, from 0 to -1.
+    /// DAPO's overlong penalty, which grows from 0 to -1 over the last tokens before a length
+    /// limit.
     SoftOverlong {
-        /// The limit. Unset: sampling.max_tokens.
+        /// The length limit of the overlong penalty. Unset: sampling.max_tokens.
         #[unit = "tokens"]
         max_len: Option<u64> = None;
         /// Number of tokens before the limit over which the penalty grows. Unset: a quarter of max_len.

@@ -1,17 +1,17 @@
-//! `tag_count`: part marks for each tag that stands in the text exactly once.
+//! The `tag_count` reward gives partial credit for each expected tag that occurs exactly once.
 
 use tina_config_schema::{choices, section};
 
 use crate::{CompletionView, Finding, Rule, Verdict};
 
 choices! {
-    /// Which tags count.
+    /// The set of expected tags.
     TagRule {
-        /// A half each for `<think>\n` and `\n</think>\n` (Tina `tina/post_train_hf/rewards.py`,
-        /// `tag_count_reward`).
+        /// `<think>\n` and `\n</think>\n` each earn 0.5 (`tag_count_reward` in the paper's
+        /// `tina/post_train_hf/rewards.py`).
         Tina = "tina",
-        /// A quarter each for `<think>\n`, `\n</think>\n`, `\n<answer>\n` and `\n</answer>` (Open-R1
-        /// `src/open_r1/rewards.py`, `tag_count_reward`).
+        /// `<think>\n`, `\n</think>\n`, `\n<answer>\n` and `\n</answer>` each earn 0.25
+        /// (`tag_count_reward` in Open-R1's `src/open_r1/rewards.py`).
         OpenR1 = "open-r1",
     }
 }
@@ -30,7 +30,7 @@ impl Rule for TagCount {
     }
 }
 
-/// The number of tags that stand in `text` exactly once, over the number of tags.
+/// Returns the fraction of the expected tags that occur exactly once in `text`.
 fn score(rule: TagRule, text: &str) -> Verdict {
     let tags: &[&str] = match rule {
         TagRule::Tina => &["<think>\n", "\n</think>\n"],

@@ -1,7 +1,9 @@
-//! `tool_call`: whether a completion calls the right functions with the right arguments.
+//! The `tool_call` reward for function calling: a completion must call the correct functions with
+//! the correct arguments.
 //!
-//! Source: the rule of the Berkeley Function Calling Leaderboard (`ast_checker`): the same function, each argument that is
-//! wanted and no other, and equal values. Its shares are this program's own.
+//! Source: the `ast_checker` of the Berkeley Function Calling Leaderboard (BFCL), which requires
+//! the same function, all expected arguments and no others, and equal values. Partial credit is
+//! Tina's own addition.
 
 use tina_config_schema::section;
 
@@ -11,11 +13,13 @@ use crate::{
 };
 
 section! {
-    /// 1 if the completion calls the functions of the gold answer with the same arguments and no others, else the part
-    /// of it that is right. If the gold answer is a text, 1 for a completion that calls nothing.
+    /// Reward for function calling: 1 if the completion makes the tool calls of the reference
+    /// answer, with the same arguments, and no others; otherwise partial credit. If the reference
+    /// answer is plain text, 1 for a completion without tool calls.
     ToolCall {
-        /// A call with the right function gets half of its reward, and the other half for the share of its arguments
-        /// that are right. `false`: only whole calls count.
+        /// Partial credit for function calling: a tool call with the correct function earns half of
+        /// its reward, and the other half is proportional to the fraction of correct arguments.
+        /// `false`: the reward is 1 only if all tool calls are correct, else 0.
         partial: bool = true;
     }
 }

@@ -1,5 +1,5 @@
-//! Calls of reward functions with the numbers they gave: our own, with numbers in closed form
-//! (`golden.jsonl`), and recorded calls of the published code, in the folder that `TINA_VERDICTS` names.
+//! Checks the reward functions against expected scores: closed-form values in `golden.jsonl`, and
+//! recorded calls of the published implementations in the directory that `TINA_VERDICTS` names.
 
 use std::{error::Error, path::Path};
 
@@ -11,7 +11,7 @@ use tina_reward::{
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// What published functions call our keys.
+/// Maps the parameter names of the published functions to Tina's config keys.
 const KEYS: [(&str, &str); 13] = [
     ("judge", "judge"),
     ("max_completion_len", "max_len"),
@@ -28,7 +28,7 @@ const KEYS: [(&str, &str); 13] = [
     ("target_pattern", "target_pattern"),
 ];
 
-/// The `[[reward]]` that a published function is, in the mode that gives its numbers.
+/// Returns the `[[reward]]` table that reproduces the published function of a test case.
 fn table(case: &Value) -> Option<String> {
     let suite = case["suite"].as_str().unwrap_or("");
     let projects = [("open-r1", "open-r1"), ("Tina", "tina"), ("trl", "trl")];
@@ -64,13 +64,13 @@ fn table(case: &Value) -> Option<String> {
     };
     let mut table = format!("kind = {kind:?}\n{key}\n");
     for (theirs, ours) in KEYS.iter().filter(|(theirs, _)| !params[theirs].is_null()) {
-        // A number, a text or a list in JSON is one in TOML.
+        // JSON numbers, strings and arrays are also valid TOML.
         table += &format!("{ours} = {}\n", params[theirs]);
     }
     Some(table)
 }
 
-/// The reward of a table.
+/// Parses and validates a `[[reward]]` table.
 fn reward(table: &str) -> Outcome<Reward> {
     let node = tree::parse(table, 0).map_err(|(_, message)| message)?;
     let mut reader = Reader::new(Vec::new(), |_| None);
@@ -84,7 +84,7 @@ fn reward(table: &str) -> Outcome<Reward> {
     }
 }
 
-/// The verdicts on all completions of one prompt, in their order.
+/// Scores all completions of one prompt, in order.
 fn score_group(reward: &Reward, group: &[CompletionView<'_>]) -> Vec<Verdict> {
     let rule = reward.kind.rule();
     let findings: Vec<Finding> = group
@@ -104,7 +104,7 @@ fn score_group(reward: &Reward, group: &[CompletionView<'_>]) -> Vec<Verdict> {
     verdicts.collect()
 }
 
-/// The verdicts on a case's completions; an error where the reward can't be made.
+/// Scores the completions of a test case. Fails if the reward's config is invalid.
 fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
     let reward = reward(&table(case).ok_or("a reward that is not known here")?)?;
     let ids: Vec<Vec<u32>> = match &case["completion_ids"] {
@@ -144,7 +144,7 @@ fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
     Ok(score_group(&reward, &group))
 }
 
-/// What is wrong with a case's verdicts.
+/// Describes how a test case's scores differ from the expected ones, if they do.
 fn deviation(case: &Value) -> Option<String> {
     let verdicts = verdicts(case);
     if case["error"].is_string() {
@@ -166,7 +166,7 @@ fn deviation(case: &Value) -> Option<String> {
     (!fine).then(|| format!("{verdicts:?}, expected {expected:?}"))
 }
 
-/// Runs a file's cases; returns how many there are, and what is wrong.
+/// Runs the cases in a file, and returns their number and the failures.
 fn run(path: &Path) -> Outcome<(usize, Vec<String>)> {
     let text = std::fs::read_to_string(path)?;
     let mut wrong = Vec::new();
@@ -187,7 +187,7 @@ fn numbers_in_closed_form() -> Outcome<()> {
     Ok(())
 }
 
-/// Calls whose numbers are not reproduced, and why.
+/// The recorded calls whose scores Tina does not reproduce, with the reasons.
 const LEFT_OUT: [(&str, &str); 10] = [
     ("or1-031", "Chinese words are not told apart"),
     ("tina-101", "204 is not 204 in base 5"),

@@ -1,4 +1,5 @@
-//! Tests of whole verdicts: one program, so that all is linked once.
+//! The integration tests of the reward functions. They share one binary, so that it is linked only
+//! once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! `examples/rewards/sql.py`, as a run would ask it.
+//! Tests `examples/rewards/sql.py` through the external reward protocol.
 
 use std::{
     io::Write as _,
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 const TABLE: &str = "CREATE TABLE head (name VARCHAR, state VARCHAR, age INTEGER)";
 const OLDER: &str = "SELECT name FROM head WHERE age > 56";
 
-/// The rewards of completions, each with its gold.
+/// Scores pairs of reference answer and completion. Returns `None` if python3 is not installed.
 fn rewards(asked: &[(&str, &str)]) -> Option<Vec<Value>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/rewards/sql.py");
     let mut program = Command::new("python3")

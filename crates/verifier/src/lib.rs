@@ -1,10 +1,12 @@
-//! Whether a text has the gold answer. Rewards need only [`ReferenceAnswer`] and the [`Judgement`] that it returns.
+//! Rule-based verifiers that check a completion against a reference answer. Reward functions only
+//! need [`ReferenceAnswer`] and the [`Verification`] that it returns.
 //!
-//! - `answer`: finds and compares answers as a person would. Its `rules` say what an answer is.
-//! - `math`: reads and compares mathematics. [`MathConfig`] gives the verdicts of published code.
-//! - `number`: exact numbers in text. [`literal`]: lists and objects in text, as JSON or Python writes them.
+//! - `answer` is the general verifier, which extracts and compares answers of all kinds. Its
+//!   `rules` define what an answer is.
+//! - `math` parses and compares mathematical expressions. [`MathConfig`] reproduces math-verify.
+//! - `number` extracts exact numbers from text. [`literal`] parses JSON and Python literals.
 //!
-//! Every verdict takes bounded work, whatever the text is, and none depends on a clock or on chance.
+//! Verification is deterministic, and takes bounded work for any input.
 
 mod answer;
 pub mod literal;
@@ -17,14 +19,14 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 pub use answer::{Comma, Kind, ReferenceAnswer};
 pub use math::{Difference, Judgement, MathConfig, Outcome, Unjudged, parse::ParseError};
 
-/// A number that looks random, and is the same in every run.
+/// Returns a deterministic hash, which is the same in every run.
 pub fn hash(what: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     what.hash(&mut hasher);
     hasher.finish()
 }
 
-/// What a text says behind its last thought, or all of it if there is none.
+/// Returns the text after the last `</think>`, or the whole text if there is no such tag.
 pub fn behind_thoughts(text: &str) -> &str {
     text.rsplit_once("</think>").map_or(text, |(_, said)| said)
 }

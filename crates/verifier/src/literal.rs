@@ -1,40 +1,41 @@
-//! Reads lists and objects that stand in a text: JSON, Python's literals, and mixtures of both, such as JSON with single
-//! quotes. Tables have them in their cells, and models write them when they call functions.
+//! Parses lists and objects in JSON, in Python syntax, or in a mixture such as JSON with single
+//! quotes. They occur in table cells and in tool calls.
 
 use serde_json::{Map, Number, Value};
 
-/// Values that are nested deeper aren't read.
+/// Values that are nested more deeply than this are rejected.
 const MAX_DEPTH: usize = 64;
 
-/// What a writer does otherwise than Python.
+/// Describes how a dialect deviates from Python's literal syntax.
 #[derive(Debug)]
 pub struct Style {
-    /// Whether a quotation mark in front of this text ends a string.
+    /// Returns whether a quote that is followed by this text ends a string.
     pub ends_string: fn(&str) -> bool,
-    /// Whether a list or object ends before this text though its bracket is missing.
+    /// Returns whether a list or object ends before this text although its closing bracket is
+    /// missing.
     pub ends_list: fn(&str) -> bool,
-    /// Items may have only blanks between them, as numpy writes them.
+    /// True if whitespace alone may separate items, as in NumPy's output.
     pub has_blanks: bool,
 }
 
-/// Python itself, and numpy.
+/// The syntax of Python and NumPy.
 pub const PYTHON: Style = Style {
     ends_string: |_| true,
     ends_list: |_| false,
     has_blanks: true,
 };
 
-/// The value that a text is, with nothing behind it.
+/// Parses a text that consists of exactly one value.
 pub fn read(text: &str, style: &'static Style) -> Option<Value> {
     let mut reader = Reader::new(text, style);
     let value = reader.value()?;
     reader.rest.trim().is_empty().then_some(value)
 }
 
-/// Reads one value after the other.
+/// Parses consecutive values from a text.
 #[derive(Debug)]
 pub struct Reader<'a> {
-    /// What isn't read yet.
+    /// The input that has not been parsed yet.
     pub rest: &'a str,
     style: &'static Style,
 }
@@ -75,7 +76,7 @@ impl<'a> Reader<'a> {
         if let Some(list) = self.rest.strip_prefix("array(") {
             self.rest = list;
             let list = self.nested(depth)?;
-            // What follows is the type of its items.
+            // Skip the array's `dtype`.
             self.rest = self.rest.split_once(')')?.1;
             return Some(list);
         }
@@ -85,7 +86,7 @@ impl<'a> Reader<'a> {
         self.word()
     }
 
-    /// Skips white space, and this character if it comes next.
+    /// Skips whitespace, and then `character` if it is next. Returns whether it was.
     pub fn skip(&mut self, character: char) -> bool {
         self.rest = self.rest.trim_start();
         let remainder = self.rest.strip_prefix(character);
@@ -93,7 +94,7 @@ impl<'a> Reader<'a> {
         remainder.is_some()
     }
 
-    /// Reads items up to the bracket that closes them. A comma may stand behind the last one.
+    /// Parses items up to the closing bracket. A trailing comma is allowed.
     pub fn items(
         &mut self,
         close: char,
@@ -111,7 +112,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a name without quotation marks, and the sign behind it.
+    /// Parses an unquoted name and the separator `sign` after it.
     pub fn name(&mut self, sign: char) -> Option<String> {
         let (name, remainder) = self.rest.split_once(sign)?;
         let name = name.trim();
@@ -120,12 +121,12 @@ impl<'a> Reader<'a> {
         (!name.is_empty() && name.chars().all(is_name)).then(|| name.to_owned())
     }
 
-    /// Reads a text in quotes of either kind.
+    /// Parses a string in single or double quotes.
     fn string(&mut self) -> Option<String> {
         self.rest = self.rest.trim_start();
         let mut characters = self.rest.chars();
         let quote = characters.next().filter(|c| ['"', '\''].contains(c))?;
-        // In UTF-16, since JSON writes some characters as two escapes.
+        // Collect UTF-16 code units, because JSON escapes some characters as surrogate pairs.
         let mut units = Vec::new();
         loop {
             let mut character = characters.next()?;
@@ -160,7 +161,7 @@ impl<'a> Reader<'a> {
         Some(String::from_utf16_lossy(&units))
     }
 
-    /// Reads a number, or one of the words for true, false and nothing.
+    /// Parses a number, a boolean or a null value.
     fn word(&mut self) -> Option<Value> {
         let is_inside = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
         let end = self.rest.find(|c: char| !is_inside(c));

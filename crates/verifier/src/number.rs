@@ -1,4 +1,4 @@
-//! Exact numbers in text.
+//! Extracts exact numbers from text.
 
 use num_bigint::BigInt;
 use num_rational::Ratio;
@@ -7,11 +7,12 @@ use regex::{Captures, regex};
 
 use crate::math::parse;
 
-/// A fraction of any size. The alias that `num-rational` has is of an older `num-bigint`.
+/// An arbitrary-precision rational. The alias in `num-rational` uses an older version of
+/// `num-bigint`.
 pub(crate) type BigRational = Ratio<BigInt>;
 
-/// The last number in a text: `= -5` ends in -5, `9-5` in 5, `-$50` in -50, `\frac{1}{2}` is one
-/// number. None where there is none.
+/// Returns the last number in a text, if any. `= -5` gives -5, `9-5` gives 5, `-$50` gives -50, and
+/// `\frac{1}{2}` is one number.
 pub(crate) fn last(text: &str) -> Option<BigRational> {
     let has_digit = |line: &&str| line.contains(|c: char| c.is_ascii_digit());
     all(text.lines().rev().find(has_digit)?).pop()
@@ -27,7 +28,7 @@ pub(crate) fn all(text: &str) -> Vec<BigRational> {
             part.map_or("", |part| part.as_str())
         };
         let space = if found[1].is_empty() { "" } else { " " };
-        // The brace keeps a minus behind it from being a sign.
+        // The trailing brace keeps a following minus from being parsed as a sign.
         format!("{}{space}{}/{}}}", &found[1], part(2), part(4))
     });
     let (mut at, mut numbers) = (0, Vec::new());
@@ -46,12 +47,12 @@ pub(crate) fn all(text: &str) -> Vec<BigRational> {
     numbers
 }
 
-/// Whether all numbers in a text are among the known ones.
+/// Returns whether all numbers in a text are in `known`.
 pub(crate) fn are_among(text: &str, known: &[BigRational]) -> bool {
     all(text).iter().all(|number| known.contains(number))
 }
 
-/// The number that a text begins with, and its length: `3/4`, or one number alone.
+/// Parses the number or fraction (`3/4`) at the start of a text, and returns its value and length.
 fn quotient(text: &str) -> Option<(BigRational, usize)> {
     let (above, end) = parse::number(text)?;
     let below = text[end..].strip_prefix('/').and_then(parse::number);
@@ -61,7 +62,7 @@ fn quotient(text: &str) -> Option<(BigRational, usize)> {
     })
 }
 
-/// Whether a minus sign ends the text before a number: not between two things, where it takes away.
+/// Returns whether the text before a number ends in a minus sign that is not a subtraction.
 fn has_minus(before: &str) -> bool {
     let before = before.trim_end_matches(['$', '€', '£', '¥', '\\']);
     let operand = |c: char| c.is_alphanumeric() || matches!(c, ')' | ']' | '}');

@@ -1,4 +1,4 @@
-//! Tests of whole verdicts: one program, so that all is linked once.
+//! The integration tests of the verifier. They share one binary, so that it is linked only once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

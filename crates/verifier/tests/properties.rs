@@ -1,11 +1,11 @@
-//! What must hold of any text.
+//! Property tests that must hold for any input.
 
 use std::time::{Duration, Instant};
 
 use proptest::{collection::vec, prelude::*, sample::select};
 use tina_verifier::{MathConfig, Outcome, ReferenceAnswer};
 
-/// What answers and the prose around them are made of, beside [`SPACED`].
+/// Fragments of answers and of the prose around them. [`SPACED`] has those that contain whitespace.
 const FRAGMENTS: &str = r##"$ $$ \[ \] \( \) \boxed{ \fbox{ } { \{ \} 0 1 7 -3 1,234 0.5 .5 5. 9^{9^{9^9}} 1e9999 10^{100} 99!!
 \frac \frac{1}{2} \frac12 \dfrac \sqrt \sqrt[3] \binom ^ _ + - * / \cdot \times \div \pm = < \le \in
 \cup \cap \setminus ( ) [ ] \left( \right] | \lfloor \rceil , ; : ! % \% ' x y n i e \pi \infty
@@ -21,16 +21,16 @@ fn text() -> impl Strategy<Value = String> {
     vec(select(fragments), 0..40).prop_map(|fragments| fragments.concat())
 }
 
-/// Gold answers of every kind, and such that are none.
+/// Reference answers of every kind, including malformed ones.
 const REFERENCES: &str = r"42|-3.5|2,5|\frac{1}{2}|5 cm|25\%|x^2+1|xy|n|\pi|1, 2, 3|(2, 3)|[0, 1)|x > 3|y = 2x|B|b|(C) Paris|
 D) 7|no|True|hot|it|Ann and Bob|3:30 PM|3:4|2024-03-15|July 4|19th century|C++|=|O(n log n)|{'a': 1}|[]|10.0.0.1|
 #FF0000|/usr/bin|Fe^{3+}|(A) and (B)|x > 3 or|12 Main St.|北京|😀||?|\frac{|3 +|...|<";
 
-/// Words that are in no gold answer.
+/// Words that occur in no reference answer.
 const WORDS: &str = "bananas like likes river green slowly walked under Java Hello they was is the of very so because \
     idea without any doubt good bad";
 
-/// A text about something else.
+/// Generates prose that is unrelated to the reference answers.
 fn prose() -> impl Strategy<Value = String> {
     let word = (
         select(WORDS.split_whitespace().collect::<Vec<_>>()),
@@ -39,7 +39,7 @@ fn prose() -> impl Strategy<Value = String> {
     vec(word, 1..20).prop_map(|words| words.iter().flat_map(|(word, end)| [*word, *end]).collect())
 }
 
-/// Answers that are plain values, in several spellings.
+/// Generates simple values in several notations.
 fn value() -> impl Strategy<Value = String> {
     let number = (-99_i32..100, 1_i32..50);
     prop_oneof![
@@ -73,7 +73,7 @@ fn bounded(reference: &str, completion: &str) {
     for config in [MathConfig::reference(), MathConfig::tina()] {
         let start = Instant::now();
         config.verify(reference, completion);
-        // Generous: tests run unoptimized and beside others.
+        // The limit is generous, because tests run unoptimized and in parallel.
         assert!(
             start.elapsed() < Duration::from_secs(2),
             "{reference} {completion}"
@@ -129,7 +129,7 @@ proptest! {
 
 #[test]
 fn long_texts_cost_linear_time() {
-    // Each would take quadratic time of a rule that looks ahead from every place.
+    // Each of these would take quadratic time if a rule looked ahead from every position.
     for unit in [
         "$",
         "$x",

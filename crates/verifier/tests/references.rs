@@ -1,9 +1,10 @@
-//! Gold answers, repeated, written otherwise, and changed: of lists that are made here, and as data sets have them.
+//! Tests the verifier on generated reference answers and on those of real datasets. Each is
+//! repeated verbatim, rewritten equivalently, and made incorrect.
 //!
-//! `TINA_DATA=FOLDER cargo test -p tina-verifier references:: -- --ignored --nocapture` reads every file
-//! of JSON lines with a field `answer` in a folder, and prints for each how many golds are judged right
-//! when they are repeated in a box and when they are written otherwise, how many are judged wrong when
-//! they are changed, and the first that are not.
+//! `TINA_DATA=FOLDER cargo test -p tina-verifier references:: -- --ignored --nocapture` reads every
+//! JSON Lines file with an `answer` field in a directory. For each file it prints how many repeated
+//! and rewritten answers are accepted, how many incorrect answers are rejected, and the first
+//! failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,12 +14,12 @@ use std::{
 
 use tina_verifier::{Judgement, Kind, ReferenceAnswer};
 
-/// Shares of right verdicts that every file must have: repeated, written otherwise, changed.
+/// The minimum verifier accuracy on each file, for repeated, rewritten and incorrect answers.
 const LEAST: [f64; 3] = [0.99, 0.98, 0.98];
-/// Wrong verdicts that are printed of each file, by sort.
+/// The number of failures that are printed per file and category.
 const SHOWN: usize = 8;
 
-/// What stands for the marks in [`LISTS`].
+/// The values for the placeholders in [`LISTS`].
 const PARTS: [(&str, &str); 8] = [
     ("%f", "Ann|John|Mary|Jean-Luc|Dr.|T. S.|B. D.|Zoë|Will|Ida"),
     (
@@ -39,7 +40,7 @@ const PARTS: [(&str, &str); 8] = [
     ("%d", "0|1|2|3|4|5|6|7|8|9"),
 ];
 
-/// The forms of golds: a list a line.
+/// Templates for reference answers, with one category per line.
 const LISTS: &str = r#"%f %l; %f F. %l; the %l Prize; %f %l (1%d%d%d); %f %l as %f %l
 The %l %t; %d%d %l %t; To Be %l %t; A %l %t; %l, %t
 %d %m 19%d%d; %m %d, 18%d%d; %m 20%d%d; 19%d%d-%d%d; 1%d%d%d–1%d%d%d; 2%d %m 19%d%d UTC; early 1%d%d%d
@@ -51,7 +52,7 @@ The %l %t; %d%d %l %t; To Be %l %t; A %l %t; %l, %t
 {"name": "%f %l", "age": %d}; ["%v", "%l", "%l"]; {"%v": [%d, %d], "b": {"c": %d}}; ["%f %l", "%v"]
 A%d; -%d%d; %d%d/7; %d\sqrt{%d}; x^%d+%d; (%d, %d%d); %d%%; \frac{%d}{1%d}"#;
 
-/// Golds that are made of each list, and the share of verdicts that may be wrong.
+/// The number of reference answers generated per category. `MAX_WRONG` is the tolerated error rate.
 const MADE: usize = 400;
 const MAX_WRONG: f64 = 1.0 / 500.0;
 
@@ -134,7 +135,7 @@ fn golds_of_a_folder() {
             let answer = row["answer"].as_str().unwrap();
             let reference = ReferenceAnswer::read(answer);
             *kinds.entry(reference.kind().to_string()).or_default() += 1;
-            // Behind a solution, as models write them.
+            // Put the answer after a worked solution, as models do.
             let solution = row["solution"].as_str().unwrap_or_default();
             let start = Instant::now();
             let text = format!("{solution}\n\nThe final answer is $\\boxed{{{answer}}}$.");
@@ -202,7 +203,7 @@ impl Tally {
     }
 }
 
-/// The same answer as others would write it.
+/// Returns equivalent spellings of an answer.
 fn written_otherwise(answer: &str, kind: &Kind) -> Vec<String> {
     let mut all = vec![
         answer.replace("\\frac", "\\dfrac"),
@@ -232,7 +233,7 @@ fn written_otherwise(answer: &str, kind: &Kind) -> Vec<String> {
     all
 }
 
-/// Other answers: a digit, the sign, the order or a unit of time is another.
+/// Returns incorrect variants of an answer, with a different digit, sign, order or unit of time.
 fn made_wrong(answer: &str, kind: &Kind) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(at) = answer.rfind(|c: char| c.is_ascii_digit()) {

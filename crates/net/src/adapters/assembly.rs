@@ -1,4 +1,4 @@
-//! Puts the chunks of one adapter together, and checks them.
+//! Reassembles an adapter from its chunks, and validates them.
 
 use super::TransportError;
 use tina_proto::{
@@ -6,7 +6,7 @@ use tina_proto::{
     version::{BadDigest, Sha256, hex},
 };
 
-/// The bytes of one adapter as they arrive, in order. Memory grows with what has arrived, and never
+/// Collects the bytes of one adapter in order. Memory grows with the received data, and never
 /// beyond the limit.
 #[derive(Debug)]
 pub(super) struct Assembly {
@@ -14,8 +14,8 @@ pub(super) struct Assembly {
     limit: u64,
     total: Option<u64>,
     bytes: Vec<u8>,
-    /// The hash of `bytes`. It is updated with each chunk, so that hashing goes on while the rest
-    /// is on its way.
+    /// The hash of `bytes`. It is updated with each chunk, so that hashing overlaps with the
+    /// transfer.
     hash: Sha256,
 }
 
@@ -56,7 +56,8 @@ impl Assembly {
         Ok(())
     }
 
-    /// The adapter's size, if the chunk belongs to this adapter and comes next.
+    /// Checks that the chunk is the next chunk of this adapter, and returns the adapter's total
+    /// size.
     fn fits(&self, chunk: &AdapterChunk) -> Result<u64, String> {
         let (held, limit) = (self.held(), self.limit);
         let named = chunk.version.as_ref();
@@ -82,7 +83,7 @@ impl Assembly {
         Ok(total)
     }
 
-    /// The bytes, if their digest is the version's.
+    /// Returns the bytes if their digest matches the policy version.
     pub(super) fn finish(self) -> Result<Vec<u8>, TransportError> {
         let found = self.hash.finish();
         if found[..] != self.version.digest[..] {

@@ -1,4 +1,4 @@
-//! The server's side of Publish: receives an adapter, checks it, and keeps it.
+//! The server side of the Publish call: receives and verifies an uploaded adapter.
 
 use std::{
     collections::VecDeque,
@@ -13,12 +13,11 @@ use super::{Assembly, TransportError};
 use crate::client::CHUNK_DEADLINE;
 use tina_proto::v1::{AdapterChunk, PolicyVersion};
 
-/// The most Publish streams at a time, and the most broken ones whose bytes are kept for the next
-/// attempt.
+/// The limit on concurrent Publish streams, and on interrupted uploads that are kept for resuming.
 const PLACES: usize = 2;
 
-/// Receives published adapters. If a stream breaks, its bytes are kept, so that the sender can go
-/// on from there. Memory is bounded by a few adapters of the largest size.
+/// Receives published adapters. If a stream breaks, its bytes are kept, so that the sender can
+/// resume the upload. Memory is bounded by a few adapters of the largest size.
 #[derive(Debug)]
 pub(super) struct Inbox {
     limit: u64,
@@ -29,9 +28,10 @@ pub(super) struct Inbox {
 /// The result of a Publish stream.
 #[derive(Debug, PartialEq)]
 pub(super) enum Publication {
-    /// The sender asked how many bytes are held, or stopped early. It gets this as the answer.
+    /// The sender only probed how many bytes the server has, or stopped early. The reply reports
+    /// `held`.
     Held { version: PolicyVersion, held: u64 },
-    /// The whole adapter arrived and was verified. The caller stores it, then answers with its
+    /// The whole adapter arrived and was verified. The caller stores it, then replies with its
     /// size.
     Complete {
         version: PolicyVersion,
@@ -40,8 +40,9 @@ pub(super) enum Publication {
     },
 }
 
-/// An assembly that a stream adds to. If it is dropped before the adapter is complete, it goes back
-/// into the inbox, also when the call is cancelled because its sender went away.
+/// Guards an upload in progress. If the guard is dropped before the adapter is complete, the
+/// partial upload returns to the inbox, even when the call is cancelled because the sender
+/// disconnected.
 struct Receiving<'a> {
     inbox: &'a Inbox,
     assembly: Option<Assembly>,
@@ -112,8 +113,8 @@ impl Inbox {
         }
         let fresh = Assembly::new(version.clone(), self.limit).map_err(TransportError::from)?;
         let probe = first.data.is_empty();
-        // If the first chunk has data for offset 0, the sender starts over, and the held bytes are
-        // dropped.
+        // If the first chunk has data at offset 0, the sender is starting over, so the partial
+        // upload is dropped.
         let kept = self
             .take(&version.digest)
             .filter(|_| probe || first.offset > 0);

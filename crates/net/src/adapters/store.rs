@@ -1,4 +1,5 @@
-//! Adapters in memory, by digest, and the service `Adapters` over them: the learner publishes, workers fetch.
+//! An in-memory adapter store, keyed by digest, which implements the `Adapters` service: the
+//! learner publishes adapters and the workers fetch them.
 
 use std::{
     collections::VecDeque,
@@ -18,8 +19,8 @@ use tina_proto::{
     version::hex,
 };
 
-/// How many adapters are kept beside the pinned one: those that a learner publishes before the next
-/// is pinned.
+/// The number of adapters kept in addition to the pinned one. A learner may publish this many
+/// before the next one is pinned.
 const KEPT: usize = 2;
 
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub struct AdapterStore {
 
 #[derive(Debug, Default)]
 struct Held {
-    /// The digest of the adapter that workers fetch. It stays, whatever else is published.
+    /// The digest of the adapter that workers fetch. This adapter is never evicted.
     pinned: Vec<u8>,
     adapters: VecDeque<(PolicyVersion, Arc<[u8]>)>,
 }
@@ -59,12 +60,12 @@ impl AdapterStore {
         self.find(digest).map(|(_, bytes)| bytes)
     }
 
-    /// Keeps the adapter with this digest until another is pinned.
+    /// Protects the adapter with this digest from eviction until another adapter is pinned.
     pub fn pin(&self, digest: &[u8]) {
         self.held().pinned = digest.to_vec();
     }
 
-    /// Keeps an adapter, and drops the oldest that isn't pinned.
+    /// Stores an adapter, and evicts the oldest unpinned adapters if there are too many.
     pub fn put(&self, version: PolicyVersion, bytes: Arc<[u8]>) {
         let mut held = self.held();
         let Held { pinned, adapters } = &mut *held;
@@ -79,7 +80,7 @@ impl AdapterStore {
         }
     }
 
-    /// Receives the adapter that these chunks publish.
+    /// Receives and stores the adapter of a Publish stream.
     pub async fn receive(
         &self,
         chunks: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,

@@ -1,5 +1,5 @@
-//! Tests transfers with a server in this process that breaks streams, sends wrong bytes and
-//! forgets.
+//! Tests adapter transfers against an in-process server that injects broken streams, stalls and
+//! corrupt data.
 
 use std::{
     pin::Pin,
@@ -29,11 +29,11 @@ use tina_proto::v1::{
 
 struct Store {
     adapters: AdapterStore,
-    /// The offsets that Fetch asked for.
+    /// The offsets of all Fetch requests so far.
     offsets: Mutex<Vec<u64>>,
     /// How many more streams, in either direction, break after two chunks.
     breaks_left: AtomicU32,
-    /// How many more fetches fall silent after two chunks.
+    /// How many more fetches stall after two chunks.
     silences_left: AtomicU32,
     chunks_received: AtomicU32,
 }
@@ -144,7 +144,7 @@ async fn what_is_published_is_fetched_byte_for_byte() {
             .await
             .unwrap();
         assert_eq!(transport.fetch(&version).await.unwrap(), bytes);
-        // A second time costs one question and no bytes.
+        // Publishing the same adapter again sends only a probe and no data.
         let before = store.chunks_received.load(Ordering::SeqCst);
         transport
             .publish(&version, &bytes.clone().into())
@@ -194,7 +194,7 @@ async fn a_publication_that_breaks_goes_on_from_the_bytes_that_arrived() {
         .await
         .unwrap();
     assert_eq!(transport.fetch(&version).await.unwrap(), bytes);
-    // Six chunks make the whole; two more at most were in flight when a stream broke.
+    // The adapter has six chunks, and at most two more were in flight when a stream broke.
     assert!(store.chunks_received.load(Ordering::SeqCst) <= 8);
 }
 
@@ -202,7 +202,7 @@ async fn a_publication_that_breaks_goes_on_from_the_bytes_that_arrived() {
 async fn streams_that_never_bring_a_byte_are_given_up() {
     let (store, transport) = serve().await;
     let (version, _) = adapter(10);
-    // A server that knows the name and has nothing for it.
+    // The server knows the version but has no bytes for it.
     store.adapters.put(version.clone(), Arc::from([]));
     let error = transport.fetch(&version).await.unwrap_err();
     let TransportError::GaveUp { attempts, held, .. } = error else {
@@ -329,7 +329,7 @@ async fn the_inbox_refuses_a_publication_that_names_no_version_or_lies() {
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::DataLoss);
-    // Nothing of the lie is kept.
+    // No bytes of the corrupt upload are kept.
     let probe = chunk(&version, 0, 100, b"");
     let answer = inbox
         .receive(stream::iter([Ok(probe)]), |_| None)

@@ -26,8 +26,8 @@ use webpki::EndEntityCert;
 
 use super::{Role, Roles, TokenCheck, demand};
 
-/// What callers must show. A caller has the roles that both its certificate and its token give it,
-/// as far as each of them is required.
+/// The credentials that callers must present. If both a certificate and a token are required, a
+/// caller has only the roles that both of them grant.
 #[derive(Clone, Debug)]
 pub struct Admission {
     tokens: TokenCheck,
@@ -35,8 +35,8 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// With `certificates`, TLS has required and checked a certificate, which names the caller's
-    /// roles.
+    /// If `certificates` is true, the TLS layer has already required and verified a client
+    /// certificate, which names the caller's roles.
     pub fn new(tokens: TokenCheck, certificates: bool) -> Self {
         Self {
             tokens,
@@ -44,19 +44,18 @@ impl Admission {
         }
     }
 
-    /// Whether callers have to show something.
+    /// Returns whether callers must present a token or a certificate.
     pub fn asks(&self) -> bool {
         self.certificates || self.tokens.asks()
     }
 
-    /// Whether a browser's request names this port by an allowed host name. A web site that the
-    /// user visits may have made its own name point here, so where callers show nothing, the name
-    /// must be this machine's.
+    /// Returns whether a browser request uses an allowed host name. This prevents DNS rebinding: if
+    /// no credentials are required, the host must be a loopback name.
     pub fn knows_host<B>(&self, request: &Request<B>) -> bool {
         self.asks() || is_local(request)
     }
 
-    /// [`Admission::admit`] with the token and the certificates of a request.
+    /// Calls [`AuthPolicy::authorize`] with the token and the certificates of a request.
     pub fn admit_request<B>(&self, request: &Request<B>) -> Result<(), Status> {
         let authorization = request.headers().get(AUTHORIZATION);
         let chain = request
@@ -70,10 +69,12 @@ impl Admission {
         )
     }
 
-    /// Whether a caller may make this call. `chain` has its certificates, its own first.
+    /// Checks that a caller may make this call. `chain` is the caller's certificate chain, leaf
+    /// first.
     ///
     /// # Errors
-    /// Unauthenticated: token or certificate is missing or wrong. PermissionDenied: another role is needed.
+    /// Returns Unauthenticated if the token or certificate is missing or invalid, and
+    /// PermissionDenied if the call needs another role.
     pub fn admit(
         &self,
         path: &str,
@@ -115,7 +116,7 @@ impl Admission {
     }
 }
 
-/// The host, with its port, that a request was sent to, as the caller names it.
+/// Returns the host and port that the caller addressed the request to.
 pub fn host_of<B>(request: &Request<B>) -> Option<&str> {
     let header = request
         .headers()
@@ -125,13 +126,13 @@ pub fn host_of<B>(request: &Request<B>) -> Option<&str> {
     authority.or(header)
 }
 
-/// Whether the request's host is a name that this machine has for itself.
+/// Returns whether the request is addressed to a loopback host.
 fn is_local<B>(request: &Request<B>) -> bool {
     host_of(request).is_some_and(crate::host::is_loopback)
 }
 
-/// The roles that a certificate names: URIs `urn:tina:role:ROLE` among its alternative names. TLS has
-/// verified the certificate before.
+/// Returns the roles in a certificate, which are `urn:tina:role:ROLE` URIs among its subject
+/// alternative names. The TLS layer must already have verified the certificate.
 pub fn certificate_roles(certificate: &CertificateDer<'_>) -> Roles {
     let Ok(certificate) = EndEntityCert::try_from(certificate) else {
         return Roles::NONE;
@@ -143,7 +144,8 @@ pub fn certificate_roles(certificate: &CertificateDer<'_>) -> Roles {
     Roles::of(&named)
 }
 
-/// A service behind a gate. Unlike an interceptor, a gate sees which method is called.
+/// Middleware that authorizes each call to a service. Unlike a tonic interceptor, it sees which
+/// method is called.
 #[derive(Clone, Debug)]
 pub struct Gate<S> {
     inner: S,

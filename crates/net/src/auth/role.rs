@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Samples completions, and fetches adapters for that.
+    /// Generates completions, and fetches the adapters that it samples from.
     Worker,
     /// Trains, and publishes adapters.
     Learner,
@@ -26,7 +26,7 @@ impl Role {
         }
     }
 
-    /// The URI by which a certificate names the role, among its subject's alternative names.
+    /// Returns the URI that identifies the role in a certificate's subject alternative names.
     pub fn uri(self) -> String {
         format!("urn:tina:role:{self}")
     }
@@ -38,7 +38,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// The text names no role.
+/// The string is not the name of a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no role; roles are worker, learner, reader and operator")]
 pub struct UnknownRole(pub String);
@@ -70,7 +70,7 @@ impl Roles {
         Self(bits)
     }
 
-    /// The roles that are in both sets.
+    /// Returns the intersection of the two sets.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
@@ -96,8 +96,8 @@ impl fmt::Display for Roles {
     }
 }
 
-/// The roles that may make a call, by its path `/PACKAGE.SERVICE/METHOD`. A method that isn't
-/// listed here can't be called, so a new one needs a role first.
+/// Returns the roles that may call the method at `path` (`/PACKAGE.SERVICE/METHOD`). Unlisted
+/// methods are denied, so a new method must be added here.
 pub fn demand(path: &str) -> Roles {
     const WORKER: Roles = Roles::of(&[Role::Worker]);
     const LEARNER: Roles = Roles::of(&[Role::Learner]);
@@ -118,7 +118,7 @@ pub fn demand(path: &str) -> Roles {
         ("tina.v1.Adapters", "Publish") => LEARNER,
         ("tina.v1.Status", "GetStatus" | "WatchStatus") => READERS,
         ("tina.v1.Control", "Pause" | "Resume" | "Stop") => OPERATOR,
-        // These change what the model answers.
+        // These routes change the served model, so read-only roles may not call them.
         ("v1", "feedback" | "improve") => OPERATOR,
         // `tina show` has the same API for each run.
         ("runs", route) => match route.find('/').map(|at| &route[at..]) {
@@ -127,13 +127,13 @@ pub fn demand(path: &str) -> Roles {
             }
             _ => Roles::NONE,
         },
-        // The page of a run uses the first, and OpenAI's API the second.
+        // The dashboard uses `/data`, and the OpenAI-compatible API uses `/v1`.
         ("data" | "v1", _) => READERS,
         // This is vLLM's route for token ids, which samples like `/v1/completions`.
         ("inference", "v1/generate") => READERS,
         // This is the Tinker API, which can train.
         ("api", _) => OPERATOR,
-        // Any role may ask which services there are.
+        // Any role may list the services through gRPC reflection.
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",

@@ -1,4 +1,5 @@
-//! The shared secret, and the tokens of single roles that follow from it: `authorization: Bearer TOKEN`.
+//! The shared secret, and the role tokens derived from it. Both are sent as `authorization: Bearer
+//! TOKEN`.
 //!
 //! The secret gives every role. A role's token is `tina-ROLE-` and, in hex, the HMAC-SHA256 (RFC 2104) under
 //! the secret of a text that names the role. The coordinator computes it from the secret. The token reveals
@@ -13,11 +14,11 @@ use tonic::Status;
 use super::{Role, Roles};
 use tina_proto::version::{Digest, hex, sha256};
 
-/// The environment variable with the token, where no file is named.
+/// The environment variable that holds the token if no token file is given.
 pub const TOKEN_VARIABLE: &str = "TINA_TOKEN";
 
-/// The fewest bytes of a secret whose role tokens may be handed out. A shorter secret could be
-/// guessed from them.
+/// The minimum length in bytes of a secret whose role tokens may be handed out. A shorter secret
+/// could be brute-forced from them.
 pub const MIN_SECRET: usize = 20;
 
 /// The length of a role's token, in hex digits.
@@ -30,15 +31,16 @@ pub fn role_token(secret: &str, role: Role) -> String {
     format!("tina-{role}-{}", hex(tag.as_ref()))
 }
 
-/// The role whose token this looks like, or `None` if it looks like a secret.
+/// Returns the role of a role token, or `None` if the string is not in that format and is therefore
+/// a secret.
 pub fn role_of_token(token: &str) -> Option<Role> {
     let (role, digits) = token.strip_prefix("tina-")?.split_once('-')?;
     let is_hex = digits.len() == ROLE_DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit());
     role.parse().ok().filter(|_| is_hex)
 }
 
-/// The token that a process of this role sends. It is derived from a secret, so the secret itself
-/// never travels. A role's token stays as it is.
+/// Returns the token that a process of this role sends. A secret is turned into a role token, so
+/// that the secret itself is never transmitted. A role token is returned unchanged.
 pub fn token_for(role: Role, given: &str) -> String {
     match role_of_token(given) {
         Some(_) => given.to_owned(),
@@ -46,7 +48,7 @@ pub fn token_for(role: Role, given: &str) -> String {
     }
 }
 
-/// A new secret: 256 bits of the system's randomness, in hex.
+/// Generates a secret of 256 random bits from the operating system, in hex.
 pub fn new_secret() -> Result<String, TokenError> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
@@ -90,15 +92,15 @@ impl TokenCheck {
         }
     }
 
-    /// Whether it demands a token.
+    /// Returns whether callers must present a token.
     pub fn asks(&self) -> bool {
         self.expected.is_some()
     }
 
-    /// The roles that the value of an `authorization` header gives, found in constant time.
+    /// Returns the roles that an `authorization` header grants. The comparison takes constant time.
     ///
     /// # Errors
-    /// Unauthenticated: the value gives no role.
+    /// Returns Unauthenticated if the header grants no role.
     pub fn roles(&self, authorization: Option<&[u8]>) -> Result<Roles, Status> {
         let Some(expected) = &self.expected else {
             return Ok(Roles::ALL);
@@ -119,7 +121,7 @@ impl TokenCheck {
     }
 }
 
-/// A token can't be read or made.
+/// A token could not be read or generated.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct TokenError(String);
@@ -146,7 +148,7 @@ pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
     if token.is_empty() {
         return bad("is empty");
     }
-    // A header can't carry other characters.
+    // An HTTP header can't carry other characters.
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return bad("holds a blank or a character outside ASCII");
     }

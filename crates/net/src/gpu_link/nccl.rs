@@ -1,4 +1,5 @@
-//! [`NcclBackend`] by NCCL: a communicator of two for each link, and a broadcast for each file. No GPU has run it yet.
+//! The real [`NcclBackend`]: a two-rank communicator for each link, and one `ncclBroadcast` for
+//! each file. It has not been run on a real GPU yet.
 
 use std::{collections::VecDeque, ffi::c_void, fmt::Debug, sync::Arc};
 
@@ -9,19 +10,19 @@ use cudarc::{
 
 use super::{NAME_BYTES, NcclBackend, Side, nccl_library::Library};
 
-/// The most links at a time. Each holds memory of the GPU, and the link of a process that has gone
-/// is never used again.
+/// The maximum number of cached communicators. Each holds GPU memory, and the communicator of a
+/// process that has exited is never used again.
 const MAX_LINKS: usize = 16;
 
-/// One GPU, with a stream of its own beside those that the model computes on.
+/// NCCL on one GPU. It uses its own CUDA stream, separate from the model's compute streams.
 pub(super) struct Nccl {
     library: Arc<Library>,
     stream: Arc<CudaStream>,
-    /// The links by their names. The one that was used last is at the end.
+    /// The communicators by unique id, with the most recently used one last.
     links: VecDeque<(Vec<u8>, Communicator)>,
 }
 
-/// One end of a link.
+/// Owns an NCCL communicator, and aborts it when dropped.
 struct Communicator {
     library: Arc<Library>,
     handle: ncclComm_t,
@@ -29,13 +30,14 @@ struct Communicator {
 
 impl Drop for Communicator {
     fn drop(&mut self) {
-        // SAFETY: nobody else has the communicator.
+        // SAFETY: `handle` came from a successful `ncclCommInitRank`, is owned by this value alone,
+        // and is not used after the abort.
         unsafe { (self.library.abort)(self.handle) };
     }
 }
 
 impl Nccl {
-    /// Makes the GPU the current one of this thread, because NCCL uses that one.
+    /// Also makes the GPU this thread's current device, because NCCL uses the current device.
     pub(super) fn open(ordinal: usize) -> Result<Self, String> {
         let library = Arc::new(Library::open()?);
         let context = CudaContext::new(ordinal).map_err(problem("its GPU"))?;
@@ -62,7 +64,8 @@ impl Nccl {
             Side::Receives => 1,
         };
         let mut handle = std::ptr::null_mut();
-        // SAFETY: there is room for the handle, and this thread has a GPU.
+        // SAFETY: `handle` is valid for writes, `rank` is below the world size of 2, and `open`
+        // made a CUDA context current on this thread.
         let joined = unsafe { (self.library.join)(&mut handle, 2, id, rank) };
         self.library.check(joined, "joining the link")?;
         Ok(Communicator {
@@ -77,7 +80,7 @@ impl NcclBackend for Nccl {
         let mut id = ncclUniqueId {
             internal: [0; NAME_BYTES],
         };
-        // SAFETY: there is room for the name.
+        // SAFETY: `id` is a live `ncclUniqueId` that is valid for writes.
         let made = unsafe { (self.library.name)(&mut id) };
         self.library.check(made, "a link's name")?;
         Ok(id.internal.iter().map(|&byte| byte as u8).collect())
@@ -94,7 +97,8 @@ impl NcclBackend for Nccl {
         let sent = {
             let (address, _in_use) = buffer.device_ptr_mut(stream);
             let address = address as *mut c_void;
-            // SAFETY: the buffer has so many bytes, and the stream is one of the same GPU.
+            // SAFETY: `address` points to a live device buffer of `bytes.len()` bytes, and the
+            // stream and the communicator belong to the same GPU.
             unsafe {
                 (self.library.broadcast)(
                     address,

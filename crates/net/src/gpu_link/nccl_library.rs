@@ -1,4 +1,4 @@
-//! Finds NCCL, and the functions of it that links use.
+//! Loads the NCCL library at run time, and resolves the functions that weight sync uses.
 //!
 //! cudarc looks for `libnccl.so`, which only development packages have. The library's own name is `libnccl.so.2`.
 
@@ -9,18 +9,18 @@ use std::{
 
 use cudarc::nccl::sys::{cudaStream_t, ncclComm_t, ncclDataType_t, ncclResult_t, ncclUniqueId};
 
-/// The library's name, and where Python's packages have it.
+/// The library's file name, and its path inside Python's `site-packages`.
 const NAME: &str = "libnccl.so.2";
 const IN_PACKAGES: &str = "nvidia/nccl/lib/libnccl.so.2";
 
-/// Functions as `nccl.h` declares them.
+/// Function pointers with the signatures declared in `nccl.h`.
 pub(super) struct Library {
-    /// `ncclGetUniqueId`
+    /// The C function `ncclGetUniqueId`.
     pub(super) name: unsafe extern "C" fn(*mut ncclUniqueId) -> ncclResult_t,
-    /// `ncclCommInitRank`
+    /// The C function `ncclCommInitRank`.
     pub(super) join:
         unsafe extern "C" fn(*mut ncclComm_t, c_int, ncclUniqueId, c_int) -> ncclResult_t,
-    /// `ncclBroadcast`
+    /// The C function `ncclBroadcast`.
     pub(super) broadcast: unsafe extern "C" fn(
         *const c_void,
         *mut c_void,
@@ -30,14 +30,15 @@ pub(super) struct Library {
         ncclComm_t,
         cudaStream_t,
     ) -> ncclResult_t,
-    /// `ncclCommAbort`
+    /// The C function `ncclCommAbort`.
     pub(super) abort: unsafe extern "C" fn(ncclComm_t) -> ncclResult_t,
-    /// `ncclGetErrorString`
+    /// The C function `ncclGetErrorString`.
     error: unsafe extern "C" fn(ncclResult_t) -> *const c_char,
 }
 
 impl Library {
-    /// Loads the library from where the system looks, or else from Python's packages. It is never unloaded.
+    /// Loads the library from the system's search path, or else from Python's packages. It is never
+    /// unloaded.
     pub(super) fn open() -> Result<Self, String> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let places = std::iter::once(PathBuf::from(NAME)).chain(in_packages(&path));
@@ -48,7 +49,8 @@ impl Library {
             )
         })?;
         let library = Box::leak(Box::new(library));
-        // SAFETY: these are the types of the functions in `nccl.h`.
+        // SAFETY: each field's type matches the function's declaration in `nccl.h`, and the library
+        // is leaked, so the pointers stay valid.
         unsafe {
             Ok(Self {
                 name: find(library, "ncclGetUniqueId")?,
@@ -60,33 +62,38 @@ impl Library {
         }
     }
 
-    /// Turns a function's error code into an error.
+    /// Converts an NCCL result code into an error message that starts with `what`.
     pub(super) fn check(&self, result: ncclResult_t, what: &str) -> Result<(), String> {
         if result == ncclResult_t::ncclSuccess {
             return Ok(());
         }
-        // SAFETY: NCCL gives a text that stays.
+        // SAFETY: `ncclGetErrorString` returns a static, NUL-terminated string for every result
+        // code.
         let text = unsafe { CStr::from_ptr((self.error)(result)) };
         Err(format!("{what}: {}", text.to_string_lossy()))
     }
 }
 
 fn load(place: PathBuf) -> Option<libloading::Library> {
-    // SAFETY: the library may be loaded at any time.
+    // SAFETY: the path names NCCL, whose initialization and termination routines have no
+    // preconditions.
     unsafe { libloading::Library::new(place) }.ok()
 }
 
 /// # Safety
-/// `F` is the type of this function.
+/// `F` must be the function pointer type of the symbol `name`, and the pointer must not outlive
+/// `library`.
 unsafe fn find<F: Copy>(library: &libloading::Library, name: &str) -> Result<F, String> {
-    // SAFETY: as above.
+    // SAFETY: `F` is the function pointer type of the symbol `name`, as this function's contract
+    // requires.
     let function = unsafe { library.get::<F>(name) };
     function
         .map(|function| *function)
         .map_err(|error| format!("{NAME} has no {name}: {error}"))
 }
 
-/// NCCL in the packages of each Python that has its programs on `path`.
+/// Returns the NCCL libraries installed in the Python environments whose `bin` directory is on
+/// `path`.
 fn in_packages(path: &OsStr) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for programs in std::env::split_paths(path) {

@@ -1,4 +1,4 @@
-//! Tests links whose ends are in one process, with a simulated mover.
+//! Tests the NCCL transport within one process, with a mock backend.
 
 use std::sync::{
     Condvar, Mutex,
@@ -7,7 +7,7 @@ use std::sync::{
 
 use super::*;
 
-/// What was sent on each link. Receivers that come first wait.
+/// Records the data sent on each link. A receiver blocks until its data is there.
 #[derive(Default)]
 struct Wire {
     sent: Mutex<Vec<(Vec<u8>, Vec<u8>)>>,
@@ -17,7 +17,7 @@ struct Wire {
 
 struct End {
     wire: Arc<Wire>,
-    /// Whether another byte arrives than was sent.
+    /// If true, the first received byte is corrupted.
     noisy: bool,
 }
 
@@ -54,9 +54,9 @@ fn end(wire: &Arc<Wire>, noisy: bool) -> GpuLinks {
     }
 }
 
-/// False after a failure.
+/// Returns false once a failure has disabled the transport.
 fn are_on(links: &GpuLinks) -> bool {
-    // While the lock is held, the links are in use.
+    // A held lock means that a transfer is in progress, so the transport is enabled.
     let thread = links.thread.try_lock();
     thread.map_or(true, |thread| !matches!(*thread, Thread::Off))
 }
@@ -97,7 +97,7 @@ async fn who_waits_in_vain_tries_no_more() {
             .unwrap_err()
             .contains("nothing within")
     );
-    // Even where it would work now.
+    // The transport stays disabled even though a transfer would now succeed.
     end(&wire, false)
         .send(&link, CONTENT.to_vec())
         .await

@@ -23,9 +23,11 @@ use tower_service::Service;
 
 use super::World;
 
-/// Until this many bytes have arrived hyper doesn't know the version of HTTP, and none of its deadlines applies.
+/// hyper needs this many bytes to detect the HTTP version, and applies none of its timeouts before
+/// that.
 const PREFACE_BYTES: usize = 24;
-/// How long a client may take to send them. Without a limit, silent clients would use up the process's file descriptors.
+/// The time that a client has to send the preface. Without a limit, idle clients would use up the
+/// process's file descriptors.
 const PREFACE_DEADLINE: Duration = Duration::from_secs(30);
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -36,12 +38,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 pub struct Connection {
     bytes: Box<dyn Duplex>,
     info: TcpConnectInfo,
-    /// How many of a client's first bytes are missing, and their deadline.
+    /// The number of preface bytes still missing, and the deadline for them.
     preface: Option<(usize, Pin<Box<Sleep>>)>,
 }
 
 impl Connection {
-    /// Both ends of such a connection have no address.
+    /// Wraps an in-memory stream, which has neither a local nor a remote address.
     pub fn new(duplex: impl Duplex + 'static) -> Self {
         Self {
             bytes: Box::new(duplex),
@@ -53,7 +55,7 @@ impl Connection {
         }
     }
 
-    /// A server's end, which fails if the client doesn't begin a request in time.
+    /// Wraps an accepted stream. Reading fails if the client doesn't start a request in time.
     pub(super) fn accepted(stream: TcpStream) -> Self {
         Self {
             info: stream.connect_info(),
@@ -121,7 +123,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Dials in a simulated world.
+/// A tonic connector that connects through a simulated world.
 pub(super) struct Dial(pub(super) Arc<dyn World>);
 
 impl Service<Uri> for Dial {
@@ -153,7 +155,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether a server still waits for more bytes an hour after a client has sent these.
+    /// Returns whether the server's connection is still open an hour after the client sent these
+    /// bytes.
     async fn stays_open_after(sent: &[u8]) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

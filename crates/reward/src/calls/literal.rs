@@ -1,17 +1,17 @@
-//! Reads values as models write them in calls: JSON, Python's literals, and mixtures of both.
+//! Parses tool call arguments, which models write as JSON, as Python literals, or as a mixture.
 
 use super::begins_with_close;
 use crate::literal::{self, Reader, Style};
 use serde_json::{Map, Value};
 
-/// Small models miscount brackets, so the call's end ends its lists too.
+/// Small models miscount brackets, so a call's closing marker also closes any open lists.
 const CALL: Style = Style {
     ends_string: is_end_of_string,
     ends_list: begins_with_close,
     has_blanks: false,
 };
 
-/// Reads the value at the beginning of a text. Returns it with the text behind it.
+/// Parses the value at the start of a text, and returns it with the remaining text.
 pub(super) fn value(text: &str) -> Option<(Value, &str)> {
     let mut reader = Reader::new(text, &CALL);
     let value = reader.value()?;
@@ -22,7 +22,7 @@ pub(super) fn whole(text: &str) -> Option<Value> {
     literal::read(text, &CALL)
 }
 
-/// Reads the arguments of a call in Python, from behind its opening parenthesis: `a=1, b="x")`.
+/// Parses Python keyword arguments, starting after the opening parenthesis: `a=1, b="x")`.
 pub(super) fn keywords(text: &str) -> Option<(Map<String, Value>, &str)> {
     let mut reader = Reader::new(text, &CALL);
     let mut arguments = Map::new();
@@ -34,7 +34,8 @@ pub(super) fn keywords(text: &str) -> Option<(Map<String, Value>, &str)> {
     Some((arguments, reader.rest))
 }
 
-/// Whether a quotation mark in front of this text ends a string. LFM2.5's template writes `text='it's'`, and its models do.
+/// Returns whether a quote that is followed by this text ends a string. LFM2.5's chat template and
+/// its models write unescaped quotes, as in `text='it's'`.
 fn is_end_of_string(remainder: &str) -> bool {
     let remainder = remainder.trim_start();
     remainder.is_empty()

@@ -1,4 +1,4 @@
-//! Reads calls of functions in each form that models are trained to write.
+//! Parses tool calls in each of the formats that models are trained on.
 
 use serde_json::{Map, Value};
 
@@ -17,11 +17,11 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads calls up to the end of the text. There must be at least one. Other text may follow a
-    /// mark that closes them.
+    /// Parses one or more calls up to the end of the text. Plain text is allowed after a closing
+    /// marker.
     pub(super) fn calls(&self, mut text: &str) -> Option<Vec<Call>> {
         let mut calls = Vec::new();
-        // True while a call must follow.
+        // This is true while at least one more call is required.
         let mut is_open = true;
         loop {
             text = text.trim_start();
@@ -39,10 +39,10 @@ impl Reader<'_> {
                 is_open = next.is_some();
                 text = next.map_or("", |next| &remainder[next..]);
             } else if let Some(remainder) = text.strip_prefix("```") {
-                // This is a code fence, with the name of a language.
+                // Skip a code fence and its language name.
                 text = remainder.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_');
             } else if let Some(remainder) = text.strip_prefix(['[', ']', ',', ';', '}']) {
-                // A list of calls is read like calls in a row, because small models miscount
+                // A list of calls is parsed like consecutive calls, because small models miscount
                 // brackets.
                 text = remainder;
             } else {
@@ -52,11 +52,12 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads what the text begins with, which is usually a call. Returns the text after it.
+    /// Parses the call, or the message with calls, at the start of the text. Returns the remaining
+    /// text.
     fn next<'a>(&self, text: &'a str, calls: &mut Vec<Call>) -> Option<&'a str> {
         if text.starts_with('{') {
             let (value, remainder) = literal::value(text)?;
-            // Some models write a whole message.
+            // Some models write a whole assistant message with a `tool_calls` field.
             let list = value["tool_calls"].as_array();
             for call in list.map_or(std::slice::from_ref(&value), Vec::as_slice) {
                 calls.push(self.json_call(call)?);
@@ -93,7 +94,8 @@ impl Reader<'_> {
         is_named.then(|| (self.call(name, arguments), remainder))
     }
 
-    /// Reads `{"name": "add", "arguments": {"a": 1}}`, as it is or in the shape in which requests describe functions.
+    /// Parses `{"name": "add", "arguments": {"a": 1}}`, either bare or nested under `function` as
+    /// in the OpenAI API.
     fn json_call(&self, value: &Value) -> Option<Call> {
         let inner = &value["function"];
         let value = if inner.is_object() { inner } else { value };
@@ -101,7 +103,7 @@ impl Reader<'_> {
         let name = names.find_map(|key| value[key].as_str())?;
         let mut keys = ["arguments", "parameters", "args"].into_iter();
         let arguments = match keys.find_map(|key| value.get(key)) {
-            // The model has only repeated the function's description.
+            // The model has only echoed the function's schema, which is not a call.
             Some(schema) if schema["properties"].is_object() && schema["type"] == "object" => {
                 return None;
             }
@@ -113,7 +115,7 @@ impl Reader<'_> {
         Some(self.call(name, arguments))
     }
 
-    /// A call of a function. Some models write its name as `functions.add`.
+    /// Creates a call, and strips a namespace as in `functions.add` if that gives a known function.
     fn call(&self, name: &str, arguments: Map<String, Value>) -> Call {
         let mut names = [name, name.rsplit('.').next().unwrap_or(name)].into_iter();
         let known = names.find(|name| find(self.tools, name).is_some());
@@ -153,14 +155,14 @@ impl Reader<'_> {
     }
 }
 
-/// The name in a tag, with quotation marks or without, and the text after the tag.
+/// Returns the name in a tag, which may be quoted, and the text after the tag.
 fn tag(text: &str) -> Option<(&str, &str)> {
     let (name, remainder) = text.split_once('>')?;
     let name = name.trim_matches(|c: char| c.is_whitespace() || "\"'".contains(c));
     (!name.is_empty()).then_some((name, remainder))
 }
 
-/// The content of a parameter, and the text after its end.
+/// Returns the content of a parameter element, and the text after its closing tag.
 fn content(text: &str) -> Option<(&str, &str)> {
     const END: [&str; 2] = ["</parameter>", "</param>"];
     if let Some(data) = text.trim_start().strip_prefix("<![CDATA[") {
@@ -174,14 +176,14 @@ fn content(text: &str) -> Option<(&str, &str)> {
     Some((content, skip_any(remainder, &END)?))
 }
 
-/// The value of a parameter's text. The schema says whether `1` is a number or a text.
+/// Converts a parameter's text to a value. The schema decides whether `1` is a number or a string.
 fn typed(text: &str, schema: Option<&Value>) -> Value {
     let is_allowed = |value: &Value| schema.is_some_and(|schema| allows(schema, value));
     let value = literal::whole(text).filter(is_allowed);
     value.unwrap_or_else(|| text.into())
 }
 
-/// What JSON schemas call the type of a value.
+/// Returns the JSON Schema type name of a value.
 pub(super) fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -193,7 +195,7 @@ pub(super) fn type_of(value: &Value) -> &'static str {
     }
 }
 
-/// Whether a JSON schema allows the type of this value, which isn't a text.
+/// Returns whether a JSON schema allows the type of this value. Strings always give false.
 fn allows(schema: &Value, value: &Value) -> bool {
     let own = type_of(value);
     let is_one = |name: &Value| *name == own || own == "number" && *name == "integer";

@@ -1,8 +1,8 @@
-//! What tests of calls have in common, here and in `crates/serve`.
+//! Test fixtures for tool calls, shared with `crates/serve`.
 
 use serde_json::{Value, json};
 
-/// A function with a parameter of each type.
+/// Returns a tool definition with a parameter of each type.
 pub(crate) fn add() -> Value {
     let properties = json!({
         "a": {"type": "integer"}, "b": {"anyOf": [{"type": "number"}, {"type": "null"}]}, "text": {"type": "string"},
@@ -12,7 +12,7 @@ pub(crate) fn add() -> Value {
         "type": "object", "properties": properties, "required": ["a"]}}})
 }
 
-/// Numbers that look random, but are the same in every run.
+/// A deterministic pseudo-random number generator.
 pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {

@@ -5,7 +5,7 @@ use super::{
     *,
 };
 
-/// The text before the calls, and the calls.
+/// Parses an output, and returns the text before the tool calls and the calls.
 fn found(answer: &str) -> Option<(&str, Vec<(String, Value)>)> {
     let now = json!({"type": "function", "function": {"name": "now"}});
     let (before, calls) = calls(answer, &[add(), now])?;
@@ -53,7 +53,7 @@ fn what_small_models_write_is_read_where_it_is_certain() {
     let one = || call("add", json!({"a": 1}));
     let text = "I'll add.";
     for (answer, before, calls) in [
-        // Llama 3 writes no marks.
+        // Llama 3 emits no markers.
         (
             r#" {"name": "add", "parameters": {"a": 1}} "#,
             "",
@@ -170,7 +170,7 @@ fn what_can_t_be_read_stays_text() {
         r#"<tool_call>{"name": "add", "arguments": {}}</tool_call><tool_call>"#,
         r#"<think>I could write <tool_call>{"name": "add", "arguments": {"a": 1}}</tool_call>"#,
         "<tool_call>[]</tool_call>",
-        // The description, repeated.
+        // The model only echoed the tool definition.
         r#"{"type": "function", "function": {"name": "now", "parameters": {"type": "object", "properties": {}}}}"#,
         "",
     ] {

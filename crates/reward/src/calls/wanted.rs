@@ -1,4 +1,5 @@
-//! Which calls are right: BFCL's rule for single calls, and for several in any order.
+//! Scores tool calls against the reference answer with the rules of the Berkeley Function Calling
+//! Leaderboard (BFCL), for single calls and for parallel calls in any order.
 
 use std::borrow::Cow;
 
@@ -7,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{Call, calls, reader::type_of};
 use tina_verifier::{Difference, Judgement, Outcome};
 
-/// A call that is wanted, as a gold answer names it.
+/// A tool call that the reference answer expects.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WantedCall {
     pub name: String,
@@ -17,16 +18,18 @@ pub struct WantedCall {
 #[derive(Clone, Debug, PartialEq)]
 struct Argument {
     name: String,
-    /// Any of these values is right.
+    /// Any of these values is correct.
     values: Vec<Value>,
     may_be_missing: bool,
-    /// In BFCL's ground truth the fields of an object are lists of values, too.
+    /// True for BFCL's ground truth format, in which an object's fields are also lists of accepted
+    /// values.
     lists_values: bool,
 }
 
 impl WantedCall {
-    /// The calls of a gold answer: `[{"name": "add", "arguments": {"a": 1}}]`, or BFCL's ground truth, in which each argument
-    /// has a list of values. Any other answer is a text, with which no call is wanted.
+    /// Parses the calls of a reference answer: `[{"name": "add", "arguments": {"a": 1}}]`, or
+    /// BFCL's ground truth, in which each argument has a list of accepted values. Any other
+    /// reference answer is plain text and expects no call.
     pub fn of_gold(reference: &str) -> Vec<Self> {
         let list: Option<Vec<Value>> = serde_json::from_str(reference).ok();
         let calls = list.and_then(|list| list.iter().map(Self::read).collect::<Option<Vec<_>>>());
@@ -60,14 +63,14 @@ impl WantedCall {
         Some(Self { name, arguments })
     }
 
-    /// A call that is right: with the first of several values.
+    /// Returns a correct call, using the first accepted value of each argument.
     pub fn example(&self) -> Call {
         let first = |argument: &Argument| Some((argument.name.clone(), argument.first()?));
         let arguments = self.arguments.iter().filter_map(first);
         Call::new(&self.name, arguments.collect())
     }
 
-    /// A description of the function, from which a reader of calls learns the types of its arguments.
+    /// Builds a tool definition, from which the tool call parser takes the argument types.
     fn function(&self) -> Value {
         let property = |argument: &Argument| {
             let types: Value = argument.values.iter().map(type_of).collect();
@@ -77,7 +80,8 @@ impl WantedCall {
         json!({"type": "function", "function": {"name": self.name, "parameters": {"properties": properties}}})
     }
 
-    /// How much of a call is right: 1 for all of it, else half for the function and half for the share of right arguments.
+    /// Scores a call between 0 and 1. The correct function earns half, and the other half is
+    /// proportional to the fraction of correct arguments.
     fn share(&self, call: &Call) -> f64 {
         let given: Option<Map<String, Value>> = serde_json::from_str(&call.arguments).ok();
         let Some(given) = given.filter(|_| call.name == self.name) else {
@@ -106,7 +110,8 @@ impl Argument {
         values.any(|wanted| is_same(wanted, value, self.lists_values))
     }
 
-    /// `None` if there is no value, so that the argument is left out.
+    /// Returns the first accepted value, or `None` if there is none and the argument must be
+    /// omitted.
     fn first(&self) -> Option<Value> {
         fn plain(value: &Value) -> Value {
             let Value::Object(fields) = value else {
@@ -124,7 +129,8 @@ impl Argument {
     }
 }
 
-/// Whether two values are the same: numbers by their value, texts without regard to case, blanks and a final point.
+/// Returns whether two values match. Numbers are compared by value, and strings ignore case,
+/// whitespace and a final period.
 fn is_same(wanted: &Value, value: &Value, lists_values: bool) -> bool {
     match (wanted, value) {
         // serde_json may read `12.57e-7` and `1.257e-6` as numbers that differ in their last bits.
@@ -158,17 +164,18 @@ fn plain(text: &str) -> String {
     letters.flat_map(char::to_lowercase).collect()
 }
 
-/// What BFCL's checker compares of a text (`standardize_string`).
+/// Normalizes a string like `standardize_string` in BFCL's checker.
 fn as_in_bfcl(text: &str) -> String {
     let letters = text.chars().filter(|c| !" ,./-_*^".contains(*c));
     let letters: String = letters.flat_map(char::to_lowercase).collect();
     letters.replace('\'', "\"")
 }
 
-/// The calls in an answer, as `tina serve` reads them. `prompt` describes the functions; empty: not known.
+/// Parses the tool calls in a completion in the same way as `tina serve`. `prompt` contains the
+/// tool definitions, and is empty if it is unknown.
 pub fn calls_of_answer(answer: &str, wanted: &[WantedCall], prompt: &str) -> Vec<Call> {
     let mut tools: Vec<Value> = wanted.iter().map(WantedCall::function).collect();
-    // A call without marks must name a function that the model knows.
+    // A call without markers must name a function that the prompt defines.
     let mut words: Vec<&str> = answer
         .split(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))
         .filter(|word| word.len() > 1)
@@ -187,10 +194,11 @@ pub fn calls_of_answer(answer: &str, wanted: &[WantedCall], prompt: &str) -> Vec
     calls(answer, &tools).map_or_else(Vec::new, |(_, calls)| calls)
 }
 
-/// Words of an answer that may name a function.
+/// The maximum number of words of a completion that are checked for being function names.
 const MAX_WORDS: usize = 200;
 
-/// How much of an answer's calls is right: 1 if each wanted call is there and no other. Their order doesn't matter.
+/// Scores a completion's tool calls between 0 and 1. The score is 1 if it has every expected call
+/// and no other, in any order.
 pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {
     let all = wanted.len().max(given.len());
     if all == 0 {
@@ -213,7 +221,7 @@ pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {
     sum / all as f64
 }
 
-/// Whether the calls in a text are those of a gold answer, and what they are.
+/// Verifies the tool calls in a text against the reference answer.
 pub(crate) fn judge(reference: &str, text: &str, prompt: &str) -> Judgement {
     let wanted = WantedCall::of_gold(reference);
     let given = calls_of_answer(text, &wanted, prompt);
@@ -226,13 +234,14 @@ pub(crate) fn judge(reference: &str, text: &str, prompt: &str) -> Judgement {
     Judgement { outcome, answer }
 }
 
-/// Calls as people read them.
+/// Formats calls for display.
 fn shown(calls: &[Call]) -> String {
     let calls: Vec<String> = calls.iter().map(Call::to_string).collect();
     calls.join("; ")
 }
 
-/// A gold answer as people read it: calls as [`Call`] writes them, and any other text as it is.
+/// Formats a reference answer for display. Tool calls are formatted like [`ParsedToolCall`], and
+/// any other text is unchanged.
 pub fn shown_gold(reference: &str) -> Cow<'_, str> {
     let wanted = WantedCall::of_gold(reference);
     let calls: Vec<Call> = wanted.iter().map(WantedCall::example).collect();
@@ -242,7 +251,7 @@ pub fn shown_gold(reference: &str) -> Cow<'_, str> {
     shown(&calls).into()
 }
 
-/// The names of the functions that a gold answer calls. `None` if it calls none.
+/// Returns the names of the functions that a reference answer calls, or `None` if it calls none.
 pub fn names_of_gold(reference: &str) -> Option<String> {
     let calls = WantedCall::of_gold(reference).into_iter();
     let names: Vec<String> = calls.map(|call| call.name).collect();

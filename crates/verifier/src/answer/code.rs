@@ -1,4 +1,5 @@
-//! Answers that are code: SQL and shell commands have many spellings of the same.
+//! Compares answers that are code. SQL statements and shell commands have many equivalent
+//! spellings.
 
 use regex::{Regex, regex};
 
@@ -9,11 +10,11 @@ use super::{
 };
 use crate::pattern::captured;
 
-/// Options of shell commands that have a value.
+/// For each shell command, the short options that take a value.
 const VALUED: &str = "head cn, tail cn, cut cdf, sort kt, grep ABCefm, tar Cf, git bm, curl HXdo, awk Fv, gcc o, \
     docker pv";
 
-/// The languages whose answers are compared word by word.
+/// A programming language whose answers are compared token by token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Language {
     Sql,
@@ -21,7 +22,7 @@ pub(super) enum Language {
 }
 
 impl Language {
-    /// The language of a text that is code as a whole.
+    /// Detects the language of a text that starts with an SQL statement or a shell command.
     pub(super) fn of(text: &str) -> Option<Self> {
         let languages = [Self::Sql, Self::Shell];
         languages.into_iter().find(|language| {
@@ -30,7 +31,7 @@ impl Language {
         })
     }
 
-    /// The first statement or command in a text.
+    /// Returns the first statement or command in a text.
     fn first(self, text: &str) -> Option<&str> {
         let pattern = match self {
             Self::Sql => regex!(
@@ -43,8 +44,8 @@ impl Language {
         captured(pattern, text)
     }
 
-    /// The words and signs of code that count: without quotation marks, a last semicolon and, in SQL, words for defaults
-    /// and the case of what isn't quoted.
+    /// Splits code into normalized tokens. Quotes and a final semicolon are dropped. In SQL,
+    /// optional keywords are also dropped, and unquoted text is lowercased.
     pub(super) fn words(self, code: &str) -> Vec<String> {
         let mut words = vec![String::new()];
         let mut quote = None;
@@ -54,7 +55,7 @@ impl Language {
                 .replace("<>", "!="),
             Self::Shell => {
                 let code = code.trim_start_matches(['$', '#', ' ']);
-                // These have options without a hyphen, and `head -5` is `head -n5`.
+                // `tar` and `ps` accept options without a hyphen, and `head -5` means `head -n5`.
                 let code = regex!(r"^(tar|ps) (\w)").replace(code, "$1 -$2");
                 let code = regex!(r" -(\d)").replace_all(&code, " -n$1");
                 let code = regex!(r"\$\{(\w+)\}(\W|$)").replace_all(&code, "$$$1$2");
@@ -69,7 +70,7 @@ impl Language {
             };
             match words.last_mut() {
                 _ if quote == Some(c) => quote = None,
-                // Single quotes keep a variable's name.
+                // A variable is not expanded inside single quotes, so its `$` is escaped.
                 Some(word) if quote == Some('\'') && is_variable() => word.push_str("\\$"),
                 Some(word) if quote.is_some() => word.push(c),
                 _ if "'\"`".contains(c) => quote = Some(c),
@@ -90,9 +91,9 @@ impl Language {
     }
 }
 
-/// A shell command with its short options one by one, in an order of their own: `ls -al` is `ls -l -a`.
+/// Splits a shell command's short options and sorts them, so that `ls -al` equals `ls -l -a`.
 fn in_order(command: &[String]) -> Vec<String> {
-    // The tests of `find` are words, and their order counts.
+    // The options of `find` are whole words, and their order matters.
     let Some((name, rest)) = command.split_first().filter(|(name, _)| *name != "find") else {
         return command.to_vec();
     };
@@ -102,7 +103,7 @@ fn in_order(command: &[String]) -> Vec<String> {
     let mut rest = rest.iter();
     while let Some(word) = rest.next() {
         let Some(letters) = word.strip_prefix('-').filter(|word| !word.starts_with('-')) else {
-            // A file's name may begin with this folder's, and a folder's end with a slash.
+            // A leading `./` and a trailing slash don't change a path.
             others.push(regex!(r"^\./(.)|(\w)/$").replace_all(word, "$1$2").into());
             continue;
         };
@@ -118,7 +119,8 @@ fn in_order(command: &[String]) -> Vec<String> {
 }
 
 impl Search<'_> {
-    /// The code that a text gives: its last fenced block in this language, else the first statement or command.
+    /// Extracts code from a text: the last fenced block in this language, or else the first
+    /// statement or command.
     pub(super) fn code(&mut self, text: &str, language: Language) -> Option<Answer> {
         let is_code = |code: &&str| Language::of(code) == Some(language);
         let blocks = inside(regex!(r"(?s)```[^\S\n]*\w*\n(.*?)(?:```|$)"), text);
@@ -130,7 +132,7 @@ impl Search<'_> {
     }
 }
 
-/// What a pattern finds between its marks.
+/// Returns the trimmed first capture group of each match.
 fn inside<'t>(pattern: &'static Regex, text: &'t str) -> impl Iterator<Item = &'t str> {
     let found = pattern.captures_iter(text);
     found.filter_map(|found| Some(found.get(1)?.as_str().trim()))

@@ -1,4 +1,4 @@
-//! Compares two answers.
+//! Compares an extracted answer with the reference answer.
 
 use num_traits::{One, Signed};
 use regex::regex;
@@ -19,7 +19,8 @@ const COMPARISON: Comparison = Comparison {
     set_relation: true,
 };
 
-/// Whether an answer is the gold one; an error says why that can't be told.
+/// Returns whether an answer matches the reference answer. An error means that the comparison was
+/// inconclusive.
 pub(super) fn same(
     reference: &Answer,
     answer: &Answer,
@@ -46,7 +47,8 @@ pub(super) fn same(
     if let (Some(ours), Some(theirs)) = (reference.letter, answer.letter) {
         return Ok(ours == theirs && fits_initial(reference, ours, answer, question));
     }
-    // One is a letter alone, the other what the question has behind it.
+    // One side is a bare choice letter, and the other may be the text of that choice in the
+    // question.
     let alone = |side: &Answer| side.letter.filter(|_| side.text.is_empty());
     if let Some(letter) = alone(reference).or(alone(answer)) {
         return match choice_text(letter, question).map(|text| Answer::read(text, false, fuel)) {
@@ -61,7 +63,7 @@ pub(super) fn same(
     if let Some(date) = &reference.date {
         return Ok(answer.date.as_ref().is_some_and(|other| date.is(other)));
     }
-    // `9` may be a time as well.
+    // A bare number such as `9` may also be a time of day.
     let hour = || Clock::read(&format!("{}:00", answer.text));
     if let Some(ours) = reference.clock
         && let Some(theirs) = answer.clock.or_else(hour)
@@ -72,7 +74,7 @@ pub(super) fn same(
         return Ok(reference.tree.is_none() && same_words(reference, answer, ordered));
     };
     let mut settled = settled(theirs, matches!(ours, Expr::Decimal(_)));
-    // `4x + 2x = 6x` says 6x.
+    // The answer `4x + 2x = 6x` means `6x`.
     if let Expr::Relation { sides, operators } = settled
         && !matches!(ours, Expr::Relation { .. })
         && let [first, .., last] = &**sides
@@ -87,7 +89,8 @@ pub(super) fn same(
     same_value(reference, ours, answer, settled, fuel)
 }
 
-/// Whether the words behind a letter agree: `J. Cole` is neither `J. Smith`, nor `J` where the question has no such choice.
+/// Handles a letter that may be an initial: `J. Cole` matches neither `J. Smith` nor, if the
+/// question has no such choice, `J`.
 fn fits_initial(reference: &Answer, letter: char, answer: &Answer, question: Option<&str>) -> bool {
     if !reference.has_initial() || choice_text(letter, question).is_some() {
         return true;
@@ -99,7 +102,7 @@ fn fits_initial(reference: &Answer, letter: char, answer: &Answer, question: Opt
     stated.contains(&wanted)
 }
 
-/// Whether two answers have the same value, by their trees and units.
+/// Returns whether two answers have the same value, given their expressions and units.
 fn same_value(
     reference: &Answer,
     ours: &Expr,
@@ -120,7 +123,7 @@ fn same_value(
     if wanted != named && wanted.and(named).is_some() {
         return Ok(false);
     }
-    // 0.46 may be dollars, and 46 cents the same.
+    // A decimal without a unit may be dollars, so 0.46 matches 46 cents.
     let dollars = Unit::read("$").filter(|_| matches!(ours, Expr::Decimal(_)));
     let factor = match (reference.unit.as_ref().or(dollars.as_ref()), &answer.unit) {
         (Some(ours), Some(unit)) => match unit.of(ours) {
@@ -140,7 +143,8 @@ fn same_value(
         (Expr::Matrix(_), Expr::Delimited { .. }) => (&point(ours), theirs),
         pair => pair,
     };
-    // `119,120,121` is one number or three, and `2,5` two or a decimal, whichever the other side is.
+    // Commas are ambiguous: `119,120,121` is one number or three, and `2,5` is two numbers or a
+    // decimal. Any interpretation that matches is accepted.
     let references = reference.others.iter().map(|ours| (ours, theirs));
     let answers = answer.others.iter().map(|theirs| (ours, theirs));
     let readings = std::iter::once((ours, theirs))
@@ -149,7 +153,8 @@ fn same_value(
     try_any(readings, |(ours, theirs)| is(ours, theirs))
 }
 
-/// What the question has behind a choice's letter: `(B) 12 (C) 14`.
+/// Returns the text of a choice in a multiple-choice question, such as `12` for B in `(B) 12 (C)
+/// 14`.
 fn choice_text(letter: char, question: Option<&str>) -> Option<&str> {
     let question = question?;
     let choices = regex!(r"(?:^|[\s({~])\(?([A-J])[).:](?:\s|\}|\\|~)*").captures_iter(question);
@@ -160,7 +165,7 @@ fn choice_text(letter: char, question: Option<&str>) -> Option<&str> {
     Some(text.unwrap_or(remainder).trim())
 }
 
-/// A row, a column or a list as a point, whose order counts.
+/// Converts a row, a column or a list into an ordered tuple.
 fn point(answer: &Expr) -> Expr {
     match answer {
         Expr::Set(items) => Expr::point(items.clone()),
@@ -171,7 +176,7 @@ fn point(answer: &Expr) -> Expr {
     }
 }
 
-/// 5 of `2 (mod 5)` and of `x = 2 (mod 5)`.
+/// Returns the modulus of an answer, such as 5 for `2 (mod 5)` or `x = 2 (mod 5)`.
 fn modulus(answer: &Expr) -> Option<&Expr> {
     match answer {
         Expr::Call(Function::Mod, items) => items.get(1),
@@ -180,7 +185,8 @@ fn modulus(answer: &Expr) -> Option<&Expr> {
     }
 }
 
-/// `17 + 25 = 42` says 42, and `\pi \approx 3.14`, where a decimal is asked for, 3.14.
+/// Returns the result of a calculation: 42 for `17 + 25 = 42`, and 3.14 for `\pi \approx 3.14` if
+/// the reference answer is a decimal.
 fn settled(answer: &Expr, decimal: bool) -> &Expr {
     let Expr::Relation { sides, operators } = answer else {
         return answer;
@@ -191,7 +197,7 @@ fn settled(answer: &Expr, decimal: bool) -> &Expr {
     result.filter(|_| says).unwrap_or(answer)
 }
 
-/// A number as it is written when nothing is left to do.
+/// Returns whether the expression is a number literal, possibly with a sign or a percent sign.
 pub(super) fn is_plain(answer: &Expr) -> bool {
     match answer {
         Expr::Number(_) | Expr::Decimal(_) => true,
@@ -200,8 +206,9 @@ pub(super) fn is_plain(answer: &Expr) -> bool {
     }
 }
 
-/// Whether an answer only says what is to be worked out: a sum or a product of whole numbers, of
-/// which the question, if it is known, has every one; or anything that stands in the question.
+/// Returns whether an answer only restates the calculation instead of solving it. That is the case
+/// if it is copied from the question, or is arithmetic on numbers that all occur in the question
+/// (on any numbers, if the question is unknown).
 fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
     if is_plain(tree) {
         return false;
@@ -224,8 +231,8 @@ fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
     !shape::any(tree, &is_more)
 }
 
-/// Whether two answers in words are the same: spaces say nothing, and unless they have an order what "and" joins
-/// may be turned round, as may the letters of several choices.
+/// Returns whether two text answers match, ignoring spaces. Unless `ordered` is set, items joined
+/// by "and" and the letters of several choices may be in any order.
 fn same_words(reference: &Answer, answer: &Answer, ordered: bool) -> bool {
     let parts = |answer: &Answer| -> Vec<String> {
         let words = text::words(&answer.text, reference.signs);

@@ -1,4 +1,4 @@
-//! Finds the number or the formula that a sentence comes to.
+//! Extracts the number or formula that a sentence concludes with.
 
 use std::borrow::Cow;
 
@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{math::parse::is_function, number, pattern::captured};
 
-/// Without brackets that say why or what, where a number is asked for: `5 apples (7 - 2 = 5)`,
-/// `10 (red) + 5 (blue)`. They stand behind a word, or have one.
+/// Removes parenthetical remarks if the reference answer is a number, as in `5 apples (7 - 2 = 5)`
+/// or `10 (red) + 5 (blue)`. A remark follows a word, or contains a word or an equation.
 pub(super) fn without_asides<'t>(text: &'t str, reference: &Answer) -> Cow<'t, str> {
     if !reference.is_plain_number() {
         return Cow::Borrowed(text);
@@ -34,7 +34,7 @@ pub(super) fn without_asides<'t>(text: &'t str, reference: &Answer) -> Cow<'t, s
 }
 
 impl Search<'_> {
-    /// The last formula or number of a text.
+    /// Extracts the last formula or number of a text.
     pub(super) fn last_number(&mut self, text: &str) -> Option<Answer> {
         let written = |text: &&str| {
             text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
@@ -52,7 +52,7 @@ impl Search<'_> {
         let reason = REASON.captures(line).and_then(|found| found.get(1));
         let reason = reason.filter(|reason| !FOLLOWS.is_match(reason.as_str()));
         let line = line.get(..reason.map_or(line.len(), |reason| reason.start()))?;
-        // A hyphen before a list's item is no sign.
+        // A list bullet is not a minus sign.
         let line = line.trim_start().trim_start_matches("- ");
         if let Some(result) = calculated(line, self.reference) {
             return Some(Answer::read(result, true, self.fuel));
@@ -63,7 +63,7 @@ impl Search<'_> {
         let question = self.question.filter(|_| single);
         let line = question.map_or(line, |question| answering(line, question, count));
         let start = last_formula(line, self.question)?;
-        // `1 hour and 30 minutes` is one answer.
+        // `1 hour and 30 minutes` is a single answer.
         let parts = QUANTITY.find(line.get(..start)?).map(|parts| parts.start());
         let is_one = |start: &usize| line.get(*start..).and_then(compound).is_some();
         let start = parts.filter(is_one).unwrap_or(start);
@@ -73,8 +73,9 @@ impl Search<'_> {
     }
 }
 
-/// What a sentence works out: 20 % of `90 minutes / 450 minutes * 100 % = 20 % of her time`. None
-/// where a variable stands before the sign, or another number is concluded from it.
+/// Returns the result of the calculation in a line, such as 20 % for `90 minutes / 450 minutes *
+/// 100 % = 20 % of her time`. Returns `None` if the left side has a variable, or if the line goes
+/// on to conclude another number.
 pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a str> {
     let (work, result) = line
         .rsplit_once('=')
@@ -84,7 +85,7 @@ pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a st
     let after = result.get(value.end()..)?;
     let between = after.split_once(|c: char| c.is_ascii_digit());
     let concludes = between.is_some_and(|(between, _)| CONCLUDES.is_match(between));
-    // `$18,000/year` is 18,000.
+    // `$18,000/year` means 18,000.
     let per = regex!(r"^/\pL").is_match(after);
     let end = if per { 0 } else { until_end(after, 0).len() };
     let stated =
@@ -93,20 +94,21 @@ pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a st
     answer.filter(|_| stated)
 }
 
-/// A line without its number in a list: `2. Add them`, `Step 2: add them`.
+/// Strips the list numbering from a line such as `2. Add them` or `Step 2: add them`.
 pub(super) fn without_number(line: &str) -> &str {
     captured(&ITEM, line).unwrap_or(line)
 }
 
-/// Where the last formula of a line starts that has a digit in it, or stands between dollar signs. A
-/// number of the question behind a new one is not meant: `5 boxes of 6 balls`.
+/// Returns the start of the line's last formula that contains a digit or is between dollar signs. A
+/// number from the question is skipped if it follows a new number, as the 6 in `5 boxes of 6
+/// balls`.
 fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
     let question = question.unwrap_or_default();
     let mut known = number::all(question);
     let in_digits = numerals::spelled(text::tail(question, LONGEST));
     known.extend(number::all(&in_digits));
     let mut last = None;
-    // Where the last new number ends.
+    // This is the end of the last number that is not from the question.
     let mut new = None;
     let mut at = 0;
     let mut inside_word = false;

@@ -1,4 +1,5 @@
-//! Finds where a completion says its answer, by [`super::rules`].
+//! Answer extraction: locates the final answer in a completion, using the patterns in
+//! [`super::rules`].
 
 use std::borrow::Cow;
 
@@ -25,14 +26,15 @@ use crate::{
     pattern::captured,
 };
 
-/// Characters of a line or sentence in which an answer is looked for.
+/// The maximum number of characters of a line or sentence that are searched for an answer.
 pub(super) const LONGEST: usize = 500;
 
-/// Announcements that are looked at, from the last back.
+/// Only this many of the last phrases such as "the answer is" are considered.
 const ANNOUNCED: usize = 4;
 
-/// What the last closed box holds, with those before it that `and`, `or` or a comma join to it; and
-/// where it ends. None where there is none but empty ones.
+/// Returns the content and the end offset of the last closed `\boxed{…}`. Earlier boxes that are
+/// joined to it by `and`, `or` or a comma are included. Returns `None` if there is no non-empty
+/// box.
 pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
     let (mut all, _) = boxes(text);
     while all.len() > 1 && all.last().is_some_and(|last| is_denied(text, last.start)) {
@@ -50,19 +52,19 @@ pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
     Some((parts.join(" , "), end))
 }
 
-/// Whether "not" or "more than" stands before a place.
+/// Returns whether a negation such as "not" or "more than" precedes the offset `at`.
 pub(super) fn is_denied(text: &str, at: usize) -> bool {
     let before = text.get(..at).unwrap_or_default();
     DENIED.is_match(text::tail(before, 20).trim_end_matches(['$', ' ']))
 }
 
-/// A text up to what ends an answer in it ([`ENDS`]), behind its first bytes.
+/// Truncates a text at the first answer terminator ([`ENDS`]) at or after the offset `from`.
 pub(super) fn until_end(text: &str, from: usize) -> &str {
     let end = ENDS.find_at(text, from.min(text.len()));
     end.map_or(text, |end| text.get(..end.start()).unwrap_or(text))
 }
 
-/// What follows the words that announce an answer, the last first.
+/// Returns the text after each phrase such as "the answer is", starting with the last phrase.
 fn announced_clauses(text: &str) -> Vec<&str> {
     let follows = |found: regex::Match<'_>| {
         let rest = text.get(found.end()..)?;
@@ -75,7 +77,7 @@ fn announced_clauses(text: &str) -> Vec<&str> {
     all
 }
 
-/// The part of a text that answers: behind its thought, if anything is there.
+/// Returns the text after the reasoning (`</think>`), or the whole text if nothing follows it.
 fn final_part(text: &str) -> &str {
     let end = TURN.find(text).map_or(text.len(), |turn| turn.start());
     let text = text.get(..end).unwrap_or(text);
@@ -87,8 +89,8 @@ fn final_part(text: &str) -> &str {
     }
 }
 
-/// What stands between the last marks of an answer: `<answer>…</answer>`, `[ANSWER]…[/ANSWER]`, `{"answer": …}`. None
-/// where another answer is announced behind them.
+/// Returns the content of the last answer markup: `<answer>…</answer>`, `[ANSWER]…[/ANSWER]` or
+/// `{"answer": …}`. Returns `None` if another answer is announced after it.
 fn marked(text: &str) -> Option<Cow<'_, str>> {
     let mark = MARK.find_iter(text).last()?;
     let rest = text.get(mark.end()..)?;
@@ -107,15 +109,15 @@ fn marked(text: &str) -> Option<Cow<'_, str>> {
 }
 
 pub(super) struct Search<'a> {
-    /// The gold decides which kind of answer is looked for.
+    /// The reference answer determines which kind of answer is extracted.
     pub(super) reference: &'a Answer,
     pub(super) question: Option<&'a str>,
     pub(super) fuel: &'a mut Fuel,
 }
 
 impl Search<'_> {
-    /// The answer that a text gives: the gold, if the text or what marks set apart in it is that; else what its sentences
-    /// say.
+    /// Extracts the answer from a completion. If the text or its marked answer equals the reference
+    /// answer, that is returned. Otherwise the answer is extracted from the sentences.
     pub(super) fn answer(&mut self, text: &str) -> Option<Answer> {
         let (reference, question) = (self.reference, self.question.unwrap_or_default());
         let text = &in_its_words(final_part(text), reference, question);
@@ -130,7 +132,7 @@ impl Search<'_> {
             }
             rest = after;
         } else if let (_, Some(cut)) = boxes(text) {
-            // What was cut off may have gone on.
+            // An unclosed box was truncated, so its content is not a reliable answer.
             rest = text.get(..cut).unwrap_or_default();
         }
         let marked = marked(rest);
@@ -172,7 +174,8 @@ impl Search<'_> {
             .or_else(|| self.last_answer(newest))
     }
 
-    /// Whether a text is the gold, word for word, or ends with "is" and the gold, if that is no plain number.
+    /// Returns whether a text is the reference answer verbatim. Unless the reference answer is a
+    /// plain number, the text may also end with "is" and the reference answer.
     fn states_reference(&self, text: &str) -> bool {
         let ends = |c: char| c.is_whitespace() || ".!*`$".contains(c);
         let reference = self.reference.written.trim_end_matches(ends).to_lowercase();
@@ -184,7 +187,7 @@ impl Search<'_> {
         !reference.is_empty() && before.is_some_and(is_delimited)
     }
 
-    /// The answer that a clause begins with; else the last of its line.
+    /// Extracts the answer at the start of a clause, or else the last answer on its line.
     fn answer_in_clause(&mut self, clause: &str) -> Option<Answer> {
         let reference = self.reference;
         let line: &str = &without_asides(text::head(clause, LONGEST), reference);
@@ -207,7 +210,8 @@ impl Search<'_> {
         self.last_answer(clause.lines().next()?)
     }
 
-    /// The last answer of a text: a letter, the gold's words, a formula or a number.
+    /// Extracts the last answer of a text: a choice letter, the words of the reference answer, a
+    /// formula or a number.
     fn last_answer(&mut self, text: &str) -> Option<Answer> {
         let reference = self.reference;
         let text = text::tail(text, 4 * LONGEST);
@@ -232,7 +236,8 @@ impl Search<'_> {
     }
 }
 
-/// Asked for `17 + 25`, a text that has `17 + 25 = 42` says 42, whatever it talks about afterwards.
+/// Finds the result of the question's own calculation. If the question is `17 + 25`, a text that
+/// contains `17 + 25 = 42` answers 42, regardless of what follows.
 fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
     let queried = WORK.find(question)?;
     let others = question.replacen(queried.as_str(), "", 1);

@@ -1,4 +1,4 @@
-//! Finds where mathematics ends and words begin.
+//! Finds the boundary between a mathematical expression and the words that follow it.
 
 use regex::regex;
 
@@ -8,11 +8,12 @@ use super::{
 };
 use crate::math::{measure::Unit, parse::is_function};
 
-/// Characters of a formula between dollar signs.
+/// The maximum number of characters of a formula between math delimiters.
 const LONGEST: usize = 400;
 
-/// Length of the mathematics that a text (without fonts, see [`super::text::plain`]) starts with.
-/// Words end it, and in a sentence (`prose`) so do its full stop and a line's end.
+/// Returns the length of the mathematical expression at the start of a text, whose font commands
+/// must be removed ([`super::text::plain`]). Words end the expression. With `prose`, so do a full
+/// stop and a newline.
 pub(super) fn length(text: &str, prose: bool) -> usize {
     if let Some(found) = BASED.find(text) {
         return found.end();
@@ -44,7 +45,7 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
                 }
                 letters
             }
-            // `42'dir`: a suffix.
+            // An apostrophe after digits starts a grammatical suffix, as in Turkish `42'dir`.
             '\'' if before.ends_with(|c: char| c.is_ascii_digit())
                 && after.starts_with(|c: char| c.is_ascii_alphabetic()) =>
             {
@@ -62,8 +63,9 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
     if has_value { taken.len() } else { 0 }
 }
 
-/// Whether what stands behind a number is a unit of measure: `5 m/s`, `3 s`, `20°C`; but `3m` is a product, and an
-/// angle's degrees may belong to a function.
+/// Returns whether the text after a number is a unit of measure, as in `5 m/s`, `3 s` or `20°C`.
+/// `3m` is a multiplication instead, and bare degrees are excluded because they may be a function's
+/// argument.
 pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
     let number = before.trim_end();
     let is_delimited =
@@ -76,8 +78,8 @@ pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
         && is_unit(rest)
 }
 
-/// Length of the formula between `$`, `\(` or `\[` and its other half that a text starts with.
-/// `$5 and $6` is money.
+/// Returns the length of the formula delimited by `$`, `\(` or `\[` at the start of a text. `$5 and
+/// $6` is money, not a formula.
 pub(super) fn environment(text: &str) -> Option<usize> {
     let formula = regex!(r"(?s)^(?:\$\$.+?\$\$|\$[^$\n]*[^$\s][^$\n]*\$|\\\(.+?\\\)|\\\[.+?\\\])");
     let found = formula.find(head(text, LONGEST))?;
@@ -85,17 +87,17 @@ pub(super) fn environment(text: &str) -> Option<usize> {
     (!money).then_some(found.len())
 }
 
-/// Whether letters outside of braces are mathematics, by what stands around them.
+/// Decides from the context whether letters outside braces are part of a mathematical expression.
 fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
     let spaced = before.ends_with(char::is_whitespace);
     let last = before.trim_end().chars().next_back();
-    // The point of `.5` ends nothing.
+    // The point in `.5` is not a full stop.
     let remainder = after.trim_start();
     let decimal = remainder.trim_start_matches('.').chars().next();
     let digit = decimal.filter(char::is_ascii_digit);
     let next = digit.or(remainder.chars().next());
     let operator = |c: Option<char>| c.is_some_and(|c| "+-*/=^_<>≤≥≈·×÷|([,&".contains(c));
-    // `is -50`: a minus that stands close to its number joins nothing.
+    // In `is -50`, the minus is the number's sign and not a subtraction.
     let signed = regex!(r"^ -(?:[^ ]|$)").is_match(after);
     let closes = next.is_none_or(|c| "+-*/=^_<>≤≥≈·×÷|)],&.;$\\'".contains(c));
     let starts = |c: char| c.is_ascii_digit() || "-$\\([√±".contains(c);
@@ -116,7 +118,7 @@ fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
             let called = after.starts_with('(');
             !prose || attached || called || (closes && !before.ends_with("  "))
         }
-        // `2xy`, `= abc`; not `5 km`, `42cookies`, `AB`.
+        // `2xy` and `= abc` multiply variables, but `5 km`, `42cookies` and `AB` don't.
         _ if word.len() <= 3 && word.bytes().all(|b| b.is_ascii_lowercase()) => {
             let factors = !spaced && last.is_some();
             let product = word.as_bytes().is_sorted() || factors && word.len() == 2;

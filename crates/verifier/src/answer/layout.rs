@@ -1,5 +1,5 @@
-//! Golds of several lines, lists and objects: grids, steps, JSON. What sets their parts apart says nothing; the
-//! order of the parts counts, but for an object's fields.
+//! Structured reference answers: grids, multi-line steps, lists and JSON objects. Separators are
+//! ignored. The order of the items matters, except for an object's fields.
 
 use regex::regex;
 use serde_json::Value;
@@ -7,17 +7,19 @@ use serde_json::Value;
 use super::{figure::without_number, find::Search, read::Answer, text};
 use crate::literal;
 
-/// Brackets that are tried as the beginning of a list or an object.
+/// The maximum number of opening brackets that are tried as the start of a list or an object.
 const OPENINGS: usize = 20;
 
 impl Answer {
-    /// Whether it has several lines or is a list or an object, and is no mathematics.
+    /// Returns whether the answer is multi-line, a list or an object, and is not a mathematical
+    /// expression.
     pub(super) fn is_laid_out(&self) -> bool {
         let listed = self.written.starts_with(['[', '{']) || self.written.contains('\n');
         listed && self.tree.is_none() && self.letter.is_none()
     }
 
-    /// Whether it is data and no prose: a list, an object, or lines of equally many words.
+    /// Returns whether the answer is data rather than prose: a list, an object, or lines with equal
+    /// word counts.
     pub(super) fn is_data(&self) -> bool {
         let lengths = lengths(&self.written);
         let equal = lengths.windows(2).all(|pair| pair[0] == pair[1]);
@@ -25,16 +27,16 @@ impl Answer {
     }
 }
 
-/// A list or an object as JSON or Python writes it.
+/// Parses a list or an object in JSON or Python syntax.
 pub(super) fn data(text: &str) -> Option<Value> {
     let text = text.to_lowercase().replace("none", "null");
-    // 5.0 is 5.
+    // 5.0 is normalized to 5.
     let text = regex!(r"([^\d.]\d+)\.0+([^\d.])").replace_all(&text, "$1$2");
     let value = literal::read(&text, &literal::PYTHON)?;
     (value.is_array() || value.is_object()).then_some(value)
 }
 
-/// A JSON list of several rows of numbers, with a line for each row.
+/// Converts a JSON list of several rows of numbers into text with one line per row.
 pub(super) fn grid_in_lines(text: &str) -> Option<String> {
     let rows: Vec<Vec<serde_json::Number>> = serde_json::from_str(text).ok()?;
     let line = |row: &Vec<_>| {
@@ -44,7 +46,7 @@ pub(super) fn grid_in_lines(text: &str) -> Option<String> {
     (rows.len() > 1).then(|| rows.iter().map(line).collect::<Vec<_>>().join("\n"))
 }
 
-/// Words in each line of a text, or in each part of a list.
+/// Returns the word count of each line of a text, or of each item of a list.
 fn lengths(text: &str) -> Vec<usize> {
     let count = |line: &str| line.split_whitespace().count();
     let lines = text.lines().map(without_number).map(count);
@@ -57,9 +59,9 @@ fn lengths(text: &str) -> Vec<usize> {
     }
 }
 
-/// Whether two texts have the same parts.
+/// Returns whether two structured answers have the same items.
 pub(super) fn same_parts(reference: &str, answer: &str) -> bool {
-    // `[[7, 0], [6, 9]]` is two lines as well, `7 0` and `6 9`.
+    // `[[7, 0], [6, 9]]` also matches the two lines `7 0` and `6 9`.
     let bare = |text: &str| {
         let lines: Vec<&str> = text.lines().map(without_number).collect();
         text::key(&lines.join("\n").replace(['[', ']', '"', '\'', ','], " "))
@@ -71,8 +73,9 @@ pub(super) fn same_parts(reference: &str, answer: &str) -> bool {
 }
 
 impl Search<'_> {
-    /// The gold, where a text says it as a whole or behind `stated`, in brackets, or in as many lines; else
-    /// what looks like it.
+    /// Extracts a structured answer. The candidates are the whole text, the announced answer
+    /// `stated`, a bracketed literal, and a block of lines with the expected shape. A candidate
+    /// that matches the reference answer is preferred.
     pub(super) fn laid_out(&mut self, text: &str, stated: Option<&str>) -> Option<Answer> {
         let reference = self.reference.written.as_str();
         let (open, close) = (reference.chars().next()?, reference.chars().next_back()?);

@@ -1,12 +1,15 @@
-//! Whether a completion's answer is right, as a person would say.
+//! The general answer verifier, which aims to grade an answer as a human would.
 //!
-//! - [`ReferenceAnswer`]: a problem's answer, read once. [`ReferenceAnswer::judge`] looks at a completion.
-//! - `rules`: what an answer is, where it stands and what ends it. **Begin there.**
-//! - `find` finds it (`sentence`: in words, `figure`: a number, `layout`: in several lines), `read` reads it,
-//!   `compare` compares it.
-//! - `question` knows what the question offers, and `code` how SQL and shell commands are compared.
-//! - `text` (characters and words), `formula` (where mathematics ends and words begin), `numerals` and
-//!   `moment` serve these. Mathematics is read and compared by [`crate::math`].
+//! - [`ReferenceAnswer`] is an example's target, parsed once. [`ReferenceAnswer::verify`] checks a
+//!   completion against it.
+//! - `rules` defines what an answer is, where it is found and what ends it. **Start reading
+//!   there.**
+//! - `find` extracts the answer, with `sentence` for words, `figure` for numbers and `layout` for
+//!   structured answers. `read` parses it, and `compare` compares it.
+//! - `question` uses the labels and context in the question, and `code` compares SQL and shell
+//!   commands.
+//! - `text`, `formula`, `numerals` and `datetime` are helpers for normalization and parsing.
+//!   Mathematical expressions are parsed and compared by [`crate::math`].
 
 mod code;
 mod compare;
@@ -40,10 +43,10 @@ use crate::number::{self, BigRational};
 pub use numerals::Comma;
 use read::Answer;
 
-/// Words of the longest answer in words; more are a solution.
+/// A text with more words than this is treated as a worked solution, not as an answer.
 const MAX_WORDS: usize = 12;
 
-/// A problem's answer, read once, when it is first asked for. Cheap to clone.
+/// The reference answer (ground truth) of an example. It is parsed lazily, and is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ReferenceAnswer(Arc<ReferenceText>);
 
@@ -51,7 +54,7 @@ pub struct ReferenceAnswer(Arc<ReferenceText>);
 struct ReferenceText {
     text: String,
     comma: Comma,
-    /// The answers, if several are right. The first of them then gives the meaning.
+    /// The alternatives, if several answers are correct. The first one then determines the kind.
     several: Vec<ReferenceAnswer>,
     meaning: OnceLock<ReferenceMeaning>,
 }
@@ -77,23 +80,23 @@ impl PartialEq for ReferenceAnswer {
 
 impl Eq for ReferenceAnswer {}
 
-/// What a gold answer is.
+/// The kind of a reference answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A number, a percentage, a quantity: `1,250`, `\frac{1}{2}`, `1e-7`, `5 cm`.
     Number,
-    /// Any other expression: `3\sqrt{13}`, `2x + 3`.
+    /// Any other expression, such as `3\sqrt{13}` or `2x + 3`.
     Expression,
     /// Several answers, in any order.
     List,
-    /// A point, a vector or a matrix: the order counts.
+    /// A point, a vector or a matrix, in which order matters.
     Point,
     /// A set of numbers: an interval, a union, an inequality.
     Interval,
     Equation,
     Letter,
     Text,
-    /// It can't be compared, but with the same text; why.
+    /// The answer could not be parsed, for the given reason. It only matches identical text.
     NotUnderstood(String),
 }
 
@@ -114,8 +117,9 @@ impl fmt::Display for Kind {
 }
 
 impl ReferenceAnswer {
-    /// Reads a gold answer as the whole that it is. Only of a text with `####` or a box in it what
-    /// these mark counts. A JSON list of texts has several answers, any of which is right.
+    /// Creates a reference answer from the whole text. If the text contains `####` or a
+    /// `\boxed{…}`, only the marked part is used. A compact JSON list of strings gives several
+    /// answers, any of which is correct.
     pub fn read(text: &str) -> Self {
         Self::read_with(text, Comma::Unknown)
     }
@@ -140,12 +144,12 @@ impl ReferenceAnswer {
         }
     }
 
-    /// The answer as the data set has it.
+    /// Returns the answer as it is written in the dataset.
     pub fn text(&self) -> &str {
         &self.0.text
     }
 
-    /// What its commas were read as.
+    /// Returns how commas between digits are interpreted.
     pub fn comma(&self) -> Comma {
         self.0.comma
     }
@@ -154,10 +158,11 @@ impl ReferenceAnswer {
         &self.meaning().kind
     }
 
-    /// Judges a completion. With its `question`, what was only copied from there is no answer.
+    /// Verifies a completion. If `question` is given, text that is merely copied from it doesn't
+    /// count as an answer.
     ///
-    /// Time is linear in the completion's length to find its answer, and bounded from there on. Never
-    /// panics.
+    /// Extraction takes time linear in the completion's length, and the comparison takes bounded
+    /// time. This never panics.
     pub fn judge(&self, completion: &str, question: Option<&str>) -> Judgement {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
@@ -169,7 +174,8 @@ impl ReferenceAnswer {
             }
             .answer(&text)
         });
-        // A grid of numbers reads as mathematics, which has no lines.
+        // A grid of numbers parses as a mathematical expression, so also try it with one line per
+        // row.
         let is_open = verification.outcome != Outcome::Equal && !text.contains('[');
         let lines = is_open
             .then(|| layout::grid_in_lines(self.text()))
@@ -180,7 +186,7 @@ impl ReferenceAnswer {
             .unwrap_or(verification)
     }
 
-    /// Judges what the last box of a completion holds, and nothing else.
+    /// Verifies only the content of the completion's last `\boxed{…}`.
     pub fn judge_box(&self, completion: &str) -> Judgement {
         let text = text::in_ascii(completion);
         self.judge_found(None, |_, fuel| {
@@ -188,7 +194,7 @@ impl ReferenceAnswer {
         })
     }
 
-    /// Judges the last number of a completion, which must be exactly this answer.
+    /// Verifies the last number of a completion, which must equal this answer exactly.
     pub fn judge_last_number(&self, completion: &str) -> Judgement {
         let answer = number::last(completion);
         let outcome = match &self.meaning().number {
@@ -233,7 +239,7 @@ impl ReferenceMeaning {
     fn of(text: &str, comma: Comma) -> Self {
         let mut fuel = Fuel::new(fuel::VERDICT);
         let plain = text::in_ascii(text);
-        // Grids may have the sign, too.
+        // The marker needs a trailing space, because grids may also contain `####`.
         let marked = plain.rsplit_once("#### ").map(|(_, answer)| answer.into());
         let written = marked
             .or_else(|| find::last_box(&plain).map(|(content, _)| content))
@@ -252,7 +258,7 @@ impl ReferenceMeaning {
 
 fn kind(answer: &Answer, number: bool) -> Kind {
     let Some(tree) = &answer.tree else {
-        // Other scripts set no spaces between words.
+        // Some scripts don't separate words with spaces, so the length also gives a word estimate.
         let spaced = answer.text.split_whitespace().count();
         let words = spaced.max(answer.text.chars().count() / 12);
         return match &answer.parse_error {
@@ -286,7 +292,8 @@ fn kind(answer: &Answer, number: bool) -> Kind {
     }
 }
 
-/// Whether a text that is no mathematics was meant to be: it has a command, or goes on behind its end.
+/// Returns whether an unparsable text looks like broken mathematics: it has a LaTeX command,
+/// unbalanced brackets or a dangling operator.
 fn is_cut_off(text: &str) -> bool {
     let count = |brackets: &str| text.chars().filter(|c| brackets.contains(*c)).count();
     text.contains('\\')

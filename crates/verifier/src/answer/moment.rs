@@ -11,25 +11,26 @@ use crate::pattern::{captured, pattern};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Date {
     year: Option<u32>,
-    /// Month and day.
+    /// The month and the day.
     parts: [u32; 2],
-    /// Month and day may be swapped, as in `3/5/2024`.
+    /// True if month and day are ambiguous and may be swapped, as in `3/5/2024`.
     turns: bool,
-    /// The time of day behind it, but for midnight, which tables write where there is none.
+    /// The time of day. Midnight is ignored, because tables use it for dates without a time.
     time: Option<Clock>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
     seconds: u32,
-    /// Whether it was said which half of the day.
+    /// True if it is known whether the time is a.m. or p.m.
     certain: bool,
 }
 
 const MONTHS: &str = "jan feb mar apr may jun jul aug sep oct nov dec";
 
 impl Date {
-    /// The last date in a text, and whether the text is nothing else. None where "or" stands in it.
+    /// Returns the last date in a text, and whether the text contains nothing else. Returns `None`
+    /// if the text contains "or".
     pub(super) fn find(text: &str) -> Option<(Self, bool)> {
         const MONTH: &str = "(jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|\
                 aug(?:ust)?|sept?(?:ember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)";
@@ -82,7 +83,7 @@ impl Date {
         fits.then_some((date, whole))
     }
 
-    /// Whether another date is this one; it may say the year and the time where this doesn't.
+    /// Returns whether `other` matches this date. It may add a year or a time that this date lacks.
     pub(super) fn is(&self, other: &Self) -> bool {
         let [month, day] = other.parts;
         let turned = (self.turns || other.turns) && self.parts == [day, month];
@@ -94,8 +95,8 @@ impl Date {
 }
 
 impl Clock {
-    /// The time that a text begins with, if no other number follows: `3:30`, `3 p.m.`, `noon`. A ratio may
-    /// look like the first.
+    /// Parses the time at the start of a text, such as `3:30`, `3 p.m.` or `noon`, if no other
+    /// number follows. Note that a ratio can look like a time.
     pub(super) fn read(text: &str) -> Option<Self> {
         let clock = regex!(
             r"^(\d{1,2})(?:\s*:\s*(\d\d))?(?::(\d\d)(?:\.\d+)?)?\s*(?:([ap])\.?\s?m\b\.?|(o'clock))?(?:$|[\s,.;])\D*$"
@@ -123,7 +124,8 @@ impl Clock {
         })
     }
 
-    /// Whether two times are the same, as far as it was said which half of the day they are in.
+    /// Returns whether two times match. They are compared modulo 12 hours unless both specify a.m.
+    /// or p.m.
     pub(super) fn is(self, other: Self) -> bool {
         let half = 12 * 3600;
         self.seconds == other.seconds
@@ -131,7 +133,7 @@ impl Clock {
     }
 }
 
-/// A text with its times of day in digits: `9:30` for `half past nine`, `12:00 pm` for `noon`.
+/// Rewrites times of day as digits: `half past nine` becomes `9:30`, and `noon` becomes `12:00 pm`.
 pub(super) fn in_digits(text: &str) -> Cow<'_, str> {
     let clock = regex!(
         r"(?i)\b(?:(?:12(?::00)? |twelve )?(?:(noon|midday)|midnight)|(from )?(?:a )?(half|quarter|five|ten|twenty(?:[- ]five)?|\d?[05])(?: minutes)?[- ](?:(past|after)|to|before) (\w+))\b"
@@ -145,7 +147,7 @@ pub(super) fn in_digits(text: &str) -> Cow<'_, str> {
         match (number(3), number(5)) {
             _ if found.get(1).is_some() => "12:00 pm".to_owned(),
             _ if found.get(3).is_none() => "12:00 am".to_owned(),
-            // `from ten to five` are two times.
+            // `from ten to five` is a range, not the time 4:50.
             (Some(minutes @ 1..60), Some(hour @ 1..=24)) if found.get(2).is_none() => {
                 match found.get(4) {
                     Some(_) => format!("{hour}:{minutes:02}"),

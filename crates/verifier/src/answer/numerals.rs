@@ -1,4 +1,4 @@
-//! Numbers in words, and numbers as other countries write them.
+//! Parses numbers written as words, and non-English number formats.
 
 use std::{borrow::Cow, sync::LazyLock};
 
@@ -14,12 +14,12 @@ const TENS: &str = "twenty thirty forty fifty sixty seventy eighty ninety";
 const ORDINALS: &str = "zeroth first second third fourth fifth sixth seventh eighth ninth tenth eleventh \
     twelfth thirteenth fourteenth fifteenth sixteenth seventeenth eighteenth nineteenth twentieth";
 
-/// Signs and codes of currencies.
+/// A regex alternation of currency symbols and codes.
 const CURRENCIES: &str = "[₠-₿]|RM|DH|Dhs?|Rs|Rp|[Kk]r|zł|Kč|Ft|[Ll]ei|Tk|KSh|TL|Fr|AED|ARS|AUD|BDT|BGN|BRL|CAD|CHF|CLP|\
     CNY|COP|CZK|DKK|EGP|EUR|GBP|HKD|HUF|IDR|ILS|INR|JPY|KES|KRW|LKR|MAD|MXN|MYR|NGN|NOK|NZD|PHP|PKR|PLN|RMB|RON|RUB|\
     SAR|SEK|SGD|THB|TRY|TWD|UAH|USD|VND|ZAR";
 
-/// What a word multiplies a number by: `5 million`.
+/// Returns the multiplier of a scale word, such as the `million` in `5 million`.
 pub(super) fn scale(word: &str) -> Option<u64> {
     Some(match word {
         "dozen" => 12,
@@ -32,7 +32,7 @@ pub(super) fn scale(word: &str) -> Option<u64> {
     })
 }
 
-/// The number that one word in lower case is: `three`, `third`, `3rd`.
+/// Parses one lowercase word as a number, such as `three`, `third` or `3rd`.
 pub(super) fn single(word: &str) -> Option<u64> {
     let place = |names: &str| names.split(' ').position(|name| name == word);
     let digits = word.trim_end_matches(|c: char| c.is_ascii_alphabetic());
@@ -42,7 +42,8 @@ pub(super) fn single(word: &str) -> Option<u64> {
     }
 }
 
-/// The number that a text begins with in words, and the length of these words.
+/// Parses the spelled-out number at the start of a text, and returns its value and its length in
+/// bytes.
 fn leading(text: &str) -> Option<(u64, usize)> {
     let (mut total, mut part) = (0_u64, None::<u64>);
     let (mut end, mut at) = (0, 0);
@@ -53,7 +54,7 @@ fn leading(text: &str) -> Option<(u64, usize)> {
         let place = |names: &str| Some(names.split(' ').position(|known| known == name)? as u64);
         let known = part.unwrap_or(0);
         part = Some(match (place(ONES), place(TENS), scale(&name)) {
-            // `twenty one`, `one hundred five`; `one two` is no number.
+            // `twenty one` and `one hundred five` are numbers, but `one two` is not.
             (Some(value), ..)
                 if part.is_none() || known % 10 == 0 && known % 100 != 10 && value > 0 =>
             {
@@ -70,7 +71,7 @@ fn leading(text: &str) -> Option<(u64, usize)> {
             _ => break,
         });
         end = at - (word.len() - letters.len());
-        // `five, six`, `five.`
+        // Punctuation ends the number, as in `five, six` or `five.`
         if word.trim_end_matches([' ', '-']) != letters {
             break;
         }
@@ -78,8 +79,8 @@ fn leading(text: &str) -> Option<(u64, usize)> {
     Some((total.checked_add(part?)?, end))
 }
 
-/// What a part of one is called that a text begins with (`half`, `quarters`): how many make one, and
-/// the length.
+/// Parses a fraction word such as `half` or `quarters` at the start of a text, and returns its
+/// denominator and its length.
 fn part(text: &str) -> Option<(u64, usize)> {
     let length = text.bytes().take_while(u8::is_ascii_alphabetic).count();
     let word = text.get(..length)?;
@@ -93,9 +94,10 @@ fn part(text: &str) -> Option<(u64, usize)> {
     Some((count, length))
 }
 
-/// The text with its numbers in words as digits: `3/4` for `three quarters`, `2 1/2` for `two and a half`,
-/// `-5` for `minus five`. Where other numbers stand in digits, only their signs and halves change. A `one`
-/// may be anything ("no one"); it is a number where the text begins with it.
+/// Rewrites spelled-out numbers as digits: `three quarters` becomes `3/4`, `two and a half` becomes
+/// `2 1/2`, and `minus five` becomes `-5`. If the text already has digits, only signs and fractions
+/// such as "and a half" are rewritten. `one` is ambiguous ("no one"), so it mostly counts only at
+/// the start of the text.
 pub(super) fn in_digits(text: &str) -> String {
     let sign = regex!(r"(?i)(^|[^\d\s]\s*)\b(?:negative|minus)\s+(\$?\.?\d)");
     let mut plain = match text::has_digit(text) {
@@ -109,15 +111,15 @@ pub(super) fn in_digits(text: &str) -> String {
     sign.replace_all(&plain, "${1}-${2}").into_owned()
 }
 
-/// The text with `*` for an `x` between numbers.
+/// Replaces an `x` between two numbers with `*`.
 pub(super) fn times(text: &str) -> String {
     let cross = regex!(r"([\d.]\d|[1-9])\s*[xX]\s*(\$?\d)");
-    // The second number of one product may be the first of the next.
+    // Two passes are needed, because adjacent matches overlap, as in `2 x 3 x 4`.
     let once = cross.replace_all(text, "$1*$2");
     cross.replace_all(&once, "$1*$2").into_owned()
 }
 
-/// The text with its numbers in words as digits, also beside other digits.
+/// Rewrites spelled-out numbers as digits, even if the text already contains digits.
 pub(super) fn spelled(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text;
@@ -130,8 +132,9 @@ pub(super) fn spelled(text: &str) -> String {
     plain
 }
 
-/// The number that a text begins with behind another, in digits, and the length of its words. A `one` may be
-/// anything, and `Seven Samurai` is a name.
+/// Converts the spelled-out number at the start of `text` to digits, and also returns its length.
+/// `before` is the preceding text, which disambiguates `one`. Names such as `Seven Samurai` are
+/// left alone.
 fn counted(text: &str, before: &str) -> Option<(String, usize)> {
     let (number, length) = leading(text)?;
     let after = text.get(length..)?;
@@ -146,8 +149,8 @@ fn counted(text: &str, before: &str) -> Option<(String, usize)> {
     (counts && !remainder.starts_with(char::is_uppercase)).then(|| (number.to_string(), length))
 }
 
-/// `half`, `half a dozen`, `a quarter`: what a text begins with that is one, without the word, in digits, and
-/// its length.
+/// Converts a phrase with an implicit "one" (`half`, `half a dozen`, `a quarter`) at the start of a
+/// text to digits, and also returns its length.
 fn one(text: &str) -> Option<(String, usize)> {
     let found = regex!(r"^((?:[Aa] )?[Hh]alf (?:an? )?|[Aa] )?(\pL+)").captures(text)?;
     let (length, name) = (found[0].len(), found[2].to_lowercase());
@@ -165,8 +168,8 @@ fn one(text: &str) -> Option<(String, usize)> {
     Some((digits, length))
 }
 
-/// A text that begins with a number as other countries write it, with the number as English has it:
-/// `1234.5` for `1.234,5`, `1 234,5` and `1'234.5`; `2.5` for `2,5`; `100000` for `1,00,000`.
+/// Converts a leading number in a non-English format: `1.234,5`, `1 234,5` and `1'234.5` become
+/// `1234.5`, `2,5` becomes `2.5`, and `1,00,000` becomes `100000`.
 pub(super) fn in_english(text: &str) -> Option<String> {
     let number = regex!(
         r"^([^\d,.()\[\]]{0,3})(?:(\d{1,3}(?:[.' ]\d{3})+|\d+),(\d{1,2}|\d{4,})(?:$|[^\d,]|,\D)|(\d{1,3}(?:\.\d{3}){2,}|\d{1,3}(?:'\d{3})+|\d\d?(?:,\d\d)+,\d{3})(?:$|[^\d,]))"
@@ -179,8 +182,9 @@ pub(super) fn in_english(text: &str) -> Option<String> {
     Some(format!("{}{digits}{fraction}{remainder}", &found[1]))
 }
 
-/// A text that ends with an amount of money, without its currency unless that is a unit of measure: `30.00` for
-/// `RM 30.00`. Before two decimals any capitals are a currency.
+/// Strips the currency from an amount of money at the end of a text, so `RM 30.00` becomes `30.00`.
+/// Currencies that are known units are kept. Any capitals count as a currency if the amount has two
+/// decimals.
 pub(super) fn money(text: &str) -> Option<String> {
     static AMOUNT: LazyLock<Regex> = LazyLock::new(|| {
         pattern(&format!(
@@ -196,18 +200,19 @@ pub(super) fn money(text: &str) -> Option<String> {
     (part(3).is_empty() || has_cents).then(|| amount.trim_end().to_owned())
 }
 
-/// What a comma between digits means in the gold answers of a file.
+/// The meaning of a comma between digits in a dataset's reference answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comma {
-    /// It is not known: `2,5` is taken for two answers as well as for 2.5.
+    /// The comma is ambiguous: `2,5` matches both a list of two answers and 2.5.
     #[default]
     Unknown,
-    /// It stands before decimals: `2,5` is 2.5 and `1.250` is 1250.
+    /// The comma is a decimal separator: `2,5` is 2.5, and `1.250` is 1250.
     Decimal,
 }
 
 impl Comma {
-    /// What most of a file's gold answers show that have a comma or a point between digits.
+    /// Detects the convention from the reference answers that have a comma or a point between
+    /// digits.
     pub fn of<'a>(references: impl IntoIterator<Item = &'a str>) -> Self {
         let comma = regex!(r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$");
         let other = regex!(r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d");
@@ -223,13 +228,13 @@ impl Comma {
         }
     }
 
-    /// Whether the comma can't be one of thousands.
+    /// Returns whether the comma can't be a thousands separator.
     fn is_decimal(reference: &str) -> bool {
         let after = reference.split(',').next_back().unwrap_or_default();
         after.bytes().take_while(u8::is_ascii_digit).count() != 3 || reference.starts_with("0,")
     }
 
-    /// A gold answer with its numbers as English has them.
+    /// Converts the numbers in a reference answer to the English format.
     pub(super) fn in_english(self, reference: &str) -> Cow<'_, str> {
         let number = regex!(r"\d+(?:\.\d{3})*(?:,\d+)?");
         match self {
@@ -291,7 +296,7 @@ mod tests {
         ] {
             assert_eq!(in_english(text).as_deref(), english, "{text}");
         }
-        // Spreadsheets set no-break spaces between thousands.
+        // Spreadsheets use no-break spaces as thousands separators.
         let reference = crate::ReferenceAnswer::read("1\u{a0}750");
         assert_eq!(
             reference.meaning().number.as_ref().unwrap().to_string(),

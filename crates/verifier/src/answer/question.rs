@@ -1,4 +1,5 @@
-//! What the question says about its answer: which labels it offers, and how the words of an answer are meant.
+//! Uses the question to interpret an answer: which class labels it offers, and what the answer's
+//! words refer to.
 
 use std::borrow::Cow;
 
@@ -8,27 +9,29 @@ use crate::number;
 
 use super::{compare::is_plain, find::LONGEST, moment, numerals, read::Answer, rules, text};
 
-/// Labels that a question offers, where the gold is one of them: `Answer with one of: Billing, Kitchen.`
+/// The class labels that a question offers, as in `Answer with one of: Billing, Kitchen.` The
+/// reference answer is one of them.
 #[derive(Debug)]
 pub(super) struct Labels<'a> {
-    /// Each label as the question writes it, and its words in one piece.
+    /// Each label as the question spells it, paired with its normalized words concatenated.
     all: Vec<(String, String)>,
-    /// The name of what is asked for: `What is the intent?`
+    /// The words for what the question is about, such as `intent` in `What is the intent?`
     queried: Vec<String>,
     question: &'a str,
 }
 
-/// The place of a label that a part of a sentence names, and doesn't deny.
+/// The index of a label that a clause mentions without negating it, and how it is mentioned.
 type LabelMention = (usize, MentionKind);
 
-/// How a label is named. What comes later here counts more.
+/// How a label is mentioned. Later variants are stronger evidence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MentionKind {
-    /// Somewhere in a sentence about the text or its writer: `the user wants to know their balance`.
+    /// The label occurs in a sentence about the input or its author: `the user wants to know their
+    /// balance`.
     Mentioned,
-    /// With no other words, as in a list.
+    /// The label occurs without other words, as in a list.
     Alone,
-    /// By a word such as "is".
+    /// The label is assigned by a word such as "is".
     Assigned,
 }
 
@@ -45,7 +48,7 @@ impl<'a> Labels<'a> {
             let named = |item: &&str| (item.trim().to_owned(), text::words(item, false).concat());
             let mut all: Vec<_> = items.iter().map(named).collect();
             all.retain(|(_, words)| !words.is_empty());
-            // `card lost` comes before `card`.
+            // Longer labels are matched first, so `card lost` takes precedence over `card`.
             all.sort_by_cached_key(|(_, words)| (std::cmp::Reverse(words.len()), words.clone()));
             all.dedup_by(|one, other| one.1 == other.1);
             all
@@ -61,8 +64,9 @@ impl<'a> Labels<'a> {
         })
     }
 
-    /// The label that a text decides for: one that stands alone, which later sentences may explain, or else what the
-    /// last sentence says that assigns one. `None` where a text names several, or only talks about one.
+    /// Returns the label that a text chooses: a label on its own, which later sentences may
+    /// explain, or else the last assigned label. Returns `None` if the text names several labels or
+    /// doesn't commit to one.
     pub(super) fn chosen(&self, text: &str) -> Option<&str> {
         let mut named: Vec<LabelMention> = Vec::new();
         for sentence in rules::STOP.split(text) {
@@ -87,17 +91,17 @@ impl<'a> Labels<'a> {
         self.agreed(&named)
     }
 
-    /// The label that all of these are.
+    /// Returns the label if all mentions refer to the same one.
     fn agreed(&self, named: &[LabelMention]) -> Option<&str> {
         let (first, _) = named.first()?;
         let is_one = named.iter().all(|(label, _)| label == first);
         Some(self.all.get(*first).filter(|_| is_one)?.0.as_str())
     }
 
-    /// The labels that a part of a sentence says.
+    /// Returns the labels that a clause mentions.
     fn stated(&self, part: &str) -> Vec<LabelMention> {
         let mut words = text::words(part, false);
-        // A zero and its index stand for each label.
+        // Replace each label with a placeholder: a NUL character followed by the label's index.
         for (label, (_, phrase)) in self.all.iter().enumerate() {
             for at in 0..words.len() {
                 let rest = words.get(at..);
@@ -106,12 +110,12 @@ impl<'a> Labels<'a> {
                 }
             }
         }
-        // Adverbs say how sure someone is.
+        // Adverbs only express confidence, so they are ignored.
         let says_nothing = regex!(r"ly$|^(?:very|and|or|would|should)$");
         words.retain(|word| !says_nothing.is_match(word));
         let is_list = words.iter().all(|word| word.starts_with('\0'));
         let mut stated = Vec::new();
-        // A label that stands right behind another is named as that one is.
+        // A label that directly follows another label inherits its kind of mention.
         let mut last = is_list.then_some(MentionKind::Alone);
         for (at, word) in words.iter().enumerate() {
             let (before, after) = words.split_at(at);
@@ -125,7 +129,8 @@ impl<'a> Labels<'a> {
         stated
     }
 
-    /// How a label is named that has these words around it: `the intent is _`, `this is about _`, `_ is the right thread_pool`.
+    /// Classifies a mention by the words around the label, as in `the intent is _`, `this is about
+    /// _` or `_ is the right team`.
     fn how(&self, before: &[String], after: &[String]) -> Option<MentionKind> {
         let is = |word: &String| rules::IS_LABEL.is_match(word);
         let is_queried = |word: &String| self.queried.contains(word);
@@ -149,18 +154,18 @@ impl<'a> Labels<'a> {
     }
 }
 
-/// Whether a word denies what stands beside it.
+/// Returns whether a word is a negation.
 pub(super) fn denies(word: &str) -> bool {
     rules::DENIES.is_match(word)
 }
 
-/// Whether words deny what they say; a comparison doesn't.
+/// Returns whether the words contain a negation. The "than" of a comparison doesn't count.
 pub(super) fn is_negative(words: &[String]) -> bool {
     words.iter().any(|word| word != "than" && denies(word))
 }
 
-/// The items of a sentence that lists some: `positive, negative or neutral`. Of the first one the last word counts as
-/// well: `Is it positive`.
+/// Splits an enumeration such as `positive, negative or neutral` into items. The last word of the
+/// first item is added too, to handle `Is it positive`.
 fn items(sentence: &str) -> Vec<&str> {
     let has_comma = sentence.contains(',');
     let between = match has_comma {
@@ -180,8 +185,9 @@ fn items(sentence: &str) -> Vec<&str> {
     items
 }
 
-/// The clause of a sentence that repeats what the question asks about, where another one is about something else:
-/// `Ravi is 13` of `Ravi is 13 and Tia is 22`. Only clauses with a value count, and only one value may stand in it.
+/// Selects the clause of a sentence that is about the question's subject, such as `Ravi is 13` in
+/// `Ravi is 13 and Tia is 22`. The clause must contain exactly one value. Falls back to the whole
+/// sentence.
 pub(super) fn answering<'t>(
     sentence: &'t str,
     question: &str,
@@ -194,7 +200,8 @@ pub(super) fn answering<'t>(
     let (Some(queried), [_, .., last]) = (queried, &*clauses) else {
         return sentence;
     };
-    // `Nora had 16 marbles and kept 11` has one subject.
+    // `Nora had 16 marbles and kept 11` has only one subject, so names can't distinguish its
+    // clauses.
     let has_name = regex!(r"[A-Z]|^(?:his|her|their|the)\s").is_match(last);
     let queried = queried.split_whitespace();
     let queried = queried.filter(|word| has_name || !word.starts_with(char::is_uppercase));
@@ -215,7 +222,8 @@ pub(super) fn answering<'t>(
     let has_topic = text::words(last, false).iter().any(is_topic);
     let counts = |best: &&&str| {
         let are_single = values(best) == 1 && values(last) == 1;
-        // A conclusion may go back to a number of the question: `14 of the 20 are right, so 6 are wrong`.
+        // A conclusion may reuse a number from the question: `14 of the 20 are right, so 6 are
+        // wrong`.
         let is_known = |clause: &str| number::are_among(clause, &known);
         let concludes =
             *best != last && rules::TOTAL.is_match(last) && (is_known(best) || !is_known(last));
@@ -224,8 +232,9 @@ pub(super) fn answering<'t>(
     best.filter(counts).unwrap_or(&sentence)
 }
 
-/// A text in the words that the question and the gold have: `infinity` as `\infty`, `4` for `4 out of 5`, `7` for
-/// `7 dozen` where dozens are asked for.
+/// Rewrites a completion in the notation of the question and the reference answer. For example,
+/// `infinity` becomes `\infty`, `4 out of 5` becomes `4`, and `7 dozen` becomes `7` if the question
+/// counts dozens.
 pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str) -> Cow<'t, str> {
     let Some(tree) = &reference.tree else {
         return match reference.date {
@@ -241,7 +250,8 @@ pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str
         None => text.into(),
     };
     let share = |found: &Captures<'_>| numerals::in_digits(&found[1]) + &found[2];
-    // Where all digits repeat the question, the answer may be a word: `Thirteen are left after 4 ran away`.
+    // If all digits come from the question, the answer may be spelled out: `Thirteen are left after
+    // 4 ran away`.
     let is_known = |text: &str| number::are_among(text, &number::all(question));
     let mut text = match text::has_digit(&text) {
         true if is_plain(tree) && is_known(text::tail(&text, LONGEST)) => numerals::spelled(&text),

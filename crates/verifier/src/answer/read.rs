@@ -1,4 +1,4 @@
-//! Reads an answer's text in every way that a person could.
+//! Parses an answer's text into all of its plausible interpretations.
 
 use num_bigint::BigInt;
 use regex::{Regex, regex};
@@ -26,41 +26,46 @@ use crate::{
     pattern::captured,
 };
 
-/// An answer, read in all the ways that a person could.
+/// An answer with all of its plausible interpretations: text, choice letter, date, expression and
+/// so on.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answer {
     pub(super) written: String,
-    /// The same for answers that differ in layout alone.
+    /// The normalized text, which is equal for answers that differ only in formatting.
     pub(super) key: String,
-    /// The letter of a multiple choice: `C`, `(C) 12`.
+    /// The letter of a multiple-choice answer, as in `C` or `(C) 12`.
     pub(super) letter: Option<char>,
-    /// What it says without the letter and a label; empty: a letter is all there is.
+    /// The text without the choice letter and any prefix such as `Answer:`. It is empty for a bare
+    /// letter.
     pub(super) text: String,
-    /// Whether signs count in it: `C++`, `{'a': 1}`.
+    /// True if punctuation is significant, as in `C++` or `{'a': 1}`.
     pub(super) signs: bool,
-    /// The value of yes, no, true or false.
+    /// The truth value, if the answer is yes, no, true or false.
     pub(super) truth: Option<bool>,
     pub(super) date: Option<Date>,
     pub(super) clock: Option<Clock>,
-    /// The unit of measure behind its number.
+    /// The unit of measure after the number.
     pub(super) unit: Option<Unit>,
-    /// The answer as mathematics, if it is that.
+    /// The expression tree, if the answer is mathematical.
     pub(super) tree: Option<Expr>,
-    /// Other readings: `119,120,121` as a list, where `tree` is one number; `2,5` as a decimal.
+    /// Alternative parses, such as `119,120,121` as a list when `tree` is one number, or `2,5` as a
+    /// decimal.
     pub(super) others: Vec<Expr>,
-    /// Matches a gold's words, which stay in one piece where they stand in a text.
+    /// Matches the words of a reference answer, so that punctuation inside them doesn't split a
+    /// sentence.
     pub(super) phrase: Option<Regex>,
-    /// The language of a gold that is code.
+    /// The programming language, if the reference answer is code.
     pub(super) language: Option<Language>,
-    /// Why it is no mathematics.
+    /// The reason why the answer could not be parsed as mathematics.
     pub(super) parse_error: Option<ParseError>,
 }
 
-/// Bytes of the longest answer.
+/// The maximum length of an answer in bytes.
 const LONGEST: usize = 5_000;
 
 impl Answer {
-    /// Reads an answer: what a box holds, or of a sentence (`prose`) what follows "is".
+    /// Parses an answer. `prose` is true if the text comes from a sentence, and false if it is
+    /// delimited, like the content of a box.
     pub(super) fn read(written: &str, prose: bool, fuel: &mut Fuel) -> Self {
         let mut answer = Self {
             written: text::parted(written.trim()),
@@ -82,7 +87,7 @@ impl Answer {
         if let Some(found) = CHOICE.captures(rest).filter(|_| !INITIALS.is_match(rest)) {
             let letter = found.iter().skip(1).flatten().next();
             answer.letter = letter.and_then(|letter| letter.as_str().to_uppercase().chars().next());
-            // `e` may be a number as well.
+            // A bare lowercase letter such as `e` may also be a number, so its text is kept.
             if rest.len() > 1 || found.get(3).is_none() {
                 rest = found.get(4).map_or("", |rest| rest.as_str());
             }
@@ -106,19 +111,19 @@ impl Answer {
             return answer;
         }
         let digits = numerals::in_digits(rest);
-        // As it was written, if nothing of that is missing.
+        // Parse the original text if normalization removed nothing from it.
         let latex = if digits == plain { written } else { &digits };
         answer.read_mathematics(&digits, latex, prose, fuel);
-        // All signs count in mathematics, but for what joins answers.
+        // In mathematics all punctuation is significant, except for list separators.
         let is_sign = |c: char| !c.is_alphanumeric() && !",; ".contains(c);
         answer.signs |= answer.tree.is_some() && answer.text.contains(is_sign);
         answer
     }
 
-    /// Reads plain text, which is the same as `latex`.
+    /// Parses the answer as mathematics. `text` is the plain version of `latex`.
     fn read_mathematics(&mut self, text: &str, latex: &str, prose: bool, fuel: &mut Fuel) {
         self.tree = in_base(text).map(Expr::Number);
-        // `cab` of `abc`.
+        // Adjacent variables commute, so `cab` matches `abc`.
         let variables = text.len() > 1 && are_variables(text);
         if variables {
             self.tree = product(text, fuel);
@@ -133,14 +138,15 @@ impl Answer {
         let total = compound(text);
         let counts =
             text::has_digit(head) || head.contains(['+', '-', '*', '/', '^', 'π', '√', '∞']);
-        // Mathematics, or `1665 to 1666`, `51,331 (Fall 2016)`.
+        // The rest may be more mathematics, or text as in `1665 to 1666` and `51,331 (Fall 2016)`.
         let goes_on = !prose
             && (text::has_digit(tail) || tail.contains('\\'))
             && scale.is_none()
             && Unit::read(tail).is_none();
         let is_text = !tail.is_empty() && !counts
             || goes_on && total.is_none() && !tail.contains(['+', '*', '^']);
-        // `19th century` is no number, `a router` no variable, and `14 December 1972` no product.
+        // `19th century` is not a number, `a router` is not a variable, and `14 December 1972` is
+        // not a multiplication.
         if is_ordinal || is_text && !text.contains(['=', '\\', '<', '>']) {
             return;
         }
@@ -148,11 +154,12 @@ impl Answer {
             (self.tree, self.unit) = (Some(Expr::Number(total)), Some(unit));
             return;
         }
-        // Two dollar signs are a formula's.
+        // A pair of dollar signs delimits a formula, so only an odd number of signs means a
+        // currency.
         let signs: Vec<&str> = self.written.matches(['$', '€', '£', '¥', '₹']).collect();
         let is_amount = tail.is_empty() && signs.len() % 2 == 1;
         let sign = signs.last().filter(|_| is_amount);
-        // `30 km in 5 days` has no inches.
+        // The "in" of `30 km in 5 days` doesn't mean inches.
         let words = tail.split(" in ").next().unwrap_or(tail);
         self.unit = Unit::leading(sign.unwrap_or(&words));
         let mut read = |text: &str| parse(text, Syntax::Latex, Repairs::SLIPS, fuel);
@@ -161,7 +168,7 @@ impl Answer {
         let commas = whole.contains(',');
         let listed = commas.then(|| read(&whole.replace(',', ", ")).ok());
         let english = numerals::in_english(head).and_then(|text| read(&text).ok());
-        // `2,5` may be two answers; `1.234,5` and `12'345` are one.
+        // `2,5` may be a list of two answers, but `1.234,5` and `12'345` are single numbers.
         let certain = !head.contains(',') || head.matches([',', '.', '\'']).count() > 1;
         self.tree = match (read(whole), scale) {
             _ if certain && english.is_some() => english.clone(),
@@ -179,7 +186,8 @@ impl Answer {
         self.others = others.filter(differs).collect();
     }
 
-    /// Takes a gold that looks like a number, and is none, for the text that it is.
+    /// Prepares the answer for use as a reference answer. Code, and text that only looks like a
+    /// number, is compared as text.
     pub(super) fn into_reference(mut self) -> Self {
         if let Some(language) = Language::of(&self.written) {
             return Self {
@@ -190,10 +198,10 @@ impl Answer {
                 ..Self::default()
             };
         }
-        // A gold `right` may be a side.
+        // Only these four words make a boolean reference answer, since `right` may be a direction.
         let queried = ["yes", "no", "true", "false"].contains(&self.key.as_str());
         self.truth = self.truth.filter(|_| queried);
-        // `5 Hours` and `3 Million` are numbers.
+        // `5 Hours` and `3 Million` are numbers, not names.
         let is_name = |name: &str| {
             let first = name.split(' ').next().unwrap_or_default().to_lowercase();
             Unit::read(name).is_none() && numerals::scale(&first).is_none()
@@ -214,12 +222,13 @@ impl Answer {
         self
     }
 
-    /// Whether its letter may be an initial: `J. Cole`.
+    /// Returns whether the choice letter may instead be an initial, as in `J. Cole`.
     pub(super) fn has_initial(&self) -> bool {
         self.letter.is_some() && !self.text.is_empty() && self.key.get(1..2) == Some(".")
     }
 
-    /// Whether it names several choices: `AD`. Letters without a gap, `ABC`, may be an order.
+    /// Returns whether the answer selects several choices, such as `AD`. Three or more consecutive
+    /// letters, such as `ABC`, may be an ordering instead.
     pub(super) fn has_choices(&self) -> bool {
         let letters = self.text.as_bytes();
         let rise = |pair: &[u8]| matches!(pair, [b'A'..=b'I', b'B'..=b'J']) && pair[0] < pair[1];
@@ -231,12 +240,12 @@ impl Answer {
         self.tree.as_ref().is_some_and(is_plain)
     }
 
-    /// Whether it is words, and no mathematics.
+    /// Returns whether the answer is text rather than mathematics.
     pub(super) fn is_text(&self) -> bool {
         self.tree.is_none() && !self.text.is_empty()
     }
 
-    /// Whether this is an answer of the gold's kind.
+    /// Returns whether this answer is of the same kind as the reference answer.
     pub(super) fn fits(&self, reference: &Self) -> bool {
         match (&reference.tree, reference.letter) {
             (Some(_), None) => self.tree.is_some() || self.letter.is_some(),
@@ -247,7 +256,7 @@ impl Answer {
     }
 }
 
-/// Without `Answer:`, `the total is`, `about`.
+/// Strips prefixes such as `Answer:`, `the total is` and `about`.
 fn without_label(text: &str) -> &str {
     let label = captured(&LABEL, text).unwrap_or_default();
     let counts = label.contains(|c: char| c.is_ascii_digit() || c == '\\')
@@ -258,8 +267,8 @@ fn without_label(text: &str) -> &str {
     if rest.is_empty() { text } else { rest }
 }
 
-/// Whether letters, perhaps with digits behind them, are a word or a name (`cow`, `B12`, `H_2O`), or an
-/// order of growth. Letters that stand side by side in the alphabet are variables: `abc`, `xy`.
+/// Returns whether a text is a word, a name (`cow`, `B12`, `H_2O`) or big-O notation. Letters that
+/// are consecutive in the alphabet, such as `abc` or `xy`, are variables instead.
 fn is_name(text: &str) -> bool {
     let capitals = text.chars().filter(char::is_ascii_uppercase).count();
     let name = match capitals {
@@ -274,7 +283,8 @@ fn is_name(text: &str) -> bool {
             && !["pi", "infinity", "infty"].contains(&name.as_str())
 }
 
-/// Whether letters are variables: one, or several that stand side by side in the alphabet.
+/// Returns whether the letters are variables: a single letter, or letters that are consecutive in
+/// the alphabet.
 fn are_variables(letters: &str) -> bool {
     let mut sorted: Vec<u8> = letters.bytes().collect();
     sorted.sort_unstable();
@@ -283,14 +293,14 @@ fn are_variables(letters: &str) -> bool {
             && sorted.windows(2).all(|pair| pair[0] + 1 == pair[1])
 }
 
-/// A few small letters as the product of variables.
+/// Parses up to four lowercase letters as variables that are multiplied.
 fn product(letters: &str, fuel: &mut Fuel) -> Option<Expr> {
     let few = letters.len() <= 4 && letters.bytes().all(|b| b.is_ascii_lowercase());
     let factors: Vec<String> = letters.chars().map(String::from).collect();
     few.then(|| parse(&factors.join(" "), Syntax::Latex, Repairs::SLIPS, fuel).ok())?
 }
 
-/// A whole number in a base that its beginning says: `0x2A`, `0b101`.
+/// Parses an integer with a base prefix, such as `0x2A` or `0b101`.
 fn in_base(text: &str) -> Option<BigRational> {
     let (start, digits) = text.split_at_checked(2)?;
     let base = match start {
@@ -302,7 +312,8 @@ fn in_base(text: &str) -> Option<BigRational> {
     Some(BigInt::parse_bytes(digits.as_bytes(), base)?.into())
 }
 
-/// `7 minutes and 5 seconds`: the sum, in the last unit.
+/// Parses a compound quantity such as `7 minutes and 5 seconds`, and returns its total in the last
+/// unit.
 pub(super) fn compound(text: &str) -> Option<(BigRational, Unit)> {
     let part = regex!(r"^(\d{1,9})\s*([A-Za-z]+)\.?(?:\s*,?\s*(?:and\s+)?)");
     let mut rest = text;

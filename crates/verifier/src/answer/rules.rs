@@ -1,20 +1,23 @@
-//! How answers are written: the rules that the other files go by.
+//! The patterns for answer extraction, which the other modules of the verifier share.
 //!
-//! **What an answer is** ([`super::read`]): the letter of a multiple choice, with or without what stands behind
-//! it; yes or no; a date or a time of day; words and names; code, which is compared as it is written; and
+//! **An answer** ([`super::read`]) is a multiple-choice letter, with or without the choice's text;
+//! yes or no; a date or a time of day; words and names; code, which is compared token by token; or
 //! mathematics, with or without a unit of measure.
 //!
-//! **Where it stands** ([`super::find`]), in this order:
-//! 1. Behind `</think>`, if anything does. What was cut off is no answer.
-//! 2. In the last closed box, with those that "and", "or" or a comma join to it.
-//! 3. Asked for `17 + 25`, behind `17 + 25 =`.
-//! 4. Behind words that announce it: [`ANNOUNCES`].
-//! 5. In the last sentence that has one: the gold's own words, where it has words ([`super::sentence`]); else what
-//!    a calculation comes to, or the last number that the question didn't have ([`super::figure`]).
+//! **It is searched for** ([`super::find`]) in this order:
+//! 1. Only after `</think>`, if any text follows it. A truncated answer doesn't count.
+//! 2. In the last closed box, including boxes that are joined to it by "and", "or" or a comma.
+//! 3. After `17 + 25 =`, if the question is `17 + 25`.
+//! 4. After a phrase such as "the answer is" ([`ANNOUNCES`]).
+//! 5. In the last sentence that has an answer. For a text answer this looks for the words of the
+//!    reference answer ([`super::sentence`]). Otherwise it takes the result of a calculation, or
+//!    the last number that is not from the question ([`super::figure`]).
 //!
-//! **What ends it**: its sentence, a reason, or an explanation in brackets ([`ENDS`], [`ASIDE`]).
+//! **It ends** with its sentence, or at a justification or a parenthetical remark ([`ENDS`],
+//! [`ASIDE`]).
 //!
-//! **What is no answer**: what is denied ([`DENIED`], [`DENIES`]) or taken back ([`CORRECTS`]), and "A or B".
+//! **It is rejected** if it is negated ([`DENIED`], [`DENIES`]), retracted ([`CORRECTS`]), or
+//! hedged as "A or B".
 
 use std::sync::LazyLock;
 
@@ -31,120 +34,133 @@ macro_rules! patterns {
 }
 
 patterns! {
-    /// A letter of a choice: `(C) 12`, `C. 12`, `option C`; or alone.
+    /// Matches a multiple-choice letter, alone or as in `(C) 12`, `C. 12` and `option C`.
     CHOICE = r"^(?:(?i:option|choice|answer)\s+)?(?:\(([A-Ja-j])\)|([A-J])(?:[).:]|$)|([a-j])(?:\)|$))(?:[.,:](?:\s|$))?\s*(.*)$";
-    /// Initials of a name, which are no choice: `B. D. Ward`.
+    /// Matches a name's initials, as in `B. D. Ward`, which are not a choice letter.
     INITIALS = r"^[A-Z]\. ?[A-Z]\.";
-    /// An initial, and what begins a name behind it.
+    /// Matches an initial and the first letter of the following name.
     INITIAL = r"\b[A-Z]\.\s+\pL";
-    /// A whole number in a base that its beginning says: `0x2A`, `0b101`.
+    /// Matches an integer with a base prefix, such as `0x2A` or `0b101`.
     BASED = r"^0(?:[xX][0-9a-fA-F]+|b[01]+|o[0-7]+)\b";
-    /// A label before an answer: `Answer: 15`, `the total is 15`, `area = 15`.
+    /// Captures the answer after a prefix, as in `Answer: 15`, `the total is 15` or `area = 15`.
     LABEL = r"^[A-Za-z][A-Za-z' -]{2,60}?(?:[:=]| is | are | equals )\s*(.+)$";
-    /// Words and signs that say nothing before an answer.
+    /// Matches qualifiers such as "approximately" before an answer, which are ignored.
     HEDGE = r"^(?i:(?:(?:approximately|about|roughly|around|exactly|only)\b|=|≈|\\approx)\s*)+";
-    /// Signs that code, addresses and orders of growth have, and words have not.
+    /// Matches punctuation that occurs in code, addresses and big-O notation, but not in ordinary
+    /// words.
     SIGNS = r"[+*/=<>#@&|\[\]{}%~]|\w\(|\w[.:]\w\w|\d\s?[.:-]\s?\d|^[^\w\s]+$";
-    /// Golds that count as they are written, though they begin with a number: a score, a span, a code with a zero
-    /// before it, a size, a name (`3-1`, `2008-09`, `10-15 minutes`, `02139`, `3x4`, `3 Idiots`, `R2-D2`).
+    /// Matches reference answers that look numeric but are compared as text: scores, ranges, codes
+    /// with a leading zero, sizes and names (`3-1`, `2008-09`, `10-15 minutes`, `02139`, `3x4`, `3
+    /// Idiots`, `R2-D2`).
     LITERAL = r"^(?:0\d{3,}|[A-Z]\s?\d.*|\$?\d+(?:[.,]\d+)*%?(?:\s?-\s?\$?\d+(?:[.,]\d+)*%?)+(?:\s?[A-Za-z]{2}.*)?|\d+(?:\s?[xX]\s?\d+)+|\d[\d,.]*\s+([A-Z][a-z].*))$";
-    /// Words behind which the answer stands.
+    /// Matches phrases that introduce the answer, such as "the answer is" or `####`.
     ANNOUNCES = r"(?i)####|\banswers?\b(?:[^.\n:=]{0,80}?\b(?:is|are|was|(?:must|should|would|will|to) be)\b|[^.\n:=]{0,30}?[:=])(?:\s*\*\*)?(?:\s*(?:is|are)?\s*[:=])?";
-    /// What begins and what ends an answer that is marked, and what stands before it in JSON.
+    /// Matches an opening answer tag or a JSON answer key. `MARK_END` matches the closing tag.
     MARK = r#"(?i)[<\[](?:final[_ ]?)?(?:answer|solution)[>\]]|["'](?:final_?)?answer["']\s*:\s*"#;
     MARK_END = r"(?i)[<\[]/(?:final[_ ]?)?(?:answer|solution)[>\]]";
-    /// Words behind which a text may end with the gold.
+    /// Matches a verb or a colon at the end of a text, which the reference answer may follow.
     IS = r"(?i)(?:\b(?:is|are|was|were)|:)[\s*`$]*$";
-    /// Words that take back what was said before.
+    /// Matches words that retract an earlier statement.
     CORRECTS = r"(?i)\b(?:wait|actually|correction|mistake|mistaken|wrong|sorry|oops|incorrect|rather|scratch that|let me re)";
-    /// What may stand between boxes that are one answer, `x = ` of the next included.
+    /// Matches the text between two boxes that form one answer, including an `x = ` before the
+    /// second box.
     JOINS = r"^[\s$\\)(\].]*(?:,|;|,?\s*\b(?:and|or)\b)[\s$\\(\[]*(?:\w{1,3}\s*=\s*)?$";
-    /// What ends an answer in a sentence.
+    /// Matches the end of an answer within a sentence.
     ENDS = r"(?i)\n|[.!?](?:\s|$)|,?\s+(?:because|since|which|where|so that|as|but|not|when)\s|,\s+so\s|\s\(";
-    /// What ends a sentence.
+    /// Matches the end of a sentence.
     STOP = r"[.!?]+(?:\s+|$)|\n";
-    /// What divides a sentence.
+    /// Matches the punctuation and conjunctions that divide a sentence.
     PARTS = r"(?i)[,;:()]|\s-\s|\b(?:because|since|but|which|who|so|then|therefore|thus|hence)\b";
-    /// Brackets in a sentence, and the word before them.
+    /// Captures a parenthetical remark and the word before it.
     ASIDE = r"([^\s()\[\]]*)\s+[(\[]([^()\[\]]*)[)\]]";
-    /// Behind a number, why it is so, or since when: `42, since 17 + 25 = 42`, `7 after 2 left`.
+    /// Captures a causal or temporal clause after a number, as in `42, since 17 + 25 = 42` or `7
+    /// after 2 left`.
     REASON = r"(?i)\d.*?([,\s(]+(?:because|since)\s.*|,\s+(?:having|given that|as (?:it|they|there|s?he|we|that|the))\s.*|\safter (?:\w+ing|s?he|it|they|\d+)\s[^,]*)$";
-    /// A first line that answers, before the heading of its explanation.
+    /// Captures an answer on the first line that is followed by a heading such as `Explanation:`.
     EXPLAINED = r"(?i)^\s*([^\n]*\d[^\n]*?)\s*\n\W*(?:explanation|reason(?:ing)?|why)\W*:";
-    /// In a reason, what follows from it: `since he had 11, he has 7`.
+    /// Matches a conclusion inside a causal clause, as in `since he had 11, he has 7`.
     FOLLOWS = r"(?i),\s+(?:so|then|thus|therefore|i|he|she|it|we|you|they|there)\s.*\d|^\safter.*\d\D*\s(?:s?he|it|they|there)\s.*\d";
-    /// A reason that begins a sentence, and the statement behind it.
+    /// Captures the main clause of a sentence that begins with a causal clause.
     LEADS = r"(?i)^(?:since|because|as|after|given|when)\s.*?,\s+((?:i|he|she|it|we|you|they|there|the|an?|(?-i:[A-Z])\w+)\s[^,]*\d.*)$";
-    /// Behind a number, how many there are in all: `4 out of 5 stars`, `a 4 on a scale from 1 to 5`.
+    /// Captures a number that is followed by a total, as in `4 out of 5 stars` or `a 4 on a scale
+    /// from 1 to 5`.
     OUT_OF = r"(?i)(\d\S*(?:\s+[a-z]+){0,4}?)\s+(?:out of|on a scale (?:of|from) \d+ ?(?:to|-)|of (?:the|their|his|her|its|our|my|your|all)) (?:\w+ )?\d[\d,.]*\b";
-    /// A word before how many there are in all: `Seven of the 12 eggs`.
+    /// Captures a spelled-out count before a total, as in `Seven of the 12 eggs`.
     SHARE = r"(?i)\b([a-z]+)( (?:out )?of (?:the |these |those )?\d)";
-    /// Words for 0: `there are no candles left`, `none of them`.
+    /// Matches phrases that mean 0, such as `there are no candles left` or `none of them`.
     NONE = r"(?i)\bnone\b(?: of (?:the|them|these)\b)?|\b(?:no(?: more)? \w*[^s\W]s|(?:no \w+|nothing) (?:is|was|left|remains)|\w+n't(?: have| be)? any)\b";
-    /// A question for a score: `9/10` is 9 then.
+    /// Matches a question that requests a rating, for which `9/10` means 9.
     SCORE = r"(?i)\b(?:scor|rat(?:e|ing)\b|grade|stars\b|scale\b|from 1 to \d)";
-    /// Before the last part of a quantity, the others.
+    /// Matches the leading parts of a compound quantity, such as `1 hour and` before `30 minutes`.
     QUANTITY = r"(?:\b\d+ ?[A-Za-z]+,? (?:and )?){1,3}$";
-    /// Before a number or a letter that is not the answer.
+    /// Matches a negation or a comparison, which rules out the following number or letter as the
+    /// answer.
     DENIED = r"(?i)\b(?:not|at least|at most|(?:more|less|fewer|greater|larger|bigger|smaller|higher|lower) than)\s*$";
-    /// Words that deny what they stand beside.
+    /// Matches a negation word, in several languages.
     DENIES = r"^(?:not|no|nothing|never|neither|nor|cannot|cant|isnt|arent|wasnt|werent|dont|doesnt|didnt|hasnt|havent|than|either|nicht|kein|nie|pas|non|нет|не|不|没)$";
-    /// Words before the labels that a question offers.
+    /// Matches the phrase that introduces a question's class labels.
     OFFERS = r"(?i)\b(?:(?:one of|options|choices|labels|categories|classes|choose|pick|select)\b[^.\n:]{0,60}:|classify\b|(?:answer|reply|respond) with\b|is (?:it|this|that|the)\b[^.?\n]*\bor\b)";
-    /// What a question asks for: `What is the intent?`, `Which phone is the cheapest?`
+    /// Captures the subject of a question such as `What is the intent?` or `Which phone is the
+    /// cheapest?`
     ASKED = r"(?i)\b(?:what|which|who)(?: \w+)? (?:is|are) ([^?\n]{1,40})\?";
-    /// The words that a question asks about, without what is counted: `left` of `how many rolls are left?`
+    /// Captures the words of a question other than the counted noun, such as `left` in `how many
+    /// rolls are left?`
     ASKS = r"(?i)\bhow many\s([^?\n]*\sthere\b[^?\n]*)\?|\b(?:how (?:many|much)(?:[^?\n]*?\b(?:is|are|was|were|do|does|did|has|have|had|will|can)\b|\s\w+\s)?|how|what|which|when|who)\b([^?\n]+)\?";
-    /// What divides a sentence into statements.
+    /// Matches the boundary between two clauses.
     CLAUSES = r"(?i)[,;:]\s+|\s(?:and|but|while|whereas|after|because|since|when|besides|in addition to|along with|as well as|compared (?:to|with))\s";
-    /// Words that don't say what a statement is about.
+    /// Matches stop words, which don't indicate a clause's topic.
     FILLS = r"^(?:[a-z]|is|are|was|were|do|does|did|has|have|had|will|can|get|got|gets|there|it|he|she|they|we|you|them|his|her|their|its|of|in|on|at|to|for|from|by|with|as|or|and|each|every|one|now|still|more|other|plus|minus|times|equals|hours?|minutes?|seconds?|cents?|inch(?:es)?)$";
-    /// Words of a statement that sums up the others.
+    /// Matches words that mark a clause as a total or a conclusion.
     TOTAL = r"(?i)=|\b(?:so|then|thus|hence|therefore|that|this|these|which|makes?|gives?|means?|leav(?:es|ing)|total|all|altogether|together|sum|result|answer|now)\b";
-    /// An item of a list in the question, without what explains it.
+    /// Captures an item of a list in the question, without its description.
     BULLET = r"(?m)^[ \t]*(?:[-*•]|\d+[.)])[ \t]+([^:\n]{1,60})";
-    /// Words beside the label that someone decides for.
+    /// Matches words that indicate that a nearby label is the chosen one.
     CHOOSES = r"^(?:(?:answer|label|option|choice|choose|pick|select|need|call|suggest|recommend|fit|suit|win|belong|handle|assign|route|forward|guess)[sd]?|categor.*|classif.*|class|team|department|go|goes|send|case|matter|correct|right|best)$";
-    /// Words between the text and its label: `this is _`, `it falls under _`.
+    /// Matches words that assign a label, as in `this is _` or `it falls under _`.
     IS_LABEL = r"^(?:is|are|was|be|being|feels|looks|seems|sounds|as|say|about|under)$";
-    /// Words before a label that may be the one, or not.
+    /// Matches words that make the following label tentative.
     OPEN = r"^(?:could|might|may|if|whether)$";
-    /// Words for the text that has a label, and for who wrote it.
+    /// Matches words that refer to the classified text or to its author.
     TEXT = r"^(?:this|text|message|review|sentence|article|e?mail|ticket|comment|tweet|post|headline|question|request|user|customer|client|person|speaker|writer|author|reviewer|sender|they|he|she)$";
-    /// What names no label in a sentence: an article, pronouns that may be spelled like one (`IT`, `US`), and several
-    /// that are denied together, compared with the label (but not in `over to A`), or only offered (`Between A and B, …`).
+    /// Matches text that must not count as a label mention: an article, pronouns that are spelled
+    /// like labels (`IT`, `US`), labels that are negated together, labels in a comparison (except
+    /// in `over to A`), and listed candidates (`Between A and B, …`).
     NO_LABELS = r"^[^:]*:\s*(?:no|false)\W*$|^\s*A\b|\b(?:[Rr]ather than|instead of|than|over)\s(?:[^t]|t[^o])[^,;]*|^\s*(?:(?:Out o|O)f|From|Among|Between|Given)\b.*?\s(?:and|or)\s[^,]*?(?:,|\bI\b)|\b(?:[Ii]t(?:'s)?|us)\b|\b(?:no|not|neither|without|\w+n't)(?:\s+(?:about|an?|in|for|to))?(?:\s+\w+,)*\s+\w+,?\s+(?:or|nor)\s+\w+";
-    /// Names of a currency, a group for each.
+    /// Matches currency names and symbols, with one capture group per currency.
     CURRENCY = r"(?i)(\bR\$|\b(?:BRL|reais)\b)|(\$|\b(?:USD|dollars?|bucks?)\b)|(€|\b(?:EUR|euros?)\b)|(£|\b(?:GBP|pounds?)\b)|\b(?:(JPY|yen)|(CNY|RMB|yuan)|(CHF|francs?)|(SEK|NOK|DKK|kr|kron[aeo]r?)|(CZK|Kč|korun\w*)|(PLN|z[łl]\w*))\b|(₹|\b(?:INR|Rs|rupees?)\b)|(₩|\bKRW\b)";
-    /// Marks of a chat's turns.
+    /// Matches the special tokens of a chat template.
     TAGS = r"<[^<>\n]{1,30}>|\[/?INST\]";
-    /// Tokens that end a turn, and were decoded with the text.
+    /// Matches end-of-turn tokens that were decoded along with the text.
     TURN = r"(?:\s*(?:</s>|<\|\w+\|>))+\s*$";
-    /// The marks of a block of code.
+    /// Matches the fence of a Markdown code block.
     FENCE = r"(?m)^\s*```\w*\s*$";
-    /// Where the question asks for an order.
+    /// Matches a question that requests items in a particular order.
     ORDER = r"(?i)\b(?:re)?(?:sort|arrange|order|rank)(?:ed|s)? (?:the|these|them|from|by|all|it|in|following|-?\d)|\b(?:ascending|descending|(?:in|the) (?:\w+ )?(?:right|correct|alphabetical|numerical|chronological|increasing|decreasing|reverse) order)\b";
-    /// Before a list's item, its number.
+    /// Captures a numbered list item without its number.
     ITEM = r"^[\s*#>-]*(?:(?i:step|part)\s*\d+\b[.:)*\s]*(.*)|\d{1,2}[.)]\s+(\**[A-Za-z].*))$";
-    /// Behind a result, a later one: `40 - 13 = 27 are left, and with 6 new ones he has 33`.
+    /// Matches a later result after a calculation, as in `40 - 13 = 27 are left, and with 6 new
+    /// ones he has 33`.
     LATER = r"(?i),.*\b(?:i|he|she|it|we|they|there) (?:now )?(?:has|have|is|are) (?:now |only )?\$?\d";
-    /// Between what was known and what follows from it.
+    /// Matches words that introduce a conclusion.
     CONCLUDES = r"(?i)\b(?:so|therefore|thus|hence|then|now|leaving|leaves)\b";
-    /// The letter of a choice: behind a word for one, in brackets, at an end, or among another alphabet.
+    /// Captures a multiple-choice letter in prose: after a word such as "option", in parentheses,
+    /// at the start or end of the text, or within non-Latin text.
     LETTER = r"(?:^|\n|\b(?i:option|choice|answer)\s|[^\x00-\x7f]\s)\W*([A-J])(?:\W*(?:\n|$)|[).:,]|\s+is\b|\s[^\x00-\x7f])|\(([A-Ja-j])\)|\b([A-J]) is (?i:correct|right)|\b([A-J])\W*$|^\W*([a-j])(?:\)|\W*$)";
-    /// Between two letters of which neither is the answer.
+    /// Matches the text between two letters that are listed as alternatives, so that neither is the
+    /// answer.
     CHOICES = r"^\W*(?:,|/|\b(?:or|and)\b(?:\s+[a-z]+)?)\W*$";
-    /// A calculation with whole numbers or decimals.
+    /// Matches an arithmetic expression of integers or decimals.
     WORK = r"\d[\d.,()]*(?:\s*[-+*/×÷^x]\s*[\d.,()]*\d[)]*)+";
-    /// What it comes to, if the line ends there or goes on in words.
+    /// Captures the result of a calculation, if the line ends there or continues with words.
     RESULT = r"^\s*=\s*(-?\d(?:[\d.,]*\d)?)\s*(?:[^\s\d+*/×÷^=-]|\n|$)";
-    /// A variable: a single letter, but for `a` and a unit (`140 m`).
+    /// Matches a single-letter variable, except for `a` and for units (`140 m`).
     VARIABLE = r"(?:^\s*|[^A-Za-z'\s]|[^\d\s]\s+)[B-Zb-z](?:[^A-Za-z']|$)";
-    /// What a calculation in a sentence comes to.
+    /// Captures the number after the `=` of a calculation in a sentence.
     VALUE = r"^\s*(-?\$?-?\d[\d.,]*)(?:[^\d+*×÷^(-]|$)";
 }
 
-/// Signs that a gold may have, the words for them, and how these are read.
+/// Rules that rewrite words as symbols. Each has the symbols in the reference answer that enable
+/// it, a pattern for the words, and the replacement.
 pub(super) static SIGN_WORDS: LazyLock<Vec<(&str, Regex, &str)>> = LazyLock::new(|| {
     let lines = r"
         (-\infty,\infty) (-\infty, => \b(?:all|every) real numbers?\b => (-\infty, \infty)

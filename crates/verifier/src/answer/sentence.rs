@@ -1,4 +1,4 @@
-//! What a sentence says where the gold has words, is a letter, or is yes or no.
+//! Extracts text answers, multiple-choice letters and yes/no answers from sentences.
 
 use regex::regex;
 
@@ -11,8 +11,8 @@ use super::{
 };
 use crate::pattern::captured;
 
-/// The letter of a choice that a text ends with; empty where it names several. A reason at its end may talk about the
-/// other choices.
+/// Returns the last multiple-choice letter of a text, or an empty string if the text lists several.
+/// A trailing justification is skipped if possible, since it may discuss the other choices.
 pub(super) fn last_letter(text: &str) -> Option<&str> {
     let reason = regex!(r"[,\s](?:because|since)\s[^\n]*$").find(text);
     let before = reason.and_then(|reason| text.get(..reason.start()));
@@ -25,7 +25,7 @@ fn letter_in(text: &str) -> Option<&str> {
     let letter = all
         .filter(|letter| !is_denied(text, letter.start()) && !text::is_initial(text, letter.end()))
         .last()?;
-    // The capital before it, and what stands between.
+    // Check whether the letter is listed as an alternative to the preceding capital.
     let (before, _) = text.split_at(letter.start());
     let mut parts = before.rsplit(|c: char| c.is_ascii_uppercase());
     let between = parts.next().filter(|_| parts.next().is_some());
@@ -34,11 +34,13 @@ fn letter_in(text: &str) -> Option<&str> {
 }
 
 impl Search<'_> {
-    /// What the last sentence says of a gold in words, or the first (`Yes, because …`).
+    /// Extracts a text answer from the last sentence, or from the opening of the first sentence
+    /// (`Yes, because …`).
     pub(super) fn last_statement(&mut self, first: &str, last: &str, text: &str) -> Option<Answer> {
         let reference = self.reference;
         let mut parts = vec![last];
-        // Each of `Monday, Tuesday, Wednesday` is one of several.
+        // An enumeration such as `Monday, Tuesday, Wednesday` is not split, so that no single item
+        // counts as the answer.
         let single = |part: &&str| part.split_whitespace().count() == 1;
         if reference.truth.is_some() || PARTS.split(last).skip(1).filter(single).count() < 2 {
             parts.extend(PARTS.split(last));
@@ -53,7 +55,7 @@ impl Search<'_> {
         if reference.truth.is_some() && opens.is_some() {
             return opens;
         }
-        // `It` and `on` begin many a sentence.
+        // Short words such as `it` and `on` begin many sentences, so they don't count at the start.
         let long = reference.text.len() > 3 || reference.text.contains(char::is_uppercase);
         let anywhere = reference.signs && reference.tree.is_none() && reference.text.len() > 1
             || reference.text.contains(text::is_unspaced);
@@ -63,8 +65,9 @@ impl Search<'_> {
         self.stated_in(&parts, ends).or(opens)
     }
 
-    /// The gold, where one of these parts says it: its words stand in a place that counts, nothing is joined
-    /// to them, and nothing beside them denies it. For yes and no: what the first part says that says either.
+    /// Returns the reference answer if one of the parts states it: its words are at a position that
+    /// `counts` accepts, are not joined to other words, and are not negated. For a yes/no question,
+    /// returns the answer of the last part that gives one.
     pub(super) fn stated_in(
         &mut self,
         parts: &[&str],
@@ -86,7 +89,7 @@ impl Search<'_> {
         let several = wanted.len() > 1 || reference.has_choices();
         wanted.retain(|word| !several || word != "and");
         let phrase = wanted.concat();
-        // One sign may stand anywhere.
+        // A single punctuation mark could occur anywhere, so it must make up the whole part.
         let is_sign = phrase.chars().count() == 1 && !phrase.contains(char::is_alphanumeric);
         let says = |part: &&str| {
             let mut words = text::words(part, reference.signs);
@@ -104,7 +107,7 @@ impl Search<'_> {
     }
 }
 
-/// What words say that repeat the question: `51 is not a prime number`.
+/// Interprets a restatement of the question, such as `51 is not a prime number`, as yes or no.
 fn repeats(words: &[String], question: &str) -> Option<bool> {
     let queried =
         regex!(r"(?i)(?:^|[\n.!:]\s*)((?:is|are|was|were|do|does|did|can|has|have)\s[^?\n]+)\?");
@@ -119,7 +122,8 @@ fn repeats(words: &[String], question: &str) -> Option<bool> {
     (repeats && stated.ends_with(&queried[1..])).then_some(!is_negative(words))
 }
 
-/// What words say to a question of yes or no: `yes it is`, `the claim is not true`; but `there is no …` says nothing.
+/// Interprets phrases such as `yes it is` or `the claim is not true` as yes or no. `there is no …`
+/// is neither.
 fn yes_or_no(words: &[String]) -> Option<bool> {
     let text = words.join(" ");
     let opens = regex!(r"^(?:yes\b|no (?:it|they|he|she|that|this|there|you|we|i)\b|\S+$)");
@@ -136,7 +140,7 @@ fn yes_or_no(words: &[String]) -> Option<bool> {
     }
 }
 
-/// What a word says to a question of yes or no.
+/// Interprets a single word as yes or no.
 pub(super) fn truth(word: &str) -> Option<bool> {
     let word = word.trim_matches(|c: char| !c.is_alphanumeric());
     match word.to_lowercase().as_str() {

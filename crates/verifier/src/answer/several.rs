@@ -1,13 +1,15 @@
-//! Golds with several answers, any of which is right. Wherever a gold is text (the journal, programs that score),
-//! they are a JSON list of texts without spaces: `["New York","NYC"]`. With spaces, as Python writes it, such a list is
-//! one answer: a sequence.
+//! Reference answers with several alternatives, any of which is correct. In the journal and for
+//! external reward programs, they are serialized as a JSON list of strings without spaces: `["New
+//! York","NYC"]`. A list with spaces after the commas, as Python writes it, is a single answer: a
+//! sequence.
 
 use serde_json::Value;
 
 use super::{Comma, ReferenceAnswer};
 
 impl ReferenceAnswer {
-    /// A gold of these answers, any of which is right; `comma` as in [`ReferenceAnswer::read_with`].
+    /// Creates a reference answer that accepts any of `answers`. See [`ReferenceAnswer::read_with`]
+    /// for `comma`.
     pub fn any_of(answers: &[String], comma: Comma) -> Self {
         match answers {
             [] => Self::default(),
@@ -19,7 +21,7 @@ impl ReferenceAnswer {
         }
     }
 
-    /// A gold of one answer; a list of one text is that text.
+    /// Creates a reference answer without alternatives. A list with one string is unwrapped.
     fn one(text: &str, comma: Comma) -> Self {
         match listed(text).as_deref() {
             Some([entry]) => Self::new(entry, comma, Vec::new()),
@@ -28,7 +30,8 @@ impl ReferenceAnswer {
         }
     }
 
-    /// Reads a gold answer whose commas mean this ([`Comma::of`]).
+    /// Creates a reference answer with the given interpretation of commas (see
+    /// [`CommaStyle::detect`]).
     pub fn read_with(text: &str, comma: Comma) -> Self {
         match listed(text) {
             Some(answers) if list(&answers, ",") == text => Self::any_of(&answers, comma),
@@ -36,7 +39,7 @@ impl ReferenceAnswer {
         }
     }
 
-    /// Each answer that is right.
+    /// Returns all correct alternatives.
     pub fn each(&self) -> &[Self] {
         match &*self.0.several {
             [] => std::slice::from_ref(self),
@@ -51,7 +54,7 @@ fn list(texts: &[String], separator: &str) -> String {
     format!("[{}]", texts.join(separator))
 }
 
-/// The texts of a list; none of anything else, as `[1, 2]`.
+/// Parses a non-empty JSON list of strings. Returns `None` for anything else, such as `[1, 2]`.
 fn listed(text: &str) -> Option<Vec<String>> {
     let answers: Option<Vec<String>> = serde_json::from_str(text).ok();
     answers.filter(|answers| !answers.is_empty())

@@ -1,11 +1,13 @@
-//! Verdicts as a person would give them.
+//! Tests the general answer verifier against labelled pairs.
 
 use super::*;
 
-/// Pairs of a gold answer and a completion, and the right verdict, of the folder `tests/answers`.
+/// Checks the pairs of reference answer and completion in `tests/answers` against their expected
+/// results.
 ///
-/// All are labelled by a model. `smollm2.jsonl` has what SmolLM2-135M-Instruct said (`tina sample`, temperature
-/// 0.7) to sums and to problems of ASDiv; also with what it said taken for the gold.
+/// All pairs are model-labelled. `smollm2.jsonl` has completions of SmolLM2-135M-Instruct (`tina
+/// sample`, temperature 0.7) for additions and ASDiv problems. Some of its pairs use the model's
+/// own answer as the reference answer.
 #[test]
 fn pairs_are_judged_as_a_person_would() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers");

@@ -1,5 +1,5 @@
-//! Text in the form in which answers are compared: characters of every script, LaTeX without its fonts,
-//! words.
+//! Text normalization for comparing answers: Unicode digits and punctuation, LaTeX font commands,
+//! and word splitting.
 
 use std::borrow::Cow;
 
@@ -8,40 +8,42 @@ use regex::{Captures, Regex, regex};
 use super::numerals;
 use crate::math::parse::raised_digit;
 
-/// Commands that only set type; the group behind one is read as if it stood alone.
+/// LaTeX commands that only affect typesetting. They are dropped, and their argument is kept.
 const FONTS: &str = "text textbf textit textrm textnormal textsf texttt mbox hbox mathrm mathbf mathit \
     mathsf bf rm emph boldsymbol displaystyle left right";
 const SPACES: [&str; 8] = [",", ";", ":", " ", ">", "quad", "qquad", "\n"];
 
-/// The zero of every script that has digits of its own; the other nine follow it.
+/// The zero of each script that has its own digits. The digits 1 to 9 are the following code
+/// points.
 const ZEROS: &str = "٠۰߀०০੦૦୦௦౦೦൦๐໐༠၀០᠐０";
 const FRACTIONS: &str = "½1/2 ⅓1/3 ⅔2/3 ¼1/4 ¾3/4 ⅛1/8";
 
-/// Letters, each followed by itself with accents.
+/// Each group is a base letter followed by its accented variants.
 const ACCENTS: &str =
     "aàáâãäåāăą cçćč dďđ eèéêëēėęě gğ iìíîïī lł nñńň oòóôõöøōő rř sśšş tťţ uùúûüūůű yýÿ zźżž";
 
-/// Verbs whose past begins otherwise.
+/// Pairs of the present and past tense of irregular verbs.
 const VERBS: &str = "win won, get got, sell sold, eat ate, come came, go went, buy bought, give gave, take took, \
     run ran, drive drove, break broke, fly flew, see saw, catch caught, write wrote, drink drank, lose lost, find found, \
     make made, keep kept, read read, pay paid, ride rode, swim swam, leave left";
 
-/// Stands in place of the spaces in a phrase that is one piece: what ends a sentence or an answer ends none in it.
+/// Replaces the spaces inside a protected phrase, so that its punctuation doesn't end a sentence or
+/// an answer.
 const JOINER: char = '\u{200d}';
 
-/// The text with each match of a pattern in one piece.
+/// Protects each match of `phrase` from being split, by replacing its whitespace with [`JOINER`].
 pub(super) fn joined<'t>(text: &'t str, phrase: &Regex) -> Cow<'t, str> {
     let join = |found: &Captures<'_>| found[0].replace(char::is_whitespace, &JOINER.to_string());
     phrase.replace_all(text, join)
 }
 
-/// Whether the letter that ends at a place is joined to a name.
+/// Returns whether the letter that ends at `end` is the initial of a protected name.
 pub(super) fn is_initial(text: &str, end: usize) -> bool {
     let rest = text.get(end..).and_then(|rest| rest.strip_prefix('.'));
     rest.is_some_and(|rest| rest.starts_with(JOINER))
 }
 
-/// A piece of text as it was before [`joined`].
+/// Reverses [`joined`].
 pub(super) fn parted(text: &str) -> String {
     text.replace(JOINER, " ")
 }
@@ -50,20 +52,21 @@ pub(super) fn has_digit(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_digit())
 }
 
-/// At most so many characters from the start of a text.
+/// Returns at most `characters` characters from the start of a text.
 pub(super) fn head(text: &str, characters: usize) -> &str {
     let end = text.char_indices().nth(characters).map(|(at, _)| at);
     end.and_then(|end| text.get(..end)).unwrap_or(text)
 }
 
-/// The end of a text: so many characters, and the one before them.
+/// Returns at most `characters + 1` characters from the end of a text.
 pub(super) fn tail(text: &str, characters: usize) -> &str {
     let start = text.char_indices().nth_back(characters).map(|(at, _)| at);
     start.and_then(|start| text.get(start..)).unwrap_or(text)
 }
 
-/// The text with the digits and punctuation of every script as English has them, and with a space where
-/// another alphabet touches a number, a Latin letter or a formula: `答案是 42. ` for `答案是42。`.
+/// Converts the digits and punctuation of all scripts to ASCII, and inserts a space where a
+/// non-Latin letter touches a number, a Latin letter or a formula. For example, `答案是42。` becomes
+/// `答案是 42. `.
 pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
     if text.is_ascii() {
         return Cow::Borrowed(text);
@@ -99,7 +102,7 @@ pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
             '、' | '،' | '—' => plain.push_str(", "),
             '！' => plain.push_str("! "),
             '？' => plain.push_str("? "),
-            // The wide forms of ASCII.
+            // These are the fullwidth forms of ASCII.
             '\u{ff01}'..='\u{ff5e}' => plain.extend(char::from_u32(u32::from(c) - 0xfee0)),
             c => plain.push(c),
         }
@@ -108,29 +111,30 @@ pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
     Cow::Owned(plain)
 }
 
-/// The ASCII digit for a digit of another script.
+/// Converts a digit of another script to ASCII.
 fn digit(c: char) -> Option<char> {
     let value = |zero: char| u32::from(c).checked_sub(zero.into());
     let digit = ZEROS.chars().filter_map(value).find(|value| *value < 10)?;
     char::from_digit(digit, 10)
 }
 
-/// A letter of an alphabet that mathematics does not use.
+/// Returns whether `c` is a letter of a script that mathematical notation doesn't use.
 fn is_foreign(c: char) -> bool {
     let is_letter = matches!(c, '\u{400}'..='\u{1dff}' | '\u{2e80}'..='\u{d7ff}' | '\u{20000}'..);
     is_letter && c.is_alphabetic()
 }
 
-/// Whether a letter is of a script that sets no spaces between words, or joins particles to them.
+/// Returns whether `c` belongs to a script that has no spaces between words, or attaches particles
+/// to them.
 pub(super) fn is_unspaced(c: char) -> bool {
     matches!(c, '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}')
         || c >= '\u{2e80}' && is_foreign(c)
 }
 
-/// The text without fonts, spacing commands, dollar signs around formulas and Markdown's stars.
+/// Removes LaTeX font and spacing commands, and Markdown's bold markers.
 pub(super) fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
-    // Open braces: whether they are a font's, to be left out.
+    // For each open brace, this records whether it belongs to a font command and must be dropped.
     let mut braces: Vec<bool> = Vec::new();
     let mut font = false;
     let mut rest = text;
@@ -167,7 +171,7 @@ pub(super) fn plain(text: &str) -> String {
                 }
             }
             '~' | JOINER => plain.push(' '),
-            // Bold type, unless it raises to a power: `x**2`.
+            // `**` is Markdown bold, unless it is a power, as in `x**2`.
             '*' if rest.starts_with("**") => {
                 length = 2;
                 let remainder = rest.get(2..).unwrap_or_default();
@@ -185,13 +189,13 @@ pub(super) fn plain(text: &str) -> String {
     plain
 }
 
-/// The name of the command that follows a backslash: letters, or one other character.
+/// Returns the command name after a backslash: a run of letters, or one other character.
 pub(super) fn command_name(text: &str) -> &str {
     let letters = text.bytes().take_while(u8::is_ascii_alphabetic).count();
     head(text, letters.max(1))
 }
 
-/// A text whatever its case and accents: `Straße` and `STRASSE` are the same, as are `Zürich` and `Zurich`.
+/// Folds case and removes accents, so that `Straße` equals `STRASSE`, and `Zürich` equals `Zurich`.
 fn folded(text: &str) -> String {
     let folded = text.to_uppercase().to_lowercase();
     if folded.is_ascii() {
@@ -204,7 +208,7 @@ fn folded(text: &str) -> String {
     folded.chars().filter_map(bare).collect()
 }
 
-/// What is the same for two texts that differ in layout alone.
+/// Returns a normalized key that is equal for texts that differ only in formatting.
 pub(super) fn key(text: &str) -> String {
     let mut key = String::with_capacity(text.len());
     let mut spaced = false;
@@ -214,7 +218,7 @@ pub(super) fn key(text: &str) -> String {
             spaced = true;
             continue;
         }
-        // `2 1/2` is not `21/2`, nor `a b` of words `ab`.
+        // Keep a space between digits, because `2 1/2` is not `21/2`.
         let parts = |c: char| c.is_ascii_digit();
         if spaced && parts(c) && key.ends_with(parts) {
             key.push(' ');
@@ -225,10 +229,10 @@ pub(super) fn key(text: &str) -> String {
     folded(key.trim_end_matches(['.', ',', ';', ':']))
 }
 
-/// The words of a text as they are compared: in lower case, without articles, `third` and `3rd` as 3. With
-/// `signs` what stands between them counts too, but for quotes: `{'a': 1}`, `C++`.
+/// Splits a text into normalized words: lowercase, without articles, and with `third` and `3rd` as
+/// 3. With `signs`, punctuation other than quotes is kept too, as for `{'a': 1}` or `C++`.
 pub(super) fn words(text: &str, signs: bool) -> Vec<String> {
-    // LaTeX between words, and the braces of what is raised or lowered.
+    // Remove LaTeX connectives, and the braces of superscripts and subscripts.
     let between = regex!(r"\\(?:to|rightarrow|cdot)\b|[\^_]\{([^{}]*)\}");
     let mut words: Vec<String> = Vec::new();
     let mut last = ' ';
@@ -251,12 +255,12 @@ pub(super) fn words(text: &str, signs: bool) -> Vec<String> {
             None => words.push(c.into()),
         }
     }
-    // What ends a sentence is no sign of the last word's.
+    // Punctuation that ends the sentence is not part of the last word.
     if let Some(end) = words.last_mut() {
         end.truncate(end.trim_end_matches(['.', ',', ';', ':', '!', '?']).len());
     }
     words.retain(|word| !word.is_empty());
-    // An `A` is a name, unless a sentence begins with it.
+    // A capital `A` is not treated as an article, because it may be a name.
     let is_article = |word: &String| ["the", "The", "a", "an", "An"].contains(&word.as_str());
     if !signs && !words.iter().all(is_article) {
         words.retain(|word| !is_article(word));
@@ -270,15 +274,16 @@ pub(super) fn words(text: &str, signs: bool) -> Vec<String> {
     words
 }
 
-/// Whether two words are forms of one: `fail` and `failed`, `win` and `won`.
+/// Returns whether two words are inflections of one verb, such as `fail` and `failed`, or `win` and
+/// `won`.
 pub(super) fn is_same_verb(one: &str, other: &str) -> bool {
     let starts = |one: &str, other: &str| one.len() > 2 && other.starts_with(head(one, 4));
     let forms = |pair: &str| pair.split(' ').all(|form| [one, other].contains(&form));
     one == other || starts(one, other) || starts(other, one) || VERBS.split(", ").any(forms)
 }
 
-/// Where a phrase stands in words, which may be divided otherwise: `B, A, D, C` has `ADC`. The words before
-/// it and behind it, of each place.
+/// Returns the words before and after each occurrence of a phrase. Word boundaries within the
+/// phrase are ignored, so `B, A, D, C` contains `ADC`.
 pub(super) fn places<'w>(
     words: &'w [String],
     phrase: &str,
@@ -289,11 +294,11 @@ pub(super) fn places<'w>(
     })
 }
 
-/// How many words a phrase has that a text begins with.
+/// Returns the number of leading words that spell `phrase`, or `None` if they don't.
 pub(super) fn phrase_length(words: &[String], phrase: &str) -> Option<usize> {
     let mut rest = phrase;
     let last = words.iter().position(|word| {
-        // Nothing begins with a word that does not fit.
+        // A NUL marks a mismatch and stops the search.
         rest = rest.strip_prefix(word.as_str()).unwrap_or("\0");
         rest.is_empty() || rest == "\0"
     })?;

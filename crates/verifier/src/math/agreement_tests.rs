@@ -1,4 +1,4 @@
-//! Verdicts against known ones.
+//! Tests the math verifier against expected results, and for agreement with math-verify.
 //!
 //! Each line of `tests/cases/*.jsonl` has a reference answer, a completion, and the expected score under the two
 //! configurations.
@@ -60,10 +60,11 @@ fn generated_cases_agree_with_math_verify() {
     assert!(tina >= 0.98, "generated_cases, tina: {tina}");
 }
 
-/// The suite's cases; answers with the share that agrees.
+/// Runs the cases of math-verify's test suite, and returns the fraction that agree.
 fn math_verify_suite(path: &Path) -> f64 {
     let mut tally = Tally::default();
-    // Letters of a multiple choice are looked for by no reward.
+    // No reward uses math-verify's extraction of multiple-choice letters, so those cases are
+    // skipped.
     let letters = |case: &Value| !case["config"]["strings"].is_null();
     let cases = lines(path).into_iter();
     for (_, case) in cases.filter(|(_, case)| !letters(case)) {
@@ -88,7 +89,8 @@ fn math_verify_suite(path: &Path) -> f64 {
                     .iter()
                     .map(|value| value.as_str().unwrap())
                     .collect();
-                // A reading is right if it equals what is expected, read as a gold in plain text.
+                // An extraction is correct if it equals the expected output, parsed as a plain-text
+                // reference answer.
                 let reference = Extraction {
                     latex: None,
                     typed: true,
@@ -106,7 +108,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                 let correct = if wanted.is_empty() {
                     unread
                 } else if text(&case, "nodeid").contains("gamma") {
-                    // Read at all: plain text has no such function.
+                    // Plain text has no gamma function, so only check that the answer parses.
                     !unread
                 } else {
                     verification.outcome == Outcome::Equal
@@ -132,8 +134,8 @@ fn math_verify_suite(path: &Path) -> f64 {
     tally.report("math_verify_cases")
 }
 
-/// Generated cases; answers with the shares that agree of those whose verdict is certain, under the
-/// default and under the paper's configuration.
+/// Runs the generated cases. Returns the agreement on those with a certain label, under the default
+/// configuration and under the paper's.
 fn generated(path: &Path) -> [f64; 2] {
     [
         ("verdict", MathConfig::reference()),
@@ -176,7 +178,7 @@ impl Tally {
         }
     }
 
-    /// Prints the share that agrees and what does not.
+    /// Prints the agreement and the failing cases, and returns the agreement.
     fn report(&self, name: &str) -> f64 {
         let all = self.correct + self.wrong.len();
         let share = self.correct as f64 / all.max(1) as f64;
@@ -195,7 +197,7 @@ const NO_REPAIRS: Repairs = Repairs {
     equations: false,
 };
 
-/// A recorded configuration; what it does not say is as math-verify has it.
+/// Converts a recorded configuration. Missing settings take math-verify's defaults.
 fn suite_config(config: &Value) -> MathConfig {
     let mut latex = LatexExtraction {
         boxed_priority: match config["boxed_match_priority"].as_i64() {
@@ -242,7 +244,7 @@ fn description(case: &Value, verification: &Judgement, completion: &str) -> Stri
     )
 }
 
-/// A file of JSON lines with their numbers.
+/// Reads a JSON Lines file, and returns each value with its line number.
 fn lines(path: &Path) -> Vec<(usize, Value)> {
     fs::read_to_string(path)
         .unwrap_or_else(|error| panic!("{}: {error}", path.display()))

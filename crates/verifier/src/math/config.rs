@@ -1,4 +1,4 @@
-//! How answers are read and compared, as plain data.
+//! The configuration of the math verifier.
 
 use super::{
     equal::Comparison,
@@ -6,19 +6,20 @@ use super::{
     parse::Repairs,
 };
 
-/// Everything that a verdict depends on.
+/// All settings that affect the math verifier's result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MathConfig {
     pub(crate) reference: Extraction,
     pub(crate) answer: Extraction,
     pub(crate) comparison: Comparison,
-    /// Compare the other way round, the completion as if it were the gold. The length rewards of
-    /// Tina and Open-R1 call `verify(answer, reference)`, which differs where `verify` is not symmetric.
+    /// Swaps the completion and the reference answer. The length rewards of the Tina paper and
+    /// Open-R1 call `verify(answer, reference)`, which matters because `verify` is not symmetric.
     pub(crate) swapped: bool,
 }
 
 impl MathConfig {
-    /// math-verify 0.9.0 as it is without arguments: `verify(parse(reference), parse(completion))`.
+    /// Matches math-verify 0.9.0 with default arguments: `verify(parse(reference),
+    /// parse(completion))`.
     pub fn reference() -> Self {
         Self {
             reference: Extraction::REFERENCE,
@@ -31,9 +32,10 @@ impl MathConfig {
         }
     }
 
-    /// The paper's accuracy reward (`tina/post_train_hf/rewards.py`; Open-R1's and TRL's is the
-    /// same): the gold as the reference reads it, first find only; of the completion LaTeX alone,
-    /// boxes first, nothing without an anchor.
+    /// Matches the paper's accuracy reward (`tina/post_train_hf/rewards.py`), which Open-R1 and TRL
+    /// share. The reference answer is extracted with math-verify's defaults, first match only. From
+    /// the completion only LaTeX is extracted, with boxes first, and only after an anchor such as
+    /// "answer".
     pub fn tina() -> Self {
         let boxed = LatexExtraction {
             anywhere: false,
@@ -57,7 +59,8 @@ impl MathConfig {
         }
     }
 
-    /// The length rewards of Tina and Open-R1: as [`MathConfig::tina`], but the gold is looked for in LaTeX only.
+    /// Matches the length rewards of the Tina paper and Open-R1. This is like [`MathConfig::tina`],
+    /// but the arguments are swapped and the reference answer is extracted from LaTeX only.
     pub fn reversed() -> Self {
         Self {
             reference: Extraction::LATEX,
@@ -68,14 +71,15 @@ impl MathConfig {
 }
 
 impl Extraction {
-    /// The default arguments of the reference's `parse`: LaTeX, then as typed; the first that parses.
+    /// The defaults of math-verify's `parse`: try LaTeX, then plain text, and use the first
+    /// candidate that parses.
     pub(crate) const REFERENCE: Self = Self {
         latex: Some(LatexExtraction::REFERENCE),
         typed: true,
         first_only: false,
     };
 
-    /// LaTeX alone, as `LatexExtractionConfig()` finds it, first find only.
+    /// Extracts only LaTeX, like `LatexExtractionConfig()`, and uses only the first match.
     const LATEX: Self = Self {
         typed: false,
         first_only: true,
@@ -84,7 +88,7 @@ impl Extraction {
 }
 
 impl LatexExtraction {
-    /// The reference's `LatexExtractionConfig()`.
+    /// The defaults of math-verify's `LatexExtractionConfig()`.
     pub(crate) const REFERENCE: Self = Self {
         anywhere: true,
         boxed_priority: Some(50),

@@ -1,70 +1,73 @@
-//! The tree of an answer: the parser makes it, the comparison reads it.
+//! The syntax tree of a mathematical answer.
 
 use num_bigint::BigInt;
 
 use crate::number::BigRational;
 
-/// An answer.
+/// A parsed mathematical answer.
 ///
-/// The parser writes down what stands there and decides little: `(1, 2)` is [`Expr::Delimited`],
-/// whether it means a point or an interval is decided by the comparison, which has the other side too.
+/// The parser records the syntax and interprets little. For example, `(1, 2)` is
+/// [`Expr::Delimited`], and the comparison, which sees both answers, decides whether it is a point
+/// or an interval.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Expr {
-    /// An exact number: `7`, and what the parser folds at once (`2 1/3`).
+    /// An exact number, such as `7` or a constant that the parser folds (`2 1/3`).
     Number(BigRational),
-    /// A number written with a decimal point or an exponent (`0.5`, `7.02e5`): its exact value. It
-    /// compares at six decimals, as a float does in the reference.
+    /// The exact value of a number written with a decimal point or an exponent (`0.5`, `7.02e5`).
+    /// It is compared to six decimal places, like a float in math-verify.
     Decimal(BigRational),
     Constant(Constant),
     /// A variable, lower-cased, subscript included (`x`, `x_1`, `theta`).
     Symbol(String),
-    /// `a + b + …`; a difference is a sum with a [`Expr::Negated`].
+    /// A sum `a + b + …`. A difference is a sum with an [`Expr::Negated`] term.
     Sum(Vec<Expr>),
-    /// `a b …`.
+    /// A multiplication `a b …`.
     Product(Vec<Expr>),
-    /// `a / b`, `\frac{a}{b}`, `a : b`.
+    /// A division: `a / b`, `\frac{a}{b}` or `a : b`.
     Quotient(Box<Expr>, Box<Expr>),
-    /// `a^b`; roots are [`Function::Root`].
+    /// A power `a^b`. Roots use [`Function::Root`].
     Power(Box<Expr>, Box<Expr>),
-    /// `-a`.
+    /// A negation `-a`.
     Negated(Box<Expr>),
     Call(Function, Vec<Expr>),
-    /// `a%`: equal to `a` and to `a / 100`, as the reference has it.
+    /// A percentage `a%`. As in math-verify, it matches both `a` and `a / 100`.
     Percent(Box<Expr>),
-    /// `a ± b` (`upper` first sign +), `a ∓ b`, and with no left side `±b` (`Number(0)` on the left).
+    /// `a ± b` or `a ∓ b`. For a bare `±b`, the left side is `Number(0)`.
     PlusMinus {
         left: Box<Expr>,
         right: Box<Expr>,
         /// True for `±`, false for `∓`.
         plus_first: bool,
     },
-    /// `{a, b}`, several answers joined (`a and b`, `a, b` bare): order does not matter. Empty: `∅`.
+    /// An unordered set: `{a, b}`, or several answers as in `a and b` or `a, b`. The empty set is
+    /// `∅`.
     Set(Vec<Expr>),
-    /// `(a, b)`, `[a, b]`, `(a, b]`, `[a, b, c]`, `<a, b>`: point, vector, list or interval. At least
-    /// one item when `open` or `close` is square, at least two when both are round.
+    /// A point, vector, list or interval: `(a, b)`, `[a, b]`, `(a, b]`, `[a, b, c]` or `<a, b>`. It
+    /// has at least one item if `open` or `close` is square, and at least two if both are round.
     Delimited {
         open: Delimiter,
         close: Delimiter,
         items: Vec<Expr>,
     },
     SetOperation(SetOperation, Vec<Expr>),
-    /// `a < b <= c`, `x = 3`, `x ∈ S`: one operator fewer than sides.
+    /// A chain of relations, such as `a < b <= c`, `x = 3` or `x ∈ S`. It has one operator fewer
+    /// than sides.
     Relation {
         sides: Vec<Expr>,
         operators: Vec<Relation>,
     },
-    /// `{x | condition}`, `{x : condition}`, `{x ∈ S : condition}`.
+    /// Set-builder notation: `{x | condition}`, `{x : condition}` or `{x ∈ S : condition}`.
     SetBuilder {
         element: Box<Expr>,
         condition: Box<Expr>,
     },
-    /// `a and b` of relations.
+    /// A conjunction of relations.
     And(Vec<Expr>),
-    /// `a or b` of relations.
+    /// A disjunction of relations.
     Or(Vec<Expr>),
-    /// Rows of a matrix; a column vector has rows of one. All rows have the same length.
+    /// The rows of a matrix, which all have the same length. A column vector has one entry per row.
     Matrix(Vec<Vec<Expr>>),
-    /// Words: `\text{east}`. Lower-cased, spaces removed.
+    /// Text such as `\text{east}`, lowercased and without spaces.
     Text(String),
 }
 
@@ -73,13 +76,13 @@ impl Expr {
         Self::Number(BigRational::from_integer(value.into()))
     }
 
-    /// Items in round brackets, whose order counts.
+    /// Creates an ordered tuple in round brackets.
     pub(crate) fn point(items: Vec<Self>) -> Self {
         let (open, close) = (Delimiter::Round, Delimiter::Round);
         Self::Delimited { open, close, items }
     }
 
-    /// A [`Function::Named`] of these arguments.
+    /// Creates a call of a [`Function::Named`] with these arguments.
     pub(super) fn named(name: &str, arguments: impl IntoIterator<Item = Self>) -> Self {
         let parts = std::iter::once(Self::Text(name.to_owned())).chain(arguments);
         Self::Call(Function::Named, parts.collect())
@@ -87,7 +90,7 @@ impl Expr {
 }
 
 impl Default for Expr {
-    /// Nothing: `∅`.
+    /// The default is the empty set.
     fn default() -> Self {
         Self::Set(Vec::new())
     }
@@ -101,16 +104,16 @@ pub(crate) enum Constant {
     Infinity,
 }
 
-/// A function by its standard meaning. Angles are in radians; a degree sign multiplies by π/180
-/// inside a trigonometric function's argument and is a unit (dropped) elsewhere: the parser does it.
+/// A standard mathematical function. Angles are in radians. The parser converts a degree sign to
+/// π/180 inside the argument of a trigonometric function, and drops it elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Function {
-    /// `Root(x)` square root; `Root(x, n)` the n-th.
+    /// `Root(x)` is the square root, and `Root(x, n)` is the n-th root.
     Root,
     Abs,
     Factorial,
     DoubleFactorial,
-    /// `Binomial(n, k)`.
+    /// `Binomial(n, k)` is n choose k.
     Binomial,
     Ln,
     /// `Log(x, base)`. A bare `\log x` and `\lg x` have base 10.
@@ -135,14 +138,14 @@ pub(crate) enum Function {
     Min,
     Max,
     Conjugate,
-    /// Remainder: `Mod(a, n)`.
+    /// `Mod(a, n)` is the remainder of a divided by n.
     Mod,
-    /// A function that has only a name (`f(x)`, derivatives, sums and integrals that stay as they
-    /// are): the first argument is an [`Expr::Text`] with its name, and it equals itself alone.
+    /// An uninterpreted function, such as `f(x)`, a derivative, a sum or an integral. The first
+    /// argument is an [`Expr::Text`] with its name. It only equals itself.
     Named,
 }
 
-/// What surrounds a list.
+/// The kind of bracket around a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Delimiter {
     Round,
@@ -157,7 +160,7 @@ pub(crate) enum SetOperation {
     Difference,
 }
 
-/// What stands between two sides; [`Relation::Equal`] is also `≡`.
+/// A relational operator. `≡` is also parsed as [`Relation::Equal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Relation {
     Equal,

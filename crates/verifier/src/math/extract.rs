@@ -1,8 +1,9 @@
-//! Where a text says its answer by the rules of math-verify 0.9.0, written anew.
+//! A reimplementation of the answer extraction of math-verify 0.9.0.
 //!
-//! A rule has a priority; the lower, the earlier it is asked: 0 "final answer is … I hope", 50 "final
-//! answer … is", 100 "answer:", 200 "answer", 300 anywhere; a box at the priority that the configuration gives. Of the
-//! finds of one priority the one that ends last comes first, then the longest; the caller reads them until one parses.
+//! Rules are tried in ascending priority: 0 "final answer is … I hope", 50 "final answer … is", 100
+//! "answer:", 200 "answer", 300 anywhere. The priority of boxes is configurable. Within one
+//! priority, the candidate that ends last comes first, then the longest. The caller tries
+//! candidates until one parses.
 
 pub(crate) mod boxed;
 mod environments;
@@ -17,7 +18,8 @@ use super::parse::{Repairs, Syntax};
 use crate::pattern::pattern;
 use environments::{Environment, environments};
 
-/// Priorities, and what stands before and behind an answer; it may start as soon as `.{…}?` allows.
+/// Each rule has a priority, and the patterns before and after the answer. `.{…}?` is lazy, so the
+/// answer starts as early as possible.
 const RULES: [(i32, &str, &str); 5] = [
     (0, r"(?i:final answer is):?\s*", r"\.?\s?I hope"),
     (50, r"(?i:final answer.{0,100}?)\s+is:?\s*", ""),
@@ -26,55 +28,56 @@ const RULES: [(i32, &str, &str); 5] = [
     (300, "", ""),
 ];
 const ANYWHERE: i32 = 300;
-/// Environments that are one answer, at most.
+/// The maximum number of math environments that are joined into one answer.
 const JOINED: usize = 6;
-/// Bytes before an environment in which its announcement is looked for.
+/// The number of bytes before a math environment that are searched for an anchor such as "answer".
 const WINDOW: usize = 200;
 
-/// Which of several boxes are read.
+/// Selects which of several boxes are used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Boxes {
-    /// All, joined by commas: inside of an environment.
+    /// All boxes, joined by commas. This applies inside a math environment.
     All,
-    /// The last, and those before it that belong to it: outside.
+    /// The last box, and earlier ones that belong to it. This applies outside math environments.
     Last,
 }
 
-/// How answers in LaTeX are found: the reference's `LatexExtractionConfig`.
+/// The settings for extracting LaTeX answers, like math-verify's `LatexExtractionConfig`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LatexExtraction {
-    /// Also anywhere, not only behind the word "answer".
+    /// If true, answers are extracted anywhere, not only after the word "answer".
     pub anywhere: bool,
-    /// When boxes are asked for; none never asks (the reference's -1).
+    /// The priority of boxes. `None` disables the rule, like -1 in math-verify.
     pub boxed_priority: Option<i32>,
     pub repairs: Repairs,
 }
 
-/// How an answer is found in a text: the arguments of the reference's `parse`.
+/// The settings for answer extraction, which are the arguments of math-verify's `parse`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Extraction {
-    /// None: no LaTeX is looked for.
+    /// `None` disables the extraction of LaTeX.
     pub latex: Option<LatexExtraction>,
-    /// Numbers and sums of them are found as typed, too: the reference's `ExprExtractionConfig`.
+    /// If true, plain-text numbers and arithmetic are extracted too, like math-verify's
+    /// `ExprExtractionConfig`.
     pub typed: bool,
-    /// Only the first find is read, even if it does not parse (`extraction_mode="first_match"`); otherwise the first
-    /// that parses.
+    /// If true, only the first candidate is used, even if it doesn't parse
+    /// (`extraction_mode="first_match"`). Otherwise the first candidate that parses is used.
     pub first_only: bool,
 }
 
-/// A place where an answer may stand.
+/// A span of text that may be the answer.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Find<'t> {
     range: Range<usize>,
-    /// What stands there; several parts are one set of answers. Each comes without its delimiters, boxes opened, and with
-    /// whether a percent sign or word stands behind it.
+    /// The candidate's parts, which form a set if there are several. Each has its delimiters and
+    /// boxes removed, and a flag for whether a percent sign or "percent" follows it.
     pub parts: Vec<(Cow<'t, str>, bool)>,
     pub syntax: Syntax,
     pub repairs: Repairs,
 }
 
 impl Extraction {
-    /// The priorities of all rules, in order.
+    /// Returns the priorities of all rules in ascending order.
     pub(crate) fn priorities(&self) -> Vec<i32> {
         let boxed = self.latex.and_then(|latex| latex.boxed_priority);
         let mut all: Vec<i32> = RULES.iter().map(|rule| rule.0).chain(boxed).collect();
@@ -91,13 +94,14 @@ pub(crate) struct Source<'t> {
 }
 
 impl<'t> Source<'t> {
-    /// Looks for environments; time linear in the text.
+    /// Scans the text for math environments in linear time.
     pub(crate) fn new(text: &'t str) -> Self {
         let environments = environments(text);
         Self { text, environments }
     }
 
-    /// The finds of one priority, the best first: ending last, then the longest, then LaTeX.
+    /// Returns the candidates of one priority, best first: by latest end, then by length, then
+    /// LaTeX before plain text.
     pub(crate) fn finds(&self, how: &Extraction, priority: i32) -> Vec<Find<'t>> {
         let mut finds = Vec::new();
         if let Some(latex) = &how.latex {
@@ -106,7 +110,7 @@ impl<'t> Source<'t> {
         if how.typed {
             self.typed(priority, &mut finds);
         }
-        // Stable, as the reference's.
+        // The sort is stable, as in math-verify.
         finds.sort_by_key(|find| (Reverse(find.range.end), find.range.start));
         finds
     }
@@ -120,7 +124,8 @@ impl<'t> Source<'t> {
             let all: Vec<&Environment> = self.environments.iter().collect();
             let mut free = 0;
             for (range, group) in self.groups(&all, priority != ANYWHERE) {
-                // "final answer" may have a formula behind it before its "is".
+                // Another formula may come between "final answer" and "is", so the search may
+                // overlap earlier environments.
                 let from = if priority < 100 { 0 } else { free };
                 let from = floor(self.text, from.max(range.start.saturating_sub(WINDOW)));
                 let before = self.text.get(from..range.start).unwrap_or_default();
@@ -142,8 +147,8 @@ impl<'t> Source<'t> {
         }
     }
 
-    /// Neighbours that "and", "or" or a comma join; behind the word "answer" a space may stand between
-    /// comma and word.
+    /// Groups adjacent environments that are joined by "and", "or" or a comma. With `spaced`, which
+    /// applies after the word "answer", a space may separate the comma from the word.
     fn groups<'e>(
         &self,
         all: &'e [&'e Environment],
@@ -181,8 +186,8 @@ impl<'t> Source<'t> {
         }
     }
 
-    /// From the first `\boxed{` to the last `}`: where a box outside of an environment ends is seen
-    /// when it is opened.
+    /// Takes the span from the first `\boxed{` to the last `}`. The actual end of a box outside a
+    /// math environment is determined when its content is extracted.
     fn bare_box(&self, config: &LatexExtraction) -> Option<Find<'t>> {
         let start = self.text.find("\\boxed{")?;
         let range = start..self.text.rfind('}')? + 1;
@@ -208,7 +213,7 @@ impl<'t> Source<'t> {
             );
             let either = format!("(?:{sum}|{number})");
             let rule = |(priority, before, after): &(i32, &str, &str)| {
-                // Behind "answer" the last `=` of the line comes first.
+                // After "answer", the value that follows the line's last `=` takes precedence.
                 let before = before.replace(".{0,50}?", r"(?:.{0,100}=\s*|.{0,50}?)");
                 (*priority, pattern(&format!("{before}{either}{after}")))
             };
@@ -219,7 +224,7 @@ impl<'t> Source<'t> {
         for (_, pattern) in PATTERNS.iter().filter(|(asked, _)| *asked == priority) {
             let found = pattern.captures_iter(self.text).filter(|found| {
                 let rest = &self.text[found.get_match().end()..];
-                // The answer is what is behind the sign.
+                // Skip the left side of an equation, because the answer follows the `=`.
                 !matches!(priority, 100 | 200) || !rest.trim_start().starts_with('=')
             });
             finds.extend(found.filter_map(|found| typed(&found)));
@@ -244,12 +249,12 @@ fn typed<'t>(found: &Captures<'t>) -> Option<Find<'t>> {
         range: found.get(0)?.range(),
         parts: vec![(text, part("percent").is_some())],
         syntax: Syntax::Plain,
-        // What the reference repairs in LaTeX it does not in text as typed.
+        // math-verify applies its repairs only to LaTeX, not to plain text.
         repairs: Repairs::default(),
     })
 }
 
-/// The last boundary of a character not behind `at`.
+/// Returns the last character boundary at or before `at`.
 fn floor(text: &str, mut at: usize) -> usize {
     while !text.is_char_boundary(at) {
         at -= 1;

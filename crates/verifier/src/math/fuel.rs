@@ -1,15 +1,15 @@
-//! Bounds the work of one verdict.
+//! A deterministic work budget ("fuel") that bounds the cost of verifying one completion.
 
-/// Work that one verdict may cost: about a millisecond on one core.
+/// The work budget for one verification, which is about a millisecond on one core.
 pub(crate) const VERDICT: u64 = 30_000;
 
-/// The fuel is spent: the verdict would cost more work than it may.
+/// The verification exceeded its work budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[error("more work than a verdict may cost")]
 pub struct OutOfFuel;
 
-/// Units of work that are left. One unit is about one small step: a character read, a node made, a
-/// machine word of a big number multiplied; a microsecond holds some tens of them.
+/// The remaining work budget. One unit is a small step, such as reading a character, creating a
+/// node or multiplying one word of a big integer. A microsecond is some tens of units.
 #[derive(Clone, Debug)]
 pub(crate) struct Fuel {
     left: u64,
@@ -20,7 +20,7 @@ impl Fuel {
         Self { left: units }
     }
 
-    /// Takes units away before the work is done; an error where fewer are left.
+    /// Deducts `units` before the work is done, and fails if the budget is insufficient.
     pub(crate) fn spend(&mut self, units: u64) -> Result<(), OutOfFuel> {
         let enough = units <= self.left;
         self.left = self.left.saturating_sub(units);

@@ -1,7 +1,7 @@
-//! Units of measure, which can be told apart and converted.
+//! Parses and converts units of measure.
 //!
-//! Any word may stand behind a number (`42 cookies`), and says nothing. A unit of measure does:
-//! 3 hours are 180 minutes, and not 3 minutes.
+//! Ordinary words after a number (`42 cookies`) are ignored, but a unit of measure is significant:
+//! 3 hours equal 180 minutes, not 3 minutes.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -50,16 +50,17 @@ static NAMES: LazyLock<HashMap<String, Unit>> = LazyLock::new(|| {
     names
 });
 
-/// A unit of measure: `cm`, `square inches`, `miles per hour`, `m/s^2`.
+/// A unit of measure, such as `cm`, `square inches`, `miles per hour` or `m/s^2`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Unit {
-    /// What it measures, with powers: of `m/s^2` length 1, time -2.
+    /// The base units with their exponents. For `m/s^2` these are metres to the power 1 and seconds
+    /// to the power -2.
     kinds: Vec<(&'static str, i32)>,
     size: BigRational,
 }
 
 impl Unit {
-    /// Reads words; none where one of them is no unit of measure.
+    /// Parses a unit. Returns `None` if any word is not a unit of measure.
     pub(crate) fn read(words: &str) -> Option<Self> {
         let temperature =
             regex!(r"(?i)(?:°|\\circ|\bdeg(?:rees?)?\b)[\s{}]*(c|f)(?:elsius|ahrenheit)?\b");
@@ -92,7 +93,8 @@ impl Unit {
                 name => match name.parse::<i32>() {
                     Ok(raised @ -4..=4) => unit.times(last?, (raised - 1) * sign),
                     _ => {
-                        // Capitals count in symbols: `M` is no `m`, but `KM` is meant for `km`.
+                        // The exact case is tried first, and then lowercase, so that `KM` is
+                        // accepted for `km`.
                         let stems = [word, name].into_iter().flat_map(|name| {
                             [Some(name), name.strip_suffix('s'), name.strip_suffix("es")]
                         });
@@ -108,7 +110,7 @@ impl Unit {
         last.map(|_| unit)
     }
 
-    /// The unit that words begin with.
+    /// Parses the longest unit at the start of `words`.
     pub(crate) fn leading(words: &str) -> Option<Self> {
         let ends = words.match_indices(' ').map(|(at, _)| at);
         let ends: Vec<usize> = ends.chain([words.len()]).take(4).collect();
@@ -126,7 +128,8 @@ impl Unit {
         self.size *= Pow::pow(&other.size, times);
     }
 
-    /// How many of `other` one of these is; none where they measure different things.
+    /// Returns the conversion factor from this unit to `other`, or `None` if their dimensions
+    /// differ.
     pub(crate) fn of(&self, other: &Self) -> Option<BigRational> {
         (self.kinds == other.kinds).then(|| &self.size / &other.size)
     }

@@ -1,11 +1,13 @@
-//! Whether a completion's final answer equals a gold answer.
+//! The math verifier, which checks whether a completion's final answer is equivalent to a reference
+//! answer.
 //!
-//! - [`MathConfig::verify`]: the verdict.
-//! - [`extract`]: where in a text the answer stands. [`parse`]: from its text to an [`expr::Expr`].
-//!   [`equal`]: whether two trees are the same answer.
-//!   `measure`: units of measure. [`fuel`]: what bounds all of them.
+//! - [`MathConfig::verify`] is the entry point.
+//! - [`extract`] locates the answer, [`parse`] turns it into an [`expr::Expr`], and [`equal`]
+//!   compares two expressions. `measure` handles units of measure, and [`fuel`] bounds the work of
+//!   all of them.
 //!
-//! `docs/rewards.md` says what is found, what is equal, and where this differs from math-verify.
+//! `docs/rewards.md` describes extraction and equivalence, and `docs/reward-reference.md` lists the
+//! differences from math-verify.
 
 pub(crate) mod config;
 pub(crate) mod equal;

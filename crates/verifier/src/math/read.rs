@@ -9,15 +9,16 @@ use super::{
 
 #[derive(Debug, Default)]
 pub(super) struct Extracted {
-    /// The tree of the first find that has one, else why the first find has none.
+    /// The tree of the first candidate that parses, or else the first candidate's parse error.
     pub(super) tree: Option<Result<Expr, ParseError>>,
-    /// The first find as written: it is equal to the same text.
+    /// The first candidate verbatim, which is used for exact string matching.
     pub(super) text: Option<String>,
-    /// The find that has a tree, as written; else the first.
+    /// The text of the candidate that parsed, or else of the first candidate.
     pub(super) extracted: Option<String>,
 }
 
-/// Reads the answer of a text. Fuel that is out ends the search; what was found by then counts.
+/// Extracts and parses the answer of a text. If the work budget runs out, returns what was found so
+/// far.
 pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
     let source = Source::new(text);
     let priorities = how.priorities().into_iter();
@@ -44,7 +45,8 @@ pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
     answer
 }
 
-/// One tree of a find's parts: a set if all parse, else the first.
+/// Parses a candidate's parts into a set. If a later part doesn't parse, only the first part is
+/// used.
 fn tree(find: &Find<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
     let mut trees = find.parts.iter().map(|(text, percent)| {
         if let Some(at) = unbalanced(text) {
@@ -70,8 +72,8 @@ fn tree(find: &Find<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
     Ok(Expr::Set(items.collect()))
 }
 
-/// The character of a brace that is not closed or not opened: an answer that was cut off may have
-/// gone on, so it is none.
+/// Returns the character offset of an unmatched brace. Such an answer is rejected, because it may
+/// be truncated.
 fn unbalanced(text: &str) -> Option<usize> {
     let mut open = Vec::new();
     let mut escaped = false;

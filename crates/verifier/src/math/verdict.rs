@@ -1,4 +1,4 @@
-//! The verdict on a completion.
+//! The result of verifying a completion, and the math verifier's entry point.
 
 use super::{
     MathConfig,
@@ -8,21 +8,22 @@ use super::{
     read::{Extracted, read},
 };
 
-/// What the verdict is, and what it rests on.
+/// The outcome of verifying a completion, with the extracted answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Judgement {
     pub outcome: Outcome,
-    /// The completion's answer as it is written there; none if none was found.
+    /// The answer as it is written in the completion, or `None` if no answer was found.
     pub answer: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The answer is the gold.
+    /// The answer matches the reference answer.
     Equal,
-    /// It is not.
+    /// The answer is missing or doesn't match.
     Different(Difference),
-    /// It could not be told: not the same as [`Outcome::Different`].
+    /// The verifier could not decide. Unlike [`VerifyOutcome::Different`], this doesn't mean
+    /// incorrect.
     NotJudged(Unjudged),
 }
 
@@ -49,7 +50,7 @@ pub enum Unjudged {
 }
 
 impl Outcome {
-    /// The outcome of a comparison; `why` is the reason if the answers differ.
+    /// Converts the result of a comparison. `why` is the reason to report if the answers differ.
     pub(crate) fn of(same: Result<bool, Stop>, why: Difference) -> Self {
         match same {
             Ok(true) => Self::Equal,
@@ -58,12 +59,12 @@ impl Outcome {
         }
     }
 
-    /// True, false, or not known.
+    /// Returns whether the answer is correct, or `None` if it is unscored.
     pub fn verdict(&self) -> Option<bool> {
         self.decided().ok()
     }
 
-    /// Right or wrong, or why that is not known.
+    /// Returns whether the answer is correct, or the reason why it is unscored.
     pub fn decided(&self) -> Result<bool, String> {
         match self {
             Self::NotJudged(why) => Err(why.to_string()),
@@ -71,18 +72,19 @@ impl Outcome {
         }
     }
 
-    /// Whether there was no gold answer to judge by.
+    /// Returns whether the completion is unscored because there is no usable reference answer.
     pub fn lacks_gold(&self) -> bool {
         use Unjudged::{NoReference, NotANumber};
         matches!(self, Self::NotJudged(NoReference | NotANumber(_)))
     }
 
-    /// Whether published code takes the answer for right: it does so without a gold answer too.
+    /// Returns whether the published implementations count the answer as correct. They also do so
+    /// if there is no reference answer.
     pub fn published(&self) -> bool {
         *self == Self::Equal || self.lacks_gold()
     }
 
-    /// Why it is not true; none if it is.
+    /// Returns why the answer is incorrect or unscored, or `None` if it is correct.
     pub fn reason(&self) -> Option<String> {
         match self {
             Self::Equal => None,
@@ -93,9 +95,11 @@ impl Outcome {
 }
 
 impl MathConfig {
-    /// Judges a completion. `reference` is a text as well: `$\frac{1}{2}$`, `1/2`, `The answer is 1/2.`
+    /// Verifies a completion. The answer is extracted from `reference` too, so it may be
+    /// `$\frac{1}{2}$`, `1/2` or `The answer is 1/2.`
     ///
-    /// Time is linear in the texts' lengths to find the answers, and bounded from there on. Never panics.
+    /// Extraction takes time linear in the texts' lengths, and the comparison takes bounded time.
+    /// This never panics.
     pub fn verify(&self, reference: &str, completion: &str) -> Judgement {
         let mut fuel = Fuel::new(VERDICT);
         let reference = read(reference, &self.reference, &mut fuel);
@@ -111,7 +115,7 @@ impl MathConfig {
         let (Some(_), Some(reference_tree)) = (&reference.extracted, &reference.tree) else {
             return Outcome::NotJudged(Unjudged::NoReference);
         };
-        // Text is compared with text alone, as written.
+        // Identical strings match even if they don't parse.
         if reference.text == answer.text {
             return Outcome::Equal;
         }

@@ -3,13 +3,13 @@
 use super::{Comparer, Expr, Relation, Result, line, matrix::has_matrix, shape, shape::equation};
 
 impl Comparer<'_> {
-    /// Whether two answers of any kind are the same.
+    /// Returns whether two answers of any kind are equivalent.
     pub(super) fn answers(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         self.fuel.spend(4)?;
         if reference == answer {
             return Ok(true);
         }
-        // Numbers are what most answers are.
+        // This is a fast path, since most answers are numbers.
         if let (Expr::Number(a), Expr::Number(b)) = (reference, answer) {
             return Ok(a == b);
         }
@@ -23,7 +23,7 @@ impl Comparer<'_> {
             (Some(reference), Some(answer)) => return self.equations(reference, answer),
             (None, None) => return self.values(reference, answer),
             (None, Some(sides)) => value(sides).map(|value| (reference, value)),
-            // `x = 4` and `4`; but `2x + z = 4` is not 4.
+            // `x = 4` matches `4`, but `2x + z = 4` does not.
             (Some(sides), None) => assignment(sides).map(|(_, value)| (value, answer)),
         };
         values.map_or(Ok(false), |(reference, answer)| {
@@ -46,7 +46,7 @@ impl Comparer<'_> {
     }
 }
 
-/// With `(x, y) = (1, 2)` as `x = 1`, `y = 2`, and what [`shape::prepared`] does.
+/// Expands `(x, y) = (1, 2)` into `x = 1`, `y = 2`, or else applies [`shape::prepared`].
 fn prepared(expression: &Expr) -> Option<Expr> {
     if let Some((Expr::Delimited { items: names, .. }, Expr::Delimited { items: values, .. })) =
         equation(expression).and_then(assignment)
@@ -61,7 +61,7 @@ fn prepared(expression: &Expr) -> Option<Expr> {
     shape::prepared(expression)
 }
 
-/// What an equation says its left side is: the name and the last side.
+/// Returns the name and the value if an equation assigns a value to a name.
 pub(super) fn assignment(sides: &[Expr]) -> Option<(&Expr, &Expr)> {
     match sides {
         [name, .., value] if shape::is_name(name) => Some((name, value)),
@@ -69,8 +69,8 @@ pub(super) fn assignment(sides: &[Expr]) -> Option<(&Expr, &Expr)> {
     }
 }
 
-/// The value that an equation ends in, of a name or of constants alone; `5 = x` says 5, too. `x + 1 = 4`
-/// does not say 4.
+/// Returns the value that an equation gives to a name or to a constant expression. `5 = x` also
+/// gives 5, but `x + 1 = 4` doesn't give 4.
 fn value(sides: &[Expr]) -> Option<&Expr> {
     match sides {
         [value, name] if shape::is_name(name) && shape::is_constant(value) => Some(value),

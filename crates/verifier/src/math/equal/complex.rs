@@ -1,4 +1,5 @@
-//! Complex numbers in `f64` with a bound on their error: a difference larger than its bound is one.
+//! Complex numbers in `f64` with an error bound. Two values differ only if their difference exceeds
+//! the bound.
 
 use std::{
     cmp::Ordering,
@@ -11,13 +12,13 @@ use num_traits::{FromPrimitive, One, ToPrimitive};
 use super::{Result, Stop};
 use crate::number::BigRational;
 
-/// Exponents up to which numbers are computed; what is larger is too large.
+/// The largest binary exponent. Larger numbers are reported as too large.
 const LARGEST: i64 = 1 << 40;
-/// What an operation may add to the error, of the result's size.
+/// The relative rounding error that one operation may add.
 const ROUNDING: f64 = 4.0 * f64::EPSILON;
 
-/// (re + im · i) · 2^exponent, each part off by at most error · 2^exponent. The exponent is apart, as answers
-/// are larger than `f64` goes: 2^20000 · π.
+/// Represents (re + im · i) · 2^exponent, where each part is off by at most error · 2^exponent. The
+/// exponent is stored separately, because answers such as 2^20000 · π overflow `f64`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Complex {
     re: f64,
@@ -26,15 +27,15 @@ pub(super) struct Complex {
     exponent: i64,
 }
 
-/// 2 to a power; 0 for what is too small to count beside 1.
+/// Returns 2^exponent. Very small results underflow to 0.
 fn power_of_two(exponent: i64) -> f64 {
     (exponent.clamp(-2000, 1000) as f64).exp2()
 }
 
 impl Complex {
-    /// Brings the larger part between 1 and 2.
+    /// Normalizes the number so that its larger part is between 1 and 2.
     fn new(re: f64, im: f64, error: f64, exponent: i64) -> Result<Self> {
-        // What is real in truth stays so: a part that the error hides is none.
+        // An imaginary part within the error bound is treated as 0, so that real numbers stay real.
         let im = if im.abs() <= error { 0.0 } else { im };
         let size = re.abs().max(im.abs());
         let up = size.max(error).log2().floor();
@@ -63,7 +64,7 @@ impl Complex {
     }
 
     pub(super) fn rational(value: &BigRational) -> Result<Self> {
-        // The first 60 bits of either.
+        // Use the leading 60 bits of the numerator and of the denominator.
         let leading = |part: &BigInt| {
             let surplus = part.bits().saturating_sub(60);
             let bits = (part >> surplus).to_f64();
@@ -74,7 +75,7 @@ impl Complex {
         Self::new(above / below, 0.0, 0.0, up - down)
     }
 
-    /// What it is in `f64`, or 0, or infinite.
+    /// Scales a component by the exponent. The result may underflow or overflow.
     fn part(&self, part: f64) -> f64 {
         part * power_of_two(self.exponent)
     }
@@ -95,12 +96,13 @@ impl Complex {
         self.re.hypot(self.im)
     }
 
-    /// Whether it may be zero, as far as the error tells.
+    /// Returns whether zero is within the error bound.
     pub(super) fn may_be_zero(&self) -> bool {
         self.size() <= 2.0 * self.error
     }
 
-    /// Whether it is nothing beside another, as far as the error tells, which is small enough to tell.
+    /// Returns whether this value is negligible compared with `other`, or `None` if the error is
+    /// too large to decide.
     pub(super) fn vanishes_beside(&self, other: &Self) -> Option<bool> {
         let share = power_of_two(self.exponent - other.exponent.max(0));
         if !self.may_be_zero() {
@@ -109,12 +111,13 @@ impl Complex {
         (self.error * share < 1e-7).then_some(true)
     }
 
-    /// The sign of the real part, in the middle of the error's range.
+    /// Returns the sign of the real part, ignoring the error bound.
     pub(super) fn sign(&self) -> Ordering {
         self.re.total_cmp(&0.0)
     }
 
-    /// The middle of the error's range of a real number; None where its exponent is out of hand.
+    /// Converts a real number to a rational, ignoring the error bound. Returns `None` if it is not
+    /// real or its exponent is too large.
     pub(super) fn to_rational(self) -> Option<BigRational> {
         const BITS: i64 = 60;
         let digits = BigInt::from((self.re * power_of_two(BITS)) as i64);
@@ -126,14 +129,14 @@ impl Complex {
         }
     }
 
-    /// The whole number that it is, as far as the error tells.
+    /// Returns the integer that this value equals within the error bound, if any.
     pub(super) fn whole(&self) -> Option<BigInt> {
         let value = self.part(self.re);
         let is_whole = (value - value.round()).abs() <= 2.0 * self.part(self.error);
         self.floor().filter(|_| is_whole)
     }
 
-    /// The largest whole number that is not above; None where the error, of a millionth or more, hides it.
+    /// Returns the floor of a real number, or `None` if the error is 1e-6 or more.
     pub(super) fn floor(&self) -> Option<BigInt> {
         let (value, error) = (self.part(self.re), 2.0 * self.part(self.error));
         let near = value.round();
@@ -142,15 +145,15 @@ impl Complex {
         BigInt::from_f64(floor).filter(|_| self.is_real() && error < 1e-6)
     }
 
-    /// The same for what is the same, however it was computed.
+    /// Returns a rounded string that is equal for equal values, however they were computed.
     pub(super) fn code(&self) -> String {
-        // Parts that are nothing beside the other are none.
+        // A component that is negligible compared with the other one is treated as 0.
         let digits = |part: f64| if part.abs() < 1e-9 { 0.0 } else { part };
         let [re, im] = [self.re, self.im].map(|part| self.part(digits(part)));
         format!("{re:.8e} {im:.8e}")
     }
 
-    /// With other parts of the same size, and so the same error.
+    /// Replaces the components with others of the same magnitude, and keeps the error bound.
     fn with(&self, re: f64, im: f64) -> Self {
         Self { re, im, ..*self }
     }
@@ -159,7 +162,7 @@ impl Complex {
         self.with(self.re, 0.0 - self.im)
     }
 
-    /// Times i.
+    /// Multiplies by i.
     pub(super) fn turned(&self) -> Self {
         self.with(0.0 - self.im, self.re)
     }
@@ -172,7 +175,7 @@ impl Complex {
         let exponent = self.exponent.max(other.exponent);
         let [a, b] = [self, other].map(|z| power_of_two(z.exponent - exponent));
         let (re, im) = (a * self.re + b * other.re, a * self.im + b * other.im);
-        // What is lost when nearly all is taken away.
+        // Account for cancellation when the terms nearly sum to zero.
         let lost = ROUNDING * (a * self.size()).max(b * other.size());
         Self::new(re, im, a * self.error + b * other.error + lost, exponent)
     }
@@ -212,7 +215,7 @@ impl Complex {
         Self::new(re, im, error, twos as i64)
     }
 
-    /// The principal logarithm.
+    /// Returns the principal value of the natural logarithm.
     pub(super) fn ln(&self) -> Result<Self> {
         if self.may_be_zero() {
             return Err(Stop::Undefined);
@@ -222,13 +225,13 @@ impl Complex {
         Self::new(self.size().ln() + twos, self.im.atan2(self.re), error, 0)
     }
 
-    /// Sine and cosine: sin z = −i sinh iz, cos z = cosh iz.
+    /// Returns the sine and cosine, using sin z = −i sinh iz and cos z = cosh iz.
     pub(super) fn sin_cos(&self) -> Result<(Self, Self)> {
         let (sinh, cosh) = self.turned().sinh_cosh()?;
         Ok((Self::integer(0).minus(&sinh.turned())?, cosh))
     }
 
-    /// The hyperbola's sine and cosine: half of eᶻ ∓ e⁻ᶻ.
+    /// Returns the hyperbolic sine and cosine, which are (eᶻ ∓ e⁻ᶻ) / 2.
     pub(super) fn sinh_cosh(&self) -> Result<(Self, Self)> {
         let up = self.exp()?;
         let down = Self::integer(1).over(&up)?;
@@ -256,7 +259,7 @@ mod tests {
         Complex::new(value, 0.0, 0.0, 0).unwrap()
     }
 
-    /// 2 to a power, by its logarithm.
+    /// Computes 2^exponent through the logarithm.
     fn power(exponent: f64) -> Complex {
         let logarithm = real(2.0).ln().unwrap().times(&real(exponent));
         logarithm.unwrap().exp().unwrap()

@@ -1,5 +1,5 @@
-//! An expression's value: exactly while it is rational and not too long, else in `f64`, at a
-//! point where its variables have numbers.
+//! Evaluates an expression at a sample point for its variables. Arithmetic is exact while values
+//! are rational and small enough, and otherwise uses `f64`.
 
 use super::{BigRational, Constant, Expr, Fuel, Function, Result, Stop, complex::Complex, shape};
 use crate::hash;
@@ -8,9 +8,10 @@ use num_integer::Integer;
 use num_traits::{One, Signed, ToPrimitive, Zero};
 use std::{cmp::Ordering, hash::Hash};
 
-/// Bits of a numerator or denominator that is kept exactly: some 12,000 digits.
+/// The maximum size of an exact numerator or denominator in bits, about 12,000 digits.
 const BITS: u64 = 40_000;
-/// Work of an operation on fractions that is done exactly: some 5,000 digits above and below.
+/// The maximum cost of an exact operation on fractions, which allows about 5,000 digits in
+/// numerator and denominator.
 const DEAREST: u64 = 9_000;
 #[derive(Clone, Debug)]
 pub(super) enum Number {
@@ -20,16 +21,16 @@ pub(super) enum Number {
 
 pub(super) type Value = Result<Number>;
 
-/// Where variables lie.
+/// The range from which the values of variables are sampled.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(super) enum Point {
     Between(i64, i64),
-    /// At a whole number from 2 on, one of so many: for factorials.
+    /// One of this many integers, starting at 2. Factorials need integer arguments.
     Whole(u64),
 }
 
-/// The value of an expression that is a rational number by arithmetic alone; None where it is not,
-/// is not known to be, is undefined, or is too long.
+/// Evaluates an expression with exact rational arithmetic. Returns `None` if the value is not known
+/// to be rational, is undefined, or is too large.
 pub(crate) fn rational(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigRational>> {
     let mut evaluator = Evaluator::new(Point::Whole(1), fuel);
     evaluator.rational = true;
@@ -40,7 +41,7 @@ pub(crate) fn rational(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigR
     }
 }
 
-/// Work of one operation on rationals: the greatest common divisor's steps are what costs.
+/// Returns the fuel cost of one operation on a rational, which is dominated by the GCD computation.
 pub(super) fn cost(value: &BigRational) -> u64 {
     let words = (value.numer().bits() + value.denom().bits()) / 64;
     2 + words * words / 16
@@ -58,7 +59,7 @@ impl Number {
         }
     }
 
-    /// The sign of a real number, as far as the error tells.
+    /// Returns the sign of a real number. A value within the error bound of zero counts as zero.
     pub(super) fn sign(&self) -> Ordering {
         match self {
             Self::Exact(value) => value.cmp(&BigRational::zero()),
@@ -67,7 +68,7 @@ impl Number {
         }
     }
 
-    /// A whole number, as far as the error tells.
+    /// Converts the number to an integer, if it is one within the error bound.
     pub(super) fn whole(&self) -> Result<BigInt> {
         let whole = match self {
             Self::Exact(value) => value.is_integer().then(|| value.to_integer()),
@@ -86,14 +87,15 @@ impl Number {
 }
 #[derive(Debug)]
 pub(super) struct Evaluator<'a> {
-    /// Numbers that are not rational have no value.
+    /// If true, evaluation fails on any value that is not exactly rational.
     rational: bool,
     point: Point,
-    /// Odd roots of negative numbers are real: ∛−8 = −2.
+    /// If true, odd roots of negative numbers are real: ∛−8 = −2.
     pub(super) real_roots: bool,
-    /// A number that isn't real was met: branches of roots and logarithms are a convention then.
+    /// Set once a non-real value occurs. Results may then depend on the branch cuts of roots and
+    /// logarithms.
     pub(super) left_reals: bool,
-    /// An odd root of a negative number was met.
+    /// Set once an odd root of a negative number occurs.
     pub(super) odd_root: bool,
     pub(super) fuel: &'a mut Fuel,
 }
@@ -156,14 +158,14 @@ impl<'a> Evaluator<'a> {
                 let values = values.collect::<Result<Vec<Number>>>()?;
                 self.call(*function, &values)?
             }
-            // Not a number.
+            // Sets, relations and matrices have no numeric value.
             _ => return Err(Stop::Undefined),
         };
         self.left_reals |= !value.is_real();
         Ok(value)
     }
 
-    /// Whether two values are the same; None where too little of them is known.
+    /// Returns whether two values are equal, or `None` if the error is too large to decide.
     pub(super) fn same(&mut self, one: &Number, other: &Number) -> Result<Option<bool>> {
         if let (Number::Exact(one), Number::Exact(other)) = (one, other) {
             return Ok(Some(one == other));
@@ -172,7 +174,7 @@ impl<'a> Evaluator<'a> {
         Ok(one.minus(&other)?.vanishes_beside(&one))
     }
 
-    /// Goes on with numbers that are not rational, where these are wanted.
+    /// Charges for an inexact operation, or fails if only rational values are allowed.
     fn leave_fractions(&mut self) -> Result<()> {
         if self.rational {
             return Err(Stop::Undefined);
@@ -188,13 +190,13 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// A number that looks random.
+    /// Returns a deterministic pseudo-random value for a variable at the current sample point.
     fn variable(&mut self, name: impl Hash) -> Value {
         self.leave_fractions()?;
         let random = hash((name, self.point));
         Ok(match self.point {
             Point::Whole(count) => exact(2 + random % count),
-            // Odd over a power of two: no accident makes it special.
+            // An odd numerator over a power of two avoids special values such as integers.
             Point::Between(low, high) => {
                 let part = BigInt::from((random >> 48) | 1) * (high - low);
                 let value = BigRational::new(part + (BigInt::from(low) << 16), BigInt::one() << 16);
@@ -203,18 +205,18 @@ impl<'a> Evaluator<'a> {
         })
     }
 
-    /// What has no value (words, lists, functions of which only the name is known) as a number that
-    /// looks random: the same for what is the same.
+    /// Hashes an expression that has no numeric value (text, lists, unknown functions), so that
+    /// equal expressions get the same pseudo-random value.
     fn code(&mut self, expression: &Expr) -> Result<u64> {
         if !matches!(expression, Expr::Text(_) | Expr::Call(Function::Named, _)) {
             match self.value(expression) {
-                // Rounded, so that how it was computed says nothing.
+                // The value is rounded, so that the hash doesn't depend on how it was computed.
                 Ok(value) => return Ok(hash(self.near(&value)?.code())),
                 Err(stop @ Stop::OutOfFuel(_)) => return Err(stop),
                 Err(_) => {}
             }
         }
-        // The node without its parts, then these.
+        // Hash the node without its children first, and then the children.
         let mut node = expression.clone();
         for part in shape::children_mut(&mut node) {
             *part = Expr::default();
@@ -226,7 +228,7 @@ impl<'a> Evaluator<'a> {
         Ok(hash(codes))
     }
 
-    /// Values two by two, then these, and so on: each step may double the error's bound.
+    /// Reduces the items pairwise, because each step may double the error bound.
     fn joined(
         &mut self,
         items: &[Expr],
@@ -265,8 +267,8 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// An operation on whole numbers, on rational and on others. The first need no common divisor,
-    /// which is what costs.
+    /// Applies a binary operation with integer, rational or floating-point arithmetic. Integers
+    /// have their own path, because they avoid the expensive GCD.
     fn both(
         &mut self,
         a: Number,
@@ -292,7 +294,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Exactly, while it is not too long.
+    /// Keeps a value exact unless it is too large, in which case it is approximated.
     pub(super) fn kept(&mut self, value: BigRational) -> Value {
         let is_long = value.numer().bits().max(value.denom().bits()) > BITS;
         let value = Number::Exact(value);
@@ -333,7 +335,7 @@ impl<'a> Evaluator<'a> {
         self.of_one(Function::Exp, &size)
     }
 
-    /// A power that is rational and not too long.
+    /// Computes a power exactly if the result is rational and small enough.
     fn exact_power(
         &mut self,
         base: &BigRational,
@@ -351,7 +353,7 @@ impl<'a> Evaluator<'a> {
         };
         let mut base = base.clone();
         if degree > 1 {
-            // A negative number's root has several readings; those are not for here.
+            // Roots of negative numbers are ambiguous, and are left to the caller.
             if base.is_negative() || degree as u64 > BITS || cost(&base) > DEAREST / 2 {
                 return Ok(None);
             }
@@ -363,7 +365,7 @@ impl<'a> Evaluator<'a> {
             }
             base = root;
         }
-        // One bit less: a power of two grows by its exponent alone.
+        // Subtract one bit, so that the estimate is exact for powers of two.
         let bits = base.numer().bits().max(base.denom().bits()) - 1;
         let bits = bits * u64::from(times.unsigned_abs());
         if bits > BITS {

@@ -1,4 +1,4 @@
-//! The values of functions.
+//! Evaluates mathematical functions.
 
 use super::{
     Function, Result, Stop,
@@ -8,11 +8,11 @@ use super::{
 use num_bigint::BigInt;
 use num_integer::Integer;
 
-/// Factors of a factorial or a binomial up to which it is multiplied out.
+/// The maximum number of factors when evaluating a factorial or a binomial coefficient.
 const LONGEST_PRODUCT: u64 = 5_000;
 
 impl Evaluator<'_> {
-    /// first · (first − step) · …, so many factors.
+    /// Computes first · (first − step) · … with `count` factors.
     fn product(&mut self, first: u64, step: u64, count: u64) -> Value {
         fn multiplied(first: u64, step: u64, count: u64) -> BigInt {
             if count <= 2 {
@@ -145,7 +145,7 @@ impl Evaluator<'_> {
         }))
     }
 
-    /// The angle that has this sine, cosine or tangent.
+    /// Computes arcsin, arccos or arctan.
     fn angle(&mut self, function: Function, x: &Number) -> Value {
         let other = if function == Function::Atan {
             exact(1)

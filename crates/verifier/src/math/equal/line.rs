@@ -1,6 +1,6 @@
-//! Sets of real numbers, however they are written: intervals, unions, inequalities in one variable. Two
-//! are the same if they hold the same numbers. Looked at are all places where either may change, and a
-//! number in each gap between them.
+//! Compares sets of real numbers written as intervals, unions or inequalities in one variable.
+//! Membership is tested at every boundary point of either set, and at one point in each gap between
+//! them.
 
 use super::{
     BigRational, Comparer, Delimiter, Expr, Function, Relation, Result, SetOperation, Stop,
@@ -11,22 +11,22 @@ use num_bigint::BigInt;
 use num_traits::{One, Signed, Zero};
 use std::cmp::Ordering;
 
-/// Places up to which sets are compared.
+/// Sets with more boundary points than this are not compared.
 const MAX_PLACES: usize = 60;
-/// Farther out than any place where a condition changes.
+/// A value that is assumed to lie beyond every boundary point.
 const FAR: i64 = 1_000_000_000;
 
-/// ℝ by name.
+/// Returns whether the expression is the symbol ℝ.
 pub(super) fn is_reals(expression: &Expr) -> bool {
     matches!(expression, Expr::Symbol(name) if name.eq_ignore_ascii_case("mathbb{r}"))
 }
 
-/// Whether an expression stands for one number, and not for a set, list or relation.
+/// Returns whether an expression is a single number rather than a set, list or relation.
 pub(super) fn is_number(expression: &Expr) -> bool {
     shape::is_scalar(expression) && !is_reals(expression)
 }
 
-/// What a condition is on: its one variable, or its one named function (`0 < f(x) < 1`).
+/// Returns the only variable or named function (`0 < f(x) < 1`) of a condition.
 pub(super) fn variable(condition: &Expr) -> Option<&Expr> {
     fn collect<'e>(expression: &'e Expr, found: &mut Vec<&'e Expr>) {
         match expression {
@@ -47,14 +47,14 @@ pub(super) fn variable(condition: &Expr) -> Option<&Expr> {
     }
 }
 
-/// The variable of sets, whatever it was called.
+/// Returns the placeholder that replaces a set's variable, whatever its name was.
 fn x() -> Expr {
     Expr::Symbol(String::new())
 }
 
 impl Comparer<'_> {
-    /// Whether two sets of reals are the same. False where one is none, or not known to be one, unless
-    /// they consist of the same parts.
+    /// Returns whether two sets of reals are equal. If either can't be interpreted as such a set,
+    /// they are compared structurally.
     pub(super) fn same_on_the_line(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         let (mut ours, mut theirs) = (reference.clone(), answer.clone());
         self.valued(&mut ours, variable(reference))?;
@@ -65,7 +65,7 @@ impl Comparer<'_> {
             Err(Stop::Undefined) => return self.same_parts(reference, answer),
             found => found?,
         }
-        // Ends that are written as decimals are the same as far as these go.
+        // Endpoints written as decimals are compared with the decimal tolerance.
         let is_decimal = |set: &Expr| shape::any(set, &|node| matches!(node, Expr::Decimal(_)));
         let is_rounded = is_decimal(reference) || is_decimal(answer);
         let rounding = self.comparison.float_rounding;
@@ -99,7 +99,7 @@ impl Comparer<'_> {
         }
     }
 
-    /// Puts numbers in place of constants, and one name in place of every variable.
+    /// Evaluates the constants in a set, and replaces its variable with the placeholder.
     fn valued(&mut self, set: &mut Expr, variable: Option<&Expr>) -> Result<()> {
         if Some(&*set) == variable {
             *set = x();
@@ -115,8 +115,8 @@ impl Comparer<'_> {
         Ok(())
     }
 
-    /// Adds the places where a set of reals may change; [`Stop::Undefined`] where it is none, or not known to
-    /// be one.
+    /// Collects the boundary points of a set of reals. Fails with [`Stop::Undefined`] if the
+    /// expression can't be interpreted as such a set.
     fn places(&mut self, set: &Expr, found: &mut Vec<BigRational>) -> Result<()> {
         self.fuel.spend(4)?;
         let parts = match set {
@@ -127,7 +127,7 @@ impl Comparer<'_> {
             other if is_reals(other) || infinity(other).is_some() => return Ok(()),
             Expr::Delimited { open, close, items } => {
                 let falls = match items.as_slice() {
-                    // Not an interval, but a point of the plane.
+                    // A descending pair is a point in the plane, not an interval.
                     [Expr::Number(low), Expr::Number(high)] => low > high,
                     ends => ends.len() != 2,
                 };
@@ -170,8 +170,8 @@ impl Comparer<'_> {
         parts.iter().try_for_each(|part| self.places(part, found))
     }
 
-    /// Where the sides of a relation meet, which are made of straight pieces (`|x - 1| < 2`): seen from far
-    /// on both sides.
+    /// Finds where the piecewise linear sides of a relation such as `|x - 1| < 2` intersect, by
+    /// extrapolating from far left and far right.
     fn roots(&mut self, left: &Expr, right: &Expr, found: &mut Vec<BigRational>) -> Result<()> {
         for far in [-FAR, FAR].map(|far| BigRational::from_integer(far.into())) {
             let next = &far + BigRational::one();
@@ -238,13 +238,13 @@ impl Comparer<'_> {
                     }
                 })?
             }
-            // ℝ.
+            // The only remaining case is ℝ, which contains every number.
             _ => true,
         })
     }
 }
 
-/// `x ∈ S`; also `x = 1, 2` and `x ≠ 1, 2`.
+/// Returns whether a relation tests set membership: `x ∈ S`, and also `x = 1, 2` and `x ≠ 1, 2`.
 fn is_membership(operator: Relation, right: &Expr) -> bool {
     match operator {
         Relation::In | Relation::NotIn => true,
@@ -253,7 +253,7 @@ fn is_membership(operator: Relation, right: &Expr) -> bool {
     }
 }
 
-/// Whether something with this sign is in that relation to 0.
+/// Returns whether `value operator 0` holds for a value with this sign.
 fn holds(operator: Relation, sign: Ordering) -> bool {
     match operator {
         Relation::Equal => sign.is_eq(),

@@ -1,4 +1,4 @@
-//! Sets, points, vectors and intervals, item by item.
+//! Compares sets, points, vectors and intervals item by item.
 
 use super::{
     BigRational, Comparer, Delimiter, Expr, Result, compare::assignment, line, rational, shape,
@@ -6,28 +6,28 @@ use super::{
 };
 use std::collections::BTreeSet;
 
-/// Items of a set up to which it is compared.
+/// Sets with more items than this are only compared for identity.
 const LARGEST_SET: usize = 200;
 
 enum List<'a> {
-    /// Any order.
+    /// The items may be in any order.
     Set(&'a [Expr]),
-    /// In order: a point, a vector, or an open interval.
+    /// The items are ordered: a point, a vector, or an open interval.
     Point(&'a [Expr]),
-    /// An interval that holds one of its ends, or both.
+    /// An interval that includes at least one endpoint.
     Interval(&'a [Expr], [Delimiter; 2]),
     One(&'a Expr),
-    /// A union and the like.
+    /// A union or another compound set.
     Other,
 }
 
 impl Comparer<'_> {
-    /// Where one at least is a list, a set or an interval.
+    /// Compares two answers of which at least one is a list, a set or an interval.
     pub(super) fn lists(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         let same = match (self.list(reference)?, self.list(answer)?) {
             (List::Set(ours), List::Set(theirs)) => self.any_order(ours, theirs)?,
             (List::Set(ours), List::Point(theirs)) => self.set_and_point(ours, theirs)?,
-            // `(3, 4)` and `y = 4, x = 3`.
+            // This matches `(3, 4)` with `y = 4, x = 3`.
             (List::Point(ours), List::Set(theirs))
                 if theirs.iter().all(|item| shape::equation(item).is_some()) =>
             {
@@ -39,7 +39,7 @@ impl Comparer<'_> {
             (List::Interval(ours, ends), List::Interval(theirs, others)) => {
                 ends == others && self.in_order(ours, theirs)?
             }
-            // A set of one, in many words too.
+            // A single value matches a set with one distinct item.
             (List::One(one), List::Set(items) | List::Point(items)) => {
                 matches!(self.distinct(items)?.as_slice(), [item] if self.answers(one, item)?)
             }
@@ -48,7 +48,7 @@ impl Comparer<'_> {
             }
             _ => false,
         };
-        // What a bare number is on the line says nothing new.
+        // Treating a bare number as a set of reals would not change the result.
         if same || line::is_number(reference) || line::is_number(answer) {
             return Ok(same);
         }
@@ -63,7 +63,7 @@ impl Comparer<'_> {
                 [low, high]
                     if ![open, close].contains(&&Angle) && (open, close) != (&Round, &Round) =>
                 {
-                    // `[2, 1]` is no interval.
+                    // `[2, 1]` is not an interval, because it is descending.
                     match (rational(low, self.fuel)?, rational(high, self.fuel)?) {
                         (Some(low), Some(high)) if low > high => List::Point(items),
                         _ => List::Interval(items, [*open, *close]),
@@ -85,8 +85,9 @@ impl Comparer<'_> {
         Ok(ours.len() == theirs.len() && try_all(ours.zip(theirs), |(a, b)| self.answers(a, b))?)
     }
 
-    /// A gold set takes a point's items in any order, except that `x = 1, y = 2` says which is which:
-    /// there the items are in the order of the equations or of the names. (The reference takes any.)
+    /// Compares a set with a point. The items may be in any order, unless the set names its
+    /// coordinates, as in `x = 1, y = 2`. Then they must follow the order of the equations or of
+    /// the names. (math-verify accepts any order.)
     fn set_and_point(&mut self, ours: &[Expr], theirs: &[Expr]) -> Result<bool> {
         let equated = |item| match shape::equation(item).and_then(assignment)? {
             (Expr::Symbol(name), value) => Some((name, value)),
@@ -105,7 +106,7 @@ impl Comparer<'_> {
         self.in_order(named.into_iter().map(|(_, value)| value), theirs)
     }
 
-    /// Whether each has a partner, after what is said twice is dropped.
+    /// Returns whether two lists are equal as sets, ignoring order and duplicates.
     fn any_order(&mut self, ours: &[Expr], theirs: &[Expr]) -> Result<bool> {
         fn numbers(items: &[Expr]) -> Option<BTreeSet<&BigRational>> {
             let items = items.iter().map(|item| match item {
@@ -125,7 +126,7 @@ impl Comparer<'_> {
         self.some_order(ours, theirs)
     }
 
-    /// Each of `ours` has a partner of its own in `theirs`.
+    /// Returns whether the items of `ours` can be matched one to one with those of `theirs`.
     pub(super) fn some_order<'e>(
         &mut self,
         ours: impl IntoIterator<Item = &'e Expr, IntoIter: ExactSizeIterator>,
@@ -154,11 +155,11 @@ impl Comparer<'_> {
         Ok(None)
     }
 
-    /// Without the items that equal an earlier one.
+    /// Removes the items that equal an earlier item.
     fn distinct<'e>(&mut self, items: &'e [Expr]) -> Result<Vec<&'e Expr>> {
         let mut kept: Vec<&Expr> = Vec::with_capacity(items.len());
         for item in items {
-            // An equation and a value are two things here: `x = 1` and `1`.
+            // An equation and a value, such as `x = 1` and `1`, are not duplicates.
             let alike = |other: &&&Expr| {
                 shape::equation(other).is_some() == shape::equation(item).is_some()
             };

@@ -1,14 +1,14 @@
-//! Matrices entry by entry, and sums and products of them.
+//! Compares matrices entry by entry, after evaluating their sums and products.
 
 use super::{BigRational, Comparer, Expr, Result, Stop, rational, shape, try_all};
 use num_traits::ToPrimitive;
 
-/// Entries up to which matrices are multiplied, and the largest power of one.
+/// The maximum number of entries of matrices that are multiplied. `POWER` is the largest exponent.
 const ENTRIES: usize = 64;
 const POWER: u32 = 8;
 
 type Rows = Vec<Vec<Expr>>;
-/// [`Stop::Undefined`] where there is no matrix, or it is too large.
+/// The error is [`Stop::Undefined`] if the expression is not a matrix or is too large.
 type Matrix = Result<Rows>;
 
 pub(super) fn has_matrix(expression: &Expr) -> bool {
@@ -16,7 +16,7 @@ pub(super) fn has_matrix(expression: &Expr) -> bool {
 }
 
 impl Comparer<'_> {
-    /// A matrix equals only a matrix, as in the reference: a column is not a point.
+    /// A matrix only equals a matrix, as in math-verify: a column vector doesn't match a point.
     pub(super) fn matrices(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         match (self.rows(reference), self.rows(answer)) {
             (Ok(ours), Ok(theirs)) if ours.len() == theirs.len() => {
@@ -100,7 +100,8 @@ impl Comparer<'_> {
                     Some(Expr::Product(vec![a.clone(), below.get(column)?.clone()]))
                 };
                 let entry = Expr::Sum(row.iter().zip(right).filter_map(term).collect());
-                // Numbers stay numbers, so that powers don't grow; what is copied is paid for.
+                // Charge fuel for the copied nodes, and fold numeric entries so that powers don't
+                // blow up the tree.
                 shape::deeper_than(&entry, usize::MAX, self.fuel)?;
                 let value = rational(&entry, self.fuel)?;
                 entries.push(value.map_or(entry, Expr::Number));

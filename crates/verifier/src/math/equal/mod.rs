@@ -1,11 +1,10 @@
-//! Whether two answers are the same.
+//! Decides whether two mathematical answers are equivalent.
 //!
-//! Which module compares depends on the answers' kinds (a number, a set, a relation …). [`compare`]
-//! unwraps equations and pairs kinds up, as the reference's `sympy_expr_eq` does; `list` compares
-//! sets, points and intervals item by item; `line` compares sets of reals by which numbers they hold;
-//! `relation` equations and inequalities; `matrix` entry by entry. All end at `scalar`: `evaluate` and
-//! `functions` give a value, exactly or in `f64` (`complex`), `numeric` compares
-//! values at random points.
+//! [`compare`] unwraps equations and dispatches on the answers' kinds, like math-verify's
+//! `sympy_expr_eq`. `list` compares sets, points and intervals item by item, `line` compares sets
+//! of reals by membership, `relation` compares equations and inequalities, and `matrix` compares
+//! entry by entry. All of them end in `scalar`. There, `evaluate` and `functions` compute values,
+//! exactly or in `f64` (`complex`), and `numeric` compares them at random points.
 
 mod compare;
 mod complex;
@@ -28,19 +27,20 @@ use super::{
 use crate::number::BigRational;
 use evaluate::rational;
 
-/// How strictly answers are compared: the reference's parameters of `verify`.
+/// The strictness of the comparison. The fields are the parameters of math-verify's `verify`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Comparison {
-    /// Decimals at which numbers compare when one side is a decimal.
+    /// The number of decimal places that are compared when one side is a decimal.
     pub float_rounding: u32,
-    /// An interval gold accepts an inequality.
+    /// If true, a reference answer that is an interval also accepts an inequality.
     pub set_relation: bool,
 }
 
 /// Why two answers can't be compared, or an expression has no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(crate) enum Stop {
-    /// Division by zero, the logarithm of zero and so on; or the error hides whether it is that.
+    /// The value is undefined, such as a division by zero, or the rounding error is too large to
+    /// rule that out.
     #[error("a value is undefined")]
     Undefined,
     #[error("a number is too large")]
@@ -51,8 +51,9 @@ pub(crate) enum Stop {
 
 type Result<T, E = Stop> = std::result::Result<T, E>;
 
-/// Whether `answer` is what `reference` asks for. Not symmetric where the reference is not: a set gold
-/// takes any order, an inequality gold an interval.
+/// Returns whether `answer` is equivalent to `reference`. As in math-verify, this is not symmetric:
+/// a set as the reference answer accepts a tuple in any order, and an inequality accepts an
+/// interval.
 pub(crate) fn equal(
     reference: &Expr,
     answer: &Expr,

@@ -1,5 +1,5 @@
-//! Comparison by evaluation at random points. A difference larger than its error's bound is one; a
-//! difference of nothing within the bound, at several points, is none.
+//! Compares expressions by evaluating them at random points. They differ if any difference exceeds
+//! its error bound, and are equal if they agree at several points.
 
 use super::{
     BigRational, Expr, Fuel, Function, Result, Stop,
@@ -8,9 +8,9 @@ use super::{
 };
 use std::cmp::Ordering;
 
-/// Points at which values agree before they are taken to be the same.
+/// The number of points at which two expressions must agree to be considered equal.
 const ENOUGH: usize = 3;
-/// Numbers of three sizes, some of them negative.
+/// The sample ranges cover three magnitudes and include negative values.
 const POINTS: [Point; 6] = [
     Point::Between(1, 4),
     Point::Between(-3, 3),
@@ -20,14 +20,15 @@ const POINTS: [Point; 6] = [
     Point::Between(1, 5),
 ];
 
-/// Whether two expressions have the same value wherever both have one, and there is such a point.
+/// Returns whether two expressions agree at all sample points where both are defined. There must be
+/// at least one such point.
 pub(super) fn same(one: &Expr, other: &Expr, fuel: &mut Fuel) -> Result<bool> {
     let (same, has_odd_root) = everywhere(one, other, false, fuel)?;
-    // The other reading of ∛−8.
+    // Retry with real odd roots, where ∛−8 is −2.
     Ok(same || has_odd_root && everywhere(one, other, true, fuel)?.0)
 }
 
-/// Whether the values are the same, and whether an odd root of a negative number was met.
+/// Returns whether the values agree, and whether an odd root of a negative number occurred.
 fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Result<(bool, bool)> {
     let constant = shape::is_constant(one) && shape::is_constant(other);
     let is_pieced = has_pieces(one) || has_pieces(other);
@@ -36,9 +37,9 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
     if constant {
         points.truncate(1);
     }
-    // What each point says at which both have a value; and those that took a detour over complex
-    // numbers. There identities of real analysis fail by a convention of branches: such points only
-    // count where there are no others, and below zero they don't.
+    // `direct` has the results of points that stayed real, and `detours` those that passed through
+    // complex numbers. Branch cuts can break real identities, so detours count only if there is no
+    // direct result, and never for ranges with negative values.
     let (mut direct, mut detours) = (Vec::new(), Vec::new());
     let (mut has_odd_root, mut too_large) = (false, false);
     for point in points {
@@ -68,7 +69,7 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
     Ok((!all.is_empty() && !all.contains(&false), has_odd_root))
 }
 
-/// Where to evaluate: at whole numbers where there is a factorial of a variable.
+/// Chooses the sample points. They are integers if there is a factorial of a variable.
 fn points(reference: &Expr, answer: &Expr) -> Vec<Point> {
     let counts = |node: &Expr| match node {
         Expr::Call(Function::Factorial | Function::DoubleFactorial | Function::Binomial, items) => {
@@ -77,7 +78,7 @@ fn points(reference: &Expr, answer: &Expr) -> Vec<Point> {
         _ => false,
     };
     if shape::any(reference, &counts) || shape::any(answer, &counts) {
-        // Small first: there a small difference shows beside a factorial.
+        // Small values come first, because a large factorial would hide small differences.
         return (0..8).map(|at| Point::Whole(5 + 6 * at)).collect();
     }
     POINTS.to_vec()
@@ -87,7 +88,7 @@ fn is_signed(point: Point) -> bool {
     matches!(point, Point::Between(..0, _))
 }
 
-/// Whether it may be different functions on different parts of the line.
+/// Returns whether the expression may be a piecewise function.
 fn has_pieces(expression: &Expr) -> bool {
     use Function::{Abs, Ceil, Floor, Gcd, Lcm, Max, Min, Mod, Root};
     let pieced = [Abs, Root, Floor, Ceil, Min, Max, Mod, Gcd, Lcm];
@@ -95,7 +96,7 @@ fn has_pieces(expression: &Expr) -> bool {
     shape::any(expression, &is_pieced)
 }
 
-/// A constant's value; None where it has none.
+/// Evaluates a constant expression. Returns `None` if it is undefined.
 pub(super) fn constant(constant: &Expr, fuel: &mut Fuel) -> Result<Option<Number>> {
     for real_roots in [false, true] {
         let mut evaluator = Evaluator::new(POINTS[0], fuel);
@@ -110,7 +111,7 @@ pub(super) fn constant(constant: &Expr, fuel: &mut Fuel) -> Result<Option<Number
     Ok(None)
 }
 
-/// A rational close to a real constant; None where it is not real, or has no value.
+/// Approximates a real constant by a rational. Returns `None` if it is undefined or not real.
 pub(super) fn real(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigRational>> {
     Ok(match constant(expression, fuel)? {
         Some(Number::Exact(value)) => Some(value),
@@ -119,7 +120,7 @@ pub(super) fn real(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigRatio
     })
 }
 
-/// The sign of the constant other than zero that one is times the other; None: there is none.
+/// If `one` is a non-zero constant multiple of `other`, returns the sign of that constant.
 pub(super) fn sign_of_ratio(one: Expr, other: Expr, fuel: &mut Fuel) -> Result<Option<Ordering>> {
     let ratio = Expr::Quotient(Box::new(one), Box::new(other));
     let mut first: Option<Number> = None;

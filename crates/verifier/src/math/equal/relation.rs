@@ -1,10 +1,11 @@
-//! Equations and inequalities.
+//! Compares equations and inequalities.
 
 use super::{Comparer, Expr, Relation, Result, line, numeric, shape};
 use std::cmp::Ordering;
 
 impl Comparer<'_> {
-    /// Two equations, or chains of them, each given by its sides: the first and the last say it.
+    /// Compares two equations, each given by its sides. Of a chain, only the first and last side
+    /// are used.
     pub(super) fn equations(&mut self, reference: &[Expr], answer: &[Expr]) -> Result<bool> {
         let ([a, .., b], [c, .., d]) = (reference, answer) else {
             return Ok(false);
@@ -14,21 +15,23 @@ impl Comparer<'_> {
             return Ok(self.answers(a, c)? && self.answers(b, d)?
                 || self.answers(a, d)? && self.answers(b, c)?);
         }
-        // `2 + 3 = 5` says 5.
+        // The answer `2 + 3 = 5` means 5.
         if all(shape::is_constant) {
             return self.scalars(b, d);
         }
-        // `x = 0.333` and `x = 1/3`: the decimals' rule is for values, and words have none.
+        // Compare side by side, because the decimal tolerance (`x = 0.333` and `x = 1/3`) applies
+        // to values, and text has no value.
         let by_sides = |side: &Expr| shape::is_decimal(side) || matches!(side, Expr::Text(_));
         if [a, b, c, d].into_iter().any(by_sides) {
             return Ok(self.scalars(a, c)? && self.scalars(b, d)?);
         }
-        // `x/y = 2/3` and `3x = 2y`: where the denominators are not zero.
+        // Clear the denominators, so that `x/y = 2/3` matches `3x = 2y`.
         let (ours, theirs) = (cleared(difference(a, b)), cleared(difference(c, d)));
         Ok(numeric::sign_of_ratio(ours, theirs, self.fuel)?.is_some())
     }
 
-    /// At least one is an inequality, or several joined.
+    /// Compares two answers of which at least one is an inequality or a combination of
+    /// inequalities.
     pub(super) fn inequalities(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         let (ours, theirs) = (
             shape::is_inequality(reference),
@@ -37,7 +40,8 @@ impl Comparer<'_> {
         if ours && theirs {
             return self.two_inequalities(reference, answer);
         }
-        // An inequality gold takes a set of reals; the other way round only where it is asked for.
+        // An inequality as the reference answer accepts a set of reals. The reverse needs
+        // `set_relation`.
         let are_sets = !line::is_number(reference) && !line::is_number(answer);
         let is_asked = ours || self.comparison.set_relation;
         Ok(is_asked && are_sets && self.same_on_the_line(reference, answer)?)
@@ -81,7 +85,7 @@ impl Comparer<'_> {
     }
 }
 
-/// A relation of two sides.
+/// Returns the operands and the operator of a relation with exactly two sides.
 fn single(relation: &Expr) -> Option<(&Expr, Relation, &Expr)> {
     if let Expr::Relation { sides, operators } = relation
         && let ([left, right], [operator]) = (sides.as_slice(), operators.as_slice())
@@ -91,12 +95,12 @@ fn single(relation: &Expr) -> Option<(&Expr, Relation, &Expr)> {
     None
 }
 
-/// One side less the other.
+/// Returns `left - right`.
 pub(super) fn difference(left: &Expr, right: &Expr) -> Expr {
     Expr::Sum(vec![left.clone(), Expr::Negated(Box::new(right.clone()))])
 }
 
-/// Times every denominator that varies.
+/// Multiplies an expression by all of its non-constant denominators.
 fn cleared(sum: Expr) -> Expr {
     fn denominators(expression: &Expr, found: &mut Vec<Expr>) {
         match expression {
@@ -119,8 +123,8 @@ fn cleared(sum: Expr) -> Expr {
     Expr::Product(factors)
 }
 
-/// A chain, or several joined by and, as relations of two sides, > and ≥ turned round; others as they
-/// are.
+/// Splits a chain or a conjunction into two-sided relations, and flips > and ≥ into < and ≤. Other
+/// expressions are unchanged.
 fn singles(expression: &Expr) -> Vec<Expr> {
     match expression {
         Expr::And(items) => items.iter().flat_map(singles).collect(),

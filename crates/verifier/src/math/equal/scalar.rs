@@ -1,4 +1,4 @@
-//! Whether two numbers, or two expressions in variables, are the same.
+//! Compares two numbers, or two expressions in variables.
 
 use super::{
     BigRational, Comparer, Constant, Expr, Function, Result, Stop, evaluate::cost, numeric,
@@ -8,7 +8,7 @@ use num_bigint::BigInt;
 use num_traits::Signed;
 
 impl Comparer<'_> {
-    /// Numbers and expressions; words too.
+    /// Compares numbers, expressions and words.
     pub(super) fn scalars(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         self.fuel.spend(2)?;
         if reference == answer {
@@ -16,7 +16,7 @@ impl Comparer<'_> {
         }
         match (hundredfold(reference), hundredfold(answer)) {
             (Some(a), Some(b)) => return self.scalars(&a, &b),
-            // 9% is also 9.
+            // 9% also matches 9.
             (Some(a), None) if self.same_value(&a, answer)? => return Ok(true),
             (None, Some(b)) if self.same_value(&b, reference)? => return Ok(true),
             _ => {}
@@ -40,7 +40,7 @@ impl Comparer<'_> {
         self.same_value(reference, answer)
     }
 
-    /// Without the rules for decimals and percents.
+    /// Compares two values without the special rules for decimals and percentages.
     pub(super) fn same_value(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         if reference == answer {
             return Ok(true);
@@ -60,7 +60,7 @@ impl Comparer<'_> {
         }
     }
 
-    /// Where a number is too large to be computed: `9^(9^(9^9))` and 7.
+    /// Compares values of which one is too large to compute, such as `9^(9^(9^9))` and 7.
     fn towers(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         if let (Expr::Power(base, exponent), Expr::Power(other, another)) = (reference, answer)
             && base == other
@@ -75,8 +75,7 @@ impl Comparer<'_> {
         Err(Stop::TooLarge)
     }
 
-    /// Whether a constant is too large to be computed, as a power or a factorial of what is not, or is
-    /// such a number itself.
+    /// Returns whether a constant is a power tower or a factorial that is too large to compute.
     fn is_tower(&mut self, constant: &Expr) -> Result<bool> {
         self.fuel.spend(1)?;
         if !matches!(numeric::constant(constant, self.fuel), Err(Stop::TooLarge)) {
@@ -92,8 +91,8 @@ impl Comparer<'_> {
         }
     }
 
-    /// Two constants, one of them a decimal: the same as far as the comparison asks for; where zeros
-    /// are most of that, in their first digits: 0.0000001 is not 0.0000002.
+    /// Compares two constants, one of them a decimal, to `float_rounding` decimal places. Tiny
+    /// values must also agree in their leading digits, so 0.0000001 doesn't match 0.0000002.
     fn rounded(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         let reference = numeric::real(reference, self.fuel)?;
         let Some((a, b)) = reference.zip(numeric::real(answer, self.fuel)?) else {
@@ -108,12 +107,12 @@ impl Comparer<'_> {
     }
 }
 
-/// The value of a 1 at the last of so many decimals.
+/// Returns 10^-decimals.
 pub(super) fn last_decimal(decimals: u32) -> BigRational {
     BigRational::new(1.into(), BigInt::from(10).pow(decimals))
 }
 
-/// `a` of `a%`, with its sign.
+/// Returns `a` for `a%`, keeping its sign.
 fn hundredfold(expression: &Expr) -> Option<Expr> {
     match expression {
         Expr::Percent(inner) => Some((**inner).clone()),
@@ -122,7 +121,7 @@ fn hundredfold(expression: &Expr) -> Option<Expr> {
     }
 }
 
-/// Plus or minus infinity: true for plus.
+/// Returns `Some(true)` for plus infinity and `Some(false)` for minus infinity.
 pub(super) fn infinity(expression: &Expr) -> Option<bool> {
     match expression {
         Expr::Constant(Constant::Infinity) => Some(true),

@@ -1,9 +1,9 @@
-//! Questions about an expression's tree, and rewritings that need no values: `±` becomes two answers, `≈`
-//! is cut off.
+//! Structural queries on expression trees, and rewrites that need no evaluation: `±` expands to two
+//! answers, and a chain is cut at `≈`.
 
 use super::{Constant, Expr, Fuel, Function, OutOfFuel, Relation, try_any};
 
-/// The parts right below, by reference or to be changed.
+/// Collects the direct children of an expression, as shared or mutable references.
 macro_rules! parts {
     ($expression:expr, $iter:ident, $inner:ident) => {
         match $expression {
@@ -42,7 +42,7 @@ pub(super) fn children_mut(expression: &mut Expr) -> Vec<&mut Expr> {
     parts!(expression, iter_mut, as_mut)
 }
 
-/// Whether a tree has more levels than that. Costs a unit for every node.
+/// Returns whether a tree is deeper than `levels`. Each visited node costs one unit of fuel.
 pub(crate) fn deeper_than(
     expression: &Expr,
     levels: usize,
@@ -56,7 +56,7 @@ pub(crate) fn deeper_than(
     try_any(parts, |part| deeper_than(part, levels - 1, fuel))
 }
 
-/// Whether any node is as asked.
+/// Returns whether any node satisfies the predicate.
 pub(crate) fn any(expression: &Expr, predicate: &dyn Fn(&Expr) -> bool) -> bool {
     predicate(expression)
         || children(expression)
@@ -64,14 +64,14 @@ pub(crate) fn any(expression: &Expr, predicate: &dyn Fn(&Expr) -> bool) -> bool 
             .any(|child| any(child, predicate))
 }
 
-/// Nothing in it varies: no variable, no named function, no words.
+/// Returns whether the expression has no variable, named function or text.
 pub(crate) fn is_constant(expression: &Expr) -> bool {
     use Expr::{Call, Symbol, Text};
     let varies = |node: &Expr| matches!(node, Symbol(_) | Text(_) | Call(Function::Named, _));
     !any(expression, &varies)
 }
 
-/// A decimal as it is written, perhaps with a sign or a percent sign.
+/// Returns whether the expression is a decimal literal, possibly with a sign or a percent sign.
 pub(super) fn is_decimal(expression: &Expr) -> bool {
     match expression {
         Expr::Decimal(_) => true,
@@ -80,7 +80,7 @@ pub(super) fn is_decimal(expression: &Expr) -> bool {
     }
 }
 
-/// One number, not a list, set or relation of them.
+/// Returns whether the expression is a single value rather than a list, set, relation or matrix.
 pub(super) fn is_scalar(expression: &Expr) -> bool {
     !matches!(
         expression,
@@ -95,7 +95,8 @@ pub(super) fn is_scalar(expression: &Expr) -> bool {
     )
 }
 
-/// What is named on an equation's left side: `x`, `AB`, `f(x)`, `S_1 : S`, `|AB|`, `(p, q)`.
+/// Returns whether the expression is a name that an equation can assign to, such as `x`, `AB`,
+/// `f(x)`, `S_1 : S`, `|AB|` or `(p, q)`.
 pub(super) fn is_name(expression: &Expr) -> bool {
     fn no_numbers(expression: &Expr) -> bool {
         match expression {
@@ -107,7 +108,7 @@ pub(super) fn is_name(expression: &Expr) -> bool {
     !is_constant(expression) && no_numbers(expression)
 }
 
-/// An equation, or a chain of them: all sides.
+/// Returns all sides if the expression is an equation or a chain of equations.
 pub(super) fn equation(expression: &Expr) -> Option<&[Expr]> {
     let equates = |operator| matches!(operator, &Relation::Equal | &Relation::In);
     match expression {
@@ -116,7 +117,8 @@ pub(super) fn equation(expression: &Expr) -> Option<&[Expr]> {
     }
 }
 
-/// A relation other than an equation, or several joined by and, or.
+/// Returns whether the expression is a relation other than an equation, or several relations joined
+/// by "and" or "or".
 pub(super) fn is_inequality(expression: &Expr) -> bool {
     match expression {
         Expr::Relation { .. } => equation(expression).is_none(),
@@ -127,7 +129,7 @@ pub(super) fn is_inequality(expression: &Expr) -> bool {
     }
 }
 
-/// The letters of a word that was read as a product of variables: `o d d`, `e v e n`.
+/// Recovers a word that was parsed as multiplied variables, such as `o d d` or `e v e n`.
 pub(super) fn word(expression: &Expr) -> Option<String> {
     match expression {
         Expr::Text(text) => Some(text.clone()),
@@ -140,7 +142,7 @@ pub(super) fn word(expression: &Expr) -> Option<String> {
     }
 }
 
-/// Puts something else wherever a part stands.
+/// Replaces every occurrence of `part` with `by`.
 pub(super) fn replace(expression: &mut Expr, part: &Expr, by: &Expr) {
     if expression == part {
         expression.clone_from(by);
@@ -151,7 +153,8 @@ pub(super) fn replace(expression: &mut Expr, part: &Expr, by: &Expr) {
     }
 }
 
-/// Reads every `±` as its first sign, or every one as its second.
+/// Resolves every `±` and `∓` to its upper sign if `first` is true, and otherwise to its lower
+/// sign.
 fn choose_signs(expression: &mut Expr, first: bool) {
     for child in children_mut(expression) {
         choose_signs(child, first);
@@ -169,8 +172,8 @@ fn choose_signs(expression: &mut Expr, first: bool) {
     }
 }
 
-/// Makes two answers of one with `±`, inside of a set two items; cuts a chain at its first `≈`;
-/// makes a set of equations that are joined by and, or. None when nothing changes.
+/// Normalizes an answer for comparison: expands `±` into two answers, cuts a chain at its first
+/// `≈`, and turns equations joined by "and" or "or" into a set. Returns `None` if nothing changes.
 pub(super) fn prepared(expression: &Expr) -> Option<Expr> {
     let equations = |items: &[Expr]| items.iter().all(|item| equation(item).is_some());
     let is_system = |item: &Expr| matches!(item, Expr::And(items) if equations(items));
@@ -180,7 +183,7 @@ pub(super) fn prepared(expression: &Expr) -> Option<Expr> {
             let mut all = operators.iter();
             let at = all.position(|operator| *operator == Relation::Approximate)?;
             Some(match sides.get(..=at)? {
-                // `x ≈ 11`: the name says nothing.
+                // `x ≈ 11` means 11.
                 [name] if is_name(name) => sides.get(at + 1)?.clone(),
                 [value] => value.clone(),
                 several => Expr::Relation {
@@ -198,7 +201,7 @@ pub(super) fn prepared(expression: &Expr) -> Option<Expr> {
             for item in items {
                 let other = prepared(item);
                 changed |= other.is_some();
-                // Sets in a set stay what they are.
+                // Nested sets are not flattened.
                 let is_set = matches!(item, Expr::Set(_) | Expr::And(_));
                 match other {
                     Some(Expr::Set(inner)) if !is_set => flat.extend(inner),

@@ -1,4 +1,4 @@
-//! Pairs of answers, rule by rule; and the bounds.
+//! Tests each equivalence rule on pairs of answers, and the limits on work.
 
 mod properties;
 
@@ -15,7 +15,7 @@ const DEFAULT: Comparison = Comparison {
     set_relation: false,
 };
 
-/// A line each: a gold, whether an answer is it (`~`) or not (`!~`), and the answer.
+/// Each line has a reference answer, `~` (equivalent) or `!~` (not equivalent), and an answer.
 const PAIRS: &str = r"
 # Numbers are exact.
 \frac12 ~ \frac{2}{4}
@@ -281,7 +281,7 @@ fn what_is_too_large_costs_little() {
     let tower = "9^{9^{9^9}}";
     assert_eq!(compare(tower, "7", 10_000), Ok(false));
     assert_eq!(compare("\\sqrt7", tower, 10_000), Ok(false));
-    // This one is 1 to more digits than are looked at.
+    // This value equals 1 to more digits than are compared.
     let tiny = "2^{2^{-1000000000}}";
     assert!(compare(tiny, "1", 100_000).is_ok());
     assert_eq!(compare(tiny, "\\sin x", 100_000), Ok(false));

@@ -1,4 +1,5 @@
-//! Boxes, and what is inside of them as `extract_boxed_content` of latex2sympy2_extended 1.11 has it.
+//! Finds `\boxed{…}` and extracts its content, like `extract_boxed_content` in
+//! latex2sympy2_extended 1.11.
 
 use std::{borrow::Cow, ops::Range};
 
@@ -9,15 +10,16 @@ use super::Boxes;
 /// The byte offsets of a closed `\boxed{…}` or `\fbox{…}`.
 pub(crate) struct ClosedBox {
     pub(crate) start: usize,
-    /// What stands between its braces.
+    /// The range between the braces.
     pub(crate) inside: Range<usize>,
 }
 
-/// All closed boxes that hold something, in their order, and the start of a box that is not closed. It takes one pass
-/// over the text.
+/// Returns all non-empty closed boxes in order, and the start of the first unclosed box. This takes
+/// one pass over the text.
 pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
     let bytes = text.as_bytes();
-    // Open braces: where the command stands, if it is a box, and where the inside starts.
+    // For each open brace, this has the start of its command if it is a box, and the start of its
+    // content.
     let mut open: Vec<(Option<usize>, usize)> = Vec::new();
     let mut closed = Vec::new();
     let mut at = 0;
@@ -27,7 +29,7 @@ pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
                 let rest = &bytes[at + 1..];
                 let mut names = ["boxed", "fbox"].iter();
                 let command = names.find(|name| rest.starts_with(name.as_bytes()));
-                // `\\boxed`: a slip.
+                // Accept `\\boxed` with a doubled backslash, which is a common mistake.
                 let doubled = rest.starts_with(b"\\boxed") || rest.starts_with(b"\\fbox");
                 let after = at + 1 + command.map_or(usize::from(!doubled), |name| name.len());
                 let spaces = bytes.iter().skip(after).take_while(|b| **b == b' ').count();
@@ -35,7 +37,7 @@ pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
                     open.push((Some(at), after + spaces + 1));
                     at = after + spaces + 1;
                 } else {
-                    // The brace of `\{` is text.
+                    // An escaped brace, `\{`, doesn't open a group.
                     at = after;
                 }
                 continue;
@@ -56,12 +58,13 @@ pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
     (closed, open.into_iter().find_map(|(command, _)| command))
 }
 
-/// The text that `which` boxes of `text` hold, joined by commas; all of `text` if it has no box.
+/// Returns the contents of the boxes that `which` selects, joined by commas, or the whole text if
+/// it has no box.
 ///
-/// From the last box back. A box that is not closed holds the rest of the text, and counts only if it is
-/// the last. [`Boxes::Last`] takes an earlier box in if fewer than 10 characters lie between; or
-/// fewer than 70 with a comma, semicolon, "and" or "or" among them, if it holds something else. Equal
-/// neighbours count once.
+/// Boxes are visited from last to first. An unclosed box counts only if it is the last, and then
+/// extends to the end of the text. [`Boxes::Last`] includes an earlier box if the gap is under 10
+/// characters, or if the gap is under 70 characters with a comma, semicolon, "and" or "or" and the
+/// content differs. Adjacent duplicates count once.
 pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
     let part = |from: usize, to: usize| text.get(from..to).unwrap_or_default();
     let (closed, open) = boxes(text);
@@ -69,9 +72,9 @@ pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
         let rest = part(open, text.len());
         return Cow::Borrowed(rest.get(rest.find('{').unwrap_or(0)..).unwrap_or(rest));
     }
-    // Last to first.
+    // The contents are collected from last to first.
     let mut found: Vec<&str> = Vec::new();
-    // Where the box after this one starts: what lies behind belongs to that one.
+    // This is the start of the following box. A box that extends past it encloses that box.
     let mut limit = text.len();
     for ClosedBox { start, inside } in closed.into_iter().rev() {
         let (between, end) = (part(inside.end + 1, limit), inside.end);
@@ -93,7 +96,7 @@ pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
     }
 }
 
-/// Whether a box belongs to the one after it.
+/// Returns whether a box is part of the same answer as the box after it.
 fn belongs(content: &str, next: &str, between: &str) -> bool {
     let shorter = |characters: usize| between.chars().nth(characters - 1).is_none();
     let joins = regex!(r"[,;]|\b(?:and|or)\b");

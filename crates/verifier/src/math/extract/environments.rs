@@ -1,5 +1,5 @@
-//! LaTeX environments of a text: `$…$`, `$$…$$`, `\(…\)`, `\[…\]`, ` […] `, and a plain
-//! `\frac{1}{2}`.
+//! Finds the LaTeX math environments in a text: `$…$`, `$$…$$`, `\(…\)`, `\[…\]`, ` […] `, and a
+//! bare `\frac{1}{2}`.
 
 use std::ops::Range;
 
@@ -8,25 +8,25 @@ use regex::regex;
 #[derive(Clone, Debug)]
 pub(super) struct Environment {
     pub(super) start: usize,
-    /// One past the last byte, of a percent sign behind it too.
+    /// The exclusive end offset, including a trailing percent sign.
     pub(super) end: usize,
-    /// Without its delimiters.
+    /// The range of the content, without the delimiters.
     pub(super) inside: Range<usize>,
     pub(super) percent: bool,
     pub(super) boxed: bool,
 }
 
-/// All environments, from left to right, in one pass over the text.
+/// Returns all math environments from left to right, in one pass over the text.
 pub(super) fn environments(text: &str) -> Vec<Environment> {
     let mut all = Vec::new();
     let mut at = 0;
-    // Where each delimiter stands last: beyond it none is looked for.
+    // The last offset of each closing delimiter bounds the search, which keeps it linear.
     let last = ["$$", "\\]", "\\)"].map(|close| text.rfind(close).unwrap_or(0));
     let next = |at: usize| text.get(at..)?.find(['$', '\\', '[', '-']);
     while let Some(found) = next(at) {
         let start = at + found;
         let Some((inside, end)) = environment(text, start, last) else {
-            // The character behind a backslash is its own.
+            // Skip a character that is escaped by a backslash.
             let escaped = matches!(text.as_bytes()[start..], [b'\\', b'\\' | b'$', ..]);
             at = start + if escaped { 2 } else { 1 };
             continue;
@@ -48,7 +48,7 @@ pub(super) fn environments(text: &str) -> Vec<Environment> {
     all
 }
 
-/// The inside of the environment that starts at `start`, and where it ends.
+/// Returns the content range and the end offset of the environment that starts at `start`.
 fn environment(text: &str, start: usize, last: [usize; 3]) -> Option<(Range<usize>, usize)> {
     let fraction = regex!(r"^-?\\frac\{-?\d+(?:[.,]\d+)?\}\{-?\d+(?:[.,]\d+)?\}");
     let rest = text.get(start..)?;
@@ -71,7 +71,7 @@ fn environment(text: &str, start: usize, last: [usize; 3]) -> Option<(Range<usiz
     }
     let (open, close, lines, last) = match rest.as_bytes() {
         [b'$', b'$', ..] => ("$$", "$$", true, last[0]),
-        // Behind a digit it is money.
+        // A `$` after a digit is a currency sign.
         [b'$', ..] if !before.is_some_and(|c| c.is_ascii_digit()) => ("$", "$", false, usize::MAX),
         [b'\\', b'[', ..] => ("\\[", "\\]", true, last[1]),
         [b'\\', b'(', ..] => ("\\(", "\\)", false, last[2]),
@@ -84,7 +84,7 @@ fn environment(text: &str, start: usize, last: [usize; 3]) -> Option<(Range<usiz
     let rest = text.get(from..)?;
     let line = rest.split('\n').next()?;
     let line = if lines { rest } else { line };
-    // A backslash takes the dollar sign its meaning.
+    // An escaped dollar sign doesn't close the environment.
     let mut ends = line.match_indices(close).map(|(at, _)| at);
     let length = ends.find(|at| !line.get(..*at).is_some_and(|inside| inside.ends_with('\\')))?;
     (length > 0).then_some((from..from + length, from + length + close.len()))

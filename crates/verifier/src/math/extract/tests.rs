@@ -1,8 +1,9 @@
-//! Finds in texts: what is expected was read off math-verify 0.9.0's `parse`.
+//! Tests answer extraction. The expected values come from the `parse` function of math-verify
+//! 0.9.0.
 
 use super::*;
 
-/// What the finds of all priorities hold, in the order in which they are asked.
+/// Returns the candidates of all priorities, in the order in which they are tried.
 fn found(text: &str, how: Extraction) -> Vec<(i32, String)> {
     let source = Source::new(text);
     let at = |priority| {
@@ -71,7 +72,8 @@ fn environments_are_found_by_their_delimiters() {
         ("so \\(x\\).", Some("x")),
         ("so [x] it", Some("x")),
         ("so -\\frac{1}{2.5} it", Some("-\\frac{1}{2.5}")),
-        // Inline ends in its line; money and escaped signs are none.
+        // Inline math must close on the same line. Currency signs and escaped signs are not
+        // delimiters.
         ("so $x\ny$.", None),
         ("so \\(x\ny\\).", None),
         ("it costs 5$ or 6$", None),
@@ -93,7 +95,7 @@ fn environments_are_joined_by_words_and_commas() {
     for (text, expected) in [
         ("$1$ and $2$", "1 & 2"),
         ("$1$, $2$,or \\(3\\)", "1 & 2 & 3"),
-        // Behind "answer" a space may stand between comma and word; elsewhere prose has its own.
+        // A space between the comma and the conjunction is only allowed after "answer".
         ("answer: $1$, $2$, or \\(3\\)", "1 & 2 & 3"),
         ("$1$, $2$, or \\(3\\)", "3"),
         ("$1$,$2$,$3$,$4$,$5$,$6$,$7$", "7"),
@@ -143,7 +145,7 @@ fn numbers_are_found_as_they_are_typed() {
         ("it costs €5", "5"),
         ("x=5", "5"),
         ("5 percent", "5%"),
-        // Taken for a product first; as that does not parse, for the number.
+        // The first candidate is a multiplication. It doesn't parse, so the number is used later.
         ("it is **5**", "5**"),
         ("X5Y", ""),
         ("it is 3/4.", "3/4."),

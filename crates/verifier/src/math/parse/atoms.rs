@@ -1,4 +1,4 @@
-//! Atoms: numbers, names, and what brackets hold.
+//! Parses atoms: numbers, names and bracketed expressions.
 
 use super::{
     BigRational, Delimiter, Expr, Function, Inside, List, ParseError, Parser, Token, bare, numbers,
@@ -6,11 +6,11 @@ use super::{
 };
 use num_bigint::BigInt;
 
-/// Groups of thousands that a number with commas may have.
+/// The maximum number of comma-separated thousands groups in a number.
 const MAX_GROUPS: usize = 12;
 
 impl Parser<'_> {
-    /// The smallest expression that starts here.
+    /// Parses the smallest expression that starts at the current token.
     pub(super) fn atom(&mut self) -> Result<Expr, ParseError> {
         let Some(token) = self.peek(0).cloned() else {
             return Err(self.error("an expression is missing"));
@@ -24,7 +24,7 @@ impl Parser<'_> {
             Token::Exact(value) => Ok(Expr::Number(value)),
             Token::Symbol { name, capital } => self.symbol(name, capital),
             Token::Constant(constant) => Ok(Expr::Constant(constant)),
-            // One letter in text is that letter: `\text{(C)}` answers as `C` does.
+            // A single letter in `\text` is a symbol, so `\text{(C)}` equals `C`.
             Token::Text(word) if is_letter(&word) => Ok(Expr::Symbol(word)),
             Token::Text(words) => Ok(Expr::Text(words)),
             Token::Dots => Ok(Expr::Text("...".to_string())),
@@ -46,7 +46,7 @@ impl Parser<'_> {
             Token::RoundOpen => self.bracket(Inside::Bracket, Delimiter::Round),
             Token::SquareOpen => self.bracket(Inside::Bracket, Delimiter::Square),
             Token::AngleOpen => self.bracket(Inside::Bracket, Delimiter::Angle),
-            // `]a, b[`: an open interval.
+            // `]a, b[` is an open interval.
             Token::SquareClose => self.bracket(Inside::Reversed, Delimiter::Round),
             Token::BraceOpen => self.within(Inside::Brace, Self::group),
             Token::SetOpen => self.within(Inside::Set, Self::set),
@@ -72,7 +72,7 @@ impl Parser<'_> {
         }
         self.skip();
         let whole = BigRational::from_integer(numbers::integer(digits));
-        // `2 2/3`, `2-2/3` is a difference.
+        // `2 2/3` is a mixed number, whereas `2-2/3` is a subtraction.
         if let [Digits(upper), Divide, Digits(lower), ..] = self.rest()
             && self.spaced(0)
         {
@@ -85,7 +85,8 @@ impl Parser<'_> {
         Ok(Expr::Number(whole))
     }
 
-    /// `1,000` where no list is: every group after the first has three digits, nothing has spaces.
+    /// Parses a number with thousands separators, such as `1,000`, outside a list. Every group
+    /// after the first must have three digits, without spaces.
     fn with_commas(&mut self, digits: &str) -> Option<Expr> {
         let may_group = matches!(self.inside, Inside::Top | Inside::Argument | Inside::Bars);
         if !may_group || digits.len() > 3 || self.continues_list() {
@@ -99,11 +100,12 @@ impl Parser<'_> {
                 return None;
             }
             match self.peek(ahead + 1) {
-                // A space after the comma: a list goes on behind this number.
+                // A space after the comma ends the number, and a list continues.
                 Some(_) if self.spaced(ahead + 1) && ahead > 1 => break,
                 _ if self.spaced(ahead + 1) => return None,
                 Some(Token::Digits(group)) if group.len() == 3 => written.push_str(group),
-                // `1,000.5`: the lexer has kept the value, whose integer part tells the group.
+                // In `1,000.5` the lexer has parsed the last group as a decimal, whose integer part
+                // gives the digits.
                 Some(Token::Decimal(value)) if value.to_integer() < BigInt::from(1000) => {
                     written.push_str(&format!("{:03}", value.to_integer()));
                     last = Some(value.fract());
@@ -127,14 +129,14 @@ impl Parser<'_> {
         })
     }
 
-    /// Whether the number here stands right behind a number and a comma.
+    /// Returns whether the current number directly follows another number and a comma.
     fn continues_list(&self) -> bool {
         let before = &self.tokens[..self.pos];
         !self.spaced(0) && matches!(before, [.., Token::Digits(_), Token::Comma])
     }
 
-    /// A command's argument: a group, or without braces a single digit or a small expression. With
-    /// `whole` a number without braces is taken with all its digits.
+    /// Parses a command's argument: a braced group, or else a single digit or an atom. With
+    /// `whole`, an unbraced number is taken with all its digits.
     pub(super) fn command_argument(&mut self, whole: bool) -> Result<Expr, ParseError> {
         if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
@@ -148,7 +150,7 @@ impl Parser<'_> {
         }
     }
 
-    /// The digits here, or the first of them, the others left in their place.
+    /// Consumes the current digits if `whole` is true, and otherwise only the first digit.
     pub(super) fn digits(&mut self, whole: bool) -> Option<Expr> {
         let Some(Token::Digits(digits)) = self.peek(0) else {
             return None;
@@ -164,13 +166,13 @@ impl Parser<'_> {
         Some(Expr::integer(value))
     }
 
-    /// `{…}` as a command's argument.
+    /// Parses `{…}` as a command's argument.
     pub(super) fn argument(&mut self) -> Result<Expr, ParseError> {
         self.skip();
         self.within(Inside::Argument, Self::group)
     }
 
-    /// What braces hold; without a command before them it may be a set.
+    /// Parses the content of braces. If they don't belong to a command, the content may be a set.
     fn group(&mut self) -> Result<Expr, ParseError> {
         let mut list = self.list()?;
         let chooses = self.take(&Token::Choose);
@@ -194,7 +196,8 @@ impl Parser<'_> {
         group.ok_or_else(|| self.error("empty braces"))
     }
 
-    /// A brace that the text's end leaves open is taken as closed: a completion cut short.
+    /// Consumes a closing brace. The end of the text also closes it, since the completion may be
+    /// truncated.
     fn close_brace(&mut self) -> Result<(), ParseError> {
         // Braces that may be a set can also end with `\}`.
         if self.peek(0).is_none() || self.inside == Inside::Brace && self.take(&Token::SetClose) {
@@ -220,7 +223,7 @@ impl Parser<'_> {
         Ok(Expr::Call(Function::Root, arguments.collect()))
     }
 
-    /// `( … )` and its kin: a group, a point, a list or an interval.
+    /// Parses a bracketed group, point, list or interval.
     fn bracket(&mut self, inside: Inside, open: Delimiter) -> Result<Expr, ParseError> {
         let reversed = inside == Inside::Reversed;
         let list = self.within(inside, Parser::list)?;
@@ -229,7 +232,7 @@ impl Parser<'_> {
             Some(Token::SquareClose) => Delimiter::Square,
             Some(Token::SquareOpen) if reversed || open == Delimiter::Square => Delimiter::Round,
             Some(Token::AngleClose) => Delimiter::Angle,
-            // `\left( … \right.`
+            // This handles `\left( … \right.`
             Some(Token::NoDelimiter) => open,
             _ => return Err(self.error("a bracket is not closed here")),
         };
@@ -246,13 +249,13 @@ impl Parser<'_> {
         bare(list, true).ok_or_else(|| self.error("empty brackets"))
     }
 
-    /// What `\{ … \}` holds.
+    /// Parses the content of `\{ … \}`.
     fn set(&mut self) -> Result<Expr, ParseError> {
         let mut list = self.list()?;
         let built = self.set_builder(&mut list)?;
         match self.peek(0) {
             Some(Token::SetClose | Token::BraceClose) => self.skip(),
-            // `\left\{ … \right.`: a system.
+            // `\left\{ … \right.` is a system of equations.
             Some(Token::NoDelimiter) => {
                 self.skip();
                 return bare(list, true).ok_or_else(|| self.error("an empty system"));
@@ -263,7 +266,8 @@ impl Parser<'_> {
         Ok(built.unwrap_or(Expr::Set(list.items)))
     }
 
-    /// `x | x > 0`, of which the list is what stands before the bar; None where no bar follows.
+    /// Parses the rest of set-builder notation such as `x | x > 0`, where `list` is the part before
+    /// the bar. Returns `None` if no bar follows.
     fn set_builder(&mut self, list: &mut List) -> Result<Option<Expr>, ParseError> {
         let bar = matches!(self.peek(0), Some(Token::Bar | Token::Mid | Token::Colon));
         if !bar || list.items.len() != 1 {
@@ -278,7 +282,7 @@ impl Parser<'_> {
         Ok(Some(Expr::SetBuilder { element, condition }))
     }
 
-    /// `|x|` and its kin: a function of what they hold.
+    /// Parses delimiters that apply a function to their content, such as `|x|`.
     fn enclosed(
         &mut self,
         inside: Inside,

@@ -1,4 +1,5 @@
-//! What LaTeX's commands mean, and the characters and bare words that mean the same.
+//! Tables of LaTeX commands, and of the Unicode characters and plain words that are equivalent to
+//! them.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -8,18 +9,19 @@ use super::{Constant, Function, Relation, SetOperation, Token, lexer::Side};
 pub(super) enum Command {
     Token(Token),
     Space,
-    /// It says nothing; what follows stays (`\displaystyle`, `\boxed`, `\big`).
+    /// The command is ignored, but its argument is kept (`\displaystyle`, `\boxed`, `\big`).
     Skip,
-    /// It says nothing, and neither does the group after it (`\hspace{1em}`).
+    /// The command and its argument are both ignored (`\hspace{1em}`).
     SkipGroup,
-    /// Words follow in a group; true for `\mathrm`: or a function or an upright letter.
+    /// The argument is text. The flag is true for `\mathrm`, whose argument may also be a function
+    /// or an upright letter.
     Text(bool),
-    /// `\mathbf`: letters in another shape.
+    /// A math font command such as `\mathbf`.
     Letters,
-    /// An accent over a name, or `\mathbb`, which is called so here.
+    /// An accent or `\mathbb`, with its canonical name.
     Accent(&'static str),
     Operator,
-    /// `\left`, `\bigl`, `\right`, `\bigr`: the side of the delimiter that follows.
+    /// A command such as `\left` or `\bigr`, which marks the next delimiter as opening or closing.
     Side(Side),
     Begin,
     End,
@@ -65,7 +67,7 @@ const COMMANDS: &[(&str, Command)] = &[
     ("not", Command::Not),
 ];
 
-/// Commands that are one token.
+/// Commands that map to a single token.
 const TOKENS: &[(&str, Token)] = &[
     ("{ lbrace", Token::SetOpen),
     ("} rbrace", Token::SetClose),
@@ -132,7 +134,7 @@ const TOKENS: &[(&str, Token)] = &[
     ("approxeq simeq sim", Token::Relation(Relation::Approximate)),
 ];
 
-/// Accents, and the relations that have only a name: behind each command what it is called here.
+/// Accents, and below them uninterpreted relations, as `command=canonical name` pairs.
 const ACCENTS: &str = "vec=vec overrightarrow=vec bar=bar overline=bar hat=hat widehat=hat tilde=tilde widetilde=tilde \
     dot=dot ddot=ddot check=check mathbb=mathbb Bbb=mathbb mathds=mathbb";
 const RELATIONS: &str = "cong=congruent propto=proportional subset=subset subseteq=subset subsetneq=subset \
@@ -142,7 +144,7 @@ const RELATIONS: &str = "cong=congruent propto=proportional subset=subset subset
 /// Sums, products, integrals and limits.
 const BIG: &str = "sum prod int iint oint lim";
 
-/// The meaning of a command by its name without the backslash.
+/// Looks up a command by its name without the backslash.
 pub(super) fn command(name: &str) -> Option<Command> {
     static KNOWN: LazyLock<HashMap<&str, Command>> = LazyLock::new(|| {
         let named = |(names, command): (&'static str, Command)| {
@@ -166,7 +168,7 @@ pub(super) fn command(name: &str) -> Option<Command> {
     function.or_else(known).or_else(symbol)
 }
 
-/// What one sign that is typed means.
+/// Returns the token for a single operator or punctuation character.
 pub(super) fn sign(c: char) -> Option<Token> {
     Some(match c {
         '+' => Token::Plus,
@@ -197,7 +199,7 @@ pub(super) fn sign(c: char) -> Option<Token> {
     })
 }
 
-/// Functions by the names that they have in LaTeX and as bare words; and names of others.
+/// Function names, with aliases separated by `|`. `OPERATORS` lists the uninterpreted functions.
 const FUNCTIONS: &str = "ln log|lg exp sin cos tan|tg cot|ctg|cotg sec csc|cosec arcsin|asin arccos|acos \
     arctan|atan|arctg sinh cosh tanh gcd lcm min max floor ceil abs";
 const OPERATORS: &str = "arcsec arccsc arccot coth sech csch det dim ker deg arg sgn sup inf Re Im Pr rank trace tr \
@@ -222,12 +224,12 @@ pub(super) fn function(name: &str) -> Option<Token> {
     BY_NAME.get(name).cloned()
 }
 
-/// Names of symbols, π apart.
+/// The names of symbols, except for π.
 const SYMBOLS: &str = "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi \
     omicron rho sigma tau upsilon phi chi psi omega hbar ell partial nabla aleph odot oplus otimes \
     star square diamond clubsuit heartsuit spadesuit mho dagger wp";
 
-/// Characters that are no LaTeX, and behind them the LaTeX that they mean.
+/// Alternating groups of Unicode characters and their LaTeX equivalent.
 const SIGNS: &str = r"
     π𝜋 \pi ∞ \infty ≤⩽≦ \le ≥⩾≧ \ge ≠ \ne ≈≃∼ \approx ≡ \equiv ≅ \cong ＝ = ＜ < ＞ >
     ×·⋅∙•∗✕✖ \times ÷∕⁄／ / −–—‒－﹣‐‑ - ＋ + ± \pm ∓ \mp
@@ -244,13 +246,13 @@ const SIGNS: &str = r"
     ⅖ \frac{2}{5} ⅗ \frac{3}{5} ⅘ \frac{4}{5} ⅙ \frac{1}{6} ⅚ \frac{5}{6} ⅐ \frac{1}{7}
     ⅛ \frac{1}{8} ⅜ \frac{3}{8} ⅝ \frac{5}{8} ⅞ \frac{7}{8} ⅑ \frac{1}{9} ⅒ \frac{1}{10}";
 
-/// Raised and lowered characters, and their plain forms.
+/// Unicode superscripts (true) and subscripts (false), with their plain equivalents.
 const SCRIPTS: [(bool, &str, &str); 2] = [
     (true, "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁽⁾ⁿˣᵏᵐⁱ", "0123456789+-()nxkmi"),
     (false, "₀₁₂₃₄₅₆₇₈₉₊₋ₙₖₘᵢⱼₓ", "0123456789+-nkmijx"),
 ];
 
-/// A symbol's name, variants under one: `varepsilon` and `Epsilon` are `epsilon`.
+/// Returns a symbol's canonical name. For example, `varepsilon` and `Epsilon` both give `epsilon`.
 pub(super) fn symbol(name: &str) -> Option<&'static str> {
     match name {
         "hslash" => return Some("hbar"),
@@ -264,7 +266,7 @@ pub(super) fn symbol(name: &str) -> Option<&'static str> {
     known(&lower).or_else(|| known(lower.strip_prefix("up")?))
 }
 
-/// What a character that is no LaTeX means, as LaTeX that is read in its place.
+/// Returns the LaTeX equivalent of a Unicode character.
 pub(super) fn unicode(c: char) -> Option<&'static str> {
     let mut words = SIGNS.split_whitespace();
     while let (Some(signs), Some(latex)) = (words.next(), words.next()) {
@@ -275,7 +277,8 @@ pub(super) fn unicode(c: char) -> Option<&'static str> {
     None
 }
 
-/// Whether a character is raised or lowered, and its plain form.
+/// For a Unicode superscript or subscript, returns whether it is a superscript, and its plain
+/// character.
 pub(super) fn script(c: char) -> Option<(bool, char)> {
     SCRIPTS.iter().find_map(|(raised, scripts, plain)| {
         let mut pairs = scripts.chars().zip(plain.chars());

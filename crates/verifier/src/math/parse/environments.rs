@@ -1,18 +1,18 @@
-//! `\begin{…} … \end{…}`: matrices, determinants, cases.
+//! Parses `\begin{…} … \end{…}` environments: matrices, determinants and cases.
 
 use super::{Expr, List, ParseError, Parser, Token, bare, negated};
 
-/// Cells that a matrix may have.
+/// The maximum number of cells in a matrix.
 const MAX_CELLS: usize = 400;
 
 impl Parser<'_> {
-    /// An environment whose `\begin` was passed.
+    /// Parses an environment whose `\begin` has been consumed.
     pub(super) fn environment(&mut self, name: &str) -> Result<Expr, ParseError> {
         let mut rows: Vec<Vec<Expr>> = vec![Vec::new()];
         let end = Token::End(name.to_owned());
         for cells in 1.. {
             self.fuel.spend(2)?;
-            // `\text{if}` before a case's condition says nothing.
+            // Skip the `\text{if}` before a case's condition.
             if name == "cases" {
                 while matches!(self.peek(0), Some(Token::Where(_) | Token::Comma)) {
                     self.skip();
@@ -54,7 +54,8 @@ impl Parser<'_> {
         }
     }
 
-    /// Relations under each other hold together; values with conditions stay as they are.
+    /// Turns one relation per row into a system. A piecewise definition becomes an uninterpreted
+    /// function.
     fn cases(&self, rows: Vec<Vec<Expr>>) -> Result<Expr, ParseError> {
         if rows.iter().all(|row| row.len() == 1) {
             let items: Vec<Expr> = rows.into_iter().flatten().collect();
@@ -66,7 +67,7 @@ impl Parser<'_> {
     }
 }
 
-/// The determinant, written out up to three rows by the first of them; by name beyond.
+/// Expands a determinant of up to three rows along its first row. Larger ones stay uninterpreted.
 fn determinant(rows: Vec<Vec<Expr>>) -> Expr {
     let (first, rest) = match rows.as_slice() {
         [row] => return row.first().cloned().unwrap_or_default(),

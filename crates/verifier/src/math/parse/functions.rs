@@ -1,19 +1,19 @@
-//! Functions and their arguments.
+//! Parses function calls and their arguments.
 
 use super::{
     Constant, Expr, Function, Inside, ParseError, Parser, Token, negated, power, quotient,
 };
 
 impl Parser<'_> {
-    /// A function whose name was passed.
+    /// Parses a call of a function whose name has been consumed.
     pub(super) fn function(&mut self, function: Function) -> Result<Expr, ParseError> {
         let (mut raised, mut base) = (None, None);
-        // `\log_2^3 x`, `\log^3_2 x`.
+        // The base and the exponent may come in either order: `\log_2^3 x` or `\log^3_2 x`.
         for _ in 0..2 {
             if raised.is_none() && self.take(&Token::Caret) {
                 raised = Some(self.exponent()?);
             } else if base.is_none() && self.take(&Token::Underscore) {
-                // `\log_28`: one digit, as LaTeX has it.
+                // As in LaTeX, the base in `\log_28` is a single digit.
                 base = Some(match self.digits(false) {
                     Some(digit) => digit,
                     None => self.bound()?,
@@ -24,13 +24,14 @@ impl Parser<'_> {
             (Function::Gcd | Function::Lcm | Function::Min | Function::Max, None) => {
                 Expr::Call(function, self.arguments()?)
             }
-            // `\max_{x} f(x)` is over a variable.
+            // The subscript in `\max_{x} f(x)` is a bound variable, so the call stays
+            // uninterpreted.
             (Function::Gcd | Function::Lcm | Function::Min | Function::Max, Some(over)) => {
                 let name = format!("{function:?} over");
                 Expr::named(&name, std::iter::once(over).chain(self.arguments()?))
             }
             (Function::Log, base) => {
-                // As in the reference, `\log` alone has base 10.
+                // As in math-verify, a bare `\log` has base 10.
                 let base = base.unwrap_or(Expr::integer(10));
                 Expr::Call(Function::Log, vec![self.function_argument(false)?, base])
             }
@@ -47,8 +48,8 @@ impl Parser<'_> {
         Ok(raised_to(call, raised))
     }
 
-    /// What a function is of: what brackets hold, or without brackets the factors that follow up to
-    /// the next function.
+    /// Parses a function's argument: a bracketed expression, or else the factors up to the next
+    /// function.
     fn function_argument(&mut self, angle: bool) -> Result<Expr, ParseError> {
         use Token::{BraceOpen, Minus, RoundOpen, SquareOpen};
         let outside = std::mem::replace(&mut self.angles, angle);
@@ -79,7 +80,7 @@ impl Parser<'_> {
             1 => factors.remove(0),
             _ => Expr::Product(factors),
         };
-        // `\sin \pi / 4`: what divides an angle belongs to it.
+        // In `\sin \pi / 4`, the divisor is part of the angle.
         if angle
             && turns
             && matches!(self.peek(1), Some(Token::Digits(_)))
@@ -90,7 +91,7 @@ impl Parser<'_> {
         Ok(argument)
     }
 
-    /// Several arguments: `(a, b)`, `\{a, b\}` or what stands there.
+    /// Parses a list of arguments such as `(a, b)` or `\{a, b\}`, or a single unbracketed argument.
     fn arguments(&mut self) -> Result<Vec<Expr>, ParseError> {
         match self.peek(0) {
             Some(Token::RoundOpen | Token::SetOpen | Token::BraceOpen | Token::SquareOpen) => {
@@ -100,7 +101,7 @@ impl Parser<'_> {
         }
     }
 
-    /// The list in the bracket that opens here, whichever it is.
+    /// Parses the list inside the bracket at the current position, which may be of any kind.
     fn bracketed_arguments(&mut self) -> Result<Vec<Expr>, ParseError> {
         use Token::{BraceClose, RoundClose, SetClose, SquareClose};
         self.skip();
@@ -110,7 +111,7 @@ impl Parser<'_> {
         Ok(list.items)
     }
 
-    /// A variable, or where brackets follow that hold arguments, a function by that name.
+    /// Parses a variable, or a call of a function with that name if an argument list follows.
     pub(super) fn symbol(&mut self, name: String, capital: bool) -> Result<Expr, ParseError> {
         use Token::{BraceClose, BraceOpen, Caret, Digits, Minus, RoundOpen};
         let letter = name.trim_end_matches('\'').split('_').next();
@@ -121,7 +122,7 @@ impl Parser<'_> {
             self.pos += 5;
             return self.named(format!("{name}^-1"));
         }
-        // `f{\left(t\right)}`, as computer algebra prints it.
+        // Computer algebra systems print calls as `f{\left(t\right)}`.
         let braces = usize::from(self.peek(0) == Some(&BraceOpen));
         if self.peek(braces) == Some(&RoundOpen) && self.applies(braces, usual, capital) {
             self.pos += braces;
@@ -132,9 +133,9 @@ impl Parser<'_> {
         Ok(Expr::Symbol(name))
     }
 
-    /// Whether the bracket behind a letter holds arguments. As in the reference, one letter alone
-    /// or a list does (`x(t)`, `P(1, 2)`); sums are factors (`n(n-1)`), but for the usual names of
-    /// functions.
+    /// Returns whether the bracket after a letter is an argument list. As in math-verify, it is if
+    /// it holds one letter or a list (`x(t)`, `P(1, 2)`). A sum is a factor instead (`n(n-1)`),
+    /// except after conventional function names such as `f`.
     fn applies(&self, bracket: usize, usual: bool, capital: bool) -> bool {
         use Token::*;
         let inside = &self.rest()[bracket + 1..];
@@ -162,7 +163,7 @@ impl Parser<'_> {
         Ok(Expr::named(&name, self.bracketed_arguments()?))
     }
 
-    /// `\operatorname{name}`: of what follows in brackets, or a name alone.
+    /// Parses `\operatorname{name}`, with or without arguments.
     pub(super) fn operator(&mut self, name: String) -> Result<Expr, ParseError> {
         let is_raised = self.take(&Token::Caret);
         let raised = is_raised.then(|| self.exponent()).transpose()?;
@@ -183,7 +184,8 @@ impl Parser<'_> {
         Ok(raised_to(call, raised))
     }
 
-    /// A sum, product, integral or limit, by name and in parts: below, above, of what.
+    /// Parses a sum, product, integral or limit as an uninterpreted function of its bounds and its
+    /// body.
     pub(super) fn big(&mut self, name: &str) -> Result<Expr, ParseError> {
         let (mut below, mut above) = (None, None);
         for _ in 0..2 {
@@ -201,7 +203,7 @@ impl Parser<'_> {
         Ok(Expr::named(name, parts))
     }
 
-    /// What stands right behind `_` or `^`.
+    /// Parses the bound that directly follows `_` or `^`.
     fn bound(&mut self) -> Result<Expr, ParseError> {
         if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
@@ -232,7 +234,7 @@ fn is_trigonometric(function: Function) -> bool {
     matches!(function, Sin | Cos | Tan | Cot | Sec | Csc)
 }
 
-/// What `\sin^{-1}` inverts.
+/// Returns the inverse function that notation such as `\sin^{-1}` denotes.
 fn inverse(function: Function) -> Option<Function> {
     match function {
         Function::Sin => Some(Function::Asin),

@@ -1,11 +1,11 @@
-//! From characters to tokens.
+//! The lexer, which splits an answer into tokens.
 
 use super::{Fuel, Location, ParseError, Relation, Token, commands, numbers};
 
-/// How deep texts may stand in texts (`\text{$\text{a}$}`) and scripts in Unicode.
+/// The maximum nesting depth of text commands (`\text{$\text{a}$}`) and Unicode substitutions.
 const MAX_NESTING: u32 = 4;
 
-/// Which side the delimiter that follows is on.
+/// Whether the next delimiter opens or closes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) enum Side {
     Open,
@@ -14,7 +14,7 @@ pub(super) enum Side {
     Either,
 }
 
-/// The tokens of a text, and where they and its end stand.
+/// Tokenizes a text. The locations have one extra entry for the end of the text.
 pub(super) fn tokens(
     text: &str,
     fuel: &mut Fuel,
@@ -32,30 +32,30 @@ pub(super) fn tokens(
 #[derive(Default)]
 pub(super) struct Lexer<'a> {
     pub(super) text: &'a str,
-    /// The byte that is read next.
+    /// The offset of the next byte to read.
     pub(super) at: usize,
-    /// Where what is read now starts in the text that was given.
+    /// The start of the current token in the original text.
     here: usize,
     pub(super) tokens: Vec<Token>,
     pub(super) locations: Vec<Location>,
     pub(super) spaced: bool,
     pub(super) side: Side,
     nesting: u32,
-    /// Environments that are open: true for those whose lines are a list.
+    /// One entry per open environment, which is true if its lines form a list.
     pub(super) listing: Vec<bool>,
-    /// Bytes that were looked at beyond the current character, not paid for yet.
+    /// The number of lookahead bytes that have not been charged to the work budget yet.
     pub(super) seen: usize,
 }
 
 impl<'a> Lexer<'a> {
     fn run(&mut self, fuel: &mut Fuel) -> Result<(), ParseError> {
         while let Some(c) = self.rest().chars().next() {
-            // What is read in place of something else stands where that does.
+            // Tokens from substituted text keep the location of the text that they replace.
             if self.nesting == 0 {
                 self.here = self.at;
             }
             self.step(c, fuel)?;
-            // Groups that were looked through, perhaps to be looked through again.
+            // Lookahead is charged too, because the same group may be scanned repeatedly.
             fuel.spend(1 + std::mem::take(&mut self.seen) as u64)?;
         }
         Ok(())
@@ -65,7 +65,7 @@ impl<'a> Lexer<'a> {
         self.text.get(self.at..).unwrap_or_default()
     }
 
-    /// What follows behind space, and how much space that is.
+    /// Returns the length of the whitespace at the current position, and the text after it.
     pub(super) fn after_space(&self) -> (usize, &'a str) {
         let remainder = self.rest().trim_start();
         (self.rest().len() - remainder.len(), remainder)
@@ -83,7 +83,7 @@ impl<'a> Lexer<'a> {
         self.side = Side::Either;
     }
 
-    /// A variable, with the subscript and the primes that follow it.
+    /// Emits a variable, including any subscript and primes that follow it.
     pub(super) fn push_name(&mut self, name: impl Into<String>, capital: bool) {
         let name = name.into();
         self.push(Token::Symbol { name, capital });
@@ -139,7 +139,7 @@ impl<'a> Lexer<'a> {
         match two.or(one) {
             Some(token) => self.push(token),
             None if c == '.' => {
-                // A full stop alone says nothing.
+                // A single full stop is ignored.
                 let dots = rest.len() - rest.trim_start_matches('.').len();
                 if dots > 1 {
                     self.push(Token::Dots);
@@ -152,7 +152,7 @@ impl<'a> Lexer<'a> {
         Ok(())
     }
 
-    /// A bar, and on which side of something it is, where that is said.
+    /// Returns the token for `|`, which opens or closes if `\left` or `\right` precedes it.
     pub(super) fn bar(&self) -> Token {
         match self.side {
             Side::Open => Token::BarOpen,
@@ -161,7 +161,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// A character beyond ASCII.
+    /// Tokenizes a non-ASCII character.
     fn foreign(&mut self, c: char, fuel: &mut Fuel) -> Result<(), ParseError> {
         let rest = self.rest();
         if let Some((raised, _)) = commands::script(c) {
@@ -180,7 +180,7 @@ impl<'a> Lexer<'a> {
             self.at += c.len_utf8();
             return self.read_in_place(latex, fuel);
         }
-        // Words of other alphabets are words.
+        // Letters of other scripts are treated as text.
         let end = rest.find(|c: char| !c.is_alphabetic());
         let word = &rest[..end.unwrap_or(rest.len())];
         if word.is_empty() {
@@ -192,7 +192,7 @@ impl<'a> Lexer<'a> {
         Ok(())
     }
 
-    /// Reads other text as if it stood here.
+    /// Tokenizes `latex` as if it occurred at the current position.
     pub(super) fn read_in_place(&mut self, latex: &str, fuel: &mut Fuel) -> Result<(), ParseError> {
         if self.nesting >= MAX_NESTING {
             return Err(ParseError::TooDeep);
@@ -219,7 +219,7 @@ impl<'a> Lexer<'a> {
         self.tokens.last().is_some_and(Token::ends_operand)
     }
 
-    /// `[…]` after a command or a line's end.
+    /// Skips an optional `[…]` argument after a command or a line break.
     pub(super) fn skip_optional(&mut self) {
         let end = self.rest().find(']').filter(|end| *end < 16);
         if let Some(end) = end.filter(|_| self.rest().starts_with('[')) {

@@ -1,8 +1,8 @@
-//! Lists: what commas, semicolons, `and` and `or` join, and relations.
+//! Parses relations, and lists joined by commas, semicolons, `and` or `or`.
 
 use super::{Expr, Function, Inside, ParseError, Parser, Relation, Token, power};
 
-/// Items and what stands between them, one separator fewer than items.
+/// The items of a list and the separators between them.
 #[derive(Debug, Default)]
 pub(super) struct List {
     pub(super) items: Vec<Expr>,
@@ -10,7 +10,7 @@ pub(super) struct List {
 }
 
 impl Parser<'_> {
-    /// The whole answer.
+    /// Parses the whole answer.
     pub(super) fn answer(mut self) -> Result<Expr, ParseError> {
         if self.repairs.units {
             self.drop_bare_unit();
@@ -22,14 +22,14 @@ impl Parser<'_> {
         bare(list, true).ok_or(ParseError::Empty)
     }
 
-    /// Items up to a token that neither joins nor continues one.
+    /// Parses items until a token neither separates nor continues them.
     pub(super) fn list(&mut self) -> Result<List, ParseError> {
         let mut list = List::default();
         loop {
             let (mut pending, mut commas) = (None, 0);
             while let Some(separator) = self.separator() {
                 commas += usize::from(separator == Token::Comma);
-                // In `, and` the word says more than the comma.
+                // In `, and`, the word takes precedence over the comma.
                 if pending.is_none() || separator != Token::Comma {
                     pending = Some(separator);
                 }
@@ -57,7 +57,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Takes what joins two items, if it stands here.
+    /// Consumes a list separator, if one is next.
     fn separator(&mut self) -> Option<Token> {
         let separators = [Token::Comma, Token::Semicolon, Token::And, Token::Or];
         separators.into_iter().find(|token| self.take(token))
@@ -72,7 +72,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Whether `]` opens an interval: another bracket closes it.
+    /// Returns whether `]` opens an interval, which is the case if a later bracket can close it.
     fn opens_reversed(&self) -> bool {
         if !matches!(self.inside, Inside::Top | Inside::Argument | Inside::Brace) {
             return false;
@@ -90,7 +90,8 @@ impl Parser<'_> {
         false
     }
 
-    /// What follows `if`, `where` or `for all`: it belongs to the last item.
+    /// Parses the condition after `if`, `where` or `for all`. It is attached to the last item, or
+    /// dropped if `all` is true.
     fn condition(&mut self, list: &mut List, all: bool) -> Result<(), ParseError> {
         let condition = bare(self.list()?, true);
         if all {
@@ -104,7 +105,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    /// Sides and what relates them.
+    /// Parses an expression or a chain of relations.
     pub(super) fn relation(&mut self) -> Result<Expr, ParseError> {
         let leading = [Relation::Equal, Relation::Approximate].map(Token::Relation);
         if self.repairs.nits && self.peek(0).is_some_and(|token| leading.contains(token)) {
@@ -130,7 +131,8 @@ impl Parser<'_> {
             };
             self.skip();
             let right = self.side()?;
-            // Chains of these are no answers; refusing them keeps trees flat.
+            // Chains of uninterpreted relations are unrealistic answers, and rejecting them keeps
+            // trees shallow.
             if matches!(last, Expr::Call(Function::Named, _)) {
                 return Err(self.error("a chain of relations of this kind"));
             }
@@ -161,7 +163,7 @@ impl Parser<'_> {
     }
 }
 
-/// Points next to each other are several, not a product.
+/// Treats adjacent points as a set rather than a multiplication.
 fn points(expr: Expr) -> Expr {
     match expr {
         Expr::Product(items) if items.iter().all(|i| matches!(i, Expr::Delimited { .. })) => {
@@ -175,7 +177,7 @@ fn is_relational(expr: &Expr) -> bool {
     matches!(expr, Expr::Relation { .. } | Expr::And(_) | Expr::Or(_))
 }
 
-/// The variable of `x = …`.
+/// Returns the left side of an equation `x = …`.
 fn equated(expr: &Expr) -> Option<&Expr> {
     match expr {
         Expr::Relation { sides, operators } if operators.as_slice() == [Relation::Equal] => {
@@ -185,14 +187,16 @@ fn equated(expr: &Expr) -> Option<&Expr> {
     }
 }
 
-/// A list with no brackets around it: several answers, or several relations that hold together or
-/// by choice. With `attach`, `x = 1, 2` gives `x` both values. `None` when there is nothing.
+/// Converts an unbracketed list into a set of answers, or a conjunction or disjunction of
+/// relations. With `attach`, `x = 1, 2` assigns both values to `x`. Returns `None` for an empty
+/// list.
 pub(super) fn bare(list: List, attach: bool) -> Option<Expr> {
     let List { items, separators } = list;
     if !separators.contains(&Token::Semicolon) || !separators.contains(&Token::Comma) {
         return join(items, &separators, attach);
     }
-    // `p=5,q=2;p=7,q=2`: what commas join within semicolons stays together, in order.
+    // In `p=5,q=2;p=7,q=2`, commas bind more tightly than semicolons, and each group keeps its
+    // order.
     let mut relations = false;
     let together = |mut items: Vec<Expr>| {
         if items.len() < 2 {
@@ -213,7 +217,7 @@ pub(super) fn bare(list: List, attach: bool) -> Option<Expr> {
     join(joined, &between, attach)
 }
 
-/// The items between separators of one kind.
+/// Splits the items into groups at each separator that equals `at`.
 fn split(items: Vec<Expr>, separators: &[Token], at: &Token) -> Vec<Vec<Expr>> {
     let mut groups = vec![Vec::new()];
     let before = std::iter::once(None).chain(separators.iter().map(Some));
@@ -229,7 +233,7 @@ fn split(items: Vec<Expr>, separators: &[Token], at: &Token) -> Vec<Vec<Expr>> {
 fn join(items: Vec<Expr>, separators: &[Token], attach: bool) -> Option<Expr> {
     let mut kept: Vec<Expr> = Vec::with_capacity(items.len());
     let mut between = Vec::with_capacity(separators.len());
-    // Whether the last relation has a second value already.
+    // This is true if the last relation already has more than one value.
     let mut attached = false;
     let before = std::iter::once(None).chain(separators.iter().map(Some));
     for (item, before) in items.into_iter().zip(before) {
@@ -263,7 +267,7 @@ fn join(items: Vec<Expr>, separators: &[Token], attach: bool) -> Option<Expr> {
     Some(Expr::Set(kept))
 }
 
-/// `2, 5 \pmod{12}`: the modulus behind the last is for all.
+/// Applies a trailing modulus to all items, as in `2, 5 \pmod{12}`.
 fn share_modulus(items: &mut [Expr]) {
     let Some((Expr::Call(Function::Mod, last), before)) = items.split_last_mut() else {
         return;
@@ -278,7 +282,8 @@ fn share_modulus(items: &mut [Expr]) {
     }
 }
 
-/// Relations that are joined. `x = 1, x = 2` and `x = 1 and x = 2` are a choice of values.
+/// Combines relations into a conjunction or a disjunction. `x = 1, x = 2` and `x = 1 and x = 2`
+/// both list alternative values.
 fn relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
     let first = items.first().and_then(equated);
     if first.is_some() && items.iter().all(|item| equated(item) == first) {
@@ -288,7 +293,7 @@ fn relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
     if choices == 0 {
         return Expr::And(items);
     }
-    // `a, b, or c`: one `or` at the end speaks for the commas too, where one variable is meant.
+    // In `a, b, or c`, the final `or` also applies to the commas, unless it joins two pairs.
     let pairs = choices == 1 && separators.len() == 3;
     if !pairs && (choices == separators.len() || separators.last() == Some(&Token::Or)) {
         return Expr::Or(items);

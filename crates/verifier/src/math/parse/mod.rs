@@ -1,13 +1,13 @@
-//! From an answer's text to its tree.
+//! Parses the text of a mathematical answer into an expression tree.
 //!
-//! - `normalise`: what stands around an answer and says nothing. `lexer` (with `numbers`, `words`
-//!   and `commands`): characters to tokens, LaTeX, Unicode and typed text alike.
-//! - `list`, `pratt`, `atoms`, `functions`, `environments`: tokens to a tree, in one pass without
-//!   going back, so that the work is linear in the text.
+//! - `normalise` strips the decoration around an answer. `lexer`, with `numbers`, `words` and
+//!   `commands`, tokenizes LaTeX, Unicode and plain text.
+//! - `list`, `pratt`, `atoms`, `functions` and `environments` build the tree in one pass without
+//!   backtracking, so the work is linear in the text.
 //!
-//! What the reference understands by an answer is `latex2sympy2-extended`'s grammar behind
-//! `math_normalization.py`; where it misreads (`1 1/4`, `7.02e5`, `12\,345`, `0.\overline{3}`), this
-//! reads what was meant.
+//! math-verify parses answers with `math_normalization.py` and the grammar of
+//! `latex2sympy2-extended`. Where that grammar misreads an answer (`1 1/4`, `7.02e5`, `12\,345`,
+//! `0.\overline{3}`), this parser gives the intended meaning.
 
 mod atoms;
 mod commands;
@@ -37,33 +37,33 @@ use list::{List, bare};
 use pratt::{Inside, Parser, negated, power, quotient};
 use token::{Location, Token};
 
-/// In which language an answer is written.
+/// The notation of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Syntax {
-    /// LaTeX, without its `$`.
+    /// LaTeX, without the `$` delimiters.
     Latex,
-    /// As typed: `3/4`, `2^10`, `1,000`.
+    /// Plain text, such as `3/4`, `2^10` or `1,000`.
     Plain,
 }
 
-/// Which slips are mended: the reference's `NormalizationConfig`. Where the reference needs a flag to
-/// understand what this parser understands anyway, the flag changes nothing; `malformed_operators`
-/// does, as the paper's configuration refuses `\frac12`.
+/// Selects which mistakes in LaTeX are repaired, like math-verify's `NormalizationConfig`. This
+/// parser accepts some inputs regardless of the flags. `malformed_operators` does matter, because
+/// the paper's configuration rejects `\frac12`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Repairs {
-    /// Units and `\text` suffixes go.
+    /// Drops units and `\text` suffixes.
     pub units: bool,
-    /// `\frac12`, `\sqrt3` and the like are given their braces.
+    /// Accepts arguments without braces, as in `\frac12` or `\sqrt3`.
     pub malformed_operators: bool,
-    /// Small slips: `x =` and `= x` with nothing on the other side. (`.5` and closing punctuation are
-    /// read without it.)
+    /// Accepts a dangling `=`, as in `x =` or `= x`. (`.5` and trailing punctuation are always
+    /// accepted.)
     pub nits: bool,
-    /// `a = b = c` keeps only the last side.
+    /// Keeps only the last side of `a = b = c`.
     pub equations: bool,
 }
 
 impl Repairs {
-    /// All slips are mended, and all sides of an equation stay.
+    /// Enables all repairs, but keeps all sides of an equation.
     pub(crate) const SLIPS: Self = Self {
         units: true,
         malformed_operators: true,
@@ -72,7 +72,7 @@ impl Repairs {
     };
 }
 
-/// Why a text has no tree.
+/// The reason why a text could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("there is nothing to read")]
@@ -87,19 +87,19 @@ pub enum ParseError {
     OutOfFuel(#[from] OutOfFuel),
 }
 
-/// Whether a word is the name of a function: `sin`, `gcd`.
+/// Returns whether a word is a function name, such as `sin` or `gcd`.
 pub(crate) fn is_function(word: &str) -> bool {
     commands::function(word).is_some()
 }
 
-/// The digit that is written raised or lowered.
+/// Converts a superscript or subscript digit to ASCII.
 pub(crate) fn raised_digit(c: char) -> Option<char> {
     let (_, plain) = commands::script(c)?;
     Some(plain).filter(char::is_ascii_digit)
 }
 
-/// The value of the unsigned number that a text begins with, and its length. Thousands may be
-/// set apart by commas too, but not by spaces, which in a text are more than that.
+/// Parses the unsigned number at the start of a text, and returns its value and length. Commas may
+/// separate thousands, but spaces may not, because in prose they separate numbers.
 pub(crate) fn number(text: &str) -> Option<(BigRational, usize)> {
     let (token, length) = numbers::number(text, ',').ok()??;
     match token {
@@ -109,7 +109,7 @@ pub(crate) fn number(text: &str) -> Option<(BigRational, usize)> {
     }
 }
 
-/// Levels that a tree may have.
+/// The maximum depth of an expression tree.
 const MAX_LEVELS: usize = 100;
 
 pub(crate) fn parse(
@@ -134,7 +134,7 @@ pub(crate) fn parse(
     let mut read = |part: &str| {
         read(part, repairs, fuel).map_err(|parse_error| match parse_error {
             ParseError::Malformed { at, message } => {
-                // The character of the whole text, for a byte of its part.
+                // Convert the byte offset in the part to a character offset in the whole text.
                 let at = part.as_ptr() as usize - text.as_ptr() as usize + at;
                 let at = text.get(..at).map_or(0, |before| before.chars().count());
                 ParseError::Malformed { at, message }
@@ -147,7 +147,7 @@ pub(crate) fn parse(
         return read(last);
     }
     match (read(inside), last) {
-        // As the reference does: what can't be read is not needed when only the last side counts.
+        // As in math-verify, fall back to the last side if the whole chain doesn't parse.
         (Err(parse_error @ ParseError::Malformed { .. }), Some(last)) => {
             read(last).map_err(|_| parse_error)
         }
@@ -155,7 +155,7 @@ pub(crate) fn parse(
     }
 }
 
-/// An error names the byte where it is.
+/// Parses a normalized text. Error positions are byte offsets.
 fn read(text: &str, repairs: Repairs, fuel: &mut Fuel) -> Result<Expr, ParseError> {
     let (tokens, locations) = lexer::tokens(text, fuel)?;
     let parser = Parser {
@@ -169,7 +169,7 @@ fn read(text: &str, repairs: Repairs, fuel: &mut Fuel) -> Result<Expr, ParseErro
         fuel: &mut *fuel,
     };
     let expr = parser.answer()?;
-    // The parser bounds them to a few thousand on its own (nesting times chains).
+    // The parser's own limits only bound the depth to a few thousand (nesting times chain length).
     if shape::deeper_than(&expr, MAX_LEVELS, fuel)? {
         return Err(ParseError::TooDeep);
     }

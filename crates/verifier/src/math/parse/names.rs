@@ -1,30 +1,30 @@
-//! Bare words, names with their subscripts and primes, and groups that are names.
+//! Tokenizes plain words, and variable names with their subscripts and primes.
 
 use regex::regex;
 
 use super::{Constant, SetOperation, Token, commands, lexer::Lexer, words};
 
-/// Letters of the longest word that is known.
+/// The maximum length of a known word.
 const LONGEST: usize = 24;
 
 impl<'a> Lexer<'a> {
-    /// Bare letters: a function, a connective, a unit, or variables.
+    /// Tokenizes a run of letters as a function, a connective, a unit, or variables.
     pub(super) fn letters(&mut self) {
         let rest = self.rest();
         let letters = rest.bytes().take(LONGEST + 1);
         let length = letters.take_while(u8::is_ascii_alphabetic).count();
         let (word, remainder) = rest.split_at(length);
-        // A long run is no word that is known.
+        // A longer run of letters can't be a known word.
         if length <= LONGEST
             && let Some(token) = self.word(word, remainder)
         {
-            // `a.m.`, `sq. ft.`: the point belongs to the word.
+            // In `a.m.` and `sq. ft.`, the period belongs to the word.
             let stop = matches!(token, Token::Text(_)) && remainder.starts_with('.');
             self.push(token);
             self.at += length + usize::from(stop);
             return;
         }
-        // One letter, or the functions that end a run of letters: `2xsinx` is left alone.
+        // Otherwise consume one letter. The rest of the run is tokenized by later calls.
         let c = rest.chars().next().unwrap_or('x');
         let last = self.tokens.last();
         let power = rest.chars().skip(1).filter(|c| !c.is_whitespace()).take(3);
@@ -32,7 +32,7 @@ impl<'a> Lexer<'a> {
             && matches!(last, Some(Token::Digits(_) | Token::Decimal(_)))
             && power.eq("10^".chars());
         self.at += 1;
-        // `e_1`, `i_2` are variables.
+        // With a subscript, `e_1` and `i_2` are variables rather than constants.
         let alone = !self.subscript_follows();
         match c {
             'x' if times => self.push(Token::Times),
@@ -46,7 +46,7 @@ impl<'a> Lexer<'a> {
         self.after_space().1.starts_with('_')
     }
 
-    /// What a word means that has this behind it.
+    /// Returns the token for a word, given the text that follows it.
     fn word(&self, word: &str, remainder: &str) -> Option<Token> {
         if word.len() < 2 {
             return None;
@@ -79,7 +79,7 @@ impl<'a> Lexer<'a> {
             "union" => return Some(Token::Set(SetOperation::Union)),
             _ => {}
         }
-        // Not the rest of a run that was found to be variables.
+        // A unit must be a whole word, not the tail of a run of variables.
         let before = self.text.get(..self.at).unwrap_or_default();
         let whole = !before.ends_with(|c: char| c.is_ascii_alphabetic());
         if whole && self.after_operand() && words::is_unit(word) {
@@ -90,8 +90,8 @@ impl<'a> Lexer<'a> {
         Some(Token::Symbol { name, capital })
     }
 
-    /// The inside of the group that follows, without its braces; one character or command where none is
-    /// opened. And where it ends.
+    /// Peeks at the next argument, and returns its content and its end offset. The argument is a
+    /// braced group, or else one character or command.
     pub(super) fn ahead_group(&mut self) -> (&'a str, usize) {
         let (spaces, rest) = self.after_space();
         let (inside, length) = match rest.as_bytes() {
@@ -112,14 +112,14 @@ impl<'a> Lexer<'a> {
         (inside, self.at + spaces + length)
     }
 
-    /// Passes the group that follows, and gives its inside.
+    /// Consumes the next argument and returns its content.
     pub(super) fn group(&mut self) -> &'a str {
         let (inside, end) = self.ahead_group();
         self.at = end;
         inside
     }
 
-    /// Subscript and primes behind a name go into the name.
+    /// Appends any following subscripts and primes to the last name.
     pub(super) fn scripts(&mut self) {
         loop {
             let (spaces, rest) = self.after_space();
@@ -140,12 +140,12 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Puts a subscript into the name of the last token; false when that is no name.
+    /// Appends a subscript to the last token's name. Returns false if that token is not a name.
     pub(super) fn attach_subscript(&mut self, subscript: &str) -> bool {
         let Some(Token::Symbol { name, .. }) = self.tokens.last_mut() else {
             return false;
         };
-        // A prime inside the subscript is the name's: `x_{a'}` is `x_a'`.
+        // A prime inside the subscript belongs to the name, so `x_{a'}` equals `x_a'`.
         let bare = name.trim_end_matches('\'');
         let inner = subscript.trim_end_matches('\'');
         let primes = "'".repeat(name.len() - bare.len() + subscript.len() - inner.len());
@@ -155,7 +155,7 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// Where the brace that a text begins with is closed.
+/// Returns the offset of the brace that closes the text's opening brace.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
     let mut escaped = false;
@@ -170,7 +170,7 @@ fn closing_brace(text: &str) -> Option<usize> {
     })
 }
 
-/// A name's normal form: lower-cased, without spaces, braces and commands that only set type.
+/// Normalizes a name to lowercase, without spaces, braces and font commands.
 pub(super) fn normal_name(name: &str) -> String {
     let nothing = regex!(
         r"\\(?:math(?:rm|it|bf)|text(?:rm)?|rm|operatorname|left|right|[,!;])|\\?[\s{}$~]|\\([^A-Za-z]|$)"

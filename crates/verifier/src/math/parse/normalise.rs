@@ -1,19 +1,19 @@
-//! Removes what stands around an answer and has no meaning.
+//! Strips the decoration around an answer before it is parsed.
 
 use regex::regex;
 
 use super::{Expr, numbers};
 
-/// What matters in a text: without space, `**` and closing punctuation around it, and without a pair of
-/// `$` or `\[ \]` that wraps the whole.
+/// Strips surrounding whitespace, `**` and trailing punctuation, and a pair of `$` or `\[ \]`
+/// around the whole text.
 pub(super) fn inside(text: &str) -> &str {
-    // `a.m.` keeps its point, and so do dots; `\right.` has none to lose.
+    // The final period is kept in `a.m.`, in an ellipsis and in `\right.`
     let kept = regex!(r"(?:\.\.|\.\p{Alphabetic}\.|right\.)$");
     let mut rest = text;
     loop {
         let before = rest.len();
         rest = rest.trim();
-        // `\ ` at the end: its space is gone.
+        // Trimming a final `\ ` leaves a stray backslash.
         if !rest.ends_with("\\\\") {
             rest = rest.strip_suffix('\\').unwrap_or(rest);
         }
@@ -22,14 +22,15 @@ pub(super) fn inside(text: &str) -> &str {
         if let Some(head) = rest.strip_suffix(['.', ',', ';', ':'])
             && !kept.is_match(rest)
         {
-            // `\,` and its kin are space.
+            // Spacing commands such as `\,` are removed with their backslash.
             rest = head.strip_suffix('\\').unwrap_or(head);
         }
         for (open, close) in [("$", "$"), ("\\[", "\\]"), ("\\(", "\\)")] {
             let inner = rest
                 .strip_prefix(open)
                 .and_then(|rest| rest.strip_suffix(close));
-            // `\( … \)` around an equation sets it as a formula; else its brackets may be meant.
+            // `\( … \)` is only stripped around an equation, because otherwise the parentheses may
+            // be intended.
             let wraps = |inner: &&str| match open {
                 "\\(" => inner.contains('=') && !inner.contains("\\(") && !inner.contains("\\)"),
                 _ => !inner.contains('$'),
@@ -42,13 +43,14 @@ pub(super) fn inside(text: &str) -> &str {
     }
 }
 
-/// Words as [`Expr::Text`] has them.
+/// Normalizes words for [`Expr::Text`].
 pub(super) fn words(text: &str) -> String {
     let letters = text.chars().filter(|c| c.is_alphanumeric());
     letters.flat_map(char::to_lowercase).collect()
 }
 
-/// `1000,99` and `0,111` as typed: a decimal, unless three digits make it a thousand.
+/// Parses plain text such as `1000,99` or `0,111` as a decimal, unless the comma is a thousands
+/// separator.
 pub(super) fn decimal_comma(text: &str) -> Option<Expr> {
     let found = regex!(r"^(-?)([0-9]+),([0-9]+)$").captures(text)?;
     let (whole, fraction) = (&found[2], &found[3]);
@@ -61,7 +63,7 @@ pub(super) fn decimal_comma(text: &str) -> Option<Expr> {
     Some(Expr::Decimal(value))
 }
 
-/// The last side of a chain with more than one `=` and no lists in it.
+/// Returns the last side of a chain that has more than one `=` and contains no list.
 pub(super) fn last_side(text: &str) -> Option<&str> {
     let lists = regex!(r"[,;]|(?:^|[^A-Za-z])(?:and|or)(?:[^A-Za-z]|$)");
     let mut sides = text.match_indices('=').filter_map(|(at, _)| {

@@ -1,4 +1,4 @@
-//! Numbers: their digits, separators, points, periods and exponents.
+//! Tokenizes numbers, with thousands separators, decimal points, repeating decimals and exponents.
 
 use std::sync::LazyLock;
 
@@ -8,12 +8,12 @@ use num_bigint::BigInt;
 use num_traits::{One, Pow};
 use regex::{Regex, regex};
 
-/// Digits that a number may have, its exponent's size included.
+/// The maximum number of digits of a number, and the maximum value of its exponent.
 pub(super) const MAX_DIGITS: usize = 5_000;
 
-/// Reads the number that a text begins with: a digit, or a point before a digit. Gives the token and the number's
-/// length; `None` when no number stands there. Beside what can be nothing else, `bare` may separate thousands: a space
-/// or a comma.
+/// Tokenizes the number at the start of a text, and returns the token and its length, or `None` if
+/// there is no number. `bare` is a space or a comma, and is accepted as a thousands separator in
+/// addition to the unambiguous ones.
 pub(super) fn number(text: &str, bare: char) -> Result<Option<(Token, usize)>, ParseError> {
     let (first, mut rest) = leading_digits(text);
     let mut digits = first.to_owned();
@@ -37,7 +37,7 @@ pub(super) fn number(text: &str, bare: char) -> Result<Option<(Token, usize)>, P
     } else if let Some((power, length)) = exponent(&text[end..])? {
         (Token::Decimal(decimal(&digits, fraction) * power), length)
     } else if fraction.is_empty() {
-        // `335.`: the point ends a sentence or says nothing.
+        // In `335.` the period only ends the sentence.
         (Token::Digits(digits), 0)
     } else {
         (Token::Decimal(decimal(&digits, fraction)), 0)
@@ -45,18 +45,18 @@ pub(super) fn number(text: &str, bare: char) -> Result<Option<(Token, usize)>, P
     Ok(Some((token, end + length)))
 }
 
-/// The digits that a text begins with, and what is behind them.
+/// Splits a text into its leading digits and the rest.
 fn leading_digits(text: &str) -> (&str, &str) {
     let end = text.find(|c: char| !c.is_ascii_digit());
     text.split_at(end.unwrap_or(text.len()))
 }
 
-/// The value of digits; empty is zero.
+/// Parses decimal digits. An empty string gives zero.
 pub(super) fn integer(digits: &str) -> BigInt {
     BigInt::parse_bytes(digits.as_bytes(), 10).unwrap_or_default()
 }
 
-/// The value of `digits.fraction`.
+/// Returns the value of `digits.fraction`.
 pub(super) fn decimal(digits: &str, fraction: &str) -> BigRational {
     let whole = integer(&format!("{digits}{fraction}"));
     BigRational::new(whole, power_of_ten(fraction.len()))
@@ -72,8 +72,9 @@ fn repeating(digits: &str, fraction: &str, period: &str) -> BigRational {
     decimal(digits, fraction) + tail
 }
 
-/// What is behind a separator of thousands that can be nothing else (`{,}`, `,\!`, a space of any kind),
-/// with exactly three digits after it. A bare comma is for the parser, who sees what is around.
+/// Returns the text after a thousands separator (`{,}`, `,\!`, a LaTeX space or `bare`) that is
+/// followed by exactly three digits. In formulas a bare comma is left to the parser, which has more
+/// context.
 fn thousands(text: &str, bare: char) -> Option<&str> {
     static GROUPS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
         [" ", ","].map(|bare| {
@@ -87,7 +88,8 @@ fn thousands(text: &str, bare: char) -> Option<&str> {
     text.get(separator.end()..)
 }
 
-/// What is behind a decimal point, or a comma in braces that separates no thousands. `1...` has none, but dots.
+/// Returns the text after a decimal point, or after a `{,}` that is not a thousands separator.
+/// `1...` has an ellipsis, not a decimal point.
 fn after_point(text: &str) -> Option<&str> {
     if let Some(rest) = text.strip_prefix('.') {
         return Some(rest).filter(|rest| !rest.starts_with('.'));
@@ -97,9 +99,10 @@ fn after_point(text: &str) -> Option<&str> {
         .then_some(rest)
 }
 
-/// `\overline{3}`, `\bar{3}`, `\dot{3}`, `(3)`: the period that a text begins with, and the length of the whole.
+/// Parses the repeating digits `\overline{3}`, `\bar{3}`, `\dot{3}` or `(3)` at the start of a
+/// text. Returns the digits and the length of the notation.
 fn period(text: &str) -> Option<(&str, usize)> {
-    // `0.\dot{1}4\dot{2}` is rare enough to be left alone.
+    // `0.\dot{1}4\dot{2}` is too rare to be worth supporting.
     let period = regex!(
         r"^(?:\{\\overline\{([0-9]+)\}\}?|\\(?:overline ?|bar|dot)\{([0-9]+)\}|\\(?:overline|bar) *([0-9])|\(([0-9]+)\))"
     );
@@ -108,7 +111,8 @@ fn period(text: &str) -> Option<(&str, usize)> {
     Some((digits.as_str(), found[0].len()))
 }
 
-/// The power of ten that `e5`, `E-7` is directly behind digits, and its length. `4e+7p` has Euler's number.
+/// Parses an exponent such as `e5` or `E-7`, and returns its power of ten and its length. The `e`
+/// in `4e+7p` is Euler's number instead.
 fn exponent(text: &str) -> Result<Option<(BigRational, usize)>, ParseError> {
     let exponent = regex!(r"^[eE]([+-]?)([0-9]+)(?:[^A-Za-z0-9]|$)");
     let Some(found) = exponent.captures(text) else {

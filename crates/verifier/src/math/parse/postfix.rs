@@ -1,4 +1,4 @@
-//! What follows an atom: powers, `!`, `%`, degrees, units, a number's base.
+//! Parses postfix operators: powers, `!`, `%`, degrees, units and a number's base.
 
 use super::{
     BigRational, Constant, Expr, Function, ParseError, Parser, Token, negated, pratt::MAX_CHAIN,
@@ -8,7 +8,7 @@ use num_bigint::BigInt;
 use num_traits::One;
 
 impl Parser<'_> {
-    /// An atom with what follows it: powers, `!`, `%`, degrees, units.
+    /// Parses an atom and its postfix operators.
     pub(super) fn postfix(&mut self) -> Result<Expr, ParseError> {
         let literal = matches!(self.peek(0), Some(Token::Digits(_)));
         let mut base = self.atom()?;
@@ -34,7 +34,7 @@ impl Parser<'_> {
             } else if self.take(&Token::Degree) {
                 base = self.degrees(base);
             } else if self.take(&Token::Prime) {
-                // `15'`: feet or minutes of arc.
+                // The prime in `15'` means feet or arcminutes, and is dropped.
                 if !matches!(base, Expr::Number(_) | Expr::Decimal(_)) {
                     base = Expr::named("prime", [base]);
                 }
@@ -51,7 +51,7 @@ impl Parser<'_> {
         Err(ParseError::TooDeep)
     }
 
-    /// `\frac{1}{2}`, `\frac12`, `½`.
+    /// Returns whether a fraction of two integers is next, such as `\frac{1}{2}`, `\frac12` or `½`.
     fn is_fraction_of_digits(&self) -> bool {
         use Token::{BraceClose, BraceOpen, Digits, Fraction};
         let lower = match self.rest() {
@@ -74,8 +74,8 @@ impl Parser<'_> {
         Expr::Product(vec![base, radian])
     }
 
-    /// `12 m`: as the reference has it, a lone number's letter for metres, seconds or grams is its
-    /// unit. Other letters, and these beside anything else, are variables.
+    /// Drops the unit from an answer such as `12 m`. As in math-verify, `m`, `s` and `g` are units
+    /// only after a lone number. Otherwise letters are variables.
     pub(super) fn drop_bare_unit(&mut self) {
         let ([Token::Minus | Token::Plus, unsigned @ ..] | unsigned) = self.rest();
         if let [number, Token::Symbol { name, capital }] = unsigned
@@ -86,7 +86,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Passes a unit: words, their powers, and what they are divided by.
+    /// Skips a unit, including its exponents and divisors.
     fn unit(&mut self) {
         use Token::*;
         loop {
@@ -106,7 +106,8 @@ impl Parser<'_> {
         }
     }
 
-    /// What is raised, `^` passed: a power, degrees, an ordinal (`5^{th}`) or a transposed matrix.
+    /// Parses what follows a consumed `^`: a power, degrees, an ordinal (`5^{th}`) or a matrix
+    /// transpose.
     fn power(&mut self, base: Expr) -> Result<Expr, ParseError> {
         let (script, length) = match self.rest() {
             [Token::BraceOpen, script, Token::BraceClose, ..] => (Some(script), 3),
@@ -131,7 +132,7 @@ impl Parser<'_> {
         Ok(value)
     }
 
-    /// What stands behind `^`: a group, or what binds tighter than any operator.
+    /// Parses an exponent: a braced group, or an operand that binds more tightly than any operator.
     pub(super) fn exponent(&mut self) -> Result<Expr, ParseError> {
         if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
@@ -149,7 +150,7 @@ impl Parser<'_> {
         })
     }
 
-    /// A number's subscript is the base of its digits; any other subscript stays by name.
+    /// Parses a number's subscript as its base. Any other subscript stays uninterpreted.
     fn based(&mut self, digits: Expr) -> Result<Expr, ParseError> {
         let subscript = if self.peek(0) == Some(&Token::BraceOpen) {
             self.argument()?
@@ -166,7 +167,8 @@ impl Parser<'_> {
                 return Ok(Expr::integer(value));
             }
         }
-        // No base, or digits that it has not: no number, and not the plain one.
+        // The base or the digits are invalid, so the result must not equal the number without its
+        // subscript.
         Ok(Expr::named("subscript", [digits, subscript]))
     }
 }
@@ -175,7 +177,7 @@ fn is_ordinal(word: &str) -> bool {
     matches!(word, "th" | "st" | "nd" | "rd")
 }
 
-/// `\top`, and `T`.
+/// Returns whether a superscript is `\top` or `T`.
 fn transposes(sign: &Token) -> bool {
     *sign == Token::Transpose
         || matches!(sign, Token::Symbol { name, capital: true } if name == "t")

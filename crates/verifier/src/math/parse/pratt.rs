@@ -1,16 +1,16 @@
-//! Expressions by binding power: sums, products, quotients, powers, operations on sets.
+//! A Pratt parser for sums, products, quotients, powers and set operations.
 
 use super::{Expr, Fuel, Function, Location, ParseError, Repairs, SetOperation, Token};
 use num_traits::Zero;
 
-/// Levels that brackets, powers and functions may be nested.
+/// The maximum nesting depth of brackets, powers and functions.
 const MAX_NESTING: u32 = 128;
 
-/// Steps of a chain that nests to the left (`a/b/c`, `n!!!`).
+/// The maximum length of a left-nested chain, such as `a/b/c` or `n!!!`.
 pub(super) const MAX_CHAIN: u32 = 16;
 
-/// How tightly operators bind. What is written without an operator binds tighter than `/`, as in
-/// the reference: `1/2x` is `1/(2x)`.
+/// The binding powers of the operators. As in math-verify, implicit multiplication binds more
+/// tightly than `/`, so `1/2x` is `1/(2x)`.
 pub(super) mod power {
     pub(in super::super) const ANY: u8 = 0;
     pub(in super::super) const DIFFERENCE: u8 = 1;
@@ -22,20 +22,20 @@ pub(super) mod power {
     pub(in super::super) const POWER: u8 = 10;
 }
 
-/// What the innermost bracket is.
+/// The kind of the innermost open bracket.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Inside {
-    /// None: commas may separate thousands.
+    /// No bracket is open, so commas may separate thousands.
     Top,
-    /// A command's argument: as none.
+    /// A command's argument, which is treated like the top level.
     Argument,
     /// Braces that may be a set.
     Brace,
-    /// `\{`, before its bar.
+    /// A set `\{`, before its bar.
     Set,
-    /// Round, square or angle brackets, or a set behind its bar.
+    /// Round, square or angle brackets, or the condition of a set after its bar.
     Bracket,
-    /// `]` that opens.
+    /// An interval that opens with `]`.
     Reversed,
     Bars,
     Cell,
@@ -43,19 +43,19 @@ pub(super) enum Inside {
 
 pub(super) struct Parser<'a> {
     pub(super) tokens: Vec<Token>,
-    /// One more than tokens: the last is the text's end.
+    /// The location of each token, followed by that of the end of the text.
     pub(super) locations: Vec<Location>,
     pub(super) pos: usize,
     pub(super) nesting: u32,
     pub(super) inside: Inside,
-    /// Whether degrees are angles here, to become radians.
+    /// True inside a trigonometric function, where degrees are converted to radians.
     pub(super) angles: bool,
     pub(super) repairs: Repairs,
     pub(super) fuel: &'a mut Fuel,
 }
 
 impl Parser<'_> {
-    /// The tokens that are not read yet.
+    /// Returns the tokens that have not been consumed yet.
     pub(super) fn rest(&self) -> &[Token] {
         self.tokens.get(self.pos..).unwrap_or_default()
     }
@@ -63,7 +63,7 @@ impl Parser<'_> {
         self.rest().get(ahead)
     }
 
-    /// Whether space stands before the token `ahead`.
+    /// Returns whether whitespace precedes the token at offset `ahead`.
     pub(super) fn spaced(&self, ahead: usize) -> bool {
         let location = self.locations.get(self.pos + ahead);
         location.is_some_and(|location| location.spaced)
@@ -83,13 +83,13 @@ impl Parser<'_> {
         ParseError::Malformed { at, message }
     }
 
-    /// Takes one of the tokens that close a bracket. `message` is the error if none stands here.
+    /// Consumes one of the given closing tokens, or fails with `message`.
     pub(super) fn close(&mut self, closes: &[Token], message: &str) -> Result<(), ParseError> {
         let is_closed = closes.iter().any(|close| self.take(close));
         is_closed.then_some(()).ok_or_else(|| self.error(message))
     }
 
-    /// Runs `read` one level deeper, inside of a bracket.
+    /// Runs `read` one nesting level deeper, inside the given kind of bracket.
     pub(super) fn within<T>(
         &mut self,
         inside: Inside,
@@ -114,7 +114,7 @@ impl Parser<'_> {
         self.within(self.inside, read)
     }
 
-    /// An expression whose operators bind at least as tightly as `least`.
+    /// Parses an expression whose operators have a binding power of at least `least`.
     pub(super) fn expr(&mut self, least: u8) -> Result<Expr, ParseError> {
         self.deeper(|parser| parser.climb(least))
     }
@@ -122,7 +122,8 @@ impl Parser<'_> {
     fn climb(&mut self, least: u8) -> Result<Expr, ParseError> {
         self.fuel.spend(4)?;
         let mut left = self.prefix()?;
-        // The operator that this loop made `left` with; of a group that follows it is none.
+        // This is the operator with which this loop built `left`. A bracketed group has none, so it
+        // is never flattened.
         let mut before = None;
         let mut nested = 0;
         loop {
@@ -147,7 +148,7 @@ impl Parser<'_> {
             let right = if minus { negated(right) } else { right };
             let chained = before.replace(operator) == Some(operator) && !operator.nests();
             left = match (operator, right) {
-                // `\mathbb{R} - \{0\}`.
+                // A minus between sets is a set difference, as in `\mathbb{R} - \{0\}`.
                 (Operator::Sum, Expr::Negated(set)) if is_set(&left) && is_set(&set) => {
                     before = None;
                     Expr::SetOperation(SetOperation::Difference, vec![left, *set])
@@ -157,7 +158,8 @@ impl Parser<'_> {
         }
     }
 
-    /// The operator that stands here, perhaps without a sign, and how tightly it binds.
+    /// Returns the next infix operator, which may be an implicit multiplication, and its binding
+    /// power.
     fn infix(&self) -> Option<(Operator, u8)> {
         Some(match self.peek(0)? {
             Token::Plus | Token::Minus => (Operator::Sum, power::SUM),
@@ -179,7 +181,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Whether dots end what stands here: `2015.318 \ldots`.
+    /// Returns whether the ellipsis ends the expression, as in `2015.318 \ldots`.
     fn dots_end(&self) -> bool {
         use Token::*;
         !matches!(
@@ -188,11 +190,11 @@ impl Parser<'_> {
         )
     }
 
-    /// Whether the token that stands here can be a factor with no sign before it.
+    /// Returns whether the token can start a factor of an implicit multiplication.
     fn starts_factor(&self, token: &Token) -> bool {
         use Token::*;
         match token {
-            // `3 4` is no product.
+            // `3 4` is not a multiplication.
             number if number.is_number() => {
                 !self.tokens[..self.pos].last().is_some_and(Token::is_number)
             }
@@ -201,7 +203,8 @@ impl Parser<'_> {
             | Binomial | BarOpen | BraceOpen | FloorOpen | CeilOpen | Dots => true,
             RoundOpen => self.peek(1) != Some(&Modulo),
             SquareOpen => self.inside != Inside::Reversed,
-            // Another bar closes this one: alone it says `divides`.
+            // A bar opens an absolute value only if another bar closes it. A lone bar means
+            // "divides".
             Bar => {
                 let mut ahead = self.rest().iter().take(64).skip(1);
                 !matches!(self.inside, Inside::Bars | Inside::Set | Inside::Brace)
@@ -239,13 +242,14 @@ enum Operator {
 }
 
 impl Operator {
-    /// Whether a chain of these nests to the left, instead of being one list.
+    /// Returns whether a chain of this operator nests to the left instead of forming a flat list.
     fn nests(self) -> bool {
         let difference = Self::Set(SetOperation::Difference);
         self == difference || matches!(self, Self::PlusMinus(_) | Self::Quotient | Self::Modulo)
     }
 
-    /// Two operands as one; `chained`: the left one is of this operator, and takes the right in.
+    /// Combines two operands. If `chained` is true, `left` already uses this operator, and `right`
+    /// is appended to it.
     fn joined(self, left: Expr, right: Expr, chained: bool) -> Expr {
         let list = |left, right| match left {
             Expr::Sum(mut items) | Expr::Product(mut items) | Expr::SetOperation(_, mut items)
@@ -279,12 +283,12 @@ fn is_set(expr: &Expr) -> bool {
     }
 }
 
-/// `-a`; a number takes its sign.
+/// Negates an expression, and folds the sign into a number literal.
 pub(super) fn negated(expr: Expr) -> Expr {
     match expr {
         Expr::Number(value) if !value.is_zero() => Expr::Number(-value),
         Expr::Decimal(value) if !value.is_zero() => Expr::Decimal(-value),
-        // `-5\%` is minus five, in percent.
+        // `-5\%` is parsed as `(-5)\%`.
         Expr::Percent(inner) if matches!(*inner, Expr::Number(_) | Expr::Decimal(_)) => {
             Expr::Percent(Box::new(negated(*inner)))
         }
@@ -292,7 +296,7 @@ pub(super) fn negated(expr: Expr) -> Expr {
     }
 }
 
-/// `a / b`; of two integers their number, unless the lower one is zero.
+/// Builds `a / b`. Two integers are folded into a rational, unless the denominator is zero.
 pub(super) fn quotient(upper: Expr, lower: Expr) -> Expr {
     match (&upper, &lower) {
         (Expr::Number(a), Expr::Number(b)) if a.is_integer() && b.is_integer() && !b.is_zero() => {

@@ -11,11 +11,11 @@ use super::{
     words::{self, Meaning},
 };
 
-/// Environments whose lines are a list.
+/// Environments whose lines form a list.
 const LISTS: &str = "aligned align gathered gather split eqnarray equation multline alignat math \
     displaymath center";
 
-/// What `\not` may stand before.
+/// The relations that `\not` can negate, with the resulting tokens.
 const NEGATED: [(&str, Token); 6] = [
     ("\\in", Token::Relation(Relation::NotIn)),
     ("=", Token::Relation(Relation::NotEqual)),
@@ -32,7 +32,7 @@ impl Lexer<'_> {
         let letters = rest.bytes().take(32).take_while(u8::is_ascii_alphabetic);
         let name = &rest[..letters.count()];
         if !name.is_empty() {
-            // `\quadx`: letters run into a command.
+            // Use the longest known prefix, because letters may run into a command, as in `\quadx`.
             let mut lengths = (name.len().min(2)..=name.len()).rev();
             let found = lengths.find_map(|length| Some((command(name.get(..length)?)?, length)));
             let Some((meaning, length)) = found else {
@@ -44,7 +44,7 @@ impl Lexer<'_> {
         let Some(sign) = rest.chars().next() else {
             return Ok(());
         };
-        // `\\frac` is a slip for `\frac` where no lines can end.
+        // Outside an environment `\\` can't be a line break, so `\\frac` is a typo for `\frac`.
         let doubled = sign == '\\' && self.listing.is_empty();
         let slip = doubled && rest[1..].starts_with(|c: char| c.is_ascii_alphabetic());
         let name = if sign.is_whitespace() { ',' } else { sign };
@@ -53,12 +53,12 @@ impl Lexer<'_> {
                 self.at += sign.len_utf8();
                 self.apply(meaning, fuel)
             }
-            // `\'`, `\.` and the like: the character alone.
+            // For `\'`, `\.` and similar, only the backslash is dropped.
             None => Ok(()),
         }
     }
 
-    /// Does what a command asks for, which was passed.
+    /// Applies a command whose name has been consumed.
     fn apply(&mut self, meaning: Command, fuel: &mut Fuel) -> Result<(), ParseError> {
         match meaning {
             Command::Token(Token::Bar) => self.push(self.bar()),
@@ -66,7 +66,7 @@ impl Lexer<'_> {
             Command::Token(Token::Newline) => {
                 let list = self.listing.last() == Some(&true);
                 self.push(if list { Token::Comma } else { Token::Newline });
-                // `\\[4pt]`; but `\\[1, 2]` starts a line with a bracket.
+                // Skip the spacing in `\\[4pt]`, but not the interval in `\\[1, 2]`.
                 let size = self.rest().split(']').next().unwrap_or_default();
                 let mut units = ["pt", "em", "ex", "mm", "cm"].iter();
                 if units.any(|unit| size.ends_with(unit)) {
@@ -140,7 +140,8 @@ impl Lexer<'_> {
         }
     }
 
-    /// `\text{…}` and its kin: words, unless it is mathematics.
+    /// Tokenizes the argument of `\text{…}` and similar commands as words, unless it is
+    /// mathematics.
     fn text(&mut self, roman: bool, fuel: &mut Fuel) -> Result<(), ParseError> {
         let content = self.group();
         let word = content.trim();
@@ -173,7 +174,7 @@ impl Lexer<'_> {
             }
         }
         self.spaced |= content.ends_with(char::is_whitespace);
-        // A single letter in text takes a subscript as a variable does.
+        // A single letter in `\text` takes a subscript like a variable.
         if self.subscript_follows()
             && let Some(Token::Text(name)) = self.tokens.last()
             && words::is_letter(name)
@@ -186,8 +187,9 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    /// Words of a text. What is mathematics once brackets and the like are gone is so with them
-    /// (`\text{\(0}`), and so is a single sign that is so outside (`\text{π}`).
+    /// Emits words as a text token. They are tokenized as mathematics instead if they are
+    /// mathematics without their brackets (`\text{\(0}`), or a single mathematical symbol
+    /// (`\text{π}`).
     fn words(&mut self, words: String, fuel: &mut Fuel) -> Result<(), ParseError> {
         let sign = words.chars().next();
         let sign = sign.filter(|sign| sign.len_utf8() == words.len());
@@ -206,15 +208,15 @@ impl Lexer<'_> {
     }
 }
 
-/// `\mathbf{2 6 2}`: a number in bold, its digits set apart.
+/// Returns the digits of a number that is typeset with spaces, such as `\mathbf{2 6 2}`.
 fn spaced_digits(text: &str) -> Option<String> {
     let digits: String = text.chars().filter(|c| !c.is_whitespace()).collect();
     let fits = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     (fits && digits.len() <= MAX_DIGITS).then_some(digits)
 }
 
-/// Whether what stands in `\text{…}` is a formula: commands, and no words of three letters beside them.
-/// (The name of a group right behind a command is none.)
+/// Returns whether the content of `\text{…}` is a formula: it has LaTeX commands, and no words of
+/// three or more letters other than command arguments.
 fn is_formula(text: &str) -> bool {
     let mut words = regex!(r"\\[A-Za-z]+(?:\{[A-Za-z]*)?|[A-Za-z]{3}")
         .find_iter(text)

@@ -1,10 +1,10 @@
-//! What answers are read as.
+//! Tests the parser.
 
 mod bounds;
 
 use super::*;
 
-/// All repairs: the reference's default.
+/// Enables all repairs, which is math-verify's default.
 const ALL: Repairs = Repairs {
     units: true,
     malformed_operators: true,
@@ -16,7 +16,7 @@ fn read(text: &str) -> Result<Expr, ParseError> {
     parse(text, Syntax::Latex, ALL, &mut Fuel::new(1_000_000))
 }
 
-/// A line each: a text, and LaTeX that is read as the same tree.
+/// Each line has an input, `~`, and LaTeX that must parse to the same tree.
 const READINGS: &str = r"
 # Numbers are exact however they are written.
 007 ~ 7

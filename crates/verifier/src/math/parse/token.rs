@@ -2,20 +2,20 @@
 
 use super::{BigRational, Constant, Function, Relation, SetOperation};
 
-/// Where a token stands.
+/// The position of a token.
 pub(super) struct Location {
-    /// Its first byte, counted from 0 in the text that was given.
+    /// The offset of the token's first byte in the original text.
     pub(super) at: usize,
-    /// Whether space stands before it.
+    /// True if whitespace precedes the token.
     pub(super) spaced: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Token {
-    /// Digits alone; their separators are gone. Kept as text, as `\frac12` takes it apart.
+    /// Digits without separators. They are kept as a string, because `\frac12` splits them.
     Digits(String),
     Decimal(BigRational),
-    /// A repeating decimal: exact, and no integer.
+    /// The exact value of a repeating decimal.
     Exact(BigRational),
     /// A variable, lower-cased, with subscript and primes.
     Symbol {
@@ -26,11 +26,11 @@ pub(super) enum Token {
     /// Words, lower-cased, without spaces. After an operand they are a unit.
     Text(String),
     Function(Function),
-    /// `\operatorname{name}`.
+    /// An uninterpreted function, `\operatorname{name}`.
     Operator(String),
     /// A sum, product, integral or limit by its name.
     Big(&'static str),
-    /// An overline over more than a name.
+    /// An overline over an expression rather than a name.
     Overline,
     Fraction,
     /// `\sqrt`, which takes its arguments as LaTeX does, or `√`.
@@ -42,7 +42,7 @@ pub(super) enum Token {
     Over,
     Plus,
     Minus,
-    /// `±` (true), `∓` (false).
+    /// `±` if true, and `∓` if false.
     PlusMinus(bool),
     Times,
     Divide,
@@ -50,27 +50,28 @@ pub(super) enum Token {
     Modulo,
     ParenthesisedModulo,
     Caret,
-    /// `_` after something that takes no subscript into its name.
+    /// A `_` after a token that is not a name.
     Underscore,
     Bang,
     Percent,
     Degree,
-    /// `\circ`: a degree sign when raised.
+    /// `\circ`, which is a degree sign when it is a superscript.
     Circle,
-    /// `'` after what has no name.
+    /// A `'` after a token that is not a name.
     Prime,
     Transpose,
     Comma,
     Semicolon,
     And,
     Or,
-    /// `if`, `where` and the like (true: `for all`, after which nothing counts).
+    /// A word such as `if` or `where` that starts a condition. The flag is true if the condition is
+    /// ignored, as after `for all`.
     Where(bool),
-    /// `|` whose side is open.
+    /// A `|` that may either open or close.
     Bar,
-    /// `\left|`.
+    /// An opening bar, `\left|`.
     BarOpen,
-    /// `\right|`.
+    /// A closing bar, `\right|`.
     BarClose,
     RoundOpen,
     RoundClose,
@@ -86,14 +87,14 @@ pub(super) enum Token {
     FloorClose,
     CeilOpen,
     CeilClose,
-    /// `\left.` or `\right.`.
+    /// An invisible delimiter, `\left.` or `\right.`.
     NoDelimiter,
-    /// `=`, `<`, `\in`, ….
+    /// A relational operator such as `=`, `<` or `\in`.
     Relation(Relation),
-    /// A relation that has only a name: `\subset`, `\to`.
+    /// An uninterpreted relation, such as `\subset` or `\to`.
     NamedRelation(&'static str),
     Mid,
-    /// `\cup`, `\cap`, `\setminus`.
+    /// A set operator: `\cup`, `\cap` or `\setminus`.
     Set(SetOperation),
     Empty,
     Begin(String),
@@ -108,7 +109,7 @@ impl Token {
         matches!(self, Token::Digits(_) | Token::Decimal(_) | Token::Exact(_))
     }
 
-    /// Whether an operand may end with it, so that a word after it is a unit.
+    /// Returns whether the token can end an operand, in which case a following word is a unit.
     pub(super) fn ends_operand(&self) -> bool {
         use Token::*;
         match self {

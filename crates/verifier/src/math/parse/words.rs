@@ -1,15 +1,15 @@
-//! Words: units, connectives, and texts that are the answer.
+//! Classifies words as units, connectives or text answers.
 
 use regex::regex;
 
 use super::{Token, commands};
 
-/// Units of measure that [`is_word`] takes for variables.
+/// Units of measure that [`is_word`] would mistake for variables.
 const MEASURES: &str = "s sec min h hr day yr mm cm dm m km in ft foot feet yd mi mg g gm kg oz lb ml l gal \
     cent deg rad eur inr jpy gbp";
 
-/// Whether bare letters are a word, and no product of variables: these stand in the order of the
-/// alphabet (`abc`, `xyz`), and a function may have run into its argument (`sinx`).
+/// Returns whether letters form a word. They don't if they are in alphabetical order, like
+/// multiplied variables (`abc`, `xyz`), or are a function joined to its argument (`sinx`).
 pub(super) fn is_word(letters: &str) -> bool {
     let lower = letters.to_lowercase();
     let applies = |length: usize| lower.get(..length).and_then(commands::function).is_some();
@@ -21,19 +21,20 @@ pub(super) fn is_letter(word: &str) -> bool {
     word.chars().count() == 1 && word.chars().all(char::is_alphabetic)
 }
 
-/// Whether a bare word behind an operand is a unit: any is, of two letters those of measure.
+/// Returns whether letters after an operand are a unit. Any word is, and so are the abbreviations
+/// in [`MEASURES`].
 pub(super) fn is_unit(word: &str) -> bool {
     let lower = word.to_lowercase();
     let is_measure = |name| matches!(lower.strip_prefix(name), Some("" | "s" | "es"));
     match word {
         "AM" | "PM" => true,
-        // `x in S`.
+        // `in` usually means set membership, as in `x in S`.
         "in" => false,
         _ => is_word(word) || MEASURES.split(' ').any(is_measure),
     }
 }
 
-/// Whether a bare word on its own is an answer in words.
+/// Returns whether a word on its own is a text answer.
 fn is_answer(word: &str) -> bool {
     let named = ["infinity", "infty", "sqrt"].contains(&word.to_lowercase().as_str());
     is_word(word)
@@ -50,7 +51,7 @@ pub(super) enum Meaning {
     Words(String),
 }
 
-/// Splits words at `and` and `or` on their ends, and says what each part is.
+/// Splits off a leading or trailing `and` or `or`, and classifies each part.
 pub(super) fn meanings(text: &str) -> Vec<Meaning> {
     let text = text.replace("\\!", "").replace("\\,", " ");
     let text = text.replace(['~', '\n', '\t'], " ");
@@ -62,14 +63,14 @@ pub(super) fn meanings(text: &str) -> Vec<Meaning> {
         Some(Meaning::Token(if is_and { Token::And } else { Token::Or }))
     };
     let middle = match text.trim() {
-        // The comma joins as well.
+        // A lone comma is a list separator.
         "," => Some(Meaning::Mathematics),
         _ => meaning(part(2).map_or("", |middle| middle.as_str())),
     };
     [joins(1), middle, joins(3)].into_iter().flatten().collect()
 }
 
-/// What words say, if they say anything.
+/// Classifies words, or returns `None` if they are empty.
 fn meaning(text: &str) -> Option<Meaning> {
     let stripped = text.trim().trim_end_matches(['.', ',', ';']).trim();
     let lower = stripped.to_lowercase();
@@ -89,7 +90,7 @@ fn meaning(text: &str) -> Option<Meaning> {
     if let Some(token) = token {
         return Some(Meaning::Token(token));
     }
-    // `5 cm` in one text.
+    // Text that starts with a number, such as `5 cm`, is mathematics.
     let head = lower.split_whitespace().next().unwrap_or_default();
     let counts = regex!(r"^[-$\\]*[0-9][0-9.,/:%]*$").is_match(head);
     if counts || lower == ":" || is_mathematics(stripped) {
@@ -100,7 +101,7 @@ fn meaning(text: &str) -> Option<Meaning> {
     (!words.is_empty()).then_some(Meaning::Words(words))
 }
 
-/// A number, a letter or a list of them in brackets of any kind, as they stand in `\text{…}`.
+/// Returns whether the content of `\text{…}` is a number, or a list of numbers or letters.
 fn is_mathematics(text: &str) -> bool {
     let listed = text.contains(',');
     let fits = |c: char| {
@@ -112,8 +113,8 @@ fn is_mathematics(text: &str) -> bool {
         && (listed || text.contains(|c: char| c.is_ascii_digit()))
 }
 
-/// Whether a text is a sentence and no mathematics, to be taken as the words that it is: letters
-/// and their punctuation alone, two words of two letters or more among them.
+/// Returns whether a text is prose, which is compared as words. It must contain only letters and
+/// punctuation, and be a single word or have two words of two or more letters.
 pub(super) fn is_prose(text: &str) -> bool {
     let proper = |c: char| c.is_alphabetic() || c.is_whitespace() || "'-,.’!?".contains(c);
     if !text.chars().all(proper) {
@@ -123,7 +124,7 @@ pub(super) fn is_prose(text: &str) -> bool {
         .split(|c: char| !c.is_alphabetic())
         .filter(|word| !word.is_empty());
     let long = |word: &&str| {
-        // In capitals alone they are numerals or the names of segments: `I, II and III`.
+        // Words in capitals are Roman numerals or names of line segments, as in `I, II and III`.
         word.chars().count() >= 2
             && word.chars().any(char::is_lowercase)
             && !["and", "or"].contains(&word.to_lowercase().as_str())

@@ -1,10 +1,10 @@
-//! What holds for all answers.
+//! Property tests for the equivalence of answers.
 
 use proptest::prelude::*;
 
 use super::{super::shape, compare, parsed, read, same};
 
-/// A polynomial in x and y from its coefficients and exponents.
+/// Formats a polynomial in x and y from its coefficients and exponents.
 fn polynomial(terms: &[(i64, i64, i64)]) -> String {
     let terms = terms
         .iter()
@@ -16,7 +16,7 @@ fn terms() -> impl Strategy<Value = Vec<(i64, i64, i64)>> {
     prop::collection::vec((-50_i64..50, 0_i64..5, 0_i64..5), 1..8)
 }
 
-/// Answers of every kind, one inside the other.
+/// Generates nested answers of every kind.
 fn value() -> impl Strategy<Value = String> {
     let leaf = prop_oneof![
         (-20_i64..20).prop_map(|n| n.to_string()),

@@ -1,8 +1,8 @@
-//! Whatever the text is, the parser ends, soon, without a panic, and renders what it reads.
+//! Checks that the parser terminates quickly and without a panic on any input.
 
 use super::*;
 
-/// In a small stack, as a caller's thread may have one.
+/// Uses a small stack, because a caller's thread may have one.
 #[test]
 fn nothing_overflows() {
     let thread = std::thread::Builder::new()
