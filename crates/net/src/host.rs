@@ -15,10 +15,10 @@ pub fn name() -> String {
 
 /// Returns whether `HOST` or `HOST:PORT` is `localhost` or a loopback address.
 pub fn is_loopback(named: &str) -> bool {
-    let (host, _) = named
-        .rsplit_once(':')
-        .filter(|_| !named.ends_with(']'))
-        .unwrap_or((named, ""));
+    let host = match named.rsplit_once(':') {
+        Some((host, _port)) if !named.ends_with(']') => host,
+        _ => named,
+    };
     let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
     host == "localhost" || ip.is_ok_and(crate::listener::is_loopback)
 }

@@ -54,15 +54,12 @@ impl Rule for Accuracy {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let (judge, reference, prompt) = (
-            self.selected_verifier(),
-            completion.reference,
-            completion.prompt,
-        );
+        let verifier = self.selected_verifier();
+        let reference = completion.reference;
         let after = |end: &String| completion.text.rsplit_once(end.as_str());
         let outcome = match self.after.iter().find_map(after) {
-            _ if self.after.is_empty() => completion.outcome(judge),
-            Some((_, rest)) => judge.explain(reference, rest, prompt).outcome,
+            _ if self.after.is_empty() => completion.outcome(verifier),
+            Some((_, rest)) => verifier.explain(reference, rest, completion.prompt).outcome,
             None => Outcome::Different(Difference::NoAnswer),
         };
         let correct = match self.compat {

@@ -74,7 +74,7 @@ impl CompletionView<'_> {
         if let Some((_, known)) = outcomes
             .borrow()
             .iter()
-            .find(|(judge, _)| *judge == verifier)
+            .find(|(cached, _)| *cached == verifier)
         {
             return known.clone();
         }

@@ -35,8 +35,12 @@ pub enum Judge {
 
 impl Judge {
     /// Returns the verifier that the config selects, or else the one that `compat` implies.
-    pub(crate) fn of(asked: Option<VerifierName>, compat: Option<Compat>, reversed: bool) -> Self {
-        match (asked, compat) {
+    pub(crate) fn of(
+        selected: Option<VerifierName>,
+        compat: Option<Compat>,
+        reversed: bool,
+    ) -> Self {
+        match (selected, compat) {
             (Some(VerifierName::Boxed), _) => Self::Boxed,
             (Some(VerifierName::Numeric), _) => Self::Numeric,
             (None, None) => Self::Answer,
@@ -47,8 +51,8 @@ impl Judge {
     }
 
     /// Like [`Verifier::from_config`], for a reward that also depends on the completion's length.
-    pub(crate) fn beside_length(asked: Option<VerifierName>, compat: Option<Compat>) -> Self {
-        Self::of(asked, compat, Compat::is_early(compat))
+    pub(crate) fn beside_length(selected: Option<VerifierName>, compat: Option<Compat>) -> Self {
+        Self::of(selected, compat, Compat::is_early(compat))
     }
 
     /// Returns why this verifier can't score any completion against this reference answer, or
@@ -96,8 +100,9 @@ mod tests {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
         let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
-            let correct =
-                |judge: Judge, text: &str| judge.explain(&reference, text, "").outcome.verdict();
+            let correct = |verifier: Judge, text: &str| {
+                verifier.explain(&reference, text, "").outcome.verdict()
+            };
             assert_eq!(correct(Judge::Answer, "It is NYC."), Some(true));
             assert_eq!(correct(Judge::Answer, "New York"), Some(true));
             assert_eq!(correct(Judge::Answer, "Boston"), Some(false));

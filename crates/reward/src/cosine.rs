@@ -42,8 +42,8 @@ section! {
 
 impl Rule for Cosine {
     fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
-        let judge = Judge::beside_length(self.judge, self.compat);
-        Some((judge, self.compat))
+        let verifier = Judge::beside_length(self.judge, self.compat);
+        Some((verifier, self.compat))
     }
 
     fn settle(&mut self, max_tokens: u64) {

@@ -25,8 +25,8 @@ section! {
 
 impl Rule for Length {
     fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
-        let judge = Judge::beside_length(self.judge, self.compat);
-        Some((judge, self.compat))
+        let verifier = Judge::beside_length(self.judge, self.compat);
+        Some((verifier, self.compat))
     }
 
     fn is_relative(&self) -> bool {

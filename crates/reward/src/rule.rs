@@ -21,7 +21,7 @@ pub trait Rule {
 
     /// Returns the verifier that this reward uses, or `None` if it doesn't depend on correctness.
     fn judge(&self) -> Option<Judge> {
-        self.weighs_lengths().map(|(judge, _)| judge)
+        self.weighs_lengths().map(|(verifier, _)| verifier)
     }
 
     /// Returns whether the reward is 1 exactly for correct answers, so that it can measure

@@ -75,12 +75,12 @@ fn reward(table: &str) -> Outcome<Reward> {
     let node = tree::parse(table, 0).map_err(|(_, message)| message)?;
     let mut reader = Reader::new(Vec::new(), |_| None);
     let reward = Reward::read(&node, "reward", &mut reader);
-    let validate = reward
+    let invalid_key = reward
         .as_ref()
         .and_then(|reward| reward.kind.rule().validate());
     match reward {
-        Some(reward) if reader.findings.is_empty() && validate.is_none() => Ok(reward),
-        _ => Err(format!("{table}: {:?} {validate:?}", reader.findings).into()),
+        Some(reward) if reader.findings.is_empty() && invalid_key.is_none() => Ok(reward),
+        _ => Err(format!("{table}: {:?} {invalid_key:?}", reader.findings).into()),
     }
 }
 

@@ -115,9 +115,9 @@ impl Inbox {
         let probe = first.data.is_empty();
         // If the first chunk has data at offset 0, the sender is starting over, so the partial
         // upload is dropped.
-        let kept = self
-            .take(&version.digest)
-            .filter(|_| probe || first.offset > 0);
+        let partial = self.take(&version.digest);
+        let resumes = probe || first.offset > 0;
+        let kept = if resumes { partial } else { None };
         let mut receiving = Receiving {
             inbox: self,
             assembly: Some(kept.unwrap_or(fresh)),

@@ -105,10 +105,12 @@ impl Admission {
         if !roles.and(by_token).and(demanded).is_empty() {
             return Ok(());
         }
-        let held = match (self.certificates, by_token == Roles::ALL) {
-            (false, _) => format!("the token is of {by_token}"),
-            (true, true) => format!("the certificate is of {roles}"),
-            (true, false) => format!("the certificate is of {roles}, the token of {by_token}"),
+        let held = if !self.certificates {
+            format!("the token is for {by_token}")
+        } else if by_token == Roles::ALL {
+            format!("the certificate is for {roles}")
+        } else {
+            format!("the certificate is for {roles}, and the token for {by_token}")
         };
         Err(Status::permission_denied(format!(
             "{path} is for {demanded}; {held}"

@@ -36,7 +36,10 @@ pub fn role_token(secret: &str, role: Role) -> String {
 pub fn role_of_token(token: &str) -> Option<Role> {
     let (role, digits) = token.strip_prefix("tina-")?.split_once('-')?;
     let is_hex = digits.len() == ROLE_DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit());
-    role.parse().ok().filter(|_| is_hex)
+    if !is_hex {
+        return None;
+    }
+    role.parse().ok()
 }
 
 /// Returns the token that a process of this role sends. A secret is turned into a role token, so

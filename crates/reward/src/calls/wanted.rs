@@ -49,7 +49,10 @@ impl WantedCall {
             let (name, arguments) = (name.to_owned(), arguments.map(argument).collect());
             return Some(Self { name, arguments });
         }
-        let (name, arguments) = fields.iter().next().filter(|_| fields.len() == 1)?;
+        if fields.len() != 1 {
+            return None;
+        }
+        let (name, arguments) = fields.iter().next()?;
         let arguments = arguments.as_object()?.iter().map(|(name, values)| {
             let all = values.as_array()?;
             Some(Argument {
@@ -83,8 +86,10 @@ impl WantedCall {
     /// Scores a call between 0 and 1. The correct function earns half, and the other half is
     /// proportional to the fraction of correct arguments.
     fn share(&self, call: &Call) -> f64 {
-        let given: Option<Map<String, Value>> = serde_json::from_str(&call.arguments).ok();
-        let Some(given) = given.filter(|_| call.name == self.name) else {
+        if call.name != self.name {
+            return 0.0;
+        }
+        let Ok(given) = serde_json::from_str::<Map<String, Value>>(&call.arguments) else {
             return 0.0;
         };
         let is_known = |name: &String| self.arguments.iter().any(|one| one.name == *name);

@@ -49,10 +49,9 @@ pub(super) fn same(
     }
     // One side is a bare choice letter, and the other may be the text of that choice in the
     // question.
-    let alone = |side: &Answer| side.letter.filter(|_| side.text.is_empty());
-    if let Some(letter) = alone(reference).or(alone(answer)) {
+    if let Some(letter) = bare_letter(reference).or(bare_letter(answer)) {
         return match choice_text(letter, question).map(|text| Answer::read(text, false, fuel)) {
-            Some(choice) if alone(reference).is_some() => same(&choice, answer, None, fuel),
+            Some(choice) if bare_letter(reference).is_some() => same(&choice, answer, None, fuel),
             Some(choice) => same(reference, &choice, None, fuel),
             None => Ok(false),
         };
@@ -87,6 +86,15 @@ pub(super) fn same(
         return Ok(false);
     }
     same_value(reference, ours, answer, settled, fuel)
+}
+
+/// Returns the choice letter of an answer that has no other text.
+fn bare_letter(answer: &Answer) -> Option<char> {
+    if answer.text.is_empty() {
+        answer.letter
+    } else {
+        None
+    }
 }
 
 /// Handles a letter that may be an initial: `J. Cole` matches neither `J. Smith` nor, if the
@@ -124,7 +132,10 @@ fn same_value(
         return Ok(false);
     }
     // A decimal without a unit may be dollars, so 0.46 matches 46 cents.
-    let dollars = Unit::read("$").filter(|_| matches!(ours, Expr::Decimal(_)));
+    let dollars = match ours {
+        Expr::Decimal(_) => Unit::read("$"),
+        _ => None,
+    };
     let factor = match (reference.unit.as_ref().or(dollars.as_ref()), &answer.unit) {
         (Some(ours), Some(unit)) => match unit.of(ours) {
             None if reference.unit.is_some() && wanted.and(named).is_none() => return Ok(false),
@@ -192,9 +203,11 @@ fn settled(answer: &Expr, decimal: bool) -> &Expr {
         return answer;
     };
     let equates = |o: &Relation| *o == Relation::Equal || decimal && *o == Relation::Approximate;
-    let says = operators.iter().all(equates) && sides.iter().all(shape::is_constant);
+    if !operators.iter().all(equates) || !sides.iter().all(shape::is_constant) {
+        return answer;
+    }
     let result = sides.iter().rev().find(|side| is_plain(side));
-    result.filter(|_| says).unwrap_or(answer)
+    result.unwrap_or(answer)
 }
 
 /// Returns whether the expression is a number literal, possibly with a sign or a percent sign.

@@ -60,8 +60,10 @@ impl Search<'_> {
         let count = |clause: &str| regex!(r"\d[\d.,:/]*").find_iter(clause).count();
         let line = captured(&LEADS, line).unwrap_or(line);
         let single = self.reference.clock.is_some() || self.reference.is_plain_number();
-        let question = self.question.filter(|_| single);
-        let line = question.map_or(line, |question| answering(line, question, count));
+        let line = match self.question {
+            Some(question) if single => answering(line, question, count),
+            _ => line,
+        };
         let start = last_formula(line, self.question)?;
         // `1 hour and 30 minutes` is a single answer.
         let parts = QUANTITY.find(line.get(..start)?).map(|parts| parts.start());
@@ -77,9 +79,10 @@ impl Search<'_> {
 /// 100 % = 20 % of her time`. Returns `None` if the left side has a variable, or if the line goes
 /// on to conclude another number.
 pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a str> {
-    let (work, result) = line
-        .rsplit_once('=')
-        .filter(|_| reference.is_plain_number())?;
+    if !reference.is_plain_number() {
+        return None;
+    }
+    let (work, result) = line.rsplit_once('=')?;
     let work = numerals::times(&work.rsplit('=').next()?.replace(" x ", " * "));
     let value = VALUE.captures(result)?.get(1)?;
     let after = result.get(value.end()..)?;
@@ -88,10 +91,12 @@ pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a st
     // `$18,000/year` means 18,000.
     let per = regex!(r"^/\pL").is_match(after);
     let end = if per { 0 } else { until_end(after, 0).len() };
-    let stated =
+    let is_final_result =
         text::has_digit(&work) && !VARIABLE.is_match(&work) && !concludes && !LATER.is_match(after);
-    let answer = result.get(value.start()..value.end() + end);
-    answer.filter(|_| stated)
+    if !is_final_result {
+        return None;
+    }
+    result.get(value.start()..value.end() + end)
 }
 
 /// Strips the list numbering from a line such as `2. Add them` or `Step 2: add them`.

@@ -225,9 +225,12 @@ impl Search<'_> {
             let last = sentences.last().unwrap_or(first);
             let stated = self.last_statement(first, last, &text);
             let dates = |clause: &str| usize::from(Date::find(clause).is_some());
-            let queried = self.question.filter(|_| reference.date.is_some());
+
             let last = &regex!(r",( \d{4})\b").replace_all(last, "$1");
-            let last = queried.map_or(&**last, |question| answering(last, question, dates));
+            let last = match self.question {
+                Some(question) if reference.date.is_some() => answering(last, question, dates),
+                _ => &**last,
+            };
             if stated.is_some() || reference.is_text() {
                 return stated.or_else(|| Some(Answer::read(last, true, self.fuel)));
             }
@@ -245,6 +248,8 @@ fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
     let is_queried = |work: &regex::Match<'_>| text::key(work.as_str()) == queried;
     let works = WORK.find_iter(text).filter(is_queried);
     let after = text.get(works.last()?.end()..)?;
-    let counts = !text::has_digit(&others) && !CORRECTS.is_match(after);
-    captured(&RESULT, after).filter(|_| counts)
+    if text::has_digit(&others) || CORRECTS.is_match(after) {
+        return None;
+    }
+    captured(&RESULT, after)
 }

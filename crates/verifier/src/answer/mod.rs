@@ -217,8 +217,10 @@ impl ReferenceAnswer {
         let outcome = match &found {
             None => Outcome::Different(Difference::NoAnswer),
             Some(answer) => {
-                let parse_error = answer.parse_error.clone().filter(|_| answer.tree.is_none());
-                let why = parse_error.map_or(Difference::Unequal, Difference::NotUnderstood);
+                let why = match (&answer.tree, &answer.parse_error) {
+                    (None, Some(error)) => Difference::NotUnderstood(error.clone()),
+                    _ => Difference::Unequal,
+                };
                 Outcome::of(compare::same(reference, answer, question, &mut fuel), why)
             }
         };

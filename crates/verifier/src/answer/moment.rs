@@ -44,8 +44,10 @@ impl Date {
         let time = regex!(
             r"(?i)^(?:,?\s+(?:at\s+)?)?(\d\d?(?:(?::\d\d)+(?:\.\d+)?(?:\s?[ap]\.?m\b)?|\s?[ap]\.?m\b))\s*(?:z|utc|\+00:?00)?\.?$"
         );
-        let found = DATE.captures_iter(text).last();
-        let found = found.filter(|_| !text.contains(" or "))?;
+        let found = DATE.captures_iter(text).last()?;
+        if text.contains(" or ") {
+            return None;
+        }
         let (start, end) = (found.get_match().start(), found.get_match().end());
         let remainder = text[end..].trim_end();
         let time = captured(time, remainder);

@@ -100,9 +100,10 @@ fn part(text: &str) -> Option<(u64, usize)> {
 /// the start of the text.
 pub(super) fn in_digits(text: &str) -> String {
     let sign = regex!(r"(?i)(^|[^\d\s]\s*)\b(?:negative|minus)\s+(\$?\.?\d)");
-    let mut plain = match text::has_digit(text) {
-        true => times(text),
-        false => spelled(text),
+    let mut plain = if text::has_digit(text) {
+        times(text)
+    } else {
+        spelled(text)
     };
     for (name, part) in [("half", "1/2"), ("third", "1/3"), ("quarter", "1/4")] {
         plain = plain.replace(&format!(" and a {name}"), &format!(" and {part}"));

@@ -94,8 +94,10 @@ impl<'a> Labels<'a> {
     /// Returns the label if all mentions refer to the same one.
     fn agreed(&self, named: &[LabelMention]) -> Option<&str> {
         let (first, _) = named.first()?;
-        let is_one = named.iter().all(|(label, _)| label == first);
-        Some(self.all.get(*first).filter(|_| is_one)?.0.as_str())
+        if named.iter().any(|(label, _)| label != first) {
+            return None;
+        }
+        Some(self.all.get(*first)?.0.as_str())
     }
 
     /// Returns the labels that a clause mentions.
@@ -120,10 +122,12 @@ impl<'a> Labels<'a> {
         for (at, word) in words.iter().enumerate() {
             let (before, after) = words.split_at(at);
             let is_open = |word: &String| denies(word) || rules::OPEN.is_match(word);
-            let how = self.how(before, &after[1..]).max(last);
-            let how = how.filter(|_| !before.iter().any(is_open));
+            let how = match self.how(before, &after[1..]).max(last) {
+                Some(how) if !before.iter().any(is_open) => Some(how),
+                _ => None,
+            };
             let label = word.strip_prefix('\0').and_then(|label| label.parse().ok());
-            last = how.filter(|_| label.is_some());
+            last = if label.is_some() { how } else { None };
             stated.extend(label.zip(how));
         }
         stated
@@ -168,13 +172,14 @@ pub(super) fn is_negative(words: &[String]) -> bool {
 /// first item is added too, to handle `Is it positive`.
 fn items(sentence: &str) -> Vec<&str> {
     let has_comma = sentence.contains(',');
-    let between = match has_comma {
-        true => regex!(r",\s*(?:(?:and|or)\s+)?|\s+or\s+"),
-        false => regex!(r"\s+(?:or|and)\s+|\s*[|/]\s*"),
+    let between = if has_comma {
+        regex!(r",\s*(?:(?:and|or)\s+)?|\s+or\s+")
+    } else {
+        regex!(r"\s+(?:or|and)\s+|\s*[|/]\s*")
     };
     let mut items: Vec<&str> = between.split(sentence).collect();
-    let last = items.last().filter(|_| has_comma);
-    if let Some((first, last)) = last.and_then(|item| item.split_once(" and ")) {
+    if has_comma && let Some((first, last)) = items.last().and_then(|item| item.split_once(" and "))
+    {
         items.extend([first, last]);
     }
     if items.len() > 1
@@ -253,10 +258,12 @@ pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str
     // If all digits come from the question, the answer may be spelled out: `Thirteen are left after
     // 4 ran away`.
     let is_known = |text: &str| number::are_among(text, &number::all(question));
-    let mut text = match text::has_digit(&text) {
-        true if is_plain(tree) && is_known(text::tail(&text, LONGEST)) => numerals::spelled(&text),
-        true => rules::SHARE.replace_all(&text, share).into_owned(),
-        false => numerals::in_digits(&text),
+    let mut text = if !text::has_digit(&text) {
+        numerals::in_digits(&text)
+    } else if is_plain(tree) && is_known(text::tail(&text, LONGEST)) {
+        numerals::spelled(&text)
+    } else {
+        rules::SHARE.replace_all(&text, share).into_owned()
     };
     let mut replace = |pattern: &regex::Regex, by: &str| {
         if pattern.is_match(&text) {

@@ -84,7 +84,9 @@ impl Answer {
         }
         let plain = plain.trim();
         let mut rest = without_label(plain);
-        if let Some(found) = CHOICE.captures(rest).filter(|_| !INITIALS.is_match(rest)) {
+        if let Some(found) = CHOICE.captures(rest)
+            && !INITIALS.is_match(rest)
+        {
             let letter = found.iter().skip(1).flatten().next();
             answer.letter = letter.and_then(|letter| letter.as_str().to_uppercase().chars().next());
             // A bare lowercase letter such as `e` may also be a number, so its text is kept.
@@ -97,7 +99,9 @@ impl Answer {
         answer.truth = truth(&answer.text);
         let date = Date::find(rest);
         let is_date = date.as_ref().is_some_and(|(_, whole)| *whole);
-        answer.date = date.filter(|_| is_date || prose).map(|(date, _)| date);
+        if is_date || prose {
+            answer.date = date.map(|(date, _)| date);
+        }
         answer.clock = Clock::read(rest);
         answer.signs = SIGNS.is_match(&answer.text);
         if rest.is_empty() || answer.truth.is_some() || is_date {
@@ -158,7 +162,7 @@ impl Answer {
         // currency.
         let signs: Vec<&str> = self.written.matches(['$', '€', '£', '¥', '₹']).collect();
         let is_amount = tail.is_empty() && signs.len() % 2 == 1;
-        let sign = signs.last().filter(|_| is_amount);
+        let sign = if is_amount { signs.last() } else { None };
         // The "in" of `30 km in 5 days` doesn't mean inches.
         let words = tail.split(" in ").next().unwrap_or(tail);
         self.unit = Unit::leading(sign.unwrap_or(&words));
@@ -199,8 +203,10 @@ impl Answer {
             };
         }
         // Only these four words make a boolean reference answer, since `right` may be a direction.
-        let queried = ["yes", "no", "true", "false"].contains(&self.key.as_str());
-        self.truth = self.truth.filter(|_| queried);
+        let is_boolean = ["yes", "no", "true", "false"].contains(&self.key.as_str());
+        if !is_boolean {
+            self.truth = None;
+        }
         // `5 Hours` and `3 Million` are numbers, not names.
         let is_name = |name: &str| {
             let first = name.split(' ').next().unwrap_or_default().to_lowercase();
@@ -318,12 +324,16 @@ pub(super) fn compound(text: &str) -> Option<(BigRational, Unit)> {
     let part = regex!(r"^(\d{1,9})\s*([A-Za-z]+)\.?(?:\s*,?\s*(?:and\s+)?)");
     let mut rest = text;
     let mut parts: Vec<(BigRational, Unit)> = Vec::new();
-    while let Some(found) = part.captures(rest).filter(|_| parts.len() < 4) {
+    while parts.len() < 4
+        && let Some(found) = part.captures(rest)
+    {
         parts.push((found[1].parse().ok()?, Unit::read(&found[2])?));
         rest = rest.get(found[0].len()..)?;
     }
-    let complete = parts.len() > 1 && !text::has_digit(rest);
-    let (_, last) = parts.last().filter(|_| complete)?;
+    if parts.len() < 2 || text::has_digit(rest) {
+        return None;
+    }
+    let (_, last) = parts.last()?;
     let size = |(number, unit): &(BigRational, Unit)| Some(number * unit.of(last)?);
     let total: Option<BigRational> = parts.iter().map(size).sum();
     Some((total?, last.clone()))

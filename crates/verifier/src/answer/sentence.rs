@@ -28,8 +28,9 @@ fn letter_in(text: &str) -> Option<&str> {
     // Check whether the letter is listed as an alternative to the preceding capital.
     let (before, _) = text.split_at(letter.start());
     let mut parts = before.rsplit(|c: char| c.is_ascii_uppercase());
-    let between = parts.next().filter(|_| parts.next().is_some());
-    let several = between.is_some_and(|between| CHOICES.is_match(between));
+    let between = parts.next();
+    let follows_capital = parts.next().is_some();
+    let several = follows_capital && between.is_some_and(|between| CHOICES.is_match(between));
     Some(if several { "" } else { letter.as_str() })
 }
 
@@ -50,8 +51,10 @@ impl Search<'_> {
             ["is", "are", "was"].contains(&last)
         };
         let opening = [first.split(',').next().unwrap_or_default()];
-        let opens = self.stated_in(&opening, |before, after| after.is_empty() && is(before));
-        let opens = opens.filter(|_| first == last || !CORRECTS.is_match(text));
+        let mut opens = self.stated_in(&opening, |before, after| after.is_empty() && is(before));
+        if opens.is_some() && first != last && CORRECTS.is_match(text) {
+            opens = None;
+        }
         if reference.truth.is_some() && opens.is_some() {
             return opens;
         }

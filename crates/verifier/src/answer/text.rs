@@ -250,9 +250,9 @@ pub(super) fn words(text: &str, signs: bool) -> Vec<String> {
             last = ' ';
             continue;
         }
-        match words.last_mut().filter(|_| continues) {
-            Some(word) => word.push(c),
-            None => words.push(c.into()),
+        match words.last_mut() {
+            Some(word) if continues => word.push(c),
+            _ => words.push(c.into()),
         }
     }
     // Punctuation that ends the sentence is not part of the last word.

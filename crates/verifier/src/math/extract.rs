@@ -120,7 +120,9 @@ impl<'t> Source<'t> {
             LazyLock::new(|| RULES.map(|(_, before, _)| pattern(&format!("(?s){before}$"))));
         static HOPE: LazyLock<Regex> = LazyLock::new(|| pattern(&format!("^{}", RULES[0].2)));
         let rule = RULES.iter().position(|rule| rule.0 == priority);
-        if let Some(rule) = rule.filter(|_| priority != ANYWHERE || config.anywhere) {
+        if let Some(rule) = rule
+            && (priority != ANYWHERE || config.anywhere)
+        {
             let all: Vec<&Environment> = self.environments.iter().collect();
             let mut free = 0;
             for (range, group) in self.groups(&all, priority != ANYWHERE) {
@@ -221,7 +223,7 @@ impl<'t> Source<'t> {
             let anywhere = [&sum, &number].map(|answer| (ANYWHERE, pattern(answer)));
             anchored.chain(anywhere).collect()
         });
-        for (_, pattern) in PATTERNS.iter().filter(|(asked, _)| *asked == priority) {
+        for (_, pattern) in PATTERNS.iter().filter(|(own, _)| *own == priority) {
             let found = pattern.captures_iter(self.text).filter(|found| {
                 let rest = &self.text[found.get_match().end()..];
                 // Skip the left side of an equation, because the answer follows the `=`.

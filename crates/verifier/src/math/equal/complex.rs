@@ -133,7 +133,7 @@ impl Complex {
     pub(super) fn whole(&self) -> Option<BigInt> {
         let value = self.part(self.re);
         let is_whole = (value - value.round()).abs() <= 2.0 * self.part(self.error);
-        self.floor().filter(|_| is_whole)
+        if is_whole { self.floor() } else { None }
     }
 
     /// Returns the floor of a real number, or `None` if the error is 1e-6 or more.
@@ -142,7 +142,11 @@ impl Complex {
         let near = value.round();
         let is_near = (value - near).abs() <= error;
         let floor = if is_near { near } else { value.floor() };
-        BigInt::from_f64(floor).filter(|_| self.is_real() && error < 1e-6)
+        if self.is_real() && error < 1e-6 {
+            BigInt::from_f64(floor)
+        } else {
+            None
+        }
     }
 
     /// Returns a rounded string that is equal for equal values, however they were computed.

@@ -197,9 +197,12 @@ impl Comparer<'_> {
 
     fn holds(&mut self, set: &Expr, place: &BigRational, near: &BigRational) -> Result<bool> {
         self.fuel.spend(4)?;
-        let order = |difference: BigRational| match difference.abs() < *near {
-            true => Ordering::Equal,
-            false => difference.cmp(&BigRational::zero()),
+        let order = |difference: BigRational| {
+            if difference.abs() < *near {
+                Ordering::Equal
+            } else {
+                difference.cmp(&BigRational::zero())
+            }
         };
         let mut contains = |part: &Expr| self.holds(part, place, near);
         Ok(match set {

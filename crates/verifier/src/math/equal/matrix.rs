@@ -51,8 +51,10 @@ impl Comparer<'_> {
                 let (matrices, factors): (Vec<&Expr>, Vec<&Expr>) =
                     items.iter().partition(|item| has_matrix(item));
                 let mut rows = self.joined(matrices, Self::product)?;
-                let entries = rows.iter_mut().flatten();
-                for entry in entries.filter(|_| !factors.is_empty()) {
+                if factors.is_empty() {
+                    return Ok(rows);
+                }
+                for entry in rows.iter_mut().flatten() {
                     let factors = factors.iter().copied().chain([&*entry]).cloned();
                     *entry = Expr::Product(factors.collect());
                 }

@@ -38,8 +38,10 @@ impl Parser<'_> {
             (_, Some(_)) => return Err(self.error("a subscript of a function that takes none")),
             (_, None) => {
                 let inverted = raised == Some(Expr::integer(-1));
-                let inverse = inverse(function).filter(|_| inverted);
-                raised = raised.filter(|_| inverse.is_none());
+                let inverse = if inverted { inverse(function) } else { None };
+                if inverse.is_some() {
+                    raised = None;
+                }
                 let function = inverse.unwrap_or(function);
                 let argument = self.function_argument(is_trigonometric(function))?;
                 Expr::Call(function, vec![argument])

@@ -222,7 +222,9 @@ impl<'a> Lexer<'a> {
     /// Skips an optional `[…]` argument after a command or a line break.
     pub(super) fn skip_optional(&mut self) {
         let end = self.rest().find(']').filter(|end| *end < 16);
-        if let Some(end) = end.filter(|_| self.rest().starts_with('[')) {
+        if let Some(end) = end
+            && self.rest().starts_with('[')
+        {
             self.at += end + 1;
         }
     }

@@ -254,7 +254,9 @@ fn join(items: Vec<Expr>, separators: &[Token], attach: bool) -> Option<Expr> {
             continue;
         }
         attached = false;
-        between.extend(before.filter(|_| !kept.is_empty()).cloned());
+        if !kept.is_empty() {
+            between.extend(before.cloned());
+        }
         kept.push(item);
     }
     if kept.len() < 2 {

@@ -143,7 +143,9 @@ pub(crate) fn parse(
         })
     };
     let last = normalise::last_side(inside);
-    if let Some(last) = last.filter(|_| repairs.equations) {
+    if repairs.equations
+        && let Some(last) = last
+    {
         return read(last);
     }
     match (read(inside), last) {

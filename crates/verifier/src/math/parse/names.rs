@@ -86,8 +86,13 @@ impl<'a> Lexer<'a> {
             return Some(Token::Text(word.to_lowercase()));
         }
         let greek = word.len() > 2 && word.chars().all(|c| c.is_ascii_lowercase());
-        let (name, capital) = (commands::symbol(word).filter(|_| greek)?.to_string(), false);
-        Some(Token::Symbol { name, capital })
+        if !greek {
+            return None;
+        }
+        Some(Token::Symbol {
+            name: commands::symbol(word)?.to_string(),
+            capital: false,
+        })
     }
 
     /// Peeks at the next argument, and returns its content and its end offset. The argument is a

@@ -71,5 +71,10 @@ pub(super) fn last_side(text: &str) -> Option<&str> {
         (!before.ends_with(['\\', '<', '>', '!'])).then(|| rest.trim_start_matches('='))
     });
     sides.next()?;
-    sides.next_back().filter(|_| !lists.is_match(text))
+    let last = sides.next_back()?;
+    if lists.is_match(text) {
+        None
+    } else {
+        Some(last)
+    }
 }

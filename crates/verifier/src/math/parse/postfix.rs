@@ -24,9 +24,10 @@ impl Parser<'_> {
         }
         for _ in 0..MAX_CHAIN {
             if self.take(&Token::Bang) {
-                let function = match !self.spaced(0) && self.take(&Token::Bang) {
-                    true => Function::DoubleFactorial,
-                    false => Function::Factorial,
+                let function = if !self.spaced(0) && self.take(&Token::Bang) {
+                    Function::DoubleFactorial
+                } else {
+                    Function::Factorial
                 };
                 base = Expr::Call(function, vec![base]);
             } else if self.take(&Token::Percent) {

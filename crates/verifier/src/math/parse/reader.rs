@@ -48,7 +48,10 @@ impl Lexer<'_> {
         let doubled = sign == '\\' && self.listing.is_empty();
         let slip = doubled && rest[1..].starts_with(|c: char| c.is_ascii_alphabetic());
         let name = if sign.is_whitespace() { ',' } else { sign };
-        match command(name.encode_utf8(&mut [0; 4])).filter(|_| !slip) {
+        if slip {
+            return Ok(());
+        }
+        match command(name.encode_utf8(&mut [0; 4])) {
             Some(meaning) => {
                 self.at += sign.len_utf8();
                 self.apply(meaning, fuel)
@@ -159,7 +162,9 @@ impl Lexer<'_> {
             return Ok(());
         }
         self.spaced |= content.starts_with(char::is_whitespace);
-        if let Some(token) = commands::function(word).filter(|_| roman || !self.after_operand()) {
+        if let Some(token) = commands::function(word)
+            && (roman || !self.after_operand())
+        {
             self.push(token);
             return Ok(());
         }
