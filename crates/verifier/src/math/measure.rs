@@ -10,45 +10,146 @@ use regex::regex;
 
 use crate::number::BigRational;
 
-/// The names of each unit that takes prefixes, its symbol first, and how many of which others it is; a unit of nothing
-/// else measures something of its own.
-const METRIC: &str = "s sec second; m meter metre; g gm gram; l liter litre = 1/1000 m 3; mol mole; A amp ampere; \
-    N newton = 1000 g m per s 2; J joule = 1 N m; W watt = 1 J per s; V volt = 1 W per A; Ω ohm = 1 V per A; \
-    Pa pascal = 1 N per m 2; Hz hertz = 1 per s; T tesla; H henry; eV electronvolt; cal calorie; B byte";
-const PREFIXES: &str = "k kilo 1000; M mega 1000000; G giga 1000000000; d deci 1/10; c centi 1/100; m milli 1/1000; \
-    µ micro 1/1000000; n nano 1/1000000000";
-/// Units without prefixes.
-const OTHERS: &str = "min minute = 60 s; h hr hour = 3600 s; day = 24 h; week = 7 day; month; year yr = 12 month; \
-    in inch = 254/100 cm; ft foot feet = 12 in; yd yard = 3 ft; mi mile = 1760 yd; mph = 1 mi per h; \
-    lb pound = 45359237/100000 g; oz ounce = 1/16 lb; tonne = 1000 kg; gal gallon = 231 in 3; kWh = 3600 kJ; \
-    dollar usd $; cent ¢ = 1/100 $; euro eur €; gbp £; yen jpy ¥; rupee inr ₹; degree deg ° \\degree; radian rad; \
-    K kelvin; °c C celsius; °f F fahrenheit";
+/// A numerator and a denominator.
+type Factor = (u64, u64);
 
-static NAMES: LazyLock<HashMap<String, Unit>> = LazyLock::new(|| {
-    let mut names = HashMap::new();
-    let number = |text: &str| text.parse().unwrap_or_else(|_| BigRational::one());
-    for (units, prefixes) in [(METRIC, PREFIXES), (OTHERS, "")] {
-        for unit in units.split("; ") {
-            let (all, of) = unit.split_once(" = ").unwrap_or((unit, "1 "));
-            let (times, of) = of.split_once(' ').unwrap_or_default();
-            let (kinds, size) = (vec![(all, 1)], BigRational::one());
-            let mut unit = Unit::of_names(of, &names).unwrap_or(Unit { kinds, size });
-            unit.size *= number(times);
-            for (at, name) in all.split(' ').enumerate() {
-                for prefix in prefixes.split("; ").filter(|prefix| !prefix.is_empty()) {
-                    let mut parts = prefix.split(' ');
-                    let (symbol, long) = (parts.next(), parts.next());
-                    let prefix = if at == 0 { symbol } else { long }.unwrap_or_default();
-                    let mut many = unit.clone();
-                    many.size *= number(parts.next().unwrap_or_default());
-                    names.insert(format!("{prefix}{name}"), many);
+/// Defines a unit as `factor` times a product of powers of earlier units.
+struct Definition {
+    /// The unit's symbol, followed by its other names.
+    names: &'static [&'static str],
+    factor: Factor,
+    /// Pairs of a unit's name and its exponent. A base unit has none.
+    powers: &'static [(&'static str, i32)],
+}
+
+/// Defines a unit that is its own dimension, and so converts to no earlier unit.
+const fn base(names: &'static [&'static str]) -> Definition {
+    derived(names, (1, 1), &[])
+}
+
+const fn derived(
+    names: &'static [&'static str],
+    factor: Factor,
+    powers: &'static [(&'static str, i32)],
+) -> Definition {
+    Definition {
+        names,
+        factor,
+        powers,
+    }
+}
+
+/// Units that take the prefixes in [`PREFIXES`].
+const METRIC: &[Definition] = &[
+    base(&["s", "sec", "second"]),
+    base(&["m", "meter", "metre"]),
+    base(&["g", "gm", "gram"]),
+    derived(&["l", "liter", "litre"], (1, 1_000), &[("m", 3)]),
+    base(&["mol", "mole"]),
+    base(&["A", "amp", "ampere"]),
+    derived(
+        &["N", "newton"],
+        (1_000, 1),
+        &[("g", 1), ("m", 1), ("s", -2)],
+    ),
+    derived(&["J", "joule"], (1, 1), &[("N", 1), ("m", 1)]),
+    derived(&["W", "watt"], (1, 1), &[("J", 1), ("s", -1)]),
+    derived(&["V", "volt"], (1, 1), &[("W", 1), ("A", -1)]),
+    derived(&["Ω", "ohm"], (1, 1), &[("V", 1), ("A", -1)]),
+    derived(&["Pa", "pascal"], (1, 1), &[("N", 1), ("m", -2)]),
+    derived(&["Hz", "hertz"], (1, 1), &[("s", -1)]),
+    base(&["T", "tesla"]),
+    base(&["H", "henry"]),
+    base(&["eV", "electronvolt"]),
+    base(&["cal", "calorie"]),
+    base(&["B", "byte"]),
+];
+
+/// The symbol, name and factor of each metric prefix.
+const PREFIXES: &[(&str, &str, Factor)] = &[
+    ("k", "kilo", (1_000, 1)),
+    ("M", "mega", (1_000_000, 1)),
+    ("G", "giga", (1_000_000_000, 1)),
+    ("d", "deci", (1, 10)),
+    ("c", "centi", (1, 100)),
+    ("m", "milli", (1, 1_000)),
+    ("µ", "micro", (1, 1_000_000)),
+    ("n", "nano", (1, 1_000_000_000)),
+];
+
+/// Units without prefixes.
+const OTHERS: &[Definition] = &[
+    derived(&["min", "minute"], (60, 1), &[("s", 1)]),
+    derived(&["h", "hr", "hour"], (3_600, 1), &[("s", 1)]),
+    derived(&["day"], (24, 1), &[("h", 1)]),
+    derived(&["week"], (7, 1), &[("day", 1)]),
+    base(&["month"]),
+    derived(&["year", "yr"], (12, 1), &[("month", 1)]),
+    derived(&["in", "inch"], (254, 100), &[("cm", 1)]),
+    derived(&["ft", "foot", "feet"], (12, 1), &[("in", 1)]),
+    derived(&["yd", "yard"], (3, 1), &[("ft", 1)]),
+    derived(&["mi", "mile"], (1_760, 1), &[("yd", 1)]),
+    derived(&["mph"], (1, 1), &[("mi", 1), ("h", -1)]),
+    derived(&["lb", "pound"], (45_359_237, 100_000), &[("g", 1)]),
+    derived(&["oz", "ounce"], (1, 16), &[("lb", 1)]),
+    derived(&["tonne"], (1_000, 1), &[("kg", 1)]),
+    derived(&["gal", "gallon"], (231, 1), &[("in", 3)]),
+    derived(&["kWh"], (3_600, 1), &[("kJ", 1)]),
+    base(&["dollar", "usd", "$"]),
+    derived(&["cent", "¢"], (1, 100), &[("$", 1)]),
+    base(&["euro", "eur", "€"]),
+    base(&["gbp", "£"]),
+    base(&["yen", "jpy", "¥"]),
+    base(&["rupee", "inr", "₹"]),
+    base(&["degree", "deg", "°", "\\degree"]),
+    base(&["radian", "rad"]),
+    base(&["K", "kelvin"]),
+    base(&["°c", "C", "celsius"]),
+    base(&["°f", "F", "fahrenheit"]),
+];
+
+static NAMES: LazyLock<HashMap<String, Unit>> = LazyLock::new(units_by_name);
+
+fn units_by_name() -> HashMap<String, Unit> {
+    let mut units = HashMap::new();
+    for (definitions, prefixes) in [(METRIC, PREFIXES), (OTHERS, &[])] {
+        for definition in definitions {
+            let unit = definition.resolve(&units);
+            for (at, name) in definition.names.iter().enumerate() {
+                for (symbol, long_name, factor) in prefixes {
+                    // Symbols combine with symbols (`km`), and names with names (`kilometre`).
+                    let prefix = if at == 0 { symbol } else { long_name };
+                    let mut prefixed = unit.clone();
+                    prefixed.size *= rational(*factor);
+                    units.insert(format!("{prefix}{name}"), prefixed);
                 }
-                names.insert(name.to_owned(), unit.clone());
+                units.insert((*name).to_owned(), unit.clone());
             }
         }
     }
-    names
-});
+    units
+}
+
+fn rational((numerator, denominator): Factor) -> BigRational {
+    BigRational::new(numerator.into(), denominator.into())
+}
+
+impl Definition {
+    /// Expresses the unit in base units. `earlier` must contain every unit in `powers`.
+    fn resolve(&self, earlier: &HashMap<String, Unit>) -> Unit {
+        let mut unit = Unit {
+            kinds: Vec::new(),
+            size: rational(self.factor),
+        };
+        if self.powers.is_empty() {
+            unit.kinds.push((self.names[0], 1));
+        }
+        for (name, power) in self.powers {
+            unit.times(&earlier[*name], *power);
+        }
+        unit
+    }
+}
 
 /// A unit of measure, such as `cm`, `square inches`, `miles per hour` or `m/s^2`.
 #[derive(Clone, Debug, PartialEq)]
