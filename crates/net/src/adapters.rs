@@ -47,7 +47,7 @@ pub enum TransportError {
     #[error(transparent)]
     BadDigest(#[from] BadDigest),
     /// The content doesn't match the digest in the version's name.
-    #[error("adapter {version}: its bytes have SHA-256 {found}; the sender holds another adapter")]
+    #[error("adapter {version}: checksum mismatch: the received data has SHA-256 {found}")]
     WrongContent {
         version: String,
         /// The hex digest of the received bytes.
@@ -57,13 +57,13 @@ pub enum TransportError {
     #[error("adapter {version}: {reason}")]
     BadChunk { version: String, reason: String },
     /// The peer rejected the request, and a retry would not help.
-    #[error("adapter {version}: refused: {status}")]
+    #[error("adapter {version}: the peer refused the transfer: {status}")]
     Refused {
         version: String,
         status: Box<Status>,
     },
     /// Several consecutive attempts made no progress.
-    #[error("adapter {version}: gave up after {attempts} attempts at {held} bytes: {last}")]
+    #[error("adapter {version}: transfer failed after {attempts} attempts, at byte {held}: {last}")]
     GaveUp {
         version: String,
         /// The number of attempts since the last progress.
@@ -157,7 +157,7 @@ impl Attempts {
                 last,
             });
         }
-        debug!(version = %self.version, held, %last, "adapter transfer broke; trying again");
+        debug!(version = %self.version, held, %last, "adapter transfer interrupted; retrying");
         tokio::time::sleep(self.backoff.next_wait()).await;
         Ok(())
     }
@@ -189,7 +189,7 @@ impl GrpcTransport {
         };
         let mut client = self.client.clone();
         let opening = client.fetch(request);
-        let opened = within(STREAM_OPEN_DEADLINE, "answer", &version, opening).await?;
+        let opened = within(STREAM_OPEN_DEADLINE, "response", &version, opening).await?;
         let mut chunks = opened.into_inner();
         while !assembly.is_complete() {
             let chunk = within(self.chunk_deadline, "chunk", &version, chunks.message())
@@ -246,7 +246,7 @@ impl GrpcTransport {
         match links.receive(link, bytes, &version.digest).await {
             Ok(bytes) => Ok(bytes),
             Err(why) => {
-                warn!(version = %version.short(), why, "no adapter from GPU to GPU; fetching it");
+                warn!(version = %version.short(), why, "NCCL weight sync failed; falling back to gRPC");
                 self.fetch(version).await
             }
         }
@@ -266,7 +266,10 @@ impl GrpcTransport {
                 Ok(now) if now >= bytes.len() as u64 => return Ok(()),
                 Ok(now) => {
                     held = now;
-                    Broken::Passing(format!("the server holds {now} of {} bytes", bytes.len()))
+                    Broken::Passing(format!(
+                        "the server received only {now} of {} bytes",
+                        bytes.len()
+                    ))
                 }
                 Err(broken) => broken,
             };
@@ -304,7 +307,7 @@ pub fn chunks(
     let total = bytes.len() as u64;
     if offset > total {
         return Err(Status::out_of_range(format!(
-            "adapter {}: offset {offset} lies beyond its {total} bytes",
+            "adapter {}: offset {offset} exceeds its size of {total} bytes",
             version.short()
         )));
     }

@@ -75,19 +75,19 @@ pub enum ClientError {
     #[error("coordinator address {url:?}: {problem}; write it as http://HOST:PORT")]
     BadUrl { url: String, problem: String },
     #[error(
-        "coordinator address {url:?}: a client's certificate needs the authority's beside it (a PEM \
-         file)"
+        "coordinator address {url:?}: a client certificate also requires the CA certificate (a \
+         PEM file)"
     )]
     NoTls { url: String },
     #[error(
-        "the certificates for {url} (the authority's, or the client's own and its key): {}",
+        "invalid CA certificate, client certificate or client key for {url}: {}",
         innermost(source)
     )]
     BadCertificate {
         url: String,
         source: tonic::transport::Error,
     },
-    #[error("no coordinator answers at {url}: {}", innermost(source))]
+    #[error("can't connect to the coordinator at {url}: {}", innermost(source))]
     Connect {
         url: String,
         source: tonic::transport::Error,
@@ -123,7 +123,7 @@ impl ClientOptions {
                 url: self.url.clone(),
             }),
             "https" if !tls => Err(ClientError::Other(format!(
-                "coordinator address {:?}: https needs the authority's certificate (a PEM file)",
+                "coordinator address {:?}: https requires the CA certificate (a PEM file)",
                 self.url
             ))),
             "http" | "https" | "" => Ok(format!("{}://{rest}", if tls { "https" } else { "http" })),
@@ -137,7 +137,7 @@ impl ClientOptions {
         let Some(token) = &self.token else {
             return Ok(AuthInterceptor { header: None });
         };
-        let problem = "the token holds characters that a header can't carry; use visible ASCII";
+        let problem = "the token is not a valid HTTP header value; use only printable ASCII";
         let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
             .parse()
             .map_err(|_| ClientError::Other(problem.to_owned()))?;

@@ -124,7 +124,10 @@ impl GpuLinks {
             if found[..] == digest[..] {
                 Ok(bytes)
             } else {
-                Err(format!("its bytes have SHA-256 {}", hex(&found)))
+                Err(format!(
+                    "checksum mismatch: received SHA-256 {}",
+                    hex(&found)
+                ))
             }
         })
         .await
@@ -141,7 +144,7 @@ impl GpuLinks {
             Thread::Unused(open) => start(open)?,
             Thread::Running(jobs) => jobs,
             Thread::Off => {
-                return Err("this process uses no links between GPUs any more".to_owned());
+                return Err("NCCL weight sync is disabled in this process".to_owned());
             }
         };
         let (answer, answered) = oneshot::channel();
@@ -150,14 +153,14 @@ impl GpuLinks {
         let _ = jobs.send(Box::new(move |backend| drop(answer.send(work(backend)))));
         let outcome = match timeout(self.deadline, answered).await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) => Err("its thread ended".to_owned()),
-            Err(_) => Err(format!("nothing within {:?}", self.deadline)),
+            Ok(Err(_)) => Err("the NCCL thread exited".to_owned()),
+            Err(_) => Err(format!("NCCL timed out after {:?}", self.deadline)),
         };
         match &outcome {
             Ok(_) => *thread = Thread::Running(jobs),
             Err(why) => warn!(
                 why,
-                "a link between GPUs failed; this process uses them no more"
+                "an NCCL operation failed; this process now uses gRPC for weight sync"
             ),
         }
         outcome
@@ -171,7 +174,7 @@ fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
         .name("gpu links".to_owned())
         .spawn(move || match open() {
             Ok(mut backend) => inbox.iter().for_each(|job| job(&mut *backend)),
-            Err(why) => warn!(why, "no links between GPUs"),
+            Err(why) => warn!(why, "NCCL is unavailable; using gRPC for weight sync"),
         })
         .map_err(|error| error.to_string())?;
     Ok(jobs)
@@ -179,10 +182,12 @@ fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
 
 fn check(link: &[u8], bytes: u64) -> Result<(), String> {
     if link.len() != NAME_BYTES {
-        return Err(format!("a link's name of {} bytes", link.len()));
+        return Err(format!("invalid NCCL unique id of {} bytes", link.len()));
     }
     if bytes == 0 || bytes > MAX_ADAPTER_BYTES {
-        return Err(format!("{bytes} bytes: 1 to {MAX_ADAPTER_BYTES} are taken"));
+        return Err(format!(
+            "the adapter has {bytes} bytes, but must have 1 to {MAX_ADAPTER_BYTES}"
+        ));
     }
     Ok(())
 }
@@ -193,10 +198,10 @@ fn open(device: &str) -> Opened {
         Some(("cuda", ordinal)) => ordinal.parse().ok(),
         _ => None,
     };
-    let gpu = gpu.ok_or_else(|| format!("{device} is no GPU"))?;
+    let gpu = gpu.ok_or_else(|| format!("{device} is not a CUDA device"))?;
     if std::env::var_os(INTERFACE_VARIABLE).is_none() {
         return Err(format!(
-            "{INTERFACE_VARIABLE} is not set; set it to lo, so that NCCL listens on this machine alone"
+            "{INTERFACE_VARIABLE} is not set; set it to lo, so that NCCL only listens on loopback"
         ));
     }
     Ok(Box::new(nccl::Nccl::open(gpu)?))

@@ -96,7 +96,7 @@ pub enum ListenError {
          network that you trust), or listen on 127.0.0.1"
     )]
     NoTls(SocketAddr),
-    #[error("can't listen on {address}: {source}; does another process listen there?")]
+    #[error("can't listen on {address}: {source}; is the port already in use?")]
     Bind {
         address: SocketAddr,
         source: io::Error,

@@ -157,7 +157,7 @@ pub enum SessionError {
         status: Box<Status>,
     },
     #[error(
-        "no contact with {server} for {seconds} s: {last}; start this {role} again once that one runs"
+        "no contact with {server} for {seconds} s: {last}; restart this {role} once the server is running"
     )]
     Away {
         server: String,
@@ -222,7 +222,7 @@ pub async fn run<R: Role>(
         let wait_ms = wait.as_millis() as u64;
         warn!(
             why = last,
-            wait_ms, "no contact with {server}; dialling again"
+            wait_ms, "no contact with {server}; reconnecting"
         );
         tokio::select! {
             biased;
@@ -290,7 +290,7 @@ impl<R: Role> Session<R> {
         let commands = match timeout(STREAM_OPEN_DEADLINE, opening).await {
             Ok(Ok(commands)) => commands,
             Ok(Err(status)) => return Err(ended::<R>(server, status, false)),
-            Err(_) => return Err(End::Lost(format!("{server} doesn't answer"))),
+            Err(_) => return Err(End::Lost(format!("{server} did not respond"))),
         };
         Ok(Self {
             server,
@@ -316,13 +316,17 @@ impl<R: Role> Session<R> {
                     return Ok(command);
                 }
                 // The server runs a newer version of Tina.
-                Ok(Some(Ok(None))) => warn!("{server} sent a command that is not known here"),
+                Ok(Some(Ok(None))) => warn!("{server} sent an unknown command"),
                 Ok(Some(Err(status))) => {
                     let welcomed = self.welcome_by.is_none();
                     return Err(ended::<R>(server.clone(), status, welcomed));
                 }
                 Ok(None) => return Err(End::Lost(format!("{server} closed the stream"))),
-                Err(_) => return Err(End::Lost(format!("{server} sends no Welcome"))),
+                Err(_) => {
+                    return Err(End::Lost(format!(
+                        "{server} did not respond to Hello in time"
+                    )));
+                }
             }
         }
     }
@@ -332,7 +336,7 @@ impl<R: Role> Session<R> {
         match timeout(SEND_DEADLINE, self.messages.send(message)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(End::Lost(format!("the stream to {server} closed"))),
-            Err(_) => Err(End::Lost(format!("{server} reads no messages"))),
+            Err(_) => Err(End::Lost(format!("sending to {server} timed out"))),
         }
     }
 

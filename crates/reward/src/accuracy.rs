@@ -38,7 +38,7 @@ section! {
 
 fn no_empty_text(texts: &[String]) -> Option<String> {
     let empty = texts.iter().any(String::is_empty);
-    empty.then(|| "must not hold an empty text".to_owned())
+    empty.then(|| "must not contain an empty string".to_owned())
 }
 
 impl Accuracy {

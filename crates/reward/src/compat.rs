@@ -34,7 +34,7 @@ impl Compat {
         |compat| {
             let other = compat.filter(|compat| !known.contains(compat))?;
             let name = other.as_str();
-            Some(format!("there are no numbers of {name:?} for this reward"))
+            Some(format!("{name:?} has no implementation of this reward"))
         }
     }
 

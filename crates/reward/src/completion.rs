@@ -85,7 +85,7 @@ impl CompletionView<'_> {
 
     pub(crate) fn length(&self) -> Result<u64, String> {
         let count = self.tokens.count().map(|count| count as u64);
-        count.ok_or_else(|| "the number of its tokens is not known".to_owned())
+        count.ok_or_else(|| "the completion's token count is unknown".to_owned())
     }
 
     /// Returns the length in tokens and whether the answer is correct, or the reason why either is

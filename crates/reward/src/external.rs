@@ -41,6 +41,6 @@ fn program(words: &[String]) -> Option<String> {
 
 impl Rule for External {
     fn score(&self, _: &CompletionView<'_>) -> Finding {
-        Verdict::NotJudged("its program was not asked".to_owned()).into()
+        Verdict::NotJudged("the reward program was not run".to_owned()).into()
     }
 }

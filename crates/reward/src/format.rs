@@ -45,7 +45,7 @@ section! {
 impl Rule for Format {
     fn validate(&self) -> Option<(&'static str, &'static str)> {
         let odd = self.language.is_some() && self.rule != FormatRule::Code;
-        odd.then_some(("language", "is for rule \"code\""))
+        odd.then_some(("language", "only applies to rule \"code\""))
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {

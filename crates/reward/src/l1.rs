@@ -98,7 +98,7 @@ impl Keys<'_> {
         let found = self.pattern.captures_iter(prompt).last();
         found
             .and_then(|found| found.get(1)?.as_str().parse().ok())
-            .ok_or_else(|| format!("the prompt names no length (pattern {})", self.pattern))
+            .ok_or_else(|| format!("the prompt has no target length (pattern {})", self.pattern))
     }
 }
 

@@ -96,7 +96,7 @@ fn address(url: &str) -> Option<String> {
 
 fn some_criteria(criteria: &[Criterion]) -> Option<String> {
     let fine = !criteria.is_empty() && criteria.iter().all(|one| !one.text.trim().is_empty());
-    (!fine).then(|| r#"must say what is good, e.g. ["The answer is polite."]"#.to_owned())
+    (!fine).then(|| r#"must list non-empty criteria, e.g. ["The answer is polite."]"#.to_owned())
 }
 
 /// One criterion of the judge's rubric.
@@ -149,7 +149,7 @@ impl Rule for LlmJudge {
     fn score(&self, _: &CompletionView<'_>) -> Finding {
         let (length, value) = (0, 0.0);
         match self.compare {
-            Compare::Each => Verdict::NotJudged("its judge was not asked".to_owned()).into(),
+            Compare::Each => Verdict::NotJudged("the LLM judge was not called".to_owned()).into(),
             Compare::Group => Finding::Share(Share { length, value }),
         }
     }

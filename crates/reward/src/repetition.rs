@@ -51,7 +51,7 @@ impl Rule for RepetitionPenalty {
         }
         match completion.tokens {
             Tokens::Ids(tokens) => Verdict::Scored(self.penalty(tokens)).into(),
-            _ => Verdict::NotJudged("its tokens are not known".to_owned()).into(),
+            _ => Verdict::NotJudged("the completion's token ids are unknown".to_owned()).into(),
         }
     }
 }

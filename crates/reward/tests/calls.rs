@@ -106,7 +106,7 @@ fn score_group(reward: &Reward, group: &[CompletionView<'_>]) -> Vec<Verdict> {
 
 /// Scores the completions of a test case. Fails if the reward's config is invalid.
 fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
-    let reward = reward(&table(case).ok_or("a reward that is not known here")?)?;
+    let reward = reward(&table(case).ok_or("unknown reward function")?)?;
     let ids: Vec<Vec<u32>> = match &case["completion_ids"] {
         Value::Null => Vec::new(),
         all => serde_json::from_value(all.clone())?,
@@ -150,7 +150,7 @@ fn deviation(case: &Value) -> Option<String> {
     if case["error"].is_string() {
         return verdicts
             .is_ok()
-            .then(|| "is taken, and should be refused".to_owned());
+            .then(|| "was accepted, but should be rejected".to_owned());
     }
     let verdicts = match verdicts {
         Ok(verdicts) => verdicts,
@@ -189,7 +189,7 @@ fn numbers_in_closed_form() -> Outcome<()> {
 
 /// The recorded calls whose scores Tina does not reproduce, with the reasons.
 const LEFT_OUT: [(&str, &str); 10] = [
-    ("or1-031", "Chinese words are not told apart"),
+    ("or1-031", "Chinese words are not segmented"),
     ("tina-101", "204 is not 204 in base 5"),
     ("tina-108", "42 is 52 in base 8"),
     (
@@ -198,11 +198,11 @@ const LEFT_OUT: [(&str, &str); 10] = [
     ),
     (
         "tina-139",
-        "a union is the same in any order, whichever side it stands on",
+        "a union is the same in any order, whichever side it is on",
     ),
     (
         "tina-140",
-        "x in an interval is the interval, whichever side it stands on",
+        "x in an interval is the interval, whichever side it is on",
     ),
     ("tina-141", "as tina-140"),
     ("tina-074", "`x = 1 or x = 2` is not read as the list 1, 2"),

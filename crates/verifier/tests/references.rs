@@ -150,7 +150,7 @@ fn golds_of_a_folder() {
             }
         }
         let rate = repeated.all as f64 / seconds;
-        println!("{name}: {kinds:?}, {rate:.0} verdicts a second");
+        println!("{name}: {kinds:?}, {rate:.0} verifications/s");
         let all = [
             ("repeated", repeated),
             ("otherwise", otherwise),

@@ -62,23 +62,25 @@ impl Assembly {
         let (held, limit) = (self.held(), self.limit);
         let named = chunk.version.as_ref();
         if named.is_some_and(|named| named.digest != self.version.digest) {
-            return Err("a chunk of another version came".to_owned());
+            return Err("received a chunk of another version".to_owned());
         }
         let total = self.total.unwrap_or(chunk.total);
         if chunk.total != total {
-            return Err(format!("its size was {total} and is now {}", chunk.total));
+            return Err(format!("the size changed from {total} to {}", chunk.total));
         }
         if total == 0 || total > limit {
-            return Err(format!("its size is {total} bytes; 1 to {limit} are taken"));
+            return Err(format!(
+                "the size is {total} bytes, but must be 1 to {limit}"
+            ));
         }
         if chunk.offset != held {
             return Err(format!(
-                "a chunk came at offset {}, where {held} was next",
+                "received a chunk at offset {}, but expected offset {held}",
                 chunk.offset
             ));
         }
         if chunk.data.len() as u64 > total - held {
-            return Err(format!("more than its {total} bytes came"));
+            return Err(format!("received more than the declared {total} bytes"));
         }
         Ok(total)
     }

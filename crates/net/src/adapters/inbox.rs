@@ -103,11 +103,11 @@ impl Inbox {
             .map_err(|_| Status::resource_exhausted("too many adapters are being published"))?;
         let first = next(&mut stream)
             .await?
-            .ok_or_else(|| Status::invalid_argument("a publication without a chunk"))?;
+            .ok_or_else(|| Status::invalid_argument("the adapter upload has no chunks"))?;
         let version = first
             .version
             .clone()
-            .ok_or_else(|| Status::invalid_argument("the first chunk names no version"))?;
+            .ok_or_else(|| Status::invalid_argument("the first chunk has no policy version"))?;
         if let Some(held) = stored(&version) {
             return Ok(Publication::Held { version, held });
         }
@@ -142,7 +142,7 @@ impl Inbox {
             upcoming = next(&mut stream).await?;
         }
         let whole = receiving.assembly.take();
-        let whole = whole.ok_or_else(|| Status::internal("the assembly was lost"))?;
+        let whole = whole.ok_or_else(|| Status::internal("the partial adapter upload was lost"))?;
         Ok(Publication::Complete {
             version,
             bytes: whole.finish()?,
@@ -155,6 +155,6 @@ async fn next(
 ) -> Result<Option<AdapterChunk>, Status> {
     timeout(CHUNK_DEADLINE, stream.next())
         .await
-        .map_err(|_| Status::deadline_exceeded("no chunk came in time"))?
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for an adapter chunk"))?
         .transpose()
 }

@@ -114,7 +114,7 @@ impl Adapters for AdapterStore {
         let (version, bytes) = self.find(&digest).ok_or_else(|| {
             let name = hex(&digest);
             Status::not_found(format!(
-                "no adapter {name} at hand; a newer one is announced"
+                "adapter {name} is not available; a newer version has replaced it"
             ))
         })?;
         Ok(Response::new(Box::pin(chunks(version, bytes, offset)?)))

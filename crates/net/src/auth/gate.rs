@@ -85,12 +85,12 @@ impl Admission {
         if self.certificates {
             let own = chain
                 .and_then(|chain| chain.first())
-                .ok_or_else(|| Status::unauthenticated("a client certificate is needed"))?;
+                .ok_or_else(|| Status::unauthenticated("a client certificate is required"))?;
             roles = certificate_roles(own);
             if roles.is_empty() {
                 return Err(Status::permission_denied(format!(
-                    "the client certificate names no role: it needs a URI like {} among its \
-                     alternative names (`tina certs` makes such)",
+                    "the client certificate has no role: it needs a URI like {} among its subject \
+                     alternative names; generate one with `tina certs`",
                     Role::Worker.uri()
                 )));
             }

@@ -40,7 +40,7 @@ impl fmt::Display for Role {
 
 /// The string is not the name of a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no role; roles are worker, learner, reader and operator")]
+#[error("{0:?} is not a role; use one of worker, learner, reader or operator")]
 pub struct UnknownRole(pub String);
 
 impl FromStr for Role {

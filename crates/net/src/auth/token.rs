@@ -56,7 +56,9 @@ pub fn new_secret() -> Result<String, TokenError> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| TokenError("the system gives no randomness to make a secret of".to_owned()))?;
+        .map_err(|_| {
+            TokenError("can't generate a secret: the system's random source failed".to_owned())
+        })?;
     Ok(hex(&bytes))
 }
 
@@ -117,8 +119,8 @@ impl TokenCheck {
         match Roles(roles) {
             roles if token.is_some() && !roles.is_empty() => Ok(roles),
             _ => Err(Status::unauthenticated(format!(
-                "missing or wrong token: give the coordinator's secret, or a token of it, in \
-                 {TOKEN_VARIABLE} or by file"
+                "missing or wrong token: pass the coordinator's secret, or a role token derived \
+                 from it, in {TOKEN_VARIABLE} or in a token file"
             ))),
         }
     }
@@ -135,7 +137,7 @@ pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
     let origin = file.map_or(TOKEN_VARIABLE.to_owned(), |path| path.display().to_string());
     let bad = |reason: &str| {
         Err(TokenError(format!(
-            "the token from {origin} {reason}; write one line of letters, digits or signs"
+            "the token from {origin} {reason}; write one line of letters, digits or punctuation"
         )))
     };
     let text = match file {
@@ -144,7 +146,7 @@ pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
         None => match env::var(TOKEN_VARIABLE) {
             Ok(text) => text,
             Err(env::VarError::NotPresent) => return Ok(None),
-            Err(env::VarError::NotUnicode(_)) => return bad("is not text"),
+            Err(env::VarError::NotUnicode(_)) => return bad("is not valid UTF-8"),
         },
     };
     let token = text.trim();
@@ -153,7 +155,7 @@ pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
     }
     // An HTTP header can't carry other characters.
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return bad("holds a blank or a character outside ASCII");
+        return bad("contains whitespace or a non-ASCII character");
     }
     Ok(Some(token.to_owned()))
 }

@@ -40,8 +40,10 @@ impl Nccl {
     /// Also makes the GPU this thread's current device, because NCCL uses the current device.
     pub(super) fn open(ordinal: usize) -> Result<Self, String> {
         let library = Arc::new(Library::open()?);
-        let context = CudaContext::new(ordinal).map_err(problem("its GPU"))?;
-        let stream = context.new_stream().map_err(problem("a CUDA stream"))?;
+        let context = CudaContext::new(ordinal).map_err(problem("creating the CUDA context"))?;
+        let stream = context
+            .new_stream()
+            .map_err(problem("creating a CUDA stream"))?;
         Ok(Self {
             library,
             stream,
@@ -67,7 +69,7 @@ impl Nccl {
         // SAFETY: `handle` is valid for writes, `rank` is below the world size of 2, and `open`
         // made a CUDA context current on this thread.
         let joined = unsafe { (self.library.join)(&mut handle, 2, id, rank) };
-        self.library.check(joined, "joining the link")?;
+        self.library.check(joined, "ncclCommInitRank")?;
         Ok(Communicator {
             library: Arc::clone(&self.library),
             handle,
@@ -82,7 +84,7 @@ impl NcclBackend for Nccl {
         };
         // SAFETY: `id` is a live `ncclUniqueId` that is valid for writes.
         let made = unsafe { (self.library.name)(&mut id) };
-        self.library.check(made, "a link's name")?;
+        self.library.check(made, "ncclGetUniqueId")?;
         Ok(id.internal.iter().map(|&byte| byte as u8).collect())
     }
 
@@ -93,7 +95,9 @@ impl NcclBackend for Nccl {
             None => self.join(link, side)?,
         };
         let stream = &self.stream;
-        let mut buffer = stream.clone_htod(&bytes).map_err(problem("GPU memory"))?;
+        let mut buffer = stream
+            .clone_htod(&bytes)
+            .map_err(problem("copying to the GPU"))?;
         let sent = {
             let (address, _in_use) = buffer.device_ptr_mut(stream);
             let address = address as *mut c_void;
@@ -111,11 +115,13 @@ impl NcclBackend for Nccl {
                 )
             }
         };
-        self.library.check(sent, "the transfer")?;
+        self.library.check(sent, "ncclBroadcast")?;
         stream
             .memcpy_dtoh(&buffer, &mut bytes)
             .map_err(problem("copying from the GPU"))?;
-        stream.synchronize().map_err(problem("the transfer"))?;
+        stream
+            .synchronize()
+            .map_err(problem("waiting for the NCCL transfer"))?;
         self.links.push_back((link.to_vec(), communicator));
         Ok(bytes)
     }

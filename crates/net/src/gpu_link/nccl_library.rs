@@ -44,8 +44,8 @@ impl Library {
         let places = std::iter::once(PathBuf::from(NAME)).chain(in_packages(&path));
         let library = places.filter_map(load).next().ok_or_else(|| {
             format!(
-                "there is no NCCL ({NAME}) here: `pip install nvidia-nccl-cu12` brings it, into the environment whose \
-                 `python` is on PATH"
+                "NCCL ({NAME}) was not found: run `pip install nvidia-nccl-cu12` in the \
+                 environment whose `python` is on PATH"
             )
         })?;
         let library = Box::leak(Box::new(library));
@@ -89,7 +89,7 @@ unsafe fn find<F: Copy>(library: &libloading::Library, name: &str) -> Result<F, 
     let function = unsafe { library.get::<F>(name) };
     function
         .map(|function| *function)
-        .map_err(|error| format!("{NAME} has no {name}: {error}"))
+        .map_err(|error| format!("{NAME} has no symbol {name}: {error}"))
 }
 
 /// Returns the NCCL libraries installed in the Python environments whose `bin` directory is on

@@ -95,7 +95,7 @@ async fn who_waits_in_vain_tries_no_more() {
         receive(&worker, &link)
             .await
             .unwrap_err()
-            .contains("nothing within")
+            .contains("timed out after")
     );
     // The transport stays disabled even though a transfer would now succeed.
     end(&wire, false)
@@ -106,7 +106,7 @@ async fn who_waits_in_vain_tries_no_more() {
         receive(&worker, &link)
             .await
             .unwrap_err()
-            .contains("any more")
+            .contains("is disabled")
     );
     assert!(!are_on(&worker) && worker.name().await.is_empty());
 }

@@ -247,7 +247,10 @@ fn nothing_that_a_model_writes_is_too_much_and_streams_never_tell_a_call() {
             streamed += certainly_text(&answer[streamed..end], streamed == 0, &[add()]);
         }
         let text = &answer[..streamed];
-        assert!(streamed <= before.len(), "{answer:?}: {text:?} was told");
+        assert!(
+            streamed <= before.len(),
+            "{answer:?}: {text:?} was streamed"
+        );
     }
     assert!(count > 100, "{count}");
     for deep in [

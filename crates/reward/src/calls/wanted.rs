@@ -322,7 +322,7 @@ mod tests {
         for text in ["Which artist?", "[]", "[1, 2]"] {
             assert_eq!(share(text, "Who?"), 1.0, "{text}");
             assert_eq!(share(text, "stop()"), 0.0, "{text}");
-            assert_eq!(share(text, "other()"), 1.0, "no function is called so");
+            assert_eq!(share(text, "other()"), 1.0, "no function has that name");
         }
     }
 

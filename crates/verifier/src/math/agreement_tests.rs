@@ -239,7 +239,7 @@ fn suite_config(config: &Value) -> MathConfig {
 
 fn description(case: &Value, verification: &Judgement, completion: &str) -> String {
     format!(
-        "got {:?}\n    gold {}\n    completion {}: {:?}",
+        "got {:?}\n    reference {}\n    completion {}: {:?}",
         verification.outcome, case["gold"], case[completion], verification.answer
     )
 }

@@ -5,7 +5,7 @@ pub(crate) const VERDICT: u64 = 30_000;
 
 /// The verification exceeded its work budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-#[error("more work than a verdict may cost")]
+#[error("the comparison exceeded the verifier's work budget")]
 pub struct OutOfFuel;
 
 /// The remaining work budget. One unit is a small step, such as reading a character, creating a

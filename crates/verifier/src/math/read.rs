@@ -50,7 +50,7 @@ pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
 fn tree(find: &Find<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
     let mut trees = find.parts.iter().map(|(text, percent)| {
         if let Some(at) = unbalanced(text) {
-            let message = "a brace without its other half".to_owned();
+            let message = "unmatched brace".to_owned();
             return Err(ParseError::Malformed { at, message });
         }
         let tree = parse(text, find.syntax, find.repairs, fuel)?;

@@ -31,7 +31,7 @@ pub enum Outcome {
 pub enum Difference {
     #[error("no answer found")]
     NoAnswer,
-    #[error("the answer is not understood: {0}")]
+    #[error("the answer can't be parsed: {0}")]
     NotUnderstood(ParseError),
     #[error("not equal")]
     Unequal,
@@ -39,11 +39,11 @@ pub enum Difference {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unjudged {
-    #[error("no answer found in the gold")]
+    #[error("no answer found in the reference answer")]
     NoReference,
-    #[error("the gold answer {0:?} is not a number")]
+    #[error("the reference answer {0:?} is not a number")]
     NotANumber(String),
-    #[error("the gold is not understood: {0}")]
+    #[error("the reference answer can't be parsed: {0}")]
     ReferenceAnswer(String),
     #[error("{0}")]
     TooMuchWork(String),

@@ -60,7 +60,7 @@ impl Parser<'_> {
             Token::Begin(name) => self.within(Inside::Cell, |parser| parser.environment(&name)),
             _ => {
                 self.pos -= 1;
-                Err(self.error("an expression can't start so"))
+                Err(self.error("unexpected token at the start of an expression"))
             }
         }
     }
@@ -179,7 +179,7 @@ impl Parser<'_> {
         if chooses || self.take(&Token::Over) {
             let lower = self.list()?;
             let (Some(upper), Some(lower)) = (bare(list, false), bare(lower, false)) else {
-                return Err(self.error("one of two parts is missing"));
+                return Err(self.error("an operand of \\over or \\choose is missing"));
             };
             self.close_brace()?;
             if chooses {
@@ -238,7 +238,7 @@ impl Parser<'_> {
         };
         self.skip();
         if reversed && list.items.len() != 2 {
-            return Err(self.error("an interval has two ends"));
+            return Err(self.error("an interval needs two endpoints"));
         }
         let connects = |separator: &Token| matches!(separator, Token::And | Token::Or);
         let round = open == Delimiter::Round && close == open && !reversed;
@@ -258,7 +258,7 @@ impl Parser<'_> {
             // `\left\{ … \right.` is a system of equations.
             Some(Token::NoDelimiter) => {
                 self.skip();
-                return bare(list, true).ok_or_else(|| self.error("an empty system"));
+                return bare(list, true).ok_or_else(|| self.error("empty system of equations"));
             }
             None => {}
             _ => return Err(self.error("a set is not closed here")),

@@ -36,7 +36,7 @@ impl Parser<'_> {
         rows.retain(|row| !row.is_empty());
         let width = rows.first().map_or(0, Vec::len);
         if width == 0 {
-            return Err(self.error("an empty environment"));
+            return Err(self.error("empty LaTeX environment"));
         }
         let even = rows.iter().all(|row| row.len() == width);
         let mut all = rows.iter().flatten();
@@ -50,7 +50,7 @@ impl Parser<'_> {
             | "bsmallmatrix" | "array" | "vmatrix" | "Vmatrix" | "tabular" => {
                 Ok(Expr::Matrix(rows))
             }
-            _ => Err(self.error("an environment that is not known")),
+            _ => Err(self.error("unknown LaTeX environment")),
         }
     }
 
@@ -61,7 +61,7 @@ impl Parser<'_> {
             let items: Vec<Expr> = rows.into_iter().flatten().collect();
             let separators = vec![Token::Comma; items.len().saturating_sub(1)];
             return bare(List { items, separators }, false)
-                .ok_or_else(|| self.error("an empty environment"));
+                .ok_or_else(|| self.error("empty LaTeX environment"));
         }
         Ok(Expr::named("cases", rows.into_iter().flatten()))
     }

@@ -35,7 +35,7 @@ impl Parser<'_> {
                 let base = base.unwrap_or(Expr::integer(10));
                 Expr::Call(Function::Log, vec![self.function_argument(false)?, base])
             }
-            (_, Some(_)) => return Err(self.error("a subscript of a function that takes none")),
+            (_, Some(_)) => return Err(self.error("this function takes no subscript")),
             (_, None) => {
                 let inverted = raised == Some(Expr::integer(-1));
                 let inverse = if inverted { inverse(function) } else { None };
@@ -66,7 +66,7 @@ impl Parser<'_> {
         self.angles = outside;
         match argument? {
             Expr::Delimited { .. } | Expr::Set(_) => {
-                Err(self.error("a list in the place of one argument"))
+                Err(self.error("expected one argument, found a list"))
             }
             argument => Ok(argument),
         }

@@ -184,7 +184,7 @@ impl<'a> Lexer<'a> {
         let end = rest.find(|c: char| !c.is_alphabetic());
         let word = &rest[..end.unwrap_or(rest.len())];
         if word.is_empty() {
-            return Err(self.error(format!("the character {c:?} means nothing here")));
+            return Err(self.error(format!("unexpected character {c:?}")));
         }
         self.at += word.len();
         let word = word.chars().flat_map(char::to_lowercase);

@@ -17,7 +17,7 @@ impl Parser<'_> {
         }
         let list = self.list()?;
         if self.peek(0).is_some() {
-            return Err(self.error("this does not follow from what stands before"));
+            return Err(self.error("unexpected token after the expression"));
         }
         bare(list, true).ok_or(ParseError::Empty)
     }
@@ -98,7 +98,7 @@ impl Parser<'_> {
             return Ok(());
         }
         let item = list.items.last_mut();
-        let item = item.ok_or_else(|| self.error("a condition of nothing"))?;
+        let item = item.ok_or_else(|| self.error("a condition needs an expression before it"))?;
         if let Some(condition) = condition {
             *item = Expr::named("if", [std::mem::take(item), condition]);
         }
@@ -134,7 +134,7 @@ impl Parser<'_> {
             // Chains of uninterpreted relations are unrealistic answers, and rejecting them keeps
             // trees shallow.
             if matches!(last, Expr::Call(Function::Named, _)) {
-                return Err(self.error("a chain of relations of this kind"));
+                return Err(self.error("these relations can't be chained"));
             }
             last = Expr::named(name, [last, right]);
         }

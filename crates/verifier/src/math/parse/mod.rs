@@ -75,9 +75,9 @@ impl Repairs {
 /// The reason why a text could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    #[error("there is nothing to read")]
+    #[error("the text is empty")]
     Empty,
-    #[error("not understood at character {at}: {message}")]
+    #[error("syntax error at character {at}: {message}")]
     Malformed { at: usize, message: String },
     #[error("nested too deeply")]
     TooDeep,

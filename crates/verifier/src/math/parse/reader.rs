@@ -124,7 +124,7 @@ impl Lexer<'_> {
     fn negated(&mut self) -> Result<(), ParseError> {
         let (spaces, rest) = self.after_space();
         let found = NEGATED.iter().find(|(sign, _)| rest.starts_with(sign));
-        let (sign, token) = found.ok_or_else(|| self.error("what \\not negates is not known"))?;
+        let (sign, token) = found.ok_or_else(|| self.error("unknown relation after \\not"))?;
         self.push(token.clone());
         self.at += spaces + sign.len();
         Ok(())
