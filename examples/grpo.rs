@@ -1,9 +1,11 @@
-//! Reinforcement learning from top to bottom: on a CPU, in a minute or two, a small model learns to add.
+//! A complete reinforcement learning loop, which trains a small model to add in a minute or two on
+//! a CPU.
 //!
 //!     cargo run --example grpo
 //!
-//! Each step samples several answers to each problem, rewards the right ones, and makes answers that were better than
-//! the others to the same problem likelier (GRPO). `tina up` does the same with workers on any number of machines.
+//! Each step samples a group of completions for each problem and rewards the correct ones. It then
+//! raises the probability of completions that beat their group's mean (GRPO). `tina up` does the
+//! same with workers on any number of machines.
 
 use std::{error::Error, sync::Arc};
 
@@ -21,7 +23,7 @@ const COMPLETIONS_PER_PROBLEM: u32 = 8;
 const LEARNING_RATE: f64 = 3e-4;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Load: one frozen model, which both sampling and training use, and a new adapter.
+    // Load one frozen base model, which sampling and training share, and create a LoRA adapter.
     let model = tina_model::open(&MODEL.parse()?)?;
     let text = model.text;
     let load_options = LoadOptions::for_training(Device::Cpu);
@@ -47,7 +49,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut trainer = Trainer::new(decoder, adapter, TrainerOptions::default())?;
 
     for step in 1..=STEPS {
-        // Sample.
+        // Sync the weights to the inference engine, and sample a group of completions per problem.
         let policy = PolicyAdapter::from_weights(step, trainer.adapter().clone())?;
         engine.load_adapter(policy);
         let problems: Vec<Example> = (0..PROBLEMS_PER_STEP)
@@ -55,7 +57,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .collect::<Result<_, _>>()?;
         let groups = sample(&mut engine, &text, &problems)?;
 
-        // Reward, and compare with the mean of the group.
+        // Score the completions, and turn the rewards into group-relative advantages.
         let mut batch = Vec::new();
         let mut right = 0.0;
         for (problem, completions) in problems.iter().zip(&groups) {
@@ -65,7 +67,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 .collect::<Result<_, _>>()?;
             right += rewards.iter().sum::<f64>();
             for (completion, advantage) in completions.iter().zip(advantages(&rewards)) {
-                // Where all are equally good, there is nothing to learn.
+                // A completion with advantage 0 has no gradient, so it is skipped.
                 if advantage == 0.0 {
                     continue;
                 }
@@ -77,7 +79,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
         }
 
-        // Train.
+        // Update the adapter with the policy gradient.
         if !batch.is_empty() {
             update(&mut trainer, batch)?;
         }
@@ -90,7 +92,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A sum, as the model is asked it.
+/// An addition problem, with its tokenized prompt and its reference answer.
 struct Example {
     prompt: Arc<[u32]>,
     answer: u64,
@@ -112,7 +114,7 @@ impl Example {
         })
     }
 
-    /// 1 where the last number of a completion is the answer, else 0.
+    /// Returns 1 if the last number in the completion is the correct answer, and 0 otherwise.
     fn reward(&self, text: &TextModel, completion: &Completion) -> Result<f64, Box<dyn Error>> {
         let output = text.tokenizer.decode(&completion.tokens, true)?;
         let mut numbers = output.split(|c: char| !c.is_ascii_digit());
@@ -121,7 +123,7 @@ impl Example {
     }
 }
 
-/// The completions of each problem.
+/// Samples a group of completions for each problem.
 fn sample(
     engine: &mut Engine,
     text: &TextModel,
@@ -173,7 +175,8 @@ fn update(trainer: &mut Trainer, mut batch: Vec<TrainingSequence>) -> Result<(),
     Ok(())
 }
 
-/// How much better each reward is than the group's mean, in standard deviations. All 0 where all are equal.
+/// Returns each reward's distance from the group's mean, in standard deviations. If all rewards are
+/// equal, all advantages are 0.
 fn advantages(rewards: &[f64]) -> Vec<f64> {
     let count = rewards.len() as f64;
     let mean = rewards.iter().sum::<f64>() / count;

@@ -1,5 +1,6 @@
-//! Receives a step's batch. The coordinator has checked each completion when it came from a worker, so
-//! this checks only what the trainer relies on, and that the learner made the versions that sampled.
+//! Receives the batch for a training step. The coordinator has already validated each completion,
+//! so this module only checks what the trainer relies on, and that the tokens were sampled by
+//! policy versions that this learner produced.
 
 use tina_grammar::Grammar;
 use tina_proto::v1::{
@@ -20,8 +21,7 @@ pub struct Batch {
 pub struct Group {
     /// The coordinator's id of the group.
     pub id: u64,
-    /// The samples by their index. They share their prompt, or for episodes the beginning of their
-    /// conversations.
+    /// The samples, sorted by index. They share a prompt or, for episodes, a conversation prefix.
     pub samples: Vec<ScoredSample>,
 }
 
@@ -29,15 +29,16 @@ pub struct Group {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScoredSample {
     pub index: u32,
-    /// What is learnt: the completion, or each conversation of an episode. It is empty if no token
-    /// was sampled.
+    /// The sequences to train on: the completion, or each conversation of an episode. The list is
+    /// empty if no token was sampled.
     pub sequences: Vec<TrainingSequence>,
-    /// `None` means that it could not be judged.
+    /// The reward is `None` if the sample is unscored.
     pub reward: Option<f64>,
-    /// Whether it hit the token limit.
+    /// Whether the sample was cut off at the token limit.
     pub truncated: bool,
-    /// The staleness of a token is the number of policy versions between sampling it and this step.
-    /// This is the sum over all tokens, and the highest value.
+    /// The sum and the maximum of the tokens' staleness, which measures how far off-policy they
+    /// are. A token's staleness is the number of policy versions between its sampling and this
+    /// step.
     pub staleness: (u64, u64),
 }
 
@@ -75,7 +76,8 @@ struct SampledTokens<'a> {
     logprobs: &'a [f32],
 }
 
-/// A batch that is arriving. It reports the first error, and ignores what follows.
+/// Assembles a batch from the messages of a stream. It keeps the first error and ignores all later
+/// groups.
 #[derive(Debug)]
 pub struct Assembly {
     limits: SequenceLimits,
@@ -90,8 +92,8 @@ pub struct Assembly {
 }
 
 impl Assembly {
-    /// Starts a batch. `held` is the version that the learner holds, and `made` has the earlier
-    /// ones that it remembers.
+    /// Starts a batch. `current` is the learner's policy version, and `history` lists the earlier
+    /// versions that it remembers.
     pub fn begin(
         begin: BeginStep,
         held: &PolicyVersion,
@@ -121,7 +123,7 @@ impl Assembly {
         }
     }
 
-    /// The batch, or the first error in it.
+    /// Returns the complete batch, or the first validation error.
     pub fn finish(self, end: &EndStep) -> Result<Batch, String> {
         if let Some(error) = self.error {
             return Err(error);
@@ -146,7 +148,8 @@ impl Assembly {
         })
     }
 
-    /// `place` names the group for people. If an error is about a sample, it is made to name that.
+    /// Validates a group. `place` is the location for error messages, and is updated to name the
+    /// sample that is being checked.
     fn check(&self, group: TrainingGroup, place: &mut String) -> Result<Group, String> {
         let id = group.group_id;
         let params = group.params.ok_or("its sampling parameters are missing")?;
@@ -168,7 +171,7 @@ impl Assembly {
         Ok(Group { id, samples })
     }
 
-    /// A completion of `prompt` that had to have this form, or an episode.
+    /// Validates an episode, or a completion of `prompt` that was constrained by `grammar`.
     fn check_sample(
         &self,
         prompt: &mut TrainingSequence,
@@ -188,7 +191,7 @@ impl Assembly {
         let truncated = completion.finish_reason() == FinishReason::Length;
         let conversations = match completion.episode {
             Some(episode) => episode.conversations,
-            // A completion is a conversation with one answer.
+            // A plain completion is treated as a conversation with one turn.
             None => vec![Conversation {
                 turns: vec![Turn {
                     context_tokens: prompt.prompt.to_vec(),
@@ -218,9 +221,9 @@ impl Assembly {
         })
     }
 
-    /// A conversation in the form that the trainer takes. The text before the first answer is the
-    /// prompt. Of the rest only the answers are learnt, which are taken from the beginning of
-    /// `sampled`. `prompt` becomes the prompt of this conversation, unless it is the same.
+    /// Converts a conversation to a training sequence. The text before the first model turn is the
+    /// prompt. After it, only the model's turns are trained on, and their tokens are taken from the
+    /// front of `sampled`. `prompt` is replaced only if it differs, so equal prompts stay shared.
     fn sequence(
         &self,
         conversation: Conversation,
@@ -269,8 +272,8 @@ impl Assembly {
         })
     }
 
-    /// The sum of the staleness of all tokens, and the highest value. Every token must be sampled
-    /// by the version that the step starts from, or by one that was announced.
+    /// Returns the sum and the maximum of the tokens' staleness. Every token must have been sampled
+    /// by the current version or by one that was announced.
     fn staleness(&self, completion: &Completion) -> Result<(u64, u64), String> {
         let spans = &completion.versions;
         let held = &self.held;

@@ -1,12 +1,12 @@
-//! Checkpoints: everything that a learner needs to go on exactly where it was.
+//! Checkpoints hold everything that a learner needs to resume bit for bit.
 //!
 //! A checkpoint is a folder `STEP-RUN` (RUN: start of the run id's digest) with these files:
 //! - `adapter.safetensors` (PEFT's names) and `optimizer.safetensors` (the moments)
 //! - `state.json`, and `step_result.pb`: the result of the step that made it, when there is one
 //! - `SHA256SUMS`, which `sha256sum -c` reads as well
 //!
-//! It is written to a folder of another name, synced and renamed, so it is whole or not there. The newest
-//! two are kept.
+//! A checkpoint is written atomically: to a temporary folder, which is then synced and renamed. The
+//! newest two are kept.
 
 use std::{
     fs, io,
@@ -35,12 +35,12 @@ const SUMS: &str = "SHA256SUMS";
 pub enum CheckpointError {
     #[error("checkpoint {}: {source}{}", path.display(), remedy(source))]
     Io { path: PathBuf, source: io::Error },
-    /// The content of the file is not what was written.
+    /// The file's content differs from what was written.
     #[error("checkpoint {}: {problem}", path.display())]
     Damaged { path: PathBuf, problem: String },
 }
 
-/// What a person can do about it.
+/// Returns advice to append to the message of an I/O error.
 fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -68,7 +68,7 @@ pub struct Checkpoint {
     pub updates: u64,
     /// The adapter as safetensors.
     pub adapter: Arc<[u8]>,
-    /// The optimiser's moments as safetensors.
+    /// The optimizer state (Adam's moments) in safetensors format.
     pub optimizer: Vec<u8>,
     /// The result of the step that made `version`.
     pub result: Option<StepResult>,
@@ -126,7 +126,8 @@ impl CheckpointStore {
 
         let target = self.folder.join(&name);
         if target.exists() {
-            // This step was made again. A folder can't be renamed over another one.
+            // This step was repeated. A folder can't be renamed over another, so move the old one
+            // away.
             let old = self.folder.join(format!("{TEMPORARY}{name}.old"));
             fs::rename(&target, &old).map_err(io_error(&target))?;
         }
@@ -136,10 +137,11 @@ impl CheckpointStore {
         self.prune(checkpoint.version.step)
     }
 
-    /// The newest intact checkpoint from which the run can continue if `resume` is its newest
-    /// recorded version. It may have that version, the one of the next step, or an earlier one.
+    /// Returns the newest intact checkpoint from which the run can resume, given that `resume` is
+    /// the last version that the coordinator recorded. The checkpoint may be at that version, one
+    /// step ahead of it, or behind it.
     ///
-    /// A damaged checkpoint is skipped, and what is wrong with it is added to `damages`.
+    /// Corrupt checkpoints are skipped, and their errors are appended to `damages`.
     pub fn newest(
         &self,
         resume: &PolicyVersion,
@@ -198,7 +200,7 @@ impl CheckpointStore {
         Ok(found)
     }
 
-    /// Removes what an interrupted write of this run left.
+    /// Removes the temporary folders that interrupted writes of this run left behind.
     fn sweep(&self) -> Result<(), CheckpointError> {
         for entry in fs::read_dir(&self.folder).map_err(io_error(&self.folder))? {
             let path = entry.map_err(io_error(&self.folder))?.path();
@@ -211,8 +213,8 @@ impl CheckpointStore {
         Ok(())
     }
 
-    /// Keeps the newest checkpoints up to `step`. Later ones belong to steps that the run has
-    /// undone.
+    /// Keeps only the newest checkpoints up to `step`. Later ones belong to steps that were rolled
+    /// back.
     fn prune(&self, step: u64) -> Result<(), CheckpointError> {
         let (mut old, undone): (Vec<_>, Vec<_>) =
             self.list()?.into_iter().partition(|(own, _)| *own <= step);
@@ -261,7 +263,7 @@ fn sum(name: &str, bytes: &[u8]) -> String {
     format!("{}  {name}\n", hex(&sha256(bytes)))
 }
 
-/// Reads a checkpoint whose files all have the digests in `SHA256SUMS`.
+/// Reads a checkpoint, and verifies each file against `SHA256SUMS`.
 fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     let sums = read_file(folder, SUMS)?;
     let state_json = read_verified(folder, STATE, &sums)?;
@@ -324,7 +326,7 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
         .collect()
 }
 
-/// Waits until a file's content, or a folder's list of names, is on disk.
+/// Flushes a file's content or a folder's entries to disk (fsync).
 fn sync(path: &Path) -> Result<(), CheckpointError> {
     fs::File::open(path)
         .and_then(|file| file.sync_all())

@@ -1,4 +1,4 @@
-//! Why a learner, or another of its ranks, ends before its run does.
+//! Errors that stop a learner, or one of its data-parallel ranks, before the run is over.
 
 use tina_config::ConfigError;
 use tina_hub::ServerError;
@@ -32,7 +32,7 @@ pub enum LearnerError {
     /// The coordinator ended this learner, but the run isn't over.
     #[error("stopped by the coordinator before the run finished: {0}")]
     Stopped(String),
-    /// No coordinator answers, or it refuses this learner. For another rank it is rank 0.
+    /// The coordinator is unreachable or rejects this learner. For other ranks, the peer is rank 0.
     #[error(transparent)]
     Session(#[from] SessionError),
     #[error("{0}")]

@@ -1,5 +1,5 @@
-//! Answers that had to have a form. The learner finds again among which tokens each token was chosen, so nothing but the
-//! form itself has to be sent.
+//! Training on completions from constrained decoding. The learner recomputes the mask of allowed
+//! tokens from the grammar, so the masks don't have to be sent.
 
 use std::borrow::Cow;
 
@@ -7,8 +7,8 @@ use tina_trainer::{TrainError, Trainer, TrainingSequence};
 
 use crate::batch::Batch;
 
-/// The same batch without the tokens that were the only ones allowed. Their probability is 1 whatever the policy says, so
-/// there is nothing to learn from them, and they must not count in means over tokens.
+/// Masks out the tokens that a grammar forced. Their probability is 1 under any policy, so they
+/// have no gradient and must not count in per-token means.
 pub(crate) fn without_forced_tokens<'a>(
     batch: &'a Batch,
     trainer: &Trainer,

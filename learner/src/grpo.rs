@@ -1,11 +1,12 @@
-//! GRPO: a step on a batch of scored completions.
+//! One training step: supervised fine-tuning (SFT) for the first `sft.steps` steps, and GRPO on
+//! scored completions after that.
 //!
-//! 1. Rewards become advantages and weights ([`crate::objective`]).
+//! 1. The batch becomes sequences with advantages and loss weights ([`crate::objective`]).
 //! 2. The trainer computes the batch's gradient and updates the adapter, once per iteration.
-//! 3. The new version is named by its digest, and metrics are reported.
+//! 3. The new policy version is identified by the adapter's digest, and metrics are reported.
 //!
-//! The state changes only when the whole step has succeeded. A gradient that is not finite leaves the
-//! adapter as it is.
+//! The state changes only if the whole step succeeds. A step with a non-finite gradient leaves the
+//! adapter unchanged.
 
 use std::{sync::Arc, time::Instant};
 
@@ -31,7 +32,7 @@ use crate::{
 /// The learner gives up after this many steps in a row whose gradient is not finite.
 const MAX_SKIPPED: u32 = 3;
 
-/// How many versions are remembered. This is more than a run may sample ahead.
+/// The number of past policy versions to remember. It exceeds the staleness that a run may allow.
 const REMEMBERED: usize = 256;
 
 /// The outcome of an SFT or GRPO step.
@@ -49,8 +50,8 @@ struct Update {
 }
 
 impl LearnerRun {
-    /// Makes one step on `batch`, which [`crate::batch::Assembly`] has checked against this
-    /// version. A step either succeeds or changes nothing.
+    /// Runs one training step on `batch`, which [`crate::batch::BatchAssembler`] has validated
+    /// against the current version. A step either succeeds or changes nothing.
     pub fn step(&mut self, batch: &Batch, progress: &Progress) -> Result<StepResult, LearnerError> {
         let before = self.trainer.snapshot();
         self.trainer.options.progress = progress.clone();
@@ -221,7 +222,8 @@ impl LearnerRun {
         (p > 0.0).then_some(Dropout { p, seed })
     }
 
-    /// Returns to `before` after a gradient that isn't finite. Fails if there were too many in a row.
+    /// Restores `before` after a non-finite gradient. Fails if too many steps in a row were
+    /// skipped.
     fn skip(&mut self, norm: f64, before: &Snapshot) -> Result<(), LearnerError> {
         let step = self.version.step + 1;
         self.skipped += 1;
@@ -237,8 +239,8 @@ impl LearnerRun {
     }
 }
 
-/// Later updates on the same sequences compare with the policy at the start of the step. With these
-/// log-probs they need no second pass of the base model.
+/// Stores the first iteration's log-probs in the sequences. Later iterations compare against the
+/// policy at the start of the step, and don't need to run the reference model again.
 fn remember_log_probs(sequences: &mut [TrainingSequence], output: &Output) {
     for (index, sequence) in sequences.iter_mut().enumerate() {
         if !sequence.is_left_out() {
@@ -255,9 +257,8 @@ fn add_cost(metrics: &mut StepMetrics, output: &Output) {
     metrics.seconds_backward += output.seconds_backward;
 }
 
-/// Sets the means over a step's updates, each with its gradient's norm. Only the difference to the
-/// sampled log-probs is that of the first update, because later ones compute with an adapter that has
-/// changed.
+/// Averages the metrics over a step's updates. The log-prob mismatch with the sampler is taken from
+/// the first update only, because later updates use an adapter that has already changed.
 fn add_means(metrics: &mut StepMetrics, updates: &[Update]) {
     let count = updates.len() as f64;
     let mut all = LossStats::default();

@@ -1,4 +1,4 @@
-//! This process's device and memory, for reports.
+//! Reports this process's device and memory use.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ pub(crate) fn device_info(device: &str, numerics: String) -> DeviceInfo {
     )
 }
 
-/// The peak resident memory of this process in bytes, or 0 if the system doesn't say.
+/// Returns the peak resident memory of this process in bytes, or 0 if it is unavailable.
 pub(crate) fn peak_rss_bytes() -> u64 {
     fs::read_to_string("/proc/self/status").map_or(0, |status| high_water_mark(&status))
 }

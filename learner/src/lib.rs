@@ -1,20 +1,22 @@
 //! The learner: trains the LoRA adapter on batches of scored completions.
 //!
-//! [`run()`] is a learner's whole life. It connects to the coordinator, loads the run's model, and trains on
-//! one batch after the other. Other ranks ([`ranks`]) may compute parts of its gradients.
+//! [`run()`] is the entry point. It connects to the coordinator, loads the run's model, and trains
+//! on one batch after another. Data-parallel [`ranks`] may compute parts of each gradient.
 //!
-//! What always holds:
+//! The learner guarantees the following:
 //! - The same batch on the same state gives the same adapter bytes, resumed or not, with one rank or
 //!   several.
 //! - A batch is trained on only if its tokens were sampled by versions that the run allows.
 //! - If a step has a checkpoint, that is on disk before the next step begins.
 //!
 //! - `service`: carries messages between the coordinator and the run
-//! - [`LearnerRun`]: the run, around the trainer (`tina-trainer`), which has losses, gradients and the
-//!   optimiser. It begins and continues in `run`, with [`Model`] and [`checkpoint`]; its steps are in `grpo`.
-//! - [`batch`]: a batch, checked as it arrives. `objective`: its completions with advantages and weights.
-//!   `grammars`: completions that had to have a form.
-//! - [`settings`]: the run's config, as the learner uses it. [`schedule`]: the learning rate.
+//! - [`LearnerRun`]: wraps the trainer (`tina-trainer`), which implements losses, gradients and the
+//!   optimizer. `run` starts and resumes it from a [`LearnerModel`] and a [`checkpoint`], and
+//!   `grpo` implements the SFT and GRPO steps.
+//! - [`batch`] validates an incoming batch, `objective` assigns advantages and loss weights, and
+//!   `grammars` handles completions from constrained decoding.
+//! - [`settings`] is the learner's view of the run's config, and [`schedule`] is the learning rate
+//!   schedule.
 
 pub mod batch;
 pub mod checkpoint;

@@ -20,12 +20,12 @@ use crate::{
 /// The loaded model of a run. Every rank of its learner needs it.
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// They have a memory limit, from the config or by an estimate.
+    /// The run's settings. If the config sets no memory limit, an estimate is filled in.
     pub settings: Settings,
     pub decoder: Arc<Decoder>,
-    /// SHA-256 in hex over configuration and weights.
+    /// The SHA-256 of the model's configuration and weights, in hex.
     pub digest: String,
-    /// Compiles the forms of answers.
+    /// Compiles the grammars for constrained decoding.
     pub grammars: Option<Arc<GrammarCompiler>>,
     /// The run's other ranks, if this is rank 0 and has any.
     pub ranks: Option<SharedRanks>,
@@ -63,7 +63,7 @@ impl Model {
         })
     }
 
-    /// The limits for a batch, or for a pass of one.
+    /// Returns the limits against which incoming sequences are validated.
     pub(crate) fn limits(&self) -> SequenceLimits {
         SequenceLimits {
             vocab_size: self.decoder.config().vocab_size,
@@ -90,7 +90,7 @@ impl Model {
         }
     }
 
-    /// From now on these ranks compute a part of the gradients.
+    /// Makes `ranks` compute a share of every later gradient.
     pub(crate) fn share_with(&mut self, mut ranks: ConnectedRanks) {
         ranks.own = self.identity();
         self.ranks = Some(Arc::new(Mutex::new(ranks)));

@@ -1,5 +1,5 @@
-//! Turns a batch into the trainer's sequences: which completions are in the loss, with which
-//! advantage and weight.
+//! Converts a batch to training sequences. This decides which completions enter the loss, and with
+//! which advantage and weight.
 
 use std::sync::Arc;
 
@@ -16,21 +16,22 @@ use crate::{
     settings::TrainSettings,
 };
 
-/// The most bytes of differences between log-probs in the result of a step. The rest is left out.
+/// The size limit for the log-prob mismatches in a step's result. Samples beyond it are omitted.
 const MAX_APART: usize = 1 << 20;
 
-/// The rewards of a batch. If the divergence from the base model is part of them, it is taken off.
+/// The rewards of a batch, minus the KL penalty if that is applied to the reward.
 pub(crate) struct Rewards {
-    /// The rewards by group and sample. `None` means that it could not be judged.
+    /// The rewards by group and sample. `None` marks an unscored sample.
     pub(crate) each: Vec<Vec<Option<f64>>>,
-    /// The estimated divergence for each token. It is 0 if it isn't part of the rewards.
+    /// The mean KL estimate per token. It is 0 if the KL penalty isn't applied to the reward.
     pub(crate) mean_kl: f64,
-    /// The cost of the base model's passes.
+    /// The cost of the reference model's forward passes.
     pub(crate) cost: Output,
 }
 
 impl Rewards {
-    /// Computes the judged completions with the base model, if `kl` needs that.
+    /// Collects the rewards. If the KL penalty is applied to them, this runs the reference model on
+    /// the scored completions.
     pub(crate) fn new(trainer: &Trainer, batch: &Batch, kl: &Kl) -> Result<Self, TrainError> {
         let mut rewards = Self {
             each: batch.groups.iter().map(group_rewards).collect(),
@@ -69,7 +70,7 @@ pub(crate) fn count_computed(sequences: &[TrainingSequence]) -> usize {
     sequences.iter().filter(|one| !one.is_left_out()).count()
 }
 
-/// The sequences of a sample. All tokens have this advantage and weight.
+/// Returns the sequences of a sample, with the same advantage and weight for every token.
 fn weigh(
     sample: &ScoredSample,
     advantage: f64,
@@ -83,7 +84,7 @@ fn weigh(
     })
 }
 
-/// All sequences of a batch. Tokens of judged samples have this weight, and the others are left out.
+/// Returns all sequences of a batch. Scored samples get `weight`, and unscored ones get weight 0.
 fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
     let mut sequences = Vec::new();
     for sample in batch.samples() {
@@ -93,8 +94,8 @@ fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
     sequences
 }
 
-/// The examples of a warm-up's batch. Their weights make the cross-entropy a mean over all tokens.
-/// It is computed without the sampling parameters.
+/// Returns the sequences for an SFT step. The weights make the cross-entropy a mean over all
+/// tokens. Sampling parameters such as the temperature are not applied.
 pub(crate) fn example_sequences(batch: &Batch) -> Vec<TrainingSequence> {
     let examples = batch.samples().filter(|sample| sample.reward.is_some());
     let tokens: usize = examples.map(ScoredSample::token_count).sum();
@@ -104,15 +105,15 @@ pub(crate) fn example_sequences(batch: &Batch) -> Vec<TrainingSequence> {
         sequence.logprobs = Arc::default();
         sequence.grammars = Arc::default();
     }
-    // Completions of one prompt share more with each other than with other prompts.
+    // Several completions of one prompt already share that whole prompt, which saves more work.
     if batch.groups.iter().any(|group| group.samples.len() > 1) {
         return sequences;
     }
     with_common_prompt(sequences)
 }
 
-/// The same sequences, but their prompt is only what all prompts begin with, such as the system
-/// message. The trainer computes a common prompt once. What follows it is read, but not learnt.
+/// Shortens every prompt to the prefix that all prompts share, such as the system message, so that
+/// the trainer computes it once. The rest of each prompt is masked out of the loss.
 fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence> {
     let Some(first) = sequences.first().map(|one| one.prompt.clone()) else {
         return sequences;
@@ -148,9 +149,9 @@ fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSe
 /// The completions of a batch with their advantages and weights, group by group. All conversations
 /// of an episode have the same advantage.
 ///
-/// The loss leaves out completions that could not be judged, and truncated ones if those are
-/// masked. Completions with advantage 0 count, but without a KL term or a teacher they add exactly
-/// nothing, so they aren't computed.
+/// Unscored completions are excluded from the loss, and so are truncated ones if `mask_truncated`
+/// is set. Completions with advantage 0 count in the normalisation. Without a KL term or a teacher
+/// their gradient is exactly 0, so they aren't computed.
 pub(crate) fn weighted_sequences(
     batch: &Batch,
     settings: &TrainSettings,
@@ -169,7 +170,7 @@ pub(crate) fn weighted_sequences(
             sample.reward.is_some() && !is_masked
         }
     }
-    // A KL term or a teacher gives tokens a gradient without an advantage.
+    // A KL term or a teacher gives tokens a gradient even if their advantage is 0.
     let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
     let mut sequences = Vec::new();
     let by_group = advantages(rewards, settings.advantage);
@@ -188,9 +189,9 @@ pub(crate) fn weighted_sequences(
     sequences
 }
 
-/// Where the log-probs that the learner computed differ from the sampled ones of `batch`.
-/// Differences below half a thousandth of a nat count as none. Completions of a given form are left out, because they
-/// have no log-probs for tokens without a choice.
+/// Finds the samples for which the learner's log-probs differ from the sampler's (the
+/// training-inference mismatch). Differences below 0.0005 nats are ignored. Constrained completions
+/// are skipped, because their forced tokens have no log-probs.
 pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<LogprobsApart> {
     let mut found = Vec::new();
     let mut bytes = 0;

@@ -1,17 +1,18 @@
-//! Several learner ranks: processes that compute one step's gradient together.
+//! Data-parallel training: several processes (ranks) compute the gradient of a step together.
 //!
-//! 1. Rank 0 is the learner that the coordinator knows. It owns the adapter, the optimiser and the
-//!    checkpoints, and listens on a port of its own ([`RankListener`], service `Ranks`).
+//! 1. Rank 0 is the learner that the coordinator talks to. It owns the adapter, the optimizer and
+//!    the checkpoints, and listens on its own port ([`RankListener`], service `Ranks`).
 //! 2. The other ranks connect there and load the frozen model.
-//! 3. For each gradient they get the adapter and some of the passes, and send back sums of gradients.
+//! 3. For each gradient they receive the adapter and some micro-batches, and return gradient sums.
 //!
-//! The result is that of rank 0 alone, to the bit. A rank that is lost, late or wrong
-//! costs time only: the others compute its share.
+//! The result is bit-identical to training on rank 0 alone. A rank that disconnects, times out or
+//! sends an invalid reply only costs time, because the others recompute its share.
 //!
-//! - `listener`: the port that ranks dial
-//! - `server`: the service there, and the connected ranks as the trainer uses them
-//! - `client`: the other ranks' side
-//! - `messages`: how jobs and answers ([`tina_trainer::ranks`]) are sent. [`trial`]: their checks, for fuzzing
+//! - `listener` opens the port that ranks connect to.
+//! - `server` implements the gRPC service, and exposes the connected ranks to the trainer.
+//! - `client` runs on the other ranks.
+//! - `messages` encodes jobs and replies ([`tina_trainer::ranks`]), and [`trial`] exposes their
+//!   validation for fuzzing.
 
 mod client;
 mod listener;
@@ -25,5 +26,5 @@ pub use client::{Rank0, RankOptions, run};
 pub(crate) use listener::RankListener;
 pub(crate) use server::{ConnectedRanks, Identity};
 
-/// File in a run's folder with the address at which its learner listens for ranks, while it does.
+/// While a learner listens for ranks, this file in the run's folder contains its address.
 pub const ADDRESS_FILE: &str = "learner.addr";

@@ -1,5 +1,5 @@
-//! A run's policy in training, around a [`Trainer`]: how it begins, continues and is saved.
-//! [`crate::grpo`] has its steps.
+//! Starts, resumes and checkpoints the training state of a run, which wraps a [`Trainer`]. The
+//! training steps are in [`crate::grpo`].
 
 use std::time::Instant;
 
@@ -19,20 +19,19 @@ use crate::{
     seed,
 };
 
-/// A run's policy in training. It survives reconnects.
+/// The training state of a run. It survives reconnects to the coordinator.
 #[derive(Debug)]
 pub struct LearnerRun {
     pub model: Model,
     pub trainer: Trainer,
     pub version: PolicyVersion,
-    /// Earlier versions that it made or continued from, oldest first. The last step started from
-    /// the last one.
+    /// Earlier policy versions, oldest first. The last entry is the parent of the current version.
     pub(crate) made: Vec<PolicyVersion>,
-    /// The result of the step that made the version. Version 0 has none.
+    /// The result of the step that produced the current version. Version 0 has none.
     pub(crate) result: Option<StepResult>,
     /// How many of the last steps were skipped because their gradient wasn't finite.
     pub(crate) skipped: u32,
-    /// The log-probs of the probe's tokens under the version. The first token has none.
+    /// The log-probs of the probe sequence under the current version, starting at its second token.
     pub(crate) probe_logprobs: Vec<f32>,
     checkpoints: CheckpointStore,
     /// What was wrong with the checkpoints that were skipped when the run was opened.
@@ -44,8 +43,8 @@ pub struct LearnerRun {
 }
 
 impl LearnerRun {
-    /// Continues the run whose newest recorded version is `resume`, from the newest checkpoint that
-    /// fits. Without `resume` it begins a new run.
+    /// Resumes from the newest checkpoint that is consistent with `resume`, the last version that
+    /// the coordinator recorded. Without `resume`, starts a new run.
     pub fn open(
         model: Model,
         checkpoints: CheckpointStore,
@@ -86,8 +85,8 @@ impl LearnerRun {
         Ok(Self { damage, ..run })
     }
 
-    /// Begins with version 0: the adapter that the config names, or the one that follows from the
-    /// run's seed.
+    /// Starts at version 0, with the adapter from `lora.init_from` or one initialised from the
+    /// seed.
     fn begin(model: Model, checkpoints: CheckpointStore) -> Result<Self, LearnerError> {
         let train = &model.settings.train;
         let decoder = &model.decoder;
@@ -168,12 +167,12 @@ impl LearnerRun {
         Ok(run)
     }
 
-    /// The memory of the largest pass, and the limit for a step.
+    /// Returns the memory estimate for the largest micro-batch, and the memory limit for a step.
     fn step_memory(&self) -> (StepMemory, Option<usize>) {
         let settings = &self.model.settings;
         let train = &settings.train;
         let longest = settings.max_sequence_tokens;
-        // A sequence that is longer than a pass gets a pass of its own.
+        // A sequence that exceeds the token budget gets a micro-batch of its own.
         let rows = self.model.pass_tokens().max(longest);
         let shape = PassShape::at_most(rows, longest);
         let decoder = &self.model.decoder;
@@ -194,8 +193,8 @@ impl LearnerRun {
         );
     }
 
-    /// Continues from `resume`, as [`LearnerRun::open`] does. Nothing changes if this holds that
-    /// version, or the version of the step after it.
+    /// Resumes from `resume`, like [`LearnerRun::open`]. Nothing changes if the run is already at
+    /// that version or one step ahead of it.
     pub(crate) fn resume(self, resume: Option<&PolicyVersion>) -> Result<Self, LearnerError> {
         let holds = match resume {
             None => self.version.step == 0,
@@ -207,9 +206,9 @@ impl LearnerRun {
         Self::open(self.model, self.checkpoints, resume)
     }
 
-    /// Lets a rollout worker in this process take the adapter without its file. Half of the memory that a step leaves is
-    /// for activations that the worker computes. With dropout, or if the worker samples ahead, learning has no use for
-    /// them.
+    /// Shares the adapter with a rollout worker in this process, which avoids serializing it for
+    /// weight sync. The worker may use half of the spare memory to keep activations for training.
+    /// Training can't reuse them with dropout or off-policy sampling, so then it keeps none.
     pub(crate) fn share_adapter(&self, version: &PolicyVersion) {
         let decoder = &self.model.decoder;
         let adapter = self.trainer.adapter();
@@ -230,7 +229,7 @@ impl LearnerRun {
         Ok(decoder.sequence_log_probs(probe, Some(adapter), &Distribution::FULL)?)
     }
 
-    /// The message Ready. `device` is that of the model, as it was named by the user.
+    /// Builds the Ready message. `device` is the model's device, spelled as the user gave it.
     pub(crate) fn ready(&self, device: &str) -> Result<LearnerReady, LearnerError> {
         Ok(LearnerReady {
             model_digest: self.model.digest.clone(),
@@ -257,8 +256,8 @@ impl LearnerRun {
         step.is_multiple_of(self.model.settings.train.checkpoint_every(step))
     }
 
-    /// Writes a checkpoint of what is not on disk yet. Version 0 needs none, unless it came from a
-    /// given adapter, whose folder may be gone when the run continues.
+    /// Writes a checkpoint unless the current version is already saved. Version 0 needs none,
+    /// unless it came from `lora.init_from`, whose folder may be gone when the run resumes.
     pub(crate) fn save(&mut self) -> Result<(), LearnerError> {
         let version = Some(self.version.clone());
         let from_seed = self.version.step == 0 && self.model.settings.train.init_from.is_none();

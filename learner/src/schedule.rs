@@ -1,4 +1,4 @@
-//! The learning rate of every step: linear warm-up, then a cosine down to a floor.
+//! The learning rate schedule: linear warm-up, then cosine decay to a minimum.
 
 use std::f64::consts::PI;
 
@@ -10,7 +10,7 @@ use tina_config::LearnerSection;
 /// In the warm-up it is `lr * (step + 1) / (warmup_steps + 1)`, so the first step moves too. The
 /// cosine ends at the step with index `schedule_steps`. With 0 the rate stays at `lr`.
 pub fn lr(config: &LearnerSection, step: u64) -> f64 {
-    // `Settings::from_spec` refuses a run without a rate.
+    // `Settings::from_spec` rejects a run without a learning rate.
     let highest = config.lr.unwrap_or(0.0);
     let warmup_steps = config.warmup_steps.unwrap_or(0);
     let schedule_steps = config.schedule_steps.unwrap_or(0);
@@ -37,7 +37,7 @@ mod tests {
         assert!((actual - expected).abs() < 1e-15, "{actual} != {expected}");
     }
 
-    /// The rates of a run with this rate, warm-up and end of the schedule.
+    /// Builds a schedule from its peak learning rate, warm-up steps and total steps.
     fn schedule(highest: f64, warmup_steps: u64, schedule_steps: u64) -> impl Fn(u64) -> f64 {
         let config = LearnerSection {
             lr: Some(highest),
@@ -62,15 +62,15 @@ mod tests {
     fn the_cosine_falls_to_the_floor_and_stays_there() {
         let lr = schedule(1e-3, 4, 14);
         close(lr(9), 1e-3 * 0.55);
-        // a fifth of the way: cos(pi / 5) = (1 + sqrt 5) / 4
+        // Step 6 is a fifth of the way through the decay, and cos(pi / 5) = (1 + sqrt 5) / 4.
         let cosine = 0.5 * (1.0 + (1.0 + 5f64.sqrt()) / 4.0);
         close(lr(6), 1e-3 * (0.1 + 0.9 * cosine));
         close(lr(14), 1e-4);
         close(lr(1_000_000), 1e-4);
     }
 
-    /// Open-RS2 of the paper has 1500 steps, a tenth of them warm-up, and was stopped at 850. The
-    /// values are those of `cosine_with_min_lr` in `transformers`.
+    /// The Open-RS2 run has 1500 steps, a tenth of them warm-up, and was stopped at step 850. The
+    /// expected values come from `cosine_with_min_lr` in `transformers`.
     #[test]
     fn the_papers_schedule() {
         let lr = schedule(1e-6, 150, 1500);

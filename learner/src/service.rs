@@ -2,12 +2,13 @@
 //!
 //! 1. On Welcome it loads the run's model, restores the checkpoint that the run resumes from, publishes
 //!    the adapter, and reports Ready.
-//! 2. For each batch it trains, publishes the new adapter, and reports the result. It writes the checkpoint at the same
-//!    time, while workers already sample with the new adapter.
-//! 3. At the run's end, or when the process is asked to end, it cancels the step under way and saves.
+//! 2. For each batch it trains, publishes the new adapter (weight sync), and reports the result.
+//!    The checkpoint is written concurrently, while workers already sample with the new adapter.
+//! 3. When the run ends or the process is shut down, it cancels the running step and saves a
+//!    checkpoint.
 //!
-//! The run computes on a thread of its own, also while there is no coordinator. If a learner dies before its checkpoint
-//! is on disk, the next one gets the step's batch again.
+//! Training runs on a separate thread, and continues while the coordinator is disconnected. If a
+//! learner crashes before its checkpoint is on disk, its successor receives the step's batch again.
 
 use std::{
     convert::Infallible,
@@ -61,9 +62,9 @@ pub struct LearnerOptions {
     pub device: String,
     /// The folder for checkpoints. `None` means `checkpoints` in the run's folder.
     pub state_dir: Option<PathBuf>,
-    /// The learner ends after this time without contact.
+    /// The learner exits after this long without contact with the coordinator.
     pub give_up_after: Duration,
-    /// How it listens for other ranks, if the run has any.
+    /// The options for the port on which other data-parallel ranks connect.
     pub listen: ListenOptions,
 }
 
@@ -90,15 +91,15 @@ fn stopped(stop: LearnerStop) -> End {
     }
 }
 
-/// Runs a learner. Returns `Ok` when the run is over or `shutdown` completes, and an error if the
-/// coordinator ends the learner earlier or if waiting would not help. A shutdown cancels the
-/// current step. When the run is resumed, that step is made again and gives the same bytes.
+/// Runs a learner. Returns `Ok` when the run is over or `shutdown` completes. Returns an error if
+/// the coordinator stops the learner early or if retrying would not help. A shutdown cancels the
+/// current step, which is repeated bit for bit when the run resumes.
 pub async fn run(
     options: LearnerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), LearnerError> {
-    // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
-    // have to compile all kernels whenever it is opened.
+    // Report a missing device before connecting. A GPU stays open until the end, because its driver
+    // may have to compile all kernels each time it is opened.
     let _device = parse_device(&options.device)?;
     let mut learner = Learner {
         links: GpuLinks::on_device(&options.device),
@@ -125,21 +126,21 @@ pub async fn run(
     Ok(())
 }
 
-/// What the computing thread gives back: the run, if there is one, and the message that follows its
-/// adapter.
+/// The result of the compute thread: the run, if it could be opened, and the message to send after
+/// its adapter is published.
 type Computed = (Option<LearnerRun>, Result<Message, LearnerError>);
 
-/// What writing a checkpoint gives back.
+/// The result of the thread that writes a checkpoint.
 type Saved = (LearnerRun, Result<(), LearnerError>);
 
 struct Learner {
     options: LearnerOptions,
-    /// The links for adapters.
+    /// The GPU-to-GPU connections for weight sync.
     links: GpuLinks,
     listener: Option<RankListener>,
-    /// The run, unless `task` or `saving` has it.
+    /// The run. It is `None` while `task` or `saving` owns it.
     run: Option<LearnerRun>,
-    /// The computation under way. It goes on without a connection.
+    /// The running load or training step. It continues if the connection is lost.
     task: Option<JoinHandle<Computed>>,
     /// The checkpoint that is being written, if there is one.
     saving: Option<JoinHandle<Saved>>,
@@ -181,7 +182,7 @@ impl Learner {
         }
     }
 
-    /// Begins to write a checkpoint, unless that is under way or the run computes.
+    /// Starts writing a checkpoint, unless the run is busy saving or training.
     fn save(&mut self) {
         if let Some(mut run) = self.run.take() {
             self.saving = Some(run_blocking(move || {
@@ -218,8 +219,7 @@ impl Learner {
         Ok(())
     }
 
-    /// Opens the port for other ranks, if the run has any. The ranks of an earlier run are told to
-    /// end.
+    /// Opens the port for other ranks, if the run has any. The ranks of an earlier run are stopped.
     async fn listen_for_ranks(
         &mut self,
         spec: &RunSpec,
@@ -391,10 +391,12 @@ impl Role for Learner {
         let mut heartbeats = session::heartbeats(first.heartbeat_ms);
         let mut welcome = Some(first);
         self.batch = None;
-        // The new adapter on its way to the coordinator, and the message that follows it.
+        // This future uploads the new adapter, and then yields the message to send to the
+        // coordinator.
         let mut publishing: Option<BoxFuture<'static, Result<Message, End>>> = None;
         loop {
-            // A step of the connection before may still be computed. The run continues after it.
+            // A step from the previous connection may still be running, so Welcome is handled after
+            // it.
             if self.task.is_none()
                 && self.saving.is_none()
                 && let Some(welcome) = welcome.take()
@@ -444,14 +446,14 @@ impl Role for Learner {
         Some(Message::Failed(LearnerFailed { error }))
     }
 
-    /// Aborted before the Welcome means that the run has another learner.
+    /// `Aborted` before Welcome means that the run already has another learner.
     fn is_refusal(code: Code, welcomed: bool) -> bool {
         session::is_refusal(code) || (code == Code::Aborted && !welcomed)
     }
 }
 
-/// Publishes a version's adapter. Returns the message that the coordinator waits for, once it has all
-/// of the adapter.
+/// Uploads the adapter of `version` to the coordinator. Once the upload is complete, returns
+/// `message` for the caller to send.
 async fn publish(
     adapters: GrpcTransport,
     version: PolicyVersion,
@@ -480,8 +482,8 @@ async fn publish(
     Ok(message)
 }
 
-/// Sends the adapter to workers, without holding up other work. Workers that don't get it this way
-/// fetch it.
+/// Sends the adapter to workers from GPU to GPU (weight sync), in the background. Workers that
+/// don't receive it this way download it.
 async fn send_adapter(links: GpuLinks, receivers: Vec<Vec<u8>>, bytes: Arc<[u8]>) {
     for link in receivers {
         if let Err(why) = links.send(&link, bytes.to_vec()).await {

@@ -1,4 +1,4 @@
-//! The learner's settings: its sections of the run's config, and what follows from them.
+//! The learner's settings, which are derived from the run's config.
 
 use std::path::PathBuf;
 
@@ -14,16 +14,16 @@ use tina_trainer::{
 
 use crate::{error::LearnerError, schedule, teacher::TeacherSettings};
 
-/// In a warm-up at least this many steps lie between two checkpoints, because repeating them costs
-/// less than saving each.
+/// The minimum number of SFT steps between checkpoints. Repeating these steps after a crash costs
+/// less than saving each of them.
 const WARMUP_CHECKPOINTS: u64 = 10;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrainSettings {
     pub seed: u64,
     pub lora: LoraConfig,
-    /// The folder of the adapter with which the run begins. `None` means the adapter that follows
-    /// from the seed.
+    /// The folder of the initial adapter. If it is `None`, the adapter is initialised from the
+    /// seed.
     pub init_from: Option<PathBuf>,
     pub algorithm: AlgorithmSection,
     pub learner: LearnerSection,
@@ -35,17 +35,17 @@ pub struct TrainSettings {
     pub aggregation: Aggregation,
     /// The longest completion that is sampled, in tokens.
     pub max_completion_tokens: usize,
-    /// How many of the first steps learn from examples, by the cross-entropy.
+    /// The number of supervised fine-tuning (SFT) steps at the start of the run.
     pub warmup_steps: u64,
-    /// The learning rate of the first of them, and the fraction of it that the last one has.
+    /// The SFT learning rate. It decays linearly to `sft_min_lr_ratio` times this value.
     pub warmup_lr: f64,
     pub warmup_min_lr_ratio: f64,
-    /// How many of them have a lower rate, which rises.
+    /// The number of learning rate warm-up steps at the start of SFT.
     pub warmup_ramp_steps: u64,
-    /// `None` means that the run has no teacher.
+    /// The teacher for on-policy distillation, if the run has one.
     pub teacher: Option<TeacherSettings>,
-    /// The most memory in bytes that the process should take. To stay below it, fewer activations
-    /// are kept. `None` means no limit.
+    /// The memory limit of the process in bytes, which is met by activation checkpointing. `None`
+    /// means no limit.
     pub memory: Option<usize>,
     /// The sequence whose log-probs prove that learner and workers hold the same adapter.
     pub probe: Vec<u32>,
@@ -59,15 +59,15 @@ pub struct Settings {
     pub source: ModelSource,
     /// The type in which the base model computes.
     pub dtype: Dtype,
-    /// The longest sequence that the run can ask for, in tokens.
+    /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
     pub train: TrainSettings,
-    /// The specification, with only those keys in its config that make a learner load anew.
+    /// The run specification, reduced to the config keys whose change makes a learner reload.
     pub loaded_with: RunSpec,
 }
 
 impl Settings {
-    /// Reads `spec`. The error names the key.
+    /// Parses and validates `spec`. An error names the offending key.
     pub fn from_spec(spec: &RunSpec) -> Result<Self, LearnerError> {
         let config = RunConfig::from_toml(&spec.config)?;
         let missing = [
@@ -110,7 +110,7 @@ impl Settings {
         })
     }
 
-    /// Whether a model and a trainer with these settings can be used for the others.
+    /// Returns whether a model and trainer loaded with these settings can be reused for `others`.
     pub fn serve(&self, others: &Self) -> bool {
         self.loaded_with == others.loaded_with
     }
@@ -153,7 +153,7 @@ impl TrainSettings {
         }
     }
 
-    /// How many steps lie between two checkpoints at this step.
+    /// Returns the checkpoint interval, in steps, that applies at `step`.
     pub(crate) fn checkpoint_every(&self, step: u64) -> u64 {
         let every = self.learner.checkpoint_every;
         if step < self.warmup_steps {
@@ -163,8 +163,8 @@ impl TrainSettings {
         }
     }
 
-    /// The constants of the optimiser for the step after version `version`. The schedule begins
-    /// after the warm-up.
+    /// Returns the optimizer's hyperparameters for the step that starts from `version`. The
+    /// learning rate schedule of `[learner]` starts after SFT.
     pub(crate) fn adamw(&self, version: u64) -> AdamW {
         let learner = &self.learner;
         AdamW {

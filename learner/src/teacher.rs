@@ -1,5 +1,5 @@
-//! `[teacher]`: on-policy distillation. The teacher reads what the policy has sampled, and each token's
-//! advantage gets the difference of their log-probs.
+//! On-policy distillation (`[teacher]`). The teacher scores the tokens that the policy sampled, and
+//! the difference between their log-probs is added to each token's advantage.
 
 use std::{path::Path, sync::Arc};
 
@@ -10,25 +10,26 @@ use tina_trainer::{Output, TrainError, Trainer, TrainingSequence};
 
 use crate::{error::LearnerError, model::Model, objective::count_computed};
 
-/// The largest difference of two log-probs that counts, in nats. A token that the teacher never says
-/// would otherwise drown all others.
+/// Log-prob differences are clamped to this many nats. Otherwise a token that the teacher finds
+/// nearly impossible would dominate the gradient.
 const MAX_DIFFERENCE: f32 = 10.0;
 
-/// A server gets several texts at a time, but soon has an answer.
+/// The batch size of requests to a teacher server. It is small so that responses arrive quickly.
 const TEXTS_PER_REQUEST: usize = 16;
 
 /// The teacher of a run, from its specification.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TeacherSettings {
     pub section: TeacherSection,
-    /// How prompts begin for the policy, if they begin otherwise for the teacher.
+    /// The prefix of the policy's prompts that is replaced for the teacher, such as a system
+    /// prompt.
     pub policy_beginning: Vec<u32>,
-    /// What stands there for the teacher.
+    /// The tokens that replace `policy_prefix` in the teacher's prompts.
     pub teacher_beginning: Vec<u32>,
 }
 
 impl TeacherSettings {
-    /// The prompt as the teacher reads it.
+    /// Converts a policy prompt to the teacher's prompt.
     fn prompt(&self, prompt: &Arc<[u32]>) -> Arc<[u32]> {
         match prompt.strip_prefix(&*self.policy_beginning) {
             Some(rest) if !self.teacher_beginning.is_empty() => {
@@ -38,7 +39,7 @@ impl TeacherSettings {
         }
     }
 
-    /// The sequences as the teacher reads them. Those that share their prompt go on sharing it.
+    /// Converts sequences to the teacher's inputs. Sequences that shared a prompt still share it.
     fn sequences(&self, sequences: &[TrainingSequence]) -> Vec<TrainingSequence> {
         let mut policy_prompt = Arc::default();
         let mut teacher_prompt = Arc::default();
@@ -57,14 +58,14 @@ impl TeacherSettings {
     }
 }
 
-/// A model whose log-probs the policy learns to match.
+/// The model whose log-probs the policy is trained to match.
 #[derive(Debug)]
 pub struct Teacher {
     backend: Backend,
     settings: TeacherSettings,
 }
 
-/// Where the teacher computes.
+/// The teacher runs either in the learner's process or on an inference server.
 #[derive(Debug)]
 enum Backend {
     Learner {
@@ -75,8 +76,8 @@ enum Backend {
 }
 
 impl Teacher {
-    /// Prepares the teacher. One without a server is loaded on the device of the run's model. If it is that model,
-    /// they share its weights.
+    /// Prepares the teacher. Unless it runs on a server, it is loaded on the policy's device.
+    /// Without `teacher.source` it shares the weights of the base model.
     pub(crate) fn load(
         settings: &TeacherSettings,
         model: &Model,
@@ -133,8 +134,8 @@ impl Teacher {
         Ok(Backend::Learner { decoder, adapter })
     }
 
-    /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. It comes after
-    /// the statistics of the groups, so completions with equal rewards teach, too.
+    /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. This happens
+    /// after group normalisation, so groups with equal rewards still have a learning signal.
     ///
     /// Also returns the mean of `log p_policy - log p_teacher`, which estimates the KL divergence from
     /// the teacher, and the cost of the passes for it.
@@ -154,8 +155,8 @@ impl Teacher {
                 cost.logprobs.clone()
             }
             Backend::Server(server) => {
-                // Servers only have log-probs at temperature 1 and over the whole vocabulary. If the tokens were sampled
-                // otherwise, those of the policy are computed anew in the same way.
+                // Servers only return log-probs at temperature 1 over the whole vocabulary. If
+                // sampling used other parameters, the policy's log-probs are recomputed to match.
                 let is_full = |one: &TrainingSequence| one.distribution == Distribution::FULL;
                 if !sequences.iter().all(is_full) {
                     cost = forward_full(trainer, sequences)?;
@@ -195,7 +196,7 @@ fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError>
         })
 }
 
-/// Shows a pass over these sequences as progress.
+/// Resets the progress counter for a forward pass over these sequences.
 fn begin(trainer: &Trainer, sequences: &[TrainingSequence]) {
     trainer.options.progress.begin(count_computed(sequences));
 }
@@ -210,7 +211,7 @@ fn forward_full(trainer: &Trainer, sequences: &[TrainingSequence]) -> Result<Out
     trainer.forward_as(trainer.decoder(), Some(trainer.adapter()), &full)
 }
 
-/// Asks a server for its log-probs of the learnt tokens of each sequence.
+/// Requests the teacher's log-probs for the trained tokens of each sequence from a server.
 fn ask(
     server: &OpenAiServer,
     trainer: &Trainer,
@@ -252,8 +253,8 @@ mod tests {
     use super::*;
     use crate::testing::{batch, config, decoder, lively, log_probs, settings, trainer};
 
-    /// A run whose teacher is the run's own model with this adapter. All rewards of its batches are
-    /// equal, so only the teacher teaches.
+    /// Builds a run whose teacher is the base model with `adapter`. All rewards in the batch are
+    /// equal, so the only learning signal comes from the teacher.
     fn taught(adapter: Option<Adapter>, weight: f64) -> (crate::LearnerRun, crate::batch::Batch) {
         let teacher = TeacherSettings {
             section: TeacherSection {

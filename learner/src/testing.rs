@@ -96,12 +96,12 @@ pub(crate) fn model(train: TrainSettings) -> Model {
     }
 }
 
-/// A new run, which nothing saves.
+/// Starts a new run that writes no checkpoints.
 pub(crate) fn trainer(train: TrainSettings) -> LearnerRun {
     LearnerRun::open(model(train), CheckpointStore::new("unused", "run"), None).unwrap()
 }
 
-/// An adapter with an effect. In a fresh adapter B is 0, which hides mistakes.
+/// Returns an adapter with non-zero weights. In a fresh adapter B is 0, which would hide bugs.
 pub(crate) fn lively(adapter: &Adapter) -> Adapter {
     let wave = |i: usize, t: &Tensor| {
         let values = (0..t.elem_count())
@@ -133,7 +133,7 @@ pub(crate) fn log_probs(
     all[prompt.len() - 1..].to_vec()
 }
 
-/// Makes a sample's gradient infinite, because its ratio is too large for f32.
+/// Makes a sample's gradient infinite, by making its importance ratio overflow f32.
 pub(crate) fn spoil(sample: &mut ScoredSample) {
     Arc::make_mut(&mut sample.sequences[0].logprobs).fill(-1e30);
     sample.reward = Some(-9.0);
@@ -159,7 +159,7 @@ pub(crate) fn batch(decoder: &Decoder, adapter: &Adapter, version: &PolicyVersio
                     distribution,
                     ..TrainingSequence::new(prompt.clone(), tokens)
                 }],
-                // No reward is the group's mean, so every completion has an advantage.
+                // No reward equals the group's mean, so every completion has a non-zero advantage.
                 reward: Some(f64::from(s * s + g)),
                 truncated: false,
                 staleness: (0, 0),

@@ -1,8 +1,9 @@
-//! Carries out the scheduler's decisions on a decoder and its KV cache.
+//! The inference engine, which executes the scheduler's decisions on a decoder and its paged KV
+//! cache.
 //!
-//! - `pass`: one pass through the model
-//! - `prompts`: computes each prompt once for all completions of its request
-//! - `memory`: compares the size of the KV cache with the memory limit
+//! - `pass` runs one forward pass, which mixes prefill and decoding.
+//! - `prompts` prefills each prompt once for all its completions, with prefix caching.
+//! - `memory` keeps the KV cache within its limit, by preemption if necessary.
 
 mod memory;
 mod pass;
@@ -31,33 +32,36 @@ use crate::{
     stop::TokenText,
 };
 
-/// Conversations that wait for their next turn may take the memory limit divided by this number.
+/// Cached conversations that wait for their next turn may use one part in this many of the KV cache
+/// limit.
 const CONVERSATION_SHARE: usize = 4;
 
 #[derive(Clone)]
 pub struct EngineOptions {
     /// Finds stop strings in the text of sampled tokens.
     pub tokenizer: Arc<dyn TokenText>,
-    /// Compiles the forms of answers. With `None` requests with a form fail.
+    /// Compiles grammars for constrained decoding. With `None`, requests that have a grammar fail.
     pub grammars: Option<Arc<GrammarCompiler>>,
     /// The seed of all completions.
     pub seed: u64,
-    /// The most tokens that a prompt and its completion have together.
+    /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
-    /// How many sequences run at a time at first.
+    /// The initial number of sequences that run concurrently.
     pub slots: usize,
-    /// The number of slots may grow to this while there is memory. Only used with `kv_bytes`. At 0, it stays the same.
+    /// The number of slots may grow to this value while memory allows. It only applies with
+    /// `kv_bytes`, and 0 disables growth.
     pub max_slots: usize,
-    /// The most bytes of keys and values. With `None` there is no limit, and the number of slots stays the same.
+    /// The KV cache limit in bytes. With `None` there is no limit, and the number of slots is
+    /// fixed.
     pub kv_bytes: Option<usize>,
-    /// Whether an engine without work gives a GPU's memory back, because a learner computes there in the meantime.
+    /// Whether an idle engine frees its GPU memory, so that a colocated learner can use it.
     pub shares_gpu: bool,
     /// Whether prompts are turns of conversations, between which the engine may be idle.
     pub has_environment: bool,
     /// How a new adapter replaces the old one while completions are being sampled.
     pub swap: AdapterSwap,
-    /// Whether people wait for answers. Passes are then short, and compute short prompts beside long ones. Otherwise
-    /// passes have the size that gives the most tokens per second.
+    /// Whether to optimise for latency, with short forward passes that prefill short prompts
+    /// alongside long ones. Otherwise the engine optimises for throughput.
     pub low_latency: bool,
 }
 
@@ -89,19 +93,20 @@ pub struct Gauges {
     pub queued: AtomicU32,
     /// The number of samples that may run at a time.
     pub slots: AtomicU32,
-    /// The size of all keys and values in bytes.
+    /// The current size of the KV cache in bytes.
     pub kv_bytes: AtomicU64,
-    /// The most bytes of keys and values, or 0 without a limit.
+    /// The KV cache limit in bytes, or 0 if there is none.
     pub kv_limit: AtomicU64,
     /// The number of tokens that were sampled since the start.
     pub tokens: AtomicU64,
-    /// The number of prompt tokens that were computed since the start.
+    /// The number of prompt tokens that were prefilled since the start.
     pub prompt_tokens: AtomicU64,
 }
 
-/// Samples completions, one in each slot.
+/// Samples completions with continuous batching, one completion per slot.
 ///
-/// An engine works only during its steps. [`EngineThread`](crate::EngineThread) calls them on another thread.
+/// The engine only makes progress in [`Engine::step`]. [`EngineThread`](crate::EngineThread) calls
+/// that in a loop on another thread.
 pub struct Engine {
     decoder: Arc<Decoder>,
     options: EngineOptions,
@@ -113,7 +118,7 @@ pub struct Engine {
     adapter: PolicyAdapter,
     /// The adapter that replaces `adapter` as soon as `options.swap` allows it.
     next_adapter: Option<PolicyAdapter>,
-    /// The logits of the last pass on a CPU, `[n, vocab]`. They are stored to use their memory again.
+    /// The logits of the last forward pass on a CPU, `[n, vocab]`. The buffer is kept for reuse.
     logits: Vec<f32>,
     /// The events that the next step returns.
     events: Vec<Event>,
@@ -126,7 +131,7 @@ impl Engine {
     /// Creates an engine that samples from the model without an adapter.
     ///
     /// # Errors
-    /// When the device has no memory for the KV cache.
+    /// Fails if the device has no memory for the KV cache.
     pub fn new(decoder: Arc<Decoder>, options: EngineOptions) -> Result<Self, ModelError> {
         let limit = SlotLimit {
             slots: options.slots,
@@ -142,7 +147,7 @@ impl Engine {
         let kv_limit = options.kv_bytes.unwrap_or_default() as u64;
         gauges.slots.store(limit.slots as u32, Ordering::Relaxed);
         gauges.kv_limit.store(kv_limit, Ordering::Relaxed);
-        // The cache allocates memory as tokens come, so unused slots cost nothing.
+        // The paged KV cache allocates memory on demand, so unused slots cost nothing.
         let mut cache = decoder.new_cache(limit.max_slots, options.max_sequence_tokens)?;
         cache.grow_for_conversations(options.kv_bytes.unwrap_or_default() / CONVERSATION_SHARE);
         Ok(Self {
@@ -190,7 +195,7 @@ impl Engine {
         self.report_load(0);
     }
 
-    /// Queues completions if the engine holds a version that the request accepts.
+    /// Queues completions if the request accepts the loaded policy version.
     fn queue(&mut self, request: &Arc<Request>, indices: &[u32]) -> Result<(), String> {
         let held = self.adapter.version();
         if let Some(wanted) = &request.version
@@ -221,7 +226,7 @@ impl Engine {
         self.report_load(0);
     }
 
-    /// Samples with this adapter as soon as the [`AdapterSwap`] allows it.
+    /// Switches to `adapter` (weight sync) as soon as the [`AdapterSwap`] mode allows it.
     pub fn load_adapter(&mut self, adapter: PolicyAdapter) {
         self.next_adapter = Some(adapter);
         self.swap_adapter();
@@ -232,7 +237,8 @@ impl Engine {
         self.adapter.rename(version);
     }
 
-    /// Computes one pass, with a token for every running sequence and some rows of prompts.
+    /// Runs one forward pass, which decodes a token for every running sequence and prefills a chunk
+    /// of prompts.
     pub fn step(&mut self) -> Vec<Event> {
         self.swap_adapter();
         self.scheduler.fill_slots();
@@ -240,7 +246,7 @@ impl Engine {
         self.preempt();
         let mut tokens = self.start_sequences();
         tokens += self.pass();
-        // The pass may have completed some prompts.
+        // The forward pass may have finished the prefill of some prompts.
         tokens += self.start_sequences();
         let kv = self.kv_usage();
         self.scheduler.adjust_slots(kv.held, kv.sequences.len());
@@ -249,14 +255,14 @@ impl Engine {
         mem::take(&mut self.events)
     }
 
-    /// Gives a GPU's memory back after the last sequence. This comes before anybody learns that the sequence has ended,
-    /// so a learner that waits for it finds the memory free.
+    /// Frees the GPU memory once the engine is idle. This happens before the last completion is
+    /// reported, so a learner that waits for that completion finds the memory free.
     fn free_idle_memory(&mut self) {
         if !self.options.shares_gpu || !self.scheduler.is_idle() {
             return;
         }
-        // Conversations that wait for their environment would compute all of their text again. They stay as long as they
-        // leave four fifths of the memory to the learner.
+        // Conversations that wait for their environment would have to be prefilled again, so they
+        // stay cached if that leaves four fifths of the memory to the learner.
         let leaves_most = |free: usize| free >= 4 * self.cache.bytes();
         if self.options.has_environment && self.decoder.available_bytes().is_some_and(leaves_most) {
             return;
@@ -290,7 +296,7 @@ impl Engine {
         let Some(next) = next else { return };
         let start = Instant::now();
         if next.digest() != self.adapter.digest() {
-            // Completions that start from now on need a prompt computed with the new adapter.
+            // Cached prompts are stale now, so new completions must prefill with the new adapter.
             self.prompts = Prompts::default();
             self.cache.change_adapter();
             if swap == AdapterSwap::Recompute {
@@ -305,15 +311,16 @@ impl Engine {
         });
     }
 
-    /// Starts samples whose prompt is computed, if there is memory for them, and returns how many first tokens it
-    /// sampled. Opens missing prompts, so that the next passes compute them.
+    /// Starts the samples whose prompt is prefilled, as far as memory allows, and queues the
+    /// missing prompts for prefill. Returns the number of first tokens that were sampled.
     fn start_sequences(&mut self) -> u64 {
         let slots = 0..self.sequences.len();
         let waiting: Vec<usize> = slots.filter(|slot| self.waits_for_prompt(*slot)).collect();
         if waiting.is_empty() {
             return 0;
         }
-        // While no sequence decodes, all prompts are completed first. Their completions then decode as one batch.
+        // If nothing is decoding, all prompts are prefilled first, so that their completions decode
+        // as one batch.
         let prompts_first = !self.options.low_latency
             && self.sequences.iter().all(Option::is_none)
             && !self.prompts.open.is_empty();
@@ -354,8 +361,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Starts the sample in `slot` if its prompt is computed, and opens the prompt otherwise. Returns the prompt if the
-    /// sample needs a first token from it. With `only_open` no sample starts.
+    /// Starts the sample in `slot` if its prompt is prefilled, and otherwise queues the prompt.
+    /// Returns the prompt's KV cache if the sample needs its first token.
     fn start_in(&mut self, slot: usize) -> Result<Option<PromptKv>, String> {
         let Some(sample) = &self.scheduler.slots()[slot] else {
             return Ok(None);
@@ -372,7 +379,7 @@ impl Engine {
         let attached = self.cache.attach(slot, prompt);
         attached.map_err(|error| error.to_string())?;
         if self.sequences[slot].is_some() {
-            // The sequence was preempted. Its tokens follow the prompt.
+            // The sequence is resuming after preemption, so it already has its first token.
             return Ok(None);
         }
         let key = &request.prompt_key;

@@ -1,14 +1,17 @@
-//! The sampling engine. It samples completions of many prompts together from one model (continuous batching).
+//! The inference engine. It samples completions of many prompts from one model, with continuous
+//! batching, chunked prefill, prefix caching and a paged KV cache.
 //!
-//! [`Engine::submit`] takes a [`Request`]: a prompt, and how to continue it. Each [`Engine::step`] computes one pass
-//! of the model, which gives every running sequence its next token, and returns [`Event`]s. Rollout workers, `tina
-//! serve`, the Tinker API and `tina sample` all use it. [`EngineThread`] runs it beside async code.
+//! [`Engine::submit`] takes a [`Request`], which is a prompt with its sampling parameters. Each
+//! [`Engine::step`] runs one forward pass, gives every running sequence its next token, and returns
+//! [`Event`]s. Rollout workers, `tina serve`, the Tinker API and `tina sample` all use the engine.
+//! [`EngineThread`] makes it usable from async code.
 //!
 //! The first four modules are pure:
-//! - `scheduler`: decides who runs, who is preempted, and which rows a pass computes.
+//! - `scheduler`: decides which sequences run, which are preempted, and what each forward pass
+//!   computes.
 //! - [`seed`]: the random numbers of a completion.
 //! - [`stop`]: finds stop strings in the text as tokens come.
-//! - `sequence`: one completion with its tokens, log-probs and end.
+//! - `sequence`: tracks one completion's tokens, log-probs and finish reason.
 //! - `request`: the inputs and outputs of an engine.
 //! - `engine`: carries out the scheduler's decisions on a `Decoder` and its KV cache.
 //! - `thread`: runs an engine on its own thread.

@@ -10,7 +10,7 @@ use tina_proto::{
 
 use crate::seed::PROMPT_KEY_BYTES;
 
-/// A prompt, and how to sample completions of it. They share the keys and values of the prompt.
+/// A prompt and its sampling parameters. All its completions share the prompt's KV cache.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Request {
     /// The caller's id for the request, which events contain.
@@ -46,7 +46,7 @@ pub fn distribution_of(params: &SamplingParams) -> Distribution {
     }
 }
 
-/// What an engine reports.
+/// The events that [`Engine::step`](crate::Engine::step) returns.
 #[derive(Debug)]
 pub enum Event {
     /// A completion has new tokens. Only an engine [with token events](crate::Engine::with_token_events) reports this.
@@ -88,7 +88,7 @@ impl PolicyAdapter {
     /// An adapter whose file has the digest in `version`.
     ///
     /// # Errors
-    /// When that digest is not a SHA-256.
+    /// Fails if that digest is not a SHA-256.
     pub fn new(version: PolicyVersion, weights: Adapter) -> Result<Self, BadDigest> {
         Ok(Self {
             digest: version.checked_digest()?,
@@ -97,10 +97,10 @@ impl PolicyAdapter {
         })
     }
 
-    /// An adapter that has no file. Its version gets the digest that the file would have.
+    /// Wraps in-memory weights. The version gets the digest that their safetensors file would have.
     ///
     /// # Errors
-    /// When the weights can't be read.
+    /// Fails if the weights can't be read.
     pub fn from_weights(step: u64, weights: Adapter) -> Result<Self, ModelError> {
         let digest = sha256(&weights.to_safetensors()?);
         Ok(Self {
@@ -133,7 +133,8 @@ impl PolicyAdapter {
         self.weights.as_ref()
     }
 
-    /// Changes the version if it has the same digest, because a training step may change nothing.
+    /// Adopts `version` if it has the same digest, which happens when a step leaves the weights
+    /// unchanged.
     pub(crate) fn rename(&mut self, version: PolicyVersion) {
         if self.version.digest == version.digest {
             self.version = version;
@@ -155,7 +156,7 @@ mod tests {
         let other = PolicyVersion::of_bytes(5, b"other");
         assert!(wanted(4, false).accepts(&other) && !wanted(4, true).accepts(&other));
         assert!(!wanted(5, false).accepts(&other) && !wanted(6, false).accepts(&other));
-        // The same content under another name.
+        // A version with the same digest is accepted even if its step differs.
         let same = PolicyVersion::of_bytes(2, b"asked");
         assert!(wanted(4, true).accepts(&same));
         assert!(

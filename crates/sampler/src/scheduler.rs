@@ -1,5 +1,5 @@
-//! Decides which samples run, which one is preempted when memory runs out, which rows the next pass computes, and how
-//! many sequences run at a time.
+//! The continuous batching scheduler. It decides which samples run, which one is preempted when
+//! memory runs out, what the next forward pass computes, and how many sequences run concurrently.
 //!
 //! The engine describes the KV cache ([`KvUsage`]) and carries out the decisions.
 
@@ -9,13 +9,13 @@ use tina_model::PREFILL_ROWS;
 
 use crate::request::Request;
 
-/// The most samples that may wait. More are refused.
+/// The capacity of the waiting queue. Further samples are rejected.
 const MAX_WAITING: usize = 16_384;
-/// The fewest rows of prompts in a pass beside decoding sequences. With so many, products run at
-/// their full rate, and the pass takes little longer than a decoding step of many sequences.
+/// The minimum prefill chunk while sequences are decoding. At this size matmuls reach full
+/// throughput, and the forward pass takes little longer than a large decoding step.
 const MIN_PROMPT_ROWS: usize = 128;
-/// The rows of each prompt in a pass beside decoding sequences, if the user wants a low latency.
-/// Even on a CPU the sequences then get several tokens in a second.
+/// In low-latency mode, the prefill rows per prompt while sequences are decoding. Even on a CPU,
+/// the sequences then get several tokens per second.
 const LOW_LATENCY_ROWS: usize = 32;
 /// Slots are added while the KV cache takes less than this share of its memory.
 const GROW_BELOW: f64 = 0.6;
@@ -46,37 +46,37 @@ pub(crate) struct CachedSequence {
     /// How many tokens need their keys and values computed. It is one while the sequence decodes,
     /// and more after it was preempted.
     pub(crate) uncached: usize,
-    /// How many pages of memory those keys and values will take.
+    /// How many KV cache pages those tokens will need.
     pub(crate) pages: usize,
 }
 
 /// The memory that the KV cache takes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KvUsage {
-    /// The size of all keys and values, in bytes.
+    /// The current size of the KV cache in bytes.
     pub(crate) held: usize,
     pub(crate) page: usize,
     pub(crate) sequences: Vec<CachedSequence>,
 }
 
 impl KvUsage {
-    /// The size of all keys and values after the next pass, in bytes.
+    /// Returns the size of the KV cache after the next forward pass, in bytes.
     fn after_next_pass(&self) -> usize {
         let pages: usize = self.sequences.iter().map(|sequence| sequence.pages).sum();
         self.held + pages * self.page
     }
 }
 
-/// The rows of a pass.
+/// The work that one forward pass does.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PassPlan {
-    /// The prompts to compute, by their index in the order of opening, with the number of rows of each.
+    /// The pending prompts to prefill, as their queue index and number of rows.
     pub(crate) prompts: Vec<(usize, usize)>,
     /// The slots to compute, with the number of tokens of each.
     pub(crate) sequences: Vec<(usize, usize)>,
 }
 
-/// The request has more samples than may wait.
+/// The request doesn't fit into the waiting queue.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the sampling queue is full: {waiting} samples are waiting, and the limit is {MAX_WAITING}"
@@ -184,9 +184,9 @@ impl BatchScheduler {
         }
     }
 
-    /// The slot whose sequence has to give up its memory, so that the next pass fits. It is the one
-    /// with the fewest sampled tokens, because these take the least time to compute again. The
-    /// sequence keeps its slot and its tokens. The last sequence is never preempted.
+    /// Chooses a sequence for preemption if the next forward pass doesn't fit in memory. It picks
+    /// the one with the fewest sampled tokens, which is the cheapest to recompute. The sequence
+    /// keeps its slot and its tokens. The last sequence is never preempted.
     pub(crate) fn preempt(&self, kv: &KvUsage) -> Option<usize> {
         if kv.sequences.len() < 2 || !self.limit.is_exceeded(kv.after_next_pass()) {
             return None;
@@ -200,12 +200,13 @@ impl BatchScheduler {
         self.limit.admits(kv.after_next_pass() + pages * kv.page)
     }
 
-    /// The rows of the next pass: one token of every sequence that decodes, and a chunk of other
-    /// rows. The chunk is shared by prompts, and by sequences whose keys and values are computed
-    /// again. `prompts` has the number of rows that each prompt still needs.
+    /// Plans the next forward pass with chunked prefill: one token for every decoding sequence,
+    /// plus a chunk that is shared by preempted sequences and prompts. `prompts` holds the number
+    /// of rows that each prompt still needs.
     ///
-    /// A larger chunk delays the sequences that decode, but starts the waiting ones sooner. So it grows with the share
-    /// of running samples that wait. For a low latency it grows with the number of prompts instead.
+    /// A larger chunk delays decoding but starts waiting samples sooner, so it grows with the
+    /// fraction of running samples that wait for prefill. In low-latency mode it grows with the
+    /// number of prompts instead.
     pub(crate) fn schedule(&self, sequences: &[CachedSequence], prompts: &[usize]) -> PassPlan {
         let (decoding, recomputing): (Vec<&CachedSequence>, Vec<_>) =
             sequences.iter().partition(|s| s.uncached == 1);
@@ -243,8 +244,8 @@ impl BatchScheduler {
     }
 }
 
-/// How many rows of prompts a pass has for a low latency. `prompts` has the number of rows that
-/// each prompt still needs.
+/// Returns the prefill chunk size in low-latency mode. `decoding` is the number of decoding
+/// sequences, and `prompts` holds the number of rows that each prompt still needs.
 fn low_latency_rows(decoding: usize, prompts: &[usize]) -> usize {
     let open = prompts.iter().filter(|rows| **rows > 0).count();
     let least = if decoding > 0 {
@@ -268,8 +269,8 @@ fn first_come_first_served(prompts: &[usize], mut chunk: usize) -> Vec<(usize, u
     shares
 }
 
-/// Shares the rows of a pass among prompts. Each gets an equal part, and longer prompts also get
-/// what short ones don't need. So no prompt has to wait for the whole of another.
+/// Divides a prefill chunk equally among the prompts, and gives longer prompts what short ones
+/// don't need. No prompt has to wait until another is fully prefilled.
 fn share_rows(prompts: &[usize], mut chunk: usize) -> Vec<(usize, usize)> {
     let mut shares: Vec<(usize, usize)> = prompts.iter().copied().enumerate().collect();
     shares.retain(|(_, rows)| *rows > 0);
@@ -290,12 +291,13 @@ fn share_rows(prompts: &[usize], mut chunk: usize) -> Vec<(usize, usize)> {
 pub(crate) struct SlotLimit {
     pub(crate) slots: usize,
     pub(crate) max_slots: usize,
-    /// The most bytes of keys and values. `None` means no limit, and the number of slots doesn't change.
+    /// The KV cache limit in bytes. With `None` there is no limit, and the number of slots is
+    /// fixed.
     pub(crate) kv_bytes: Option<usize>,
 }
 
 impl SlotLimit {
-    /// Adjusts the number of slots to the memory in use. `held` is the size of all keys and values,
+    /// Adjusts the number of slots to the memory in use. `held` is the size of the KV cache,
     /// `running` the number of sequences, and `waiting` the number of samples without a slot.
     fn adjust(&mut self, held: usize, running: usize, waiting: usize) {
         let Some(share) = self.share(held) else {

@@ -50,7 +50,8 @@ mod tests {
         std::array::from_fn(|_| uniforms.next_uniform())
     }
 
-    /// From an independent ChaCha8 and SHA-256 (Python): a change here changes every run.
+    /// The expected values come from an independent Python implementation. Changing them would
+    /// change every run.
     #[test]
     fn the_numbers_of_a_sample_never_change() {
         assert_eq!(first(42, 1, 3, 2), GOLDEN);

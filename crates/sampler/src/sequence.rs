@@ -21,13 +21,13 @@ pub(crate) struct Sequence {
     /// The number of tokens that were already reported.
     reported: usize,
     logprobs: Vec<f32>,
-    /// The policy version of each run of tokens.
+    /// The policy version that sampled each span of tokens.
     versions: Vec<VersionSpan>,
-    /// How the next token is drawn.
+    /// The distribution, token mask and random number for sampling the next token.
     draw: Draw,
     uniforms: Uniforms,
     stop_scan: StopScan,
-    /// The form that the completion must have, if there is one.
+    /// The grammar state, if the completion uses constrained decoding.
     grammar: Option<GrammarState>,
     /// The number of tokens at which the completion ends.
     max_tokens: usize,
@@ -66,14 +66,15 @@ impl Sequence {
         }
     }
 
-    /// The same completion, which must have this form.
+    /// Constrains the completion to `grammar`.
     pub(crate) fn with_grammar(mut self, mut grammar: GrammarState) -> Result<Self, GrammarError> {
         self.draw.allowed = grammar.allowed()?;
         self.grammar = Some(grammar);
         Ok(self)
     }
 
-    /// Adds a token to the form, and finds the tokens that it allows next. Returns whether the form is complete.
+    /// Advances the grammar by one token and updates the token mask. Returns whether the grammar is
+    /// complete.
     fn advance_grammar(&mut self, token: u32) -> Result<bool, GrammarError> {
         let Some(grammar) = &mut self.grammar else {
             return Ok(false);
@@ -92,7 +93,8 @@ impl Sequence {
         self.tokens.get(of_completion..).unwrap_or_default()
     }
 
-    /// The request and the tokens so far. Where both are the same, so are the probabilities of the next token.
+    /// Returns a key made of the request and the tokens so far. Sequences with equal keys have the
+    /// same next-token distribution.
     pub(crate) fn text(&self) -> (*const Request, &[u32]) {
         (Arc::as_ptr(&self.request), &self.tokens)
     }
@@ -109,7 +111,7 @@ impl Sequence {
         (!new.is_empty()).then_some(new)
     }
 
-    /// Whether the completion has ended, well or not.
+    /// Returns whether the completion has finished or failed.
     pub(crate) fn has_ended(&self) -> bool {
         self.end.is_some()
     }
@@ -119,7 +121,7 @@ impl Sequence {
         self.end = Some(Err(error));
     }
 
-    /// How the next token must be drawn.
+    /// Returns the inputs for sampling the next token.
     pub(crate) fn draw(&self) -> Draw {
         self.draw.clone()
     }
@@ -145,7 +147,8 @@ impl Sequence {
         }
         let span = self.versions.last().and_then(|span| span.version.as_ref());
         if span.is_none_or(|last| last.digest != version.digest) {
-            // Several steps may have made the same adapter. The requested version is named if it is one of them.
+            // Several steps may have produced identical weights. Report the requested version if it
+            // is one of them.
             let requested = self
                 .request
                 .version
@@ -161,7 +164,8 @@ impl Sequence {
         self.end = self.end_after(sampled.token, decode).transpose();
     }
 
-    /// Why the completion ends with its newest token, or `None` if it goes on. Form and stop strings advance by the token.
+    /// Advances the grammar and the stop string search by `token`. Returns the finish reason, or
+    /// `None` if the completion continues.
     fn end_after(
         &mut self,
         token: u32,
@@ -206,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    /// Token 0 is "a", 1 is "b" ...
+    /// A tokenizer in which token 0 is "a", token 1 is "b", and so on.
     struct Letters;
 
     impl TokenText for Letters {
@@ -218,7 +222,7 @@ mod tests {
         }
     }
 
-    /// Greedy over one-hot logits: the completion is `forced`, until something ends it.
+    /// Decodes greedily from one-hot logits, so the completion follows `forced` until it stops.
     fn run(
         params: SamplingParams,
         prompt: usize,

@@ -16,8 +16,8 @@ impl TokenText for tina_model::Tokenizer {
     }
 }
 
-/// The most tokens that can wait for the end of a character, which has at most four bytes. Text that is still
-/// incomplete after them stays incomplete.
+/// A UTF-8 character has at most four bytes, so text that is still incomplete after this many
+/// tokens is treated as invalid.
 const UNFINISHED_TOKENS: usize = 4;
 
 /// Searches the text of one completion for stop strings.
@@ -81,7 +81,7 @@ impl StopScan {
     }
 }
 
-/// The length in bytes of the common beginning of two texts.
+/// Returns the length in bytes of the common prefix of two strings.
 fn common_prefix(a: &str, b: &str) -> usize {
     if b.starts_with(a) {
         return a.len();
@@ -110,7 +110,7 @@ mod tests {
         }
     }
 
-    /// How many of the pieces, sampled one by one, it takes until a stop string is there.
+    /// Feeds the pieces one by one, and returns how many it takes to find a stop string.
     fn stops_after(pieces: &[&'static [u8]], stops: &[&str]) -> Option<usize> {
         let decode = Pieces(pieces.to_vec());
         let stops: Vec<String> = stops.iter().map(|&stop| stop.to_owned()).collect();
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_character_spread_over_tokens_is_read_once_whole() {
-        // U+1F600 in four tokens.
+        // The four bytes of U+1F600 arrive in four tokens.
         assert_eq!(
             stops_after(&[b"\xf0", b"\x9f", b"\x98", b"\x80", b"z"], &["😀"]),
             Some(4)

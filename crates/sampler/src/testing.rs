@@ -12,7 +12,7 @@ use crate::{EngineOptions, PolicyAdapter, stop::TokenText};
 pub(crate) const VOCAB: usize = 40;
 pub(crate) const LONGEST: usize = 64;
 
-/// Token 0 is "a", 1 is "b" ...
+/// A tokenizer in which token 0 is "a", token 1 is "b", and so on.
 pub(crate) struct Letters;
 
 impl TokenText for Letters {
@@ -34,7 +34,7 @@ fn config() -> ModelConfig {
     ModelConfig::from_hf_json(&json).unwrap()
 }
 
-/// The same in every test; on the CPU, or on the GPU of a test that has one.
+/// Loads the same model for every test, on the GPU if the test has one and otherwise on the CPU.
 pub(crate) fn decoder() -> Arc<Decoder> {
     let device = if has_gpu() { "cuda:0" } else { "cpu" };
     let options = LoadOptions::for_sampling(parse_device(device).unwrap());
@@ -51,7 +51,7 @@ pub(crate) fn options(slots: usize) -> EngineOptions {
     }
 }
 
-/// An adapter that changes what the model says: `shift` moves every parameter.
+/// Builds an adapter that changes the model's output, by adding `shift` to every parameter.
 pub(crate) fn adapter(step: u64, shift: f64) -> PolicyAdapter {
     let lora = LoraConfig {
         rank: 2,

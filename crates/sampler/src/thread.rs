@@ -59,7 +59,7 @@ impl EngineThread {
     /// requested sample, or for each token.
     ///
     /// # Errors
-    /// When the system can't start a thread.
+    /// Fails if the system can't start a thread.
     pub fn start(engine: Engine) -> io::Result<Self> {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let (outbox, events) = mpsc::unbounded_channel();
@@ -121,8 +121,8 @@ struct Driver {
 }
 
 impl Driver {
-    /// Runs all waiting commands. An idle engine first waits for a command with `wait`. Returns false if no more can
-    /// come.
+    /// Runs all queued commands. An idle engine first blocks in `wait`. Returns false if the
+    /// channel is closed.
     fn take(
         &mut self,
         inbox: &mut Inbox,
@@ -145,7 +145,8 @@ impl Driver {
 
     fn step(&mut self) {
         for event in self.engine.step() {
-            // The receiver of events also sends the commands. If it is gone, the next `take` ends the thread.
+            // A dropped receiver means that the command sender is gone too, so the next `take`
+            // stops the thread.
             let _ = self.outbox.send(event);
         }
     }

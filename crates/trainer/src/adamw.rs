@@ -1,13 +1,13 @@
-//! AdamW with decoupled weight decay, and clipping by the global gradient norm: the arithmetic of
-//! torch.optim.AdamW and torch.nn.utils.clip_grad_norm_, in f32 on any device.
+//! AdamW with decoupled weight decay, and gradient clipping by the global norm. The arithmetic is
+//! that of `torch.optim.AdamW` and `torch.nn.utils.clip_grad_norm_`, in f32 on any device.
 
 use candle_core::{Result, Tensor};
 use tina_model::kernels::elementwise::{self, AdamWUpdate};
 
-/// Added to the norm when gradients are scaled down, as torch does.
+/// Gradient clipping adds this to the norm, as PyTorch does.
 const CLIP_EPSILON: f64 = 1e-6;
 
-/// The constants of an update by AdamW.
+/// The hyperparameters of AdamW.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct AdamW {
     pub lr: f64,
@@ -17,14 +17,14 @@ pub struct AdamW {
     pub beta2: f64,
     /// Added to the root of the second moment.
     pub eps: f64,
-    /// Share of a parameter that each update takes away, times the learning rate.
+    /// Each update shrinks the parameters by this fraction times the learning rate.
     pub weight_decay: f64,
-    /// Gradients with a larger norm are scaled down to this one; 0: never.
+    /// The threshold for gradient clipping by the global norm. 0 disables clipping.
     pub max_grad_norm: f64,
 }
 
 impl Default for AdamW {
-    /// What suits LoRA on a small model.
+    /// The defaults suit LoRA on a small model.
     fn default() -> Self {
         Self {
             lr: 1e-4,
@@ -37,7 +37,7 @@ impl Default for AdamW {
     }
 }
 
-/// What AdamW remembers: running means of each parameter's gradient and of its square, and the number of updates.
+/// The optimizer state: moving averages of each gradient and its square, and the update count.
 #[derive(Clone, Debug)]
 pub(crate) struct Moments {
     pub(crate) updates: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Moments {
 }
 
 impl Moments {
-    /// Before the first update.
+    /// Creates the all-zero state before the first update.
     pub(crate) fn new(parameters: &[Tensor]) -> Result<Self> {
         let zeros = zeros_like(parameters)?;
         Ok(Self {
@@ -57,8 +57,8 @@ impl Moments {
         })
     }
 
-    /// One update: `gradients` (same order and shapes as `parameters`) are multiplied by
-    /// `gradient_scale` first. Returns the new parameters.
+    /// Applies one update and returns the new parameters. `gradients` must have the same order and
+    /// shapes as `parameters`, and is multiplied by `gradient_scale` first.
     pub(crate) fn update(
         &mut self,
         adamw: &AdamW,
@@ -102,8 +102,8 @@ pub(crate) fn zeros_like(tensors: &[Tensor]) -> Result<Vec<Tensor>> {
     tensors.iter().map(Tensor::zeros_like).collect()
 }
 
-/// The 2-norm over all `gradients` (f32). Reduced in one fixed order, so the same gradients give
-/// the same norm every time.
+/// Returns the L2 norm over all `gradients`. The reduction order is fixed, so the result is
+/// deterministic.
 pub(crate) fn global_norm(gradients: &[Tensor]) -> Result<f64> {
     let mut squares = 0.0f64;
     for gradient in gradients {
@@ -113,8 +113,7 @@ pub(crate) fn global_norm(gradients: &[Tensor]) -> Result<f64> {
     Ok(squares.sqrt())
 }
 
-/// What gradients of this norm are multiplied by, so that their norm is at most `max_norm`
-/// (0: never clipped).
+/// Returns the factor that clips gradients of this norm to `max_norm`. 0 disables clipping.
 pub(crate) fn clip_scale(norm: f64, max_norm: f64) -> f64 {
     if max_norm > 0.0 {
         (max_norm / (norm + CLIP_EPSILON)).min(1.0)
@@ -156,8 +155,9 @@ mod tests {
             .collect()
     }
 
-    /// Gradients, learning rate; then norm before clipping to 1 and parameters after the update,
-    /// recorded from torch 2.15 (AdamW, clip_grad_norm_).
+    /// Each case has the gradients, the learning rate, the norm before clipping to 1, and the
+    /// parameters after the update. They were recorded with torch 2.15 (`AdamW`,
+    /// `clip_grad_norm_`).
     #[allow(clippy::type_complexity)]
     const TORCH: [([f32; 6], f64, f64, [f32; 6]); 3] = [
         (

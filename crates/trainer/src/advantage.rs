@@ -1,4 +1,5 @@
-//! Group-relative advantages: how much better a completion is than the others of its prompt.
+//! Group-relative advantages, which compare a completion's reward with the other completions of its
+//! prompt.
 //!
 //! - [`Advantage::Group`]: `A = (r - mean) / (std + 1e-4)` with the unbiased standard deviation: GRPO
 //!   (DeepSeekMath, arXiv 2402.03300, section 4.1.2), with the constants of TRL 0.15.2, which Tina's
@@ -17,15 +18,16 @@
 
 use tina_config::Advantage;
 
-/// Added to the standard deviation, so that a group of nearly equal rewards does not explode.
+/// This is added to the standard deviation, so that nearly equal rewards don't give huge
+/// advantages.
 const STD_EPSILON: f64 = 1e-4;
 
-/// The advantage of every completion of a batch; see the module's page. Means and standard deviations are
-/// over the judged completions.
+/// Computes the advantage of every completion in a batch, by the formulas in the module
+/// documentation. Means and standard deviations only include scored completions.
 ///
-/// `rewards` has one entry a group and in it one a completion; `None` is one that could not be judged:
-/// it takes no part in the statistics and its advantage is 0. A group with fewer than two judged
-/// completions, or whose judged rewards are all equal, has no signal: every advantage is exactly 0.
+/// `rewards` is indexed by group, then by completion. An unscored completion (`None`) gets
+/// advantage 0. If a group has fewer than two scored completions, or their rewards are all equal,
+/// all its advantages are exactly 0.
 pub fn advantages(rewards: &[Vec<Option<f64>>], scale: Advantage) -> Vec<Vec<f64>> {
     let divisor = batch_divisor(rewards, scale);
     rewards
@@ -84,7 +86,7 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len().max(1) as f64
 }
 
-/// The unbiased standard deviation; 0 of fewer than two.
+/// Returns the unbiased standard deviation, or 0 for fewer than two values.
 fn std(values: &[f64]) -> f64 {
     if values.len() < 2 {
         return 0.0;
@@ -111,7 +113,8 @@ mod tests {
 
     #[test]
     fn rewards_are_centred_and_divided_by_the_unbiased_std() {
-        // mean 0.25, squares 0.5625 + 3 * 0.0625 = 0.75, unbiased std sqrt(0.75 / 3) = 0.5
+        // The mean is 0.25 and the squared deviations sum to 0.75, so the std is sqrt(0.75 / 3) =
+        // 0.5.
         let advantages = group_advantages(
             &[Some(1.0), Some(0.0), Some(0.0), Some(0.0)],
             Advantage::Group,
@@ -152,7 +155,8 @@ mod tests {
             vec![Some(3.0), Some(1.0)],
             vec![Some(2.0); 2],
         ];
-        // Rewards 1, 0, 3, 1, 2, 2: mean 1.5, squares 5.5; differences 0.5, 0.5, 1, 1, 0, 0: 2.5.
+        // The squared deviations sum to 5.5 from the batch mean of 1.5, and to 2.5 from the group
+        // means.
         for (scale, std) in [
             (Advantage::Batch, (5.5f64 / 5.0).sqrt()),
             (Advantage::Whitened, (2.5f64 / 5.0).sqrt()),

@@ -1,7 +1,8 @@
-//! The memory of a run on one GPU, from its config and the shape of its model. `tina check` shows it, and a worker learns
-//! from it how much it may take.
+//! Estimates a run's memory use on one GPU from its config and model shape. `tina check` shows the
+//! estimate, and workers use it to size their KV cache.
 //!
-//! If sampling and learning take turns, each has all memory beside the model while it computes. Otherwise they share it.
+//! In synchronous training, sampling and training alternate, so each can use all memory that the
+//! model leaves free. In asynchronous training they split it.
 
 use tina_config::RunConfig;
 use tina_model::{
@@ -10,38 +11,40 @@ use tina_model::{
 
 use crate::memory::{StepMemory, gpu_gradient_bytes};
 
-/// What the driver takes for each process, in bytes: its context, the kernels and cuBLASLt. This is a guess, which no GPU
-/// has confirmed.
+/// The driver's overhead per process in bytes, for the CUDA context, the kernels and cuBLASLt. This
+/// is a guess that has not been measured on a GPU.
 pub const CONTEXT: usize = 450_000_000;
-/// Two bytes for each parameter of an adapter on a GPU: that of the learner, that of the worker and the next one.
+/// The bytes per adapter parameter on a GPU. There are three 16-bit copies: the learner's, the
+/// worker's, and the worker's next one.
 const ADAPTERS: usize = 3 * 2;
-/// Bytes of a number in keys and values.
+/// The size of one KV cache element in bytes.
 const BF16: usize = 2;
 
-/// How much memory the roles of a run take on one GPU. All sizes are in bytes.
+/// The memory that a run's learner and workers need on one GPU. All sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuPlan {
-    /// Everything that always stays there: the driver, the model, adapters, and the buffers of sampling.
+    /// The memory that is always allocated: the driver, the model, adapters and sampling buffers.
     pub fixed: usize,
-    /// The keys and values of the longest sequence.
+    /// The KV cache size of the longest sequence.
     pub sequence: usize,
-    /// The number of processes on the GPU. A learner and a worker may be one.
+    /// The number of processes on the GPU. The learner and a worker may share a process.
     pub processes: usize,
     /// The number of workers on the GPU.
     pub workers: usize,
     /// The number of sequences that a worker samples at a time.
     pub slots: usize,
-    /// The learner's largest pass, if the learner is on the GPU.
+    /// The memory of the learner's largest micro-batch, if the learner is on this GPU.
     learning: Option<StepMemory>,
-    /// Whether nothing is sampled while the learner computes.
+    /// Whether sampling pauses while the learner trains.
     takes_turns: bool,
 }
 
 impl GpuPlan {
-    /// Plans the roles of `config` on `device`. The longest prompt and its completion have `longest` tokens.
+    /// Plans the learner and workers that `config` places on `device`. `longest` is the maximum
+    /// length of a prompt plus its completion, in tokens.
     ///
     /// # Errors
-    /// When the GPU's kernels are not made for the model.
+    /// Fails if the GPU kernels don't support the model.
     pub fn new(
         config: &RunConfig,
         model: &ModelConfig,
@@ -59,7 +62,7 @@ impl GpuPlan {
         let lora = LoraConfig::from(&config.lora);
         let parameters = lora.parameter_count(model);
         let algorithm = &config.algorithm;
-        // A sequence that is longer than a pass gets a pass of its own.
+        // A sequence that exceeds the token budget gets a micro-batch of its own.
         let rows = longest.max(config.micro_batch_tokens() as usize);
         let shape = PassShape::at_most(rows, longest);
         let pass = PassMemory::on_gpu(model, config.model.dtype, Some(&lora), &shape)?;
@@ -67,7 +70,7 @@ impl GpuPlan {
             algorithm.prompts_per_step as usize * algorithm.completions_per_prompt as usize;
         let passes = (samples * longest).div_ceil(rows);
         let learning = learns.then(|| StepMemory {
-            // The model is in `fixed`.
+            // The model's weights are already counted in `fixed`.
             pass: PassMemory { weights: 0, ..pass },
             beside: gpu_gradient_bytes(parameters, passes),
             base: algorithm.kl_beta > 0.0,
@@ -91,18 +94,18 @@ impl GpuPlan {
         })
     }
 
-    /// Adds a model that the learner loads beside the run's own, such as a teacher.
+    /// Adds another model that the learner loads, such as a teacher.
     ///
     /// # Errors
-    /// When the GPU's kernels are not made for it.
+    /// Fails if the GPU kernels don't support the model.
     pub fn with_model(mut self, model: &ModelConfig, dtype: Dtype) -> Result<Self, ModelError> {
         let pass = PassMemory::on_gpu(model, dtype, None, &PassShape::default())?;
         self.fixed += pass.weights;
         Ok(self)
     }
 
-    /// The size of the smallest GPU that has room for the roles. One sequence is then sampled at a time, and all activations
-    /// are computed again.
+    /// Returns the smallest GPU memory on which the run fits, with one sequence sampled at a time
+    /// and activation checkpointing in every layer.
     pub fn least(&self) -> usize {
         let sampling = self.workers * self.sequence;
         let learning = self.learning(0);
@@ -111,15 +114,15 @@ impl GpuPlan {
         } else {
             sampling + learning
         };
-        // What `room` leaves free.
+        // Add the 3/64 of the GPU that `room` keeps in reserve.
         ((self.fixed + more) * 64).div_ceil(61)
     }
 
-    /// The memory for the keys and values of each worker on a GPU of `total` bytes.
+    /// Returns each worker's KV cache budget on a GPU of `total` bytes.
     pub fn kv_bytes(&self, total: usize) -> usize {
         let room = self.room(total);
         let all = match self.learning {
-            // The other half is for activations, so that the learner computes fewer of them again.
+            // The other half is for activations, so that the learner recomputes fewer of them.
             Some(_) if !self.takes_turns => {
                 let spare = room.saturating_sub(self.learning(0));
                 (spare / 2).max(spare.min(self.workers * self.sequence))
@@ -134,8 +137,8 @@ impl GpuPlan {
         (self.kv_bytes(total) / self.sequence.max(1)).min(self.slots)
     }
 
-    /// The share of layers that keep their activations in the largest pass, on a GPU of `total` bytes. `None` if the learner
-    /// isn't there.
+    /// Returns the fraction of layers that need no activation checkpointing in the largest
+    /// micro-batch, on a GPU of `total` bytes. Returns `None` if the learner is on another device.
     pub fn layers_kept(&self, total: usize) -> Option<f64> {
         let others = if self.takes_turns {
             0
@@ -147,13 +150,14 @@ impl GpuPlan {
         Some(learning.layers_kept(Some(room)) as f64 / learning.pass.layers.max(1) as f64)
     }
 
-    /// What the learner takes beside the model if the last `kept` layers keep their activations.
+    /// Returns the learner's memory, excluding the model, if the last `kept` layers keep their
+    /// activations.
     fn learning(&self, kept: usize) -> usize {
         self.learning.map_or(0, |learning| learning.peak(kept))
     }
 
-    /// What a GPU of `total` bytes has beside `fixed`. Caches of keys and values grow by a 64th of a GPU, and leave a 32nd
-    /// free.
+    /// Returns the usable memory after `fixed` on a GPU of `total` bytes. 3/64 is reserved, because
+    /// the KV cache grows in increments of 1/64 of the GPU and leaves 1/32 free.
     fn room(&self, total: usize) -> usize {
         (total * 61 / 64).saturating_sub(self.fixed)
     }
@@ -165,7 +169,7 @@ mod tests {
 
     const LONGEST: usize = 2200;
 
-    /// Qwen2.5-1.5B with 8 completions for each of 8 prompts.
+    /// Plans Qwen2.5-1.5B with 8 completions for each of 8 prompts.
     fn plan(sets: &str) -> GpuPlan {
         let json = serde_json::json!({
             "model_type": "qwen2", "vocab_size": 151_936, "hidden_size": 1536, "intermediate_size": 8960,
@@ -193,10 +197,12 @@ mod tests {
     fn a_small_card_has_room_for_both_roles_in_turns() {
         let (one, two) = (plan(ONE_PROCESS), plan(TWO_PROCESSES));
         assert_eq!((one.processes, two.processes), (1, 2));
-        // 1.54 billion weights of two bytes and the columns of an adapter, once or twice.
+        // The second process adds a copy of the 1.54 billion 16-bit weights and the adapter's
+        // columns.
         let copy = two.fixed - one.fixed - CONTEXT;
         assert!((3.1e9..3.3e9).contains(&(copy as f64)), "{copy}");
-        // 28 layers with 2 x 2 heads of 128 numbers of two bytes for each token.
+        // Each token has a key and a value for 28 layers and 2 heads, with 128 16-bit elements
+        // each.
         assert_eq!(one.sequence, LONGEST * 28 * 2 * 2 * 128 * 2);
         let gb = |plan: &GpuPlan| plan.least() as f64 / 1e9;
         assert!(gb(&one) < 8.0 && gb(&two) > 8.0 && gb(&two) < 12.0);

@@ -1,4 +1,4 @@
-//! Trains a LoRA adapter: a frozen model, the adapter's gradient, and AdamW.
+//! Trains a LoRA adapter on a frozen base model with AdamW.
 //!
 //! ```no_run
 //! # use std::sync::Arc;
@@ -27,16 +27,18 @@
 //!
 //! The learner (`tina-learner`) and the Tinker API (`tina-tinker`) are services around a [`Trainer`].
 //!
-//! What always holds: the same calls give the same adapter, byte for byte, whatever the number of [`ranks`].
+//! The same calls always give a bit-identical adapter, for any number of data-parallel [`ranks`].
 //!
-//! - [`Trainer`] in `trainer`, on [`TrainingSequence`]s (`sequence`)
-//! - [`loss`]: all losses. [`advantage`]: from rewards to advantages.
-//! - `adamw`, `moments`: the optimiser, and its file
+//! - [`Trainer`] (in `trainer`) trains on [`TrainingSequence`]s (in `sequence`).
+//! - [`loss`] has all losses, and [`advantage`] turns rewards into advantages.
+//! - `adamw` is the optimizer, and `moments` saves and loads its state.
 //!
-//! Behind [`Trainer::forward_backward`]:
-//! - `micro_batch`: sequences divided into passes that share their prompts. `pass`: one of them.
-//! - [`ranks`]: passes shared among processes. `tree`: the order in which their gradients are added up.
-//! - [`memory`]: what a pass takes, and how many activations it may keep. [`gpu_plan`]: the memory of a whole run on a GPU
+//! These modules implement [`Trainer::forward_backward`]:
+//! - `micro_batch` does sequence packing with shared prefixes, and `pass` runs one micro-batch.
+//! - [`ranks`] distributes micro-batches over processes, and `tree` fixes the order of gradient
+//!   accumulation.
+//! - [`memory`] decides which layers use activation checkpointing, and [`gpu_plan`] estimates the
+//!   GPU memory of a whole run.
 
 mod adamw;
 pub mod advantage;

@@ -1,5 +1,5 @@
-//! The memory that a training step takes on its device, and how much of it activations may use. `docs/performance.md`
-//! describes it in words.
+//! Estimates the memory of a training step, and the budget for activations. Layers that exceed the
+//! budget use activation checkpointing (gradient checkpointing). See `docs/performance.md`.
 
 use tina_config::MICRO_BATCH_TOKENS;
 use tina_model::{
@@ -9,36 +9,38 @@ use tina_model::{
 
 use crate::{loss::Loss, tree};
 
-/// The program itself, its threads, and what the allocator holds back.
+/// The overhead of the process in bytes: its code, its threads and memory that the allocator
+/// retains.
 const PROCESS: usize = 24 << 20;
 
-/// Copies of the adapter's parameters, in f32, at the end of a step: the old adapter, packed for
-/// both passes; the new one, packed for the probe; two moments, old and new; two files; and, at
-/// different times, the gradients and what is written into a file.
+/// The number of f32 copies of the adapter at the end of a step. They are the old adapter and its
+/// packed copies for the forward and backward pass, the new adapter and its packed copy for the
+/// probe, the old and new Adam moments, two serialized files, and either the gradients or a write
+/// buffer.
 const ADAPTER_COPIES: usize = 13;
 
-/// Those that stand while passes are computed: the old adapter, packed for both passes; two moments
-/// and the file; and the gradient of a pass. Sums of passes that wait for others come on top
-/// ([`tree::depth`]).
+/// The number of f32 copies of the adapter while micro-batches run. They are the old adapter and
+/// its two packed copies, two Adam moments, the serialized file, and one gradient. Partial gradient
+/// sums come on top ([`tree::depth`]).
 const PASS_COPIES: usize = 7;
 
-/// A GPU keeps a part of its memory free for small buffers: the whole divided by this number.
+/// One part in this many of a GPU's available memory is left free for small buffers.
 const LEFT_FREE: usize = 32;
 
-/// Bytes that a learning step takes on its device.
+/// The memory that a training step needs on its device, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepMemory {
-    /// Of its largest pass.
+    /// The memory of the largest micro-batch.
     pub pass: PassMemory,
-    /// Everything beside the passes: on a CPU the process itself, adapter, optimiser and gradients, and on a GPU only
-    /// gradients.
+    /// The memory outside the micro-batches. On a CPU this is the process, the adapter, the
+    /// optimizer state and the gradients. On a GPU it is only the gradients.
     pub beside: usize,
-    /// Whether the base model is computed as well, for the KL term.
+    /// Whether the reference model is also run, for the KL term.
     pub base: bool,
 }
 
 impl StepMemory {
-    /// A step with this loss whose largest pass has this shape.
+    /// Estimates a step whose largest micro-batch has this `shape`.
     pub fn new(decoder: &Decoder, adapter: &Adapter, loss: &Loss, shape: &PassShape) -> Self {
         Self {
             pass: decoder.pass_memory(shape, Some(adapter.config())),
@@ -48,7 +50,7 @@ impl StepMemory {
         .with_passes(decoder, adapter, 1)
     }
 
-    /// The same of a step of so many passes, whose sums of gradients wait for each other.
+    /// Adjusts the estimate for gradient accumulation over `passes` micro-batches.
     #[must_use]
     pub(crate) fn with_passes(self, decoder: &Decoder, adapter: &Adapter, passes: usize) -> Self {
         let parameters = adapter.parameter_count() as usize;
@@ -66,14 +68,15 @@ impl StepMemory {
         self.beside + self.pass.rest()
     }
 
-    /// The most that the process takes when the last `kept` layers keep their activations.
+    /// Returns the peak memory of the process if the last `kept` layers keep their activations.
     pub fn peak(&self, kept: usize) -> usize {
-        // The base model is computed in the memory of one layer, as are layers that weren't kept.
+        // The reference model needs the working memory of one layer, which checkpointed layers
+        // already have.
         let base = self.base && kept >= self.pass.layers;
         self.rest() + self.pass.activations(kept) + if base { self.pass.layer } else { 0 }
     }
 
-    /// Room for activations if the process is to take no more than `limit`; `None`: no limit.
+    /// Returns the activation budget that keeps the process within `limit`. `None` means no limit.
     pub fn for_activations(&self, limit: Option<usize>) -> usize {
         let Some(limit) = limit else {
             return usize::MAX;
@@ -86,19 +89,21 @@ impl StepMemory {
         bytes
     }
 
-    /// Layers that keep their activations under `limit`.
+    /// Returns how many layers can keep their activations within `limit`. The others are
+    /// checkpointed.
     pub fn layers_kept(&self, limit: Option<usize>) -> usize {
         self.pass.layers_kept(self.for_activations(limit))
     }
 }
 
-/// The gradients of a step on a GPU: that of a pass, and the sums that wait for others.
+/// Returns the GPU memory for gradients: one for the running micro-batch, plus the partial sums.
 pub(crate) fn gpu_gradient_bytes(parameters: usize, passes: usize) -> usize {
     (1 + tree::depth(passes)) * parameters * size_of::<f32>()
 }
 
-/// What a trainer on a CPU may take where nobody said: what it holds, and half of what is available when the model is
-/// loaded, since it may not be alone. `None` on a GPU, and where the system does not tell.
+/// Returns the default memory limit on a CPU: the model's weights plus half of the available
+/// memory, because other processes may need the rest. Returns `None` on a GPU, or if the available
+/// memory is unknown.
 pub fn default_limit(decoder: &Decoder) -> Option<usize> {
     match decoder.device() {
         Device::Cpu => Some(weights(decoder) + decoder.available_bytes()? / 2),
@@ -106,8 +111,8 @@ pub fn default_limit(decoder: &Decoder) -> Option<usize> {
     }
 }
 
-/// The limit of the next step. Without a `given` one it is nearly all that is free on a GPU now: workers there have given
-/// back what they don't need, or left enough free.
+/// Returns the memory limit for the next step. On a GPU it defaults to nearly all memory that is
+/// free now, because workers have already released or left what training needs.
 pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
     match decoder.device() {
         Device::Cuda(_) if given.is_none() => {
@@ -118,8 +123,8 @@ pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
     }
 }
 
-/// The tokens of a pass where the config doesn't set them. A GPU is faster with larger passes. The size of its memory counts and
-/// not what is free, so that a config gives the same adapter each time.
+/// Returns the default micro-batch size in tokens. GPUs are faster with larger micro-batches. The
+/// size depends on total memory and not on free memory, so that runs are reproducible.
 pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize) -> usize {
     let fewest = MICRO_BATCH_TOKENS as usize;
     let Device::Cuda(gpu) = decoder.device() else {
@@ -140,11 +145,12 @@ pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize)
     fewest
 }
 
-/// Computes a small gradient on a GPU. Drivers load kernels at their first use, which takes memory: it has to be gone before
-/// a step measures what is free.
+/// Warms up a GPU with a tiny gradient computation. Drivers load kernels on first use, and that
+/// memory must be allocated before a step measures how much is free.
 ///
 /// # Errors
-/// When the GPU fails. A lack of memory is left to the first step, which can say how much is missing.
+/// Fails on a GPU error. Out-of-memory errors are left to the first step, which can report how much
+/// is missing.
 pub fn load_kernels(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelError> {
     if matches!(decoder.device(), Device::Cpu) {
         return Ok(());
@@ -173,7 +179,7 @@ fn weights(decoder: &Decoder) -> usize {
     decoder.pass_memory(&PassShape::default(), None).weights
 }
 
-/// Gives the buffers of learning passes back to the GPU when it is dropped.
+/// A guard that frees the GPU buffers for training when it is dropped.
 pub(crate) struct LearningBuffers<'a>(pub(crate) &'a Decoder);
 
 impl Drop for LearningBuffers<'_> {

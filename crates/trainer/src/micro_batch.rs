@@ -1,9 +1,10 @@
-//! Divides sequences into passes of a bounded number of rows. Pure.
+//! Sequence packing: divides sequences into micro-batches with a bounded number of rows (token
+//! positions). The functions here are pure.
 //!
-//! Sequences that follow each other and begin alike are a group, whose common beginning is computed once: the
-//! completions of a prompt. Groups stay in their order, and whole where they fit. A group larger than the budget is split
-//! by sequences, and its beginning is computed again for each part. If a device supports branches, a pass also computes once
-//! what the prompts of its groups have in common, such as a system message.
+//! Consecutive sequences with a shared prefix, such as the completions of a prompt, form a group
+//! whose prefix is computed once. Groups keep their order, and are only split if they exceed the
+//! budget. The prefix is then recomputed for each slice. If the device supports branches, groups in
+//! one micro-batch also share their common prefix, such as a system message.
 
 use std::sync::Arc;
 
@@ -11,52 +12,52 @@ use tina_model::Distribution;
 
 use crate::TrainingSequence;
 
-/// Tokens that texts without a common prompt must begin with alike for it to be worth it.
+/// The minimum shared prefix, in tokens, for grouping sequences that have no common prompt.
 const SHARED_TOKENS: usize = 8;
 
-/// The sequences of a group that take part in a pass.
+/// The sequences of one group that are in one micro-batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) group: usize,
-    /// Rows of the common beginning.
+    /// The length of the shared prefix in rows.
     pub(crate) shared: usize,
-    /// Indices of its sequences.
+    /// The indices of the sequences in the batch.
     pub(crate) sequences: Vec<usize>,
 }
 
-/// How many times as long as the beginning that its texts have in common a pass may be, whatever the budget. Each further
-/// pass computes this beginning again, such as a long list of functions.
+/// A micro-batch may exceed the budget, up to this multiple of its shared prefix. Every additional
+/// micro-batch would recompute that prefix, which can be long, such as a list of tool definitions.
 const COMMON_BEGINNINGS: usize = 4;
 
-/// One forward and backward pass.
+/// The layout of one forward and backward pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MicroBatch {
-    /// Its groups, or parts of them.
+    /// The groups, or slices of groups, in this micro-batch.
     pub(crate) parts: Vec<Part>,
-    /// Rows that the pass computes.
+    /// The number of rows to compute.
     pub(crate) rows: usize,
 }
 
 impl MicroBatch {
-    /// The indices of its sequences, in their order.
+    /// Returns the indices of the micro-batch's sequences in order.
     pub(crate) fn sequences(&self) -> impl Iterator<Item = usize> {
         self.parts.iter().flat_map(|part| &part.sequences).copied()
     }
 }
 
-/// Row counts of a group, for dividing it.
+/// The row counts of a group, which decide how it is packed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupShape {
-    /// Rows of the common beginning.
+    /// The length of the shared prefix in rows.
     pub(crate) shared: usize,
-    /// Those of them that the group before it has computed, if both are in one pass.
+    /// The prefix rows that the previous group already computes, if both are in one micro-batch.
     pub(crate) known: usize,
-    /// Rows that are computed again if the group is divided, or goes to another pass than the one before it. 0 on devices
-    /// where the budget always holds.
+    /// The rows that must be recomputed if the group is split, or is separated from the previous
+    /// group. It is 0 on devices where the budget is strict.
     pub(crate) repeated: usize,
-    /// Index of every sequence that must be computed, and its rows after the common beginning.
+    /// The index of each sequence to compute, with its number of rows after the shared prefix.
     pub(crate) sequences: Vec<(usize, usize)>,
-    /// Groups that were sampled from different distributions share no pass.
+    /// Groups with different sampling distributions never share a micro-batch.
     pub(crate) distribution: Distribution,
 }
 
@@ -67,7 +68,7 @@ pub(crate) enum PrefixSharing {
     AcrossGroups,
 }
 
-/// The groups of these sequences. With `branches` they may share beginnings with each other.
+/// Divides `sequences` into groups with a shared prefix.
 pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> Vec<GroupShape> {
     let mut groups: Vec<GroupShape> = Vec::new();
     let mut previous_prefix: Vec<u32> = Vec::new();
@@ -105,7 +106,7 @@ pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> 
     groups
 }
 
-/// How many of the first sequences are a group, and the length of their common beginning.
+/// Returns the number of sequences in the first group, and the length of their shared prefix.
 fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
     let first = &sequences[0];
     let candidates = sequences[1..]
@@ -122,7 +123,8 @@ fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
     for next in candidates {
         let pairs = text[..shared].iter().zip(next.text());
         let common = pairs.take_while(|(a, b)| **a == *b).count();
-        // The first text may end before the second one differs from it. Later ones may not shorten the beginning much.
+        // The second sequence sets the prefix length. Each later one may shorten it by at most a
+        // quarter.
         let least = match count {
             1 => SHARED_TOKENS,
             _ => shared * 3 / 4,
@@ -140,9 +142,9 @@ fn can_share_group(a: &TrainingSequence, b: &TrainingSequence) -> bool {
     a.targets.is_some() == b.targets.is_some() && a.distribution == b.distribution
 }
 
-/// Cuts `groups` into passes of at most `budget` rows; a sequence longer than that goes alone, and groups with a long common
-/// beginning may take [more](COMMON_BEGINNINGS).
-/// Groups without sequences to compute are left out.
+/// Packs `groups` into micro-batches of at most `budget` rows. A longer sequence gets its own
+/// micro-batch, and groups with a long shared prefix may [exceed the budget](MAX_PREFIX_MULTIPLE).
+/// Groups with nothing to compute are skipped.
 pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
     let mut passes = Vec::new();
     let mut open = MicroBatch::default();
@@ -163,7 +165,8 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
         };
         sampled_from = shape.distribution;
 
-        // One round where the group fits; otherwise as many as its sequences need.
+        // A group that fits becomes one slice. A larger one is split whenever the budget is
+        // reached.
         let mut part = Part {
             group,
             shared: shape.shared,
@@ -194,7 +197,7 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
 mod tests {
     use super::*;
 
-    /// Completions of these lengths; the last token of each needs no row.
+    /// Builds a group with completions of these lengths. The last token of each needs no row.
     fn shape(prompt: usize, lengths: &[usize]) -> GroupShape {
         let rows = lengths.iter().map(|length| length - 1);
         GroupShape {
@@ -206,7 +209,7 @@ mod tests {
         }
     }
 
-    /// In these tests every sequence is computed, and its index is its place in its group.
+    /// In these tests every sequence is computed, and its index is its position in its group.
     fn part(group: usize, prompt: usize, sequences: &[usize]) -> Part {
         Part {
             group,
@@ -217,7 +220,8 @@ mod tests {
 
     #[test]
     fn groups_that_fit_share_a_pass_and_stay_whole() {
-        // 4 + 2 + 2 = 8 rows each: two fit into 16, the third opens a pass of its own.
+        // Each group has 4 + 2 + 2 = 8 rows, so two fit into 16 and the third starts a new
+        // micro-batch.
         let groups = [shape(4, &[3, 3]), shape(4, &[3, 3]), shape(4, &[3, 3])];
         let passes = cut(&groups, 16);
         assert_eq!(
@@ -384,7 +388,7 @@ mod tests {
             completion(&[4, 5]),
             left_out,
             completion(&[6]),
-            // Of the same tokens, and yet another prompt.
+            // This prompt has the same tokens but is a different `Arc`, so it starts a new group.
             TrainingSequence::new([1, 2, 3], [7, 8, 9]),
             text(&[5, 6]),
             text(&[7]),

@@ -1,4 +1,5 @@
-//! The file of the optimiser's moments: safetensors with `first.NAME` and `second.NAME` for every parameter.
+//! Saves and loads the optimizer state as safetensors, with `first.NAME` and `second.NAME` for
+//! every parameter.
 
 use std::collections::HashMap;
 
@@ -7,7 +8,7 @@ use candle_core::{DType, Device, Tensor};
 use crate::adamw::Moments;
 
 impl Moments {
-    /// The file's bytes: the same moments give the same bytes.
+    /// Serializes the moments deterministically.
     pub(crate) fn to_safetensors(&self, names: &[String]) -> Result<Vec<u8>, String> {
         let mut named = Vec::with_capacity(2 * names.len());
         for (prefix, tensors) in [("first", &self.first), ("second", &self.second)] {

@@ -1,7 +1,7 @@
-//! One forward and backward pass.
+//! The forward and backward pass for one micro-batch.
 //!
-//! A [`Pass`] holds everything that its gradient depends on beside the model, the adapter and the loss. So any
-//! process that has these computes the same bits.
+//! A [`Pass`] holds everything that its gradient depends on, apart from the model, the adapter and
+//! the loss. Any rank that has those computes a bit-identical gradient.
 
 use std::{collections::HashMap, time::Instant};
 
@@ -19,34 +19,34 @@ use crate::{
     micro_batch::MicroBatch,
 };
 
-/// Sequences that go through the model together.
+/// The sequences of one micro-batch.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Pass {
-    /// In the order of their rows.
+    /// The groups, in the order in which their rows are laid out.
     pub groups: Vec<PassGroup>,
 }
 
-/// Sequences that begin alike. Their common beginning is computed once.
+/// Sequences with a shared prefix, which is computed once.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct PassGroup {
-    /// Tokens of the common beginning. Completions begin with their prompt.
+    /// The length of the shared prefix in tokens. For completions the prefix is their prompt.
     pub shared: usize,
-    /// Never empty.
+    /// A group has at least one sequence.
     pub sequences: Vec<TrainingSequence>,
 }
 
-/// What a pass gives beside its gradient.
+/// The log-probs and statistics of one micro-batch.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct PassOutcome {
-    /// Sums over its tokens.
+    /// The loss statistics, summed over the micro-batch's tokens.
     pub stats: LossStats,
-    /// Sum of the entropies over its tokens.
+    /// The sum of the tokens' entropies.
     pub entropy: f64,
-    /// Rows that went through a forward pass.
+    /// The number of rows that went through a forward pass.
     pub rows: u64,
     /// Log-probs under the adapter, sequence by sequence.
     pub logprobs: Vec<f32>,
-    /// Log-probs under the base model, if the pass had to compute them.
+    /// Log-probs under the reference model, if they had to be computed.
     pub base_logprobs: Option<Vec<f32>>,
     /// Time of the forward pass and the loss.
     pub seconds_forward: f64,
@@ -70,18 +70,18 @@ impl Pass {
         self.groups.iter().flat_map(|group| &group.sequences)
     }
 
-    /// Log-probs that it gives.
+    /// Returns the number of log-probs that the micro-batch produces.
     pub fn target_count(&self) -> usize {
         self.sequences().map(TrainingSequence::target_count).sum()
     }
 
-    /// What all of its tokens were sampled from.
+    /// Returns the sampling distribution, which is the same for all sequences.
     pub fn distribution(&self) -> Distribution {
         let first = self.sequences().next();
         first.map_or(Distribution::FULL, |first| first.distribution)
     }
 
-    /// The first and the second half of its sequences; none of one alone.
+    /// Splits the sequences into two halves. Returns `None` if there is only one sequence.
     fn halves(&self) -> Option<[Self; 2]> {
         let mut left = self.sequences().count() / 2;
         if left == 0 {
@@ -103,7 +103,7 @@ impl Pass {
         Some([first, second].map(|groups| Self { groups }))
     }
 
-    /// Rows that it computes.
+    /// Returns the number of rows to compute.
     pub fn rows(&self) -> usize {
         self.groups.iter().map(PassGroup::rows).sum()
     }
@@ -136,7 +136,7 @@ impl PassGroup {
 }
 
 impl PassOutcome {
-    /// Adds that of the pass behind it.
+    /// Appends the outcome of the next micro-batch.
     fn extend(&mut self, other: Self) {
         self.stats.add(&other.stats);
         self.entropy += other.entropy;
@@ -149,7 +149,7 @@ impl PassOutcome {
     }
 }
 
-/// Computes the passes of one gradient.
+/// Runs the micro-batches of one gradient.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PassComputer<'a> {
     pub(crate) decoder: &'a Decoder,
@@ -158,17 +158,18 @@ pub(crate) struct PassComputer<'a> {
     pub(crate) dropout: Option<Dropout>,
     /// See [`TrainerOptions::memory`](crate::TrainerOptions::memory).
     pub(crate) memory: Option<usize>,
-    /// Rows of the largest pass that this process computes: memory that one worked in stays.
+    /// The rows of this process's largest micro-batch, whose working memory stays allocated.
     pub(crate) most_rows: usize,
-    /// Passes of the whole gradient.
+    /// The number of micro-batches in the whole gradient.
     pub(crate) passes: usize,
-    /// See [`TrainerOptions::grammars`](crate::TrainerOptions::forms).
+    /// See [`TrainerOptions::grammars`](crate::TrainerOptions::grammars).
     pub(crate) grammars: Option<&'a GrammarCompiler>,
 }
 
 impl PassComputer<'_> {
-    /// Loss and gradient of one pass. One that a GPU has no memory for is divided in two. A single sequence keeps no
-    /// activations then.
+    /// Computes the loss and gradient of one micro-batch. If the GPU runs out of memory, the
+    /// micro-batch is split in two, and a single sequence is retried with full activation
+    /// checkpointing.
     pub(crate) fn run(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
         let done = self.run_whole(pass);
         if !is_out_of_memory(&done) {
@@ -203,7 +204,7 @@ impl PassComputer<'_> {
         done
     }
 
-    /// Says how much memory a pass needs at least, and how much there is.
+    /// Builds the out-of-memory error, with the minimum memory needed and the memory available.
     fn no_room(&self, pass: &Pass) -> Result<TrainError, TrainError> {
         self.decoder.free_learning_memory();
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
@@ -228,7 +229,7 @@ impl PassComputer<'_> {
         Ok((gradients, outcome))
     }
 
-    /// How many activations the forward pass keeps.
+    /// Returns the activation budget. Layers that exceed it use activation checkpointing.
     fn keep(&self, packed: &PackedPass) -> Keep {
         let decoder = self.decoder;
         let adapter = self.adapter;
@@ -254,14 +255,15 @@ impl PassComputer<'_> {
         Keep::Activations { bytes }
     }
 
-    /// Loss and log-probs of one pass, without a gradient.
+    /// Computes the loss and log-probs of one micro-batch, without a gradient.
     pub(crate) fn evaluate(&self, pass: &Pass) -> Result<PassOutcome, TrainError> {
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let (_, _, outcome) = self.forward(pass, &packed, Keep::Nothing)?;
         Ok(outcome)
     }
 
-    /// The forward pass, and the derivatives of the loss in its targets.
+    /// Runs the forward pass, and computes the derivative of the loss with respect to each target's
+    /// log-prob.
     fn forward(
         &self,
         pass: &Pass,
@@ -313,7 +315,8 @@ fn is_out_of_memory<T>(done: &Result<T, TrainError>) -> bool {
     matches!(done, Err(TrainError::Model(error)) if error.is_out_of_memory())
 }
 
-/// Computes the log-probs of a pass's targets, without a loss. Without an adapter they are the base model's.
+/// Computes the log-probs of a micro-batch's targets, without a loss. Without an adapter, they are
+/// the base model's.
 pub(crate) fn log_probs(
     decoder: &Decoder,
     adapter: Option<&Adapter>,
@@ -332,19 +335,22 @@ pub(crate) fn log_probs(
     })
 }
 
-/// The rows of one pass, and where in them its targets are predicted.
+/// The packed rows of one micro-batch, and the rows that predict its targets.
 struct PackedPass {
     rows: PackedRows,
     targets: Vec<Target>,
-    /// For each target the tokens among which it was chosen, or an empty list if all tokens were allowed.
+    /// The tokens that the grammar allowed for each target. The list is empty if nothing was
+    /// constrained.
     allowed: Vec<AllowedTokens>,
-    /// For each target of each sequence its place among `targets`: sequences that begin alike may share some.
+    /// Maps each sequence's targets to indices in `targets`. Sequences with a shared prefix may
+    /// share targets.
     places: Vec<usize>,
     distribution: Distribution,
 }
 
 impl PackedPass {
-    /// Lays out the rows of a pass. If the decoder supports branches, texts of different groups share rows, too.
+    /// Packs the rows of a micro-batch. If the decoder supports branches, different groups also
+    /// share prefix rows.
     fn new(
         pass: &Pass,
         grammars: Option<&GrammarCompiler>,
@@ -377,7 +383,8 @@ impl PackedPass {
             } else {
                 Vec::new()
             };
-            // Answers may have had different forms, and so the same token other probabilities.
+            // Constrained sequences don't share targets, because different grammars give the same
+            // token different probabilities.
             let grammar = (!sequence.grammars.is_empty()).then_some(number);
             for (at, target) in sequence.placed_targets().enumerate() {
                 let row = sequence_rows[target.row as usize];

@@ -1,11 +1,12 @@
-//! How far a gradient is, for another thread.
+//! Lets another thread observe or cancel a gradient computation.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
-/// Counts sequences while a gradient is computed, and can call it off. Clones are the same counter.
+/// Counts the finished sequences of a gradient computation, and can cancel it. Clones share the
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<State>);
 
@@ -17,13 +18,14 @@ struct State {
 }
 
 impl Progress {
-    /// Sequences that are done, and of how many.
+    /// Returns the number of finished sequences and the total.
     pub fn done_of_total(&self) -> (u32, u32) {
         let State { done, total, .. } = &*self.0;
         (done.load(Ordering::Relaxed), total.load(Ordering::Relaxed))
     }
 
-    /// Ends the computation before its next pass, with [`TrainError::Cancelled`](crate::TrainError::Cancelled).
+    /// Stops the computation before its next micro-batch, with
+    /// [`TrainError::Cancelled`](crate::TrainError::Cancelled).
     pub fn cancel(&self) {
         self.0.cancelled.store(true, Ordering::Relaxed);
     }
@@ -32,18 +34,18 @@ impl Progress {
         self.0.cancelled.load(Ordering::Relaxed)
     }
 
-    /// Begins to count anew, up to `total` sequences.
+    /// Resets the counter for a computation over `total` sequences.
     pub fn begin(&self, total: usize) {
         self.0.done.store(0, Ordering::Relaxed);
         self.0.total.store(total as u32, Ordering::Relaxed);
     }
 
-    /// Counts this many more as done.
+    /// Counts `sequences` more sequences as finished.
     pub fn add(&self, sequences: usize) {
         self.0.done.fetch_add(sequences as u32, Ordering::Relaxed);
     }
 
-    /// For sequences that must be computed again, because their rank is lost.
+    /// Subtracts sequences that must be recomputed because their rank was lost.
     pub(crate) fn take_back(&self, sequences: usize) {
         self.0.done.fetch_sub(sequences as u32, Ordering::Relaxed);
     }

@@ -1,15 +1,18 @@
-//! Computes a gradient on several ranks: processes that share its passes among them.
+//! Data-parallel gradient computation, in which several processes (ranks) split the micro-batches.
 //!
-//! The trainer knows them as a [`RankPool`], which the learner has over a network.
+//! The trainer sees the other ranks as a [`RankPool`], which the learner implements over the
+//! network.
 //!
-//! 1. The nodes of the tree ([`crate::tree`]) are divided among this rank and those that are idle.
+//! 1. The nodes of the reduction tree ([`crate::tree`]) are divided among this rank and the idle
+//!    ones.
 //! 2. This rank computes its own share, then waits for the others.
-//! 3. Nodes of ranks that were lost or late are divided again, until all sums are there.
-//! 4. The sums are added in the order of the tree, so the result is the same bits for any ranks.
+//! 3. The nodes of ranks that were lost or timed out are reassigned until all sums have arrived.
+//! 4. The sums are added in tree order, so the result is bit-identical for any number of ranks.
 //!
-//! This module blocks, and knows nothing of sockets.
+//! This module is blocking, and does no networking itself.
 //!
-//! Ranks are given completions with one advantage and one weight each. Passes of anything else are computed here.
+//! Other ranks only receive completions that have a single advantage and weight. A batch with any
+//! other sequences is computed locally.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +41,7 @@ pub use job::{NodeSum, RankAnswer, RankJob};
 /// How often a step that waits for ranks checks whether it was cancelled.
 const CANCEL_CHECK: Duration = Duration::from_millis(100);
 
-/// Names a rank's connection; a rank that comes back gets another.
+/// Identifies a rank's connection. A rank that reconnects gets a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RankId(pub u64);
 
@@ -50,21 +53,23 @@ pub enum RankEvent {
     Lost(RankId, String),
 }
 
-/// The ranks beside this one, as a step uses them.
+/// The other data-parallel ranks, as a training step sees them.
 pub trait RankPool: fmt::Debug + Send {
     /// Ranks that are ready and have no work.
     fn idle(&mut self) -> Vec<RankId>;
 
-    /// Gives work to a rank that has none, with the file of the adapter. Where that fails, the rank is lost.
+    /// Sends a job and the adapter file to an idle rank. If that fails, the rank is reported as
+    /// lost.
     fn assign(&mut self, rank: RankId, adapter: &Arc<[u8]>, job: &RankJob);
 
     /// The next event, if one comes within `wait`.
     fn next_event(&mut self, wait: Duration) -> Option<RankEvent>;
 
-    /// Closes a rank's connection; events of it that still come are ignored.
+    /// Closes a rank's connection. Later events from that rank are ignored.
     fn dismiss(&mut self, rank: RankId, why: &str);
 
-    /// How much longer than this rank's own share took the others may take once it is done.
+    /// After its own share, this rank waits for the others for as long as that share took, plus
+    /// this timeout.
     fn rank_timeout(&self) -> Duration;
 }
 
@@ -87,7 +92,7 @@ struct Assignment {
     counted: usize,
 }
 
-/// A gradient in the making: which rank has which nodes, and the sums that are there.
+/// The state of a gradient reduction: which rank has which nodes, and which sums have arrived.
 struct Gathering<'a> {
     computer: &'a PassComputer<'a>,
     passes: &'a [Pass],
@@ -96,14 +101,14 @@ struct Gathering<'a> {
     progress: &'a Progress,
     gradients: BTreeMap<Node, Gradients>,
     outcomes: Vec<Option<PassOutcome>>,
-    /// Nodes that a rank has yet to answer, and sequences of these that count as done.
+    /// The unfinished work of each rank.
     assigned: BTreeMap<RankId, Assignment>,
-    /// A rank was too late: this rank computes the rest alone.
+    /// This is set once a rank has timed out. The local rank then computes the rest alone.
     alone: bool,
 }
 
-/// The gradient of `passes`, none where there are none, and what each of them came to. `ranks` take part; whatever
-/// happens to them, the result is the same bits.
+/// Returns the summed gradient of `passes`, or `None` if there are none, and the outcome of each.
+/// The result is bit-identical with or without `peers`, even if they fail.
 pub(crate) fn gradient(
     computer: &PassComputer<'_>,
     passes: &[Pass],
@@ -134,7 +139,7 @@ pub(crate) fn gradient(
         alone: false,
     };
     let gathered = gathering.gather(root);
-    // Where the step ends early, no rank computes on for it.
+    // If the step ends early, other ranks must stop working on it.
     gathering.dismiss_all("the step was cancelled");
     gathered?;
     let sum = fold_from(
@@ -179,7 +184,7 @@ fn join(mut a: Gradients, b: Gradients) -> Result<Gradients, TrainError> {
 }
 
 impl Gathering<'_> {
-    /// Rounds of sharing out and waiting, until the sum at the root can be made.
+    /// Assigns work and waits for it, in rounds, until all sums under `root` are available.
     fn gather(&mut self, root: Node) -> Result<(), TrainError> {
         let costs: Vec<usize> = self.passes.iter().map(Pass::rows).collect();
         let mut missing = vec![root];
@@ -244,7 +249,8 @@ impl Gathering<'_> {
         self.assigned.insert(rank, assignment);
     }
 
-    /// Waits until every assigned node is answered or lost. `own`: how long this rank's share took.
+    /// Waits until every assigned node has arrived or is lost. `local_time` is how long this rank's
+    /// share took.
     fn wait(&mut self, local_time: Duration) -> Result<(), TrainError> {
         let began = Instant::now();
         while !self.assigned.is_empty() {
@@ -291,7 +297,7 @@ impl Gathering<'_> {
         Ok(())
     }
 
-    /// Takes an answer of a rank. A rank that answers something else than its job is dismissed.
+    /// Handles a reply. A rank whose reply doesn't match its job is disconnected.
     fn take(&mut self, rank: RankId, answer: RankAnswer) -> Result<(), TrainError> {
         let Some(Assignment { nodes, counted }) = self.assigned.get_mut(&rank) else {
             return Ok(());
@@ -337,7 +343,7 @@ impl Gathering<'_> {
         Ok(())
     }
 
-    /// Takes a rank's work back. Returns whether it had any.
+    /// Removes a rank's assignment, and returns whether it had one.
     fn forget(&mut self, rank: RankId) -> bool {
         let lost = self.assigned.remove(&rank);
         if let Some(assignment) = &lost {

@@ -1,4 +1,4 @@
-//! What is trained on: texts with what their loss takes of each token.
+//! Training sequences: tokens with the per-token inputs of the loss.
 
 use std::{ops::Range, sync::Arc};
 
@@ -8,55 +8,60 @@ use tina_model::{AllowedTokens, Distribution, Target};
 /// Log-probs may be above 0 by a rounding error, but not by more than this.
 const MAX_LOGPROB: f32 = 1e-3;
 
-/// A text to train on.
+/// A sequence to train on.
 ///
-/// Mostly it is a completion of a prompt: [`TrainingSequence::new`] makes one, and the fields say how much each of its
-/// tokens counts. Clones share the tokens, so they cost little.
+/// It is usually a completion of a prompt, as built by [`TrainingSequence::new`]. Clones share the
+/// tokens, so they are cheap.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct TrainingSequence {
-    /// What the model reads before `tokens`. The completions of one prompt should hold clones of the same `Arc` and
-    /// follow each other: their prompt is then computed once.
+    /// The tokens that precede `tokens`. Completions of one prompt should be adjacent and hold
+    /// clones of the same `Arc`, so that the prompt is computed once.
     pub prompt: Arc<[u32]>,
-    /// What the model learns to say, or not to say.
+    /// The tokens that the loss is computed on.
     pub tokens: Arc<[u32]>,
-    /// How much better this text is than expected: a positive advantage makes it likelier, a negative one less likely.
-    /// 1 for examples to imitate.
+    /// A positive advantage makes the tokens more likely, and a negative one less likely. It is 1
+    /// for SFT examples.
     pub advantage: PerToken,
-    /// What the loss of a token is multiplied by. The loss is a plain sum over all tokens, so for a mean over n tokens
-    /// each has a weight of 1/n. A sequence of weight 0 isn't computed at all.
+    /// The factor on each token's loss. The loss is a plain sum, so a mean over n tokens needs
+    /// weights of 1/n. A sequence with weight 0 isn't computed at all.
     pub weight: PerToken,
-    /// Log-probs of the tokens as they were recorded at sampling. Empty: the current policy sampled them.
+    /// The log-probs recorded at sampling. If the list is empty, the tokens are treated as
+    /// on-policy.
     pub logprobs: Arc<[f32]>,
-    /// What the tokens were sampled from. Log-probs are computed under the same distribution.
+    /// The sampling distribution (temperature, top-p and so on), which is also applied to the
+    /// log-probs.
     pub distribution: Distribution,
-    /// The answers among the tokens that had to have a form. Log-probs are computed among the tokens that it allowed.
+    /// The spans that were sampled with constrained decoding. Their log-probs are normalised over
+    /// the tokens that the grammar allowed.
     #[serde(rename = "forms")]
     pub grammars: Arc<[ConstrainedSpan]>,
-    /// What is to be predicted *after* each of `tokens`, where that isn't simply the next one: `k` candidates for each
-    /// token, as distillation takes a teacher's likeliest ones. All that is per token is then per candidate.
+    /// Explicit targets to predict *after* each of `tokens`, instead of the next token. There may
+    /// be `k` per token, as in top-k distillation. All per-token fields then have one entry per
+    /// target.
     pub targets: Option<Arc<[u32]>>,
-    /// Which of `tokens` are learnt. The others are only read, like what a tool answers in the middle of a conversation, and
-    /// have no log-prob, weight or advantage: all that is per token is then per learnt token. `None`: all are learnt.
+    /// The loss mask. Masked tokens, such as tool results within a conversation, are only context,
+    /// and have no entry in the per-token fields. With `None`, all tokens are trained on.
     pub is_target: Option<Arc<[bool]>>,
-    /// GSPO's ratio of the sequence is a mean over these tokens. `None`: over all of them.
+    /// Selects the tokens that GSPO's sequence ratio averages over. `None` selects all.
     pub ratio_mask: Option<Arc<[bool]>>,
-    /// Log-probs before the first of several updates on the same sequences; only [`Importance`](crate::loss::Importance)
-    /// corrections use them. `None`: this is the first update.
+    /// The log-probs before the first of several updates on the same sequences, or `None` during
+    /// the first update. Only [`Importance`](crate::loss::Importance) corrections use them.
     pub start_logprobs: Option<Arc<[f32]>>,
-    /// Log-probs under the base model. `None`: they are computed if the loss needs them.
+    /// The log-probs under the reference model. With `None`, they are computed if the loss needs
+    /// them.
     pub base_logprobs: Option<Arc<[f32]>>,
 }
 
-/// An answer that had to have a form.
+/// A span of tokens that was sampled with constrained decoding.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct ConstrainedSpan {
-    /// Its place among the tokens of the sequence.
+    /// The span's position in the sequence's `tokens`.
     pub tokens: Range<usize>,
     #[serde(rename = "form")]
     pub grammar: Grammar,
 }
 
-/// A number for each token of a sequence: the same for all, or one each.
+/// A per-token value, stored either once for all tokens or separately for each.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub enum PerToken {
     Same(f64),
@@ -64,7 +69,7 @@ pub enum PerToken {
 }
 
 impl PerToken {
-    /// The number that all tokens share.
+    /// Returns the value if all tokens share one.
     pub fn same(&self) -> Option<f64> {
         match self {
             Self::Same(value) => Some(*value),
@@ -119,7 +124,7 @@ impl TrainingSequence {
         }
     }
 
-    /// Says which of its parts doesn't fit the others.
+    /// Checks that the lengths and options of the fields are consistent.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.prompt.is_empty() && self.targets.is_none() {
             return Err("without a prompt there is nothing to predict its first token from".into());
@@ -159,7 +164,7 @@ impl TrainingSequence {
         Ok(())
     }
 
-    /// How many log-probs it has.
+    /// Returns the number of targets, each of which has a log-prob.
     pub fn target_count(&self) -> usize {
         match &self.is_target {
             Some(is_target) => is_target.iter().filter(|flag| **flag).count(),
@@ -167,12 +172,12 @@ impl TrainingSequence {
         }
     }
 
-    /// Whether the token at this place is learnt, and not only read.
+    /// Returns whether the token at index `at` is trained on, as opposed to masked.
     pub fn is_learnt(&self, at: usize) -> bool {
         self.is_target.as_ref().is_none_or(|mask| mask[at])
     }
 
-    /// For each of the tokens those among which it was chosen.
+    /// Returns, for each token, the set of tokens that the grammar allowed at its position.
     pub fn allowed(&self, grammars: &GrammarCompiler) -> Result<Vec<AllowedTokens>, GrammarError> {
         let mut all = vec![AllowedTokens::ALL; self.tokens.len()];
         for ConstrainedSpan { tokens, grammar } in self.grammars.iter() {
@@ -183,7 +188,7 @@ impl TrainingSequence {
         Ok(all)
     }
 
-    /// The same for each learnt token.
+    /// Returns the allowed sets for the trained tokens only.
     pub(crate) fn allowed_for_targets(
         &self,
         grammars: &GrammarCompiler,
@@ -196,18 +201,18 @@ impl TrainingSequence {
         Ok(allowed)
     }
 
-    /// Prompt and tokens.
+    /// Iterates over the prompt followed by the tokens.
     pub(crate) fn text(&self) -> impl Iterator<Item = u32> {
         self.prompt.iter().chain(self.tokens.iter()).copied()
     }
 
-    /// The tokens that get rows: nothing follows the last one, unless there are targets for it.
+    /// Returns the model's input tokens. The last token is omitted unless it has explicit targets.
     pub(crate) fn computed_text(&self) -> Vec<u32> {
         self.text().take(self.rows_after(0)).collect()
     }
 
-    /// Rows that a pass computes for it if `shared` tokens at its beginning are another's. Nothing follows the last
-    /// token, unless there are targets for it.
+    /// Returns the number of rows to compute after a shared prefix of `shared` tokens. The last
+    /// token needs no row unless it has explicit targets.
     pub(crate) fn rows_after(&self, shared: usize) -> usize {
         let text = self.prompt.len() + self.tokens.len();
         let last = usize::from(self.targets.is_none());
@@ -218,7 +223,8 @@ impl TrainingSequence {
     pub(crate) fn placed_targets(&self) -> impl Iterator<Item = Target> {
         let targets = self.targets.as_ref().unwrap_or(&self.tokens);
         let columns = (targets.len() / self.tokens.len().max(1)).max(1);
-        // The row of a token predicts its targets; without any, the row before predicts the token.
+        // Explicit targets are predicted by their token's row. Otherwise each token is predicted by
+        // the row before it.
         let first = match self.targets {
             Some(_) => self.prompt.len(),
             None => self.prompt.len().saturating_sub(1),
@@ -230,7 +236,7 @@ impl TrainingSequence {
         })
     }
 
-    /// Whether it has a weight of 0, and so isn't computed.
+    /// Returns whether the sequence has weight 0, in which case it isn't computed.
     pub fn is_left_out(&self) -> bool {
         self.weight.same() == Some(0.0)
     }
@@ -240,17 +246,17 @@ fn length<T>(values: &Option<Arc<[T]>>) -> Option<usize> {
     values.as_ref().map(|values| values.len())
 }
 
-/// What sequences from elsewhere are checked against, once, where they arrive.
+/// The limits against which sequences from other processes are validated on arrival.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SequenceLimits {
-    /// Tokens are below this.
+    /// Token ids must be below this value.
     pub vocab_size: usize,
     /// Prompt and completion together are at most this long.
     pub max_sequence_tokens: usize,
 }
 
 impl SequenceLimits {
-    /// Says what is wrong with a prompt.
+    /// Validates a prompt.
     pub fn check_prompt(&self, prompt: &[u32]) -> Result<(), String> {
         if prompt.is_empty() {
             return Err("its prompt is empty".to_owned());
@@ -259,7 +265,8 @@ impl SequenceLimits {
             .map_err(|problem| format!("prompt: {problem}"))
     }
 
-    /// Says what is wrong with a completion of a prompt of so many tokens. `learnt`: how many of its tokens have a log-prob.
+    /// Validates a completion. `prompt` is the prompt's length, and `trained` is the number of
+    /// tokens that must have a log-prob.
     pub fn check_completion(
         &self,
         prompt: usize,
@@ -302,8 +309,8 @@ impl SequenceLimits {
     }
 }
 
-/// Whether these can be log-probs that a policy computed: one that can't draw a token gives minus infinity.
+/// Returns whether `values` are valid log-probs. Minus infinity is valid, and means probability 0.
 pub(crate) fn are_log_probs(values: &[f32]) -> bool {
-    // No comparison holds of NaN.
+    // This comparison also rejects NaN.
     values.iter().all(|p| *p <= MAX_LOGPROB)
 }

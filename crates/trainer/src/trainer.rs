@@ -1,4 +1,4 @@
-//! An adapter in training.
+//! The trainer, which accumulates gradients and applies optimizer steps to a LoRA adapter.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,21 +21,23 @@ pub enum TrainError {
     Model(#[from] ModelError),
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
-    /// A sequence whose parts don't fit together.
+    /// A sequence has inconsistent fields.
     #[error("sequences[{index}]: {problem}")]
     Sequence { index: usize, problem: String },
-    /// The loss has no finite derivative. Nothing was added to the gradient; here is what was found.
+    /// The loss has a non-finite derivative, so no gradient was accumulated. The payload is the
+    /// output of the forward pass.
     #[error(
         "the loss of {} tokens has no finite derivative; check their logprobs, advantages and weights",
         .0.stats.infinite
     )]
     InfiniteLoss(Box<Output>),
-    /// The gradient is infinite, or not a number. It is dropped, and the adapter stays as it is.
+    /// The gradient is infinite or NaN. It is discarded, and the adapter is unchanged.
     #[error(
         "the gradient norm is {norm}: the gradient was discarded, and the weights are unchanged"
     )]
     InfiniteGradient { norm: f64 },
-    /// A GPU has too little memory for a single sequence. `needed` is the least that it takes; both sizes are in GB.
+    /// The GPU has too little memory for even one sequence. `needed` is the minimum, and both sizes
+    /// are in GB.
     #[error(
         "the GPU has {free:.2} GB free, but training on a sequence of {tokens} tokens needs {needed:.2} GB"
     )]
@@ -44,37 +46,39 @@ pub enum TrainError {
         needed: f64,
         free: f64,
     },
-    /// What was saved doesn't fit the model.
+    /// The saved state doesn't match the model.
     #[error("{0}")]
     Saved(String),
-    /// An answer doesn't have the form that it had to have.
+    /// A completion doesn't match the grammar that constrained it.
     #[error("constrained decoding: {0}")]
     Grammar(#[from] GrammarError),
     /// [`TrainerOptions::grammars`] is missing.
     #[error("sequences have grammars, but the trainer has no options.grammars")]
     NoGrammarCompiler,
-    /// Called off through [`Progress::cancel`].
+    /// The computation was stopped by [`Progress::cancel`].
     #[error("the step was cancelled")]
     Cancelled,
     #[error("{0}")]
     Other(String),
 }
 
-/// How a trainer works. The default is right for most.
+/// The options of a trainer. The defaults suit most uses.
 #[derive(Clone, Debug)]
 pub struct TrainerOptions {
-    /// Tokens that go through the model together. More are quicker, and take more memory. A longer sequence goes alone.
+    /// The micro-batch size in tokens. Larger micro-batches are faster and need more memory. A
+    /// longer sequence gets its own micro-batch.
     pub pass_tokens: usize,
-    /// Bytes that the process should take at most on its device. Where activations don't fit, they are computed twice.
-    /// `None`: half of what is free is for activations, and on a GPU nearly all of it.
+    /// The memory limit on the device in bytes, which is met by activation checkpointing. With
+    /// `None`, activations may use half of the free memory on a CPU, and nearly all of it on a GPU.
     pub memory: Option<usize>,
-    /// LoRA dropout of the next passes.
+    /// The LoRA dropout for the following forward passes.
     pub dropout: Option<Dropout>,
-    /// Counts the sequences that are done, and can call a gradient off.
+    /// Reports finished sequences, and allows cancelling a gradient computation.
     pub progress: Progress,
-    /// Other processes that compute a part of each gradient.
+    /// The other data-parallel ranks, which compute a share of each gradient.
     pub ranks: Option<SharedRanks>,
-    /// Compiles the forms of answers. Sequences with [`TrainingSequence::grammars`] need it.
+    /// Compiles grammars for constrained decoding. Sequences with [`TrainingSequence::grammars`]
+    /// need it.
     pub grammars: Option<Arc<GrammarCompiler>>,
 }
 
@@ -91,26 +95,26 @@ impl Default for TrainerOptions {
     }
 }
 
-/// An adapter in training, with its gradient and the optimiser's moments.
+/// Holds a LoRA adapter, its accumulated gradient and the optimizer state.
 ///
-/// [`Trainer::forward_backward`] adds to the gradient, as often as it is called; [`Trainer::step`] updates the adapter by
-/// it. When one of them fails, the adapter is as it was before.
+/// Call [`Trainer::forward_backward`] once, or several times for gradient accumulation, then call
+/// [`Trainer::step`] to update the adapter. If either call fails, the adapter is unchanged.
 #[derive(Debug)]
 pub struct Trainer {
-    /// How it works; may be changed at any time.
+    /// The options may be changed between calls.
     pub options: TrainerOptions,
     decoder: Arc<Decoder>,
     weights: Snapshot,
-    /// Since the last step; `None`: nothing was trained on.
+    /// The gradient accumulated since the last step, or `None` if there was no backward pass.
     gradients: Option<Gradients>,
 }
 
-/// A trainer's adapter and moments at some time, in memory: cheap to take and to go back to.
+/// An in-memory copy of the adapter and optimizer state. It is cheap to take and to restore.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     adapter: Adapter,
     moments: Moments,
-    /// The adapter's file, once somebody needs it.
+    /// The serialized adapter, which is created on first use.
     file: OnceLock<Arc<[u8]>>,
 }
 
@@ -124,28 +128,29 @@ impl Snapshot {
     }
 }
 
-/// A trainer's adapter and moments as they are written to files.
+/// The serialized adapter and optimizer state of a trainer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SavedTrainer {
     /// The adapter, in PEFT's format: `adapter_model.safetensors`.
     pub adapter: Arc<[u8]>,
     pub lora: LoraConfig,
-    /// Updates of the optimiser, and its moments as safetensors. `None`: it begins anew.
+    /// The update count and Adam's moments as safetensors. With `None`, the optimizer starts fresh.
     pub optimiser: Option<(u64, Vec<u8>)>,
 }
 
-/// What a pass over sequences found.
+/// The log-probs, loss statistics and timings of a call to the trainer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Output {
-    /// Log-probs of each sequence's tokens under the adapter; none of a sequence that was left out.
+    /// The log-probs of each sequence under the adapter. They are empty for a sequence with weight
+    /// 0.
     pub logprobs: Vec<Arc<[f32]>>,
-    /// The same under the base model, where the loss needed them and the sequences didn't have them.
+    /// The log-probs under the reference model, if the loss needed them and they weren't supplied.
     pub base_logprobs: Option<Vec<Arc<[f32]>>>,
-    /// Sums over all tokens: the loss, and how far the policy is from the one that sampled.
+    /// The loss and the off-policy statistics, summed over all tokens.
     pub stats: LossStats,
     /// Sum of the entropies over all tokens.
     pub entropy: f64,
-    /// Rows that went through a forward pass.
+    /// The number of rows that went through a forward pass.
     pub rows: u64,
     /// Time of the forward passes on this rank.
     pub seconds_forward: f64,
@@ -164,7 +169,7 @@ impl Trainer {
         Ok(Self::with(decoder, adapter, moments, options))
     }
 
-    /// Goes on from what [`Trainer::save`] gave, to the same bytes.
+    /// Restores a trainer from [`Trainer::save`]. Training resumes bit for bit.
     pub fn load(
         decoder: Arc<Decoder>,
         saved: &SavedTrainer,
@@ -201,7 +206,7 @@ impl Trainer {
         }
     }
 
-    /// Everything that training goes on from. The same state gives the same bytes.
+    /// Serializes everything that is needed to resume training. The output is deterministic.
     pub fn save(&self) -> Result<SavedTrainer, TrainError> {
         let adapter = &self.weights.adapter;
         let moments = &self.weights.moments;
@@ -213,7 +218,8 @@ impl Trainer {
         })
     }
 
-    /// Computes the loss of `sequences` and adds its gradient to what the next [`Trainer::step`] takes.
+    /// Computes the loss of `sequences`, and accumulates its gradient for the next
+    /// [`Trainer::step`].
     ///
     /// The loss is a sum over tokens; [`TrainingSequence::weight`] makes it a mean.
     pub fn forward_backward(
@@ -258,7 +264,8 @@ impl Trainer {
         Ok(Output::new(sequences, &cuts, outcomes))
     }
 
-    /// Log-probs of `sequences` under the base model: [`Output::logprobs`] without the adapter.
+    /// Computes the log-probs of `sequences` under the reference model, which is the base model
+    /// without the adapter.
     pub fn forward_base(&self, sequences: &[TrainingSequence]) -> Result<Output, TrainError> {
         self.forward_as(&self.decoder, None, sequences)
     }
@@ -278,8 +285,8 @@ impl Trainer {
         Ok(Output::new(sequences, &cuts, outcomes))
     }
 
-    /// Updates the adapter by the gradient since the last step, and returns the gradient's norm before it was clipped.
-    /// Nothing changes if nothing was trained on since then.
+    /// Applies gradient clipping and an AdamW update, and returns the gradient norm before
+    /// clipping. Does nothing if no gradient was accumulated since the last step.
     pub fn step(&mut self, adamw: &AdamW) -> Result<f64, TrainError> {
         let Some(accumulated) = self.gradients.take() else {
             return Ok(0.0);
@@ -288,7 +295,7 @@ impl Trainer {
         let parameters = adapter.parameters();
         let gradients = match accumulated.into_tensors(adapter)? {
             Some(gradients) => gradients,
-            // All sequences were left out.
+            // All sequences had weight 0, so the gradient is zero.
             None => zeros_like(&parameters)?,
         };
         let norm = global_norm(&gradients)?;
@@ -302,18 +309,18 @@ impl Trainer {
         Ok(norm)
     }
 
-    /// The state that [`Trainer::restore`] goes back to.
+    /// Captures the state for a later [`Trainer::restore`].
     pub fn snapshot(&self) -> Snapshot {
         self.weights.clone()
     }
 
-    /// Goes back to a snapshot, and drops the gradient.
+    /// Restores a snapshot, and discards the accumulated gradient.
     pub fn restore(&mut self, snapshot: Snapshot) {
         self.weights = snapshot;
         self.gradients = None;
     }
 
-    /// The adapter as it is now, for an engine to sample with.
+    /// Returns the current adapter, for example to sync it to an inference engine.
     pub fn adapter(&self) -> &Adapter {
         &self.weights.adapter
     }
@@ -328,12 +335,12 @@ impl Trainer {
         Ok(file.get_or_init(|| bytes).clone())
     }
 
-    /// The gradient since the last step, if anything was trained on.
+    /// Returns the gradient accumulated since the last step, if there is one.
     pub fn gradients(&self) -> Option<&Gradients> {
         self.gradients.as_ref()
     }
 
-    /// Updates of the optimiser so far.
+    /// Returns the number of optimizer updates so far.
     pub fn updates(&self) -> u64 {
         self.weights.moments.updates
     }
@@ -377,7 +384,7 @@ impl Trainer {
         }
     }
 
-    /// Computes passes without a gradient, one after the other.
+    /// Runs `compute` on each micro-batch in turn, with progress reporting and cancellation.
     fn each_pass(
         &self,
         passes: &[Pass],
@@ -397,7 +404,8 @@ impl Trainer {
 }
 
 impl Output {
-    /// Of passes that were cut from `sequences`, in their order.
+    /// Merges the outcomes of the micro-batches, and puts the log-probs in the order of
+    /// `sequences`.
     fn new(
         sequences: &[TrainingSequence],
         cuts: &[MicroBatch],

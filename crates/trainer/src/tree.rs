@@ -1,10 +1,12 @@
-//! The order in which a step's passes are added up: a binary tree over their numbers. Pure.
+//! The reduction tree, a binary tree that fixes the order of gradient accumulation over
+//! micro-batches. The functions here are pure.
 //!
-//! A sum of floats depends on its brackets. Here these depend on the number of passes alone. So any process
-//! may compute any node of the tree, and the whole sum is the same bits. Passes `[a, b)` are halved; the
-//! first half, which is the longer one where their number is odd, is added to the second.
+//! Floating-point addition isn't associative, so the order must depend only on the number of
+//! micro-batches. Then any rank can compute any node, and the total is bit-identical. Each range is
+//! split in half, with the first half being longer if the count is odd.
 
-/// The passes `start..end` of a step: a node of the tree, if it came from [`Node::root`] by halves.
+/// The micro-batches `start..end` of a step. It is a valid node if halving [`Node::root`] leads to
+/// it.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -14,7 +16,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// All passes; `None` where there are none.
+    /// Returns the node that covers all micro-batches, or `None` if there are none.
     pub fn root(passes: usize) -> Option<Self> {
         (passes > 0).then_some(Self {
             start: 0,
@@ -22,12 +24,12 @@ impl Node {
         })
     }
 
-    /// The numbers of its passes.
+    /// Returns the indices of the node's micro-batches.
     pub fn passes(self) -> std::ops::Range<usize> {
         self.start..self.end
     }
 
-    /// What it is the sum of; `None` for a single pass.
+    /// Returns the node's two children, or `None` for a leaf.
     pub fn halves(self) -> Option<(Self, Self)> {
         let count = self.end - self.start;
         let middle = self.start + count.div_ceil(2);
@@ -35,7 +37,7 @@ impl Node {
         (count > 1).then_some((node(self.start, middle), node(middle, self.end)))
     }
 
-    /// Whether it is this node or one below it.
+    /// Returns whether this node is `above` or one of its descendants.
     pub fn is_below(self, above: Self) -> bool {
         if self == above {
             return true;
@@ -45,7 +47,7 @@ impl Node {
             .is_some_and(|(a, b)| self.is_below(if self.start < b.start { a } else { b }))
     }
 
-    /// The largest nodes at or below it that lie in `start..end`.
+    /// Collects the largest subtrees of this node that lie within `start..end`.
     fn within(self, start: usize, end: usize, found: &mut Vec<Self>) {
         if self.end <= start || self.start >= end {
             return;
@@ -59,7 +61,8 @@ impl Node {
         }
     }
 
-    /// How often it is halved before a cut comes to lie at `pass`, which is inside of it.
+    /// Returns the depth below this node at which the tree splits just before `pass`, an interior
+    /// index.
     fn depth_of_cut(self, pass: usize) -> usize {
         match self.halves() {
             Some((_, b)) if b.start == pass => 0,
@@ -69,12 +72,12 @@ impl Node {
     }
 }
 
-/// Halvings from all passes to one: sums that wait at a time while the tree is walked.
+/// Returns the depth of the tree, which is also the peak number of partial sums held at once.
 pub(crate) fn depth(passes: usize) -> usize {
     passes.max(1).next_power_of_two().ilog2() as usize
 }
 
-/// The sum at a node: `leaf` gives a pass's value, `join` adds the second half to the first.
+/// Computes the sum at a node. `leaf` returns a micro-batch's value, and `join` adds two values.
 pub(crate) fn fold<T, E>(
     node: Node,
     leaf: &mut impl FnMut(usize) -> Result<T, E>,
@@ -83,7 +86,7 @@ pub(crate) fn fold<T, E>(
     fold_from(node, &mut |_| None, leaf, join)
 }
 
-/// The same, where `known` may have the sums of nodes already.
+/// Works like [`fold`], but uses the sums that `known` already has.
 pub(crate) fn fold_from<T, E>(
     node: Node,
     known: &mut impl FnMut(Node) -> Option<T>,
@@ -103,12 +106,11 @@ pub(crate) fn fold_from<T, E>(
     }
 }
 
-/// Deals out `nodes`, which don't overlap, to `ranks` in shares of about equal cost; `costs` has one a
-/// pass. A share is few nodes, since each costs a gradient on the wire: between cuts that are about
-/// as fair, the one highest up in the tree is taken. Where there are fewer passes than ranks, the
-/// last go without.
+/// Divides the disjoint `nodes` among `ranks` in shares of about equal cost. `costs` has one entry
+/// per micro-batch. Each node's gradient is sent separately, so among nearly balanced cuts the one
+/// highest in the tree wins. If there are fewer micro-batches than ranks, the last ranks get none.
 pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<Node>> {
-    /// How far from fair a cut may be, in parts of a share.
+    /// A cut may miss the balanced position by one part in this many of a share.
     const TOLERANCE: usize = 20;
     let passes: Vec<usize> = nodes.iter().flat_map(|node| node.passes()).collect();
     let mut before = vec![0];
@@ -171,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// Values whose sum depends on the brackets.
+    /// Returns values whose floating-point sum depends on the order of addition.
     fn values(count: usize) -> Vec<f32> {
         let wild = |i: usize| ((i * 7919 + 13) as f32).sin() * 10f32.powi((i * 31 % 9) as i32 - 4);
         (0..count).map(wild).collect()
@@ -256,7 +258,7 @@ mod tests {
                 };
                 assert_eq!(shares.iter().map(passes).sum::<usize>(), count);
                 for own in &shares {
-                    // A pass more or less, and the tolerance.
+                    // A share may be off by one micro-batch plus the tolerance.
                     let off = passes(own) as f64 - count as f64 / ranks as f64;
                     assert!(
                         off.abs() <= 1.0 + count as f64 / 20.0,
@@ -269,14 +271,14 @@ mod tests {
                 }
             }
         }
-        // Two ranks take a half each, although another cut were a little fairer.
+        // Two ranks get one half each, although another cut would be slightly better balanced.
         let costs: Vec<usize> = (0..64).map(|i| if i < 32 { 95 } else { 100 }).collect();
         let two = share(&[Node { start: 0, end: 64 }], &costs, 2);
         assert_eq!(
             two,
             [[Node { start: 0, end: 32 }], [Node { start: 32, end: 64 }]]
         );
-        // But not where it is much fairer.
+        // A deeper cut is chosen if it is much better balanced.
         let two = share(&[Node { start: 0, end: 4 }], &[900, 100, 100, 100], 2);
         assert_eq!(two[0], [Node { start: 0, end: 1 }]);
     }

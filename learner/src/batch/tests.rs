@@ -1,4 +1,4 @@
-//! Batches in the form in which a coordinator sends them, valid and damaged.
+//! Tests the validation of batches in the coordinator's wire format.
 
 use std::sync::Arc;
 

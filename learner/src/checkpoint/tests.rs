@@ -98,7 +98,7 @@ fn any_damage_to_any_file_falls_back_to_the_one_before() {
             let mut flipped = whole.clone();
             flipped[at] ^= 1 << (at % 8);
             fs::write(&path, flipped).unwrap();
-            // How the last line ends says nothing.
+            // The final newline of SHA256SUMS is not significant.
             if name != SUMS || at + 1 < whole.len() {
                 falls_back(&format!("a bit of byte {at} flipped"));
             }

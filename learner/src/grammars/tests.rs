@@ -1,4 +1,4 @@
-//! Completions of a given form, as an engine samples them, in a whole step.
+//! Tests a whole training step on completions that an engine sampled with constrained decoding.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::{
 const PROMPT: [u32; 3] = [7, 8, 9];
 const CHOICES: [&str; 3] = ["ab", "abcd", "ba"];
 
-/// The model of [`decoder`], whose tokens are letters. Token 0 ends an answer.
+/// Gives the model of [`decoder`] a tokenizer of single letters. Token 0 is the stop token.
 fn letters() -> TextModel {
     let letters = ('A'..='Z').chain('a'..='v').map(String::from).zip(0..);
     let vocab: serde_json::Map<_, _> = letters.map(|(letter, id)| (letter, id.into())).collect();
@@ -92,7 +92,8 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
     let (mut texts, mut samples) = (Vec::new(), Vec::new());
     for (index, completion) in completions.into_iter().enumerate() {
         let answer = text.tokenizer.decode(&completion.tokens, false).unwrap();
-        // The first letter is a choice, and behind "ab" whether there is more.
+        // The grammar leaves a choice at the first letter, and after "ab" between stopping and
+        // continuing.
         choices += 1 + u64::from(answer.starts_with("ab"));
         samples.push(ScoredSample {
             index: index as u32,

@@ -60,7 +60,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     };
     let store = CheckpointStore::new("unused", "run");
     let mut run = LearnerRun::open(model, store, None).unwrap();
-    // 4 passes of 1 prompt of 40 tokens with 15 completions of 64.
+    // The batch has 4 micro-batches, each with a 40-token prompt and 15 completions of 64 tokens.
     let group = |g: u32| {
         let prompt: Arc<[u32]> = (0..40).map(|i| (g * 97 + i * 31) % 8192).collect();
         let sample = |s: u32| ScoredSample {
@@ -98,7 +98,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     (memory.peak(kept) >> 20, peak_rss_bytes() as usize >> 20)
 }
 
-/// Runs one case if its name is asked for; see the next test.
+/// Runs the case that the environment variable names. `check` starts it in a separate process.
 #[test]
 #[ignore = "run by `check`, in a process of its own"]
 fn case_of_its_own_process() {

@@ -1,4 +1,4 @@
-//! The whole step on a tiny random model.
+//! Tests whole training steps on a tiny random model.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ fn batch_for(trainer: &LearnerRun) -> Batch {
     batch(decoder, trainer.trainer.adapter(), &trainer.version)
 }
 
-/// The batch's completions as they are learnt if the KL isn't part of the reward.
+/// Returns the batch's training sequences, without a KL penalty in the reward.
 fn sequences(batch: &Batch, settings: &TrainSettings) -> Vec<TrainingSequence> {
     let given = |group: &Group| group.samples.iter().map(|sample| sample.reward).collect();
     let rewards: Vec<Vec<Option<f64>>> = batch.groups.iter().map(given).collect();
@@ -94,7 +94,8 @@ fn the_gradient_is_the_finite_difference_of_the_steps_loss() {
         let fresh = trainer(settings.clone());
         let sampler = lively(fresh.trainer.adapter());
         let batch = batch(&decoder, &sampler, &fresh.version);
-        // Somewhat away from the sampler, so that ratios differ from 1 but none is at the clip's edge.
+        // Move slightly off-policy, so that the ratios differ from 1 but none is at a clip
+        // boundary.
         let n: usize = sampler.parameters().iter().map(Tensor::elem_count).sum();
         let drift: Vec<f32> = (0..n).map(|i| ((i * 7) as f32).cos()).collect();
         let adapter = moved(&sampler, &drift, 2e-3);
@@ -106,7 +107,7 @@ fn the_gradient_is_the_finite_difference_of_the_steps_loss() {
         let size = norm(&gradient);
         assert!(size > 1e-3, "the test needs a non-zero gradient");
 
-        // Along the gradient itself: every parameter takes part.
+        // First check the derivative along the gradient, which involves every parameter.
         let along: Vec<f32> = gradient
             .iter()
             .map(|g| (f64::from(*g) / size) as f32)
@@ -115,7 +116,7 @@ fn the_gradient_is_the_finite_difference_of_the_steps_loss() {
         let numeric = (loss(&along, h) - loss(&along, -h)) / (2.0 * h);
         assert!((numeric / size - 1.0).abs() < 0.01, "{numeric} != {size}");
 
-        // And single parameters: the steepest of A and of B, first layer and last.
+        // Then check single parameters: the one with the largest gradient in every ninth tensor.
         let mut start = 0;
         for (index, tensor) in adapter.parameters().iter().enumerate() {
             let own = start..start + tensor.elem_count();
@@ -265,7 +266,8 @@ fn a_run_that_was_cut_and_restored_ends_in_the_same_bytes() {
 fn sft_minimises_the_cross_entropy_of_its_examples() {
     let mut settings = settings();
     settings.warmup_steps = 1;
-    // The right completions of the model's own, and a given answer for each prompt.
+    // SFT runs either on the model's own correct completions, or on one reference answer per
+    // prompt.
     for given in [false, true] {
         let mut trainer = trainer(settings.clone());
         let mut batch = batch_for(&trainer);
@@ -276,7 +278,7 @@ fn sft_minimises_the_cross_entropy_of_its_examples() {
                 group.samples.truncate(1);
             }
             for sequence in group.samples.iter_mut().flat_map(|own| &mut own.sequences) {
-                // How completions are sampled doesn't matter.
+                // SFT must ignore the sampling temperature.
                 sequence.distribution.temperature = 0.3;
                 if given {
                     sequence.prompt = [&[3, 4, 5], &*sequence.prompt].concat().into();
@@ -355,13 +357,13 @@ fn a_group_without_signal_costs_no_pass_but_counts() {
     let (_, skipped, rows) = evaluate(&decoder, &with, &adapter, &batch, None);
     assert!(rows < rows_of_both);
 
-    // A KL weight too small to matter makes the pass necessary, and changes nothing.
+    // A negligible KL coefficient forces the group to be computed, without changing the gradient.
     with.loss.kl.beta = 1e-300;
     let (_, computed, rows) = evaluate(&decoder, &with, &adapter, &batch, None);
     assert_eq!(rows, 2 * rows_of_both);
     assert!(distance(&skipped, &computed) / norm(&computed) < 1e-6);
 
-    // Alone, the first group's gradient is twice as large.
+    // Without the second group in the denominator, the gradient is twice as large.
     with.loss.kl.beta = 0.0;
     batch.groups.truncate(1);
     let (_, alone, _) = evaluate(&decoder, &with, &adapter, &batch, None);
@@ -382,7 +384,7 @@ fn the_base_is_computed_only_where_kl_has_a_weight_and_once_a_batch() {
             .unwrap()
             .metrics
             .unwrap();
-        // The first iteration's adapter is fresh: it still is the base.
+        // In the first iteration the adapter is fresh, so the policy equals the reference model.
         assert_eq!(metrics.kl == 0.0, iterations == 1);
         rows.push(metrics.tokens_forwarded);
     }
@@ -411,7 +413,7 @@ fn masked_and_unscored_completions_are_as_if_they_were_not_there() {
     assert_eq!(a.1, b.1);
     assert_eq!(a.2, b.2);
 
-    // A truncated completion keeps its say in the group's statistics, and nothing else.
+    // A masked truncated completion still counts in its group's statistics, but not in the loss.
     let mut truncated = full.clone();
     truncated
         .groups
@@ -481,7 +483,7 @@ fn dropout_changes_the_gradient_but_not_with_the_cut() {
     let (_, plain, _) = evaluate(&decoder, &settings, &adapter, &batch, None);
     let (_, dropped, _) = evaluate(&decoder, &settings, &adapter, &batch, dropout);
     assert!(distance(&plain, &dropped) > 0.01 * norm(&plain));
-    // Whole groups in passes of their own.
+    // With this budget, each group gets its own micro-batch.
     let mut cut = settings;
     cut.learner.micro_batch_tokens = Some(24);
     let (_, cut, _) = evaluate(&decoder, &cut, &adapter, &batch, dropout);
@@ -502,7 +504,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
     assert_eq!(progress.done_of_total(), (12, 12));
     let mut penalised = batch.clone();
     let mut found = 0.0;
-    // By hand: the base's log-probs of each completion alone.
+    // Recompute the penalty from the reference model's log-probs, one completion at a time.
     for (group, rewards) in penalised.groups.iter_mut().zip(&rewards.each) {
         for (sample, reward) in group.samples.iter_mut().zip(rewards) {
             let penalty = sample.reward.unwrap() - reward.unwrap();
@@ -543,7 +545,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
         own.trainer.adapter_file().unwrap(),
         plain.trainer.adapter_file().unwrap()
     );
-    // What it is all about is told, though the loss has no term of it.
+    // The KL metric is reported even though the loss has no KL term.
     let told = result.metrics.unwrap().kl;
     assert!(
         mean > 0.0 && (told - mean).abs() < 1e-12,
@@ -551,7 +553,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
     );
 }
 
-/// With more than one update, the clip stays around the policy at the start of the step.
+/// With several updates per step, clipping stays relative to the policy at the start of the step.
 #[test]
 fn corrected_steps_weigh_by_the_distance_from_the_sampler_at_their_start() {
     let decoder = decoder();
@@ -565,7 +567,8 @@ fn corrected_steps_weigh_by_the_distance_from_the_sampler_at_their_start() {
     let mut trainer = trainer(corrected);
     let sampler = lively(trainer.trainer.adapter());
     let batch = batch(&decoder, &sampler, &trainer.version);
-    // The learner has moved on since: some tokens' weights are cut at 1, others are below.
+    // The batch is off-policy, so some importance weights are truncated to 1 and others are below
+    // it.
     let metrics = trainer
         .step(&batch, &Progress::default())
         .unwrap()
@@ -598,7 +601,7 @@ fn a_step_without_a_finite_gradient_leaves_the_adapter_and_the_third_in_a_row_en
     assert!(metrics.loss.is_finite() && metrics.grad_norm.is_finite());
     assert_eq!(trainer.version.step, before.step + 1);
     assert_eq!(trainer.version.digest, before.digest);
-    // A sound step in between: they are counted anew.
+    // A successful step resets the count of skipped steps.
     let mut good = sound.clone();
     good.version = trainer.version.clone();
     let metrics = trainer.step(&good, &Progress::default()).unwrap();

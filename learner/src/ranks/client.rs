@@ -1,10 +1,11 @@
-//! A rank beside rank 0: holds the model, and computes the jobs that it gets.
+//! A data-parallel rank other than rank 0. It loads the model and computes the jobs that it
+//! receives.
 //!
 //! 1. On Welcome it loads the run's model, and reports Ready.
-//! 2. A job is an adapter, unless the rank has it already, and some passes. The rank computes them on a
-//!    thread of its own, which sends the results.
+//! 2. A job consists of some micro-batches, plus the adapter if it has changed. The rank computes
+//!    the job on a separate thread, which sends the results.
 //!
-//! It keeps nothing that rank 0 doesn't have, so its death costs time only.
+//! The rank has no state that rank 0 lacks, so a crash only costs time.
 
 use std::{
     convert::Infallible,
@@ -44,7 +45,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rank0 {
     At(String),
-    /// At the address in this file, which is read whenever the rank dials.
+    /// The address is in this file, which is read again for every connection attempt.
     In(PathBuf),
 }
 
@@ -60,13 +61,13 @@ impl fmt::Display for Rank0 {
 #[derive(Clone, Debug)]
 pub struct RankOptions {
     pub rank0: Rank0,
-    /// The credentials. The address in it is not used.
+    /// The credentials for connecting. The URL in these options is ignored.
     pub client: ClientOptions,
     /// The rank's name. It stays the same over reconnects, and no other rank has it.
     pub rank_id: String,
     /// "cpu" or "cuda:N".
     pub device: String,
-    /// The rank ends after this time without contact.
+    /// The rank exits after this long without contact with rank 0.
     pub give_up_after: Duration,
 }
 
@@ -84,13 +85,13 @@ impl RankOptions {
 }
 
 /// Runs a rank. Returns `Ok` when rank 0 ends the run or `shutdown` completes, and an error if
-/// waiting would not help. Nothing is lost when a rank dies: rank 0 has all that it was given.
+/// retrying would not help.
 pub async fn run(
     options: RankOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), LearnerError> {
-    // Report a missing device at once, and not after dialling. A GPU stays open until the end, because its driver may
-    // have to compile all kernels whenever it is opened.
+    // Report a missing device before connecting. A GPU stays open until the end, because its driver
+    // may have to compile all kernels each time it is opened.
     let _device = parse_device(&options.device)?;
     let id = options.rank_id.clone();
     let give_up_after = options.give_up_after;
@@ -98,7 +99,7 @@ pub async fn run(
         options,
         model: Arc::default(),
     };
-    // Boxed, so that it is compiled here and not in every program that awaits it.
+    // The future is boxed so that it is compiled here, and not in every crate that awaits it.
     let work = session::run(&mut rank, id, give_up_after, shutdown.boxed()).boxed();
     let exit = work.await?;
     info!(reason = exit.reason(), "the rank exits");
@@ -117,7 +118,7 @@ impl Role for Rank {
     type Error = LearnerError;
 
     const NAME: &'static str = "rank";
-    /// Rank 0 works on without this one, so the shorter it is away, the better.
+    /// Rank 0 keeps training without this rank, so the reconnect backoff is short.
     const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
     fn server(&self) -> String {
@@ -183,7 +184,8 @@ impl Role for Rank {
                 Command::Frame(frame) => {
                     if let Some(job) = frames.push(&frame).map_err(End::Lost)? {
                         let adapter = Arc::clone(&adapter);
-                        // The last job is answered, so its task has nothing more to tell.
+                        // The previous job's replies have all been sent, so its task can be
+                        // dropped.
                         task = Some(run_blocking(move || {
                             work(&model, &job, &adapter, &outgoing)
                         }));
@@ -201,7 +203,7 @@ impl Role for Rank {
     }
 }
 
-/// Loads the run's model unless it is there, and reports Ready. This blocks.
+/// Loads the run's model unless it is cached, and reports Ready. This blocks.
 fn load(
     cached: &Mutex<Option<Arc<Model>>>,
     settings: Settings,
@@ -221,12 +223,13 @@ fn load(
         ..RankReady::default()
     };
     info!("ready");
-    // The session itself finds out if its stream has closed.
+    // A send error is ignored, because the session detects a closed stream itself.
     let _ = outgoing.blocking_send(Message::Ready(ready));
     Ok(())
 }
 
-/// Computes a job, and sends its answers. This blocks. `held` is the adapter of the last job.
+/// Computes a job and sends the replies. This blocks. `cached_adapter` is the previous job's
+/// adapter.
 fn work(
     cached_model: &Mutex<Option<Arc<Model>>>,
     encoded_job: &[u8],

@@ -18,17 +18,17 @@ use tracing::{info, warn};
 
 use super::{ADDRESS_FILE, ConnectedRanks, Identity, server::RankServer};
 
-/// The largest message of a rank: a pass's log-probs, or a chunk of a gradient.
+/// The size limit for a message from a rank: a micro-batch's log-probs, or a chunk of a gradient.
 const MESSAGE_BYTES: usize = 16 << 20;
-/// How long ranks may take to end.
+/// How long rank 0 waits for the other ranks to disconnect at shutdown.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The port that ranks dial; it closes when this is dropped.
+/// The port that ranks connect to. It closes when this value is dropped.
 pub(crate) struct RankListener {
     pub(super) ranks: RankServer,
-    /// The address that ranks on this machine dial.
+    /// The address that ranks on this machine connect to.
     pub(super) address: String,
-    /// Where the address is written down.
+    /// The file to which the address was written.
     file: Option<PathBuf>,
     task: JoinHandle<Result<(), tonic::transport::Error>>,
 }
@@ -36,7 +36,7 @@ pub(crate) struct RankListener {
 impl Drop for RankListener {
     fn drop(&mut self) {
         if let Some(file) = &self.file {
-            // Another learner's address may stand there by now.
+            // Another learner may have overwritten the file with its own address.
             if std::fs::read_to_string(file).is_ok_and(|text| text == self.address) {
                 let _ = std::fs::remove_file(file);
             }
@@ -48,8 +48,8 @@ impl Drop for RankListener {
 }
 
 impl RankListener {
-    /// Listens for the ranks beside this one that the run has. The address is written to the run's
-    /// folder, if this machine has that.
+    /// Starts listening for the run's other ranks. The address is written to the run's folder if
+    /// that exists on this machine.
     pub(crate) async fn open(
         options: &ListenOptions,
         token: Option<&str>,
@@ -82,13 +82,13 @@ impl RankListener {
         Ok((open, connected))
     }
 
-    /// Ranks that are started on this machine find rank 0 by it.
+    /// Writes the address file, which ranks on this machine use to find rank 0.
     fn write_address(&mut self, run_dir: &Path) {
         if !run_dir.is_absolute() || !run_dir.is_dir() {
             return;
         }
         let file = run_dir.join(ADDRESS_FILE);
-        // Whole or not at all: ranks read it at any time.
+        // The write is atomic, because ranks may read the file at any time.
         let fresh = run_dir.join(format!(".{ADDRESS_FILE}.{}", std::process::id()));
         let written =
             std::fs::write(&fresh, &self.address).and_then(|()| std::fs::rename(&fresh, &file));
@@ -100,7 +100,7 @@ impl RankListener {
         }
     }
 
-    /// Ends all ranks, and waits a moment for them.
+    /// Tells all ranks to stop, and waits briefly for them to disconnect.
     pub(crate) async fn close(self, reason: &str) {
         self.ranks.close(reason);
         let began = tokio::time::Instant::now();

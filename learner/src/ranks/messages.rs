@@ -1,5 +1,6 @@
-//! How ranks send each other jobs and answers ([`RankJob`], [`RankAnswer`](tina_trainer::ranks::RankAnswer)): as bytes
-//! that only a program of the same release can read, cut into frames.
+//! The wire format for jobs and replies ([`RankJob`],
+//! [`RankReply`](tina_trainer::ranks::RankReply)). Messages are MessagePack, split into frames, and
+//! only the same release can decode them.
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
@@ -7,15 +8,16 @@ use tina_net::adapters::MAX_ADAPTER_BYTES;
 use tina_proto::v1::RankFrame;
 use tina_trainer::ranks::RankJob;
 
-/// A job as it is sent, with the adapter's file, unless it is that of the rank's last job.
+/// A job on the wire. The adapter file is omitted if the rank has it from its previous job.
 pub(super) type SentJob<'a> = (Option<&'a Bytes>, RankJob);
 
 const FRAME_BYTES: usize = 1 << 20;
-/// The largest message: the largest adapter, and as much again for a job's passes.
+/// The size limit for a message allows for the largest adapter, and as much again for
+/// micro-batches.
 const MAX_MESSAGE_BYTES: u64 = 2 * MAX_ADAPTER_BYTES;
 
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
-    // It fails only for types that the format doesn't have, and jobs and answers have none.
+    // Encoding only fails for types that MessagePack lacks, and jobs and replies contain none.
     rmp_serde::to_vec(message).unwrap_or_default()
 }
 
@@ -35,7 +37,7 @@ pub(super) fn frames(message: &[u8]) -> impl Iterator<Item = RankFrame> {
     })
 }
 
-/// Puts the frames of a stream together again.
+/// Reassembles messages from a stream of frames.
 #[derive(Default)]
 pub(super) struct FrameReader {
     message: Vec<u8>,

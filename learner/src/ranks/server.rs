@@ -1,7 +1,8 @@
 //! The service that other ranks call on rank 0, and the list of those that are connected.
 //!
-//! A rank says Hello and is welcomed; it loads the model and says Ready; then it gets jobs from `pool`
-//! and answers with gradients. A message out of order ends its connection, never the step.
+//! A rank sends Hello and receives Welcome, then loads the model and sends Ready. After that it
+//! receives jobs from `pool` and replies with gradients. An out-of-order message closes its
+//! connection, but never fails the step.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +28,7 @@ mod pool;
 /// How long a rank may take to say Hello.
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 
-/// What ranks must have in common, or their sums would be other bits.
+/// The model and numerics of a rank. All ranks must agree on them for bit-identical gradients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) model_digest: String,
@@ -35,7 +36,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Why rank 0, which is `self`, can't work with a rank that computes with `theirs`.
+    /// Returns why rank 0 (`self`) can't work with a rank whose identity is `theirs`, if it can't.
     fn refusal_of(&self, theirs: &Self) -> Option<String> {
         if self.model_digest != theirs.model_digest {
             return Some(format!(
@@ -58,30 +59,30 @@ impl Identity {
 #[derive(Clone)]
 pub(super) struct RankServer {
     spec: RunSpec,
-    /// How many ranks there may be beside this one.
+    /// The maximum number of ranks other than rank 0.
     most: usize,
     members: Arc<Mutex<Members>>,
-    /// Tells the step under way what happens to ranks. Between steps nothing receives it.
+    /// Delivers rank events to the running step. Nothing reads the channel between steps.
     events: Sender<RankEvent>,
 }
 
 #[derive(Default)]
 struct Members {
     last_id: u64,
-    /// Why no more ranks are admitted, once that is so.
+    /// Once the server stops admitting ranks, this holds the reason.
     closed: Option<String>,
     by_id: BTreeMap<RankId, Member>,
 }
 
 struct Member {
     name: String,
-    /// A job's frames wait here. They are as large as the job, of which a rank has one at a time.
+    /// The queue of outgoing frames. It needs no bound, because a rank has one job at a time.
     commands: mpsc::UnboundedSender<Result<RankCommand, Status>>,
-    /// What the rank computes with, once it is ready.
+    /// The rank's model and numerics, which are known once it has sent Ready.
     ready: Option<Identity>,
     /// The file of the adapter that the rank has.
     adapter: Option<Arc<[u8]>>,
-    /// How many sums of its job it has yet to send.
+    /// The number of gradient sums that the rank still has to send for its job.
     sums_due: usize,
 }
 
@@ -113,7 +114,7 @@ impl RankServer {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells all ranks to end, and admits no more. They close their streams in answer.
+    /// Tells all ranks to stop, and admits no more. The ranks then close their streams.
     pub(super) fn close(&self, reason: &str) {
         let mut members = self.members();
         members.closed = Some(reason.to_owned());
@@ -123,7 +124,7 @@ impl RankServer {
         }
     }
 
-    /// Admits no more ranks, and ends the streams of those that are connected: they dial again.
+    /// Stops admitting ranks and closes all streams, which makes the ranks try to reconnect.
     pub(super) fn disconnect_all(&self) {
         let mut members = self.members();
         members.closed.get_or_insert("the learner ended".to_owned());
@@ -179,7 +180,7 @@ impl RankServer {
         Ok((rank, outgoing.into()))
     }
 
-    /// Reads a rank's messages to their end.
+    /// Handles a rank's messages until its stream ends or a message is invalid.
     async fn read(self, rank: RankId, mut messages: Streaming<RankMessage>) {
         let mut frames = FrameReader::default();
         let why = loop {
@@ -223,14 +224,14 @@ impl RankServer {
         }
     }
 
-    /// Passes an answer on to the step, which checks it.
+    /// Forwards a reply to the running step, which validates it.
     fn take(&self, rank: RankId, answer: RankAnswer) -> Result<(), String> {
         let mut members = self.members();
         let member = members
             .by_id
             .get_mut(&rank)
             .ok_or("it was already disconnected")?;
-        // Between steps nothing would take the answers, and they would pile up.
+        // Unrequested replies are rejected, because they would pile up between steps.
         if member.sums_due == 0 {
             return Err("it sent a reply without having a job".to_owned());
         }

@@ -1,4 +1,4 @@
-//! Ranks over loopback, against a trainer that is rank 0.
+//! Tests data-parallel ranks over loopback, with a local trainer as rank 0.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ use crate::{
     LearnerError, LearnerRun, Model, checkpoint::CheckpointStore, settings::Settings, testing,
 };
 
-/// Many passes, and everything that a pass can depend on.
+/// Returns a config with many micro-batches, and every feature that affects their gradients.
 fn config() -> RunConfig {
     let mut config = testing::config();
     config.learner.micro_batch_tokens = Some(9);
@@ -56,7 +56,7 @@ struct Stage {
 const TOKEN: &str = "s3cret";
 
 impl Stage {
-    /// With room for `others` ranks beside rank 0.
+    /// Sets up a run that allows `others` ranks in addition to rank 0.
     fn new(others: u32) -> Self {
         let folder = tempfile::tempdir().unwrap();
         testing::write_model(&folder.path().join("model"));
@@ -106,7 +106,7 @@ impl Stage {
         LearnerRun::open(self.loaded.clone(), store, None).unwrap()
     }
 
-    /// A rank whose messages the test sends itself; it has said `ready`.
+    /// Connects a mock rank that the test controls, and sends `ready` for it.
     async fn by_hand(&self, name: &str, ready: RankReady) -> ByHand {
         let address = std::fs::read_to_string(self.address_file()).unwrap();
         let options = ClientOptions {
@@ -183,7 +183,7 @@ impl Watch {
         self.then.lock().unwrap().insert(count, Box::new(then));
     }
 
-    /// Passes that other ranks were assigned.
+    /// Returns the number of micro-batches that were assigned to other ranks.
     fn passes(&self) -> usize {
         self.assigned
             .lock()
@@ -237,14 +237,14 @@ impl RankPool for Watched {
     }
 }
 
-/// An adapter and metrics a step, those of time and memory left out.
+/// The adapter and metrics of each step, without timings and memory use.
 type Made = Vec<(Arc<[u8]>, StepMetrics)>;
 
 const STEPS: usize = 4;
-/// The step whose gradient is not finite: the version after it has the same adapter.
+/// This step has a non-finite gradient, so it leaves the adapter unchanged.
 const SKIPPED: usize = 1;
 
-/// Steps on batches that the trainer's own adapter would have sampled. Blocking.
+/// Trains on batches that look as if the current adapter had sampled them. This blocks.
 fn train(mut trainer: LearnerRun) -> Made {
     let decoder = testing::decoder();
     let mut made = Vec::new();
@@ -278,7 +278,7 @@ fn train(mut trainer: LearnerRun) -> Made {
     made
 }
 
-/// The same with the ranks that are there.
+/// Runs [`train`] with the connected ranks.
 async fn train_with(stage: &Stage, ranks: ConnectedRanks, watch: &Watch) -> Made {
     let (mut trainer, watch) = (stage.trainer(), watch.clone());
     trainer.trainer.options.ranks = Some(Arc::new(Mutex::new(Watched { ranks, watch })));
@@ -289,7 +289,7 @@ async fn train_with(stage: &Stage, ranks: ConnectedRanks, watch: &Watch) -> Made
         .unwrap()
 }
 
-/// Until so many ranks can be given work.
+/// Waits until `count` ranks are ready for work.
 async fn ready(ranks: &mut ConnectedRanks, count: usize) {
     let all = async {
         while ranks.idle().len() < count {
@@ -502,7 +502,7 @@ async fn a_rank_finds_the_next_rank_0_and_one_too_many_waits_for_room() {
     let mut ranks = stage.open(rank_timeout()).await;
     let rank = stage.start("first");
     ready(&mut ranks, 1).await;
-    // Another learner of the run, at another port.
+    // Replace rank 0 with a new learner on a different port.
     let before = stage.listener.as_ref().unwrap().address.clone();
     let mut ranks = stage.open(rank_timeout()).await;
     assert_ne!(stage.listener.as_ref().unwrap().address, before);

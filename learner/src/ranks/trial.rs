@@ -1,4 +1,4 @@
-//! Feeds jobs and answers to the ranks' checks without a network: for fuzzing.
+//! Fuzzing entry points, which validate jobs and replies without a network.
 
 use serde_bytes::Bytes;
 use tina_trainer::{
@@ -9,7 +9,7 @@ use tina_trainer::{
 
 use super::messages::{SentJob, decode, encode};
 
-/// A job of two passes with two tokens each.
+/// Builds a job of two micro-batches with two tokens each.
 pub(super) fn two_passes() -> RankJob {
     let sequence = TrainingSequence {
         logprobs: [-0.5, -1.0].into(),
@@ -41,7 +41,7 @@ pub fn try_job(bytes: &[u8], limits: &SequenceLimits) -> bool {
     decode::<SentJob<'_>>(bytes).is_ok_and(|(_, job)| job.check(limits).is_ok())
 }
 
-/// An answer to [`job`] as it is sent to rank 0. The gradient has 4 values.
+/// Returns an encoded reply to [`job`]. Its gradient has 4 values.
 pub fn answer() -> Vec<u8> {
     let outcome = PassOutcome {
         stats: LossStats {
@@ -59,7 +59,7 @@ pub fn answer() -> Vec<u8> {
     encode(&RankAnswer::Sum(sum))
 }
 
-/// Whether rank 0 would take this answer to [`job`].
+/// Returns whether rank 0 would accept these bytes as a reply to [`job`].
 pub fn try_answer(bytes: &[u8]) -> bool {
     match decode(bytes) {
         Ok(RankAnswer::Passed(_)) => true,

@@ -115,7 +115,7 @@ impl Peer {
     }
 }
 
-/// The batch in the form in which a coordinator sends it.
+/// Converts a batch to the coordinator's wire format.
 fn wire(batch: &Batch) -> Vec<TrainingGroup> {
     let group = |group: &crate::batch::Group| TrainingGroup {
         group_id: group.id,
@@ -269,7 +269,7 @@ impl Stage {
         testing::batch(&decoder, &adapter, version)
     }
 
-    /// Starts a learner, and goes on until it is ready for a new run.
+    /// Starts a learner for a new run, and waits until it is ready.
     async fn fresh(&mut self) -> (Running, Peer, PolicyVersion) {
         let running = self.start();
         let mut peer = self.peer().await;
@@ -354,7 +354,8 @@ async fn a_learner_that_dies_goes_on_from_its_checkpoint_to_the_same_bytes() {
                 running = stage.start();
                 peer = stage.peer().await;
                 peer.hello().await;
-                // The result was lost on its way: the record ends with the version before.
+                // Pretend that the result was lost, so the coordinator has only recorded the
+                // previous version.
                 peer.welcome(&stage.spec(), Some(before)).await;
                 let ready = peer.ready().await;
                 assert_eq!(ready.version, Some(version.clone()));
@@ -372,14 +373,14 @@ async fn a_learner_that_dies_goes_on_from_its_checkpoint_to_the_same_bytes() {
 async fn a_learner_comes_back_when_the_stream_breaks_and_keeps_its_state() {
     let mut stage = Stage::new().await;
     let (mut running, peer, start) = stage.fresh().await;
-    // The connection ends right behind the batch; the step is made all the same.
+    // The connection closes right after the batch, but the step still runs.
     peer.send_batch(&stage.batch(&start)).await;
     let Peer { messages, commands } = peer;
     drop(commands);
     let mut peer = stage.peer().await;
     peer.hello().await;
     drop(messages);
-    // No model is loaded a second time: there is none any more.
+    // Deleting the model's files proves that the model isn't loaded again.
     fs::remove_dir_all(stage.folder.path().join("model")).unwrap();
     peer.welcome(&stage.spec(), Some(start)).await;
     let ready = peer.ready().await;
@@ -439,8 +440,8 @@ async fn a_run_that_is_further_than_any_checkpoint_is_not_begun_anew() {
     );
 }
 
-/// Writes an adapter with an effect to `given/`, in PEFT's format. Returns its weights, and the
-/// config of a run that begins with it.
+/// Writes a non-zero adapter to `given/` in PEFT's format. Returns its weights, and the config of a
+/// run that starts from it.
 fn given(stage: &Stage) -> (Vec<u8>, RunConfig) {
     let (decoder, lora) = (testing::decoder(), testing::settings().lora);
     let adapter = testing::lively(&Adapter::init(&lora, decoder.config(), 1).unwrap());
@@ -470,7 +471,7 @@ async fn a_run_begins_with_the_adapter_that_it_is_given_and_needs_its_folder_no_
         if resume.is_some() {
             peer.send_batch(&stage.batch(&start)).await;
             assert_eq!(peer.result().await.version.unwrap().step, 1);
-            // Its checkpoint is written before it ends.
+            // The learner writes its checkpoint before it exits.
             drop(running.shutdown);
             running.task.await.unwrap().unwrap();
         } else {
@@ -478,7 +479,7 @@ async fn a_run_begins_with_the_adapter_that_it_is_given_and_needs_its_folder_no_
             running.task.abort();
         }
     }
-    // One that has no checkpoint doesn't begin anew.
+    // A resumed run without a checkpoint must fail instead of restarting.
     fs::remove_dir_all(stage.folder.path().join("run")).unwrap();
     let mut running = stage.start();
     let mut peer = stage.peer().await;

@@ -1,7 +1,8 @@
-//! Compares the size of the KV cache with the memory limit.
+//! Keeps the paged KV cache within its memory limit, by admission control and preemption.
 //!
-//! The limit is an estimate from the time when the model was loaded, and other processes may have taken memory since.
-//! If a GPU has no more memory, the limit becomes the size that the cache has. It rises again when memory is free.
+//! The limit is estimated when the model is loaded, and other processes may have taken memory
+//! since. If the GPU runs out of memory, the limit drops to the current cache size. It rises again
+//! when memory becomes free.
 
 use std::sync::atomic::Ordering;
 
@@ -11,8 +12,8 @@ use tracing::warn;
 use super::{CONVERSATION_SHARE, Engine};
 use crate::scheduler::{CachedSequence, KvUsage};
 
-/// The number of steps between two attempts to get more memory after a shortage. Some drivers take as long as a step to
-/// say how much is free.
+/// The number of steps between attempts to grow the cache after running out of memory. On some
+/// drivers, querying free memory takes as long as a step.
 const STEPS_BETWEEN_ATTEMPTS: u64 = 32;
 
 impl Engine {
@@ -65,7 +66,8 @@ impl Engine {
         }
     }
 
-    /// Tries now and then to undo what a shortage of memory has changed. Must be called in each step.
+    /// Periodically tries to raise a limit that was lowered after running out of memory. It must be
+    /// called once per step.
     pub(super) fn recover_from_shortage(&mut self) {
         self.steps += 1;
         if !self.steps.is_multiple_of(STEPS_BETWEEN_ATTEMPTS) {
@@ -95,8 +97,8 @@ impl Engine {
         self.gauges.kv_limit.store(found as u64, Ordering::Relaxed);
     }
 
-    /// Whether the sample in `slot` may start, or continue after a preemption. It may if there is memory for it, or if
-    /// nothing else runs.
+    /// Returns whether the sample in `slot` may start, or resume after preemption. That requires
+    /// enough memory, unless nothing else is running.
     pub(super) fn may_start(&mut self, slot: usize, kv: &mut KvUsage) -> bool {
         let Some(sample) = &self.scheduler.slots()[slot] else {
             return false;
@@ -111,9 +113,9 @@ impl Engine {
             sample.request.prompt.len().div_ceil(PAGE) + state
         };
         let sampled = self.sequences[slot].as_ref().map_or(0, |s| s.tokens());
-        // The sample also copies the page in which the prompt ends, and the prompt's state.
+        // The sample also copies the prompt's last page and its recurrent state.
         let pages = prompt + sampled.div_ceil(PAGE) + 1 + state;
-        // Prompts that were opened in the meantime have taken pages.
+        // Prompts that were queued since `kv` was measured have allocated pages.
         (kv.held, kv.page) = self.cache.pages_held();
         let next: usize = kv.sequences.iter().map(|sequence| sequence.pages).sum();
         self.scheduler.may_start(kv, pages) && self.reserve(next + pages)

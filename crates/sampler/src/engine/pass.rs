@@ -1,4 +1,5 @@
-//! One pass through the model, with the next token of every running sequence and a chunk of prompts.
+//! One forward pass, which decodes a token for every running sequence and prefills a chunk of
+//! prompts (chunked prefill).
 
 use std::{collections::HashMap, sync::atomic::Ordering};
 
@@ -20,8 +21,8 @@ struct SlotPrediction<'a> {
     next: Next<'a>,
 }
 
-/// Gives sequences their next token, on all threads, if the cache has all tokens before it. Returns the number of
-/// tokens.
+/// Samples the next token, in parallel, for each sequence whose earlier tokens are all in the KV
+/// cache. Returns the number of sampled tokens.
 fn extend<'a>(
     sequences: &mut [Option<Sequence>],
     cache: &KvCache,
@@ -50,14 +51,15 @@ fn extend<'a>(
 
 /// The rows that a pass computes for sequences.
 struct Rows<'a> {
-    /// Slots, each with its next tokens.
+    /// The slots to compute, each with its input tokens.
     slots: Vec<(usize, &'a [u32])>,
-    /// For each sequence of the batch its entry in `slots`.
+    /// Maps each sequence of the batch to its index in `slots`.
     row_of: Vec<usize>,
 }
 
-/// Finds the rows of a batch. With `share`, decoding sequences that have the same text get one row together: the
-/// completions of a group often begin alike, and then the same probabilities hold for their next tokens.
+/// Assigns rows to the sequences of a batch. If the decoder supports branches, decoding sequences
+/// with identical tokens share a row. Completions in a group often start the same way, and then
+/// have the same next-token distribution.
 fn rows_of<'a>(
     batch: &PassPlan,
     sequences: &'a [Option<Sequence>],
@@ -109,8 +111,9 @@ impl Engine {
         tokens
     }
 
-    /// Computes a batch, and returns the number of sampled tokens. Completions of prompts that end in the batch can
-    /// then start, and sequences whose tokens are all in the cache get the next one. An error changes nothing.
+    /// Runs the forward pass for a batch, and returns the number of sampled tokens. Fully prefilled
+    /// prompts become available to their completions, and fully cached sequences get their next
+    /// token. An error changes nothing.
     fn run(&mut self, batch: &PassPlan) -> Result<u64, ModelError> {
         let Rows { slots, row_of } = rows_of(batch, &self.sequences, &self.cache, &self.decoder);
         let mut wanted = batch.prompts.iter().peekable();
@@ -211,8 +214,8 @@ impl Engine {
         }
     }
 
-    /// Computes each prompt alone after a pass with several has failed, so that only the samples of the faulty one
-    /// fail. Running sequences continue in the next step.
+    /// Retries each prompt separately after a forward pass has failed, so that only the samples of
+    /// the bad prompt fail. Running sequences continue in the next step.
     fn run_prompts_alone(&mut self, batch: &PassPlan) {
         for &(which, rows) in batch.prompts.iter().rev() {
             let alone = PassPlan {

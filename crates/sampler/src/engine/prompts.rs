@@ -1,6 +1,7 @@
-//! Computes each prompt once for all completions of its request, some rows at a time.
+//! Prefills each prompt once for all completions of its request, in chunks.
 //!
-//! Prompts with the same beginning, such as a system prompt, share it. It is computed for the first of them.
+//! This module also does prefix caching: a prefix that several prompts share, such as a system
+//! prompt, is only computed for the first of them.
 
 use std::sync::Arc;
 
@@ -10,13 +11,13 @@ use tina_model::{
 
 use crate::request::Request;
 
-/// A prompt whose keys and values are computed.
+/// A prompt that is fully prefilled.
 struct Computed {
     request: Arc<Request>,
     kv: PromptKv,
 }
 
-/// A prompt with rows that are not yet computed.
+/// A prompt whose prefill has not finished.
 pub(super) struct Open {
     pub(super) request: Arc<Request>,
     pub(super) rows: OpenPrompt,
@@ -26,7 +27,7 @@ pub(super) struct Open {
 #[derive(Default)]
 pub(super) struct Prompts {
     computed: Vec<Computed>,
-    /// The open prompts, in the order in which they are computed.
+    /// The prompts that still need prefill, in the order in which they are computed.
     pub(super) open: Vec<Open>,
 }
 
@@ -36,7 +37,8 @@ pub(super) fn same_prompt(a: &Request, b: &Request) -> bool {
 }
 
 impl Prompts {
-    /// Returns the prompt of `request` if it is computed. Otherwise opens it, unless it is open already.
+    /// Returns the KV cache of the request's prompt if it is prefilled. Otherwise queues the prompt
+    /// for prefill, unless it is already queued.
     pub(super) fn find(
         &mut self,
         request: &Arc<Request>,
@@ -45,7 +47,7 @@ impl Prompts {
     ) -> Result<Option<&PromptKv>, ModelError> {
         if !self.has(request) {
             let prompt = decoder.open_prompt(cache, &request.prompt)?;
-            // Evaluations are greedy.
+            // Greedy requests are evaluations, which are never trained on.
             let rows = prompt.for_learning(request.params.temperature > 0.0);
             self.open.push(Open {
                 request: Arc::clone(request),
@@ -57,7 +59,7 @@ impl Prompts {
         Ok(found.map(|prompt| &prompt.kv))
     }
 
-    /// Whether the prompt of `request` is computed or open.
+    /// Returns whether the request's prompt is prefilled or queued for prefill.
     pub(super) fn has(&self, request: &Request) -> bool {
         let computed = self.computed.iter().map(|prompt| &prompt.request);
         let open = self.open.iter().map(|prompt| &prompt.request);
@@ -66,8 +68,8 @@ impl Prompts {
             .any(|other| same_prompt(other, request))
     }
 
-    /// The number of rows of each open prompt that the next pass may compute. It is 0 while another prompt computes a
-    /// beginning that both have.
+    /// Returns how many rows of each pending prompt the next forward pass may prefill. It is 0 for
+    /// a prompt that waits for another one to compute their shared prefix.
     pub(super) fn rows_to_compute(&mut self, cache: &mut KvCache) -> Vec<usize> {
         let mut rows = vec![0; self.open.len()];
         for which in 0..rows.len() {
@@ -78,8 +80,8 @@ impl Prompts {
         rows
     }
 
-    /// Copies the common beginning with another prompt, if that saves a page or more. Returns false if the other prompt
-    /// must compute it first.
+    /// Reuses the cached prefix of another prompt, if that saves at least a page. Returns false if
+    /// the other prompt has not computed the prefix yet.
     fn reuse_beginning(&mut self, which: usize, cache: &mut KvCache) -> bool {
         if !cache.shares_beginnings() {
             return true;
@@ -97,7 +99,7 @@ impl Prompts {
             cache.reuse(rows, &prompt.kv);
             return true;
         }
-        // Only earlier prompts are searched, so the first prompt with this beginning waits for no other.
+        // Only earlier prompts are searched, so the first prompt with this prefix never waits.
         match before.iter().find(|open| shared(&open.request) >= least) {
             Some(open) if open.rows.computed() < shared(&open.request) => false,
             Some(open) => {
@@ -108,7 +110,7 @@ impl Prompts {
         }
     }
 
-    /// Moves an open prompt to the computed ones after its last row.
+    /// Marks a pending prompt as prefilled after its last row.
     pub(super) fn finish(&mut self, which: usize) -> Result<(), ModelError> {
         let Open { request, rows } = self.open.remove(which);
         let kv = rows.finish()?;
@@ -116,7 +118,7 @@ impl Prompts {
         Ok(())
     }
 
-    /// Keeps only the prompts of wanted requests.
+    /// Keeps only the prompts whose request id satisfies `wanted`.
     pub(super) fn retain(&mut self, wanted: impl Fn(u64) -> bool) {
         self.computed.retain(|prompt| wanted(prompt.request.id));
         self.open.retain(|prompt| wanted(prompt.request.id));

@@ -20,7 +20,7 @@ struct Bench {
     events: Vec<Event>,
 }
 
-/// A prompt; those of two requests begin differently.
+/// Builds a prompt whose first token depends on `id`, so that requests share no prefix.
 fn prompt_of(id: u64, tokens: u32) -> Vec<u32> {
     let token = |i| (i * i + 3 * i + id as u32) % VOCAB as u32;
     (0..tokens).map(token).collect()
@@ -69,7 +69,7 @@ impl Bench {
         self.engine.submit(&Arc::new(request), indices);
     }
 
-    /// With [`prompt_of`] so many tokens.
+    /// Submits a request whose prompt has `tokens` tokens.
     fn sample_of(&mut self, id: u64, tokens: u32, indices: &[u32]) {
         let request = Request {
             prompt: prompt_of(id, tokens),
@@ -132,7 +132,7 @@ pub(super) fn a_sample_is_the_same_alone_and_in_any_company_slot_and_order() {
     assert_eq!(expected.len(), 16);
     let distinct: std::collections::BTreeSet<_> = expected.values().collect();
     assert_eq!(distinct.len(), 16, "samples of a group must differ");
-    // Fewer slots than samples, the order turned round, groups in pieces.
+    // Repeat with fewer slots than samples, in reverse order, and with groups submitted in pieces.
     for slots in [1, 3, 5] {
         let mut bench = Bench::new(&decoder, slots);
         for index in [3, 1, 0, 2] {
@@ -143,13 +143,13 @@ pub(super) fn a_sample_is_the_same_alone_and_in_any_company_slot_and_order() {
         }
         assert_eq!(bench.completions(), expected, "{slots} slots");
     }
-    // Alone.
+    // A sample that runs alone must be the same too.
     let mut bench = Bench::new(&decoder, 2);
     bench.sample(2, &[3], params(20));
     assert_eq!(bench.completions()[&(2, 3)], expected[&(2, 3)]);
 }
 
-/// Sequences of up to 800 tokens: longer than a chunk.
+/// Allows sequences of up to 800 tokens, which is longer than a prefill chunk.
 fn long(slots: usize) -> EngineOptions {
     EngineOptions {
         max_sequence_tokens: 800,
@@ -236,7 +236,7 @@ pub(super) fn prompts_that_begin_alike_compute_that_beginning_once() {
         ask(&mut alone, group);
         expected.extend(alone.completions());
     }
-    // With four slots some prompts begin beside others, and some after them.
+    // With four slots, some prompts are prefilled concurrently and others later.
     let mut bench = Bench::new(&decoder, 4);
     let computed = bench.engine.gauges();
     (0..6).for_each(|group| ask(&mut bench, group));
@@ -259,7 +259,7 @@ pub(super) fn a_prompt_can_be_cancelled_half_way_and_asked_for_again() {
     bench.sample_of(1, 700, &[0, 1, 2]);
     bench.sample_of(3, 500, &[0]);
     bench.step();
-    // One of those that wait for a prompt, and all that wait for one.
+    // Cancel one of the samples that wait for a prompt, then all samples that wait for another.
     bench.engine.cancel(1, &[2]);
     assert_eq!(bench.engine.prompts.open.len(), 2);
     bench.engine.cancel(3, &[]);
@@ -333,7 +333,7 @@ fn completions_that_begin_alike_are_the_same_as_alone() {
         alone.extend(bench.completions());
     }
     assert_eq!(together, alone);
-    // Some share a row at first, and go on with keys and values of their own.
+    // Some completions must share a row at first, and then diverge with their own KV cache.
     let tokens: Vec<&Vec<u32>> = together.values().map(|(tokens, _)| tokens).collect();
     let parts = |a: &[u32], b: &[u32]| a.iter().zip(b).position(|(a, b)| a != b) > Some(2);
     let mut pairs = tokens
@@ -462,7 +462,7 @@ pub(super) fn stop_tokens_stop_strings_and_limits_end_completions() {
     let (tokens, _) = bench.completions()[&(1, 0)].clone();
     let prompt = bench.request(1, free.clone()).prompt.len();
     assert_eq!(tokens.len(), LONGEST - prompt, "the sequence limit");
-    // Each way to stop, at a token that is known to come.
+    // Test each stop condition at a token that is known to be sampled.
     let third = SamplingParams {
         stop_token_ids: vec![tokens[2]],
         ..free.clone()
@@ -501,7 +501,7 @@ fn tokens_are_reported_as_they_come_and_the_model_needs_no_adapter() {
     };
     let decoder = decoder();
     let mut bench = Bench::new(&decoder, 3);
-    // An adapter that changes nothing.
+    // This adapter is a no-op, so it must match the base model.
     bench.load(0.0);
     bench.sample(1, &[0], greedy());
     let expected = bench.completions();

@@ -15,7 +15,7 @@ fn request(id: u64) -> Arc<Request> {
     })
 }
 
-/// With so many samples in slots.
+/// Builds a scheduler with `samples` running samples.
 fn running(samples: u32) -> BatchScheduler {
     let slots = samples.max(1) as usize;
     let mut scheduler =
@@ -94,7 +94,7 @@ fn every_sequence_decodes_beside_a_chunk_however_much_waits() {
     let batch = running(64).schedule(&decoding, &[100_000, 50]);
     assert_eq!(batch.sequences, all);
     assert_eq!(batch.prompts, [(0, MIN_PROMPT_ROWS)]);
-    // Few decode, many wait.
+    // If few sequences decode and many wait, the prefill chunk grows.
     let batch = running(64).schedule(&decoding[..4], &[100_000, 50]);
     assert_eq!(batch.sequences, all[..4]);
     assert_eq!(batch.prompts, [(0, PREFILL_ROWS * 60 / 64)]);
@@ -106,11 +106,11 @@ fn for_a_low_latency_a_short_prompt_is_computed_beside_a_long_one() {
     // Nothing decodes: the long prompt gets what the short one leaves over.
     let batch = scheduler.schedule(&[], &[3000, 20]);
     assert_eq!(batch.prompts, [(0, MIN_PROMPT_ROWS - 20), (1, 20)]);
-    // Beside an answer passes are short, however long the prompts are.
+    // While a sequence decodes, the prefill chunks stay small, however long the prompts are.
     let batch = scheduler.schedule(&[cached(0, 1)], &[3000, 0, 100, 4000]);
     assert_eq!(batch.sequences, [(0, 1)]);
     assert_eq!(batch.prompts, [(0, 32), (2, 32), (3, 32)]);
-    // Many prompts make it longer, up to the largest pass.
+    // Many prompts enlarge the chunk, up to its maximum size.
     let batch = scheduler.schedule(&[cached(0, 1)], &[700; 60]);
     let rows: usize = batch.prompts.iter().map(|(_, rows)| rows).sum();
     assert_eq!((batch.prompts.len(), rows), (60, PREFILL_ROWS));

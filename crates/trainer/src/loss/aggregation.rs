@@ -1,6 +1,6 @@
-//! How token losses become the batch's loss.
+//! Loss aggregation, which reduces the per-token losses to the loss of the batch.
 
-/// What the token losses are divided by.
+/// The ways to normalise the sum of the token losses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aggregation {
     /// Mean over a completion's tokens, then over the batch's completions.
@@ -11,29 +11,29 @@ pub enum Aggregation {
     GroupTokenMean,
     /// Mean over all tokens of the batch.
     TokenMean,
-    /// Sum over all tokens of the batch, divided by what they could be at most: the batch's
-    /// completions times the token limit. The divisor is a constant, so the gradient neither favours
-    /// short correct completions nor spares long wrong ones.
+    /// Sum over all tokens of the batch, divided by the number of completions times the token
+    /// limit. The divisor is constant, so there is no length bias towards short correct completions
+    /// or long incorrect ones.
     Constant,
 }
 
-/// What the loss is divided by: counted over the whole batch before any forward pass, so that
-/// micro-batches add up to the gradient of one big batch.
+/// The denominators of the loss. They are counted over the whole batch before any forward pass, so
+/// that gradient accumulation over micro-batches gives the gradient of one large batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Normaliser {
-    /// Tokens that the batch could have at most: all its completions, whether in the loss or not,
-    /// times the token limit.
+    /// The number of completions, including those outside the loss, times the token limit.
     most_tokens: u64,
-    /// Completions in the loss, those with advantage 0 included.
+    /// The number of completions in the loss, including those with advantage 0.
     completions: u64,
-    /// Their tokens.
+    /// The number of tokens in the loss.
     tokens: u64,
-    /// Their tokens by group; 0 where none of a group is in the loss.
+    /// The number of tokens in the loss for each group.
     by_group: Vec<u64>,
 }
 
 impl Normaliser {
-    /// For a batch of `completions`, sampled with a limit of `max_tokens` each; none is counted yet.
+    /// Creates empty counts for a batch of `completions`, each sampled with a limit of
+    /// `max_tokens`.
     pub fn new(completions: usize, max_tokens: usize) -> Self {
         Self {
             most_tokens: completions as u64 * max_tokens as u64,
@@ -43,7 +43,7 @@ impl Normaliser {
         }
     }
 
-    /// Counts one completion of `tokens` tokens of the group with this number in the batch.
+    /// Counts one completion of length `tokens` in the group with index `group`.
     pub fn count(&mut self, group: usize, tokens: usize) {
         self.completions += 1;
         self.tokens += tokens as u64;
@@ -74,7 +74,7 @@ impl Normaliser {
 mod tests {
     use super::*;
 
-    /// Two groups: completions of 1 and 3 tokens, and one of 4; limit 10.
+    /// One group has completions of 1 and 3 tokens, the other has one of 4. The token limit is 10.
     #[test]
     fn weights_in_closed_form() {
         let mut normaliser = Normaliser::new(4, 10);
@@ -95,7 +95,7 @@ mod tests {
                 .map(|(group, tokens)| normaliser.token_weight(aggregation, group, tokens));
             assert_eq!(found, expected, "{aggregation:?}");
         }
-        // Groups count alike however long their completions are.
+        // Every group has the same total weight, however long its completions are.
         normaliser.count(1, 12);
         let weight = |group| normaliser.token_weight(Aggregation::GroupTokenMean, group, 1);
         assert_eq!([weight(0), weight(1)], [1.0 / 8.0, 1.0 / 32.0]);

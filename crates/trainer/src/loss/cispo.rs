@@ -5,9 +5,9 @@
 //! -sg(min(r, 1 + clip_high)) A log new,    r = exp(new - old)
 //! ```
 //!
-//! so that no token's gradient is ever cut off, only weighed less: the rare ones on which reasoning
-//! turns (however, wait) are those that PPO's clip drops first. There is no clip below. A mean over all
-//! tokens of the batch.
+//! Clipping therefore only down-weights a token's gradient and never zeroes it. This matters for
+//! the rare tokens that steer reasoning ("however", "wait"), which PPO's clipping drops first.
+//! There is no lower bound. The loss is a mean over all tokens of the batch.
 
 use super::{Aggregation, Clip, Objective, Recipe, Term};
 use tina_config::Advantage;
@@ -22,7 +22,7 @@ pub(super) const RECIPE: Recipe = Recipe {
     },
 };
 
-/// One token's loss, and whether its weight was cut.
+/// Returns one token's loss, and whether its importance weight was clipped.
 pub(super) fn token(advantage: f64, diff: f64, new: f64, clip: Clip) -> (Term, bool) {
     let ratio = diff.exp();
     let weight = clip.apply(ratio);

@@ -1,11 +1,11 @@
-//! DRO, direct reward optimisation (arXiv 2405.19107, equation 5 with the advantage in place of reward minus value): of
-//! each token, with its new log-prob p and the one at sampling q,
+//! DRO, direct reward optimisation (arXiv 2405.19107, equation 5, with the advantage in place of
+//! reward minus value). For a token with new log-prob p and sampling log-prob q, the loss is
 //!
 //! ```text
 //! -(A p - beta/2 (p - q)²)
 //! ```
 //!
-//! The square holds the policy near the one that sampled, so nothing is clipped.
+//! The quadratic term keeps the policy close to the sampling policy, so no clipping is needed.
 
 use super::Term;
 

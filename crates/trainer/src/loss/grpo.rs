@@ -1,11 +1,12 @@
-//! GRPO (DeepSeekMath, arXiv 2402.03300, equation 3, with PPO's clip of arXiv 1707.06347, equation
-//! 7): of each token
+//! GRPO (DeepSeekMath, arXiv 2402.03300, equation 3, with PPO's clipping from arXiv 1707.06347,
+//! equation 7). The loss of a token is
 //!
 //! ```text
 //! -min(r A, clip(r, 1 - clip_low, 1 + clip_high) A),    r = exp(new - old)
 //! ```
 //!
-//! A mean over a completion's tokens, then over completions; A is normalised in its group.
+//! It is averaged over each completion's tokens, then over completions. The advantage A is
+//! normalised within its group.
 
 use super::{Aggregation, Clip, Objective, Recipe, Term};
 use tina_config::Advantage;
@@ -20,7 +21,7 @@ pub(super) const RECIPE: Recipe = Recipe {
     },
 };
 
-/// One token's loss as a function of `diff = new - old`, and whether the clip cut its gradient off.
+/// Returns one token's loss for `diff = new - old`, and whether clipping zeroed its gradient.
 pub(super) fn token(advantage: f64, diff: f64, clip: Clip) -> (Term, bool) {
     let ratio = diff.exp();
     let clipped = clip.apply(ratio);

@@ -1,12 +1,13 @@
-//! GSPO (arXiv 2507.18071, equations 5 to 7): the ratio, and its clip, are the completion's, since that
-//! is what was rewarded:
+//! GSPO (arXiv 2507.18071, equations 5 to 7). The importance ratio is computed and clipped per
+//! sequence, because the reward is also given per sequence:
 //!
 //! ```text
 //! -min(s A, clip(s, 1 - clip_low, 1 + clip_high) A),    s = exp(mean over tokens of (new - old))
 //! ```
 //!
-//! The gradient of s in one of T log-probs is s / T. The clip is tighter than a token's by orders of
-//! magnitude (the paper: 3e-4 and 4e-4, section 5.1), since the mean of many moves less.
+//! For a completion of T tokens, the derivative of s with respect to each log-prob is s / T. The
+//! clip range is orders of magnitude tighter than GRPO's (3e-4 and 4e-4 in section 5.1), because a
+//! mean over many tokens varies less.
 
 use super::{Aggregation, Clip, Objective, Recipe};
 use tina_config::Advantage;
@@ -21,10 +22,11 @@ pub(super) const RECIPE: Recipe = Recipe {
     },
 };
 
-/// The mean of `diffs` (new - old), the logarithm of s; over the tokens of `mask` alone, where there is one.
+/// Returns log s, the mean of `diffs` (new - old). With a `mask`, only the selected tokens count.
 ///
-/// The loss of a completion of T tokens is the same term for each of them, and together they have the slope
-/// T (s / T) A: so each token's slope is that of [`grpo::token`](super::grpo::token) with this mean.
+/// All T tokens of a completion have the same loss term, so the derivative of their sum with
+/// respect to one log-prob is -T (s / T) A. That is the derivative that
+/// [`grpo::token`](super::grpo::token) returns for this mean.
 pub(super) fn mean(diffs: &[f64], mask: Option<&[bool]>) -> f64 {
     let Some(mask) = mask else {
         return diffs.iter().sum::<f64>() / diffs.len().max(1) as f64;
@@ -43,14 +45,14 @@ mod tests {
 
     #[test]
     fn in_closed_form() {
-        // s = exp((2e-4 + 4e-4) / 2): inside of the clip.
+        // The ratio s = exp((2e-4 + 4e-4) / 2) is inside the clip range.
         let s = 3e-4f64.exp();
         let (loss, gradient, clipped) = completion(&RECIPE, 2.0, &[2e-4, 4e-4]);
         close(loss, -2.0 * s);
         close(gradient[0], -2.0 * s / 2.0);
         close(gradient[1], -2.0 * s / 2.0);
         assert_eq!(clipped, 0);
-        // One token is far off, and another brings the completion back: nothing is clipped.
+        // Two large token differences cancel in the sequence ratio, so nothing is clipped.
         let (_, gradient, clipped) = completion(&RECIPE, 1.0, &[0.5, -0.5]);
         close(gradient[0], -0.5);
         assert_eq!(clipped, 0);

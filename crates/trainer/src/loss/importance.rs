@@ -1,37 +1,37 @@
-//! Corrections for tokens that another policy sampled than the one that is trained: an older one
-//! (`algorithm.max_staleness`), or the same one computed by other arithmetic.
+//! Importance sampling corrections for off-policy tokens. These were sampled by an older policy
+//! (`algorithm.max_staleness`), or by the same policy with different numerics.
 //!
-//! The objective is decoupled (Hilton et al., arXiv 2110.00641, section 3.2; AReaL, arXiv 2505.24298,
-//! equation 5): the loss's ratio, and so its clip, is taken against the *proximal* policy, the
-//! learner's own at the start of the step; how far that is from the *behaviour* policy, which
-//! sampled, is a constant weight on the token,
+//! The objective is decoupled (Hilton et al., arXiv 2110.00641, section 3.2; AReaL, arXiv
+//! 2505.24298, equation 5). The clipped ratio is taken against the *proximal* policy, which is the
+//! learner's policy at the start of the step. The ratio between that and the *behaviour* policy,
+//! which sampled the token, is a constant weight:
 //!
 //! ```text
-//! w = exp(proximal - behaviour)    of each token, or of the completion's tokens together
+//! w = exp(proximal - behaviour)    per token, or for the whole completion
 //! ```
 //!
-//! Raw, it has unbounded variance: it is cut at C (truncated importance sampling), or what lies
-//! outside of [1/C, C] is left out (masking, as IcePop and MIS do: what is that far off is rather an
-//! error than a sample).
+//! The raw weight has unbounded variance. It is either capped at C (truncated importance sampling),
+//! or set to 0 outside [1/C, C] (masking, as in IcePop and MIS, which treat such outliers as
+//! errors).
 
 use tina_config::{AlgorithmSection, ImportanceMode};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Importance {
-    /// The weight is the product of a completion's ratios, for all of its tokens: unbiased, and of high
-    /// variance in long ones. Else each token has its own.
+    /// If true, every token's weight is the product of the completion's ratios, which is unbiased
+    /// but has high variance for long completions. If false, each token uses its own ratio.
     pub sequence: bool,
-    /// C, 1 or more.
+    /// The cap C, which is at least 1.
     pub cap: f64,
-    /// What becomes of a weight w that is too far off: `min(w, C)`, or 0 outside of `[1/C, C]`.
+    /// Selects between truncation, `min(w, C)`, and masking, which gives 0 outside `[1/C, C]`.
     pub mode: ImportanceMode,
 }
 
-/// Log-ratios beyond this say no more.
+/// Log-ratios are clamped to this magnitude, so that their exponential stays finite.
 const LOG_CEILING: f64 = 50.0;
 
 impl Importance {
-    /// The config's; `None`: there is none.
+    /// Returns the configured correction, or `None` if importance sampling is off.
     pub(super) fn of(config: &AlgorithmSection) -> Option<Self> {
         let sequence = match config.importance {
             tina_config::Importance::None => return None,
@@ -45,7 +45,8 @@ impl Importance {
         })
     }
 
-    /// The weight of each token, from `proximal - behaviour`, and how many were cut or left out.
+    /// Computes each token's weight from `proximal - behaviour`, and counts the truncated or masked
+    /// weights.
     pub(super) fn weights(&self, diffs: &[f64]) -> (Vec<f64>, u64) {
         let log_ratios: Vec<f64> = if self.sequence {
             vec![diffs.iter().sum(); diffs.len()]

@@ -1,18 +1,19 @@
-//! Estimates of the KL divergence to the base model, from one sample each (Schulman, "Approximating
-//! KL Divergence", 2020). With `d = log base - log new` of a token that the policy sampled:
+//! Single-sample estimators for the KL penalty against the reference model, which is the base model
+//! without the adapter (Schulman, "Approximating KL Divergence", 2020). For a sampled token with `d
+//! = log base - log new`:
 //!
 //! | | value | derivative in log new | |
 //! |---|---|---|---|
-//! | k1 | `-d` | `1` | unbiased, of high variance; in a loss its gradient is 0 on average |
-//! | k2 | `d² / 2` | `-d` | biased a little; in a loss its gradient is the divergence's own |
+//! | k1 | `-d` | `1` | unbiased, high variance; in a loss its gradient is 0 on average |
+//! | k2 | `d² / 2` | `-d` | slightly biased; in a loss it gives the true KL gradient |
 //! | k3 | `exp(d) - d - 1` | `1 - exp(d)` | unbiased, never negative (GRPO, arXiv 2402.03300, eq. 4) |
 
 use tina_config::KlEstimator;
 
 use super::Term;
 
-/// The estimate of one token and its derivative in the new log-prob; 0 of a token that one of the two
-/// can't draw.
+/// Returns one token's KL estimate and its derivative with respect to the new log-prob. Both are 0
+/// if either model gives the token probability 0.
 pub(crate) fn estimate(estimator: KlEstimator, base: f64, new: f64) -> Term {
     let d = base - new;
     if !d.is_finite() {
@@ -26,8 +27,8 @@ pub(crate) fn estimate(estimator: KlEstimator, base: f64, new: f64) -> Term {
     Term { value, slope }
 }
 
-/// The estimate of one completion, by the log-probs that were recorded at sampling: what is taken off
-/// its reward where the KL is no part of the loss (PPO's way: arXiv 2009.01325, section 3.4).
+/// Returns a completion's KL estimate from the log-probs recorded at sampling. It is used when the
+/// KL penalty is subtracted from the reward, as in PPO for RLHF (arXiv 2009.01325, section 3.4).
 pub fn of_completion(estimator: KlEstimator, base: &[f32], sampled: &[f32]) -> f64 {
     let pairs = base.iter().zip(sampled);
     pairs
@@ -60,7 +61,7 @@ mod tests {
         );
     }
 
-    /// Over a whole distribution, k1 and k3 average to the divergence.
+    /// In expectation over the policy, k1 and k3 equal the KL divergence.
     #[test]
     fn k1_and_k3_are_unbiased() {
         let (policy, base) = ([0.7f64, 0.2, 0.1], [0.4f64, 0.4, 0.2]);

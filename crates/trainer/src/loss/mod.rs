@@ -1,10 +1,13 @@
-//! All losses: what a sequence costs, and the derivative of that in the log-prob of each of its tokens.
+//! The losses. Each gives a sequence's loss and its derivative with respect to every token's
+//! log-prob.
 //!
-//! A loss is a sum over tokens of `weight * (correction * objective + beta * KL)`. Each part can be chosen by itself:
+//! A loss is a sum over tokens of `weight * (correction * objective + beta * KL)`. The parts can be
+//! chosen independently:
 //!
-//! - [`Objective`]: what a token costs, in the file of the loss that introduced it
-//! - [`Kl`]: the divergence from the base model, in [`kl`]
-//! - [`Importance`]: a correction for tokens that an older policy sampled, in [`importance`]
+//! - [`Objective`] is the per-token objective, implemented in the file of the loss that introduced
+//!   it.
+//! - [`Kl`] is the KL penalty against the reference model, implemented in [`kl`].
+//! - [`Importance`] is the importance sampling correction for off-policy tokens, in [`importance`].
 //!
 //! The weights come with the sequences: [`aggregation`] has the usual means over tokens, completions and groups.
 //!
@@ -15,8 +18,8 @@
 //! | `gspo`, `cispo`, DRO | `gspo.rs`, `cispo.rs`, `dro.rs` |
 //! | `rloo`, REINFORCE, cross-entropy, and derivatives of a loss of your own | `rloo.rs` |
 //!
-//! A new loss is a file with its [`Recipe`], and its line in [`recipe`]; its name for configs is in `LossName`.
-//! `docs/algorithms.md` says when to use which.
+//! To add a loss, write a file with its [`Recipe`], add it to [`recipe`], and add its config name
+//! to `LossName`. `docs/algorithms.md` explains when to use which loss.
 
 pub mod aggregation;
 mod cispo;
@@ -38,16 +41,17 @@ pub use self::{
 };
 use crate::TrainingSequence;
 
-/// A token's |new - sampled| counts as this much at most, so that a token which can no longer be
-/// drawn (infinitely far) does not drown the statistics.
+/// The statistics cap a token's |new - sampled| at this value, so that a token whose probability
+/// has dropped to 0 doesn't dominate them.
 const DIFF_CEILING: f64 = 100.0;
 
-/// What a token costs. With the advantage A, the new log-prob p, the one at sampling q and r = exp(p - q):
+/// The per-token objective. A is the advantage, p the new log-prob, q the log-prob at sampling, and
+/// r = exp(p - q).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Objective {
     /// `-min(r A, clip(r) A)`: GRPO and PPO.
     Clipped,
-    /// The same with the ratio of the whole sequence: GSPO.
+    /// The clipped objective with a sequence-level ratio, as in GSPO.
     SequenceClipped,
     /// `-clip(r) A p`, where `clip(r)` is a constant: CISPO.
     WeightClipped,
@@ -55,12 +59,12 @@ pub enum Objective {
     LogProb,
     /// `-(A p - beta/2 (p - q)²)`: DRO.
     Quadratic {
-        /// How strongly the policy is held to the one that sampled.
+        /// The strength of the penalty for moving away from the sampling policy.
         beta: f64,
     },
 }
 
-/// The least and the largest value that a ratio counts with.
+/// The range to which importance ratios are clipped.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Clip {
     /// Often written `1 - epsilon`.
@@ -70,7 +74,7 @@ pub struct Clip {
 }
 
 impl Clip {
-    /// Ratios count as they are.
+    /// Disables clipping.
     pub const NONE: Self = Self {
         low: 0.0,
         high: f64::INFINITY,
@@ -81,7 +85,7 @@ impl Clip {
     }
 }
 
-/// What a config's `algorithm.loss` stands for, unless its other keys say otherwise.
+/// The defaults that a value of `algorithm.loss` selects. Other config keys can override them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Recipe {
     pub objective: Objective,
@@ -103,31 +107,32 @@ pub fn recipe(name: LossName) -> Recipe {
     }
 }
 
-/// The divergence from the base model.
+/// The KL penalty against the reference model, which is the base model without the adapter.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Kl {
-    /// Its weight; 0: the base model is never computed.
+    /// The KL coefficient. If it is 0, the reference model is never run.
     pub beta: f64,
     pub estimator: KlEstimator,
-    /// It is taken off the reward, before advantages, instead of being a term of the loss.
+    /// If true, the penalty is subtracted from the reward before advantages are computed. If false,
+    /// it is a term of the loss.
     pub in_reward: bool,
 }
 
 impl Kl {
-    /// Whether the loss has a term of it.
+    /// Returns whether the loss has a KL term.
     pub fn in_loss(&self) -> bool {
         self.beta > 0.0 && !self.in_reward
     }
 }
 
-/// A loss with its constants.
+/// A loss with its hyperparameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Loss {
     pub objective: Objective,
     pub clip: Clip,
     pub kl: Kl,
-    /// What corrects for tokens that another policy sampled. `None`: ratios are against the sampling policy,
-    /// and only the clip corrects.
+    /// The importance sampling correction for off-policy tokens. With `None`, ratios are taken
+    /// against the sampling policy, and clipping is the only correction.
     pub importance: Option<Importance>,
 }
 
@@ -136,18 +141,18 @@ pub struct Loss {
 pub struct LossStats {
     /// The batch's loss (already weighted).
     pub loss: f64,
-    /// Tokens seen.
+    /// The number of tokens in the loss.
     pub tokens: u64,
     /// Sum of the KL estimates.
     pub kl: f64,
-    /// Sum of the ratios of new to sampled, before anything is clipped.
+    /// The sum of the importance ratios between the new and the sampling policy, before clipping.
     pub ratio: f64,
-    /// Sum of their squares.
+    /// The sum of the squared importance ratios.
     pub ratio_squared: f64,
     pub ratio_max: f64,
-    /// Tokens whose gradient or weight the clip cut.
+    /// The number of tokens whose ratio was clipped.
     pub clipped: u64,
-    /// Tokens whose importance weight was cut, or which were left out.
+    /// The number of tokens whose importance weight was truncated or masked.
     pub corrected: u64,
     /// Sum of |new - sampled|.
     pub diff: f64,
@@ -158,7 +163,7 @@ pub struct LossStats {
 }
 
 impl LossStats {
-    /// `sum` a token; 0 where no token was seen.
+    /// Divides `sum` by the number of tokens. Returns 0 if there are none.
     pub fn per_token(&self, sum: f64) -> f64 {
         if self.tokens == 0 {
             0.0
@@ -167,8 +172,8 @@ impl LossStats {
         }
     }
 
-    /// The share of tokens that as many samples of the new policy would be worth:
-    /// `(sum of ratios)² / (tokens * sum of squares)`, 1 on policy (Kish's effective sample size).
+    /// Returns Kish's effective sample size as a fraction of the tokens: `(sum of ratios)² /
+    /// (tokens * sum of squares)`. It is 1 for on-policy data.
     pub fn effective_share(&self) -> f64 {
         if self.ratio_squared > 0.0 {
             self.ratio * self.ratio / (self.tokens as f64 * self.ratio_squared)
@@ -205,7 +210,7 @@ impl LossStats {
     }
 }
 
-/// A value and its derivative in the new log-prob.
+/// A loss term and its derivative with respect to the new log-prob.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Term {
     pub(crate) value: f64,
@@ -220,12 +225,12 @@ impl Term {
 }
 
 impl From<&AlgorithmSection> for Loss {
-    /// The loss of that name, with what the config says otherwise.
+    /// Builds the loss that `algorithm.loss` names, with the config's overrides.
     fn from(config: &AlgorithmSection) -> Self {
         let recipe = recipe(config.loss);
         let clip = Clip {
             low: match config.clip_low {
-                // CISPO has no clip below.
+                // CISPO has no lower clip bound.
                 Some(low) if recipe.objective != Objective::WeightClipped => 1.0 - low,
                 _ => recipe.clip.low,
             },
@@ -244,7 +249,7 @@ impl From<&AlgorithmSection> for Loss {
 }
 
 impl From<LossName> for Loss {
-    /// The loss of that name as it was published, without a KL term.
+    /// Builds the named loss with its published hyperparameters and no KL term.
     fn from(name: LossName) -> Self {
         let recipe = recipe(name);
         Self::new(recipe.objective, recipe.clip)
@@ -252,8 +257,9 @@ impl From<LossName> for Loss {
 }
 
 impl Loss {
-    /// Supervised learning: minus the log-prob of each token. A loss of your own is trained by it, too: give each token
-    /// minus the derivative of your loss in its log-prob as weight.
+    /// The SFT loss, which is the negative log-prob of each token. It also supports custom losses:
+    /// set each token's weight to the negative derivative of your loss with respect to its
+    /// log-prob.
     pub const CROSS_ENTROPY: Self = Self::new(Objective::LogProb, Clip::NONE);
 
     /// PPO's clipped objective, as GRPO uses it. For tokens of the current policy it is the plain policy gradient.
@@ -273,13 +279,14 @@ impl Loss {
         }
     }
 
-    /// Adds a sequence to `stats` and returns the derivative of the loss in each of its log-probs.
+    /// Adds a sequence to `stats`, and returns the derivative of the loss with respect to each of
+    /// its log-probs.
     ///
-    /// `new` are its log-probs under the adapter that is trained. `base`: those of the base model, where the loss has a
-    /// KL term.
+    /// `new` holds the log-probs under the current policy. `base` holds those under the reference
+    /// model, if the loss has a KL term.
     ///
-    /// A token that the distribution of today can no longer draw (new log-prob of minus infinity:
-    /// top-k and its like moved on) has ratio 0, no KL and no gradient.
+    /// A token whose new log-prob is minus infinity, for example because it has left the top-k, has
+    /// ratio 0, no KL term and no gradient.
     pub(crate) fn slopes(
         &self,
         sequence: &TrainingSequence,
@@ -298,7 +305,8 @@ impl Loss {
                 let (mut weights, corrected) = importance.weights(&differences(start, sampled));
                 stats.corrected += corrected;
                 if self.objective == Objective::SequenceClipped {
-                    // All tokens share one term, so it counts with the mean of their weights.
+                    // All tokens share one loss term, so it is weighted by the mean of their
+                    // weights.
                     let mean = weights.iter().sum::<f64>() / new.len().max(1) as f64;
                     weights.fill(mean);
                 }
@@ -336,8 +344,8 @@ impl Loss {
         slopes
     }
 
-    /// What a token of log-prob `p` costs, and whether the clip changed it. `diff`: p minus its log-prob at sampling;
-    /// `sequence_diff`: the mean of that over the sequence.
+    /// Returns the objective for a token with log-prob `p`, and whether it was clipped. `diff` is
+    /// `p` minus the old log-prob, and `sequence_diff` is the mean of `diff` over the sequence.
     fn objective(&self, advantage: f64, diff: f64, sequence_diff: f64, p: f64) -> (Term, bool) {
         match self.objective {
             Objective::SequenceClipped => grpo::token(advantage, sequence_diff, self.clip),
@@ -350,8 +358,8 @@ impl Loss {
     }
 }
 
-/// `a - b` of log-probs; 0 where both are the same infinity. A token that `b` can't draw and `a` can
-/// (top-k and its like moved on since the step's start) counts with ratio 0, not with an infinite one.
+/// Returns the log-ratios `a - b`, with 0 for equal infinities. A token that has probability 0 only
+/// under `b`, for example because it has since entered the top-k, gets ratio 0 and not infinity.
 fn differences(a: &[f32], b: &[f32]) -> Vec<f64> {
     let pairs = a.iter().zip(b);
     pairs

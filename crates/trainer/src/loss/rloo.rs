@@ -1,12 +1,12 @@
-//! RLOO (Ahmadian et al., arXiv 2402.14740, equation 8): REINFORCE on whole completions, against the
-//! mean reward of the group's others as a baseline,
+//! RLOO (Ahmadian et al., arXiv 2402.14740, equation 8) is REINFORCE on whole completions, with the
+//! mean reward of the group's other completions as the baseline:
 //!
 //! ```text
 //! -(R_i - mean of R_j, j != i) log new(completion)
 //! ```
 //!
-//! summed over a completion's tokens, a mean over completions. Nothing is clipped: what an older
-//! policy sampled is corrected for by `algorithm.importance`, or not at all.
+//! The loss is summed over each completion's tokens and averaged over completions. There is no
+//! clipping, so only `algorithm.importance` corrects for off-policy tokens.
 
 use super::{Aggregation, Clip, Objective, Recipe, Term};
 use tina_config::Advantage;
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn in_closed_form() {
-        // Rewards 1 and 0: advantages 1 and -1; `batch` has log-probs of -1 at sampling.
+        // Rewards 1 and 0 give advantages 1 and -1. `batch` uses sampling log-probs of -1.
         let (loss, gradients) = batch(&RECIPE, &[(1.0, 2, 0.0), (-1.0, 3, 0.5)]);
         close(loss, (2.0 - 3.0 * 0.5) / 2.0);
         close(gradients[0], -1.0 / 2.0);

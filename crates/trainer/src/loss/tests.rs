@@ -1,11 +1,11 @@
-//! What holds of every loss, and what the losses' own tests share.
+//! Tests that apply to every loss, and helpers for the tests of individual losses.
 
 use tina_config::ImportanceMode;
 
 use super::*;
 
-/// The weight of a token in a batch of completions of these lengths, all of group 0, with a limit of
-/// 10 tokens; the completion asked for has `tokens`.
+/// Returns the token weight for a completion of length `tokens`, in a single group of completions
+/// with these `lengths` and a limit of 10 tokens.
 fn weight(aggregation: Aggregation, lengths: &[usize], tokens: usize) -> f64 {
     let mut normaliser = Normaliser::new(lengths.len(), 10);
     lengths
@@ -18,7 +18,7 @@ pub(super) fn close(actual: f64, expected: f64) {
     assert!((actual - expected).abs() < 1e-6, "{actual} != {expected}");
 }
 
-/// One completion, token by token.
+/// The inputs of the loss for one completion.
 #[derive(Clone, Copy)]
 struct Terms<'a> {
     advantage: f64,
@@ -57,7 +57,7 @@ fn terms<'a>(advantage: f64, weight: f64, sampled: &'a [f32], new: &'a [f32]) ->
     }
 }
 
-/// Loss, slope and clipped tokens of a batch of one completion with one token, whose log-prob was 0.
+/// Returns the loss, gradient and clip count for a single token whose sampling log-prob was 0.
 pub(super) fn single(recipe: &Recipe, advantage: f64, ratio: f64) -> (f64, f64, u64) {
     let mut stats = LossStats::default();
     let new = [ratio.ln() as f32];
@@ -66,7 +66,8 @@ pub(super) fn single(recipe: &Recipe, advantage: f64, ratio: f64) -> (f64, f64, 
     (stats.loss, f64::from(gradient[0]), stats.clipped)
 }
 
-/// Loss, slopes and clipped tokens of a batch of one completion, by how far its log-probs moved.
+/// Returns the loss, gradients and clip count for one completion whose log-probs changed by
+/// `diffs`.
 pub(super) fn completion(recipe: &Recipe, advantage: f64, diffs: &[f32]) -> (f64, Vec<f64>, u64) {
     let mut stats = LossStats::default();
     let sampled = vec![0.0; diffs.len()];
@@ -80,8 +81,9 @@ pub(super) fn completion(recipe: &Recipe, advantage: f64, diffs: &[f32]) -> (f64
     )
 }
 
-/// Loss, and a token's slope of each completion, of one group: advantage, length, and how far each
-/// log-prob moved from -1. The limit is 10 tokens.
+/// Returns the loss of one group, and the per-token gradient of each completion. A completion is
+/// given as its advantage, its length, and the change of its log-probs from -1. The limit is 10
+/// tokens.
 pub(super) fn batch(recipe: &Recipe, completions: &[(f64, usize, f64)]) -> (f64, Vec<f64>) {
     let lengths: Vec<usize> = completions.iter().map(|(_, length, _)| *length).collect();
     let mut stats = LossStats::default();
@@ -103,8 +105,8 @@ const START: [f32; 5] = [-0.28, -1.9, -0.8, -2.2, -0.3];
 const NEW: [f32; 5] = [-0.25, -2.1, -0.85, -2.1, -0.4];
 const BASE: [f32; 5] = [-0.2, -1.1, -1.4, -2.0, -0.3];
 
-/// Every loss with every estimate and correction. CISPO's weight has no gradient, so its loss is
-/// differenced with the weight held.
+/// Covers every loss with every KL estimator and importance correction. CISPO's weight has a
+/// stop-gradient, so its gradient is checked against the formula instead.
 #[test]
 fn the_gradient_is_the_finite_difference_of_the_loss() {
     let corrections = [
@@ -157,7 +159,7 @@ fn the_gradient_is_the_finite_difference_of_the_loss() {
                     let h = if name == LossName::Gspo { 1e-5 } else { 1e-3 };
                     above[token] += h;
                     below[token] -= h;
-                    // What f32 made of the step, not what was asked for.
+                    // Use the step size after rounding to f32, and not the nominal one.
                     let step = f64::from(above[token]) - f64::from(below[token]);
                     let numeric = (value(&loss, &above).0 - value(&loss, &below).0) / step;
                     let found = f64::from(gradient[token]);
@@ -171,7 +173,7 @@ fn the_gradient_is_the_finite_difference_of_the_loss() {
     }
 }
 
-/// CISPO's slope is its weight times that of the log-prob.
+/// Checks that CISPO's gradient is the REINFORCE gradient times the clipped importance weight.
 fn check_weighted(loss: &Loss, old: &[f32; 5], gradient: &[f32], advantage: f64, weight: f64) {
     let corrections = loss.importance.map_or(vec![1.0; 5], |importance| {
         importance.weights(&differences(&START, &SAMPLED)).0
@@ -185,8 +187,8 @@ fn check_weighted(loss: &Loss, old: &[f32; 5], gradient: &[f32], advantage: f64,
     }
 }
 
-/// AReaL's objective: the clip is around the policy at the start of the step, and the distance from
-/// there to the sampler is a constant weight.
+/// In AReaL's objective, clipping is relative to the policy at the start of the step, and that
+/// policy's ratio to the sampler is a constant weight.
 #[test]
 fn the_decoupled_objective_in_closed_form() {
     let recipe = recipe(LossName::Grpo);
@@ -214,9 +216,9 @@ fn the_decoupled_objective_in_closed_form() {
         stats.clipped, 0,
         "the clip is relative to the proximal policy, not the sampler"
     );
-    // Raw ratios are of the sampler, whatever is clipped.
+    // The reported ratios are relative to the sampling policy, and are not clipped.
     close(stats.ratio, 1.1f64.exp() + (-0.5f64).exp());
-    // At the start of the step the ratio is 1, and the gradient is the weight's alone.
+    // At the start of the step the ratio is 1, so only the importance weight scales the gradient.
     let terms = Terms {
         new: terms.start,
         ..terms
@@ -269,7 +271,8 @@ fn a_token_that_can_no_longer_be_drawn_gives_no_gradient() {
     }
 }
 
-/// GSPO's one term counts with the mean of its tokens' weights, and all tokens share its gradient.
+/// GSPO's sequence-level term is scaled by the mean importance weight, and all tokens share its
+/// gradient.
 #[test]
 fn the_term_of_a_completion_takes_the_mean_weight_of_its_tokens() {
     let recipe = recipe(LossName::Gspo);
@@ -303,7 +306,7 @@ fn the_term_of_a_completion_takes_the_mean_weight_of_its_tokens() {
     }
 }
 
-/// Outside of top-k at the step's start, and inside again after an update.
+/// The token is outside the top-k at the start of the step, and inside it again after an update.
 #[test]
 fn a_token_that_came_back_within_the_step_has_no_infinite_ratio() {
     for name in LossName::ALL {
@@ -329,7 +332,7 @@ fn a_token_that_came_back_within_the_step_has_no_infinite_ratio() {
     }
 }
 
-/// Losses whose tokens have a weight and an advantage each.
+/// Checks the gradient when every token has its own weight and advantage.
 #[test]
 fn the_derivative_holds_for_each_token_s_own_weight_and_advantage() {
     let clip = Clip {

@@ -1,11 +1,11 @@
-//! Losses that differ from GRPO in their recipe alone: the mean that is taken, the advantage, the clip.
+//! Losses that differ from GRPO only in their aggregation, advantage or clip range.
 
 use super::{Aggregation, Clip, Recipe, grpo};
 use tina_config::Advantage;
 
-/// "bnpo", as TRL calls it: a mean over the tokens of the local batch. There that is whatever completions
-/// share a device's pass. Here it is the group, so the loss doesn't depend on how passes are cut: a mean
-/// over a group's tokens, then over groups.
+/// TRL's "bnpo" averages over the tokens of a device's local batch. Here the local batch is the
+/// group, so that the loss doesn't depend on micro-batching. The loss is averaged over each group's
+/// tokens, then over groups.
 pub(super) const BNPO: Recipe = Recipe {
     aggregation: Aggregation::GroupTokenMean,
     ..grpo::RECIPE
@@ -21,9 +21,9 @@ pub(super) const DR_GRPO: Recipe = Recipe {
     ..grpo::RECIPE
 };
 
-/// DAPO (arXiv 2503.14476, equation 8): a mean over all tokens of the batch (3.3), clipped higher above than
-/// below, so that unlikely tokens may grow (3.1). Its other two parts are `algorithm.max_resamples` (3.2,
-/// groups without spread give way to others) and the reward `soft_overlong` (3.4).
+/// DAPO (arXiv 2503.14476, equation 8) averages over all tokens of the batch (section 3.3), and
+/// uses clip-higher so that unlikely tokens can gain probability (3.1). Its other two parts are
+/// dynamic sampling (3.2, `algorithm.max_resamples`) and the reward `soft_overlong` (3.4).
 pub(super) const DAPO: Recipe = Recipe {
     aggregation: Aggregation::TokenMean,
     clip: Clip {
@@ -33,9 +33,9 @@ pub(super) const DAPO: Recipe = Recipe {
     ..grpo::RECIPE
 };
 
-/// REINFORCE++ with baseline (arXiv 2501.03262, section 3.2): the group's mean is taken off the reward, and
-/// the differences are normalised over the whole batch. A mean over all tokens. The paper's KL term is k2's,
-/// in the loss (`algorithm.kl_estimator = "k2"`).
+/// REINFORCE++ with baseline (arXiv 2501.03262, section 3.2) subtracts the group's mean from each
+/// reward, normalises over the whole batch, and averages over all tokens. The paper uses a k2 KL
+/// term in the loss (`algorithm.kl_estimator = "k2"`).
 pub(super) const REINFORCE_PP: Recipe = Recipe {
     aggregation: Aggregation::TokenMean,
     advantage: Advantage::Whitened,
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn reinforce_pp_in_closed_form() {
-        // Groups (1, 0) and (3, 1): differences ±1/2 and ±1, unbiased std sqrt(2.5 / 3).
+        // The centred rewards are ±1/2 and ±1, so their unbiased std is sqrt(2.5 / 3).
         let rewards = [vec![Some(1.0), Some(0.0)], vec![Some(3.0), Some(1.0)]];
         let std = (2.5f64 / 3.0).sqrt() + 1e-4;
         let found = advantages(&rewards, REINFORCE_PP.advantage);

@@ -1,4 +1,4 @@
-//! Passes on a GPU that is too small for them.
+//! Tests micro-batches that don't fit in the GPU's memory.
 
 use std::sync::Arc;
 use tina_gpu_emulator::{copied_to_host, with_gpu, with_gpu_of, with_gpu_where};
@@ -75,7 +75,7 @@ fn a_pass_that_has_no_room_is_divided() -> Result<(), String> {
         let (gradients, outcome) = computer.run(&pass).unwrap();
         assert_eq!((outcome.logprobs.len(), outcome.stats.tokens), (300, 300));
 
-        // Each completion by itself comes to the same.
+        // Computing smaller slices separately gives the same result.
         let halves = |pass: &Pass| pass.halves().map_or(vec![], Vec::from);
         let quarters = halves(&pass).iter().flat_map(halves).collect::<Vec<_>>();
         let mut sum = decoder.gradients();
@@ -94,7 +94,7 @@ fn a_pass_that_has_no_room_is_divided() -> Result<(), String> {
     })
 }
 
-/// Checks that a pass fails as a whole with this error, and succeeds in parts.
+/// Checks that a micro-batch fails with `error` when run whole, and succeeds when it is split.
 fn is_divided_after(error: &str) {
     let (decoder, pass) = (decoder(), pass());
     let adapter = Adapter::random(4, decoder.config(), 3).unwrap();
@@ -140,7 +140,7 @@ fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
     })
 }
 
-/// They are added up on the GPU, to the bits of the tree's order, and only the sum is copied.
+/// Gradients are accumulated on the GPU in tree order, and only the total is copied to the host.
 #[test]
 fn gradients_reach_the_host_once_a_step() -> Result<(), String> {
     with_gpu(|| {

@@ -1,5 +1,5 @@
-//! What ranks send each other about a gradient: jobs and their answers. Both ends are of one release, so these types
-//! are sent as they are.
+//! The jobs and replies that data-parallel ranks exchange. Both ends run the same release, so these
+//! types are serialized directly.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +16,22 @@ use crate::{
     tree::{Node, fold},
 };
 
-/// Work for a rank: some passes of a gradient.
+/// The micro-batches that one rank computes for a gradient.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RankJob {
     /// Seed of LoRA dropout.
     pub dropout_seed: Option<u64>,
-    /// The nodes of the gradient's tree whose sums are wanted.
+    /// The nodes of the reduction tree whose gradient sums the rank must return.
     pub nodes: Vec<Node>,
-    /// The passes of the nodes, by their number.
+    /// The micro-batches under those nodes, by index.
     pub passes: BTreeMap<usize, Pass>,
-    /// How many passes the whole gradient has.
+    /// The number of micro-batches in the whole gradient.
     pub all_passes: usize,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum RankAnswer {
-    /// The rank is through with the pass of this number.
+    /// The rank has finished the micro-batch with this index.
     Passed(usize),
     /// The sum at one of the job's nodes.
     Sum(NodeSum),
@@ -41,7 +41,7 @@ pub enum RankAnswer {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeSum {
     pub node: Node,
-    /// The outcome of each pass of the node.
+    /// The outcome of each micro-batch under the node.
     pub outcomes: Vec<PassOutcome>,
     /// The gradient's values in f32, little-endian.
     #[serde(with = "serde_bytes")]
@@ -49,7 +49,7 @@ pub struct NodeSum {
 }
 
 impl RankJob {
-    /// Says why the job can't be computed.
+    /// Validates a job that was received from rank 0.
     pub fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
         let root = Node::root(self.all_passes).ok_or("the job has no micro-batches")?;
         for node in &self.nodes {
@@ -68,8 +68,8 @@ impl RankJob {
         Ok(())
     }
 
-    /// Computes the job, which was [checked](Self::check), on another rank than the trainer's. `answer` sends what is
-    /// found, and ends the computation when it fails.
+    /// Computes a [validated](Self::check) job on a rank other than rank 0. The callback sends each
+    /// reply, and an error from it stops the computation.
     pub fn compute(
         &self,
         decoder: &Decoder,
@@ -116,7 +116,7 @@ impl RankJob {
 }
 
 impl Pass {
-    /// Says why a pass that another process has sent can't be computed.
+    /// Validates a micro-batch that was received from another process.
     fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
         if self.groups.is_empty() || !self.is_of_completions() {
             return Err("it is empty, or has sequences that are not plain completions".to_owned());
@@ -140,8 +140,8 @@ impl Pass {
 }
 
 impl NodeSum {
-    /// The values of the gradient, if they are as many as it has parameters, and if the outcomes are those of `passes`,
-    /// which are the node's.
+    /// Decodes the gradient. Fails unless it has `parameters` values and the outcomes match
+    /// `passes`, the node's micro-batches.
     pub fn values(
         &self,
         passes: &[Pass],
@@ -175,7 +175,8 @@ impl PassOutcome {
         }
     }
 
-    /// Whether another rank can have found this in `pass`. `needs_base`: whether the loss needs the base model.
+    /// Returns whether this outcome has the log-probs that computing `pass` with `loss` would
+    /// produce.
     fn is_of(&self, pass: &Pass, loss: &Loss) -> bool {
         let targets = pass.target_count();
         let is_whole = |values: &[f32]| values.len() == targets && are_log_probs(values);

@@ -88,7 +88,8 @@ fn texts_with_a_shared_prefix_give_the_same_bits_in_fewer_rows() {
     let sequences = [of(&[5, 6]), of(&[7]), of(&[]), of(&[5, 9, 1]), text(30, 1)];
     let trainer = trainer();
     let together = trainer.forward(&sequences, &Loss::CROSS_ENTROPY).unwrap();
-    // Two of them begin with 5 after the twenty tokens, and the last text shares two of these.
+    // Four sequences share 20 tokens, and two of them also share the next token. The last sequence
+    // shares only its first two tokens.
     assert_eq!(together.rows, 20 + 5 + 28);
     let alone = sequences.each_ref().map(|one| {
         let one = std::slice::from_ref(one);

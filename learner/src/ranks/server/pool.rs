@@ -1,4 +1,4 @@
-//! The connected ranks as a training step uses them: idle ranks, jobs for them, events from them.
+//! Exposes the connected ranks to a training step, which assigns jobs and receives their events.
 
 use std::{
     fmt,
@@ -21,7 +21,7 @@ pub(crate) struct ConnectedRanks {
     pub(in crate::ranks) server: RankServer,
     pub(in crate::ranks) events: Receiver<RankEvent>,
     pub(in crate::ranks) rank_timeout: Duration,
-    /// What this rank computes with. Others that differ are refused.
+    /// The model and numerics of rank 0. Ranks that differ are rejected.
     pub(crate) own: Identity,
 }
 
@@ -33,7 +33,7 @@ impl fmt::Debug for ConnectedRanks {
 
 impl RankPool for ConnectedRanks {
     fn idle(&mut self) -> Vec<RankId> {
-        // No rank is at work: events that still come are of ranks that were lost or dismissed.
+        // No rank has a job now, so any queued events come from ranks that were lost or dismissed.
         while self.events.try_recv().is_ok() {}
         let mut members = self.server.members();
         members.by_id.retain(|_, member| {
@@ -51,7 +51,7 @@ impl RankPool for ConnectedRanks {
 
     fn assign(&mut self, rank: RankId, adapter: &Arc<[u8]>, job: &RankJob) {
         let mut members = self.server.members();
-        // If the rank has gone since, an event says so.
+        // If the rank has disconnected in the meantime, an event reports that.
         let Some(member) = members.by_id.get_mut(&rank) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! The engine's tests once more, on a GPU.
+//! Repeats the engine's tests on a GPU.
 
 use tina_gpu_emulator::{with_gpu, with_gpu_of};
 
@@ -41,7 +41,8 @@ on_gpu! {
     turns::a_further_turn_computes_only_its_new_tokens
 }
 
-/// What the sequences of a step took is free again once the last of them has ended, and the next step gets it back.
+/// The KV cache is freed when the last sequence finishes, and is allocated again for the next
+/// batch.
 #[test]
 fn an_idle_engine_leaves_a_shared_gpu_to_the_learner() -> Result<(), String> {
     with_gpu_of(128, || {
@@ -58,14 +59,14 @@ fn an_idle_engine_leaves_a_shared_gpu_to_the_learner() -> Result<(), String> {
             assert!(decoder.available_bytes().unwrap() < free);
             (bench.completions(), decoder.available_bytes().unwrap())
         };
-        // The first step also allocates the buffers of passes.
+        // The first batch also allocates the buffers for forward passes.
         let first = step();
         assert_eq!(step(), first);
     })
 }
 
-/// The engine was promised 100 MB for keys and values. Meanwhile another program took all but some 2 MB, and later it
-/// gives them back.
+/// The KV cache limit is 100 MB, but another program has taken all except about 2 MB. It frees that
+/// memory later.
 #[test]
 fn sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Result<(), String> {
     with_gpu_of(128, || {
@@ -81,7 +82,8 @@ fn sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Resul
             ..long(10)
         };
         let mut bench = Bench::with(&decoder, options);
-        // Prompts of 41 pages each, of which 256 are there. The most sequences that decoded at once:
+        // Each prompt needs 41 of the 256 available pages. The closure returns the peak number of
+        // decoding sequences.
         let mut sample = |first: u64| {
             for group in first..first + 10 {
                 bench.sample_of(group, 650, &[0]);

@@ -1,4 +1,4 @@
-//! Completions of a given form.
+//! Tests constrained decoding.
 
 use tina_model::{TextModel, Tokenizer};
 

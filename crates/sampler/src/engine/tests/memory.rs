@@ -1,8 +1,8 @@
-//! Slots and sequences where the memory of keys and values has a limit.
+//! Tests preemption and slot scaling under a KV cache limit.
 
 use super::*;
 
-/// Bytes of a page of the tests' model: 2 layers x 16 positions x (64 of a key + 64 of a value).
+/// Returns the test model's page size: 2 layers x 16 positions x (64 key + 64 value elements).
 pub(super) fn page_bytes() -> usize {
     let number = if tina_gpu_emulator::has_gpu() { 2 } else { 4 };
     2 * 16 * (64 + 64) * number
@@ -16,7 +16,7 @@ fn limited(slots: usize, max_slots: usize, pages: usize) -> EngineOptions {
     }
 }
 
-/// Four groups of four, none of which ends before its 40th token.
+/// Returns parameters with which every completion has exactly 40 tokens.
 fn long() -> SamplingParams {
     SamplingParams {
         stop_token_ids: Vec::new(),
@@ -36,7 +36,7 @@ pub(super) fn sequences_that_make_room_end_with_the_same_tokens_and_bits() {
     let mut free = Bench::new(&decoder, 16);
     ask(&mut free);
     let expected = free.completions();
-    // A sequence takes three pages in the end, so that sixteen of them take 48 and more.
+    // A finished sequence needs three pages, so sixteen sequences need at least 48.
     for pages in [4, 9, 20] {
         let mut bench = Bench::with(&decoder, limited(16, 16, pages));
         ask(&mut bench);
@@ -51,7 +51,7 @@ pub(super) fn sequences_that_make_room_end_with_the_same_tokens_and_bits() {
             before = decoding + done;
         }
         assert!(set_back, "{pages} pages: no sequence was preempted");
-        // Four prompts are held, and the last sequence goes on whatever it takes.
+        // Four prompts stay cached, and the last sequence keeps running even above the limit.
         let allowed = pages.max(4 + 3) * page_bytes();
         assert!(most <= allowed, "{most} of {allowed} bytes were held");
         assert_eq!(bench.completions(), expected, "{pages} pages");

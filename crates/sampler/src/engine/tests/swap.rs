@@ -1,4 +1,4 @@
-//! Adapters taken between two decoding steps.
+//! Tests in-flight weight updates, which swap the adapter between two decoding steps.
 
 use tina_model::{AllowedTokens, Draw, Scratch};
 use tina_proto::v1::VersionSpan;
@@ -12,7 +12,7 @@ pub(super) fn swapping(slots: usize, swap: AdapterSwap) -> EngineOptions {
     }
 }
 
-/// All tokens that the limit allows.
+/// Returns parameters with no stop token, so that sampling runs to the token limit.
 pub(super) fn endless(tokens: u32) -> SamplingParams {
     SamplingParams {
         stop_token_ids: vec![],
@@ -21,7 +21,7 @@ pub(super) fn endless(tokens: u32) -> SamplingParams {
 }
 
 impl Bench {
-    /// An adapter of this step, on its way to the engine.
+    /// Passes a new adapter to the engine, and returns its version.
     fn offer(&mut self, step: u64, shift: f64) -> PolicyVersion {
         let adapter = adapter(step, shift);
         let version = adapter.version().clone();
@@ -42,7 +42,7 @@ impl Bench {
         self.engine.adapter.version() == version
     }
 
-    /// What has completed or failed, by group and index; all loads are taken out.
+    /// Drains the events, and returns the completions and failures by group and index.
     fn outcomes(&mut self) -> BTreeMap<(u64, u32), Result<Completion, String>> {
         let outcome = |event| match event {
             Event::Completed { completion: c, .. } => Some(((c.group_id, c.sample_index), Ok(c))),
@@ -66,8 +66,8 @@ fn spans(completion: &Completion) -> Vec<(u32, PolicyVersion)> {
     completion.versions.iter().map(span).collect()
 }
 
-/// Tokens `from..` of a completion by a fresh sequence that is forced to what comes before each,
-/// under the adapter of `shift`; the uniforms are those of the version that it began under.
+/// Resamples each token from index `from` on with teacher forcing, under the adapter for `shift`.
+/// The random numbers are those of the version that the completion started with.
 fn forced(
     decoder: &Decoder,
     prompt: &[u32],
@@ -116,7 +116,7 @@ pub(super) fn an_adapter_is_taken_between_two_steps_and_each_token_says_which_sa
     for swap in [AdapterSwap::Keep, AdapterSwap::Recompute] {
         let mut bench = Bench::with(&decoder, swapping(4, swap));
         let old = bench.version.clone();
-        // Two of a group, one of another: all of them three steps apart.
+        // Start two samples of one group and one of another, three steps apart.
         bench.sample(1, &[0], endless(40));
         (0..3).for_each(|_| bench.step());
         bench.sample(2, &[0], endless(40));
@@ -205,7 +205,8 @@ pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter()
         let mut bench = Bench::with(&decoder, swapping(2, swap));
         bench.sample(1, &[0], endless(20));
         bench.sample(2, &[0], endless(20));
-        // Waits for a slot until the new adapter is there, and asks for the old one.
+        // This sample requests the old version, but only gets a slot after the new adapter is
+        // loaded.
         bench.sample(1, &[1], endless(20));
         (0..4).for_each(|_| bench.step());
         bench.offer(2, -0.2);
@@ -226,7 +227,7 @@ pub(super) fn exact_samples_end_under_their_version_and_a_new_adapter_waits_for_
     bench.ask(2, &old, false, 30);
     bench.step();
     let new = bench.offer(2, -0.2);
-    // While it waits, more of the old one are taken.
+    // While the new adapter is pending, requests for the old version are still accepted.
     bench.ask(3, &old, true, 20);
     while bench.engine.scheduler.has_request(1) || bench.engine.scheduler.has_request(3) {
         assert!(bench.holds(&old));
@@ -259,7 +260,7 @@ pub(super) fn a_cancelled_exact_sample_holds_no_adapter_up() {
     bench.engine.cancel(1, &[]);
     bench.step();
     assert!(bench.holds(&new));
-    // And one whose cache is being computed anew leaves nothing behind.
+    // Cancelling a sequence while its KV cache is being recomputed leaks nothing.
     bench.engine.cancel(2, &[0]);
     assert!(bench.engine.is_idle() && bench.engine.prompts.is_empty());
 }

@@ -1,14 +1,14 @@
-//! Conversations of several turns: each prompt begins with the one before and its completion.
+//! Tests prefix caching in multi-turn conversations, where each prompt extends the previous turn.
 
 use super::{
     swap::{endless, swapping},
     *,
 };
 
-/// What each turn adds to the conversation before its completion.
+/// The number of tokens that each turn adds to the conversation before its completion.
 const NEW_TOKENS: u32 = 21;
 
-/// Conversations under way, by id: all tokens so far.
+/// The tokens of each running conversation, by id.
 struct Conversations(BTreeMap<u64, Vec<u32>>);
 
 impl Conversations {
@@ -16,7 +16,8 @@ impl Conversations {
         Self((0..count).map(|id| (id, Vec::new())).collect())
     }
 
-    /// Samples the next turn of all of them, and returns its completions and how many rows of prompts were computed.
+    /// Samples the next turn of every conversation. Returns the completions and the number of
+    /// prefilled rows.
     fn turn(&mut self, bench: &mut Bench) -> (Completions, u64) {
         let computed = bench.engine.gauges();
         let computed = || computed.prompt_tokens.load(Ordering::Relaxed);
@@ -37,7 +38,8 @@ impl Conversations {
     }
 }
 
-/// Completions of some turns that engines sample which have computed nothing before, and the rows of their prompts.
+/// Samples each turn on a fresh engine, so nothing is cached. Returns the completions and prefilled
+/// rows per turn.
 fn without_reuse(decoder: &Arc<Decoder>, count: u64, turns: usize) -> Vec<(Completions, u64)> {
     let mut conversations = Conversations::new(count);
     let turn = |_| conversations.turn(&mut Bench::with(decoder, long(8)));
@@ -53,13 +55,14 @@ pub(super) fn a_further_turn_computes_only_its_new_tokens() {
     for (turn, (completions, all)) in expected.into_iter().enumerate() {
         let found = conversations.turn(&mut bench);
         assert_eq!(found.0, completions, "turn {turn}");
-        // Beside them the last page of each, which wasn't full, and its last token.
+        // Besides the new tokens, each conversation recomputes its last partial page and its last
+        // token.
         let new = 2 * (NEW_TOKENS as u64 + 16);
         assert!(found.1 <= new.min(all), "{} rows in turn {turn}", found.1);
     }
 }
 
-/// The engine is idle between two turns, while environments think.
+/// The engine is idle between turns, while the environments compute their responses.
 #[test]
 fn conversations_stay_on_a_shared_gpu_that_has_room() -> Result<(), String> {
     tina_gpu_emulator::with_gpu_of(128, || {
@@ -80,7 +83,7 @@ fn conversations_stay_on_a_shared_gpu_that_has_room() -> Result<(), String> {
 fn finished_sequences_take_no_memory_from_others() {
     let decoder = decoder();
     let expected = without_reuse(&decoder, 6, 3);
-    // Six conversations end with up to ten pages each.
+    // The six conversations grow to at most ten pages each.
     for pages in [12, 25] {
         let limited = EngineOptions {
             kv_bytes: Some(pages * memory::page_bytes()),
@@ -107,7 +110,8 @@ fn a_new_adapter_reuses_nothing_of_the_one_before() {
         let mut bench = Bench::with(&decoder, swapping(4, swap));
         let mut conversations = Conversations::new(2);
         conversations.turn(&mut bench);
-        // One more is under way when the adapter changes, and goes on with it unless the engine drains.
+        // Another sequence is running when the adapter changes, and switches to it unless the
+        // engine drains.
         let request = Request {
             prompt: prompt_of(9, 40),
             ..bench.request(9, endless(40))

@@ -8,7 +8,8 @@ const LIMITS: SequenceLimits = SequenceLimits {
     max_sequence_tokens: 8,
 };
 
-/// Three completions of two prompts. The environment said the first token of the first one, the model the second.
+/// Builds three completions of two prompts. The first starts with a masked token from the
+/// environment.
 fn pass() -> Pass {
     let sequence = |prompt: &[u32], tokens: &[u32], start: &[f32]| TrainingSequence {
         logprobs: start.into(),
@@ -38,7 +39,7 @@ fn pass() -> Pass {
     }
 }
 
-/// A job of three passes, of which the rank gets the last two.
+/// Builds a job with the last two of a gradient's three micro-batches.
 fn job() -> RankJob {
     RankJob {
         dropout_seed: Some(11),
