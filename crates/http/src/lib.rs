@@ -1,5 +1,5 @@
-//! The common part of the HTTP APIs: access, reading of bodies, errors, and serving a port. Each
-//! API is an axum [`Router`].
+//! Code shared by the HTTP APIs: authentication, request body limits, errors, and serving a port.
+//! Each API is an axum [`Router`].
 
 use std::{
     future::pending,
@@ -27,11 +27,12 @@ use tonic::{Code, transport};
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 /// A body up to this size is always read, whatever other clients send.
 pub const SMALL_BODY: usize = 256 << 10;
-/// Larger bodies that are still arriving may take as much memory together as this many of the largest size.
+/// Large bodies that are still arriving share a memory budget of this many times the maximum body
+/// size.
 const LARGEST_BODIES: usize = 8;
 
-/// A refusal of a request. It is answered as plain text; [`write_errors`] gives it an API's own
-/// form.
+/// An HTTP error. It is sent as plain text unless [`write_errors`] converts it to an API's own
+/// error format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct HttpError {
@@ -48,12 +49,12 @@ impl HttpError {
         }
     }
 
-    /// Status 400: the request can't be met. The message says what would work.
+    /// Returns a 400 error for an invalid request. The message should say what would be valid.
     pub fn refused(message: impl Into<String>) -> Self {
         Self::new(400, message)
     }
 
-    /// Status 500: the request is not to blame.
+    /// Returns a 500 error for a failure of the server.
     pub fn internal(error: impl std::fmt::Display) -> Self {
         Self::new(500, error.to_string())
     }
@@ -68,7 +69,7 @@ impl IntoResponse for HttpError {
     }
 }
 
-/// Lets `write` make the answer to each [`HttpError`] of these routes.
+/// Uses `write` to build the response for each [`HttpError`] from these routes.
 pub fn write_errors(routes: Router, write: fn(HttpError) -> Response) -> Router {
     routes.layer(middleware::map_response(
         move |mut response: Response| async move {
@@ -80,11 +81,10 @@ pub fn write_errors(routes: Router, write: fn(HttpError) -> Response) -> Router 
     ))
 }
 
-/// Joins routes that everybody may call (`open`) with those for callers whom the port admits
-/// (`closed`).
+/// Merges public routes (`open`) with routes that require authentication (`closed`).
 ///
-/// Without a token both answer only requests that name this machine: a web site that the user
-/// visits may have made its own name point here.
+/// If no token is configured, all routes require a local `Host` header. This prevents DNS rebinding
+/// by a web site that the user visits.
 pub fn guard(admission: Admission, open: Router, closed: Router) -> Router {
     let closed = closed.layer(middleware::from_fn_with_state(admission.clone(), admit));
     let all = open.merge(closed);
@@ -97,7 +97,10 @@ async fn check_host(
     next: Next,
 ) -> Result<Response, HttpError> {
     if !admission.knows_host(&request) {
-        return Err(HttpError::new(403, "this port answers to localhost alone"));
+        return Err(HttpError::new(
+            403,
+            "without a token, this port accepts only requests addressed to localhost",
+        ));
     }
     Ok(next.run(request).await)
 }
@@ -118,8 +121,7 @@ async fn admit(
     Ok(next.run(request).await)
 }
 
-/// The clients of Anthropic and Tinker send their key in a header of its own. Here it becomes the
-/// usual token.
+/// Converts the `x-api-key` header, which Anthropic and Tinker clients send, to a bearer token.
 fn key_as_token(request: &mut Request) {
     let key = request.headers().get("x-api-key");
     let key = key.and_then(|key| key.to_str().ok());
@@ -152,13 +154,14 @@ async fn read_body(
         return Err(HttpError::new(400, message));
     }
     let (head, body) = request.into_parts();
-    let late = |_| HttpError::new(408, "the request took too long to come");
+    let late = |_| HttpError::new(408, "timed out while reading the request body");
     let body = timeout(BODY_DEADLINE, whole(body, max_bytes, &free_bytes)).await;
     let request = Request::from_parts(head, Body::from(body.map_err(late)??));
     Ok(next.run(request).await)
 }
 
-/// Reads a body. Only bytes that have arrived count against `free_bytes`, so a slow client keeps nobody waiting.
+/// Reads a request body. Only bytes that have arrived count against `free_bytes`, so a slow client
+/// doesn't block other clients.
 async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<Vec<u8>, HttpError> {
     let (mut body, mut bytes) = (body.into_data_stream(), Vec::new());
     let busy = |_| HttpError::new(429, "too many large requests are arriving; try again");
@@ -166,7 +169,10 @@ async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<V
     while let Some(part) = body.next().await {
         let part = part.map_err(|error| HttpError::new(400, error.to_string()))?;
         if bytes.len() + part.len() > max_bytes {
-            let message = format!("a request has {} MiB at most", max_bytes >> 20);
+            let message = format!(
+                "the request body exceeds the limit of {} MiB",
+                max_bytes >> 20
+            );
             return Err(HttpError::new(413, message));
         }
         if bytes.len() + part.len() > SMALL_BODY {
@@ -181,7 +187,7 @@ async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<V
     Ok(bytes)
 }
 
-/// An answer that nobody may cache.
+/// Builds a response with the given content type and `Cache-Control: no-store`.
 pub fn typed(status: u16, kind: &'static str, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
@@ -194,8 +200,7 @@ pub fn typed(status: u16, kind: &'static str, body: impl Into<Body>) -> Response
 /// The URL of a served port, and the task that serves it.
 pub type Served = (String, JoinHandle<Result<(), transport::Error>>);
 
-/// Serves an API for as long as the process lives. `router` makes its routes from the port's
-/// admission.
+/// Serves an API until the process exits. `router` builds the routes from the port's access policy.
 pub fn serve(listener: Listener, router: impl FnOnce(Admission) -> Router) -> Served {
     let url = listener.local_url();
     let (server, admission) = listener.server();
@@ -205,8 +210,11 @@ pub fn serve(listener: Listener, router: impl FnOnce(Admission) -> Router) -> Se
     (url, listener.serve(routes, Box::pin(pending())))
 }
 
-/// Seconds since 1970.
-#[allow(clippy::disallowed_methods, reason = "clients are told the date")]
+/// Returns the Unix time in seconds.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "API responses contain timestamps"
+)]
 pub fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_secs())

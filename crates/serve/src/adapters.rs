@@ -1,4 +1,5 @@
-//! What may be asked for by `model`: the base model, and the adapters in a run's folder as it trains.
+//! Resolves a request's `model` field to the base model or to a LoRA adapter in the run's folder.
+//! Adapters appear while the run trains.
 
 use std::{
     fs::{self, DirEntry},
@@ -10,8 +11,8 @@ use crate::ApiError;
 /// The name of the model without an adapter.
 const BASE: &str = "base";
 
-/// The names that can be asked for now, each with the folder of its adapter. The base model has no folder. The first one is
-/// used where a request has no name.
+/// Lists the available model names with their adapter folders. The base model has no folder. The
+/// first entry is the default for requests without a `model`.
 pub(crate) fn list(adapters: Option<&Path>) -> Vec<(String, Option<PathBuf>)> {
     let entries = adapters.into_iter().flat_map(fs::read_dir).flatten();
     let adapter = |entry: DirEntry| {
@@ -32,7 +33,7 @@ pub(crate) fn list(adapters: Option<&Path>) -> Vec<(String, Option<PathBuf>)> {
     named.collect()
 }
 
-/// The name that a request means, and the folder of its adapter.
+/// Resolves a requested model name, or the default, to its name and adapter folder.
 pub(crate) fn find(
     name: Option<&str>,
     adapters: Option<&Path>,
@@ -41,7 +42,10 @@ pub(crate) fn find(
     let unknown = || {
         let names: Vec<&str> = all.iter().map(|(name, _)| &**name).collect();
         let name = name.unwrap_or(BASE);
-        let message = format!("there is no {name:?}; there are {}", names.join(", "));
+        let message = format!(
+            "{name:?} does not exist; available models: {}",
+            names.join(", ")
+        );
         ApiError {
             code: Some("model_not_found"),
             status: 404,

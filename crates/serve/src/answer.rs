@@ -1,4 +1,4 @@
-//! Carries out a plan: turns the engine's events into answers, and into the chunks of a stream.
+//! Executes a validated request and turns the engine's events into choices or streaming chunks.
 
 use std::{
     hash::{BuildHasher as _, Hasher as _, RandomState},
@@ -18,10 +18,11 @@ use crate::{
     request::Plan,
 };
 
-/// After this time without an event, a stream sends a sign of life.
+/// A stream sends a keep-alive comment after this long without an event.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// A stream that its client doesn't read for this long ends, because it keeps an engine from other adapters.
+/// A stream is closed if its client doesn't read for this long, because it occupies an engine that
+/// another adapter may need.
 const UNREAD: Duration = Duration::from_secs(60);
 
 /// The server-sent events of one request.
@@ -37,10 +38,10 @@ impl EventStream {
             return Ok(());
         }
         let sent = self.client.send_timeout(Ok(text), UNREAD).await;
-        sent.map_err(|_| ApiError::new(499, "the client has hung up"))
+        sent.map_err(|_| ApiError::new(499, "the client disconnected"))
     }
 
-    /// Sends an answer. It ends when the client has gone, which cancels the rest of the answer.
+    /// Streams the response. If the client disconnects, generation is cancelled.
     pub(crate) async fn run(mut self, reply: &Reply, engine: &EngineHandle, tokenizer: &Tokenizer) {
         let client = self.client.clone();
         let last = tokio::select! {
@@ -56,7 +57,8 @@ impl EventStream {
     }
 }
 
-/// All answers of a plan. `events` gets them piece by piece, as they come.
+/// Generates all choices of a request. If `events` is given, the choices are also streamed to it as
+/// tokens arrive.
 pub(crate) async fn answer(
     reply: &Reply,
     engine: &EngineHandle,
@@ -101,7 +103,9 @@ pub(crate) async fn answer(
             SampleEvent::Failed(error) => return Err(ApiError::internal(error)),
         }
         // A client may send feedback as soon as it has the last chunk.
-        if let Some(feedback) = engine.feedback().filter(|_| left == 0) {
+        if left == 0
+            && let Some(feedback) = engine.feedback()
+        {
             feedback.remember(reply, &choices);
         }
         tell(reply, &mut choices[at], events.as_deref_mut()).await?;
@@ -128,8 +132,8 @@ async fn tell(
     events.send(text).await
 }
 
-/// Whether one pass over the prompt gives the whole answer. Programs that score given answers send
-/// thousands of such requests.
+/// Returns whether the request needs only one forward pass over the prompt. Evaluation harnesses
+/// that compute log-likelihoods send thousands of such requests.
 fn only_scores(plan: &Plan) -> bool {
     let params = &plan.params;
     plan.echo && (params.max_tokens == 0 || (params.max_tokens == 1 && params.temperature == 0.0))
@@ -146,7 +150,8 @@ async fn score(
     let prompt = plan.prompt_of(choice.index).to_vec();
     let mut ranked = engine.ranked(prompt, 0, count).await?;
     let mut reason = FinishReason::Length;
-    if let Some(last) = ranked.last_mut().filter(|_| plan.params.max_tokens > 0)
+    if plan.params.max_tokens > 0
+        && let Some(last) = ranked.last_mut()
         && let Some((token, logprob)) = last.likeliest.first().copied()
     {
         last.logprob = Some(logprob);
@@ -162,8 +167,8 @@ async fn score(
     Ok(())
 }
 
-/// `ranked` begins at the first token of the answer, or at the second of the prompt if that is
-/// echoed.
+/// Sets the choice's log-probs. `ranked` starts at the first completion token, or at the second
+/// prompt token if the prompt is echoed.
 fn add_logprobs(
     choice: &mut Choice,
     ranked: &[Ranked],

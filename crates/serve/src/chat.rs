@@ -1,5 +1,5 @@
-//! Chats, by each API that clients speak. [`ChatRequest`] is one that isn't answered by an engine of this crate: the
-//! environments of a training run use it.
+//! Parses chat requests for all supported APIs. [`ChatRequest`] is for callers that sample the
+//! completion themselves, such as the environments of a training run.
 
 use serde_json::{Map, Value};
 use tina_http::now;
@@ -14,7 +14,7 @@ use crate::{
     request::{self, Plan},
 };
 
-/// What to do for a request by this API, and how its answer is written.
+/// Validates a request to `api`, and returns what to generate and the writer for the response.
 pub(crate) fn plan(
     api: ChatApi,
     request: &Map<String, Value>,
@@ -26,7 +26,7 @@ pub(crate) fn plan(
     Ok((plan, writer))
 }
 
-/// A checked request to `/v1/chat/completions`.
+/// A validated request to `/v1/chat/completions`.
 #[derive(Debug)]
 pub struct ChatRequest {
     model: String,
@@ -39,13 +39,13 @@ pub struct ChatResponse {
     pub content_type: &'static str,
     /// JSON, or server-sent events if the client asked for a stream.
     pub body: String,
-    /// The ids of the answer's calls of functions.
+    /// The ids of the tool calls in the response.
     pub call_ids: Vec<String>,
 }
 
 impl ChatRequest {
-    /// Reads the body of a request. `encode` turns the conversation's text into the prompt's
-    /// tokens. The error names the field that is wrong.
+    /// Parses a request body. `encode` tokenizes the rendered conversation. An error names the
+    /// invalid field.
     pub fn read(
         body: &Map<String, Value>,
         format: &ChatFormat,
@@ -53,7 +53,7 @@ impl ChatRequest {
     ) -> Result<Self, ApiError> {
         let plan = request::chat_with(body, format, None, encode)?;
         if plan.count != 1 {
-            let message = "one answer at a time is possible here";
+            let message = "must be 1 in an environment";
             return Err(ApiError::field("n", message));
         }
         let model = request::Fields(body).get("model")?.unwrap_or_default();
@@ -73,7 +73,8 @@ impl ChatRequest {
         &self.plan.params
     }
 
-    /// Makes the response one of this API, by which `request` came.
+    /// Selects the response format of `api`. `request` is the client's original, untranslated
+    /// request.
     pub fn answer_by(
         &mut self,
         api: ChatApi,

@@ -1,4 +1,4 @@
-//! Turns the tokens of one answer into text, thoughts and calls as they come.
+//! Incrementally decodes one completion into text, reasoning and tool calls.
 
 use serde_json::{Value, json};
 use tina_grammar::ThoughtReader;
@@ -8,17 +8,18 @@ use tina_reward::calls::{self, Call, before};
 
 use crate::{reply::Reply, request::Plan};
 
-/// What an answer has gained since a stream was last told of it. Each API writes these in its own way.
+/// New output of a choice that hasn't been streamed yet. Each API serializes deltas in its own
+/// format.
 #[derive(Clone, Debug)]
 pub(crate) enum Delta {
     Begin,
-    /// The thoughts before an answer of a given form.
+    /// The reasoning that precedes a structured output.
     Thoughts(String),
     Text {
         text: String,
         logprobs: Value,
     },
-    /// Calls of functions, each with its id.
+    /// Tool calls, each with its id.
     Calls(Vec<(String, Call)>),
     End {
         ending: Ending,
@@ -26,7 +27,7 @@ pub(crate) enum Delta {
     },
 }
 
-/// Why an answer has ended.
+/// The reason why a completion ended.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ending {
     /// OpenAI's `finish_reason`.
@@ -35,33 +36,34 @@ pub(crate) struct Ending {
     pub(crate) stop: Option<String>,
 }
 
-/// An answer that is being sampled.
+/// One completion of a request (an entry of OpenAI's `choices`) while it is being generated.
 #[derive(Debug)]
 pub(crate) struct Choice {
     pub(crate) index: usize,
     pub(crate) tokens: Vec<u32>,
     stream: TextStream,
-    /// Takes the model's thoughts out of an answer of a given form.
+    /// Separates the model's reasoning from a structured output.
     thoughts: Option<ThoughtReader>,
-    /// Whether a stream has been told the thoughts.
+    /// Whether the reasoning has been streamed.
     sent_reasoning: bool,
-    /// Whether the request has tools. Then the marks around calls are part of the text.
+    /// Whether the request has tools. If so, the special tokens that delimit tool calls are kept in
+    /// the text.
     has_tools: bool,
     pub(crate) text: String,
-    /// Where the answer begins in `text`. An echoed prompt stands before it.
+    /// The offset in `text` at which the completion starts, after any echoed prompt.
     begin: usize,
-    /// How much of `text` has been sent to a stream.
+    /// The number of bytes of `text` that have been streamed.
     told: usize,
-    /// Whether a stream has been told the role.
+    /// Whether the first chunk, which contains the role, has been streamed.
     sent_role: bool,
-    /// The calls that follow `text`.
+    /// The tool calls that follow `text`.
     calls: Vec<Call>,
     pub(crate) logprobs: Value,
     pub(crate) end: Option<Ending>,
 }
 
 impl Choice {
-    /// The plan's answer with this number, without tokens yet. The answers to each prompt follow one another.
+    /// Creates an empty choice. Choices for the same prompt have consecutive indices.
     pub(crate) fn new(
         index: usize,
         plan: &Plan,
@@ -91,7 +93,7 @@ impl Choice {
         })
     }
 
-    /// The thoughts before an answer of a given form, once they are complete.
+    /// Returns the reasoning that precedes a structured output, once the reasoning is complete.
     pub(crate) fn thoughts(&self) -> Option<&str> {
         let is_last = self.end.is_some();
         self.thoughts.as_ref()?.thoughts(is_last)
@@ -108,16 +110,17 @@ impl Choice {
             self.text += &text;
             tokens = rest;
         }
-        let told = if self.has_tools {
+        let visible = if self.has_tools {
             tina_chat::without_other_specials(tokens, tokenizer)?
         } else {
             tokens.to_vec()
         };
-        self.text += &self.stream.push(tokenizer, &told, false)?;
+        self.text += &self.stream.push(tokenizer, &visible, false)?;
         Ok(())
     }
 
-    /// Ends the answer after its last token: cuts off text that isn't part of it, and finds calls.
+    /// Finishes the choice after its last token: truncates the text at the first stop string and
+    /// parses tool calls.
     pub(crate) fn finish(
         &mut self,
         reason: FinishReason,
@@ -150,7 +153,8 @@ impl Choice {
         Ok(())
     }
 
-    /// What was answered, as a correction has it: the calls if there are any, and else the text.
+    /// Returns the output as a correction stores it: the tool calls if there are any, otherwise the
+    /// text.
     pub(crate) fn answer(&self) -> Value {
         if self.calls.is_empty() {
             return self.text[self.begin..].into();
@@ -159,20 +163,23 @@ impl Choice {
         self.calls.iter().map(call).collect()
     }
 
-    /// Its calls, each with its id. An id has nine digits, since Mistral's templates refuse any other.
+    /// Returns the tool calls with their ids. An id has nine digits, because Mistral's chat
+    /// templates reject other lengths.
     pub(crate) fn calls(&self, reply: &Reply) -> Vec<(String, Call)> {
         let (reply, choice) = (reply.id % 1_000_000, self.index % 10);
         let id = |at| format!("{reply:06}{choice}{:02}", at % 100);
         (0..).map(id).zip(self.calls.iter().cloned()).collect()
     }
 
-    /// Returns what the answer has gained since the last call.
+    /// Returns the output that is new since the previous call.
     pub(crate) fn take_deltas(&mut self, reply: &Reply) -> Vec<Delta> {
         let mut deltas = Vec::new();
         if reply.plan.chat && !std::mem::replace(&mut self.sent_role, true) {
             deltas.push(Delta::Begin);
         }
-        if let Some(thoughts) = self.thoughts().filter(|_| !self.sent_reasoning) {
+        if !self.sent_reasoning
+            && let Some(thoughts) = self.thoughts()
+        {
             deltas.push(Delta::Thoughts(thoughts.to_owned()));
             self.sent_reasoning = true;
         }
@@ -188,8 +195,8 @@ impl Choice {
         deltas
     }
 
-    /// The text that can be sent to a stream now. Text that may be cut off later, or may become a
-    /// call, is held back.
+    /// Returns the text that is safe to stream now. Text that may be the start of a stop string or
+    /// a tool call is held back.
     fn take_streamable_text(&mut self, reply: &Reply) -> String {
         let plan = &reply.plan;
         let rest = self.text.get(self.told..).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! What people have said about a model's answers. A run keeps it in a file of problems, which `tina improve` learns from.
+//! Human feedback on a model's answers. A run stores corrections in a JSONL dataset, on which `tina
+//! improve` trains.
 
 use std::{
     fs::{self, File},
@@ -21,36 +22,36 @@ pub(crate) struct Row {
     pub(crate) question: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) messages: Option<Vec<Value>>,
-    /// The whole text that the model continues, where no conversation gives it.
+    /// The raw prompt, used if no conversation renders to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prompt: Option<String>,
-    /// The functions that were offered, unless they are the run's.
+    /// The tool definitions of the request, if they differ from the run's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tools: Option<Vec<Value>>,
-    /// The right answer: a text, or a list of calls.
+    /// The reference answer: text, or a list of tool calls.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) answer: Option<Value>,
-    /// An answer that isn't quite right, in the same form.
+    /// A model answer that was rated below 1, in the same format as `answer`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rated: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reward: Option<f64>,
 }
 
-/// A right answer to a prompt, or a rated one.
+/// A reference answer or a rated answer for a prompt.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Correction {
-    /// The last message, for people to recognise it by.
+    /// The last message, which identifies the correction in reports.
     pub question: String,
     /// The text that the model continues.
     pub prompt: String,
-    /// A text, or calls as JSON.
+    /// The answer as text, or tool calls as JSON.
     pub answer: String,
-    /// From 0 for a wrong answer to 1 for a right one.
+    /// The reward, from 0 for an incorrect answer to 1 for a correct one.
     pub reward: f64,
 }
 
-/// Turns the rows of a run's corrections into prompts and back, in the way in which its model is asked.
+/// Converts between correction rows and prompts, using the run's chat template and prompt template.
 #[derive(Clone, Copy, Debug)]
 pub struct CorrectionFormat<'a> {
     pub format: &'a ChatFormat,
@@ -64,11 +65,11 @@ impl Correction {
 }
 
 impl CorrectionFormat<'_> {
-    /// The corrections in a file. Later rows replace what earlier ones say about the same answer, and the right answer to the
-    /// same prompt.
+    /// Reads a corrections file. A later row replaces an earlier row for the same prompt if both
+    /// have the same answer or both are reference answers.
     ///
     /// # Errors
-    /// The file can't be read, or has a bad row, which is named.
+    /// Fails if the file can't be read or a row is invalid. The error gives the line number.
     pub fn read(self, path: &Path) -> Result<Vec<Correction>, String> {
         let mut text = String::new();
         let read = File::open(path).and_then(tina_data::utf8);
@@ -82,7 +83,7 @@ impl CorrectionFormat<'_> {
             let row = serde_json::from_str::<Row>(text).map_err(|error| error.to_string());
             let new = row.and_then(|row| self.check(&row)).map_err(|message| {
                 format!(
-                    "{}, line {line}: {message}; mend or delete this line",
+                    "{}, line {line}: {message}; fix or delete this line",
                     path.display()
                 )
             })?;
@@ -103,7 +104,8 @@ impl CorrectionFormat<'_> {
             }
             _ => {
                 return Err(
-                    "it needs an `answer`, or a `reward` from 0 to 1 for a `rated` one".to_owned(),
+                    "a correction needs either `answer`, or `rated` with a `reward` from 0 to 1"
+                        .to_owned(),
                 );
             }
         };
@@ -123,7 +125,7 @@ impl CorrectionFormat<'_> {
         })
     }
 
-    /// Calls have to fit the functions.
+    /// Returns the reference answer as text. Tool calls must match the tool definitions.
     fn right_answer(self, row: &Row, answer: &Value) -> Result<String, String> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
         let reference =
@@ -134,7 +136,7 @@ impl CorrectionFormat<'_> {
         } else if self.format.tools.is_empty() || reference(&self.format.tools).is_ok_and(is_text) {
             text_of(answer)
         } else {
-            return Err("it is a call, but no functions were offered: ask with `tools`, or with `tool_choice` for the run's".to_owned());
+            return Err("the answer is a tool call, but the request had no tools; send `tools`, or send `tool_choice` to use the run's tools".to_owned());
         };
         if answer.is_empty() {
             return Err("the answer is empty".to_owned());
@@ -147,7 +149,12 @@ impl CorrectionFormat<'_> {
             (Some(question), None, None) => json!([{"role": "user", "content": question}]),
             (None, Some(messages), None) => json!(messages),
             (None, None, Some(prompt)) => return Ok(prompt.clone()),
-            _ => return Err("it needs one of `question`, `messages` and `prompt`".to_owned()),
+            _ => {
+                return Err(
+                    "a correction needs exactly one of `question`, `messages` and `prompt`"
+                        .to_owned(),
+                );
+            }
         };
         let ask = self.template.map(|template| AskAsTrained {
             template: template.clone(),
@@ -162,7 +169,8 @@ impl CorrectionFormat<'_> {
             .map_err(|error| error.message)
     }
 
-    /// The plainest row that gives this prompt: a question, else the conversation, else the prompt itself.
+    /// Returns the simplest row that renders to `prompt`: a question if possible, then a
+    /// conversation, then the raw prompt.
     pub(crate) fn row(
         self,
         prompt: &str,
@@ -179,7 +187,7 @@ impl CorrectionFormat<'_> {
         let frame = self.prompt(&asking(MARK)).unwrap_or_default();
         let question = frame.split_once(MARK).and_then(|(before, behind)| {
             let question = prompt.strip_prefix(before)?.strip_suffix(behind)?;
-            // Otherwise the prompt has several turns.
+            // If the template's suffix also occurs in the question, the prompt has several turns.
             (behind.is_empty() || !question.contains(behind)).then(|| asking(question))
         });
         let conversation = Row {
@@ -203,7 +211,7 @@ fn text_of(answer: &Value) -> String {
         .map_or_else(|| answer.to_string(), |text| text.trim().to_owned())
 }
 
-/// Adds a line to a file, which an editor may have left without a line end.
+/// Appends a line to a file. A final newline is added first if an editor has removed it.
 pub(crate) fn append(path: &Path, line: &str) -> io::Result<()> {
     let mut file = fs::OpenOptions::new()
         .create(true)

@@ -1,5 +1,4 @@
-//! Allows web pages that this machine serves on other ports to use the API, by the protocol of
-//! browsers for that (CORS). All other pages get no permission, so browsers keep them out.
+//! A CORS policy that allows only web pages served from localhost, on any port, to use the API.
 
 use axum::{
     extract::Request,
@@ -17,8 +16,7 @@ use axum::{
 use tina_http::typed;
 use tina_net::host::is_loopback;
 
-/// Lets the browser send requests from web pages that this machine serves, and lets those pages
-/// read the answers.
+/// Answers CORS preflight requests and adds `Access-Control-Allow-Origin` for localhost origins.
 pub(crate) async fn allow_local_pages(request: Request, next: Next) -> Response {
     let Some(origin) = local_origin(request.headers()) else {
         return next.run(request).await;
@@ -47,7 +45,7 @@ pub(crate) async fn allow_local_pages(request: Request, next: Next) -> Response 
     response
 }
 
-/// The origin of the page that sent the request, if this machine serves it.
+/// Returns the request's `Origin` header if it is a loopback address.
 fn local_origin(headers: &HeaderMap) -> Option<HeaderValue> {
     let origin = headers.get(ORIGIN)?;
     let (_, host) = origin.to_str().ok()?.split_once("://")?;

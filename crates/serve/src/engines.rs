@@ -1,5 +1,5 @@
-//! Runs an engine for each adapter that is asked for, which samples all requests for this adapter
-//! as one batch. Each engine has a thread of its own.
+//! Runs one inference engine per requested LoRA adapter, each on its own thread. An engine serves
+//! all requests for its adapter with continuous batching.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -27,9 +27,9 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 use crate::{ApiError, Served, request::Plan};
 
 const MAX_ENGINES: usize = 4;
-/// How many sequences an engine samples at a time at first.
+/// An engine's initial limit on concurrent sequences.
 const SLOTS: usize = 64;
-/// How many sequences an engine samples at a time if there is memory for them.
+/// The limit on concurrent sequences can grow to this value if there is enough memory.
 const MAX_SLOTS: usize = 256;
 
 #[derive(Debug)]
@@ -39,20 +39,20 @@ pub enum SampleEvent {
     Failed(String),
 }
 
-/// Receives the events of a caller's completions, each with the number of the completion.
+/// Sends events to a caller, each with the index of its completion.
 type EventSender = mpsc::UnboundedSender<(usize, SampleEvent)>;
 
 enum EngineCall {
     /// Sample the completions of one prompt.
     Sample(Arc<Request>, InFlight),
-    /// Cancel what is left of this request.
+    /// Cancel the unfinished completions of this request.
     Cancel(u64),
 }
 
 type EngineCalls = mpsc::UnboundedSender<EngineCall>;
 
-/// The events of a caller's completions. If it is dropped, unfinished completions are cancelled,
-/// even those whose prompts are still being computed.
+/// The event stream of a caller's completions. Dropping it cancels unfinished completions,
+/// including those that are still in prefill.
 pub struct Completions {
     events: mpsc::UnboundedReceiver<(usize, SampleEvent)>,
     count: usize,
@@ -61,12 +61,13 @@ pub struct Completions {
 }
 
 impl Completions {
-    /// The next event, with the number of its completion; `None` once all have ended, or the engine has.
+    /// Returns the next event and the index of its completion, or `None` once all completions have
+    /// finished or the engine has stopped.
     pub async fn recv(&mut self) -> Option<(usize, SampleEvent)> {
         self.events.recv().await
     }
 
-    /// Waits until all have ended, and returns them in the order of their numbers.
+    /// Waits for all completions and returns them in index order.
     pub async fn all(mut self) -> Result<Vec<Completion>, HttpError> {
         let mut completions = BTreeMap::new();
         while completions.len() < self.count {
@@ -95,11 +96,11 @@ impl Drop for Completions {
 struct InFlight {
     events: EventSender,
     first: usize,
-    /// How many completions have not ended.
+    /// The number of unfinished completions.
     left: u32,
 }
 
-/// An engine with its adapter. It ends once all its handles are dropped.
+/// A handle to an engine and its adapter. The engine stops when all its handles are dropped.
 #[derive(Clone)]
 pub struct EngineHandle {
     calls: EngineCalls,
@@ -114,19 +115,20 @@ type Entry = (Option<PathBuf>, Arc<OnceCell<EngineHandle>>);
 
 pub struct Engines {
     served: Arc<Served>,
-    /// Compiles the forms of answers for all engines.
+    /// Compiles grammars for constrained decoding. All engines share it.
     grammars: Arc<GrammarCompiler>,
     /// The most recently used engine is the last.
     engines: Mutex<Vec<Entry>>,
     /// Has a permit for each engine that may run.
     running: Arc<Semaphore>,
-    /// Held while a text is scored.
+    /// Limits log-prob scoring to one sequence at a time.
     scoring: Arc<Semaphore>,
     low_latency: bool,
 }
 
 impl Engines {
-    /// No engine runs at first. `low_latency` is passed to [`EngineOptions`].
+    /// Creates an empty pool; engines start on demand. `low_latency` is passed to
+    /// [`EngineOptions`].
     pub fn new(served: Arc<Served>, low_latency: bool) -> Self {
         Self {
             grammars: Arc::new(GrammarCompiler::new(&served.format.text)),
@@ -138,9 +140,9 @@ impl Engines {
         }
     }
 
-    /// The engine for the adapter in this folder, or for the base model. If too many engines run,
-    /// the least recently used one finishes its completions and ends, and only then this one
-    /// starts.
+    /// Returns the engine for an adapter folder, or for the base model. If the pool is full, the
+    /// least recently used engine is evicted, and the new engine starts after the evicted one has
+    /// finished its completions.
     pub async fn get(&self, adapter: Option<PathBuf>) -> Result<EngineHandle, HttpError> {
         let cell = {
             let mut engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
@@ -245,7 +247,7 @@ async fn drive(
     }
 }
 
-/// Passes an event to its caller, if that one still waits for it.
+/// Forwards an event to the caller, unless the request has been cancelled.
 fn pass_on(event: Event, in_flight: &mut HashMap<u64, InFlight>) {
     let (id, events) = match event {
         Event::Tokens { id, index, tokens } => (id, vec![(index, SampleEvent::Tokens(tokens))]),
@@ -286,7 +288,8 @@ impl EngineHandle {
         self.served.feedback.as_ref()
     }
 
-    /// Compiles the form of a plan's answers. The engine has it then, and an error reaches the client as its own.
+    /// Compiles the request's grammar before sampling. This fills the engine's grammar cache, and
+    /// reports an invalid grammar as a 400 error.
     pub(crate) async fn check_grammar(&self, plan: &Plan) -> Result<(), ApiError> {
         let Some(grammar) = Grammar::from_wire(&plan.params.form) else {
             return Ok(());
@@ -299,11 +302,16 @@ impl EngineHandle {
             compiled.try_for_each(|state| state?.allowed().map(drop))
         });
         let compiled = compiled.await.map_err(ApiError::internal)?;
-        compiled.map_err(|error| ApiError::new(400, format!("the form of the answer: {error}")))
+        compiled.map_err(|error| {
+            ApiError::new(
+                400,
+                format!("can't compile the grammar for constrained decoding: {error}"),
+            )
+        })
     }
 
-    /// Samples `count` completions of each prompt. The events name them by number, beginning with
-    /// those of the first prompt. `key` seeds them.
+    /// Samples `count` completions for each prompt, seeded by `key`. Events identify a completion
+    /// by its index, starting with the completions of the first prompt.
     pub fn sample(
         &self,
         prompts: &[Vec<u32>],
@@ -340,8 +348,8 @@ impl EngineHandle {
         Ok(completions)
     }
 
-    /// The likeliest tokens at each place of a text, and the log-probs of its own tokens
-    /// ([`tina_model::Decoder::ranked`]). One text is scored at a time.
+    /// Returns each token's log-prob and the top log-probs at each position
+    /// ([`tina_model::Decoder::ranked`]). Only one sequence is scored at a time.
     pub async fn ranked(
         &self,
         tokens: Vec<u32>,
@@ -415,7 +423,7 @@ mod tests {
         assert!(requests.is_empty());
     }
 
-    /// An engine that never answers, the calls that it gets, and a streamed request to it.
+    /// Returns an engine that never responds, the receiver of its calls, and a streaming request.
     fn silent_engine() -> (EngineHandle, mpsc::UnboundedReceiver<EngineCall>, Reply) {
         let served = Arc::new(served());
         let (calls, inbox) = mpsc::unbounded_channel();
@@ -444,7 +452,7 @@ mod tests {
         (engine, inbox, reply)
     }
 
-    /// Proxies close a connection that is silent for long.
+    /// Proxies close connections that stay idle for too long.
     #[tokio::test(start_paused = true)]
     async fn a_stream_that_waits_for_its_first_token_sends_a_comment() {
         let (engine, _inbox, reply) = silent_engine();
@@ -460,7 +468,7 @@ mod tests {
         assert_eq!(first, Some(Ok(": wait\n\n".to_owned())));
     }
 
-    /// While a prompt is computed there are no events, so none can fail to reach the client.
+    /// Prefill produces no events, so the disconnect can't be detected by a failed send.
     #[tokio::test]
     async fn a_stream_whose_client_has_gone_is_cancelled_before_its_first_token() {
         let (engine, mut inbox, reply) = silent_engine();
@@ -479,7 +487,7 @@ mod tests {
             assert!(matches!(next, Some(EngineCall::Cancel(id)) if id == request.id));
         };
         let both = async { tokio::join!(stream.run(&reply, &engine, by), gone) };
-        // This is less time than a stream waits before its sign of life.
+        // The timeout is shorter than the stream's keep-alive interval.
         assert!(timeout(Duration::from_secs(5), both).await.is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! Errors in OpenAI's shape.
+//! Errors in the format of the OpenAI API.
 
 use serde_json::{Value, json};
 use tina_http::HttpError;
@@ -10,9 +10,9 @@ pub struct ApiError {
     pub status: u16,
     /// What is wrong, and what to do about it.
     pub message: String,
-    /// The name of the field that is wrong.
+    /// The name of the invalid field.
     pub param: Option<String>,
-    /// A word by which programs recognise the error.
+    /// A machine-readable error code.
     pub code: Option<&'static str>,
 }
 
@@ -26,7 +26,7 @@ impl ApiError {
         }
     }
 
-    /// Status 400: a field has a value that can't be used.
+    /// Returns a 400 error for a field with an invalid value.
     pub fn field(name: impl Into<String>, problem: impl std::fmt::Display) -> Self {
         let name = name.into();
         Self {
@@ -35,7 +35,7 @@ impl ApiError {
         }
     }
 
-    /// The same error of a field that stands within another one.
+    /// Prefixes the field's name with the name of the enclosing field.
     pub(crate) fn within(self, outer: &str) -> Self {
         Self {
             param: self.param.map(|name| format!("{outer}.{name}")),
@@ -44,7 +44,7 @@ impl ApiError {
         }
     }
 
-    /// Status 500: the request is not to blame.
+    /// Returns a 500 error for a failure of the server.
     pub fn internal(error: impl std::fmt::Display) -> Self {
         Self::new(500, error.to_string())
     }
@@ -62,7 +62,7 @@ impl ApiError {
 }
 
 impl From<ModelError> for ApiError {
-    /// Status 500, because the request was checked before and is not to blame.
+    /// Model errors have status 500, because the request has already been validated.
     fn from(error: ModelError) -> Self {
         Self::internal(error)
     }

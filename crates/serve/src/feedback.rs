@@ -1,4 +1,5 @@
-//! `POST /v1/feedback` adds to a run's corrections, and `POST /v1/improve` has `tina improve` learn from them.
+//! `POST /v1/feedback` adds a correction to a run, and `POST /v1/improve` runs `tina improve` to
+//! fine-tune on the corrections.
 
 use std::{
     collections::VecDeque,
@@ -24,17 +25,17 @@ use crate::{
     request::Fields,
 };
 
-/// The most bytes of recent conversations that are held in memory for feedback.
+/// The memory budget in bytes for recent conversations, which feedback can refer to by id.
 const MAX_RECENT: usize = 64 << 20;
 
-/// The run whose model is served, and what takes feedback for it.
+/// Collects feedback for the run that is being served.
 #[derive(Debug)]
 pub struct Feedback {
     folder: PathBuf,
     template: Option<QuestionTemplate>,
     /// Whether all conversations are written to the run's folder.
     keeps_conversations: bool,
-    /// The arguments of this program that improve the run.
+    /// The command-line arguments that run `tina improve` on this run.
     improve: Vec<OsString>,
     recent: Mutex<Recent>,
 }
@@ -50,7 +51,8 @@ struct Recent {
 struct Conversation {
     id: String,
     model: String,
-    /// The tokens give the prompt exactly as it was, whatever the request did to the template.
+    /// Token ids preserve the exact prompt, even if the request changed the chat template's
+    /// options.
     prompt_tokens: Vec<u32>,
     messages: Option<Vec<Value>>,
     tools: Vec<Value>,
@@ -80,7 +82,8 @@ impl Feedback {
         }
     }
 
-    /// Holds a conversation until feedback comes, or newer ones push it out.
+    /// Stores a conversation so that feedback can refer to it. The oldest conversations are evicted
+    /// from memory first.
     pub(crate) fn remember(&self, reply: &Reply, choices: &[Choice]) {
         let [prompt] = &reply.plan.prompts[..] else {
             return;
@@ -98,7 +101,7 @@ impl Feedback {
         if self.keeps_conversations
             && let Err(error) = append(&self.folder.join(CONVERSATIONS_FILE), &line)
         {
-            tracing::warn!("a conversation can't be kept in {CONVERSATIONS_FILE}: {error}");
+            tracing::warn!("can't save a conversation to {CONVERSATIONS_FILE}: {error}");
         }
         recent.bytes += line.len();
         recent.conversations.push_back((conversation.id, line));
@@ -109,9 +112,9 @@ impl Feedback {
         }
     }
 
-    /// Finds a conversation in memory, or among those that were kept.
+    /// Finds a conversation in memory, or else in the run's conversation log.
     fn find(&self, id: &str) -> Result<Conversation, ApiError> {
-        // Each API has its own letters before the number.
+        // Each API adds its own prefix to the numeric id.
         let id = id.trim_start_matches(|c: char| !c.is_ascii_digit());
         let read = |line: &str| serde_json::from_str::<Conversation>(line).ok();
         let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -126,7 +129,7 @@ impl Feedback {
                 .filter_map(|line| read(&line))
                 .find(|one| one.id == id)
         };
-        let message = "no recent answer has it; `tina serve --keep-conversations` keeps all of them, also over a restart";
+        let message = "no recent response has this id; use `tina serve --keep-conversations` to keep all responses, even across restarts";
         found.or_else(kept).ok_or_else(|| ApiError {
             status: 404,
             ..ApiError::field("id", message)
@@ -135,14 +138,15 @@ impl Feedback {
 }
 
 fn of_run(served: &Served) -> Result<&Feedback, ApiError> {
-    let message = "only a run learns from feedback: start `tina serve RUN`";
+    let message = "feedback requires serving a run; start `tina serve RUN`";
     served
         .feedback
         .as_ref()
         .ok_or_else(|| ApiError::new(404, message))
 }
 
-/// Adds a row to the corrections. The request names an answer by its `id`, or has a `prompt` with the `rated` answer.
+/// Appends a correction. The request either refers to a response by `id`, or gives a `prompt` and
+/// the `rated` answer.
 pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
     let (feedback, fields) = (of_run(served)?, Fields(body));
     let rows = CorrectionFormat {
@@ -162,7 +166,12 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
             rows.row(&prompt, None, None),
             fields.value("rated").cloned(),
         ),
-        _ => return Err(ApiError::field("id", "the id of the answer is needed")),
+        _ => {
+            return Err(ApiError::field(
+                "id",
+                "give either the response's `id` or a `prompt`",
+            ));
+        }
     };
     let field = if fields.value("answer").is_some() {
         "answer"
@@ -176,12 +185,15 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
             (row.rated, row.reward) = (Some(given), Some(reward))
         }
         (None, Some(0.0..=1.0), None) => {
-            return Err(ApiError::field("index", "there is no such answer to rate"));
+            return Err(ApiError::field(
+                "index",
+                "there is no response to rate at this index",
+            ));
         }
         _ => {
             return Err(ApiError::field(
                 field,
-                "either the right `answer` is needed, or a `reward` from 0 to 1",
+                "give either the correct `answer` or a `reward` from 0 to 1",
             ));
         }
     }
@@ -203,8 +215,8 @@ fn write(feedback: &Feedback, row: &Row) -> Result<Value, ApiError> {
     Ok(json!({"correction": row, "corrections": count_corrections(&feedback.folder)}))
 }
 
-/// Runs `tina improve` to its end, and returns its report. It is a process of its own, so that its memory is free afterwards, and
-/// its failure leaves the server running.
+/// Runs `tina improve` and returns its report. It runs as a subprocess so that its memory is
+/// released afterwards and a failure doesn't stop the server.
 pub(crate) fn improve(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
     let mut command = Command::new(std::env::current_exe().map_err(ApiError::internal)?);
     command.args(&of_run(served)?.improve).arg("--json");

@@ -1,5 +1,5 @@
-//! vLLM's `/inference/v1/generate`: token ids in, and sampled token ids with their log-probs out.
-//! Programs that train on their samples use it, because no text has to be encoded again.
+//! vLLM's `/inference/v1/generate`, which takes token ids and returns sampled token ids with their
+//! log-probs. RL trainers use it to avoid retokenizing text.
 
 use serde_json::{Map, Value, json};
 use tina_grammar::Grammar;
@@ -25,11 +25,11 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
     params.refuse("prompt_logprobs", |_| false)?;
     let max_tokens = params.get("max_tokens")?.unwrap_or(u32::MAX);
     if max_tokens == 0 {
-        return Err(ApiError::field("max_tokens", "1 or more is possible"));
+        return Err(ApiError::field("max_tokens", "must be 1 or more"));
     }
     let ranked = params.get("logprobs")?;
     if ranked > Some(1) {
-        let message = "0 or 1 is possible: the sampled token's";
+        let message = "must be 0 or 1; only the sampled token's log-prob is returned";
         return Err(ApiError::field("logprobs", message));
     }
     let plan = Plan {

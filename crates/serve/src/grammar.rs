@@ -1,4 +1,5 @@
-//! The form that a request asks its answer to have: `response_format`, the fields of vLLM, and calls that are forced.
+//! Builds the grammar for constrained decoding (structured output) from `response_format`, vLLM's
+//! guided decoding fields, and forced tool calls.
 
 use serde_json::{Map, Value, json};
 use tina_chat::{ToolCallGrammar, ToolCallGrammarError};
@@ -6,13 +7,13 @@ use tina_grammar::Grammar;
 
 use crate::{ApiError, ChatFormat, messages, request::Fields};
 
-/// How clients name the kinds of forms, in `structured_outputs` and in fields of their own.
+/// The keys of vLLM's `structured_outputs` and the kind of constraint that each selects.
 const KINDS: [(&str, Kind); 3] = [
     ("json", Kind::Schema),
     ("regex", Kind::Regex),
     ("choice", Kind::Choices),
 ];
-/// Fields of other servers, and of earlier releases of vLLM.
+/// Top-level constraint fields used by other servers and by older vLLM releases.
 const FIELDS: [(&str, Kind); 5] = [
     ("guided_json", Kind::Schema),
     ("guided_regex", Kind::Regex),
@@ -29,7 +30,7 @@ enum Kind {
     Choices,
 }
 
-/// The form of the answer itself, where the request names one.
+/// Returns the grammar for the response text, if the request specifies one.
 pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError> {
     let mut grammars = Vec::new();
     if let Some(format) = fields.value("response_format") {
@@ -53,7 +54,7 @@ pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError>
         refused.map_err(|error| error.within("structured_outputs"))?;
     }
     if grammars.len() > 1 {
-        let message = "the request names several forms for its answer; one is possible";
+        let message = "the request has several structured output constraints; use only one";
         return Err(ApiError::new(400, message));
     }
     Ok(grammars.pop())
@@ -67,14 +68,14 @@ fn response_format(format: &Value) -> Result<Option<Grammar>, ApiError> {
     const SCHEMA: &str = "response_format.json_schema.schema";
     let schema = match format["type"].as_str() {
         Some("text") => return Ok(None),
-        // llama.cpp takes a schema here, too.
+        // llama.cpp also accepts a schema with `json_object`.
         Some("json_object") => format.get("schema"),
         Some("json_schema") => {
             let schema = format["json_schema"].get("schema");
             Some(schema.ok_or_else(|| ApiError::field(SCHEMA, "is missing"))?)
         }
         _ => {
-            let message = "the types text, json_object and json_schema are possible";
+            let message = "the type must be text, json_object or json_schema";
             return Err(ApiError::field("response_format", message));
         }
     };
@@ -97,7 +98,7 @@ fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Grammar>, A
         return Ok(None);
     };
     let grammar = match kind {
-        // Clients send a schema as an object or as its text.
+        // Clients send a schema either as an object or as a JSON string.
         Kind::Schema => match value.as_str() {
             Some(text) => Grammar::schema_text(text),
             None => Grammar::schema(value),
@@ -108,7 +109,7 @@ fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Grammar>, A
     Ok(Some(grammar.map_err(|error| ApiError::field(name, error))?))
 }
 
-/// The form of a chat's answer, of which calls of the `offered` functions are a part.
+/// Returns the grammar for a chat response, including calls to the `offered` tools.
 pub(crate) fn of_chat(
     fields: Fields<'_>,
     choice: Option<&Value>,
@@ -136,7 +137,8 @@ pub(crate) fn of_chat(
     grammar.map(Some)
 }
 
-/// The functions of which one must be called. `None` if the model decides whether it calls any.
+/// Returns the tools of which `tool_choice` forces the model to call one, or `None` if tool calls
+/// are optional.
 fn forced<'a>(
     choice: Option<&Value>,
     offered: &'a [Value],
@@ -150,7 +152,7 @@ fn forced<'a>(
         _ => {
             let name = choice["function"]["name"].as_str();
             let name = name.ok_or_else(|| {
-                let message = "auto, none, required and a function are possible";
+                let message = "must be auto, none, required or a named function";
                 ApiError::field("tool_choice", message)
             })?;
             let of_name = |tool: &&Value| tool["function"]["name"] == name;

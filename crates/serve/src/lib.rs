@@ -1,17 +1,21 @@
-//! The APIs of OpenAI and Anthropic over a model and the adapters of a run, for `tina serve`.
+//! The inference server behind `tina serve`: OpenAI- and Anthropic-compatible APIs for a base model
+//! and a run's LoRA adapters.
 //!
-//! Pure modules first:
-//! - [`ApiError`]: why a request is refused, as OpenAI's clients read it.
-//! - `request`: a request's fields, checked, to a [`request::Plan`]; `messages`: a conversation to a prompt.
-//! - `grammar`: the form that a request asks its answer to have.
-//! - `choice`: tokens as they come to an answer; `reply`: answers in OpenAI's format, whole or in chunks; `logprobs` to them.
-//! - `adapters`: what may be asked for by `model`.
-//! - [`engines`]: a sampling engine for each adapter that is asked for.
-//! - [`ChatRequest`]: a chat that is answered by something else than an engine of this crate.
-//! - `translation`: other APIs of chats, whose requests are translated to this one, and the writers of their answers.
-//! - `generate`: tokens in and tokens out, as vLLM has it.
-//! - `corrections`: what people have said about answers; `feedback`: the routes that take it.
-//! - `answer`: carries a plan out; `server`: the routes; `on_demand`: the same for `tina show`; `cors`: which web pages may ask.
+//! The modules, starting with those that do no I/O:
+//! - [`ApiError`] is an error in OpenAI's format.
+//! - `request` validates a request into a [`request::GenerationRequest`], and `messages` applies
+//!   the chat template.
+//! - `grammar` builds the grammar for constrained decoding.
+//! - `choice` decodes tokens incrementally. `reply` and `logprobs` write OpenAI responses,
+//!   streaming or not.
+//! - `adapters` resolves the `model` field.
+//! - [`engines`] runs an inference engine for each requested adapter.
+//! - [`ChatRequest`] is a chat request for callers that sample the completion themselves.
+//! - `translation` maps the Responses and Messages APIs to chat completions and back.
+//! - `generate` is vLLM's token-in, token-out endpoint.
+//! - `corrections` stores human feedback, and `feedback` has the routes that receive it.
+//! - `answer` executes a request. `server` has the routes, `on_demand` serves them for `tina show`,
+//!   and `cors` has the CORS policy.
 
 mod adapters;
 mod answer;
@@ -54,18 +58,18 @@ pub use translation::ChatApi;
 #[derive(Debug)]
 pub struct ChatFormat {
     pub text: TextModel,
-    /// How to sample if a request doesn't say. Its stop strings end an answer, and stay in it.
+    /// The default sampling parameters. Their stop strings are included in the output.
     pub sampling: SamplingParams,
-    /// The system message of a conversation that has none.
+    /// The default system prompt, used if a conversation has none.
     pub system: Option<String>,
-    /// The functions of a run, which are offered to a request with a `tool_choice` and no `tools`.
+    /// The run's tool definitions, used for a request that has `tool_choice` but no `tools`.
     pub tools: Vec<Value>,
 }
 
 /// The run's prompt template, and the user messages that it is applied to.
 #[derive(Clone, Debug)]
 pub struct AskAsTrained {
-    /// The text around a question.
+    /// The template that wraps a user message.
     pub template: QuestionTemplate,
     /// Applies the template to every user message. Otherwise it applies only to a message that is
     /// the whole conversation, because clients that send more have written the prompt themselves.
@@ -74,19 +78,19 @@ pub struct AskAsTrained {
 
 #[derive(Debug)]
 pub struct Served {
-    /// How to turn conversations into prompts.
+    /// The chat template and the default sampling parameters.
     pub format: ChatFormat,
     pub decoder: Arc<Decoder>,
-    /// The folder `adapters` of a run, to which the run may be writing.
+    /// The run's `adapters` folder. The run may still be writing to it.
     pub adapters: Option<PathBuf>,
-    /// How `/v1/chat/completions` asks questions. `None` leaves them as they are.
+    /// The prompt template that chat requests apply to user messages. `None` leaves them unchanged.
     pub ask_as_trained: Option<AskAsTrained>,
-    /// Takes corrections, if a run is served.
+    /// Collects corrections. It is set only when a run is served.
     pub feedback: Option<Feedback>,
 }
 
 impl ChatFormat {
-    /// The model's own format. Unless a request says otherwise, it is sampled as it is.
+    /// Returns the model's own format. By default it samples at temperature 1 without truncation.
     pub fn of_model(text: TextModel) -> Self {
         let full = Distribution::FULL;
         Self {
@@ -102,12 +106,12 @@ impl ChatFormat {
         }
     }
 
-    /// The format in which a run asks its model.
+    /// Returns the format that a run uses for its prompts during training.
     pub fn of_run(config: &RunConfig, text: TextModel) -> Self {
         let tools = ToolList::of_config(config).ok().flatten();
         Self {
             sampling: SamplingParams {
-                // Answers have a form only if the request asks for one.
+                // Decoding is constrained only if the request specifies a grammar.
                 form: String::new(),
                 ..config.sampling_params(&text.stop_token_ids)
             },
@@ -119,7 +123,7 @@ impl ChatFormat {
 }
 
 impl Served {
-    /// A model without adapters, whose questions stay as they are.
+    /// Serves a base model, without adapters or a prompt template.
     pub fn new(format: ChatFormat, decoder: Decoder) -> Self {
         Self {
             format,

@@ -1,13 +1,13 @@
-//! Log-probs as OpenAI's two endpoints write them.
+//! Serializes log-probs for OpenAI's chat completions and completions endpoints.
 
 use serde_json::{Map, Value, json};
 use tina_model::{ModelError, Ranked, Tokenizer};
 
-/// Tokens, each with the likeliest tokens at its place.
+/// Tokens, each with the top log-probs at its position.
 type Places<'a> = [(u32, &'a Ranked)];
 
-/// The form for chats: an entry for each token. It has the token's bytes if these are whole
-/// characters.
+/// Returns the chat completions format, with one entry per token. `bytes` is set only if the token
+/// is valid UTF-8 by itself.
 pub(crate) fn of_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
     let entry = |token: u32, logprob: Option<f32>| -> Result<Value, ModelError> {
         let text = tokenizer.decode(&[token], false)?;
@@ -25,14 +25,14 @@ pub(crate) fn of_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Valu
     Ok(json!({"content": content?}))
 }
 
-/// The form for texts: a list for each property. Offsets count characters.
+/// Returns the completions format, with one list per property. Offsets count characters.
 pub(crate) fn of_text(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
     let (mut tokens, mut offsets, mut top) = (Vec::new(), Vec::new(), Vec::new());
     let mut offset = 0;
     for (token, place) in places {
         let mut likeliest = Map::new();
         for (id, logprob) in &place.likeliest {
-            // If two tokens have the same text, the likelier one counts.
+            // If two tokens decode to the same text, the more probable one is kept.
             let text = tokenizer.decode(&[*id], false)?;
             likeliest.entry(text).or_insert_with(|| json!(logprob));
         }

@@ -21,18 +21,18 @@ pub(crate) fn prompt(
     tokens.map_err(|error| ApiError::field("messages", error))
 }
 
-/// The renderer of a request's conversation.
+/// Returns the chat template renderer with the request's options applied.
 pub(crate) fn renderer<'a>(
     fields: Fields<'_>,
     tools: &'a [Value],
     format: &'a ChatFormat,
 ) -> Result<Renderer<'a>, ApiError> {
     let Some(template) = &format.text.chat else {
-        let problem = "the model has no chat template; ask /v1/completions";
+        let problem = "the model has no chat template; use /v1/completions";
         return Err(ApiError::field("messages", problem));
     };
     if fields.get("continue_final_message")?.unwrap_or(false) {
-        let problem = "is not supported; ask /v1/completions with the text so far";
+        let problem = "is not supported; use /v1/completions with the text so far";
         return Err(ApiError::field("continue_final_message", problem));
     }
     let arguments = fields.get("chat_template_kwargs")?.unwrap_or_default();
@@ -41,7 +41,7 @@ pub(crate) fn renderer<'a>(
     Ok(renderer.with_generation_prompt(begins))
 }
 
-/// The text that the chat template makes of a request's `messages`.
+/// Renders a request's `messages` with the chat template.
 pub(crate) fn text(
     fields: Fields<'_>,
     tools: &[Value],
@@ -55,7 +55,10 @@ pub(crate) fn text(
         .map(|(at, given)| message(Fields(given)).map_err(|error| within(at, &error)))
         .collect::<Result<Vec<_>, _>>()?;
     if messages.is_empty() {
-        return Err(ApiError::field("messages", "one or more are needed"));
+        return Err(ApiError::field(
+            "messages",
+            "must contain one or more messages",
+        ));
     }
     if let Some(ask) = ask.filter(|ask| ask.every_turn || (messages.len() == 1 && tools.is_empty()))
     {
@@ -79,11 +82,11 @@ fn within(at: usize, error: &ApiError) -> ApiError {
     ApiError::field(name, problem.trim_start_matches(": "))
 }
 
-/// A message in the form that templates expect.
+/// Validates a message and converts it to the format that chat templates expect.
 fn message(given: Fields<'_>) -> Result<Value, ApiError> {
     let role = given.get::<String>("role")?.unwrap_or_default();
     if !ROLES.contains(&&*role) {
-        let problem = format!("{role:?} is none of {}", ROLES.join(", "));
+        let problem = format!("{role:?} is not one of {}", ROLES.join(", "));
         return Err(ApiError::field("role", problem));
     }
     let role = if role == "developer" { "system" } else { &role };
@@ -97,7 +100,7 @@ fn message(given: Fields<'_>) -> Result<Value, ApiError> {
     }
     let mut calls: Vec<Value> = given.get("tool_calls")?.unwrap_or_default();
     if !read_arguments(&mut calls) {
-        let problem = "each needs function.name and function.arguments";
+        let problem = "each tool call needs function.name and function.arguments";
         return Err(ApiError::field("tool_calls", problem));
     }
     // Some templates check whether the key exists, so an empty list must not be there.
@@ -107,28 +110,29 @@ fn message(given: Fields<'_>) -> Result<Value, ApiError> {
     Ok(message)
 }
 
-/// A content's text: each part on a line of its own, as in vLLM and llama.cpp. A refusal in an
-/// earlier answer is text too.
+/// Returns the text of a message's content. Parts are joined by newlines, as in vLLM and llama.cpp.
+/// A refusal in an earlier assistant message counts as text.
 pub(crate) fn content_text(content: &Value, field: &str) -> Result<String, ApiError> {
     let parts = match content {
         Value::Null => return Ok(String::new()),
         Value::String(text) => return Ok(text.clone()),
         Value::Array(parts) => parts,
         _ => {
-            let problem = "a text or a list of parts is needed";
+            let problem = "must be a string or a list of content parts";
             return Err(ApiError::field(field, problem));
         }
     };
     let texts = parts.iter().map(|part| {
-        // Claude Code's search for tools answers with their names.
+        // The results of Claude Code's tool search contain only tool names.
         let mut names = ["text", "refusal", "tool_name"].into_iter();
         let text = names.find_map(|name| part[name].as_str());
-        // Anthropic's documents, if they are plain text.
+        // Anthropic's document blocks are supported if they are plain text.
         let document = Some(&part["source"]).filter(|source| source["type"] == "text");
         let text = text.or_else(|| document?["data"].as_str());
         text.ok_or_else(|| {
             let kind = &part["type"];
-            let problem = format!("a part of type {kind}: the model reads text alone");
+            let problem =
+                format!("content of type {kind} is not supported; the model accepts only text");
             ApiError::field(field, problem)
         })
     });

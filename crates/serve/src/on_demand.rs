@@ -1,4 +1,5 @@
-//! The API of any run under `/runs/NAME/`, for `tina show`. A model is loaded when it is first asked, and only one at a time.
+//! Serves the API of any run under `/runs/NAME/`, for `tina show`. A model is loaded on its first
+//! request, and only one model is loaded at a time.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use tower_service::Service as _;
 
 use crate::{ApiError, Served, server};
 
-/// Routes for the runs that `load` opens by their names. It may block.
+/// Returns the routes for all runs. `load` opens a run by name and may block.
 pub fn on_demand(
     load: impl Fn(&str) -> Result<Served, String> + Send + Sync + 'static,
     admission: Admission,

@@ -1,4 +1,4 @@
-//! Writes the answers of a request in OpenAI's format, whole or in chunks.
+//! Writes responses in OpenAI's format, either complete or as streaming chunks.
 
 use serde_json::{Value, json};
 use tina_reward::calls::Call;
@@ -9,12 +9,13 @@ use crate::{
     request::Plan,
 };
 
-/// Writes the answer to one request in the format of an API. Events are the text of server-sent events.
+/// Writes the response to one request in an API's format. The streaming methods return server-sent
+/// events as text.
 pub(crate) trait AnswerWriter: std::fmt::Debug + Send + Sync {
     fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError>;
-    /// The events for what a choice has gained.
+    /// Returns the events for a choice's new output.
     fn events(&mut self, reply: &Reply, choice: &mut Choice) -> Result<String, ApiError>;
-    /// The events that follow the last choice's end.
+    /// Returns the events that end the stream after the last choice has finished.
     fn end(&mut self, reply: &Reply, choices: &[Choice]) -> String;
     /// The events that end a stream with an error.
     fn fail(&mut self, reply: &Reply, error: &ApiError) -> String;
@@ -60,19 +61,19 @@ pub(crate) fn usage(prompt: usize, completion: usize) -> Value {
     })
 }
 
-/// What the answers of one request have in common.
+/// The request and the response metadata that all its choices share.
 #[derive(Clone, Debug)]
 pub(crate) struct Reply {
-    /// Unique in this process.
+    /// An id that is unique within this process.
     pub(crate) id: u64,
-    /// Seconds since 1970.
+    /// The Unix time in seconds.
     pub(crate) created: u64,
     pub(crate) model: String,
     pub(crate) plan: Plan,
 }
 
 impl Reply {
-    /// The part of its id that is the same in all APIs.
+    /// Returns the response id without the API's prefix.
     pub(crate) fn name(&self) -> String {
         format!("{}-{}", self.created, self.id)
     }
@@ -124,7 +125,7 @@ impl Reply {
         answer
     }
 
-    /// Adds why the answer ended, and its tokens.
+    /// Adds the finish reason, and the token ids if they were requested.
     fn ending(&self, one: &mut Value, choice: &Choice) {
         one["finish_reason"] = json!(choice.end.as_ref().map(|end| end.reason));
         one["stop_reason"] = json!(choice.end.as_ref().map(|end| &end.stop));
@@ -133,7 +134,7 @@ impl Reply {
         }
     }
 
-    /// The chunks that a stream gets for a choice now.
+    /// Returns the streaming chunks for a choice's new output.
     pub(crate) fn chunks(&self, choice: &mut Choice) -> Vec<Value> {
         let index = choice.index;
         let chunk = |delta: Value, logprobs: Value| {
@@ -160,7 +161,7 @@ impl Reply {
         chunks.map(|one| self.envelope(true, vec![one])).collect()
     }
 
-    /// The last chunk, if the client asks for the usage.
+    /// Returns the final usage chunk if the request set `include_usage`.
     pub(crate) fn usage_chunk(&self, choices: &[Choice]) -> Option<Value> {
         let mut chunk = self.envelope(true, Vec::new());
         chunk["usage"] = self.usage(choices);

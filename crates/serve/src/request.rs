@@ -1,4 +1,4 @@
-//! A request's fields, checked, to what there is to do.
+//! Parses and validates requests.
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -9,58 +9,59 @@ use tina_proto::v1::SamplingParams;
 
 use crate::{ApiError, AskAsTrained, ChatFormat, Served, grammar, messages};
 
-/// Completions of one prompt at most.
+/// The maximum `n`, the number of completions per prompt.
 const MAX_COUNT: u32 = 8;
-/// Prompts in one request at most.
+/// The maximum number of prompts in one request.
 const MAX_PROMPTS: usize = 128;
-/// What `/v1/completions` gives where nothing is said, as OpenAI has it.
+/// The default `max_tokens` of `/v1/completions`, as in OpenAI's API.
 const COMPLETION_TOKENS: u32 = 16;
 
-/// What clients of other servers send against repetition.
+/// The names that other servers use for the repetition penalty.
 const PENALTIES: [&str; 2] = ["repetition_penalty", "repeat_penalty"];
 
-/// What to do for a request.
+/// A validated and tokenized request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Plan {
-    /// An answer of a conversation, not the continuation of a text.
+    /// Whether this is a chat completion rather than a text completion.
     pub(crate) chat: bool,
     pub(crate) prompts: Vec<Vec<u32>>,
-    /// The conversation as the client sent it, where feedback may follow.
+    /// The original messages, kept only if the server collects feedback.
     pub(crate) messages: Option<Vec<Value>>,
-    /// The model's context.
+    /// The model's context length.
     pub(crate) context_tokens: usize,
-    /// Answers to each prompt.
+    /// The number of completions per prompt (`n`).
     pub(crate) count: u32,
-    /// Each prompt's room in the context lowers `max_tokens` further. 0: nothing is sampled.
+    /// `max_tokens` is further limited by the context that each prompt leaves. If it is 0, nothing
+    /// is sampled.
     pub(crate) params: SamplingParams,
     pub(crate) seed: Option<u64>,
-    /// An answer ends before any of these, which are among those of `params`.
+    /// The request's stop strings, which are excluded from the output. `params` also contains them.
     pub(crate) stop: Vec<String>,
-    /// Log-probs are told, and so many of the likeliest tokens.
+    /// If set, the response includes log-probs, with this many top log-probs per position.
     pub(crate) ranked: Option<usize>,
-    /// The answer begins with the prompt.
+    /// Whether the output starts with the prompt.
     pub(crate) echo: bool,
     pub(crate) stream: bool,
-    /// A stream ends with the usage.
+    /// Whether a stream ends with a usage chunk.
     pub(crate) usage: bool,
     pub(crate) token_ids: bool,
-    /// The functions that the model may call, as the request describes them.
+    /// The tool definitions that the model may call.
     pub(crate) tools: Vec<Value>,
 }
 
 impl Plan {
-    /// The prompt of the answer with this number.
+    /// Returns the prompt of the choice with this index.
     pub(crate) fn prompt_of(&self, answer: usize) -> &[u32] {
         &self.prompts[answer / self.count as usize]
     }
 
-    /// Whether the answers must have a form.
+    /// Returns whether decoding is constrained by a grammar.
     pub(crate) fn has_grammar(&self) -> bool {
         !self.params.form.is_empty()
     }
 }
 
-/// The fields of a JSON object; `null` is as good as absent.
+/// The fields of a JSON object. A `null` field is treated as absent.
 #[derive(Clone, Copy)]
 pub(crate) struct Fields<'a>(pub(crate) &'a Map<String, Value>);
 
@@ -78,7 +79,7 @@ impl<'a> Fields<'a> {
         Ok(self.get(name)?.unwrap_or(false))
     }
 
-    /// Refuses what can't be done, unless it asks for nothing.
+    /// Rejects an unsupported field, unless `nothing` says that its value has no effect.
     pub(crate) fn refuse(
         self,
         name: &str,
@@ -94,15 +95,15 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A message of serde's that says what JSON calls the type that is expected, instead of Rust.
+/// Replaces the Rust type name in a serde error with the JSON term.
 fn in_json_terms(message: &str) -> String {
     let Some((found, expected)) = message.rsplit_once("expected ") else {
         return message.to_owned();
     };
     let expected = match expected {
         "f32" | "f64" => "a number",
-        "i32" | "i64" => "a whole number",
-        "u32" | "u64" | "usize" => "a whole number, 0 or more",
+        "i32" | "i64" => "an integer",
+        "u32" | "u64" | "usize" => "a non-negative integer",
         "a sequence" => "a list",
         "a map" => "an object",
         "a boolean" => "true or false",
@@ -111,7 +112,7 @@ fn in_json_terms(message: &str) -> String {
     format!("{found}expected {expected}")
 }
 
-/// The plan of a request to `/v1/chat/completions`.
+/// Validates a request to `/v1/chat/completions`.
 pub(crate) fn chat(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
     let format = &served.format;
     let mut plan = chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
@@ -125,14 +126,15 @@ pub(crate) fn chat(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
     Ok(plan)
 }
 
-/// [`chat`], where `encode` makes the prompt of the conversation's text.
+/// Works like [`chat`], but tokenizes the rendered conversation with `encode`.
 pub(crate) fn chat_with(
     body: &Map<String, Value>,
     format: &ChatFormat,
     ask: Option<&AskAsTrained>,
     encode: impl FnOnce(&str) -> Result<Vec<u32>, ApiError>,
 ) -> Result<Plan, ApiError> {
-    // Each message takes a token at least, and rendering a hundred thousand of them takes seconds.
+    // Each message needs at least one token. Checking the count first avoids spending seconds on
+    // rendering 100,000 messages.
     let context = format.text.config.max_positions;
     let messages = body.get("messages").and_then(Value::as_array);
     if let Some(messages) = messages.filter(|messages| messages.len() > context) {
@@ -157,7 +159,7 @@ pub(crate) fn chat_with(
         None => most_tokens(fields, "max_tokens")?,
     };
     if max_tokens == Some(0) {
-        return Err(ApiError::field("max_tokens", "1 or more is possible"));
+        return Err(ApiError::field("max_tokens", "must be 1 or more"));
     }
     let ranked = match (fields.flag("logprobs")?, fields.get("top_logprobs")?) {
         (true, count) => Some(count.unwrap_or(0)),
@@ -165,7 +167,7 @@ pub(crate) fn chat_with(
         (false, Some(_)) => return Err(ApiError::field("top_logprobs", "needs logprobs: true")),
     };
     if ranked > Some(20) {
-        return Err(ApiError::field("top_logprobs", "0 to 20 are possible"));
+        return Err(ApiError::field("top_logprobs", "must be from 0 to 20"));
     }
     check_tools(&offered)?;
     let plan = Plan {
@@ -186,7 +188,8 @@ pub(crate) fn chat_with(
     Ok(plan)
 }
 
-/// What a request says about calls, and the names of the only functions that it allows, if it names some (`allowed_tools`).
+/// Returns the request's tool choice and, if it has `allowed_tools`, the names of the allowed
+/// tools.
 fn tool_choice<'a>(fields: Fields<'a>) -> (Option<&'a Value>, Option<Vec<&'a Value>>) {
     let Some(choice) = fields.value("tool_choice") else {
         return (None, None);
@@ -194,33 +197,33 @@ fn tool_choice<'a>(fields: Fields<'a>) -> (Option<&'a Value>, Option<Vec<&'a Val
     if choice["type"] != "allowed_tools" {
         return (Some(choice), None);
     }
-    // Responses have both fields without the object around them.
+    // The Responses API has `mode` and `tools` directly in `tool_choice`.
     let own = choice.get("allowed_tools").unwrap_or(choice);
     let tools = own["tools"].as_array().into_iter().flatten();
     let name = |tool: &'a Value| tool["function"].get("name").unwrap_or(&tool["name"]);
     (Some(&own["mode"]), Some(tools.map(name).collect()))
 }
 
-/// Whether these are descriptions of functions, as requests have them.
+/// Checks that every tool is a function definition with a name.
 fn check_tools(tools: &[Value]) -> Result<(), ApiError> {
     let is_function =
         |tool: &Value| tool["type"] == "function" && tool["function"]["name"].is_string();
     if tools.iter().all(is_function) {
         return Ok(());
     }
-    let problem = "each needs type: \"function\" and function.name";
+    let problem = "each tool needs type: \"function\" and function.name";
     Err(ApiError::field("tools", problem))
 }
 
-/// A limit of tokens. Clients of other servers send -1 for none.
+/// Reads a token limit. Clients of other servers send -1 for no limit.
 fn most_tokens(fields: Fields<'_>, name: &str) -> Result<Option<u32>, ApiError> {
-    match fields.value(name).is_some_and(|value| *value == -1) {
-        true => Ok(Some(u32::MAX)),
-        false => fields.get(name),
+    if fields.value(name).is_some_and(|value| *value == -1) {
+        return Ok(Some(u32::MAX));
     }
+    fields.get(name)
 }
 
-/// The plan of a request to `/v1/completions`.
+/// Validates a request to `/v1/completions`.
 pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
     let format = &served.format;
     let fields = Fields(body);
@@ -233,12 +236,12 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
     if max_tokens == 0 && !echo {
         return Err(ApiError::field(
             "max_tokens",
-            "0 is possible with echo alone",
+            "0 is allowed only with echo: true",
         ));
     }
     let ranked = fields.get("logprobs")?;
     if ranked > Some(5) {
-        return Err(ApiError::field("logprobs", "0 to 5 are possible"));
+        return Err(ApiError::field("logprobs", "must be from 0 to 5"));
     }
     let plan = Plan {
         ranked,
@@ -263,7 +266,7 @@ enum Prompt {
 fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, ApiError> {
     let prompt = fields.value("prompt").map(Prompt::deserialize);
     let Some(Ok(prompt)) = prompt else {
-        let shapes = "a text, token ids, or a list of either is needed";
+        let shapes = "must be a string, a list of token ids, or a list of either";
         return Err(ApiError::field("prompt", shapes));
     };
     let encode = |text: &String| {
@@ -283,11 +286,12 @@ fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, Api
 fn too_many(prompts: usize) -> ApiError {
     ApiError::field(
         "prompt",
-        format!("{prompts} prompts; 1 to {MAX_PROMPTS} are possible"),
+        format!("got {prompts} prompts; a request must have 1 to {MAX_PROMPTS}"),
     )
 }
 
-/// Adds what all plans have in common. `prompts` come with the name of their field.
+/// Validates the fields that all endpoints share. `param` is the name of the field that contained
+/// the prompts.
 pub(crate) fn common(
     mut plan: Plan,
     fields: Fields<'_>,
@@ -309,7 +313,7 @@ pub(crate) fn common(
     plan.context_tokens = format.text.config.max_positions;
     plan.count = fields.get("n")?.unwrap_or(1);
     if !(1..=MAX_COUNT).contains(&plan.count) {
-        let problem = format!("{}: 1 to {MAX_COUNT} is possible", plan.count);
+        let problem = format!("must be from 1 to {MAX_COUNT}, got {}", plan.count);
         return Err(ApiError::field("n", problem));
     }
     plan.seed = fields.get::<i64>("seed")?.map(i64::cast_unsigned);
@@ -328,13 +332,11 @@ fn check_prompts(param: &str, prompts: &[Vec<u32>], format: &ChatFormat) -> Resu
     if prompts.is_empty() || prompts.len() > MAX_PROMPTS {
         return Err(too_many(prompts.len()));
     }
-    let (context, vocab) = (
-        format.text.config.max_positions,
-        format.text.config.vocab_size,
-    );
+    let context = format.text.config.max_positions;
+    let vocab = format.text.config.vocab_size;
     for prompt in prompts {
         if prompt.is_empty() {
-            return Err(ApiError::field(param, "it has no tokens"));
+            return Err(ApiError::field(param, "the prompt has no tokens"));
         }
         if prompt.len() >= context {
             return Err(too_long(param, prompt.len(), context));
@@ -352,7 +354,7 @@ fn check_length(param: &str, text: &str, format: &ChatFormat) -> Result<(), ApiE
 }
 
 fn too_long(param: &str, tokens: usize, context: usize) -> ApiError {
-    // Agents recognise these words of Anthropic's, and shorten the conversation.
+    // Agents match on Anthropic's wording to decide when to compact the conversation.
     let problem =
         format!("prompt is too long: {tokens} tokens > {context} maximum, with the answer");
     ApiError {
@@ -379,7 +381,8 @@ fn stops(fields: Fields<'_>) -> Result<Vec<String>, ApiError> {
     };
     stops.retain(|stop| !stop.is_empty());
     if stops.len() > MAX_STOPS || stops.iter().any(|stop| stop.len() > MAX_STOP_BYTES) {
-        let problem = format!("{MAX_STOPS} texts of {MAX_STOP_BYTES} bytes at most are possible");
+        let problem =
+            format!("the limit is {MAX_STOPS} stop strings of {MAX_STOP_BYTES} bytes each");
         return Err(ApiError::field("stop", problem));
     }
     Ok(stops)
@@ -396,7 +399,7 @@ fn params(
         .get::<Vec<u32>>("stop_token_ids")?
         .unwrap_or_default();
     if ids.len() > MAX_STOPS {
-        let problem = format!("{MAX_STOPS} at most are possible");
+        let problem = format!("the limit is {MAX_STOPS} token ids");
         return Err(ApiError::field("stop_token_ids", problem));
     }
     check_ids("stop_token_ids", &ids, format.text.config.vocab_size)?;
@@ -405,12 +408,12 @@ fn params(
     Ok(params)
 }
 
-/// Sets what the request says about the distribution that is sampled from.
+/// Applies the request's `temperature`, `top_p`, `top_k` and `min_p`.
 fn set_distribution(fields: Fields<'_>, params: &mut SamplingParams) -> Result<(), ApiError> {
     let mut distribution = Distribution {
         temperature: fields.get("temperature")?.unwrap_or(params.temperature),
         top_p: fields.get("top_p")?.unwrap_or(params.top_p),
-        // Other servers read -1 as all.
+        // As in other servers, -1 disables top-k.
         top_k: match fields.get::<i32>("top_k")? {
             Some(count) => u32::try_from(count).unwrap_or(0),
             None => params.top_k,
@@ -418,7 +421,7 @@ fn set_distribution(fields: Fields<'_>, params: &mut SamplingParams) -> Result<(
         min_p: fields.get("min_p")?.unwrap_or(params.min_p),
     };
     if distribution.top_p == 0.0 {
-        // For other servers this is the likeliest token.
+        // As in other servers, a `top_p` of 0 means greedy decoding.
         (distribution.top_p, distribution.top_k) = (1.0, 1);
     }
     distribution.check().map_err(|error| {
@@ -436,7 +439,7 @@ fn set_distribution(fields: Fields<'_>, params: &mut SamplingParams) -> Result<(
     Ok(())
 }
 
-/// The answer of `/tokenize`.
+/// Handles `/tokenize`.
 pub(crate) fn tokenize(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
     let (fields, format) = (Fields(body), &served.format);
     let tokens = match fields.get::<String>("prompt")? {
@@ -446,9 +449,10 @@ pub(crate) fn tokenize(body: &Map<String, Value>, served: &Served) -> Result<Val
         }
         Some(text) => {
             let tokenizer = &format.text.tokenizer;
-            let tokens = match fields.get("add_special_tokens")?.unwrap_or(true) {
-                true => tokenizer.encode_document(&text),
-                false => tokenizer.encode(&text),
+            let tokens = if fields.get("add_special_tokens")?.unwrap_or(true) {
+                tokenizer.encode_document(&text)
+            } else {
+                tokenizer.encode(&text)
             };
             tokens.map_err(|error| ApiError::field("prompt", error))?
         }
@@ -457,7 +461,7 @@ pub(crate) fn tokenize(body: &Map<String, Value>, served: &Served) -> Result<Val
     Ok(json!({"count": tokens.len(), "max_model_len": context, "tokens": tokens}))
 }
 
-/// The answer of `/detokenize`.
+/// Handles `/detokenize`.
 pub(crate) fn detokenize(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
     let tokens: Vec<u32> = Fields(body).get("tokens")?.unwrap_or_default();
     let text = served.format.text.tokenizer.decode(&tokens, false);

@@ -1,4 +1,4 @@
-//! The OpenAI API over HTTP.
+//! The HTTP routes of the inference server.
 
 use std::sync::{
     Arc,
@@ -38,27 +38,28 @@ use crate::{
     request::{self, Plan},
 };
 
-/// Bytes of a request at most: conversations of agents are long.
+/// The maximum request size in bytes. It is large because agents send long conversations.
 const MAX_BODY: usize = 16 << 20;
-/// Answers that are made or waited for at a time.
+/// The maximum number of running and queued completions.
 const MAX_ANSWERS: usize = 4096;
-/// Chunks of a stream that wait for its client.
+/// The number of chunks that a stream buffers for its client.
 const CHUNKS: usize = 32;
-/// Where clients ask whose base URL doesn't end in `/v1`.
+/// The paths that a client requests if its base URL is missing `/v1`.
 const WITHOUT_V1: [&str; 4] = ["/chat/completions", "/completions", "/models", "/responses"];
 
 struct Api {
     served: Arc<Served>,
     engines: Engines,
     answers: Arc<Semaphore>,
-    /// Held while a large request is read. Others wait here, and cost nothing if their clients leave.
+    /// Allows one large request to be parsed at a time. A waiting request costs no CPU time if its
+    /// client disconnects.
     large_request: Arc<Semaphore>,
-    /// Seconds since 1970.
+    /// The server's start as Unix time in seconds.
     started: u64,
 }
 
 impl Api {
-    /// An entry in the list of models.
+    /// Returns an entry for `/v1/models`.
     fn describe(&self, name: &str) -> Value {
         json!({
             "id": name, "object": "model", "created": self.started, "owned_by": "tina",
@@ -69,8 +70,8 @@ impl Api {
 
 type Answer = Result<Response, ApiError>;
 
-/// Serves the API for as long as the process lives, and says where. `token`: what callers have to show; `dashboard`: makes
-/// what answers all other paths.
+/// Serves the API until the process exits, and returns its URL. Callers must present `token` if it
+/// is set. `dashboard` builds the router for all other paths.
 pub async fn serve(
     served: Served,
     options: &ListenOptions,
@@ -100,7 +101,7 @@ pub(crate) fn router(served: Served, admission: Admission) -> Router {
     let open = Router::new()
         .route("/health", get(async || json_response(200, &json!({}))))
         .route("/v1/{*path}", any(missing));
-    // A page may answer all other paths.
+    // These paths need explicit routes, because the dashboard may be the fallback for all others.
     let open = WITHOUT_V1
         .iter()
         .fold(open, |open, path| open.route(path, any(missing)));
@@ -132,12 +133,12 @@ pub(crate) fn router(served: Served, admission: Admission) -> Router {
         .layer(middleware::from_fn(cors::allow_local_pages))
 }
 
-/// Gives the errors of the Messages API Anthropic's form.
+/// Converts errors from the Messages API to Anthropic's error format.
 pub async fn write_as_anthropic(request: Request, next: Next) -> Response {
     let is_messages = request.uri().path().contains("/v1/messages");
     let mut response = next.run(request).await;
     let error = response.extensions_mut().remove::<ApiError>();
-    if let Some(error) = error.filter(|_| is_messages) {
+    if is_messages && let Some(error) = error {
         *response.body_mut() = ChatApi::Messages.error_json(&error).to_string().into();
     }
     response
@@ -146,9 +147,9 @@ pub async fn write_as_anthropic(request: Request, next: Next) -> Response {
 async fn missing(method: Method, uri: Uri) -> ApiError {
     let path = uri.path();
     let help = if WITHOUT_V1.iter().any(|known| path.ends_with(known)) {
-        "; a client's base URL ends in /v1, without a slash behind it"
+        "; a client's base URL ends in /v1, without a trailing slash"
     } else if path.ends_with("/messages") {
-        "; the base URL of Anthropic's clients ends before /v1"
+        "; an Anthropic client's base URL must not include /v1"
     } else {
         ""
     };
@@ -156,17 +157,20 @@ async fn missing(method: Method, uri: Uri) -> ApiError {
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> ApiError {
-    ApiError::new(405, format!("{} can't be asked by {method}", uri.path()))
+    ApiError::new(
+        405,
+        format!("{} does not support the method {method}", uri.path()),
+    )
 }
 
-/// No web page can send this type without being asked for permission.
+/// Requires a JSON content type, which a browser can't send cross-origin without a CORS preflight.
 async fn only_json(request: Request, next: Next) -> Result<Response, HttpError> {
     let kind = request.headers().get(CONTENT_TYPE);
     let kind = kind.and_then(|kind| kind.to_str().ok());
     if request.method() == Method::POST
         && kind.is_none_or(|kind| !kind.starts_with("application/json"))
     {
-        let message = "the header Content-Type: application/json is needed";
+        let message = "the header Content-Type: application/json is required";
         return Err(HttpError::new(400, message));
     }
     Ok(next.run(request).await)
@@ -187,7 +191,7 @@ async fn tokenizer_info(State(api): State<Arc<Api>>) -> Response {
     json_response(200, &api.served.tokenizer_config())
 }
 
-/// A route whose answer needs no engine.
+/// Builds a POST route that needs no inference engine.
 fn reading(
     f: fn(&Map<String, Value>, &Served) -> Result<Value, ApiError>,
 ) -> MethodRouter<Arc<Api>> {
@@ -220,7 +224,8 @@ async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
     Ok(json_response(200, &answer))
 }
 
-/// Has `f` make something of a JSON object, on a thread for that: long texts take a while to tokenize.
+/// Parses the body as a JSON object and calls `f` on a blocking thread, because tokenizing long
+/// texts is slow.
 async fn parse<T: Send + 'static>(
     api: &Api,
     body: Bytes,
@@ -232,8 +237,8 @@ async fn parse<T: Send + 'static>(
     let made = platform::run_blocking(move || {
         let _permit = permit;
         let object = serde_json::from_slice(&body);
-        let message = |error| ApiError::new(400, format!("not a JSON object: {error}"));
-        f(&object.map_err(message)?, &served)
+        let invalid = |error| ApiError::new(400, format!("not a JSON object: {error}"));
+        f(&object.map_err(invalid)?, &served)
     });
     made.await.map_err(ApiError::internal)?
 }
@@ -244,16 +249,16 @@ fn as_openai(plan: Plan) -> (Plan, Box<dyn AnswerWriter>) {
     (plan, Box::new(CompletionWriter))
 }
 
-/// A request that is being answered.
+/// A request that has been accepted and assigned to an engine.
 struct Admitted {
     reply: Reply,
     engine: EngineHandle,
     writer: Box<dyn AnswerWriter>,
-    /// The room that its answers take.
+    /// The request's share of the limit on running and queued completions.
     capacity: OwnedSemaphorePermit,
 }
 
-/// Checks a request, and finds its engine. `read` says what to do, and how the answer is written.
+/// Validates a request with `read`, reserves capacity for it, and gets the engine for its adapter.
 async fn admit(
     api: &Api,
     body: Bytes,
@@ -268,7 +273,8 @@ async fn admit(
     .await?;
     let count = plan.prompts.len() as u32 * plan.count;
     let capacity = Arc::clone(&api.answers).try_acquire_many_owned(count);
-    let capacity = capacity.map_err(|_| ApiError::new(429, "too many requests wait; try again"))?;
+    let capacity =
+        capacity.map_err(|_| ApiError::new(429, "too many requests are queued; try again"))?;
     let engine = api.engines.get(adapter).await?;
     let reply = Reply {
         id: REPLIES.fetch_add(1, Ordering::Relaxed),
@@ -284,7 +290,8 @@ async fn admit(
     })
 }
 
-/// Answers a chat or continues texts: `read` says which.
+/// Handles a chat or text completion request. `read` parses the request and selects the response
+/// format.
 async fn complete(
     api: &Api,
     body: Bytes,

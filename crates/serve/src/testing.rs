@@ -1,4 +1,4 @@
-//! A tiny random model that reads bytes, for tests.
+//! A tiny random model with a byte-level tokenizer, for tests.
 
 use std::{collections::HashMap, fs, path::Path, sync::Arc};
 
@@ -19,9 +19,10 @@ pub(crate) const END: u32 = 257;
 const TEMPLATE: &str = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n\
                         {% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}";
 
-/// `marks` are special tokens besides those that begin and end a turn.
+/// Builds a tokenizer. `marks` are special tokens in addition to those that begin and end a turn.
 fn tokenizer_json(marks: &[&str]) -> Value {
-    // GPT-2's alphabet: printable bytes stand for themselves, others for characters from U+0100 on.
+    // In GPT-2's byte alphabet, printable bytes map to themselves and the others to characters from
+    // U+0100 upwards.
     let mut others = 0x100..;
     let mut character = |byte: u8| match byte {
         b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff => char::from(byte),
@@ -42,12 +43,12 @@ fn tokenizer_json(marks: &[&str]) -> Value {
     })
 }
 
-/// Each byte is a token.
+/// Returns a tokenizer with one token per byte.
 pub(crate) fn tokenizer() -> Tokenizer {
     tokenizer_with(&[])
 }
 
-/// Each byte is a token, and each of these marks a special one.
+/// Returns a tokenizer with one token per byte and `marks` as special tokens.
 pub(crate) fn tokenizer_with(marks: &[&str]) -> Tokenizer {
     Tokenizer::from_json(tokenizer_json(marks).to_string().as_bytes()).unwrap()
 }
@@ -65,8 +66,7 @@ fn config() -> ModelConfig {
     ModelConfig::from_hf_json(&config_json().to_string()).unwrap()
 }
 
-/// The model in the form that `tina serve` uses. It samples greedily unless a request says
-/// otherwise.
+/// Loads the tiny model as `tina serve` would. It decodes greedily by default.
 pub(crate) fn served() -> Served {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name);
@@ -98,9 +98,10 @@ pub(crate) fn served() -> Served {
     }
 }
 
-/// An answer to a plan's prompt: tokens that are drawn from all that its form allows.
+/// Returns a completion whose tokens are sampled uniformly from those that the request's grammar
+/// allows.
 pub(crate) fn random_answer(text: &TextModel, plan: &Plan, seed: u64) -> Vec<u32> {
-    let grammar = Grammar::from_wire(&plan.params.form).expect("the plan has a form");
+    let grammar = Grammar::from_wire(&plan.params.form).expect("the request has a grammar");
     let mut state = GrammarCompiler::new(text)
         .start(&grammar, &plan.prompts[0])
         .unwrap();
@@ -121,7 +122,7 @@ pub(crate) fn random_answer(text: &TextModel, plan: &Plan, seed: u64) -> Vec<u32
     tokens
 }
 
-/// Writes an adapter that changes what the model says.
+/// Writes an adapter that changes the model's output.
 pub(crate) fn write_adapter(folder: &Path, shift: f64) {
     let lora = LoraConfig {
         rank: 2,

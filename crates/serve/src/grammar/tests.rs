@@ -1,4 +1,5 @@
-//! Answers of a tiny random model at temperature 2: whatever it would rather say, they have their form.
+//! Tests constrained decoding with a tiny random model at temperature 2, whose output must still
+//! match the grammar.
 
 use std::sync::Arc;
 
@@ -75,7 +76,7 @@ async fn answers_at_temperature_2_have_their_form() {
             assert!(fits(text), "{asked}: {text}");
         }
     }
-    // What was cut off says so.
+    // A truncated output is reported as truncated.
     let cut = json!({"response_format": named, "max_tokens": 3});
     let reply = Reply {
         id: 1,
@@ -143,7 +144,7 @@ fn thoughts_come_apart_from_an_answer_of_a_form() {
 }
 
 #[test]
-fn a_form_that_cannot_be_followed_is_refused_by_its_place() {
+fn an_unsupported_grammar_is_rejected_with_its_field_name() {
     let served = served();
     let schema = |schema: Value| json!({"response_format": {"type": "json_schema", "json_schema": {"schema": schema, "strict": true}}});
     for (asked, param, words) in [
@@ -189,12 +190,12 @@ fn a_form_that_cannot_be_followed_is_refused_by_its_place() {
             "{error}"
         );
     }
-    // Clients send this for types that have no schema of the strict kind.
+    // Clients send `strict: false` for types that a strict schema can't express.
     let items = json!({"type": "string", "format": "week", "pattern": "^(?!P$)P.*$"});
     let loose = json!({"type": "array", "items": items, "uniqueItems": true});
     let loose = json!({"type": "json_schema", "json_schema": {"schema": loose, "strict": false}});
     assert!(plan(&served, &json!({"response_format": loose})).is_ok());
-    // An unknown format is an annotation, beside which zod sends a pattern.
+    // An unknown `format` is only an annotation. Zod sends a `pattern` along with it.
     let annotated = json!({"type": "string", "format": "starts_with", "pattern": "^a.*"});
     assert!(plan(&served, &schema(annotated)).is_ok());
     let two = json!({"regex": "a", "guided_choice": ["a"]});
@@ -202,6 +203,6 @@ fn a_form_that_cannot_be_followed_is_refused_by_its_place() {
         plan(&served, &two)
             .unwrap_err()
             .message
-            .contains("several forms")
+            .contains("several structured output constraints")
     );
 }

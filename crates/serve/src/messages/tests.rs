@@ -27,18 +27,18 @@ use samples::{Dice, add};
 
 struct Family {
     name: &'static str,
-    /// What the template writes before the messages.
+    /// The part of the template before the messages.
     tells: &'static str,
-    /// What it writes for each message `m`.
+    /// The part of the template that renders each message `m`.
     message: &'static str,
     /// Special tokens.
     marks: &'static [&'static str],
-    /// How the model calls `add` with `a` 1 and `text` "x".
+    /// The model's tool call to `add` with `a` = 1 and `text` = "x".
     call: &'static str,
 }
 
 const TELLS: &str = "{% for tool in tools or [] %}{{ tool | tojson }}{% endfor %}";
-/// Writes a role and a text, and fails if there is no text.
+/// A template that renders the role and the content, and fails if the content is null.
 const TEXT: &str = "{{ m.role + ': ' + m.content }}";
 const ALTERNATE: &str = "{% if m.role not in ['user', 'assistant'] or (m.role == 'user') != (loop.index0 % 2 == 0) %}\
     {{ raise_exception('roles must alternate') }}{% endif %}{{ m.role + ': ' + m.content }}";
@@ -158,7 +158,7 @@ const FAMILIES: [Family; 12] = [
 ];
 
 impl Family {
-    /// `served` with the template and tokens of this family.
+    /// Gives `served` this family's chat template and special tokens.
     fn served(&self, mut served: Served) -> Served {
         let template = format!(
             "{}{{% for m in messages %}}<|im_start|>{}<|im_end|>{{% endfor %}}{{% if add_generation_prompt %}}<|im_start|>{{% endif %}}",
@@ -183,7 +183,8 @@ fn prompt(served: &Served, messages: &Value) -> String {
         .unwrap()
 }
 
-/// The message that a client gets for an answer, and the text that it gets as a stream.
+/// Returns the message that a client receives for a completion, and the text that it receives when
+/// streaming.
 fn answer(served: &Served, text: &str) -> (Value, String) {
     let body = json!({"messages": [{"role": "user", "content": "?"}], "tools": [add()]});
     let reply = Reply {
@@ -294,7 +295,7 @@ fn an_example_to_learn_from_is_the_call_as_each_family_writes_it() {
 #[test]
 fn an_exported_template_asks_as_a_run_does() {
     let mut served = served();
-    // As SmolLM2's: it knows no functions.
+    // Like SmolLM2's chat template, this one has no support for tools.
     let own = "{% for m in messages %}{% if loop.first and messages[0]['role'] != 'system' %}{{ '<|im_start|>system\nBe kind.' }}\
         {% endif %}{{ '<|im_start|>' + m['role'] + '\n' + m['content'] + '<|im_end|>' }}{% endfor %}{% if add_generation_prompt %}\
         {{ '<|im_start|>assistant\n' }}{% endif %}";
@@ -429,7 +430,7 @@ fn a_call_that_was_written_is_read_back_the_same() {
     }
 }
 
-/// The assistant's turn of a conversation with this call.
+/// Renders a conversation with this tool call and returns the assistant's turn.
 fn written(format: &ChatFormat, call: Value) -> String {
     let body = json!({"add_generation_prompt": false, "messages": [
         {"role": "user", "content": "?"}, {"role": "assistant", "content": null, "tool_calls": [call]},
@@ -482,7 +483,7 @@ fn a_strict_function_is_called_with_what_its_schema_allows_or_not_at_all() {
     tool["function"]["strict"] = true.into();
     let mut served = served();
     for family in &FAMILIES {
-        // The others have no JSON in their calls, and are free to write them in their own way.
+        // Families whose tool calls aren't JSON have their own syntax, so they are skipped.
         if !family.call.contains("{\"a\": 1") {
             continue;
         }

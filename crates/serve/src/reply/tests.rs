@@ -18,7 +18,7 @@ fn reply(plan: Plan) -> Reply {
     }
 }
 
-/// The whole answer, and all chunks of a stream.
+/// Returns both the complete response and the streaming chunks for a completion.
 fn written(reply: &Reply, text: &str, reason: FinishReason) -> (Value, Vec<Value>) {
     let by = tokenizer();
     let mut choice = Choice::new(0, &reply.plan, &by).unwrap();
@@ -37,7 +37,7 @@ fn written(reply: &Reply, text: &str, reason: FinishReason) -> (Value, Vec<Value
     (whole, chunks)
 }
 
-/// The text that clients put together from a stream.
+/// Concatenates the text of a stream, as a client does.
 fn joined(chunks: &[Value]) -> String {
     let delta = |chunk: &Value| {
         chunk["choices"][0]["delta"]["content"]
@@ -141,7 +141,7 @@ fn calls_are_told_as_such_and_their_text_is_not() {
 
     let (whole, _) = written(&reply, call, FinishReason::Stop);
     assert_eq!(whole["choices"][0]["message"]["content"], Value::Null);
-    // No call after all.
+    // Text that only starts like a tool call is returned as text.
     let (whole, chunks) = written(&reply, "{1, 2}\n", FinishReason::Stop);
     assert_eq!(whole["choices"][0]["finish_reason"], "stop");
     assert_eq!(joined(&chunks), "{1, 2}\n");

@@ -38,7 +38,7 @@ fn a_conversation_becomes_the_template_s_prompt() {
     assert_eq!((plan.params.max_tokens, plan.seed), (7, Some(u64::MAX)));
     assert_eq!(plan.params.stop_token_ids, [END]);
 
-    // The run's system message, for a conversation without one.
+    // A conversation without a system message gets the run's system prompt.
     served.format.system = Some("Think.".to_owned());
     let body = json!({"messages": [{"role": "user", "content": "2 + 2?"}]});
     let plan = planned(&served, &body).unwrap();
@@ -185,7 +185,7 @@ fn what_can_t_be_done_is_refused_by_its_name() {
         (
             "messages[1].role",
             json!([{"role": "user"}, {"role": "bot"}]),
-            "\"bot\" is none of",
+            "\"bot\" is not one of",
         ),
         (
             "messages[0].content",
@@ -195,7 +195,7 @@ fn what_can_t_be_done_is_refused_by_its_name() {
         ("n", json!(9), "1 to 8"),
         ("temperature", json!(-1), "0 or more"),
         ("temperature", json!("hot"), "expected a number"),
-        ("n", json!(-1), "expected a whole number, 0 or more"),
+        ("n", json!(-1), "expected a non-negative integer"),
         ("stream", json!("yes"), "expected true or false"),
         ("tools", json!({}), "expected a list"),
         ("top_p", json!(-1), "above 0"),
@@ -203,7 +203,7 @@ fn what_can_t_be_done_is_refused_by_its_name() {
         (
             "response_format",
             json!({"type": "xml"}),
-            "json_schema are possible",
+            "text, json_object or json_schema",
         ),
         ("frequency_penalty", json!(0.5), "not supported"),
         ("presence_penalty", json!(1), "not supported"),
@@ -243,7 +243,7 @@ fn what_can_t_be_done_is_refused_by_its_name() {
         let error = planned(&served, &body).unwrap_err();
         assert_eq!(error.param.as_deref(), Some(param), "{error}");
     }
-    // What asks for nothing is let be.
+    // Unsupported fields are accepted if their values have no effect.
     let nothing = json!({"messages": user, "frequency_penalty": 0, "logit_bias": {}, "n": 1,
         "response_format": {"type": "text"}, "tool_choice": "auto", "stop": null, "logprobs": false});
     assert!(planned(&served, &nothing).is_ok());

@@ -11,14 +11,15 @@ use crate::testing::{END, served, write_adapter};
 
 const CHAT: &str = "/v1/chat/completions";
 
-/// Status and body; `body` is posted.
+/// Sends a GET request, or a POST request if there is a `body`, and returns the status and the
+/// body.
 async fn call(url: &str, path: &str, headers: &str, body: Option<&Value>) -> (u16, String) {
     let method = if body.is_some() { "POST" } else { "GET" };
     let (head, body) = send(url, method, path, headers, body).await;
     (head[9..12].parse().unwrap(), body)
 }
 
-/// The answer's head and body.
+/// Sends a request and returns the response's headers and body.
 async fn send(
     url: &str,
     method: &str,
@@ -39,7 +40,7 @@ async fn send(
     } else {
         "Content-Type: application/json\r\n"
     };
-    // By HTTP/1.0 the body comes as it is, up to its end.
+    // HTTP/1.0 avoids chunked encoding, so the body can be read until the connection closes.
     let head = format!(
         "{method} {path} HTTP/1.0\r\n{host}{kind}{headers}Content-Length: {}\r\n\r\n",
         body.len()
@@ -64,7 +65,7 @@ async fn start(served: Served, token: Option<&str>) -> String {
         .0
 }
 
-/// A stream's chunks, and that it ended well.
+/// Returns a stream's chunks, and asserts that it ended with `[DONE]`.
 fn chunks(stream: &str) -> Vec<Value> {
     let events = stream
         .strip_suffix("data: [DONE]\n\n")
@@ -159,7 +160,7 @@ async fn given_texts_are_scored_by_one_pass_or_with_what_is_sampled() {
         let likeliest = likeliest.as_object().unwrap().values().next().unwrap();
         assert!(likeliest.as_f64().unwrap() > token.as_f64().unwrap() - 1e-5);
     }
-    // The engine samples the same token, and its place is scored alike.
+    // Sampling with the engine gives the same token and the same log-prob as scoring alone.
     let mut longer = body.clone();
     longer["max_tokens"] = 2.into();
     let longer = post(&url, "/v1/completions", &longer).await;
@@ -179,7 +180,8 @@ async fn given_texts_are_scored_by_one_pass_or_with_what_is_sampled() {
         .clone();
     assert_eq!(content.len(), answer["usage"]["completion_tokens"]);
     for entry in &content {
-        // The likeliest was drawn; log-probs of others are told by it, up to rounding.
+        // Decoding is greedy, so the sampled token's log-prob equals the top log-prob, up to
+        // rounding.
         let [own, likeliest] = [entry, &entry["top_logprobs"][0]];
         assert_eq!(own["token"], likeliest["token"]);
         let [own, likeliest] = [own, likeliest].map(|one| one["logprob"].as_f64().unwrap());
@@ -196,7 +198,7 @@ async fn token_ids_are_continued_with_the_log_probs_of_what_was_sampled_from() {
     let chat = post(&url, CHAT, &chat).await;
     let likeliest = &chat["choices"][0]["token_ids"][0];
     let plain = &chat["choices"][0]["logprobs"]["content"][0]["top_logprobs"];
-    // Of two tokens at temperature 2.
+    // The expected distribution is a softmax over the top two tokens at temperature 2.
     let [first, second] = [0, 1].map(|at| plain[at]["logprob"].as_f64().unwrap() / 2.0);
     let total = (first.exp() + second.exp()).ln();
 
@@ -280,7 +282,7 @@ async fn each_adapter_answers_and_latest_follows_the_run() {
         assert!(!seen.contains(&tokens), "step {step} answers as one before");
         seen.push(tokens);
     }
-    // Of all at once, though there are more than engines.
+    // Request all adapters concurrently, although there are more adapters than engines.
     let all = [
         "base", "step-1", "step-2", "step-3", "step-4", "step-5", "step-6",
     ];
@@ -339,7 +341,7 @@ async fn web_pages_of_this_machine_may_ask_and_others_may_not() {
         ] {
             assert!(head.contains(&format!("access-control-{header}")), "{head}");
         }
-        // The page can read why it is refused.
+        // Errors have CORS headers too, so that the web page can read them.
         let origin = format!("Origin: {origin}\r\n");
         let (head, _) = send(&url, "GET", "/v1/models", &origin, None).await;
         assert!(
@@ -394,7 +396,7 @@ async fn the_port_is_closed_to_sites_strangers_and_nonsense() {
     assert_eq!(status("x").await, 401);
     assert_eq!(status(&role_token("s3cret", Role::Worker)).await, 403);
     assert_eq!(status(&role_token("s3cret", Role::Reader)).await, 200);
-    // Anthropic's clients have a header and errors of their own.
+    // Anthropic clients use their own authentication header and error format.
     for (key, status, kind) in [
         ("s3cret", 200, "message"),
         ("x", 401, "authentication_error"),

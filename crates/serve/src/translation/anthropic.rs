@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{ApiError, choice::Ending, messages::content_text, request::Fields};
 
-/// The names of fields in chat completions and here.
+/// Maps chat completions field names to their names in the Messages API.
 pub(super) const FIELDS: &[(&str, &str)] = &[
     ("messages", "messages"),
     ("stop", "stop_sequences"),
@@ -49,7 +49,8 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
     let mut conversation = Conversation::default();
     if let Some(system) = fields.value("system") {
         let text = content_text(system, "system")?;
-        // Claude Code begins with a line for Anthropic's billing. It differs between conversations, so none would share a beginning.
+        // Claude Code starts with a billing header that differs between conversations. It is
+        // removed because it would defeat prefix caching.
         let behind = text.strip_prefix("x-anthropic-billing-header:");
         let behind = behind.map(|text| text.split_once('\n').map_or("", |(_, rest)| rest));
         conversation.add("system", behind.unwrap_or(&text));
@@ -65,25 +66,26 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
                 conversation.add_reminder(&content_text(content, &format!("{name}.content"))?);
             }
             _ => {
-                let problem = "user or assistant is needed";
+                let problem = "must be user or assistant";
                 return Err(ApiError::field(format!("{name}.role"), problem));
             }
         }
     }
     if given.last().is_some_and(|last| last["role"] == "assistant") {
-        let problem = "the last one is the assistant's, and continuing it is not supported";
+        let problem =
+            "the last message is from the assistant, and continuing it (prefill) is not supported";
         return Err(ApiError::field("messages", problem));
     }
     Ok(conversation.into_messages())
 }
 
-/// Blocks of these types, joined, and the others in their order.
+/// Partitions content blocks into those of type `kind` and the rest, preserving their order.
 fn split<'a>(content: &'a Value, kind: &str) -> (Vec<&'a Value>, Vec<&'a Value>) {
     let blocks = content.as_array().into_iter().flatten();
     blocks.partition(|block| block["type"] == kind)
 }
 
-/// Adds a message of the user: results of functions, and what else there is behind them.
+/// Adds a user message: first its tool results, then any other content.
 fn add(conversation: &mut Conversation, content: &Value, name: &str) -> Result<(), ApiError> {
     let name = format!("{name}.content");
     let (results, others) = split(content, "tool_result");
@@ -101,14 +103,14 @@ fn add(conversation: &mut Conversation, content: &Value, name: &str) -> Result<(
     Ok(())
 }
 
-/// Adds an earlier answer of the model.
+/// Adds an earlier assistant message.
 fn add_answer(
     conversation: &mut Conversation,
     content: &Value,
     name: &str,
 ) -> Result<(), ApiError> {
     let (calls, others) = split(content, "tool_use");
-    // Only Anthropic can read a redacted thought.
+    // Redacted thinking is dropped, because only Anthropic can decrypt it.
     let is_text =
         |block: &&Value| block["type"] != "thinking" && block["type"] != "redacted_thinking";
     let (texts, thoughts): (Vec<&Value>, Vec<&Value>) = others.into_iter().partition(is_text);
@@ -132,8 +134,8 @@ fn add_answer(
     Ok(())
 }
 
-/// A function as chat completions describe it. Agents also offer tools that Anthropic's service
-/// runs itself, such as web search, and that have no schema. The model isn't told of these.
+/// Converts a tool definition to the chat completions format. Anthropic's built-in tools, such as
+/// web search, have no schema and are omitted from the prompt.
 fn functions(tool: &Value) -> Vec<Value> {
     let Some(schema) = tool.get("input_schema") else {
         conversation::leave_out(tool);
@@ -156,7 +158,7 @@ fn tool_choice(choice: &Value) -> Value {
     }
 }
 
-/// An error in Anthropic's form.
+/// Returns an error body in Anthropic's format.
 pub(super) fn error_json(status: u16, message: &str) -> Value {
     let kind = match status {
         401 => "authentication_error",

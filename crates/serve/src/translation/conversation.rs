@@ -1,4 +1,5 @@
-//! A conversation that is put together from smaller pieces than the messages of chat completions.
+//! Builds chat completions messages from the finer-grained items of the Responses and Messages
+//! APIs.
 
 use std::sync::Once;
 
@@ -7,8 +8,8 @@ use serde_json::{Map, Value, json};
 use super::parts::{CLOSE, OPEN, USUAL_CLOSE};
 use crate::{ApiError, request::Fields};
 
-/// The request to chat completions that has these messages and all fields but the API's `own`. `functions` and `choice`
-/// translate a tool and `tool_choice`.
+/// Builds a chat completions request from `messages` and all fields of `request` except those in
+/// `own`. `functions` translates a tool, and `choice` translates `tool_choice`.
 pub(super) fn to_chat(
     request: &Map<String, Value>,
     own: &[&str],
@@ -27,13 +28,13 @@ pub(super) fn to_chat(
     if let Some(chosen) = Fields(request).value("tool_choice") {
         chat.insert("tool_choice".to_owned(), choice(chosen));
     }
-    // The last events have the usage.
+    // Both APIs always report usage in their final events.
     chat.insert("stream_options".to_owned(), json!({"include_usage": true}));
     Ok(chat)
 }
 
-/// Logs that the model isn't told of a tool. That is worth a warning, once, if the client would have run the tool, whose
-/// schema only the hosted models know.
+/// Logs that a tool without a schema is omitted from the prompt. Tools that the client would
+/// execute itself get a one-time warning, because only hosted models know their schemas.
 pub(super) fn leave_out(tool: &Value) {
     static WARNED: Once = Once::new();
     const RUN_BY_CLIENTS: [&str; 6] = [
@@ -47,7 +48,9 @@ pub(super) fn leave_out(tool: &Value) {
     let kind = tool["type"].as_str().unwrap_or_default();
     if RUN_BY_CLIENTS.iter().any(|name| kind.starts_with(name)) {
         let remedy = "describe it as a function with a schema";
-        WARNED.call_once(|| tracing::warn!(kind, "the model isn't told of a tool; {remedy}"));
+        WARNED.call_once(|| {
+            tracing::warn!(kind, "a built-in tool is omitted from the prompt; {remedy}")
+        });
     }
     tracing::debug!(kind, "a tool without a schema is left out");
 }
@@ -57,23 +60,25 @@ pub(super) fn set_thinking(chat: &mut Map<String, Value>, is_on: bool) {
     kwargs.or_insert_with(|| json!({}))["enable_thinking"] = is_on.into();
 }
 
-/// Messages of chat completions. The model's thought, its text and its calls form one message.
+/// A list of chat completions messages. An assistant turn's reasoning, text and tool calls are
+/// merged into one message.
 #[derive(Debug, Default)]
 pub(super) struct Conversation {
     messages: Vec<Value>,
-    /// A thought that belongs to the next message of the model.
+    /// Reasoning that will be prepended to the next assistant message.
     thought: String,
 }
 
 impl Conversation {
-    /// A message of somebody else than the model.
+    /// Adds a message that isn't from the assistant.
     pub(super) fn add(&mut self, role: &str, text: &str) {
         self.end_thought();
         self.messages.push(json!({"role": role, "content": text}));
     }
 
-    /// A system message within the conversation. Small models answer what stands last, so it goes before the question that
-    /// it follows. Behind a result it becomes a part of that, since templates allow nothing between a call and its result.
+    /// Adds a system message in the middle of the conversation. Small models respond to the last
+    /// message, so it is moved before a preceding user message. After a tool result it is appended
+    /// to that result, because chat templates allow nothing between a tool call and its result.
     pub(super) fn add_reminder(&mut self, text: &str) {
         let count = self.messages.len();
         match self.messages.last_mut() {
@@ -89,7 +94,8 @@ impl Conversation {
         }
     }
 
-    /// `close` is what stood behind the thought, if the client knows it.
+    /// Adds reasoning. `close` is the closing tag and whitespace that followed it, if the client
+    /// sent them back.
     pub(super) fn think(&mut self, thought: &str, close: Option<&str>) {
         self.end_thought();
         let close = close.filter(|close| close.starts_with(CLOSE));
@@ -103,7 +109,7 @@ impl Conversation {
             .push(json!({"role": "assistant", "content": thought + text}));
     }
 
-    /// The model calls a function. `arguments` are JSON.
+    /// Adds a tool call by the assistant. `arguments` is JSON.
     pub(super) fn call(&mut self, id: &Value, name: &Value, arguments: &str) {
         let last = self.messages.last();
         if !self.thought.is_empty() || last.is_none_or(|last| last["role"] != "assistant") {

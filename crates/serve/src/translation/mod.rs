@@ -1,7 +1,8 @@
-//! OpenAI's Responses API and Anthropic's Messages API, as translations: a request becomes one of chat completions, and the
-//! answer's deltas become the API's events, or its whole answer. Pure.
+//! Implements OpenAI's Responses API and Anthropic's Messages API on top of chat completions.
+//! Requests are translated to chat completions, and the output deltas to the API's events or
+//! complete response. This module does no I/O.
 //!
-//! `responses` and `anthropic` know one API each; `conversation` and `parts` are what they share.
+//! `responses` and `anthropic` implement one API each, and share `conversation` and `parts`.
 
 mod anthropic;
 mod conversation;
@@ -25,7 +26,7 @@ use crate::{
     request::{Fields, Plan},
 };
 
-/// The API by which a client asks for a chat.
+/// The API that a chat request uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChatApi {
     /// OpenAI's `/chat/completions`.
@@ -37,7 +38,7 @@ pub enum ChatApi {
 }
 
 impl ChatApi {
-    /// The request to chat completions that asks for the same.
+    /// Translates a request to the equivalent chat completions request.
     pub fn to_chat(
         self,
         request: &Map<String, Value>,
@@ -52,7 +53,8 @@ impl ChatApi {
         }
     }
 
-    /// The writer of the answer. `request` is the client's own, and `plan` what there is to do for it.
+    /// Returns the response writer. `request` is the client's original request, and `plan` is its
+    /// validated translation.
     pub(crate) fn writer(
         self,
         request: &Map<String, Value>,
@@ -67,7 +69,7 @@ impl ChatApi {
         Ok(Box::new(PartWriter::new(format, plan, tokenizer)?))
     }
 
-    /// An error of chat completions, in terms of the client's own request.
+    /// Rewrites a chat completions error to use the field names of the client's API.
     pub fn error(self, error: ApiError) -> ApiError {
         let names = match self {
             Self::Completions => return error,
@@ -75,7 +77,8 @@ impl ChatApi {
             Self::Messages => anthropic::FIELDS,
         };
         let param = error.param.clone().unwrap_or_default();
-        // `messages[2].content` has no place of its own in the client's request.
+        // A path such as `messages[2].content` has no equivalent in the client's request, so only
+        // the top-level field is reported.
         let field = param.split(['[', '.']).next();
         let Some((_, own)) = names.iter().find(|(chat, _)| Some(*chat) == field) else {
             return error;
@@ -87,7 +90,7 @@ impl ChatApi {
         }
     }
 
-    /// The body of a response that refuses a request.
+    /// Returns the body of an error response in this API's format.
     pub fn error_json(self, error: &ApiError) -> Value {
         match self {
             Self::Completions | Self::Responses => error.json(),
@@ -96,15 +99,15 @@ impl ChatApi {
     }
 }
 
-/// An answer as far as it is known.
+/// The response that has been generated so far.
 #[derive(Debug, Default)]
 pub(crate) struct Answer {
     id: String,
-    /// Seconds since 1970.
+    /// The Unix time in seconds.
     created: u64,
     model: String,
     parts: Parts,
-    /// The most tokens that prompt and answer may have together.
+    /// The context length, which limits prompt and completion together.
     context_tokens: usize,
     prompt_tokens: usize,
     sampled_tokens: usize,
@@ -118,24 +121,24 @@ impl Answer {
     }
 }
 
-/// Writes answers as an API has them. Events are objects with a `type`.
+/// Serializes responses for one API. Events are JSON objects with a `type`.
 trait Format: std::fmt::Debug + Send + Sync {
     fn numbers_events(&self) -> bool;
     fn whole(&self, answer: &Answer) -> Value;
     fn begin(&self, answer: &Answer) -> Vec<Value>;
-    /// The part with this number begins, grows or ends.
+    /// Returns the events for a change to the content block with index `part`.
     fn change(&self, answer: &Answer, part: usize, change: &Change) -> Vec<Value>;
     fn end(&self, answer: &Answer) -> Vec<Value>;
     fn fail(&self, answer: &Answer, error: &ApiError) -> Vec<Value>;
 }
 
-/// Writes an answer for an API that lists its parts.
+/// Writes a response for an API whose output is a list of content blocks.
 #[derive(Debug)]
 struct PartWriter {
     format: Box<dyn Format>,
     answer: Answer,
     tokenizer: Tokenizer,
-    /// How many events a stream has had.
+    /// The number of events streamed so far.
     events: u64,
 }
 
@@ -164,7 +167,7 @@ impl PartWriter {
         })
     }
 
-    /// Names the answer, and returns the events that begin its stream.
+    /// Sets the response's metadata and returns the events that start its stream.
     fn begin(&mut self, reply: &Reply) -> Vec<Value> {
         let answer = &mut self.answer;
         (answer.id, answer.created, answer.model) =
@@ -172,7 +175,7 @@ impl PartWriter {
         self.format.begin(answer)
     }
 
-    /// Adds a delta to the answer, and returns its events.
+    /// Adds a delta to the response and returns the resulting events.
     fn add(&mut self, reply: &Reply, delta: Delta) -> Result<Vec<Value>, ApiError> {
         let mut events = Vec::new();
         let is_last = matches!(delta, Delta::End { .. });

@@ -1,4 +1,4 @@
-//! An answer as the parts that other APIs list: a thought, a text, calls of functions.
+//! Splits a completion into content blocks: reasoning, text and tool calls.
 
 use serde_json::Value;
 
@@ -8,15 +8,15 @@ use crate::choice::Delta;
 
 pub(super) const OPEN: &str = "<think>";
 pub(super) const CLOSE: &str = "</think>";
-/// What most models write behind a thought.
+/// The text that most models generate after their reasoning.
 pub(super) const USUAL_CLOSE: &str = "</think>\n\n";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Part {
     Thought {
         text: String,
-        /// What closes the thought: `</think>` and the white space behind it. Clients send it back
-        /// as the thought's signature, so the next prompt has the answer exactly as it was sampled.
+        /// `</think>` and the whitespace after it. Clients send this back as the signature of the
+        /// reasoning, so the next prompt contains the completion exactly as it was sampled.
         close: String,
     },
     Text {
@@ -30,7 +30,7 @@ pub(super) enum Part {
     },
 }
 
-/// What happens to a part. Only the last one grows.
+/// A change to a content block. Only the last block can grow.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Change {
     Begins,
@@ -38,14 +38,14 @@ pub(super) enum Change {
     Ends,
 }
 
-/// Where the next text belongs.
+/// The parser's state, which determines the block that receives the next text.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) enum Place {
-    /// The answer may begin with a thought.
+    /// The completion may still start with reasoning.
     #[default]
     Begin,
     Thought,
-    /// In the white space after a thought.
+    /// The parser is in the whitespace after the reasoning.
     Between,
     Text,
 }
@@ -53,17 +53,17 @@ pub(super) enum Place {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Parts {
     pub(super) all: Vec<Part>,
-    /// Whether the last part may still grow.
+    /// Whether the last block may still grow.
     is_open: bool,
     place: Place,
-    /// Text that may turn out to be the beginning of a mark.
+    /// Buffered text that may be the start of `<think>` or `</think>`.
     held: String,
-    /// What the delta that is being added has changed so far, with the number of the part.
+    /// The changes caused by the current delta, each with the index of its block.
     changes: Vec<(usize, Change)>,
 }
 
 impl Parts {
-    /// An answer that begins here.
+    /// Creates an empty list of blocks with the parser in state `place`.
     pub(super) fn new(place: Place) -> Self {
         Self {
             place,
@@ -71,7 +71,7 @@ impl Parts {
         }
     }
 
-    /// Adds what an answer has gained. Returns what changes, with the number of the part.
+    /// Adds a delta and returns the resulting changes, each with the index of its block.
     pub(super) fn add(&mut self, delta: Delta) -> Vec<(usize, Change)> {
         match delta {
             Delta::Begin => self.read(),
@@ -99,7 +99,7 @@ impl Parts {
             }
             Delta::End { .. } => {
                 self.flush();
-                // Clients read the first part, so there must be one.
+                // Clients read the first block without checking, so there must be at least one.
                 if self.all.is_empty() {
                     self.begin(text_part());
                 }
@@ -109,7 +109,8 @@ impl Parts {
         std::mem::take(&mut self.changes)
     }
 
-    /// Log-probs come in one piece with the whole `content`. Those of its thoughts are left out.
+    /// Attaches log-probs, which arrive once for the whole `content`. Log-probs of reasoning tokens
+    /// are dropped.
     fn add_logprobs(&mut self, content: &str, of_content: &Value) {
         if let Some(Part::Text { text, logprobs }) = self.all.last_mut()
             && let Some(tokens) = of_content["content"].as_array()
@@ -124,7 +125,7 @@ impl Parts {
         }
     }
 
-    /// Moves held text to its part, except what may be the beginning of a mark.
+    /// Moves buffered text to its block, except for text that may be the start of a tag.
     fn read(&mut self) {
         if self.place == Place::Begin {
             let said = self.held.trim_start();
@@ -178,7 +179,7 @@ impl Parts {
         }
     }
 
-    /// Nothing follows that could complete a mark, so held text is what it seems.
+    /// Emits the buffered text as it is, because no more text can arrive to complete a tag.
     fn flush(&mut self) {
         let held = std::mem::take(&mut self.held);
         match self.place {
@@ -200,7 +201,10 @@ impl Parts {
     }
 
     fn grow(&mut self, more: &str) {
-        let Some(part) = self.all.last_mut().filter(|_| !more.is_empty()) else {
+        if more.is_empty() {
+            return;
+        }
+        let Some(part) = self.all.last_mut() else {
             return;
         };
         let (Part::Thought { text, .. }

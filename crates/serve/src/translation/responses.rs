@@ -1,4 +1,5 @@
-//! OpenAI's Responses API, without what needs stored answers. This file reads requests, and `writer` writes answers.
+//! The stateless subset of OpenAI's Responses API. This file parses requests, and `writer` writes
+//! responses.
 
 mod writer;
 
@@ -8,7 +9,7 @@ use super::conversation::{self, Conversation, set_thinking};
 use crate::{ApiError, messages::content_text, request::Fields};
 pub(super) use writer::Responses;
 
-/// The names of fields in chat completions and here.
+/// Maps chat completions field names to their names in the Responses API.
 pub(super) const FIELDS: &[(&str, &str)] = &[
     ("messages", "input"),
     ("response_format", "text.format"),
@@ -26,11 +27,11 @@ const OWN: [&str; 6] = [
     "max_output_tokens",
 ];
 
-/// Fields that need an earlier request to be stored, and what to do instead.
+/// Fields that require server-side state, each with the error message that rejects it.
 const STORED: [(&str, &str); 4] = [
     (
         "previous_response_id",
-        "answers aren't stored; send the whole conversation as input",
+        "responses aren't stored; send the whole conversation as input",
     ),
     (
         "conversation",
@@ -42,7 +43,7 @@ const STORED: [(&str, &str); 4] = [
     ),
     (
         "background",
-        "answers aren't stored; wait for the answer, or stream it",
+        "responses aren't stored; wait for the response, or stream it",
     ),
 ];
 
@@ -87,14 +88,14 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
             }
         }
         _ => {
-            let message = "a text or a list of items is needed";
+            let message = "must be a string or a list of items";
             return Err(ApiError::field("input", message));
         }
     }
     Ok(conversation.into_messages())
 }
 
-/// Adds an item of the input, which has this name.
+/// Adds an input item. `name` is the item's path, for error messages.
 fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), ApiError> {
     let within = |field: &str| format!("{name}.{field}");
     match item["type"].as_str().unwrap_or("message") {
@@ -104,13 +105,13 @@ fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), 
                 Some("assistant") => conversation.say(&text),
                 Some(role @ ("user" | "system" | "developer")) => conversation.add(role, &text),
                 _ => {
-                    let message = "user, assistant, system or developer is needed";
+                    let message = "must be user, assistant, system or developer";
                     return Err(ApiError::field(within("role"), message));
                 }
             }
         }
         "reasoning" => {
-            // Another server's thought may be readable by that server alone.
+            // Reasoning from another server may have only encrypted content, which is dropped.
             let thought = content_text(&item["content"], &within("content"))?;
             if !thought.is_empty() {
                 conversation.think(&thought, item["encrypted_content"].as_str());
@@ -132,7 +133,7 @@ fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), 
         }
         other => {
             let message = format!(
-                "{other} is not supported: messages, reasoning, function calls and their outputs are"
+                "{other} is not supported; use messages, reasoning, function calls or their outputs"
             );
             return Err(ApiError::field(within("type"), message));
         }
@@ -140,7 +141,8 @@ fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), 
     Ok(())
 }
 
-/// The functions of a tool as chat completions describe them. Agents group those of an MCP server in a namespace.
+/// Converts a tool to chat completions tool definitions. A namespace, which agents use to group an
+/// MCP server's tools, is flattened.
 fn functions(tool: &Value) -> Vec<Value> {
     let Some(tools) = tools_of_namespace(tool) else {
         return function(tool).into_iter().collect();
@@ -155,11 +157,14 @@ fn functions(tool: &Value) -> Vec<Value> {
 }
 
 fn tools_of_namespace(tool: &Value) -> Option<&Vec<Value>> {
-    let tools = tool["tools"].as_array();
-    tools.filter(|_| tool["type"] == "namespace")
+    if tool["type"] != "namespace" {
+        return None;
+    }
+    tool["tools"].as_array()
 }
 
-/// The name that the model sees: two namespaces may have functions of the same name.
+/// Returns the tool name that the model sees. It includes the namespace, because two namespaces may
+/// contain the same name.
 fn joined_name(namespace: &Value, name: &Value) -> String {
     let name = name.as_str().unwrap_or_default();
     match namespace.as_str() {
@@ -168,8 +173,8 @@ fn joined_name(namespace: &Value, name: &Value) -> String {
     }
 }
 
-/// A function as chat completions describe it. Agents also offer tools that OpenAI's service runs
-/// itself, such as web search. The model isn't told of these.
+/// Converts a tool definition to the chat completions format. OpenAI's built-in tools, such as web
+/// search, are omitted from the prompt.
 fn function(tool: &Value) -> Option<Value> {
     let function = match tool["type"].as_str() {
         Some("function") => {
@@ -186,7 +191,7 @@ fn function(tool: &Value) -> Option<Value> {
     Some(json!({"type": "function", "function": function}))
 }
 
-/// A tool that takes a text, as a function with one argument.
+/// Represents a custom tool, which takes free text, as a function with one string argument.
 fn custom(tool: &Value) -> Value {
     let mut description = tool["description"].as_str().unwrap_or_default().to_owned();
     if let Some(grammar) = tool["format"]["definition"].as_str() {

@@ -43,7 +43,8 @@ fn text_delta(text: impl Into<String>) -> Delta {
     }
 }
 
-/// The deltas of an answer with this text, and with these calls as chat completions write them.
+/// Returns the deltas of a completion with this text and these tool calls, which are in the chat
+/// completions format.
 fn chat(content: &str, calls: &Value, reason: &'static str) -> Vec<Delta> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let call = |call: &Value| {
@@ -72,7 +73,7 @@ impl PartWriter {
     }
 }
 
-/// The same answer as a stream in which each character comes by itself.
+/// Streams the deltas one character at a time and returns the events.
 fn events(mut writer: PartWriter, deltas: &[Delta]) -> Vec<Value> {
     let deltas = deltas.iter().flat_map(|delta| match delta {
         Delta::Text { text, .. } => text.chars().map(text_delta).collect(),
@@ -100,7 +101,7 @@ fn events(mut writer: PartWriter, deltas: &[Delta]) -> Vec<Value> {
     events.map(read).collect()
 }
 
-/// What Anthropic's clients put together from a stream.
+/// Accumulates a stream into a message, as Anthropic's clients do.
 fn joined(events: &[Value]) -> Value {
     let mut message = events[0]["message"].clone();
     for event in &events[1..] {
@@ -278,7 +279,7 @@ fn a_tool_that_takes_a_text_is_a_function_to_the_model() {
 
 #[test]
 fn functions_of_a_namespace_are_called_by_their_own_names() {
-    // As Codex offers those of an MCP server.
+    // Codex sends the tools of an MCP server in this format.
     let lookup = json!({"type": "function", "name": "lookup", "parameters": {"type": "object"}});
     let space = json!({"type": "namespace", "name": "mcp__demo", "tools": [lookup]});
     let item = json!({"type": "function_call", "call_id": "1", "name": "lookup", "namespace": "mcp__demo", "arguments": "{}"});
@@ -469,8 +470,8 @@ fn what_can_t_be_done_is_refused_by_its_name() {
         (Responses, "background", json!(true), "stream"),
         (Responses, "prompt", json!({"id": "pmpt_1"}), "instructions"),
         (Responses, "truncation", json!("first"), "not supported"),
-        (Responses, "input", Value::Null, "text or a list"),
-        (Responses, "input[0].content", image, "text alone"),
+        (Responses, "input", Value::Null, "string or a list"),
+        (Responses, "input[0].content", image, "only text"),
         (
             Responses,
             "input[0].type",

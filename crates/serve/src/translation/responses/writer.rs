@@ -1,4 +1,4 @@
-//! Writes responses, whole or as events.
+//! Writes Responses API output, either complete or as streaming events.
 
 use serde_json::{Map, Value, json};
 
@@ -9,7 +9,7 @@ use crate::{
     translation::{Answer, Change, Format, Part},
 };
 
-/// Writes answers to one request.
+/// Serializes the response to one request.
 #[derive(Debug)]
 pub(crate) struct Responses {
     /// The fields of the request that a response repeats.
@@ -23,13 +23,13 @@ struct Tool {
     /// The name that the model sees.
     shown: String,
     name: Value,
-    /// The namespace that it belongs to, if any.
+    /// The tool's namespace, or null.
     namespace: Value,
     takes_text: bool,
 }
 
 impl Tool {
-    /// These tools, and those in the namespaces among them.
+    /// Lists the offered tools, flattening namespaces.
     fn all(offered: &[Value], namespace: &Value) -> Vec<Self> {
         let tool = |tool: &Value| match tools_of_namespace(tool) {
             Some(tools) => Self::all(tools, &tool["name"]),
@@ -77,7 +77,7 @@ impl Responses {
         response
     }
 
-    /// The tool that a part calls.
+    /// Returns the tool that a tool call block refers to.
     fn tool(&self, part: &Part) -> Option<&Tool> {
         let Part::Call { name, .. } = part else {
             return None;
@@ -85,7 +85,7 @@ impl Responses {
         self.tools.iter().find(|tool| tool.shown == *name)
     }
 
-    /// The text that a call gives to a custom tool. `None` for calls of functions.
+    /// Returns the input text of a custom tool call, or `None` for any other block.
     fn custom_input(&self, part: &Part) -> Option<Value> {
         match part {
             Part::Call { arguments, .. } if self.tool(part)?.takes_text => {
@@ -96,7 +96,8 @@ impl Responses {
         }
     }
 
-    /// A part as an item of the output. `done` is false for one that begins, and has no content yet.
+    /// Converts a content block to an output item. If `done` is false, the item has just started
+    /// and has no content.
     fn item(&self, answer: &Answer, at: usize, done: bool) -> Value {
         let part = &answer.parts.all[at];
         let status = match (done, answer.ending.reason) {
@@ -155,7 +156,7 @@ fn item_id(answer: &Answer, part: usize) -> String {
     format!("{prefix}_{}_{part}", answer.id)
 }
 
-/// The only content of a thought or a text.
+/// Returns the single content entry of a reasoning or text item.
 fn content(part: &Part) -> Value {
     match part {
         Part::Thought { text, .. } => json!({"type": "reasoning_text", "text": text}),
@@ -232,10 +233,10 @@ impl Format for Responses {
                 }
             }
             Change::Grows(more) => {
-                // The arguments of a call come in one piece.
+                // The arguments of a tool call arrive in a single delta.
                 let mut fields = json!({"delta": input.unwrap_or_else(|| more.as_str().into())});
                 if let Part::Text { logprobs, .. } = part {
-                    // Log-probs come in one piece, with their text.
+                    // Log-probs arrive in a single delta, together with their text.
                     fields["logprobs"] = logprobs.clone().into();
                 }
                 events.push(event(&format!("{name}.delta"), fields));
