@@ -259,12 +259,12 @@ impl Assembly {
             is_target.resize(tokens.len(), true);
         }
         self.limits.check_prompt(&prompt.prompt)?;
-        let learnt = is_target.iter().filter(|flag| **flag).count();
-        let logprobs = &remaining_logprobs[..learnt.min(remaining_logprobs.len())];
+        let trained = is_target.iter().filter(|flag| **flag).count();
+        let logprobs = &remaining_logprobs[..trained.min(remaining_logprobs.len())];
         self.limits
-            .check_completion(prompt.prompt.len(), &tokens, logprobs, learnt)?;
+            .check_completion(prompt.prompt.len(), &tokens, logprobs, trained)?;
         Ok(TrainingSequence {
-            is_target: (learnt < tokens.len()).then(|| is_target.into()),
+            is_target: (trained < tokens.len()).then(|| is_target.into()),
             logprobs: logprobs.into(),
             tokens: tokens.into(),
             grammars: grammars.into(),

@@ -229,8 +229,8 @@ impl TrainingSequence {
             Some(_) => self.prompt.len(),
             None => self.prompt.len().saturating_sub(1),
         };
-        let learnt = (0..targets.len()).filter(|at| self.is_learnt(*at));
-        learnt.map(move |at| Target {
+        let trained = (0..targets.len()).filter(|at| self.is_learnt(*at));
+        trained.map(move |at| Target {
             row: (first + at / columns) as u32,
             token: targets[at],
         })
@@ -272,7 +272,7 @@ impl SequenceLimits {
         prompt: usize,
         tokens: &[u32],
         logprobs: &[f32],
-        learnt: usize,
+        trained: usize,
     ) -> Result<(), String> {
         let count = tokens.len();
         let most = self.max_sequence_tokens;
@@ -286,9 +286,9 @@ impl SequenceLimits {
             ));
         }
         self.check_tokens(tokens)?;
-        if logprobs.len() != learnt {
+        if logprobs.len() != trained {
             let found = logprobs.len();
-            return Err(format!("{learnt} tokens, but {found} log-probs"));
+            return Err(format!("{trained} tokens, but {found} log-probs"));
         }
         let is_invalid = |p: &f32| !p.is_finite() || *p > MAX_LOGPROB;
         match logprobs.iter().position(is_invalid) {

@@ -131,8 +131,8 @@ impl Pass {
                     return Err("a group has several prompts".to_owned());
                 }
                 one.check()?;
-                let learnt = one.target_count();
-                limits.check_completion(one.prompt.len(), &one.tokens, &one.logprobs, learnt)?;
+                let trained = one.target_count();
+                limits.check_completion(one.prompt.len(), &one.tokens, &one.logprobs, trained)?;
             }
         }
         Ok(())

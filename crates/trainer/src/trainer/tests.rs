@@ -162,9 +162,9 @@ fn what_is_loaded_goes_on_to_the_same_bytes() {
 #[test]
 fn what_is_only_read_has_no_log_prob_and_no_gradient() {
     let tokens = [4, 5, 6, 7, 8];
-    let learnt = [true, true, false, false, true];
+    let trained = [true, true, false, false, true];
     let conversation = TrainingSequence {
-        is_target: Some(learnt.into()),
+        is_target: Some(trained.into()),
         ..TrainingSequence::new([1, 2], tokens)
     };
     let whole = TrainingSequence {
