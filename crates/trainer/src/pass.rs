@@ -220,11 +220,11 @@ impl PassComputer<'_> {
     fn run_whole(&self, pass: &Pass) -> Result<(Gradients, PassOutcome), TrainError> {
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let keep = self.keep(&packed);
-        let (tape, slopes, mut outcome) = self.forward(pass, &packed, keep)?;
+        let (tape, logprob_grads, mut outcome) = self.forward(pass, &packed, keep)?;
         let started = Instant::now();
         let mut gradients = self.decoder.gradients();
         self.decoder
-            .backward(tape, &slopes, self.adapter, &mut gradients)?;
+            .backward(tape, &logprob_grads, self.adapter, &mut gradients)?;
         outcome.seconds_backward = started.elapsed().as_secs_f64();
         Ok((gradients, outcome))
     }
@@ -288,7 +288,7 @@ impl PassComputer<'_> {
         outcome.entropy = entropies.map(f64::from).sum();
         outcome.logprobs = packed.log_probs(&scored);
 
-        let mut slopes = vec![0.0; scored.len()];
+        let mut logprob_grads = vec![0.0; scored.len()];
         let mut first = 0;
         for sequence in pass.sequences() {
             let range = first..first + sequence.target_count();
@@ -301,13 +301,15 @@ impl PassComputer<'_> {
                 sequence.base_logprobs.as_deref()
             };
             let new = &outcome.logprobs[range.clone()];
-            let derivatives = self.loss.slopes(sequence, new, base, &mut outcome.stats);
-            for (at, slope) in packed.places[range].iter().zip(derivatives) {
-                slopes[*at] += slope;
+            let derivatives = self
+                .loss
+                .logprob_grads(sequence, new, base, &mut outcome.stats);
+            for (at, grad) in packed.places[range].iter().zip(derivatives) {
+                logprob_grads[*at] += grad;
             }
         }
         outcome.seconds_forward = started.elapsed().as_secs_f64();
-        Ok((tape, slopes, outcome))
+        Ok((tape, logprob_grads, outcome))
     }
 }
 

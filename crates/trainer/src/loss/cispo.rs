@@ -26,9 +26,9 @@ pub(super) const RECIPE: Recipe = Recipe {
 pub(super) fn token(advantage: f64, diff: f64, new: f64, clip: Clip) -> (Term, bool) {
     let ratio = diff.exp();
     let weight = clip.apply(ratio);
-    let slope = -weight * advantage;
-    let value = slope * new;
-    (Term { value, slope }, weight != ratio)
+    let grad = -weight * advantage;
+    let value = grad * new;
+    (Term { value, grad }, weight != ratio)
 }
 
 #[cfg(test)]
@@ -41,13 +41,13 @@ mod tests {
     #[test]
     fn in_closed_form() {
         // `single` has an old log-prob of 0, so the new one is the ratio's logarithm.
-        let (loss, slope, clipped) = single(&RECIPE, 2.0, 0.5);
+        let (loss, grad, clipped) = single(&RECIPE, 2.0, 0.5);
         close(loss, -0.5 * 2.0 * 0.5f64.ln());
-        close(slope, -1.0);
+        close(grad, -1.0);
         assert_eq!(clipped, 0);
-        let (loss, slope, clipped) = single(&RECIPE, 2.0, 8.0);
+        let (loss, grad, clipped) = single(&RECIPE, 2.0, 8.0);
         close(loss, -5.0 * 2.0 * 8f64.ln());
-        close(slope, -10.0);
+        close(grad, -10.0);
         assert_eq!(clipped, 1);
     }
 }

@@ -13,7 +13,7 @@ use super::Term;
 pub(super) fn token(advantage: f64, diff: f64, p: f64, beta: f64) -> Term {
     Term {
         value: beta / 2.0 * diff.powi(2) - advantage * p,
-        slope: beta * diff - advantage,
+        grad: beta * diff - advantage,
     }
 }
 
@@ -25,6 +25,6 @@ mod tests {
     fn in_closed_form() {
         let term = token(2.0, 0.5, -1.0, 0.3);
         close(term.value, 0.15 * 0.25 + 2.0);
-        close(term.slope, 0.15 - 2.0);
+        close(term.grad, 0.15 - 2.0);
     }
 }

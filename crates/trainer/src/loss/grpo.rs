@@ -27,11 +27,11 @@ pub(super) fn token(advantage: f64, diff: f64, clip: Clip) -> (Term, bool) {
     let clipped = clip.apply(ratio);
     if clipped * advantage < ratio * advantage {
         let value = -clipped * advantage;
-        (Term { value, slope: 0.0 }, true)
+        (Term { value, grad: 0.0 }, true)
     } else {
         let value = -ratio * advantage;
-        let slope = value;
-        (Term { value, slope }, false)
+        let grad = value;
+        (Term { value, grad }, false)
     }
 }
 
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn a_good_token_is_clipped_above_and_a_bad_one_below_and_only_there() {
-        for (advantage, ratio, loss, slope, clipped) in [
+        for (advantage, ratio, loss, grad, clipped) in [
             (2.0, 1.5, -2.4, 0.0, 1),
             (2.0, 0.5, -1.0, -1.0, 0),
             (-2.0, 0.5, 1.6, 0.0, 1),
@@ -54,7 +54,7 @@ mod tests {
         ] {
             let found = single(&RECIPE, advantage, ratio);
             assert!(
-                (found.0 - loss).abs() < 1e-6 && (found.1 - slope).abs() < 1e-6,
+                (found.0 - loss).abs() < 1e-6 && (found.1 - grad).abs() < 1e-6,
                 "{found:?}"
             );
             assert_eq!(found.2, clipped);

@@ -19,12 +19,12 @@ pub(crate) fn estimate(estimator: KlEstimator, base: f64, new: f64) -> Term {
     if !d.is_finite() {
         return Term::ZERO;
     }
-    let (value, slope) = match estimator {
+    let (value, grad) = match estimator {
         KlEstimator::K1 => (-d, 1.0),
         KlEstimator::K2 => (d * d / 2.0, -d),
         KlEstimator::K3 => (d.exp_m1() - d, -d.exp_m1()),
     };
-    Term { value, slope }
+    Term { value, grad }
 }
 
 /// Returns a completion's KL estimate from the log-probs recorded at sampling. It is used when the
@@ -42,18 +42,18 @@ mod tests {
 
     #[test]
     fn estimates_in_closed_form() {
-        for (estimator, value, slope) in [
+        for (estimator, value, grad) in [
             (KlEstimator::K1, -0.5, 1.0),
             (KlEstimator::K2, 0.125, -0.5),
             (KlEstimator::K3, 0.5f64.exp() - 1.5, 1.0 - 0.5f64.exp()),
         ] {
             let term = estimate(estimator, -0.5, -1.0);
-            assert!((term.value - value).abs() < 1e-12 && (term.slope - slope).abs() < 1e-12);
+            assert!((term.value - value).abs() < 1e-12 && (term.grad - grad).abs() < 1e-12);
             let numeric = (estimate(estimator, -0.5, -1.0 + 1e-6).value
                 - estimate(estimator, -0.5, -1.0 - 1e-6).value)
                 / 2e-6;
-            assert!((numeric - slope).abs() < 1e-6, "{estimator:?}: {numeric}");
-            assert_eq!(estimate(estimator, -0.5, f64::NEG_INFINITY).slope, 0.0);
+            assert!((numeric - grad).abs() < 1e-6, "{estimator:?}: {numeric}");
+            assert_eq!(estimate(estimator, -0.5, f64::NEG_INFINITY).grad, 0.0);
         }
         assert_eq!(
             of_completion(KlEstimator::K1, &[-0.5, -2.0], &[-1.0, -1.0]),

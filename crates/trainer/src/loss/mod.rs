@@ -214,13 +214,13 @@ impl LossStats {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Term {
     pub(crate) value: f64,
-    pub(crate) slope: f64,
+    pub(crate) grad: f64,
 }
 
 impl Term {
     pub(crate) const ZERO: Term = Term {
         value: 0.0,
-        slope: 0.0,
+        grad: 0.0,
     };
 }
 
@@ -287,7 +287,7 @@ impl Loss {
     ///
     /// A token whose new log-prob is minus infinity, for example because it has left the top-k, has
     /// ratio 0, no KL term and no gradient.
-    pub(crate) fn slopes(
+    pub(crate) fn logprob_grads(
         &self,
         sequence: &TrainingSequence,
         new: &[f32],
@@ -318,11 +318,11 @@ impl Loss {
             Objective::SequenceClipped => gspo::mean(&diffs, sequence.ratio_mask.as_deref()),
             _ => 0.0,
         };
-        let mut slopes = Vec::with_capacity(new.len());
+        let mut logprob_grads = Vec::with_capacity(new.len());
         for (token, &logprob) in new.iter().enumerate() {
             let weight = sequence.weight.at(token);
             if weight == 0.0 {
-                slopes.push(0.0);
+                logprob_grads.push(0.0);
                 continue;
             }
             let p = f64::from(logprob);
@@ -337,11 +337,11 @@ impl Loss {
             });
             stats.kl += kl.value;
             stats.loss += weight * (correction * term.value + self.kl.beta * kl.value);
-            let slope = (weight * (correction * term.slope + self.kl.beta * kl.slope)) as f32;
-            stats.infinite += u64::from(!slope.is_finite());
-            slopes.push(slope);
+            let grad = (weight * (correction * term.grad + self.kl.beta * kl.grad)) as f32;
+            stats.infinite += u64::from(!grad.is_finite());
+            logprob_grads.push(grad);
         }
-        slopes
+        logprob_grads
     }
 
     /// Returns the objective for a token with log-prob `p`, and whether it was clipped. `diff` is

@@ -22,7 +22,7 @@ pub(super) const RECIPE: Recipe = Recipe {
 pub(super) fn token(advantage: f64, new: f64) -> Term {
     Term {
         value: -advantage * new,
-        slope: -advantage,
+        grad: -advantage,
     }
 }
 

@@ -38,7 +38,7 @@ impl Loss {
             start_logprobs: Some(terms.start.into()),
             ..TrainingSequence::new([0], vec![0; terms.new.len()])
         };
-        self.slopes(&sequence, terms.new, terms.base, stats)
+        self.logprob_grads(&sequence, terms.new, terms.base, stats)
     }
 
     fn of(recipe: &Recipe) -> Self {
@@ -87,17 +87,17 @@ pub(super) fn completion(recipe: &Recipe, advantage: f64, diffs: &[f32]) -> (f64
 pub(super) fn batch(recipe: &Recipe, completions: &[(f64, usize, f64)]) -> (f64, Vec<f64>) {
     let lengths: Vec<usize> = completions.iter().map(|(_, length, _)| *length).collect();
     let mut stats = LossStats::default();
-    let slopes = completions.iter().map(|&(advantage, length, moved)| {
+    let logprob_grads = completions.iter().map(|&(advantage, length, moved)| {
         let sampled = vec![-1.0f32; length];
         let new = vec![(-1.0 + moved) as f32; length];
         let weight = weight(recipe.aggregation, &lengths, length);
         let terms = terms(advantage, weight, &sampled, &new);
         let gradient = Loss::of(recipe).completion(&terms, &mut stats);
-        assert!(gradient.iter().all(|slope| *slope == gradient[0]));
+        assert!(gradient.iter().all(|grad| *grad == gradient[0]));
         f64::from(gradient[0])
     });
-    let slopes = slopes.collect();
-    (stats.loss, slopes)
+    let logprob_grads = logprob_grads.collect();
+    (stats.loss, logprob_grads)
 }
 
 const SAMPLED: [f32; 5] = [-0.3, -1.7, -0.9, -2.5, -0.05];
@@ -182,7 +182,7 @@ fn check_weighted(loss: &Loss, old: &[f32; 5], gradient: &[f32], advantage: f64,
         let ratio = f64::from(NEW[token] - old[token]).exp().min(loss.clip.high);
         let (base, new) = (f64::from(BASE[token]), f64::from(NEW[token]));
         let kl = kl::estimate(loss.kl.estimator, base, new);
-        let expected = weight * (-corrections[token] * ratio * advantage + loss.kl.beta * kl.slope);
+        let expected = weight * (-corrections[token] * ratio * advantage + loss.kl.beta * kl.grad);
         close(f64::from(gradient[token]), expected);
     }
 }
@@ -353,18 +353,18 @@ fn the_derivative_holds_for_each_token_s_own_weight_and_advantage() {
         };
         let value = |new: &[f32]| {
             let mut stats = LossStats::default();
-            let slopes = loss.slopes(&sequence, new, None, &mut stats);
+            let logprob_grads = loss.logprob_grads(&sequence, new, None, &mut stats);
             assert_eq!(stats.tokens, 4, "a token of weight 0 doesn't count");
-            (stats.loss, slopes)
+            (stats.loss, logprob_grads)
         };
-        let slopes = value(&NEW).1;
+        let logprob_grads = value(&NEW).1;
         for token in 0..NEW.len() {
             let (mut above, mut below) = (NEW, NEW);
             above[token] += 1e-3;
             below[token] -= 1e-3;
             let step = f64::from(above[token]) - f64::from(below[token]);
             let numeric = (value(&above).0 - value(&below).0) / step;
-            let found = f64::from(slopes[token]);
+            let found = f64::from(logprob_grads[token]);
             assert!(
                 (found - numeric).abs() < 1e-4,
                 "{loss:?}: {found} != {numeric}"
@@ -382,12 +382,12 @@ fn gspo_s_ratio_is_that_of_the_masked_tokens() {
     };
     let loss = Loss::new(Objective::SequenceClipped, Clip::NONE);
     let mut stats = LossStats::default();
-    let slopes = loss.slopes(&sequence, &[-9.0, -0.2, -0.4], None, &mut stats);
+    let logprob_grads = loss.logprob_grads(&sequence, &[-9.0, -0.2, -0.4], None, &mut stats);
     let ratio = (-0.3f64).exp();
     close(stats.loss, -3.0 * ratio);
-    slopes
+    logprob_grads
         .iter()
-        .for_each(|slope| close((*slope).into(), -ratio));
+        .for_each(|grad| close((*grad).into(), -ratio));
 }
 
 #[test]
@@ -398,6 +398,6 @@ fn a_derivative_that_is_not_finite_is_counted() {
         ..TrainingSequence::new([0], [0; 2])
     };
     let mut stats = LossStats::default();
-    Loss::from(LossName::Grpo).slopes(&sequence, &[-1.0, -1.0], None, &mut stats);
+    Loss::from(LossName::Grpo).logprob_grads(&sequence, &[-1.0, -1.0], None, &mut stats);
     assert_eq!(stats.infinite, 1);
 }

@@ -78,9 +78,9 @@ mod tests {
         close(loss, (-2.0 + 3.0 * (-0.1f64).exp()) / 8.0);
         close(gradients[0], -1.0 / 8.0);
         close(gradients[1], 0.5 * (-0.1f64).exp() / 8.0);
-        let (loss, slope, clipped) = single(&DAPO, 1.0, 1.25);
+        let (loss, grad, clipped) = single(&DAPO, 1.0, 1.25);
         close(loss, -1.25);
-        close(slope, -1.25);
+        close(grad, -1.25);
         assert_eq!(clipped, 0);
         close(single(&DAPO, 1.0, 1.5).0, -1.28);
     }
