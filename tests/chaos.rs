@@ -1,6 +1,6 @@
-//! Real processes, killed at many points chosen by progress: at a byte of what a role sends or gets
-//! (in the middle of a completion, between it and its acknowledgement, in the middle of a batch, of
-//! an adapter, of a heartbeat), or when a checkpoint begins to be written.
+//! Chaos tests that kill real processes at many points. A point is either a byte offset in a role's
+//! network traffic (inside a completion, batch, adapter or heartbeat, or before an acknowledgement)
+//! or the start of a checkpoint write.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use crate::support::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// What is killed.
+/// The process to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Worker,
@@ -24,19 +24,19 @@ enum Victim {
     Coordinator,
 }
 
-/// Where it is.
+/// The point at which the process is killed.
 #[derive(Clone, Copy, Debug)]
 enum Point {
-    /// So many bytes later, on this role's wire.
+    /// After this many more bytes have passed through the role's proxy.
     Byte(Victim, Direction, u64),
     /// When a checkpoint begins to be written.
     Checkpoint,
 }
 
-/// How often each role is killed.
+/// The number of times that each role is killed.
 const KILLS: usize = 50;
 
-/// A run whose roles dial in over wires.
+/// A run whose roles connect to the coordinator through fault-injecting proxies.
 struct Cluster<'a> {
     bench: &'a Bench,
     name: String,
@@ -89,7 +89,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Waits until the point is reached; false when the run ended before.
+    /// Waits until the point is reached. Returns false if the run ends first.
     fn reach(&mut self, point: Point) -> bool {
         let start = Instant::now();
         let told = match point {
@@ -118,12 +118,12 @@ impl<'a> Cluster<'a> {
 
     fn kill(&mut self, victim: Victim) {
         match victim {
-            // Killed and waited for as they go out of scope.
+            // Dropping a role kills its process and waits for it.
             Victim::Worker => drop(self.worker.take()),
             Victim::Learner => drop(self.learner.take()),
             Victim::Coordinator => self.up.take().unwrap().kill_coordinator(),
         }
-        // What was held still never arrives; the others see the connection end.
+        // Bytes that a proxy held back are never delivered, and the peer sees the connection close.
         self.worker_wire.cut_where_held();
         self.learner_wire.cut_where_held();
         match victim {
@@ -142,7 +142,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// A folder of a checkpoint that isn't whole yet.
+/// Returns whether a checkpoint is only partly written.
 fn is_writing(checkpoints: &Path) -> bool {
     let Ok(entries) = fs::read_dir(checkpoints) else {
         return false;
@@ -152,7 +152,7 @@ fn is_writing(checkpoints: &Path) -> bool {
         .any(|entry| entry.file_name().to_string_lossy().starts_with(".writing-"))
 }
 
-/// Bytes of a step on each wire, up and down, measured on a run that nobody disturbs.
+/// Upstream and downstream bytes per step for each role, measured on a run without faults.
 struct Traffic {
     worker: [u64; 2],
     learner: [u64; 2],
@@ -168,7 +168,7 @@ fn undisturbed(bench: &Bench, name: &str, more: &[&str]) -> Traffic {
     }
 }
 
-/// Kills a role at points drawn from a seed; the run must come to its end.
+/// Kills a role at seeded random points, and checks that the run still finishes.
 fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Traffic) {
     let mut rng = ChaCha8Rng::seed_from_u64(victim as u64 + 100 * name.len() as u64);
     let mut cluster = Cluster::start(bench, name, more);
@@ -180,7 +180,7 @@ fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Tra
         let way = rng.random_range(0..2);
         let direction = [Direction::Up, Direction::Down][way];
         let point = match victim {
-            // Every fourth: while a checkpoint is written.
+            // Every fourth kill happens while a checkpoint is being written.
             Victim::Learner if kill % 4 == 3 => Point::Checkpoint,
             _ => Point::Byte(of, direction, rng.random_range(0..bytes[way] * 3 / 2) + 1),
         };
@@ -191,7 +191,7 @@ fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Tra
         cluster.kill(victim);
     }
     cluster.finish();
-    // A worker that is started anew has another name.
+    // A restarted worker gets a new name.
     let samplers = bench.samplers(name) as usize;
     assert!(
         victim != Victim::Worker || samplers > KILLS / 4,
@@ -203,7 +203,7 @@ const VICTIMS: [Victim; 3] = [Victim::Worker, Victim::Learner, Victim::Coordinat
 
 #[test]
 fn in_lock_step_the_adapter_is_the_same_to_the_byte_wherever_a_process_is_killed() {
-    // Some of the steps learn from given answers.
+    // The first steps are SFT steps.
     const WARMUP: &[&str] = &["--set", "warmup.steps=4", "--set", "sampling.max_tokens=16"];
     let bench = Bench::new();
     let traffic = undisturbed(&bench, "whole", WARMUP);
@@ -233,10 +233,10 @@ fn ahead_of_the_learner_every_prompt_is_trained_on_as_often_wherever_a_process_i
     }
 }
 
-/// A worker's connection breaks in the middle of an adapter of three chunks.
+/// Breaks a worker's connection during weight sync, in the middle of a three-chunk adapter.
 #[test]
 fn an_adapter_that_is_cut_off_on_its_way_arrives_all_the_same() {
-    // Little else goes down a worker's wire.
+    // With a large adapter, weight sync is almost all of a worker's downstream traffic.
     const LARGE: &[&str] = &[
         "--set",
         "lora.rank=320",
@@ -267,7 +267,7 @@ fn an_adapter_that_is_cut_off_on_its_way_arrives_all_the_same() {
     assert!(bench.final_adapter("cut") == alone, "other bytes");
 }
 
-/// Nothing arrives from a worker's machine any more, or there, and neither end is told.
+/// Simulates a network partition that drops a worker's traffic without closing the connection.
 #[test]
 fn a_worker_that_is_cut_off_costs_its_slots_only_and_rejoins_by_itself() {
     const TASK: [&str; 3] = [
@@ -312,7 +312,7 @@ fn a_worker_that_is_cut_off_costs_its_slots_only_and_rejoins_by_itself() {
     up.finish();
     assert_eq!(bench.samplers("cut"), 2);
 
-    // The same steps by one worker, undisturbed.
+    // For comparison, run the same steps with one worker and no faults.
     let steps = format!("run.steps={}", bench.steps("cut").len());
     let settings: Vec<&str> = TASK.into_iter().chain([&*steps]).flat_map(set).collect();
     bench.up("whole", &settings).finish().summary();

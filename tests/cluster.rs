@@ -1,11 +1,12 @@
-//! Whole clusters of real processes on a tiny random model: they learn, answer while they run, and
-//! end in the same bytes whatever dies on the way. Faults start on progress, never on a sleep.
+//! End-to-end tests of clusters of real processes with a tiny random model. They check that
+//! training improves the reward, that status requests work during a run, and that crashes don't
+//! change the final adapter. Faults are triggered by progress, never by sleeping.
 
 use crate::support::{Bench, Role, STEPS, tina};
 use serde_json::Value;
 use tina_proto::v1::{NoSignal, Phase, StepRecord};
 
-/// Mean reward of some steps.
+/// Returns the mean reward of these steps.
 fn reward(steps: &[StepRecord]) -> f64 {
     steps.iter().map(|step| step.reward_mean).sum::<f64>() / steps.len() as f64
 }
@@ -13,7 +14,7 @@ fn reward(steps: &[StepRecord]) -> f64 {
 #[test]
 fn a_cluster_learns_and_answers_meanwhile() {
     let bench = Bench::new();
-    // A worker whose slots are all in use gets more, where it may.
+    // A worker whose slots are all in use gets more slots, up to `rollout.max_slots`.
     let slots = "rollout.max_slots=16";
     let mut up = bench.up(
         "learns",
@@ -24,7 +25,7 @@ fn a_cluster_learns_and_answers_meanwhile() {
     assert_eq!(status.workers.len(), 1);
     let worker = &status.workers[0];
     assert_eq!(worker.slots, 16);
-    // Between two steps it may be loading the newest adapter.
+    // Between steps, the worker may be loading the newest adapter.
     assert!(
         ["ready", "syncing"].contains(&worker.state.as_str()),
         "{}",
@@ -70,7 +71,7 @@ fn a_cluster_learns_and_answers_meanwhile() {
         (&last["phase"], &last["step"]),
         (&"done".into(), &STEPS.into())
     );
-    // Late steps may have nothing left to learn.
+    // Late steps may have no gradient, because all rewards in a group are equal.
     let all = bench.steps("learns");
     assert_eq!(all.len() as u64, STEPS);
     let compared = |step: &&StepRecord| {
@@ -118,8 +119,9 @@ fn a_worker_with_a_gpu_samples_for_a_learner_without() {
     bench.assert_no_gpu_faults();
 }
 
-/// One GPU for learner and worker; then two, as `deploy/two-gpus.toml` has them, and a worker that joins, where
-/// processes are killed at up to forty steps. `TINA_GPU_STEPS` (4) is more in `.ci/nightly`.
+/// Trains with the learner and a worker on one GPU, then on two GPUs as in `deploy/two-gpus.toml`,
+/// with an extra worker and with processes killed at up to 40 steps. `.ci/nightly` raises
+/// `TINA_GPU_STEPS` from its default of 4.
 #[test]
 fn on_gpus_neither_workers_nor_deaths_change_a_byte() {
     let steps: u64 = std::env::var("TINA_GPU_STEPS").map_or(4, |steps| steps.parse().unwrap());
@@ -130,10 +132,10 @@ fn on_gpus_neither_workers_nor_deaths_change_a_byte() {
         &steps,
         "eval.problems=0",
         "learner.device=cuda:0",
-        // Slowly, so that there is something to learn to the end.
+        // A low learning rate keeps the gradient nonzero until the last step.
         "learner.lr=1e-4",
         "sampling.max_tokens=4",
-        // A group for each of three workers.
+        // Each of the three workers gets one group.
         "algorithm.prompts_per_step=3",
         "algorithm.completions_per_prompt=4",
         "rollout.slots=4",
@@ -201,7 +203,7 @@ fn whatever_dies_the_adapter_is_the_same_to_the_byte() {
 
     for (role, log) in [("rollout-worker", "worker-0"), ("learner", "learner")] {
         let name = format!("killed-{role}");
-        // With the learner the worker in its process dies, too.
+        // Killing the learner also kills the worker that shares its process.
         let share = format!("rollout.share_model={}", role == "learner");
         let mut up = bench.up(&name, &["--set", &share]);
         up.wait_for_step(2);
@@ -222,7 +224,7 @@ fn two_workers_of_three_threads_sample_what_one_of_one_does() {
     let bench = Bench::new();
     bench.up("one", &[]).finish().summary();
     let mut up = bench.coordinator("two");
-    // The run begins when the learner is there: by then both workers have the model.
+    // The run starts when the learner joins, so both workers load the model before that.
     let _workers = [1, 2].map(|_| bench.join(&mut up, "rollout-worker", 3));
     up.wait_for("two workers with the model", |status| {
         let loaded = |state: &str| ["syncing", "ready"].contains(&state);
@@ -270,7 +272,7 @@ fn a_run_that_was_cut_and_resumed_ends_in_the_same_bytes() {
     let mut up = bench.up("killed", &[]);
     up.wait_for_step(3);
     up.kill_coordinator();
-    // The learner is a step behind the journal then, and repeats it.
+    // Deleting the newest checkpoint puts the learner behind the journal, so it must repeat a step.
     let checkpoints = std::fs::read_dir(bench.path("runs/killed/checkpoints")).unwrap();
     let newest = checkpoints.map(|entry| entry.unwrap().path()).max();
     std::fs::remove_dir_all(newest.unwrap()).unwrap();
@@ -299,7 +301,7 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
         "run.steps=6",
         "data.pass_rate=[0.2, 0.8]",
         "eval.problems=0",
-        // The first step learns from answers that were sampled for the rates.
+        // The first step is SFT on completions that were sampled to measure pass rates.
         "warmup.steps=1",
         "warmup.from=own",
     ];
@@ -343,7 +345,7 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
         "{told}"
     );
 
-    // Measured anew, by three workers.
+    // Measure the pass rates again with three workers.
     std::fs::remove_dir_all(bench.path("runs/pass-rates")).unwrap();
     let three = ["--set", "rollout.workers=[{}, {}, {}]"];
     bench
@@ -403,7 +405,7 @@ fn what_was_tried_is_not_sampled_again_and_changes_no_run() {
     assert_eq!((others.len(), tried), (26 * 4, &samples[0]));
 }
 
-/// Settings of a run whose completions are all rewarded by this pattern.
+/// Returns settings for a run whose only reward is this regex.
 fn alike(pattern: &str) -> [String; 4] {
     let pattern = format!("reward.0.pattern='{pattern}'");
     let set = "--set".to_owned();
@@ -431,7 +433,7 @@ fn a_run_that_learns_nothing_ends_and_says_why() {
     }
     assert_eq!(why, [NoSignal::Alike; 3]);
 
-    // Solved, it ends as one that is done.
+    // A run that stops because every example is solved counts as finished.
     let (ended, why) = run("solved", "");
     let summary = ended.summary();
     assert!((3..=4).contains(&summary["steps"].as_u64().unwrap()));
@@ -490,7 +492,7 @@ fn a_run_ends_in_time_and_goes_on_with_more() {
 #[test]
 fn a_program_scores_in_a_run_and_one_that_never_starts_ends_it() {
     let bench = Bench::new();
-    // Answers with half a mark, and not at all where the completion has a 1.
+    // The reward program returns 0.5, or null if the completion contains a 1.
     let script = "while read -r line; do\n\
         id=${line##*'\"id\":'}; id=${id%?}\n\
         text=${line%%'\"gold\"'*}\n\
@@ -517,7 +519,7 @@ fn a_program_scores_in_a_run_and_one_that_never_starts_ends_it() {
         assert_eq!((mine.name.as_str(), mine.mean), ("mine", 0.5));
         assert!((1..64).contains(&mine.not_judged), "{mine:?}");
     }
-    // Without `sh` it can't run, as it isn't executable.
+    // The script isn't executable, so it can't start without `sh`.
     let broken = run("broken", &format!("[\"{}\"]", path.display()));
     assert_eq!(broken.status, Some(1));
     for words in ["reward \"mine\"", "can't be started"] {
@@ -528,7 +530,7 @@ fn a_program_scores_in_a_run_and_one_that_never_starts_ends_it() {
 #[test]
 fn a_role_that_is_asked_to_end_says_by_its_exit_status_that_the_run_goes_on() {
     let bench = Bench::new();
-    // They wait for the run.
+    // The workers start first and wait for the run to appear.
     let [asked, left] = [0; 2].map(|_| bench.join_at("runs/roles", "rollout-worker", 1));
     let advertised = [
         "--resume-or-start",
@@ -551,7 +553,7 @@ fn a_role_that_is_asked_to_end_says_by_its_exit_status_that_the_run_goes_on() {
     assert_eq!(done.map(Role::exit_status), [Some(0), Some(0)]);
 }
 
-/// The numbers of an evaluation, without what depends on the clock.
+/// Returns an evaluation report without the fields that depend on timing.
 fn numbers(mut report: Value) -> Value {
     fn strip(value: &mut Value) {
         match value {
@@ -589,7 +591,7 @@ fn an_evaluation_that_was_killed_goes_on_to_the_same_numbers() {
             "--max-tokens",
             "60",
         ];
-        // Of training: an evaluation goes on whatever time it took.
+        // `run.max_hours` limits training only, so the evaluation must ignore it.
         let limit = ["--prompt", "config", "--set", "run.max_hours=1e-9"];
         [&suites[..], &sampling[..], &limit[..]].concat()
     };

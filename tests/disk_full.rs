@@ -1,4 +1,4 @@
-//! The disk that a run writes to is full for a while. The disk is a tmpfs, which takes root and Linux,
+//! Tests a run whose disk is temporarily full. The disk is a tmpfs, which requires root on Linux,
 //! so the test runs only in `.ci/nightly disk_full`.
 
 use std::{
@@ -14,7 +14,7 @@ use crate::support::{Bench, STEPS, tina};
 struct Disk(PathBuf);
 
 impl Disk {
-    /// `None` where none can be mounted.
+    /// Mounts the disk, or returns `None` if mounting isn't possible.
     fn at(folder: &Path) -> Option<Self> {
         fs::create_dir_all(folder).unwrap();
         let mount = Command::new("mount")
@@ -30,7 +30,7 @@ impl Disk {
         self.0.join("ballast")
     }
 
-    /// Leaves not a byte free.
+    /// Fills the disk completely.
     fn fill(&self) {
         let mut ballast = File::create(self.ballast()).unwrap();
         for block in [1 << 16, 1 << 12, 1] {
@@ -78,7 +78,7 @@ fn a_run_whose_disk_is_full_stops_and_goes_on_when_there_is_room() {
             .output();
         let status = String::from_utf8(status.unwrap().stdout).unwrap();
         assert!(status.contains("failed: "), "{status}");
-        // What can't even begin says why, and harms nothing.
+        // Resuming on a full disk must fail with an error and leave the run intact.
         let again = bench.up("full", &["--resume"]).finish();
         assert_eq!(again.status, Some(1), "{}", again.stdout);
         disk.free();

@@ -1,4 +1,5 @@
-//! Runs whose samples are episodes: a program of two turns talks to the policy in training.
+//! Tests multi-turn training, in which an environment program has a two-turn conversation with the
+//! policy.
 
 use std::fs;
 
@@ -6,7 +7,8 @@ use crate::support::Bench;
 
 const STEPS: u64 = 12;
 
-/// It rewards the share of `a` to `d` in what the model says, and uses nothing but its line and the answers.
+/// An environment that rewards the fraction of the letters `a` to `d` in the model's output. It
+/// uses only its input line and the API's responses.
 const PROGRAM: &str = r#"
 import json, sys, urllib.request
 def ask(episode, messages):
@@ -25,7 +27,7 @@ for line in sys.stdin:
     print(json.dumps({"id": episode["id"], "reward": reward, "metrics": {"length": len(said)}}), flush=True)
 "#;
 
-/// A folder whose config has the program in place of its reward.
+/// Returns a test folder whose config uses the environment instead of a reward function.
 fn bench() -> Option<Bench> {
     let python = std::process::Command::new("python3")
         .arg("--version")
@@ -72,7 +74,7 @@ fn episodes_teach_and_neither_workers_nor_deaths_change_a_byte() {
     let (before, after) = (reward(0..2), reward(10..12));
     assert!(after > 1.5 * before, "{before} {after}");
 
-    // Three workers, of which all die, and then the coordinator.
+    // Run with three workers, then kill all of them and finally the coordinator.
     let workers = [
         "--set",
         "rollout.workers=[{}, {}, {slots=3}]",
@@ -102,7 +104,7 @@ fn episodes_are_played_ahead_of_the_learner() {
 #[test]
 fn no_program_outlives_a_game_that_fails() {
     let Some(bench) = bench() else { return };
-    // The first ones answer without a reward. The others would write until they are killed.
+    // Episodes with even ids return no reward. The others write to stderr until they are killed.
     let program = "import json, sys, time\nepisode = json.loads(input())\n\
         while episode['id'] % 2: print('still here', file=sys.stderr, flush=True); time.sleep(0.01)\n\
         print(json.dumps({'id': episode['id'], 'score': 1}), flush=True)\n";

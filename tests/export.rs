@@ -1,4 +1,4 @@
-//! `tina export` of a run, and another run that begins with what it wrote.
+//! Tests `tina export`, and training a new run from the exported model.
 
 use std::{fs, path::Path};
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::{Bench, tina};
 
-/// What a model says of a text.
+/// Returns the log-probs that a model assigns to a fixed text.
 fn log_probs(folder: &Path, policy: &[&str]) -> Vec<f64> {
     let text = folder.join("text.jsonl");
     fs::write(&text, "{\"text\": \"say 7 and a b c d\"}\n").unwrap();
@@ -37,9 +37,10 @@ fn a_run_is_taken_away_and_gone_on_from() {
             .args(arguments)
             .output()
             .unwrap();
-        match done.status.success() {
-            true => Ok(String::from_utf8(done.stdout).unwrap()),
-            false => Err(String::from_utf8(done.stderr).unwrap()),
+        if done.status.success() {
+            Ok(String::from_utf8(done.stdout).unwrap())
+        } else {
+            Err(String::from_utf8(done.stderr).unwrap())
         }
     };
     let written = export(&["merged"]).unwrap();
@@ -48,7 +49,7 @@ fn a_run_is_taken_away_and_gone_on_from() {
     assert!(card.contains("| accuracy after | "), "{card}");
     assert!(card.contains(" of 4 held-out problems |"), "{card}");
     assert!(!card.contains("not measured"), "{card}");
-    // Where it lies on this machine is nothing to pass on.
+    // The model card must not contain local paths.
     assert!(!card.contains(bench.path(".").to_str().unwrap()), "{card}");
     let folder = bench.path(".");
     let expected = log_probs(&folder, &["--run", "runs/first"]);
@@ -61,13 +62,13 @@ fn a_run_is_taken_away_and_gone_on_from() {
 
     let error = export(&["merged"]).unwrap_err();
     assert!(error.contains("--force"), "{error}");
-    // Its tokenizer has no place in a GGUF file, and nothing is left of the attempt.
+    // GGUF can't represent this tokenizer, and the failed export must leave no files.
     let error = export(&["out/model.gguf"]).unwrap_err();
     assert!(error.contains("Export a folder"), "{error}");
     assert_eq!(fs::read_dir(bench.path("out")).unwrap().count(), 0);
 
     export(&["adapter", "--format", "peft"]).unwrap();
-    // The adapter by itself, for a base model that has no chat template.
+    // Load the exported adapter with a base model that has no chat template.
     fs::create_dir(bench.path("base")).unwrap();
     for name in ["config.json", "model.safetensors", "tokenizer.json"] {
         fs::copy(

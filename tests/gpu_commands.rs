@@ -1,7 +1,7 @@
 //! Runs the GPU commands of the README and the docs in a shell, as written, on emulated GPUs. A renamed flag, key or
 //! file fails here. The tests only append settings that make a run small.
 //!
-//! Those of `tina-bench` run in `bench/tests/gpu.rs`.
+//! The `tina-bench` commands are tested in `bench/tests/gpu.rs`.
 
 use std::{env, fs, os::unix::fs::symlink, path::Path, process::Command};
 
@@ -14,12 +14,14 @@ const README: &str = include_str!("../README.md");
 const LOCAL_CLUSTER_PAGE: &str = include_str!("../docs/local-cluster.md");
 const GPU_PAGE: &str = include_str!("../docs/gpu.md");
 
-/// Settings of a run with a tiny model, which learns although all its answers are wrong.
+/// Settings for a small run with a tiny model. The KL penalty keeps it training although all its
+/// answers are incorrect.
 const SMALL: &str = "--set model.source=$PWD/model --set eval.problems=0 --set data.held_out=4 \
     --set data.system_prompt= --set sampling.max_tokens=4 --set algorithm.prompts_per_step=2 \
     --set algorithm.completions_per_prompt=2 --set algorithm.kl_beta=0.01 --set lora.rank=4 --set cluster.listen=127.0.0.1:0";
 
-/// The commands of `tina` with these words that a page has, in blocks of code or between backticks.
+/// Returns the `tina` commands in a documentation page's code blocks and inline code that contain
+/// `words`.
 fn commands<'a>(page: &'a str, words: &str) -> Vec<&'a str> {
     let code = page.split('`').skip(1).step_by(2).flat_map(str::lines);
     let commands = code.filter(|line| {
@@ -32,11 +34,11 @@ fn commands<'a>(page: &'a str, words: &str) -> Vec<&'a str> {
     found
 }
 
-/// A folder with what a person who has built Tina has in the repository's, and a file of problems.
+/// Returns a folder that resembles the repository after a build, plus a dataset.
 fn repository() -> Bench {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
-    // The recipes' chat template begins with such a token.
+    // The recipes' chat template starts with a BOS token.
     let tokenizer = bench.path("model/tokenizer_config.json");
     let text = fs::read_to_string(&tokenizer).unwrap();
     let mut config: Value = serde_json::from_str(&text).unwrap();
@@ -52,7 +54,7 @@ fn repository() -> Bench {
     bench
 }
 
-/// The command line, to be run by a shell in the bench's folder.
+/// Builds a command that runs `line` in a shell in the test folder.
 fn typed(bench: &Bench, line: &str) -> Command {
     let mut shell = on_two_gpus(Command::new("sh"));
     let path = env::var("PATH").unwrap_or_default();
@@ -63,7 +65,7 @@ fn typed(bench: &Bench, line: &str) -> Command {
     shell
 }
 
-/// Starts a small run of this name by the command line.
+/// Starts a small run called `name` with the given command line.
 fn start(bench: &Bench, line: &str, name: &str, steps: u64) -> Up {
     let line = format!("{line} {SMALL} --set run.name={name} --set run.steps={steps}");
     println!("{line}");
@@ -80,7 +82,7 @@ fn runs_on_gpus_start_as_documented() {
         start(&bench, command, &name, 1).finish().summary();
         let learned = bench.steps(&name)[0].learner.unwrap();
         assert!(learned.tokens_trained > 0);
-        // Workers and learner compute alike only where both are on GPUs.
+        // The workers' and the learner's log-probs match exactly only if both run on GPUs.
         assert_eq!(learned.logprob_diff_max, 0.0);
     }
     bench.assert_no_gpu_faults();
@@ -133,7 +135,8 @@ fn roles_join_a_coordinator_as_documented() {
     });
     let _roles: Vec<_> = roles.collect();
     up.finish().summary();
-    // A driver compiles the kernels for 10 s when a process opens its first GPU, and again if it was closed meanwhile.
+    // The driver spends 10 s compiling kernels whenever a process opens its first GPU, so the GPU
+    // must be opened only once.
     let log = bench.joined_log();
     assert_eq!(log.matches("GPU kernels loaded").count(), 1, "{log}");
     bench.assert_no_gpu_faults();
@@ -150,7 +153,8 @@ fn a_rank_joins_a_learner_as_documented() {
         let done = typed(&bench, line).output().unwrap();
         assert!(done.status.success(), "{line}: {done:?}");
     }
-    // On this machine, at any free port, with two passes a step, and until the rank has done its share.
+    // Adapt the command to run locally on a free port, with two micro-batches per step, until the
+    // second rank has contributed a gradient.
     let up = commands(SCALING_PAGE, "up CONFIG --set learner.ranks=2")[0]
         .replace("CONFIG", "deploy/quickstart.toml")
         .replace("10.0.0.1:7462", "127.0.0.1:0");

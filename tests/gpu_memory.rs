@@ -1,4 +1,4 @@
-//! Runs on one small GPU, with the learner and a worker as one process.
+//! Tests training on one small GPU, with the learner and a worker colocated in one process.
 
 use std::fs;
 
@@ -17,13 +17,14 @@ const SETS: [&str; 9] = [
     "algorithm.prompts_per_step=1",
     "algorithm.completions_per_prompt=8",
     "sampling.max_tokens=60",
-    // One pass for all completions.
+    // All completions fit into one micro-batch.
     "learner.micro_batch_tokens=600",
 ];
-/// The longest prompt of the bench's problems, in tokens.
+/// The length in tokens of the longest prompt in the test dataset.
 const PROMPT: usize = 34;
 
-/// What the run needs beside the driver's own part, which the emulator doesn't have.
+/// Returns the minimum GPU memory in the run's memory plan, without the driver overhead, which the
+/// emulator doesn't have.
 fn least(bench: &Bench) -> usize {
     let sets = SETS.into_iter().chain(["run.name=planned"]);
     let sets: Vec<String> = sets.map(str::to_owned).collect();
@@ -35,7 +36,8 @@ fn least(bench: &Bench) -> usize {
     plan.least()
 }
 
-/// A run of long completions on a GPU of so many megabytes, with all that its learner logged.
+/// Trains with long completions on a GPU of the given size, and returns the result and the
+/// learner's log.
 fn up(bench: &Bench, megabytes: usize) -> (Ended, String) {
     let name = format!("on-{megabytes}");
     let card = bench.path(&name).display().to_string();
@@ -49,18 +51,19 @@ fn up(bench: &Bench, megabytes: usize) -> (Ended, String) {
     (ended, fs::read_to_string(log).unwrap())
 }
 
-/// Keys and values take 2 MB, and a learning pass 3 MB: the GPU has room for either, and not for both.
+/// The KV cache needs 2 MB and a training pass needs 3 MB. The GPU can hold either, but not both at
+/// once.
 #[test]
 fn sampling_and_learning_have_the_same_memory_in_turns() {
     const MEGABYTES: usize = 4;
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
-    // The plan asks for enough, and not for much more.
+    // The memory plan must be sufficient without overestimating by much.
     let planned = least(&bench) >> 20;
     assert!((MEGABYTES..2 * MEGABYTES).contains(&planned), "{planned}");
     let (ended, log) = up(&bench, MEGABYTES);
     assert_eq!(ended.summary()["steps"], 2);
-    // Nothing had to be tried again in less memory.
+    // There was no out-of-memory retry.
     assert!(!log.contains("WARN"), "{log}");
     bench.assert_no_gpu_faults();
 }
@@ -78,7 +81,7 @@ fn a_gpu_that_is_too_small_is_named_with_what_helps() {
     );
 }
 
-/// Another program, such as a desktop, has all of the card but for what the run needs with fewer bits.
+/// Another program, such as a desktop, leaves only enough GPU memory for quantized weights.
 #[test]
 fn weights_get_fewer_bits_beside_another_program() {
     let bench = Bench::new();

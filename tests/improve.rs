@@ -1,4 +1,5 @@
-//! Corrections by `/v1/feedback`, and `tina improve`. `browser` does the same on the page, with a real model.
+//! Tests `/v1/feedback` and `tina improve`. `browser` tests the same through the dashboard, with a
+//! real model.
 
 mod browser;
 
@@ -15,13 +16,13 @@ use crate::{
     support::{Bench, tina},
 };
 
-/// A run whose model has learned to answer every problem with `a`.
+/// Returns a run whose model is fine-tuned to answer every prompt with `a`.
 fn trained() -> Bench {
     train(Bench::new(), &[])
 }
 
 fn train(bench: Bench, more: &[&str]) -> Bench {
-    // The prompt has to end where the answer begins.
+    // The chat template needs a generation prompt that ends where the answer begins.
     let path = bench.path("model/tokenizer_config.json");
     let template = fs::read_to_string(&path)
         .unwrap()
@@ -50,7 +51,7 @@ fn serve(bench: &Bench, command: &[&str]) -> Server {
     Server::start(bench, &[command, &["--listen", "127.0.0.1:0"]].concat())
 }
 
-/// The id and the text of the answer to a question. `api` is the path of the API.
+/// Sends a question and returns the response's id and text. `api` is the API's path prefix.
 fn ask(server: &Server, api: &str, question: &str) -> (Value, Value) {
     let request = json!({"messages": [{"role": "user", "content": question}], "temperature": 0, "max_tokens": 8});
     let answer = server
@@ -177,7 +178,7 @@ fn feedback_is_checked_and_outlasts_a_restart_if_conversations_are_kept() {
 
 #[test]
 fn the_model_stays_unless_the_new_adapter_has_passed() {
-    // The held-out problems look like the one that will be corrected, and have another answer.
+    // The held-out examples resemble the corrected one but have a different answer.
     let bench = Bench::new();
     let held_out = (1..5)
         .map(|i| format!("{{\"question\": \"WHAT IS XYZ{i} ZZZ ZZZ\", \"answer\": \"a\"}}\n"));
@@ -204,7 +205,8 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
     write_corrections(&bench, &[json!({"question": "say 50", "answer": "A"})]);
     assert!(refusal(&[]).contains("meets all corrections already"));
 
-    // No adapter meets both rows, so learning goes on after one has passed that would be taken up at the end.
+    // The two rows contradict each other, so training continues after an intermediate adapter has
+    // passed the checks and become the candidate.
     let right = json!({"question": OTHER, "answer": "b"});
     write_corrections(
         &bench,

@@ -1,30 +1,30 @@
-//! `tina init` as a person uses it, and what other commands make of its config.
+//! Tests `tina init` from the command line, and other commands with the config that it writes.
 
 use std::{fs, process::Output};
 
 use crate::support::{Bench, tina};
 
-/// Runs a command in the bench's folder.
+/// Runs a command in the test folder.
 fn run(bench: &Bench, arguments: &[&str]) -> Output {
     let mut command = tina();
     command.current_dir(bench.path("")).args(arguments);
     command.output().unwrap()
 }
 
-/// What a command that succeeds prints.
+/// Asserts that a command succeeded and returns its stdout.
 fn printed(output: &Output) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// What a command that fails says.
+/// Asserts that a command failed and returns its stderr.
 fn refused(output: &Output) -> String {
     assert_eq!(output.status.code(), Some(1));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Writes rows by a template, in which `{n}` is their number.
+/// Writes a dataset from a row template, replacing `{n}` with the row number.
 fn write(bench: &Bench, name: &str, row: &str) {
     let rows = (0..40).map(|n| row.replace("{n}", &n.to_string()) + "\n");
     fs::write(bench.path(name), rows.collect::<String>()).unwrap();
@@ -114,7 +114,8 @@ fn the_reward_and_the_instruction_suit_the_answers() {
         printed(&run(&bench, &["init", &file, "--model", "model"]));
         let config = fs::read_to_string(bench.path(&format!("{name}.toml"))).unwrap();
         assert!(config.contains(words), "{config}");
-        // Answers that are given are learned from examples, which end where they should. Code is learned from rewards.
+        // Tasks with reference answers use SFT, which also teaches the model where to stop. Code
+        // tasks use RL with a length penalty.
         let is_given = words.starts_with("Answer with");
         assert_eq!(config.contains("[sft]"), is_given, "{config}");
         assert_eq!(config.contains("soft_overlong"), !is_given, "{config}");

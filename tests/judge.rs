@@ -1,4 +1,4 @@
-//! Rewards by a language model (`kind = "judge"`), against a stand-in for its server.
+//! Tests LLM-as-a-judge rewards (`kind = "judge"`) against a mock server.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +22,8 @@ use crate::{
     },
 };
 
-/// Whether the last number of the answer is the right one, as `numeric` finds it.
+/// Returns whether the answer's last number matches the reference answer, as the `numeric` verifier
+/// would.
 fn has_number(question: &str) -> bool {
     let [_, reference, answer] = quoted(question)[..] else {
         panic!("{question}");
@@ -88,7 +89,8 @@ fn a_resumed_run_does_not_ask_again() {
     let answers = Arc::new(AtomicUsize::new(FIRST));
     let left = answers.clone();
     let judge = Judge::start(move |question| {
-        // The first run gets so many answers, and then none until it is killed.
+        // The judge answers a fixed number of requests, and then hangs until the first run is
+        // killed.
         while left
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
@@ -145,7 +147,8 @@ fn a_judge_that_is_slow_fails_or_only_talks_has_not_judged() {
     let criteria = "criteria = [\"It is short.\", { text = \"It is polite.\", weight = 3 }]";
     let config = format!("{CONFIG}url = \"{}\"\n{criteria}\n", judge.url);
     let completion = |text: &str| format!("{{\"completion\": \"{text}\"}}\n");
-    // As long as the judge has never answered, a failure may end the program.
+    // The first request must succeed, because a failure before the judge's first response may be
+    // fatal.
     let texts = ["fine", "slow", "broken", "long", "talk"].map(completion);
     let replies = lines(&reward(
         &config,
@@ -179,7 +182,7 @@ fn a_judge_that_is_slow_fails_or_only_talks_has_not_judged() {
 #[test]
 fn completions_of_a_prompt_are_ranked_in_one_question() {
     let judge = Judge::start(|question| {
-        // The longest is the best.
+        // The mock judge ranks longer answers higher.
         let mut answers: Vec<(usize, &str)> = (1..).zip(quoted(question).split_off(2)).collect();
         answers.sort_by_key(|(_, text)| std::cmp::Reverse(text.len()));
         let order: Vec<String> = answers

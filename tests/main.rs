@@ -1,4 +1,5 @@
-//! Tests that run the binary, or whole clusters of it: one program, so that all is linked once.
+//! End-to-end tests that run the binary, alone or as a cluster. They form one test executable so
+//! that linking happens only once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -6,7 +6,7 @@ use tina_proto::v1::RunStatus;
 
 use crate::support::{Bench, signal, tina};
 
-/// Settings of a run that goes on until the test stops it.
+/// Settings for a run that continues until the test stops it.
 const ENDLESS: [&str; 2] = ["--set", "run.steps=1000000"];
 
 fn count_in_state(status: &RunStatus, state: &str) -> usize {
@@ -76,7 +76,8 @@ fn a_launched_worker_is_restarted_after_a_crash_but_not_after_it_has_left() {
     signal(stopped, "TERM");
     up.wait_for("a departure", |status| count_in_state(status, "left") == 1);
     up.wait("the exit", |up| up.pids("rollout-worker") == [crashed]);
-    // A restart of the first worker would come before this one, so there is no need to wait for time.
+    // If the first worker were wrongly restarted, that would happen before this restart, so the
+    // test needs no sleep.
     signal(crashed, "KILL");
     let status = up.wait_for("a restart", |status| !status.warnings.is_empty());
     let status = up.wait_for_step(status.step + 3);

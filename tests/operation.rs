@@ -1,4 +1,5 @@
-//! What an operator meets: slow clients, stops at any moment, damaged files, and runs that have failed.
+//! Tests operational problems: slow clients, interruptions at any point, corrupt files, and failed
+//! runs.
 
 use std::{
     fs,
@@ -12,10 +13,12 @@ use serde_json::{Value, json};
 
 use crate::support::{Bench, Server, tina};
 
-/// Less than the time after which a server gives up a slow client, so an answer can't have waited for that.
+/// This is shorter than the server's timeout for slow clients, so a response within this time can't
+/// have waited for that timeout.
 const NO_WAIT: Duration = Duration::from_secs(25);
 
-/// Clients that have sent a part of a request: nothing, half of its head, the beginning of HTTP/2, or one byte of its body.
+/// Opens connections with incomplete requests: no data, partial headers, the HTTP/2 preface, or one
+/// byte of the body.
 fn slow_clients(address: &str, path: &str) -> Vec<TcpStream> {
     let head =
         format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\n");
@@ -88,7 +91,7 @@ fn slow_clients_keep_nobody_waiting() {
 fn a_text_that_can_t_fit_is_refused_by_its_beginning() {
     let bench = Bench::new();
     let server = Server::start(&bench, &["serve", "model"]);
-    // To tokenize all of it would take minutes.
+    // Tokenizing the whole text would take minutes.
     let text = "word ".repeat(3_000_000);
     for (path, body) in [
         (
@@ -188,7 +191,7 @@ fn damaged_checkpoints_are_named_on_the_terminal_in_the_status_and_on_the_page()
             "{text}"
         );
     }
-    // Once the run goes on, it hasn't failed any more.
+    // After a successful resume, the run is no longer shown as failed.
     fs::write(whole, bytes).unwrap();
     assert_eq!(resume("run.steps=6").status, Some(0));
     assert!(shown().iter().all(|text| !text.contains("failed")));

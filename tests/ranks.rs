@@ -1,10 +1,12 @@
-//! A learner of two ranks, as real processes: the bytes of one alone, whatever dies on the way.
+//! Tests data-parallel training with two learner processes. The adapter must be bit-identical to
+//! that of a single rank, even after crashes.
 
 use std::fs;
 
 use crate::support::{Bench, STEPS};
 
-/// With a KL term every group has a gradient, also where all its rewards are equal, as they are soon.
+/// The KL penalty gives every group a gradient, even when all its rewards are equal, which soon
+/// happens.
 const ONE: &[&str] = &["--set", "algorithm.kl_beta=0.01"];
 const TWO: &[&str] = &[
     "--set",
@@ -14,7 +16,7 @@ const TWO: &[&str] = &[
 ];
 const SHARE: &str = "this rank's share of a gradient is done";
 
-/// Gradients that the second rank took part in.
+/// Counts the steps to which the second rank contributed a gradient.
 fn shares(bench: &Bench, name: &str) -> usize {
     let log = bench.path(&format!("runs/{name}/logs/learner-rank-1.log"));
     let log = fs::read_to_string(log).unwrap_or_default();
@@ -38,7 +40,7 @@ fn two_ranks_make_the_bytes_of_one_whichever_is_killed() {
     for (role, log) in [("learner-rank", "learner-rank-1"), ("learner", "learner")] {
         let name = format!("killed-{role}");
         let mut up = bench.up(&name, TWO);
-        // Progress decides: it is killed when there is work for two.
+        // Kill the process only once both ranks are computing gradients.
         up.wait_for_step(8);
         up.wait_for("the second rank at work", |_| shares(&bench, &name) > 0);
         up.kill(role);

@@ -1,4 +1,4 @@
-//! `tina reward` as a person uses it, and what is read of its output.
+//! Tests `tina reward` from the command line, including its output format.
 
 use std::{
     io::Write as _,
@@ -38,7 +38,7 @@ pub(crate) fn reward(config: &str, more: &[&str], lines: &str) -> Output {
         .spawn()
         .expect("starts");
     let mut stdin = child.stdin.take().expect("a pipe");
-    // It may end before it has read all.
+    // The command may exit before it has read all its input.
     let _ = stdin.write_all(lines.as_bytes());
     drop(stdin);
     child.wait_with_output().expect("ends")
@@ -100,7 +100,7 @@ fn tokens_that_are_not_told_are_asked_for() {
     assert_eq!(lines(&reward(CONFIG, &characters, line)).len(), 1);
 }
 
-/// What SmolLM2-135M-Instruct said, and what a person would say of it.
+/// Completions of SmolLM2-135M-Instruct, each with its expected score.
 const SMOLLM2: &str = include_str!("../crates/verifier/tests/answers/smollm2.jsonl");
 
 #[test]
@@ -141,7 +141,7 @@ fn the_config_that_init_writes_judges_a_small_model_as_a_person_would() {
 
 #[test]
 fn a_reader_that_has_seen_enough_is_no_fault() {
-    // `tina check --keys | true`
+    // This simulates `tina check --keys | true`.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut command = Command::new(env!("CARGO_BIN_EXE_tina"));

@@ -1,4 +1,4 @@
-//! What a person asks of a run by its folder, while it goes on and after its end.
+//! Tests commands that identify a run by its folder, both during and after training.
 
 use std::process::Output;
 
@@ -36,7 +36,7 @@ fn a_run_that_has_ended_tells_how_and_gives_its_own_numbers() {
     let page = String::from_utf8(page.stdout).unwrap();
     assert!(page.starts_with("run mine, "), "{page}");
 
-    // The folder is enough.
+    // The run folder alone is enough; no config file is needed.
     let report = json(
         &bench,
         &["eval", "mine", "--adapter", "base,latest", "--json"],
@@ -53,11 +53,11 @@ fn a_run_that_has_ended_tells_how_and_gives_its_own_numbers() {
 #[test]
 fn a_closed_terminal_ends_a_run_in_order() {
     let bench = Bench::new();
-    // More steps than it can do before the signal comes.
+    // The run has so many steps that it can't finish before the signal arrives.
     let mut up = bench.up("shell", &["--set", "run.steps=100000"]);
     up.wait_for_step(2);
     up.signal("HUP");
-    // What it says after that goes nowhere.
+    // After SIGHUP, the process's output is discarded.
     assert_eq!(up.finish().status, Some(3));
     let status = json(&bench, &["status", "shell", "--json"]);
     assert_eq!(status["phase"], "stopped");
@@ -114,7 +114,8 @@ fn a_folder_without_symbolic_links_is_refused_before_the_run_begins() {
     assert!(!bench.path("runs/drive/run.db").exists());
 }
 
-/// Files from Windows have a byte-order mark and CR LF, and lie in folders with blanks and brackets.
+/// Files from Windows have a byte-order mark and CRLF line endings, and their paths contain spaces
+/// and parentheses.
 #[test]
 fn files_from_windows_are_trained_on_and_exported() {
     let bench = Bench::new();

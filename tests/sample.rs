@@ -1,6 +1,6 @@
-//! The model of the README's first command on a GPU.
+//! Runs the model from the README's first command on a GPU.
 //!
-//! Skipped, with a word about it, where the model cannot be had, unless `TINA_NO_SKIP` is set.
+//! The tests are skipped with a message if the model is unavailable, unless `TINA_NO_SKIP` is set.
 
 use crate::support::{Bench, tina};
 
@@ -15,9 +15,10 @@ fn sample(device: &str) -> Result<String, String> {
         .args(["--max-tokens", "4", "--device", device, "1, 2, 3, 4,"])
         .output()
         .unwrap();
-    match answer.status.success() {
-        true => Ok(String::from_utf8(answer.stdout).unwrap()),
-        false => Err(String::from_utf8_lossy(&answer.stderr).into_owned()),
+    if answer.status.success() {
+        Ok(String::from_utf8(answer.stdout).unwrap())
+    } else {
+        Err(String::from_utf8_lossy(&answer.stderr).into_owned())
     }
 }
 

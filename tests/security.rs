@@ -1,4 +1,5 @@
-//! A cluster behind mutual TLS and tokens: real processes, with what `tina certs` and `tina token` make.
+//! Tests a cluster of real processes with mutual TLS and tokens, using credentials from `tina
+//! certs` and `tina token`.
 
 use std::{
     fs,
@@ -15,7 +16,7 @@ use tina_proto::v1::{
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// What the command prints; it must succeed.
+/// Runs a command, asserts that it succeeds, and returns its output.
 fn print(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -31,7 +32,7 @@ struct Cluster {
     certs: PathBuf,
 }
 
-/// How a call ended, without its answer.
+/// The status of a gRPC call, without the response.
 type Outcome = Result<(), Code>;
 
 fn outcome<T>(reply: Result<T, Status>) -> Outcome {
@@ -50,7 +51,7 @@ impl Cluster {
         identity(&self.certs, role)
     }
 
-    /// A caller with this token and the certificate of this role.
+    /// Returns client options with this token and the certificate of the given role.
     fn caller(&self, token: &str, certificate: Option<&str>) -> ClientOptions {
         ClientOptions {
             url: self.url.clone(),
@@ -60,7 +61,7 @@ impl Cluster {
         }
     }
 
-    /// The program with a role's token and certificate alone.
+    /// Returns a `tina` command that has only this role's token and certificate.
     fn by_hand(&self, role: &str) -> Command {
         let mut command = tina();
         command
@@ -71,7 +72,7 @@ impl Cluster {
         command
     }
 
-    /// A caller with token and certificate of a role.
+    /// Returns client options with a role's token and certificate.
     fn role(&self, role: &str) -> ClientOptions {
         self.caller(&self.token(role), Some(role))
     }
@@ -85,7 +86,7 @@ fn identity(folder: &Path, role: &str) -> ClientIdentity {
     }
 }
 
-/// Every kind of call that a coordinator takes; `None`: not even the connection came about.
+/// The outcome of each kind of gRPC call that a coordinator accepts.
 #[derive(Debug, PartialEq)]
 struct Calls {
     status: Outcome,
@@ -97,7 +98,8 @@ struct Calls {
 }
 
 impl Calls {
-    /// Makes them all. None is complete: a caller with access gets another error, or none.
+    /// Makes every call, or returns `None` if connecting fails. The requests are incomplete, so an
+    /// authorized caller gets either success or an error unrelated to access.
     async fn of(options: &ClientOptions) -> Option<Self> {
         let channel = connect(options).await.ok()?;
         let auth = options.interceptor().unwrap();
@@ -115,7 +117,7 @@ impl Calls {
                     .get_status(StatusRequest {})
                     .await,
             ),
-            // To resume what isn't paused changes nothing.
+            // Resuming a run that isn't paused has no effect.
             order: outcome(
                 client::control_client(channel.clone(), auth.clone())
                     .resume(ControlRequest {})
@@ -132,7 +134,7 @@ impl Calls {
         })
     }
 
-    /// All alike.
+    /// Returns the outcomes for a caller whose calls all fail with `code`.
     fn all(code: Code) -> Self {
         let [status, order, work, learn, fetch, publish] = [Err(code); 6];
         Self {
@@ -152,7 +154,7 @@ async fn status(options: &ClientOptions) -> Option<RunStatus> {
     Some(client.get_status(StatusRequest {}).await.ok()?.into_inner())
 }
 
-/// Makes certificates in the folder, as `tina certs` does.
+/// Returns the `tina certs` command that writes certificates to `out`.
 fn make_certs(out: &Path) -> Command {
     let mut command = tina();
     command
@@ -161,7 +163,7 @@ fn make_certs(out: &Path) -> Command {
     command
 }
 
-/// A run behind mutual TLS that goes on until it is stopped.
+/// Returns settings for a run with mutual TLS that continues until it is stopped.
 fn behind_tls<'a>(more: &[&'a str]) -> Vec<&'a str> {
     let settings = [
         "cluster.token_file=token",
@@ -196,7 +198,8 @@ fn a_cluster_behind_mutual_tls_runs_and_each_caller_may_what_its_role_may() {
         secret,
         certs,
     };
-    // A second worker by hand, as on another machine: with a worker's token and certificate alone.
+    // Start a second worker manually, as on another machine, with only a worker's token and
+    // certificate.
     let by_hand = cluster.by_hand("worker");
     let _worker = bench.join_by(by_hand, &cluster.url, "rollout-worker", "cpu");
 
@@ -237,7 +240,7 @@ fn a_cluster_behind_mutual_tls_runs_and_each_caller_may_what_its_role_may() {
     assert!(ended.stderr.contains("Stopped early"), "{}", ended.stderr);
     assert_eq!(bench.samplers("security"), 2);
 
-    // No secret and no token stands in anything that is written or said.
+    // Neither the secret nor any token may appear in files or output.
     let mut said = vec![ended.stdout, ended.stderr];
     for file in ["config.toml", "logs/learner.log", "logs/worker-0.log"] {
         said.push(fs::read_to_string(folder.join(file)).unwrap());
@@ -283,7 +286,7 @@ async fn each_caller(cluster: &Cluster, strangers: &Path) {
     };
     assert_eq!(calls(cluster.role("learner")).await, learner);
 
-    // What the token may and the certificate may not, and the other way round.
+    // A call must be allowed by both the token and the certificate.
     let secret = cluster.secret.as_str();
     assert_eq!(calls(cluster.caller(secret, Some("reader"))).await, reader);
     let crossed = cluster.caller(&cluster.token("reader"), Some("worker"));
@@ -293,8 +296,8 @@ async fn each_caller(cluster: &Cluster, strangers: &Path) {
         assert_eq!(calls(caller).await, Calls::all(Unauthenticated));
     }
 
-    // Without a certificate, with the server's own, and with one of another authority there is no
-    // connection to call over: TLS ends it before a token is looked at.
+    // The TLS handshake fails before the token is checked if the client has no certificate, the
+    // server's certificate, or one from another CA.
     let mut stranger = cluster.caller(secret, None);
     stranger.identity = Some(identity(strangers, "operator"));
     let none = cluster.caller(secret, None);
@@ -302,7 +305,7 @@ async fn each_caller(cluster: &Cluster, strangers: &Path) {
     for caller in [none, server, stranger] {
         let calls = timeout(PATIENCE, Calls::of(&caller));
         if let Some(calls) = calls.await.expect("an answer") {
-            // Codes of a connection that broke, none that the coordinator answers with.
+            // These codes indicate a broken connection rather than a response from the coordinator.
             let broken = |outcome: &Outcome| {
                 use Code::{Cancelled, Internal, Unavailable, Unknown};
                 matches!(outcome, Err(Cancelled | Internal | Unavailable | Unknown))
@@ -311,14 +314,14 @@ async fn each_caller(cluster: &Cluster, strangers: &Path) {
             assert!(broken(&calls.work) && broken(&calls.learn), "{calls:?}");
         }
     }
-    // And a client doesn't take a server of another authority for its own.
+    // A client also rejects a server whose certificate is from another CA.
     let mut deceived = cluster.role("worker");
     deceived.ca_pem = Some(fs::read(strangers.join("ca.pem")).unwrap());
     let error = connect(&deceived).await.unwrap_err().to_string();
     assert!(error.contains("certificate"), "{error}");
 }
 
-/// The learner's port requires a certificate, and gradients go by TLS.
+/// The learner's port requires a client certificate, and ranks exchange gradients over TLS.
 #[test]
 fn ranks_share_gradients_behind_mutual_tls() {
     let bench = Bench::new();
@@ -328,7 +331,7 @@ fn ranks_share_gradients_behind_mutual_tls() {
     fs::write(bench.path("token"), &secret).unwrap();
     let settings = [
         "learner.ranks=2",
-        // A gradient where all rewards of a group are equal, too.
+        // The KL penalty gives a gradient even when all rewards in a group are equal.
         "algorithm.kl_beta=0.01",
     ];
     let mut up = bench.up("inner", &behind_tls(&settings));
@@ -347,7 +350,7 @@ fn ranks_share_gradients_behind_mutual_tls() {
     }
     let address = fs::read_to_string(folder.join("learner.addr")).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    // A learner knows its own role's token, not the secret.
+    // A learner has only its own role's token, not the cluster secret.
     runtime.block_on(async {
         let caller = |role: Option<&str>| ClientOptions {
             url: address.trim().to_owned(),
@@ -360,7 +363,7 @@ fn ranks_share_gradients_behind_mutual_tls() {
             let nobody = tokio_stream::iter::<[v1::RankMessage; 0]>([]);
             Some(outcome(ranks.join(nobody).await))
         };
-        // Let in, and told that it says nothing.
+        // The learner is authenticated, and then its empty request is rejected as invalid.
         let learner = join(Some("learner")).await;
         assert_eq!(learner, Some(Err(Code::InvalidArgument)));
         let worker = join(Some("worker")).await;

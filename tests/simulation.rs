@@ -1,7 +1,7 @@
-//! Coordinator, rollout workers and learner as they are, with their gRPC, journal, engine and
-//! trainer, in a world of virtual time (turmoil): messages are late, hosts are cut off from each other,
-//! crash and start again, as a seed says. A seed replays exactly, up to the good-byes. The scheduler alone is
-//! simulated far more widely, in `crates/scheduler/src/simulation/`.
+//! Deterministic simulation tests. The real coordinator, rollout workers and learner, including
+//! gRPC, journal, engine and trainer, run in virtual time under turmoil. A seed determines message
+//! delays, network partitions, crashes and restarts, and replays exactly until shutdown.
+//! `crates/scheduler/src/simulation/` simulates the scheduler alone with many more seeds.
 
 mod world;
 
@@ -15,11 +15,11 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Worlds of so many seeds as `TINA_SIMULATION_CLUSTERS` says (8); or of `TINA_SIMULATION_SEED` alone, and
-/// then `TINA_LOG=info` has the roles tell what they do.
+/// Runs `check` for `TINA_SIMULATION_CLUSTERS` seeds (default 8), or only for
+/// `TINA_SIMULATION_SEED`. With a single seed, `TINA_LOG=info` shows the roles' logs.
 fn worlds(check: impl Fn(u64)) {
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
-        // The test that comes first sets it up for all.
+        // The first test to get here installs the subscriber for all tests.
         let levels = std::env::var("TINA_LOG").unwrap_or_default();
         let layer = tracing_subscriber::fmt::layer()
             .with_timer(world::Clock)
@@ -32,7 +32,7 @@ fn worlds(check: impl Fn(u64)) {
     }
 }
 
-/// Lock step: whatever happens on the way, the adapter is that of a life without faults.
+/// In synchronous (on-policy) training, faults must not change the final adapter.
 #[test]
 fn in_lock_step_no_fault_changes_a_byte() {
     let bench = Bench::new();
@@ -48,7 +48,8 @@ fn in_lock_step_no_fault_changes_a_byte() {
     });
 }
 
-/// Ahead of the learner: every prompt is trained on as often as without faults, and nothing too old.
+/// In asynchronous (off-policy) training, faults must not change how often each prompt is trained
+/// on, and no completion may exceed the staleness limit.
 #[test]
 fn ahead_of_the_learner_each_prompt_is_trained_on_once_and_nothing_is_too_old() {
     let bench = Bench::new();
@@ -63,7 +64,7 @@ fn ahead_of_the_learner_each_prompt_is_trained_on_once_and_nothing_is_too_old() 
     });
 }
 
-/// All that happens and all that is sent, in its order.
+/// The same seed must produce the same events and network writes in the same order.
 #[test]
 fn a_seed_replays_exactly() {
     for seed in number("TINA_SIMULATION_SEED").map_or(0..3, |seed| seed..seed + 1) {

@@ -1,4 +1,5 @@
-//! Runs that outlive their machine, by `run.store` on a real server of S3's protocol.
+//! Tests runs that survive the loss of their machine, using `run.store` with a real S3-compatible
+//! server.
 
 use std::fs;
 
@@ -13,7 +14,7 @@ use crate::support::{
 
 const STORE: [&str; 2] = ["--set", "run.store=\"s3://runs/all\""];
 
-/// Killed in the middle of uploads; each time the next start is in another place and finds nothing there.
+/// The run is killed during uploads, and each restart uses a new, empty run directory.
 #[test]
 fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
     let bench = Bench::new();
@@ -24,13 +25,13 @@ fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
     let wire = Wire::new(address);
     let url = wire.url();
 
-    // What the store has: the least that the next machine begins with.
+    // The next machine must resume from at least the step that the remote store has.
     let stored = || {
         let state = fs::read(bench.path("s3/runs/all/lost/run.json")).unwrap_or_default();
         let state: Value = serde_json::from_slice(&state).unwrap_or_default();
         state["step"].as_u64().unwrap_or(0)
     };
-    // Within a block of the journal, a checkpoint, a state's list of files.
+    // These offsets fall inside a journal block, a checkpoint, and the run state's file list.
     for (machine, bytes) in [400_000, 1_000, 1_200_000, 30_000].into_iter().enumerate() {
         let before = stored();
         let dir = format!("run.dir=machine-{machine}");
@@ -52,7 +53,7 @@ fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
         "other bytes"
     );
 
-    // The first machine is back: it gets the finished run, and keeps what it had.
+    // When the first machine returns, it downloads the finished run and keeps its old files.
     let more = [&STORE[..], &["--resume", "--set", "run.dir=machine-0"]].concat();
     let up = bench.up_with("lost", &more, &S3::environment(&url));
     up.finish().summary();
@@ -76,8 +77,9 @@ fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
     );
 }
 
-/// A worker that calls the coordinator's machine by another name than its own fetches from the store; when that is
-/// gone, from the coordinator, and the run says at its end what is missing.
+/// A worker that reaches the coordinator under a non-local name fetches adapters from the remote
+/// store. If the store goes down, the worker falls back to the coordinator, and the run reports at
+/// the end what wasn't uploaded.
 #[test]
 fn workers_elsewhere_fetch_adapters_from_the_store_while_it_is_there() {
     let bench = Bench::new();

@@ -1,10 +1,10 @@
-//! `tina init` on tables as people have them.
+//! Tests `tina init` on realistic tabular data files.
 
 use std::{fs, path::Path, process::Command};
 
 use crate::support::{Bench, tina};
 
-/// What a command prints that succeeds, run in this folder.
+/// Runs a command in this folder, asserts that it succeeds, and returns its output.
 fn printed(folder: &Path, arguments: &[&str]) -> String {
     let mut command: Command = tina();
     let output = command

@@ -1,4 +1,4 @@
-//! `[teacher]`, with a server that computes its log-probs.
+//! Tests on-policy distillation (`[teacher]`), with a server that computes the teacher's log-probs.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::{Bench, Server};
 
-/// Runs of four steps that learn from a teacher alone.
+/// Settings for a four-step run that uses only distillation.
 const SHORT: [&str; 6] = [
     "--set",
     "run.steps=4",
@@ -16,14 +16,14 @@ const SHORT: [&str; 6] = [
     "reward=[{kind=\"regex\", pattern=\"x\", weight=0.0}]",
 ];
 
-/// Serves this folder's model, and says how a run asks it.
+/// Serves the model in this folder, and returns the server and its `teacher.url` setting.
 fn serve(bench: &Bench, folder: &str) -> (Server, String) {
     let server = Server::start(bench, &["serve", folder]);
     let key = format!("teacher.url=\"http://{}/v1\"", server.address);
     (server, key)
 }
 
-/// A bench with another model in the folder `teacher`.
+/// Returns a test folder with a second model in `teacher`.
 fn bench_with_teacher() -> Bench {
     let bench = Bench::new();
     bench.write_model([64, 48, 4, 2]);
@@ -50,7 +50,8 @@ fn a_teacher_behind_a_server_gives_the_bytes_of_one_that_the_learner_loads() {
 fn a_server_s_log_probs_are_compared_at_the_same_temperature() {
     let bench = Bench::new();
     let (_server, url) = serve(&bench, "model");
-    // The model is its own teacher. Only a comparison at different temperatures would find something to learn.
+    // The model is its own teacher, so the loss would be nonzero only if the two were compared at
+    // different temperatures.
     let cool = ["--set", &url, "--set", "sampling.temperature=0.5"];
     bench
         .up("same", &[&SHORT[..], &cool].concat())

@@ -1,4 +1,4 @@
-//! The Tinker API as its SDK uses it: recorded requests of version 0.38.0, on a tiny model.
+//! Tests the Tinker API on a tiny model by replaying requests recorded from SDK version 0.38.0.
 
 use std::{
     collections::HashMap,
@@ -13,7 +13,7 @@ use tina_tinker::wire::ForwardBackwardRequest;
 
 use crate::support::{Bench, FOR_GPUS, Server, tina};
 
-/// `tina tinker` on the tiny model.
+/// Starts `tina tinker` with the tiny model.
 fn start(bench: &Bench, device: &str) -> Server {
     Server::start(
         bench,
@@ -22,10 +22,10 @@ fn start(bench: &Bench, device: &str) -> Server {
 }
 
 impl Server {
-    /// Status and body.
+    /// Sends a request and returns the status and the body.
     fn call(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> (u16, Vec<u8>) {
         let mut stream = TcpStream::connect(&self.address).unwrap();
-        // By HTTP/1.0 the answer comes as it is, up to its end.
+        // HTTP/1.0 avoids chunked encoding, so the body can be read until the connection closes.
         let head = format!(
             "{method} {path} HTTP/1.0\r\nHost: {}\r\nX-API-Key: tml-local\r\nContent-Type: {kind}\r\n\
              Content-Length: {}\r\n\r\n",
@@ -51,7 +51,7 @@ impl Server {
     }
 }
 
-/// Recorded names of sessions and calls, and what they are here.
+/// Maps the session and request ids in a recording to those of the current server.
 struct Names {
     session: String,
     calls: Vec<String>,
@@ -78,14 +78,15 @@ impl Names {
     }
 }
 
-/// Bytes written in hexadecimal digits.
+/// Decodes a hexadecimal string.
 fn bytes(digits: &str) -> Vec<u8> {
     let pairs = digits.as_bytes().chunks(2);
     let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
     pairs.map(byte).collect()
 }
 
-/// Sends a file's requests, each twice: what is repeated changes nothing. Returns the last answer to each path.
+/// Sends each request in a file twice to check idempotency. Returns the last response for each
+/// path.
 fn replay(server: &Server, file: &str) -> HashMap<String, (u16, Vec<u8>)> {
     let file = format!(
         "{}/../tests/tinker/{file}.jsonl",
@@ -120,9 +121,8 @@ fn replay(server: &Server, file: &str) -> HashMap<String, (u16, Vec<u8>)> {
         let json: Value = serde_json::from_slice(&answer.1).unwrap_or_default();
         if path.ends_with("create_session") {
             names.session = json["session_id"].as_str().unwrap().to_owned();
-        } else if let Some(call) = json["request_id"]
-            .as_str()
-            .filter(|_| json["type"] != "try_again")
+        } else if let Some(call) = json["request_id"].as_str()
+            && json["type"] != "try_again"
         {
             names.calls.push(call.to_owned());
             assert_eq!(server.call(method, &path, kind, &body), answer, "{path}");
@@ -134,7 +134,7 @@ fn replay(server: &Server, file: &str) -> HashMap<String, (u16, Vec<u8>)> {
     last
 }
 
-/// Replays a file of which one request is to be refused, that for the vendor's own settings.
+/// Replays a file and checks that only the request for the vendor's own settings is rejected.
 fn all_is_answered(server: &Server, file: &str) {
     let last = replay(server, file);
     let refused = |(path, answer): (&String, &(u16, Vec<u8>))| {
@@ -177,7 +177,7 @@ fn requests_of_the_tinker_sdk_train_sample_and_resume() {
         assert!(told.status.success(), "{arguments:?}: {said}");
         told.stdout
     };
-    // Other commands take its checkpoints, and the page its steps.
+    // Other commands can load the checkpoints, and the dashboard can read the steps.
     let saved = runs.iter().map(|run| run.join("weights/ck1"));
     let saved = saved.into_iter().find(|folder| folder.exists()).unwrap();
     told(&["export", saved.to_str().unwrap(), "--to", "merged"]);
@@ -189,7 +189,7 @@ fn requests_of_the_tinker_sdk_train_sample_and_resume() {
     assert_eq!(page["notes"], json!([]));
 }
 
-/// The names of four billion samples wouldn't fit into memory.
+/// The ids of four billion samples wouldn't fit in memory.
 #[test]
 fn too_many_samples_are_refused_at_once() {
     let bench = Bench::new();
@@ -238,7 +238,7 @@ fn a_refusal_says_what_to_do_instead() {
         status == 400 && said.contains("loss_fn=importance_sampling"),
         "{said}"
     );
-    // A refused call uses up its number: the model's next call is made at once.
+    // A rejected call consumes its sequence id, so the model's next call runs immediately.
     let mut call = json!({"model_id": request.model_id, "seq_id": 2});
     call["path"] = "a/b".into();
     assert_eq!(post("save_weights", call.clone()).0, 400);
@@ -246,7 +246,7 @@ fn a_refusal_says_what_to_do_instead() {
     call["path"] = "ck1".into();
     let (status, saving) = post("save_weights", call);
     assert_eq!(status, 200, "{saving}");
-    // Loading into the model waits for the checkpoint before it.
+    // `load_weights` waits for the preceding checkpoint to be saved.
     let path = format!("tinker://{}/weights/ck1", request.model_id);
     let load = json!({"model_id": request.model_id, "seq_id": 4, "path": path, "optimizer": true});
     let (status, loading) = post("load_weights", load);

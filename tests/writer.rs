@@ -1,4 +1,5 @@
-//! `tina init --writer` and `tina eval --against`, against a stand-in for a large model.
+//! Tests synthetic data generation (`tina init --writer`) and `tina eval --against` with a mock of
+//! a large model.
 
 use std::{
     collections::BTreeSet,
@@ -44,7 +45,8 @@ fn rows(bench: &Bench) -> Vec<Value> {
         .collect()
 }
 
-/// Writes requests such as `on 7`. Of each batch one has a wrong argument, one a text for its number, and one comes twice.
+/// A mock generator of requests such as `on 7`. Each batch has one example with a wrong argument,
+/// one with a string instead of a number, and one duplicate.
 fn writer(question: &str, numbers: &AtomicUsize) -> (u16, String) {
     if let Some((name @ ("on" | "off"), n)) = question.split_once(' ') {
         return (
@@ -89,7 +91,7 @@ fn a_list_of_tools_becomes_checked_problems_and_nothing_is_paid_twice() {
     let first = init(&bench, "tools.json", &server.url, &price);
     assert_eq!(first.status, Some(1), "{}", first.stdout);
     assert!(first.stderr.contains("no credit left"), "{}", first.stderr);
-    // Twelve replies of 1,000 and 100 tokens.
+    // There were twelve responses, each with 1,000 prompt tokens and 100 completion tokens.
     assert!(
         first
             .stdout
@@ -97,7 +99,7 @@ fn a_list_of_tools_becomes_checked_problems_and_nothing_is_paid_twice() {
         "{}",
         first.stdout
     );
-    // A person corrects the file meanwhile.
+    // The user edits the dataset before generation resumes.
     let so_far = rows(&bench);
     let corrected: String = so_far[1..].iter().map(|row| format!("{row}\n")).collect();
     fs::write(bench.path("new.jsonl"), corrected.trim_end()).unwrap();
@@ -124,7 +126,7 @@ fn a_list_of_tools_becomes_checked_problems_and_nothing_is_paid_twice() {
             None => assert!(asked.starts_with("sing"), "{row}"),
         }
     }
-    // Only the request that was refused came twice.
+    // Only the rejected request was sent twice.
     let asked = server.asked();
     assert_eq!(asked.iter().collect::<BTreeSet<_>>().len(), asked.len() - 1);
     assert_eq!(
@@ -145,7 +147,7 @@ fn a_few_rows_become_many_with_a_share_for_each_label() {
         } else {
             "soup"
         };
-        // The first text of a batch belongs to the kitchen, whatever was asked for.
+        // The first text of each batch has the label Kitchen, regardless of the requested label.
         let text = |at| json!({"request": format!("{} {}", if at == 0 { "soup" } else { word }, numbers.fetch_add(1, Relaxed) + 3)});
         let reply = match question.split_once(' ') {
             Some(("bill", _)) => "Billing".to_owned(),
@@ -192,7 +194,7 @@ fn a_writer_that_is_of_no_use_is_given_up_with_the_reason() {
     assert!(
         ended.stdout.contains("no examples that could be read") && nonsense.asked().len() <= 12
     );
-    // This port takes connections, and nobody answers them.
+    // This port accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let ended = init(&bench, "tools.json", &url, &["--writer-timeout", "1"]);

@@ -1,4 +1,5 @@
-//! A model of support messages meets a fifth department on its page. The messages are made up.
+//! Teaches a support message classifier a fifth department through the dashboard. The messages are
+//! synthetic.
 
 #[allow(dead_code, reason = "the page's own tests use the rest")]
 #[path = "../../crates/dashboard/tests/chromium.rs"]

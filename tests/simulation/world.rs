@@ -1,4 +1,4 @@
-//! A world for a whole cluster: its hosts, its network, its faults.
+//! A simulated cluster with its hosts, network and fault injection.
 
 use std::{
     fmt, io,
@@ -48,19 +48,19 @@ const WORKERS: [&str; 2] = ["worker-0", "worker-1"];
 const PORT: u16 = 7461;
 const SECRET: &str = "a-secret-of-the-simulation-that-is-long-enough";
 
-/// Faults come until then, in virtual time; what they broke is whole again soon after.
+/// Faults are injected until this virtual time, and are repaired soon afterwards.
 const FAULTS_END: Duration = Duration::from_secs(120);
-/// And by then the run must be done.
+/// The run must finish by this virtual time.
 const DEADLINE: Duration = Duration::from_secs(900);
 
-/// What goes wrong.
+/// Whether faults are injected.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Faults {
     None,
     Many,
 }
 
-/// One cluster's life.
+/// The parameters of one simulated run.
 pub(crate) struct Life {
     name: String,
     seed: u64,
@@ -78,7 +78,7 @@ impl Life {
         }
     }
 
-    /// Sampling may be so many versions ahead of the learner.
+    /// Allows sampling to run up to `max_staleness` policy versions ahead of the learner.
     pub(crate) fn ahead(self, max_staleness: u64) -> Self {
         Self {
             max_staleness,
@@ -107,18 +107,18 @@ impl Life {
     }
 }
 
-/// When (in µs of virtual time), and by which end of which connection.
+/// A network write: its virtual time in µs, and the connection endpoint that made it.
 type Sent = (u64, String);
 
-/// All that was sent until the run was over. How many bytes isn't told: headers hold the wall clock's
-/// date.
+/// Records all network writes until the run ends. Sizes aren't recorded, because headers contain
+/// the wall-clock date.
 #[derive(Default)]
 struct Recorder {
     sent: Vec<Sent>,
     over: bool,
 }
 
-/// What was done and what happened, with its virtual time.
+/// A trace of injected faults and cluster events, with their virtual times.
 #[derive(Clone, Default)]
 pub(crate) struct Told {
     lines: Arc<Mutex<Vec<String>>>,
@@ -130,7 +130,8 @@ impl Told {
         self.recorder.lock().unwrap().sent.clone()
     }
 
-    /// Without the name of a folder that is another each time, and when the good-byes were through.
+    /// Returns the trace without its nondeterministic lines, which contain a temporary path or the
+    /// shutdown time.
     pub(crate) fn lines(&self) -> Vec<String> {
         let lines = self.lines.lock().unwrap();
         let same = |line: &&String| {
@@ -139,7 +140,8 @@ impl Told {
         lines.iter().filter(same).cloned().collect()
     }
 
-    /// Good-byes are not recorded: tonic's server closes its connections in no set order.
+    /// Stops recording at shutdown, because tonic's server closes its connections in an arbitrary
+    /// order.
     fn follow(&self, phase: Phase) {
         if phase == Phase::Done {
             self.recorder.lock().unwrap().over = true;
@@ -159,7 +161,7 @@ impl fmt::Display for Told {
     }
 }
 
-/// Virtual time, for logs.
+/// Formats log timestamps in virtual time.
 pub(crate) struct Clock;
 
 impl FormatTime for Clock {
@@ -169,7 +171,7 @@ impl FormatTime for Clock {
     }
 }
 
-/// Turmoil's network, and how long things take.
+/// The simulated platform: turmoil's network and random durations for computation.
 struct Turmoil {
     rng: Mutex<ChaCha8Rng>,
     slowest: Duration,
@@ -217,7 +219,7 @@ impl World for Turmoil {
     }
 }
 
-/// A connection that is recorded.
+/// A connection whose writes are recorded.
 struct Recorded {
     stream: TcpStream,
     recorder: Arc<Mutex<Recorder>>,
@@ -268,7 +270,7 @@ fn options(role: Role) -> ClientOptions {
     }
 }
 
-/// Puts the roles on their hosts; the summary comes when the run is done.
+/// Starts the roles on their hosts. The returned cell receives the summary when the run finishes.
 fn settle(sim: &mut Sim<'_>, config: &RunConfig, told: &Told) -> Arc<Mutex<Option<RunSummary>>> {
     let done = Arc::new(Mutex::new(None));
     let (config, say, summary) = (config.clone(), told.clone(), done.clone());
@@ -339,20 +341,20 @@ fn settle(sim: &mut Sim<'_>, config: &RunConfig, told: &Told) -> Arc<Mutex<Optio
     done
 }
 
-/// What is broken.
+/// An active fault.
 #[derive(Clone, Copy)]
 enum Broken {
-    /// A process ended, which its peers hear of.
+    /// The process crashed, and its peers see the connections close.
     Dead(&'static str),
-    /// A machine went dark without a word.
+    /// The machine went down without closing its connections.
     Dark(&'static str),
-    /// What is sent between the host and the coordinator is lost.
+    /// Messages between the host and the coordinator are dropped.
     CutOff(&'static str),
-    /// It comes later.
+    /// Messages between the host and the coordinator are delayed.
     Held(&'static str),
 }
 
-/// The hosts that one talks with.
+/// Returns the hosts that `host` communicates with.
 fn peers(host: &str) -> &'static [&'static str] {
     match host {
         COORDINATOR => &[LEARNER, WORKERS[0], WORKERS[1]],
@@ -376,8 +378,8 @@ impl Broken {
     fn happen(self, sim: &mut Sim<'_>) -> String {
         match self {
             Self::Dead(host) => {
-                // Tokio drops tasks in no set order, so neither are its last words: none of them draws
-                // a delay.
+                // Tokio drops tasks in an arbitrary order, so a crashing host's last messages are
+                // unordered too. Holding the links keeps them from consuming random delays.
                 peers(host).iter().for_each(|&peer| sim.hold(host, peer));
                 sim.crash(host);
                 peers(host).iter().for_each(|&peer| sim.release(host, peer));
@@ -420,7 +422,7 @@ impl Broken {
     }
 }
 
-/// Breaks and mends things as the seed says.
+/// Injects and repairs faults according to the seed.
 struct Fate {
     rng: ChaCha8Rng,
     next: Duration,
@@ -438,13 +440,13 @@ impl Fate {
         }
     }
 
-    /// Returns what it did.
+    /// Injects or repairs a fault if one is due, and returns a description of the change.
     fn strike(&mut self, sim: &mut Sim<'_>) -> Option<String> {
         let now = sim.elapsed();
         if now < self.next {
             return None;
         }
-        // Mostly soon; sometimes so late that everyone has noticed.
+        // The wait is usually short, but sometimes long enough for all timeouts to expire.
         let wait = match self.rng.random_range(0..5) {
             0 => self.rng.random_range(3_000..45_000),
             _ => self.rng.random_range(20..2_500),
@@ -462,14 +464,14 @@ impl Fate {
     }
 }
 
-/// Has a cluster live until its run is done.
+/// Simulates a cluster until its run finishes.
 pub(crate) fn live(bench: &Bench, life: &Life) -> Told {
     let mut rng = ChaCha8Rng::seed_from_u64(life.seed);
     let told = Told::default();
     let (latency, slowest) = (rng.random_range(2..150), rng.random_range(20..300));
     let _simulation = simulate(Arc::new(Turmoil {
         slowest: Duration::from_millis(slowest),
-        // Waits between dials follow from it.
+        // The process id seeds the jitter of the reconnect backoff.
         process_id: rng.random(),
         recorder: told.recorder.clone(),
         rng: Mutex::new(rng),

@@ -1,4 +1,4 @@
-//! A stand-in for a language model that judges: a server of OpenAI's API whose answers a test makes.
+//! A mock LLM judge: an OpenAI-compatible server whose responses the test supplies.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -15,8 +15,8 @@ pub(crate) struct Judge {
 }
 
 impl Judge {
-    /// `answer` gets a question, and returns the status and the text of the answer. Each answer is said to have read 1,000
-    /// tokens and written 100.
+    /// Starts the server. `answer` maps a prompt to a status and a response text. Every response
+    /// reports 1,000 prompt tokens and 100 completion tokens.
     pub(crate) fn start(answer: impl Fn(&str) -> (u16, String) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/v1", listener.local_addr().unwrap());
@@ -36,7 +36,7 @@ impl Judge {
         Self { url, asked }
     }
 
-    /// The questions that were answered, in order.
+    /// Returns the prompts that were answered, in order.
     pub(crate) fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap().clone()
     }
@@ -73,11 +73,11 @@ fn write(mut stream: TcpStream, status: u16, text: &str) {
         "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close",
         body.len()
     );
-    // The client may have lost patience.
+    // The client may have timed out.
     let _ = write!(stream, "{head}\r\n\r\n{body}");
 }
 
-/// The texts that a question quotes, in order.
+/// Returns the fenced code blocks of a prompt, in order.
 pub(crate) fn quoted(question: &str) -> Vec<&str> {
     question
         .split("```\n")

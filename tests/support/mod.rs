@@ -1,4 +1,4 @@
-//! What whole-cluster tests share: a tiny random model on disk, a config, a running `tina up`.
+//! Fixtures for cluster tests: a tiny random model on disk, a config, and a running `tina up`.
 
 pub(crate) mod judge;
 pub(crate) mod s3;
@@ -22,19 +22,19 @@ use tina_model::{MapWeights, ModelConfig};
 use tina_net::client::{ClientOptions, connect, status_client};
 use tina_proto::v1::{RunStatus, StatusRequest, StepRecord};
 
-/// The longest that any one wait of a test may take.
+/// The timeout for any single wait in a test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The log of all roles that join by hand.
+/// The log file shared by all manually started roles.
 const JOINED: &str = "joined.log";
 
-/// Steps of a run: enough that a fault on progress comes long before the end.
+/// The number of steps in a run, large enough that injected faults occur well before the end.
 pub(crate) const STEPS: u64 = 120;
 
-/// Shape of a tiny model whose heads suit a GPU's kernels, as [`Bench::write_model`] takes it.
+/// The shape of a tiny model whose head size the GPU kernels support, for [`Bench::write_model`].
 pub(crate) const FOR_GPUS: [usize; 4] = [64, 64, 1, 1];
 
-/// A folder with a tiny model, problems and a config; runs go under it.
+/// A temporary folder with a tiny model, a dataset and a config. Runs are written inside it.
 pub(crate) struct Bench {
     folder: tempfile::TempDir,
 }
@@ -64,14 +64,15 @@ impl Bench {
         self.folder.path().join(name)
     }
 
-    /// `tina up run.toml` with a worker on an emulated GPU, and a model whose heads suit it.
+    /// Starts `tina up run.toml` with a worker on an emulated GPU and a model that the GPU kernels
+    /// support.
     pub(crate) fn up_on_gpu(&self, name: &str, more: &[&str]) -> Up {
         self.write_model(FOR_GPUS);
         let worker = ["--set", "rollout.workers=[{device=\"cuda:0\"}]"];
         self.up(name, &[&worker, more].concat())
     }
 
-    /// Widths of the residual stream and the MLP, heads of queries and keys.
+    /// Writes a random model with the given hidden size, MLP size, query heads and KV heads.
     pub(crate) fn write_model(&self, [hidden, inner, heads, kv_heads]: [usize; 4]) {
         let folder = self.path("model");
         fs::create_dir_all(&folder).unwrap();
@@ -122,12 +123,12 @@ impl Bench {
         .unwrap();
     }
 
-    /// `tina up run.toml` with a run of this name.
+    /// Starts `tina up run.toml` with this run name.
     pub(crate) fn up(&self, name: &str, more: &[&str]) -> Up {
         self.start("up", name, more)
     }
 
-    /// The same, with more in its environment; `run.dir` may be another.
+    /// Works like [`Bench::up`], with extra environment variables. `more` may override `run.dir`.
     pub(crate) fn up_with(&self, name: &str, more: &[&str], environment: &[(&str, &str)]) -> Up {
         let mut command = self.command("up", name);
         command.args(more).envs(environment.iter().copied());
@@ -135,22 +136,22 @@ impl Bench {
         Self::launch(command, self.path(dir.unwrap_or("runs")).join(name))
     }
 
-    /// What `tina try run.toml` reports.
+    /// Runs `tina try run.toml` and returns its report.
     pub(crate) fn try_out(&self, more: &[&str]) -> Value {
         self.start("try", "tried", more).finish().summary()
     }
 
-    /// `tina coordinator run.toml`: the roles are started by hand, with [`Bench::join`].
+    /// Starts `tina coordinator run.toml`. Start the roles separately with [`Bench::join`].
     pub(crate) fn coordinator(&self, name: &str) -> Up {
         self.coordinator_with(name, &[])
     }
 
-    /// The same, with more arguments.
+    /// Works like [`Bench::coordinator`], with extra arguments.
     pub(crate) fn coordinator_with(&self, name: &str, more: &[&str]) -> Up {
         self.start("coordinator", name, more)
     }
 
-    /// `tina eval run.toml` of a run's adapters, in this folder.
+    /// Starts `tina eval run.toml` on a run's adapters, writing to the folder `out`.
     pub(crate) fn eval(&self, name: &str, out: &str, more: &[&str]) -> Up {
         let mut command = self.command("eval", name);
         command.args(["--out", out]).args(more);
@@ -171,14 +172,14 @@ impl Bench {
         tina
     }
 
-    /// Starts a command whose run is in that folder.
+    /// Starts a command whose run folder is `run`.
     pub(crate) fn launch(mut command: Command, run: PathBuf) -> Up {
         let mut child = command
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        // Read from the start: a full pipe would hold the run up.
+        // Drain the pipes immediately, because a full pipe would block the run.
         let streams = Some((drain(child.stdout.take()), drain(child.stderr.take())));
         Up {
             child,
@@ -187,19 +188,20 @@ impl Bench {
         }
     }
 
-    /// A role of that run by hand, with so many threads to compute with.
+    /// Starts a role with this many compute threads and connects it to the run.
     pub(crate) fn join(&self, up: &mut Up, role: &str, threads: usize) -> Role {
         self.join_at(&up.address(), role, threads)
     }
 
-    /// The same, at an address.
+    /// Works like [`Bench::join`], given the coordinator's address.
     pub(crate) fn join_at(&self, address: &str, role: &str, threads: usize) -> Role {
         let mut command = tina();
         command.env("RAYON_NUM_THREADS", threads.to_string());
         self.join_by(command, address, role, "cpu")
     }
 
-    /// The same on a device, by a command of one's own that takes `tina`'s arguments. `address`: or the run's folder.
+    /// Starts a role on `device` using `command`, which must accept `tina`'s arguments. `address`
+    /// may also be the run's folder.
     pub(crate) fn join_by(
         &self,
         mut command: Command,
@@ -218,19 +220,19 @@ impl Bench {
         self.spawn_role(command)
     }
 
-    /// Starts a role that joins by hand; its log is that of all such roles.
+    /// Spawns a manually started role, appending its stderr to the shared log.
     pub(crate) fn spawn_role(&self, mut command: Command) -> Role {
         let log = self.path(JOINED);
         let log = OpenOptions::new().append(true).create(true).open(log);
         Role(command.stderr(log.unwrap()).spawn().unwrap())
     }
 
-    /// The log of all roles that joined by hand.
+    /// Returns the log shared by all manually started roles.
     pub(crate) fn joined_log(&self) -> String {
         fs::read_to_string(self.path(JOINED)).unwrap_or_default()
     }
 
-    /// Fails where an emulated GPU reported a fault in any role's log.
+    /// Fails if any role's log contains an error from the GPU emulator.
     pub(crate) fn assert_no_gpu_faults(&self) {
         let mut grep = Command::new("grep");
         let found = grep.args(["-r", "--include=*.log", "gpu-emulator: "]);
@@ -238,7 +240,7 @@ impl Bench {
         assert_eq!(found.status.code(), Some(1), "{found:?}");
     }
 
-    /// Rows of a journal, from a folder below this one.
+    /// Queries the journal in `folder`, which is relative to the test folder.
     fn rows<T>(
         &self,
         folder: &str,
@@ -251,20 +253,20 @@ impl Bench {
         rows.map(Result::unwrap).collect()
     }
 
-    /// Workers that sampled a run.
+    /// Returns the number of workers that sampled completions for a run.
     pub(crate) fn samplers(&self, name: &str) -> i64 {
         let count = "SELECT COUNT(DISTINCT worker) FROM completions";
         self.rows(&format!("runs/{name}"), count, |row| row.get(0))[0]
     }
 
-    /// Tokens that were sampled for a run.
+    /// Returns the number of tokens sampled for a run.
     pub(crate) fn tokens(&self, name: &str) -> i64 {
         let sum = "SELECT sum(length(tokens)) / 4 FROM completions";
         self.rows(&format!("runs/{name}"), sum, |row| row.get(0))[0]
     }
 
-    /// How long each completion of the journal in this folder took to decode: no two samplings of
-    /// one take the same time.
+    /// Returns the decode time of each completion in a journal. A changed time shows that a
+    /// completion was sampled again.
     pub(crate) fn decode_times(&self, folder: &str) -> Vec<(i64, i64, f64)> {
         let select = "SELECT group_id, sample_index, decode_seconds FROM completions ORDER BY 1, 2";
         self.rows(folder, select, |row| {
@@ -272,7 +274,7 @@ impl Bench {
         })
     }
 
-    /// The share of right completions of each problem in the journal in this folder.
+    /// Returns each example's pass rate from the journal in this folder.
     pub(crate) fn rates(&self, folder: &str) -> BTreeMap<String, f64> {
         let select = "SELECT problem, avg(correct) FROM completions JOIN prompts USING (group_id) GROUP BY problem";
         let rates = self.rows(folder, select, |row| Ok((row.get(0)?, row.get(1)?)));
@@ -289,7 +291,7 @@ impl Bench {
         records.into_iter().map(read).collect()
     }
 
-    /// What a run was trained on, in order: step, problem, completions.
+    /// Returns the step, example and completion count of each training group, in order.
     pub(crate) fn consumed(&self, name: &str) -> Vec<(i64, String, i64)> {
         let select = "SELECT p.step, p.problem, count(*) FROM steps s
                       JOIN prompts p ON p.step = s.step AND p.purpose = 'train'
@@ -299,7 +301,8 @@ impl Bench {
         })
     }
 
-    /// The most policy versions that lie between the sampling of a token and the training on it.
+    /// Returns the maximum staleness: the number of policy versions between sampling a token and
+    /// training on it.
     pub(crate) fn staleness(&self, name: &str) -> i64 {
         const SPAN: usize = 4 + 8 + 32;
         let select = "SELECT p.step, c.versions FROM completions c JOIN prompts p USING (group_id)
@@ -314,7 +317,7 @@ impl Bench {
         stale.into_iter().max().unwrap()
     }
 
-    /// The adapter file that a run ended with.
+    /// Returns the bytes of a run's final adapter.
     pub(crate) fn final_adapter(&self, name: &str) -> Vec<u8> {
         let latest = self.path("runs").join(name).join("adapters/latest");
         fs::read(latest.join("adapter_model.safetensors")).unwrap()
@@ -367,14 +370,14 @@ max_tokens = 12
 listen = "127.0.0.1:0"
 "#;
 
-/// The binary under test, on a machine with two GPUs: emulated ones.
+/// Returns a command for the binary under test, with two emulated GPUs.
 pub(crate) fn tina() -> Command {
     on_two_gpus(Command::new(env!("CARGO_BIN_EXE_tina")))
 }
 
 /// Gives a command the environment in which the binary finds two emulated GPUs.
 pub(crate) fn on_two_gpus(mut command: Command) -> Command {
-    // Two roles and several tests share few cores.
+    // Use one thread, because two roles and several tests share a few cores.
     command
         .env("RAYON_NUM_THREADS", "1")
         .env("TINA_LOG", "info")
@@ -384,7 +387,7 @@ pub(crate) fn on_two_gpus(mut command: Command) -> Command {
     command
 }
 
-/// A role that was started by hand; it ends with the test at the latest.
+/// A manually started role. Its process is killed when this is dropped.
 pub(crate) struct Role(Child);
 
 impl Role {
@@ -392,7 +395,7 @@ impl Role {
         signal(self.0.id(), name);
     }
 
-    /// Waits for its end; `None`: killed.
+    /// Waits for the process and returns its exit code, or `None` if it was killed.
     pub(crate) fn exit_status(mut self) -> Option<i32> {
         exit_of(&mut self.0).code()
     }
@@ -405,7 +408,7 @@ impl Drop for Role {
     }
 }
 
-/// A command that serves an HTTP API; it ends with the test.
+/// A process that serves an HTTP API. It is killed when this is dropped.
 pub(crate) struct Server {
     process: Child,
     /// Host and port.
@@ -413,7 +416,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Runs `tina` with these arguments in the bench's folder, on a free port.
+    /// Runs `tina` with these arguments in the test folder, on a free port.
     pub(crate) fn start(bench: &Bench, arguments: &[&str]) -> Self {
         let mut command = tina();
         command
@@ -445,21 +448,21 @@ pub(crate) struct Up {
     run: PathBuf,
 }
 
-/// How a run ended.
+/// The exit code and output of a finished process.
 pub(crate) struct Ended {
-    /// `None`: killed.
+    /// The exit code, or `None` if the process was killed.
     pub(crate) status: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
 impl Ended {
-    /// The last line's JSON object, of a run that is done.
+    /// Asserts that the run finished, and returns the JSON summary on its last line of output.
     pub(crate) fn summary(&self) -> Value {
         self.summary_with(0)
     }
 
-    /// The same, of one that was asked to end before.
+    /// Asserts that the run was stopped early, and returns its JSON summary.
     pub(crate) fn summary_of_stopped(&self) -> Value {
         self.summary_with(3)
     }
@@ -487,7 +490,7 @@ impl Up {
         found
     }
 
-    /// What the run says of itself, when it answers.
+    /// Returns the run's status, or `None` if the coordinator doesn't respond.
     pub(crate) fn status(&mut self) -> Option<RunStatus> {
         let options = ClientOptions {
             url: self.address(),
@@ -510,7 +513,7 @@ impl Up {
         self.wait_for(&format!("step {step}"), |status| status.step >= step)
     }
 
-    /// Waits until the run says of itself what is wanted.
+    /// Waits until the run's status satisfies `wanted`.
     pub(crate) fn wait_for(
         &mut self,
         what: &str,
@@ -549,14 +552,15 @@ impl Up {
         found
     }
 
-    /// Kills a role's processes as the kernel would for want of memory.
+    /// Kills a role's processes with SIGKILL, as the OOM killer would.
     pub(crate) fn kill(&self, role: &str) {
         let pids = self.pids(role);
         assert!(!pids.is_empty(), "no {role} runs");
         pids.iter().for_each(|pid| signal(*pid, "KILL"));
     }
 
-    /// Kills `tina up` itself; its end would have taken its address away.
+    /// Kills the `tina up` process. A normal exit would have removed the address file, so the file
+    /// proves that the run was still active.
     pub(crate) fn kill_coordinator(mut self) {
         self.signal("KILL");
         self.child.wait().unwrap();
@@ -569,12 +573,12 @@ impl Up {
         signal(self.child.id(), name);
     }
 
-    /// Whether it is over.
+    /// Returns whether the process has exited.
     pub(crate) fn has_ended(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// Waits for the end.
+    /// Waits for the process to exit.
     pub(crate) fn finish(mut self) -> Ended {
         let exit = exit_of(&mut self.child);
         let (stdout, stderr) = self.output();

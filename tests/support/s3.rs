@@ -1,4 +1,4 @@
-//! A server of S3's protocol, with one bucket.
+//! An S3-compatible server with one bucket.
 
 use std::{fs, path::Path, thread};
 
@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, sync::oneshot};
 const KEY: &str = "test";
 const SECRET: &str = "not a secret";
 
-/// Ends when it is dropped: then nobody listens on its port.
+/// The server stops and closes its port when this is dropped.
 pub(crate) struct S3 {
     port: u16,
     end: Option<oneshot::Sender<()>>,
@@ -21,7 +21,7 @@ pub(crate) struct S3 {
 }
 
 impl S3 {
-    /// What is in the bucket `runs` is in that folder of `folder`.
+    /// Starts a server that stores the bucket `runs` in `folder/runs`.
     pub(crate) fn start(folder: &Path) -> Self {
         fs::create_dir_all(folder.join("runs")).unwrap();
         let mut service = S3ServiceBuilder::new(FileSystem::new(folder).unwrap());
@@ -59,7 +59,7 @@ impl S3 {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// What a process must know of the server, here or behind a wire at `url`.
+    /// Returns the environment variables for using the server at `url`, which may be a proxy.
     pub(crate) fn environment(url: &str) -> [(&str, &str); 3] {
         [
             ("AWS_ENDPOINT_URL", url),

@@ -1,5 +1,5 @@
-//! A wire between roles and their coordinator that a test can cut: it counts the bytes that go over
-//! it, and at the one that is asked for it holds everything still and says so.
+//! A fault-injecting TCP proxy between roles and their coordinator. It counts bytes, and can stall
+//! all traffic at a chosen byte and notify the test.
 
 use std::{
     fs,
@@ -15,16 +15,16 @@ use std::{
     time::Duration,
 };
 
-/// Which way bytes go.
+/// The direction of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// From the role.
+    /// From the role to the coordinator.
     Up,
-    /// To the role.
+    /// From the coordinator to the role.
     Down,
 }
 
-/// A byte at which the wire is to stop.
+/// A byte offset at which the proxy stalls.
 struct Trap {
     direction: Direction,
     left: u64,
@@ -34,20 +34,21 @@ struct Trap {
 #[derive(Default)]
 struct State {
     trap: Mutex<Option<Trap>>,
-    /// Bytes so far: up, down.
+    /// The bytes forwarded so far, upstream and downstream.
     bytes: [AtomicU64; 2],
     connections: Mutex<Vec<TcpStream>>,
     closed: AtomicBool,
 }
 
-/// See the module's page. Roles dial [`Wire::url`].
+/// A fault-injecting TCP proxy. Roles connect to [`Wire::url`].
 pub(crate) struct Wire {
     port: u16,
     state: Arc<State>,
 }
 
 impl Wire {
-    /// A wire to the coordinator whose address stands in this file, whenever there is one.
+    /// Starts a proxy to the coordinator whose address is in this file. The file is read for each
+    /// new connection.
     pub(crate) fn new(address_file: PathBuf) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -60,7 +61,8 @@ impl Wire {
                 }
                 let address = fs::read_to_string(&address_file).unwrap_or_default();
                 let address = address.trim().trim_start_matches("http://");
-                // Without a coordinator the role's connection closes, and it dials again.
+                // If no coordinator is running, the role's connection closes and the role
+                // reconnects.
                 if let Ok(coordinator) = TcpStream::connect(address) {
                     join(&shared, &role, &coordinator);
                 }
@@ -73,12 +75,13 @@ impl Wire {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// Bytes that went over it so far, up and down.
+    /// Returns the bytes forwarded so far, upstream and downstream.
     pub(crate) fn bytes(&self) -> [u64; 2] {
         [0, 1].map(|way: usize| self.state.bytes[way].load(Ordering::Relaxed))
     }
 
-    /// From now on so many bytes go this way; then nothing goes any way, and the receiver hears of it.
+    /// Forwards `bytes` more bytes in this direction, then stalls both directions and notifies the
+    /// returned receiver.
     pub(crate) fn stop_after(&self, direction: Direction, bytes: u64) -> mpsc::Receiver<()> {
         let (sprung, told) = mpsc::channel();
         *self.state.trap.lock().unwrap() = Some(Trap {
@@ -89,7 +92,7 @@ impl Wire {
         told
     }
 
-    /// [`Wire::cut`], if the wire holds everything still.
+    /// Calls [`Wire::cut`] if the proxy is stalled.
     pub(crate) fn cut_where_held(&self) {
         let trap = self.state.trap.lock().unwrap();
         let held = trap.as_ref().is_some_and(|trap| trap.left == 0);
@@ -99,7 +102,7 @@ impl Wire {
         }
     }
 
-    /// Ends all connections, and lets new ones through.
+    /// Closes all connections and accepts new ones.
     pub(crate) fn cut(&self) {
         let mut trap = self.state.trap.lock().unwrap();
         *trap = None;
@@ -143,7 +146,7 @@ fn join(state: &Arc<State>, role: &TcpStream, coordinator: &TcpStream) {
     }
 }
 
-/// Sends bytes on, up to the trap's; false when the connection is over.
+/// Forwards bytes up to the stall point. Returns false if the connection has closed.
 fn pass(state: &State, direction: Direction, bytes: &[u8], to: &mut TcpStream) -> bool {
     let mut trap = state.trap.lock().unwrap();
     let allowed = match &mut *trap {
@@ -152,7 +155,7 @@ fn pass(state: &State, direction: Direction, bytes: &[u8], to: &mut TcpStream) -
             trap.left -= allowed;
             allowed as usize
         }
-        // Sprung: held still.
+        // The stall point was reached in the other direction, so nothing is forwarded.
         Some(trap) if trap.left == 0 => 0,
         _ => bytes.len(),
     };
@@ -168,7 +171,7 @@ fn pass(state: &State, direction: Direction, bytes: &[u8], to: &mut TcpStream) -
     if allowed == bytes.len() {
         return true;
     }
-    // The rest never comes: the test cuts the wire.
+    // The remaining bytes are never delivered. Wait until the test closes the connection.
     while state
         .trap
         .lock()
