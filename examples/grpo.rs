@@ -59,13 +59,13 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         // Score the completions, and turn the rewards into group-relative advantages.
         let mut batch = Vec::new();
-        let mut right = 0.0;
+        let mut correct = 0.0;
         for (problem, completions) in problems.iter().zip(&groups) {
             let rewards: Vec<f64> = completions
                 .iter()
                 .map(|completion| problem.reward(&text, completion))
                 .collect::<Result<_, _>>()?;
-            right += rewards.iter().sum::<f64>();
+            correct += rewards.iter().sum::<f64>();
             for (completion, advantage) in completions.iter().zip(advantages(&rewards)) {
                 // A completion with advantage 0 has no gradient, so it is skipped.
                 if advantage == 0.0 {
@@ -83,10 +83,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         if !batch.is_empty() {
             update(&mut trainer, batch)?;
         }
-        let all = PROBLEMS_PER_STEP * u64::from(COMPLETIONS_PER_PROBLEM);
+        let total = PROBLEMS_PER_STEP * u64::from(COMPLETIONS_PER_PROBLEM);
         println!(
             "step {step:2}  accuracy {:3.0} %",
-            100.0 * right / all as f64
+            100.0 * correct / total as f64
         );
     }
     Ok(())
