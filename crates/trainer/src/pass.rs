@@ -159,7 +159,7 @@ pub(crate) struct PassComputer<'a> {
     /// See [`TrainerOptions::memory`](crate::TrainerOptions::memory).
     pub(crate) memory: Option<usize>,
     /// The rows of this process's largest micro-batch, whose working memory stays allocated.
-    pub(crate) most_rows: usize,
+    pub(crate) max_rows: usize,
     /// The number of micro-batches in the whole gradient.
     pub(crate) passes: usize,
     /// See [`TrainerOptions::grammars`](crate::TrainerOptions::grammars).
@@ -240,8 +240,8 @@ impl PassComputer<'_> {
         }
         let shape = PassShape::of(&packed.rows, packed.targets.len());
         let largest_shape = PassShape {
-            rows: self.most_rows,
-            targets: self.most_rows,
+            rows: self.max_rows,
+            targets: self.max_rows,
             ..shape
         };
         let mut step = StepMemory::new(decoder, adapter, self.loss, &shape).with_passes(

@@ -275,14 +275,14 @@ impl SequenceLimits {
         trained: usize,
     ) -> Result<(), String> {
         let count = tokens.len();
-        let most = self.max_sequence_tokens;
+        let max = self.max_sequence_tokens;
         if count == 0 {
             return Err("it has no tokens".to_owned());
         }
-        if prompt + count > most {
+        if prompt + count > max {
             let all = prompt + count;
             return Err(format!(
-                "prompt and completion have {all} tokens; the run's limit is {most}"
+                "prompt and completion have {all} tokens; the run's limit is {max}"
             ));
         }
         self.check_tokens(tokens)?;

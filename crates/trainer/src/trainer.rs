@@ -378,7 +378,7 @@ impl Trainer {
             loss,
             dropout: self.options.dropout,
             memory: step_limit(&self.decoder, self.options.memory),
-            most_rows: passes.iter().map(Pass::rows).max().unwrap_or(0),
+            max_rows: passes.iter().map(Pass::rows).max().unwrap_or(0),
             passes: passes.len(),
             grammars: self.options.grammars.as_deref(),
         }

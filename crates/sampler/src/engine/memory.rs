@@ -73,13 +73,13 @@ impl Engine {
         if !self.steps.is_multiple_of(STEPS_BETWEEN_ATTEMPTS) {
             return;
         }
-        let most = self.options.kv_bytes;
+        let max = self.options.kv_bytes;
         self.cache
-            .grow_for_conversations(most.unwrap_or_default() / CONVERSATION_SHARE);
+            .grow_for_conversations(max.unwrap_or_default() / CONVERSATION_SHARE);
         let Some(limit) = self.scheduler.limit.kv_bytes else {
             return;
         };
-        if Some(limit) == most {
+        if Some(limit) == max {
             return;
         }
         let samples = self.scheduler.running() + self.scheduler.waiting();
@@ -87,7 +87,7 @@ impl Engine {
         if kv.sequences.len() == samples {
             return;
         }
-        let higher = (limit + limit / 4).min(most.unwrap_or(usize::MAX));
+        let higher = (limit + limit / 4).min(max.unwrap_or(usize::MAX));
         let pages = higher.saturating_sub(kv.held).div_ceil(kv.page.max(1));
         let found = match self.cache.reserve(pages) {
             Ok(()) => higher,

@@ -242,8 +242,8 @@ pub(super) fn prompts_that_begin_alike_compute_that_beginning_once() {
     (0..6).for_each(|group| ask(&mut bench, group));
     assert_eq!(bench.completions(), expected);
     let computed = computed.prompt_tokens.load(Ordering::Relaxed);
-    let (least, most) = (40 + 5 * 3, 3 * (40 + 3));
-    assert!((least..=most).contains(&computed), "{computed}");
+    let (least, max) = (40 + 5 * 3, 3 * (40 + 3));
+    assert!((least..=max).contains(&computed), "{computed}");
 }
 
 #[test]
@@ -415,14 +415,14 @@ pub(super) fn never_more_than_the_slots_are_decoded_and_the_rest_waits() {
     let mut bench = Bench::new(&decoder, 3);
     bench.sample(1, &[0, 1, 2, 3, 4, 5, 6], params(6));
     let gauges = bench.engine.gauges();
-    let mut most = 0;
+    let mut max = 0;
     while !bench.engine.is_idle() {
         bench.step();
         let used = gauges.slots_used.load(Ordering::Relaxed);
-        most = most.max(used);
+        max = max.max(used);
         assert!(used <= 3);
     }
-    assert_eq!(most, 3);
+    assert_eq!(max, 3);
     let tokens: usize = bench
         .completions()
         .values()

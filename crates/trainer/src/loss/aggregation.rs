@@ -22,7 +22,7 @@ pub enum Aggregation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Normaliser {
     /// The number of completions, including those outside the loss, times the token limit.
-    most_tokens: u64,
+    token_capacity: u64,
     /// The number of completions in the loss, including those with advantage 0.
     completions: u64,
     /// The number of tokens in the loss.
@@ -36,7 +36,7 @@ impl Normaliser {
     /// `max_tokens`.
     pub fn new(completions: usize, max_tokens: usize) -> Self {
         Self {
-            most_tokens: completions as u64 * max_tokens as u64,
+            token_capacity: completions as u64 * max_tokens as u64,
             completions: 0,
             tokens: 0,
             by_group: Vec::new(),
@@ -65,7 +65,7 @@ impl Normaliser {
                 groups as f64 * own as f64
             }
             Aggregation::TokenMean => self.tokens as f64,
-            Aggregation::Constant => self.most_tokens as f64,
+            Aggregation::Constant => self.token_capacity as f64,
         }
     }
 }

@@ -55,7 +55,7 @@ fn computer<'a>(decoder: &'a Decoder, adapter: &'a Adapter, pass: &Pass) -> Pass
         dropout: None,
         // All activations are kept.
         memory: Some(usize::MAX),
-        most_rows: pass.rows(),
+        max_rows: pass.rows(),
         passes: 1,
         grammars: None,
     }
@@ -87,9 +87,9 @@ fn a_pass_that_has_no_room_is_divided() -> Result<(), String> {
         }
         assert_eq!(outcome.logprobs, new);
         let [found, expected] = [gradients, sum].map(|sum| sum.to_values().unwrap());
-        let largest = expected.iter().fold(0f32, |most, x| most.max(x.abs()));
+        let largest = expected.iter().fold(0f32, |max, x| max.max(x.abs()));
         let pairs = found.iter().zip(&expected);
-        let off = pairs.fold(0f32, |most, (a, b)| most.max((a - b).abs()));
+        let off = pairs.fold(0f32, |max, (a, b)| max.max((a - b).abs()));
         assert!(largest > 0.0 && off < 0.02 * largest, "{off} of {largest}");
     })
 }

@@ -87,7 +87,7 @@ impl RankJob {
             loss,
             memory: step_limit(decoder, memory),
             dropout: self.dropout_seed.map(|seed| Dropout { p, seed }),
-            most_rows: self.passes.values().map(Pass::rows).max().unwrap_or(0),
+            max_rows: self.passes.values().map(Pass::rows).max().unwrap_or(0),
             passes: self.all_passes,
             grammars,
         };

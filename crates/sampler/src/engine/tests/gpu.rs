@@ -88,13 +88,13 @@ fn sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Resul
             for group in first..first + 10 {
                 bench.sample_of(group, 650, &[0]);
             }
-            let mut most = 0;
+            let mut max = 0;
             while !bench.engine.is_idle() {
                 bench.step();
-                most = most.max(bench.engine.kv_usage().sequences.len());
+                max = max.max(bench.engine.kv_usage().sequences.len());
             }
             assert_eq!(bench.completions().len(), 10);
-            most
+            max
         };
         let few = sample(0);
         assert!(few <= 6, "{few}");

@@ -40,11 +40,11 @@ pub(super) fn sequences_that_make_room_end_with_the_same_tokens_and_bits() {
     for pages in [4, 9, 20] {
         let mut bench = Bench::with(&decoder, limited(16, 16, pages));
         ask(&mut bench);
-        let (mut most, mut set_back) = (0, false);
+        let (mut max, mut set_back) = (0, false);
         let mut before = 0;
         while !bench.engine.is_idle() {
             bench.step();
-            most = most.max(bench.engine.kv_usage().held);
+            max = max.max(bench.engine.kv_usage().held);
             let decoding = bench.engine.kv_usage().sequences.len();
             let done = bench.events.len();
             set_back |= decoding + done < before;
@@ -53,7 +53,7 @@ pub(super) fn sequences_that_make_room_end_with_the_same_tokens_and_bits() {
         assert!(set_back, "{pages} pages: no sequence was preempted");
         // Four prompts stay cached, and the last sequence keeps running even above the limit.
         let allowed = pages.max(4 + 3) * page_bytes();
-        assert!(most <= allowed, "{most} of {allowed} bytes were held");
+        assert!(max <= allowed, "{max} of {allowed} bytes were held");
         assert_eq!(bench.completions(), expected, "{pages} pages");
     }
 }
