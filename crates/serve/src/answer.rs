@@ -19,11 +19,11 @@ use crate::{
 };
 
 /// A stream sends a keep-alive comment after this long without an event.
-const SILENCE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A stream is closed if its client doesn't read for this long, because it occupies an engine that
 /// another adapter may need.
-const UNREAD: Duration = Duration::from_secs(60);
+const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server-sent events of one request.
 #[derive(Debug)]
@@ -37,7 +37,10 @@ impl EventStream {
         if text.is_empty() {
             return Ok(());
         }
-        let sent = self.client.send_timeout(Ok(text), UNREAD).await;
+        let sent = self
+            .client
+            .send_timeout(Ok(text), CLIENT_READ_TIMEOUT)
+            .await;
         sent.map_err(|_| ApiError::new(499, "the client disconnected"))
     }
 
@@ -72,14 +75,14 @@ pub(crate) async fn answer(
     if only_scores(plan) {
         for choice in &mut choices {
             score(choice, reply, engine, tokenizer).await?;
-            tell(reply, choice, events.as_deref_mut()).await?;
+            stream_choice(reply, choice, events.as_deref_mut()).await?;
         }
         return Ok(choices);
     }
     let mut completions = sample(plan, engine).await?;
     let mut left = choices.len();
     while left > 0 {
-        let Ok(event) = timeout(SILENCE, completions.recv()).await else {
+        let Ok(event) = timeout(KEEP_ALIVE_INTERVAL, completions.recv()).await else {
             if let Some(events) = &mut events {
                 events.send(": wait\n\n".to_owned()).await?;
             }
@@ -108,7 +111,7 @@ pub(crate) async fn answer(
         {
             feedback.remember(reply, &choices);
         }
-        tell(reply, &mut choices[at], events.as_deref_mut()).await?;
+        stream_choice(reply, &mut choices[at], events.as_deref_mut()).await?;
     }
     Ok(choices)
 }
@@ -122,7 +125,7 @@ pub(crate) async fn sample(plan: &Plan, engine: &EngineHandle) -> Result<Complet
     Ok(engine.sample(&plan.prompts, plan.count, &plan.params, key)?)
 }
 
-async fn tell(
+async fn stream_choice(
     reply: &Reply,
     choice: &mut Choice,
     events: Option<&mut EventStream>,

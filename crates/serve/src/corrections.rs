@@ -98,7 +98,7 @@ impl CorrectionFormat<'_> {
 
     pub(crate) fn check(self, row: &Row) -> Result<Correction, String> {
         let (answer, reward) = match (&row.answer, &row.rated, row.reward) {
-            (Some(answer), ..) => (self.right_answer(row, answer)?, 1.0),
+            (Some(answer), ..) => (self.reference_answer(row, answer)?, 1.0),
             (None, Some(rated), Some(reward)) if (0.0..=1.0).contains(&reward) => {
                 (text_of(rated), reward)
             }
@@ -126,7 +126,7 @@ impl CorrectionFormat<'_> {
     }
 
     /// Returns the reference answer as text. Tool calls must match the tool definitions.
-    fn right_answer(self, row: &Row, answer: &Value) -> Result<String, String> {
+    fn reference_answer(self, row: &Row, answer: &Value) -> Result<String, String> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
         let reference =
             |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.reference(answer);

@@ -243,12 +243,12 @@ async fn drive(
             event = engine.event() => event,
         };
         let Some(event) = event else { return };
-        pass_on(event, &mut in_flight);
+        forward_event(event, &mut in_flight);
     }
 }
 
 /// Forwards an event to the caller, unless the request has been cancelled.
-fn pass_on(event: Event, in_flight: &mut HashMap<u64, InFlight>) {
+fn forward_event(event: Event, in_flight: &mut HashMap<u64, InFlight>) {
     let (id, events) = match event {
         Event::Tokens { id, index, tokens } => (id, vec![(index, SampleEvent::Tokens(tokens))]),
         Event::Completed {
@@ -400,8 +400,8 @@ mod tests {
             left: 2,
         };
         let mut requests = HashMap::from([(1, request)]);
-        pass_on(tokens(2, 0), &mut requests);
-        pass_on(tokens(1, 1), &mut requests);
+        forward_event(tokens(2, 0), &mut requests);
+        forward_event(tokens(1, 1), &mut requests);
         let first = receiver.try_recv();
         assert!(matches!(first, Ok((5, SampleEvent::Tokens(tokens))) if tokens == [1]));
         for sample_index in 0..2 {
@@ -418,7 +418,7 @@ mod tests {
                     ..Completion::default()
                 },
             };
-            pass_on(event, &mut requests);
+            forward_event(event, &mut requests);
         }
         assert!(requests.is_empty());
     }

@@ -49,8 +49,8 @@ pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError>
         grammars.extend(read(fields, name, kind)?);
     }
     for name in GRAMMARS {
-        fields.refuse(name, asks_nothing)?;
-        let refused = outputs.refuse(name, asks_nothing);
+        fields.refuse(name, is_empty_constraint)?;
+        let refused = outputs.refuse(name, is_empty_constraint);
         refused.map_err(|error| error.within("structured_outputs"))?;
     }
     if grammars.len() > 1 {
@@ -60,7 +60,7 @@ pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError>
     Ok(grammars.pop())
 }
 
-fn asks_nothing(value: &Value) -> bool {
+fn is_empty_constraint(value: &Value) -> bool {
     ["\"\"", "{}", "[]"].contains(&&*value.to_string())
 }
 
@@ -94,7 +94,10 @@ fn any_object() -> Result<Grammar, ApiError> {
 }
 
 fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Grammar>, ApiError> {
-    let Some(value) = fields.value(name).filter(|value| !asks_nothing(value)) else {
+    let Some(value) = fields
+        .value(name)
+        .filter(|value| !is_empty_constraint(value))
+    else {
         return Ok(None);
     };
     let grammar = match kind {

@@ -154,9 +154,9 @@ pub(crate) fn chat_with(
         offered.retain(|tool| allowed.contains(&&tool["function"]["name"]));
     }
     let prompt = encode(&messages::text(fields, &offered, format, ask)?)?;
-    let max_tokens = match most_tokens(fields, "max_completion_tokens")? {
+    let max_tokens = match token_limit(fields, "max_completion_tokens")? {
         Some(max_tokens) => Some(max_tokens),
-        None => most_tokens(fields, "max_tokens")?,
+        None => token_limit(fields, "max_tokens")?,
     };
     if max_tokens == Some(0) {
         return Err(ApiError::field("max_tokens", "must be 1 or more"));
@@ -216,7 +216,7 @@ fn check_tools(tools: &[Value]) -> Result<(), ApiError> {
 }
 
 /// Reads a token limit. Clients of other servers send -1 for no limit.
-fn most_tokens(fields: Fields<'_>, name: &str) -> Result<Option<u32>, ApiError> {
+fn token_limit(fields: Fields<'_>, name: &str) -> Result<Option<u32>, ApiError> {
     if fields.value(name).is_some_and(|value| *value == -1) {
         return Ok(Some(u32::MAX));
     }
@@ -232,7 +232,7 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
         Some(value) == body.get("n") || value == 1
     })?;
     let echo = fields.flag("echo")?;
-    let max_tokens = most_tokens(fields, "max_tokens")?.unwrap_or(COMPLETION_TOKENS);
+    let max_tokens = token_limit(fields, "max_tokens")?.unwrap_or(COMPLETION_TOKENS);
     if max_tokens == 0 && !echo {
         return Err(ApiError::field(
             "max_tokens",

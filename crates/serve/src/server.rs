@@ -41,7 +41,7 @@ use crate::{
 /// The maximum request size in bytes. It is large because agents send long conversations.
 const MAX_BODY: usize = 16 << 20;
 /// The maximum number of running and queued completions.
-const MAX_ANSWERS: usize = 4096;
+const MAX_COMPLETIONS: usize = 4096;
 /// The number of chunks that a stream buffers for its client.
 const CHUNKS: usize = 32;
 /// The paths that a client requests if its base URL is missing `/v1`.
@@ -94,7 +94,7 @@ pub(crate) fn router(served: Served, admission: Admission) -> Router {
     let api = Arc::new(Api {
         engines: Engines::new(Arc::clone(&served), true),
         served,
-        answers: Arc::new(Semaphore::new(MAX_ANSWERS)),
+        answers: Arc::new(Semaphore::new(MAX_COMPLETIONS)),
         large_request: Arc::new(Semaphore::new(1)),
         started: now(),
     });
