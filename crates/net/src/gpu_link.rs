@@ -54,7 +54,7 @@ pub enum Side {
 /// indefinitely. Errors are human-readable messages.
 pub trait NcclBackend {
     /// Creates an NCCL unique id of [`UNIQUE_ID_BYTES`] bytes for a new link.
-    fn name(&mut self) -> Result<Vec<u8>, String>;
+    fn get_unique_id(&mut self) -> Result<Vec<u8>, String>;
 
     /// Joins the link, or reuses its communicator, and sends or receives one file.
     fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, String>;
@@ -96,7 +96,9 @@ impl GpuLinks {
 
     /// Creates the unique id of a new link. The id is empty if NCCL is unavailable.
     pub async fn name(&self) -> Vec<u8> {
-        self.run(|backend| backend.name()).await.unwrap_or_default()
+        self.run(|backend| backend.get_unique_id())
+            .await
+            .unwrap_or_default()
     }
 
     /// Sends a file.

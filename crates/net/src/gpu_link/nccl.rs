@@ -78,7 +78,7 @@ impl Nccl {
 }
 
 impl NcclBackend for Nccl {
-    fn name(&mut self) -> Result<Vec<u8>, String> {
+    fn get_unique_id(&mut self) -> Result<Vec<u8>, String> {
         let mut id = ncclUniqueId {
             internal: [0; NAME_BYTES],
         };

@@ -22,7 +22,7 @@ struct End {
 }
 
 impl NcclBackend for End {
-    fn name(&mut self) -> Result<Vec<u8>, String> {
+    fn get_unique_id(&mut self) -> Result<Vec<u8>, String> {
         let name = self.wire.names.fetch_add(1, Ordering::SeqCst) as u8;
         Ok(vec![name; NAME_BYTES])
     }
