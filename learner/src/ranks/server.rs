@@ -60,7 +60,7 @@ impl Identity {
 pub(super) struct RankServer {
     spec: RunSpec,
     /// The maximum number of ranks other than rank 0.
-    most: usize,
+    max_others: usize,
     members: Arc<Mutex<Members>>,
     /// Delivers rank events to the running step. Nothing reads the channel between steps.
     events: Sender<RankEvent>,
@@ -101,10 +101,10 @@ impl Member {
 }
 
 impl RankServer {
-    pub(super) fn new(spec: RunSpec, most: usize, events: Sender<RankEvent>) -> Self {
+    pub(super) fn new(spec: RunSpec, max_others: usize, events: Sender<RankEvent>) -> Self {
         Self {
             spec,
-            most,
+            max_others,
             members: Arc::default(),
             events,
         }
@@ -155,10 +155,10 @@ impl RankServer {
                 members.by_id.remove(&older);
                 let _ = (self.events).send(RankEvent::Lost(older, format!("{name} reconnected")));
             }
-            None if members.by_id.len() >= self.most => {
+            None if members.by_id.len() >= self.max_others => {
                 return Err(Status::resource_exhausted(format!(
                     "all {} ranks other than rank 0 are already connected (learner.ranks)",
-                    self.most
+                    self.max_others
                 )));
             }
             None => {}
