@@ -53,7 +53,7 @@ pub(crate) struct Choice {
     /// The offset in `text` at which the completion starts, after any echoed prompt.
     begin: usize,
     /// The number of bytes of `text` that have been streamed.
-    told: usize,
+    sent_bytes: usize,
     /// Whether the first chunk, which contains the role, has been streamed.
     sent_role: bool,
     /// The tool calls that follow `text`.
@@ -85,7 +85,7 @@ impl Choice {
             has_tools,
             begin: echo.len(),
             text: echo,
-            told: 0,
+            sent_bytes: 0,
             sent_role: false,
             calls: Vec::new(),
             logprobs: Value::Null,
@@ -199,7 +199,7 @@ impl Choice {
     /// a tool call is held back.
     fn take_streamable_text(&mut self, reply: &Reply) -> String {
         let plan = &reply.plan;
-        let rest = self.text.get(self.told..).unwrap_or_default();
+        let rest = self.text.get(self.sent_bytes..).unwrap_or_default();
         let ready = if self.end.is_some() {
             rest.len()
         } else if plan.ranked.is_some() {
@@ -209,13 +209,13 @@ impl Choice {
             let stops = plan.stop.iter().map(|stop| before(rest, stop));
             let ready = stops.fold(rest.len(), usize::min);
             if self.has_tools {
-                calls::certainly_text(&rest[..ready], self.told == 0, &plan.tools)
+                calls::certainly_text(&rest[..ready], self.sent_bytes == 0, &plan.tools)
             } else {
                 ready
             }
         };
         let take_streamable_text = rest[..ready].to_owned();
-        self.told += ready;
+        self.sent_bytes += ready;
         take_streamable_text
     }
 }
