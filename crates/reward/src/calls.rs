@@ -7,15 +7,15 @@ use serde_json::{Map, Value};
 
 use crate::behind_thoughts;
 
+mod expected;
 mod literal;
 mod reader;
 #[cfg(test)]
 mod samples;
-mod wanted;
 
+pub(crate) use expected::judge;
+pub use expected::{WantedCall, calls_of_answer, names_of_gold, share_of_calls, shown_gold};
 use reader::Reader;
-pub(crate) use wanted::judge;
-pub use wanted::{WantedCall, calls_of_answer, names_of_gold, share_of_calls, shown_gold};
 
 /// Markers that open tool calls, with the models that emit them.
 const OPEN: [&str; 9] = [

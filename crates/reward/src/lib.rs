@@ -18,7 +18,6 @@ mod accuracy;
 pub mod calls;
 mod compat;
 mod completion;
-mod correct;
 mod cosine;
 mod external;
 mod format;
@@ -33,17 +32,18 @@ mod rule;
 mod soft_overlong;
 mod tag_count;
 mod tool_call;
+mod verifier;
 
 pub use accuracy::{Accuracy, Numeric};
 pub use compat::Compat;
 pub use completion::{CompletionView, OutcomeCache, Tokens};
-pub use correct::{Judge, VerifierName};
 pub use external::External;
 pub use reward::{NotJudged, Reward, RewardKind};
 pub use rule::{Finding, Needs, Rule, Share};
 pub use tina_verifier::{
     Comma, Kind, MathConfig, Outcome, ReferenceAnswer, behind_thoughts, literal,
 };
+pub use verifier::{Judge, VerifierName};
 
 /// The result of one reward function for one completion.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,7 +3,7 @@
 use num_traits::{One, Signed};
 use regex::regex;
 
-use super::{layout::same_parts, moment::Clock, read::Answer, rules, text};
+use super::{datetime::Clock, layout::same_parts, read::Answer, rules, text};
 use crate::{
     math::{
         equal::{Comparison, Stop, equal, shape, try_any},

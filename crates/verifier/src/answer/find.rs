@@ -7,9 +7,9 @@ use regex::regex;
 use serde_json::Value;
 
 use super::{
+    datetime::Date,
     figure::{calculated, without_asides},
     formula,
-    moment::Date,
     question::{Labels, answering, in_its_words},
     read::Answer,
     rules::{

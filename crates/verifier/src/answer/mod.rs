@@ -13,11 +13,11 @@
 
 mod code;
 mod compare;
+mod datetime;
 mod figure;
 mod find;
 mod formula;
 mod layout;
-mod moment;
 mod numerals;
 mod question;
 mod read;

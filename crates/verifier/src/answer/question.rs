@@ -7,7 +7,7 @@ use regex::{Captures, regex};
 
 use crate::number;
 
-use super::{compare::is_plain, find::LONGEST, moment, numerals, read::Answer, rules, text};
+use super::{compare::is_plain, datetime, find::LONGEST, numerals, read::Answer, rules, text};
 
 /// The class labels that a question offers, as in `Answer with one of: Billing, Kitchen.` The
 /// reference answer is one of them.
@@ -248,7 +248,7 @@ pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str
         };
     };
     let text = match reference.clock {
-        Some(_) => moment::in_digits(text),
+        Some(_) => datetime::in_digits(text),
         None if regex!(r"(?i)\bhow many dozens?\b").is_match(question) => {
             regex!(r"(?i)(\d|\w\w) dozens?\b").replace_all(text, "$1")
         }

@@ -17,10 +17,10 @@ pub(crate) mod fuel;
 pub(crate) mod measure;
 pub(crate) mod parse;
 mod read;
-pub(crate) mod verdict;
+pub(crate) mod verify;
 
 pub use config::MathConfig;
-pub use verdict::{Difference, Judgement, Outcome, Unjudged};
+pub use verify::{Difference, Judgement, Outcome, Unjudged};
 
 #[cfg(test)]
 mod agreement_tests;
