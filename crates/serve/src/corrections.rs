@@ -185,10 +185,10 @@ impl CorrectionFormat<'_> {
             ..Row::default()
         };
         let frame = self.prompt(&asking(MARK)).unwrap_or_default();
-        let question = frame.split_once(MARK).and_then(|(before, behind)| {
-            let question = prompt.strip_prefix(before)?.strip_suffix(behind)?;
+        let question = frame.split_once(MARK).and_then(|(before, suffix)| {
+            let question = prompt.strip_prefix(before)?.strip_suffix(suffix)?;
             // If the template's suffix also occurs in the question, the prompt has several turns.
-            (behind.is_empty() || !question.contains(behind)).then(|| asking(question))
+            (suffix.is_empty() || !question.contains(suffix)).then(|| asking(question))
         });
         let conversation = Row {
             messages,

@@ -51,9 +51,9 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
         let text = content_text(system, "system")?;
         // Claude Code starts with a billing header that differs between conversations. It is
         // removed because it would defeat prefix caching.
-        let behind = text.strip_prefix("x-anthropic-billing-header:");
-        let behind = behind.map(|text| text.split_once('\n').map_or("", |(_, rest)| rest));
-        conversation.add("system", behind.unwrap_or(&text));
+        let suffix = text.strip_prefix("x-anthropic-billing-header:");
+        let suffix = suffix.map(|text| text.split_once('\n').map_or("", |(_, rest)| rest));
+        conversation.add("system", suffix.unwrap_or(&text));
     }
     let given: Vec<Value> = fields.get("messages")?.unwrap_or_default();
     for (at, message) in given.iter().enumerate() {
