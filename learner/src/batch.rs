@@ -119,7 +119,7 @@ impl Assembly {
         let mut place = format!("group {}", group.group_id);
         match self.check(group, &mut place) {
             Ok(group) => self.groups.push(group),
-            Err(problem) => self.error = Some(format!("{place}: {problem}")),
+            Err(reason) => self.error = Some(format!("{place}: {reason}")),
         }
     }
 

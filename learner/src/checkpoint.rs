@@ -36,8 +36,8 @@ pub enum CheckpointError {
     #[error("checkpoint {}: {source}{}", path.display(), remedy(source))]
     Io { path: PathBuf, source: io::Error },
     /// The file's content differs from what was written.
-    #[error("checkpoint {}: {problem}", path.display())]
-    Damaged { path: PathBuf, problem: String },
+    #[error("checkpoint {}: {reason}", path.display())]
+    Damaged { path: PathBuf, reason: String },
 }
 
 /// Returns advice to append to the message of an I/O error.
@@ -270,8 +270,8 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     let state: State = serde_json::from_slice(&state_json)
         .map_err(|error| damaged(folder, STATE, error.to_string()))?;
     if state.format != FORMAT {
-        let problem = format!("format {} is not supported", state.format);
-        return Err(damaged(folder, STATE, problem));
+        let reason = format!("format {} is not supported", state.format);
+        return Err(damaged(folder, STATE, reason));
     }
 
     /// Reads a file of a checkpoint, and checks it against `sums`, the content of `SHA256SUMS`.
@@ -282,8 +282,8 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
         if listed.lines().any(|line| line == expected.trim_end()) {
             return Ok(bytes);
         }
-        let problem = "its content does not match the digest in SHA256SUMS";
-        Err(damaged(folder, name, problem.to_owned()))
+        let reason = "its content does not match the digest in SHA256SUMS";
+        Err(damaged(folder, name, reason.to_owned()))
     }
 
     fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
@@ -291,10 +291,10 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
         fs::read(&path).map_err(io_error(&path))
     }
 
-    fn damaged(folder: &Path, name: &str, problem: String) -> CheckpointError {
+    fn damaged(folder: &Path, name: &str, reason: String) -> CheckpointError {
         CheckpointError::Damaged {
             path: folder.join(name),
-            problem,
+            reason,
         }
     }
     let result = if state.has_result {

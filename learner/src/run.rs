@@ -125,9 +125,9 @@ impl LearnerRun {
         };
         let trainer = match Trainer::load(model.decoder.clone(), &saved, model.trainer_options()) {
             Ok(trainer) => trainer,
-            Err(TrainError::Saved(problem)) => {
+            Err(TrainError::Saved(reason)) => {
                 return Err(LearnerError::Misfit(format!(
-                    "the checkpoint of step {step} has different parameters: {problem}"
+                    "the checkpoint of step {step} has different parameters: {reason}"
                 )));
             }
             Err(error) => return Err(error.into()),

@@ -79,9 +79,9 @@ impl Settings {
             ),
             ("max_sequence_tokens is 0", spec.max_sequence_tokens == 0),
         ];
-        if let Some((problem, _)) = missing.into_iter().find(|(_, is_missing)| *is_missing) {
+        if let Some((reason, _)) = missing.into_iter().find(|(_, is_missing)| *is_missing) {
             return Err(LearnerError::Other(format!(
-                "invalid run specification: {problem}"
+                "invalid run specification: {reason}"
             )));
         }
         let source = config

@@ -198,8 +198,8 @@ impl RankServer {
                 }),
                 _ => Err("it sent an unexpected message".to_owned()),
             };
-            if let Err(problem) = taken {
-                break problem;
+            if let Err(reason) = taken {
+                break reason;
             }
         };
         self.lose(rank, &why);
