@@ -43,7 +43,7 @@ impl Rewards {
         }
         let sequences = judged_sequences(batch, 1.0);
         trainer.options.progress.begin(count_computed(&sequences));
-        let scored = sequences.iter().filter(|one| !one.is_left_out());
+        let scored = sequences.iter().filter(|sequence| !sequence.is_left_out());
         let tokens: usize = scored.map(TrainingSequence::target_count).sum();
         rewards.cost = trainer.forward_base(&sequences)?;
         let mut base_logprobs = rewards.cost.logprobs.iter();
@@ -51,7 +51,9 @@ impl Rewards {
         for (reward, sample) in rewards.each.iter_mut().flatten().zip(batch.samples()) {
             let pairs = sample.sequences.iter().zip(&mut base_logprobs);
             let penalty: f64 = pairs
-                .map(|(one, base)| kl.beta * of_completion(kl.estimator, base, &one.logprobs))
+                .map(|(sequence, base)| {
+                    kl.beta * of_completion(kl.estimator, base, &sequence.logprobs)
+                })
                 .sum();
             *reward = reward.map(|reward| reward - penalty);
             sum += penalty;
@@ -67,7 +69,10 @@ fn group_rewards(group: &Group) -> Vec<Option<f64>> {
 
 /// Counts the sequences that need a forward pass, which are those with a non-zero weight.
 pub(crate) fn count_computed(sequences: &[TrainingSequence]) -> usize {
-    sequences.iter().filter(|one| !one.is_left_out()).count()
+    sequences
+        .iter()
+        .filter(|sequence| !sequence.is_left_out())
+        .count()
 }
 
 /// Returns the sequences of a sample, with the same advantage and weight for every token.
@@ -115,11 +120,11 @@ pub(crate) fn example_sequences(batch: &Batch) -> Vec<TrainingSequence> {
 /// Shortens every prompt to the prefix that all prompts share, such as the system message, so that
 /// the trainer computes it once. The rest of each prompt is masked out of the loss.
 fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence> {
-    let Some(first) = sequences.first().map(|one| one.prompt.clone()) else {
+    let Some(first) = sequences.first().map(|sequence| sequence.prompt.clone()) else {
         return sequences;
     };
-    let common = sequences.iter().fold(first.len(), |common, one| {
-        let pairs = first[..common].iter().zip(one.prompt.iter());
+    let common = sequences.iter().fold(first.len(), |common, sequence| {
+        let pairs = first[..common].iter().zip(sequence.prompt.iter());
         pairs.take_while(|(a, b)| a == b).count()
     });
     if common == 0 {
@@ -128,7 +133,7 @@ fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence>
     let prompt: Arc<[u32]> = first[..common].into();
     sequences
         .into_iter()
-        .map(|one| shorten_prompt(one, &prompt))
+        .map(|sequence| shorten_prompt(sequence, &prompt))
         .collect()
 }
 
@@ -200,12 +205,16 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<
     let mut logprobs = computed.iter();
     for (group_id, sample) in samples {
         let sequences = sample.sequences.iter().zip(&mut logprobs);
-        let pairs = sequences.flat_map(|(one, learner)| one.logprobs.iter().zip(learner.iter()));
+        let pairs =
+            sequences.flat_map(|(sequence, learner)| sequence.logprobs.iter().zip(learner.iter()));
         // The cast limits differences to 32 nats.
         let differences =
             pairs.map(|(sampled, learner)| ((learner - sampled) * 1000.0).round() as i16);
         let thousandths: Vec<u8> = differences.flat_map(i16::to_le_bytes).collect();
-        let has_grammar = sample.sequences.iter().any(|one| !one.grammars.is_empty());
+        let has_grammar = sample
+            .sequences
+            .iter()
+            .any(|sequence| !sequence.grammars.is_empty());
         let differs = !has_grammar && thousandths.iter().any(|byte| *byte != 0);
         if differs && bytes + thousandths.len() <= MAX_APART {
             bytes += thousandths.len();

@@ -145,8 +145,10 @@ impl Teacher {
         sequences: &mut [TrainingSequence],
     ) -> Result<(f64, Output), LearnerError> {
         let inputs = self.settings.sequences(sequences);
-        let mut policy_logprobs: Vec<_> =
-            sequences.iter().map(|one| one.logprobs.clone()).collect();
+        let mut policy_logprobs: Vec<_> = sequences
+            .iter()
+            .map(|sequence| sequence.logprobs.clone())
+            .collect();
         let mut cost = Output::default();
         let teacher_logprobs = match &self.backend {
             Backend::Learner { decoder, adapter } => {
@@ -157,7 +159,8 @@ impl Teacher {
             Backend::Server(server) => {
                 // Servers only return log-probs at temperature 1 over the whole vocabulary. If
                 // sampling used other parameters, the policy's log-probs are recomputed to match.
-                let is_full = |one: &TrainingSequence| one.distribution == Distribution::FULL;
+                let is_full =
+                    |sequence: &TrainingSequence| sequence.distribution == Distribution::FULL;
                 if !sequences.iter().all(is_full) {
                     cost = forward_full(trainer, sequences)?;
                     policy_logprobs = cost.logprobs.clone();

@@ -273,7 +273,9 @@ impl PassComputer<'_> {
         let started = Instant::now();
         let mut outcome = PassOutcome::default();
         let rows = packed.rows.len() as u64;
-        let has_base_logprobs = pass.sequences().all(|one| one.base_logprobs.is_some());
+        let has_base_logprobs = pass
+            .sequences()
+            .all(|sequence| sequence.base_logprobs.is_some());
         if self.loss.kl.in_loss() && !has_base_logprobs {
             let (_, base_scores) =
                 packed.forward(self.decoder, None, &ForwardOptions::default())?;

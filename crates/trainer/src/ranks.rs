@@ -168,12 +168,12 @@ fn count_sequences(passes: &[Pass]) -> usize {
 impl Pass {
     /// Whether all sequences are completions with one advantage and one weight each.
     fn is_of_completions(&self) -> bool {
-        self.sequences().all(|one| {
-            one.targets.is_none()
-                && one.ratio_mask.is_none()
-                && !one.logprobs.is_empty()
-                && one.advantage.same().is_some()
-                && one.weight.same().is_some()
+        self.sequences().all(|sequence| {
+            sequence.targets.is_none()
+                && sequence.ratio_mask.is_none()
+                && !sequence.logprobs.is_empty()
+                && sequence.advantage.same().is_some()
+                && sequence.weight.same().is_some()
         })
     }
 }

@@ -126,13 +126,18 @@ impl Pass {
         for group in &self.groups {
             let first = group.sequences.first().ok_or("it has an empty group")?;
             limits.check_prompt(&first.prompt)?;
-            for one in &group.sequences {
-                if one.prompt != first.prompt {
+            for sequence in &group.sequences {
+                if sequence.prompt != first.prompt {
                     return Err("a group has several prompts".to_owned());
                 }
-                one.check()?;
-                let trained = one.target_count();
-                limits.check_completion(one.prompt.len(), &one.tokens, &one.logprobs, trained)?;
+                sequence.check()?;
+                let trained = sequence.target_count();
+                limits.check_completion(
+                    sequence.prompt.len(),
+                    &sequence.tokens,
+                    &sequence.logprobs,
+                    trained,
+                )?;
             }
         }
         Ok(())
@@ -180,7 +185,10 @@ impl PassOutcome {
     fn is_of(&self, pass: &Pass, loss: &Loss) -> bool {
         let targets = pass.target_count();
         let is_whole = |values: &[f32]| values.len() == targets && are_log_probs(values);
-        let has_base = loss.kl.in_loss() && pass.sequences().any(|one| one.base_logprobs.is_none());
+        let has_base = loss.kl.in_loss()
+            && pass
+                .sequences()
+                .any(|sequence| sequence.base_logprobs.is_none());
         self.stats.tokens == targets as u64
             && is_whole(&self.logprobs)
             && self.base_logprobs.is_some() == has_base
