@@ -134,13 +134,13 @@ fn a_completion_of_another_version_is_refused_by_name() {
 #[test]
 fn older_versions_count_when_they_are_announced_and_none_that_the_learner_did_not_make() {
     let older = PolicyVersion::new(3, [9; 32]);
-    let batch = |known: PolicyVersion, made: &[PolicyVersion]| {
+    let batch = |known: PolicyVersion, history: &[PolicyVersion]| {
         let begin = BeginStep {
             version: Some(version()),
             groups: 1,
             known: vec![known],
         };
-        let mut assembly = Assembly::begin(begin, &version(), made, LIMITS);
+        let mut assembly = Assembly::begin(begin, &version(), history, LIMITS);
         let mut group = group(2);
         let completion = group.completions[0].completion.as_mut().unwrap();
         let (start, version) = (0, Some(older.clone()));
@@ -155,8 +155,8 @@ fn older_versions_count_when_they_are_announced_and_none_that_the_learner_did_no
     assert!(batch(older.clone(), std::slice::from_ref(&older)).is_ok());
     let another = PolicyVersion::new(3, [1; 32]);
     let to_come = PolicyVersion::new(5, [9; 32]);
-    for (known, made) in [(older.clone(), vec![another]), (to_come, vec![])] {
-        let error = batch(known, &made).unwrap_err();
+    for (known, history) in [(older.clone(), vec![another]), (to_come, vec![])] {
+        let error = batch(known, &history).unwrap_err();
         let error = error.to_string();
         assert!(error.contains("never produced"), "{error}");
     }
