@@ -77,7 +77,7 @@ impl RankJob {
         loss: &Loss,
         memory: Option<usize>,
         grammars: Option<&GrammarCompiler>,
-        mut answer: impl FnMut(RankAnswer) -> Result<(), TrainError>,
+        mut send_reply: impl FnMut(RankAnswer) -> Result<(), TrainError>,
     ) -> Result<(), TrainError> {
         let _buffers = LearningBuffers(decoder);
         let p = adapter.config().dropout;
@@ -98,14 +98,14 @@ impl RankJob {
                 &mut |pass| {
                     let (gradients, outcome) = computer.run(&self.passes[&pass])?;
                     outcomes.push(outcome.without_timings());
-                    answer(RankAnswer::Passed(pass))?;
+                    send_reply(RankAnswer::Passed(pass))?;
                     Ok(gradients)
                 },
                 &mut join,
             )?;
             let values = sum.to_values()?;
             let bytes: Vec<[u8; 4]> = values.into_iter().map(f32::to_le_bytes).collect();
-            answer(RankAnswer::Sum(NodeSum {
+            send_reply(RankAnswer::Sum(NodeSum {
                 node,
                 outcomes,
                 gradient: bytes.into_flattened(),
