@@ -546,10 +546,10 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
         plain.trainer.adapter_file().unwrap()
     );
     // The KL metric is reported even though the loss has no KL term.
-    let told = result.metrics.unwrap().kl;
+    let reported = result.metrics.unwrap().kl;
     assert!(
-        mean > 0.0 && (told - mean).abs() < 1e-12,
-        "{told} != {mean}"
+        mean > 0.0 && (reported - mean).abs() < 1e-12,
+        "{reported} != {mean}"
     );
 }
 

@@ -466,7 +466,7 @@ async fn a_rank_of_another_model_arithmetic_or_without_the_token_is_refused() {
         }),
         ..stage.alike()
     };
-    for (ready, told) in [(model, "another"), (numerics, "last bits")] {
+    for (ready, reported) in [(model, "another"), (numerics, "last bits")] {
         let mut rank = stage.by_hand("other", ready).await;
         let refused = async {
             loop {
@@ -479,7 +479,7 @@ async fn a_rank_of_another_model_arithmetic_or_without_the_token_is_refused() {
         };
         let status = timeout(Duration::from_secs(20), refused).await.unwrap();
         assert_eq!(status.code(), Code::FailedPrecondition);
-        assert!(status.message().contains(told), "{status}");
+        assert!(status.message().contains(reported), "{status}");
     }
     let mut options = stage.options("stranger");
     options.client.token = Some("guessed".to_owned());

@@ -430,10 +430,10 @@ async fn a_run_that_is_further_than_any_checkpoint_is_not_begun_anew() {
     peer.hello().await;
     peer.welcome(&stage.spec(), Some(PolicyVersion::new(7, [1; 32])))
         .await;
-    let told = peer.failed().await;
+    let reported = peer.failed().await;
     drop(peer);
     let error = running.end().await.unwrap_err().to_string();
-    assert_eq!(told, error);
+    assert_eq!(reported, error);
     assert!(
         error.contains("7:01010101") && error.contains("checkpoints"),
         "{error}"
@@ -485,8 +485,8 @@ async fn a_run_begins_with_the_adapter_that_it_is_given_and_needs_its_folder_no_
     let mut peer = stage.peer().await;
     peer.hello().await;
     peer.welcome(&spec, Some(start)).await;
-    let told = peer.failed().await;
-    assert!(told.contains("has no checkpoint"), "{told}");
+    let reported = peer.failed().await;
+    assert!(reported.contains("has no checkpoint"), "{reported}");
     drop(peer);
     assert!(running.end().await.is_err());
 }
@@ -501,10 +501,10 @@ async fn an_adapter_of_another_shape_is_refused_with_what_to_set() {
     let mut peer = stage.peer().await;
     peer.hello().await;
     peer.welcome(&spec, None).await;
-    let told = peer.failed().await;
+    let reported = peer.failed().await;
     assert!(
-        told.contains("lora.init_from") && told.contains("set lora.alpha = 8"),
-        "{told}"
+        reported.contains("lora.init_from") && reported.contains("set lora.alpha = 8"),
+        "{reported}"
     );
     drop(peer);
     assert!(running.end().await.is_err());
@@ -518,8 +518,8 @@ async fn a_model_that_cannot_be_had_is_told_to_the_coordinator() {
     peer.hello().await;
     fs::remove_file(stage.folder.path().join("model/config.json")).unwrap();
     peer.welcome(&stage.spec(), None).await;
-    let told = peer.failed().await;
-    assert!(told.contains("config.json"), "{told}");
+    let reported = peer.failed().await;
+    assert!(reported.contains("config.json"), "{reported}");
     drop(peer);
     assert!(matches!(running.end().await, Err(LearnerError::Model(_))));
 }
