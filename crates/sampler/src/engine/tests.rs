@@ -222,7 +222,7 @@ pub(super) fn what_decodes_gets_a_token_a_step_however_long_the_prompts_that_com
 #[test]
 pub(super) fn prompts_that_begin_alike_compute_that_beginning_once() {
     let decoder = decoder();
-    let ask = |bench: &mut Bench, id: u64| {
+    let submit_request = |bench: &mut Bench, id: u64| {
         let own = [id as u32, 7, 9];
         let request = Request {
             prompt: (0..37).map(|i| i * i % 39).chain(own).collect(),
@@ -233,13 +233,13 @@ pub(super) fn prompts_that_begin_alike_compute_that_beginning_once() {
     let mut expected = Completions::new();
     for group in 0..6 {
         let mut alone = Bench::new(&decoder, 2);
-        ask(&mut alone, group);
+        submit_request(&mut alone, group);
         expected.extend(alone.completions());
     }
     // With four slots, some prompts are prefilled concurrently and others later.
     let mut bench = Bench::new(&decoder, 4);
     let computed = bench.engine.gauges();
-    (0..6).for_each(|group| ask(&mut bench, group));
+    (0..6).for_each(|group| submit_request(&mut bench, group));
     assert_eq!(bench.completions(), expected);
     let computed = computed.prompt_tokens.load(Ordering::Relaxed);
     let (least, max) = (40 + 5 * 3, 3 * (40 + 3));

@@ -24,7 +24,7 @@ fn long() -> SamplingParams {
     }
 }
 
-fn ask(bench: &mut Bench) {
+fn submit_request(bench: &mut Bench) {
     for group in 0..4 {
         bench.sample(group, &[0, 1, 2, 3], long());
     }
@@ -34,12 +34,12 @@ fn ask(bench: &mut Bench) {
 pub(super) fn sequences_that_make_room_end_with_the_same_tokens_and_bits() {
     let decoder = decoder();
     let mut free = Bench::new(&decoder, 16);
-    ask(&mut free);
+    submit_request(&mut free);
     let expected = free.completions();
     // A finished sequence needs three pages, so sixteen sequences need at least 48.
     for pages in [4, 9, 20] {
         let mut bench = Bench::with(&decoder, limited(16, 16, pages));
-        ask(&mut bench);
+        submit_request(&mut bench);
         let (mut max, mut set_back) = (0, false);
         let mut before = 0;
         while !bench.engine.is_idle() {
@@ -76,7 +76,7 @@ pub(super) fn slots_grow_while_all_are_in_use_and_shrink_when_memory_is_tight() 
     let gauges = bench.engine.gauges();
     let slots = || gauges.slots.load(Ordering::Relaxed);
     assert_eq!(slots(), 4);
-    ask(&mut bench);
+    submit_request(&mut bench);
     let (mut widest, mut narrowed) = (0, false);
     while !bench.engine.is_idle() {
         bench.step();

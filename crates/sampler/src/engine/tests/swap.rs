@@ -29,7 +29,7 @@ impl Bench {
         version
     }
 
-    fn ask(&mut self, id: u64, version: &PolicyVersion, exact: bool, tokens: u32) {
+    fn submit_request(&mut self, id: u64, version: &PolicyVersion, exact: bool, tokens: u32) {
         let request = Request {
             version: Some(version.clone()),
             exact,
@@ -160,7 +160,7 @@ pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() 
     let begun = bench.engine.sequences.iter().flatten().count();
     let new = bench.offer(2, -0.2);
     bench.step();
-    bench.ask(4, &new, false, 10);
+    bench.submit_request(4, &new, false, 10);
     bench.finish();
     let outcomes = bench.outcomes();
     assert_eq!(outcomes.len(), 7);
@@ -223,12 +223,12 @@ pub(super) fn exact_samples_end_under_their_version_and_a_new_adapter_waits_for_
     let decoder = decoder();
     let mut bench = Bench::with(&decoder, swapping(3, AdapterSwap::Keep));
     let old = bench.version.clone();
-    bench.ask(1, &old, true, 12);
-    bench.ask(2, &old, false, 30);
+    bench.submit_request(1, &old, true, 12);
+    bench.submit_request(2, &old, false, 30);
     bench.step();
     let new = bench.offer(2, -0.2);
     // While the new adapter is pending, requests for the old version are still accepted.
-    bench.ask(3, &old, true, 20);
+    bench.submit_request(3, &old, true, 20);
     while bench.engine.scheduler.has_request(1) || bench.engine.scheduler.has_request(3) {
         assert!(bench.holds(&old));
         bench.step();
@@ -251,8 +251,8 @@ pub(super) fn a_cancelled_exact_sample_holds_no_adapter_up() {
     let decoder = decoder();
     let mut bench = Bench::with(&decoder, swapping(2, AdapterSwap::Recompute));
     let old = bench.version.clone();
-    bench.ask(1, &old, true, 50);
-    bench.ask(2, &old, false, 20);
+    bench.submit_request(1, &old, true, 50);
+    bench.submit_request(2, &old, false, 20);
     bench.step();
     let new = bench.offer(2, -0.2);
     bench.step();
@@ -273,10 +273,10 @@ pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_i
         let old = bench.version.clone();
         let new = bench.offer(5, -0.2);
         bench.step();
-        bench.ask(1, &old, false, 5);
-        bench.ask(2, &old, true, 5);
-        bench.ask(3, &PolicyVersion::of_bytes(6, b"to come"), false, 5);
-        bench.ask(4, &new, true, 5);
+        bench.submit_request(1, &old, false, 5);
+        bench.submit_request(2, &old, true, 5);
+        bench.submit_request(3, &PolicyVersion::of_bytes(6, b"to come"), false, 5);
+        bench.submit_request(4, &new, true, 5);
         bench.finish();
         let outcomes = bench.outcomes();
         let taken = outcomes[&(1, 0)].as_ref();
@@ -301,11 +301,11 @@ pub(super) fn an_adapter_under_another_name_changes_nothing_but_the_name() {
         step: 3,
         ..old.clone()
     };
-    bench.ask(1, &old, false, 5);
+    bench.submit_request(1, &old, false, 5);
     bench.step();
     bench.engine.rename_adapter(renamed.clone());
     let earlier = PolicyVersion::of_bytes(2, b"gone by");
-    bench.ask(2, &earlier, false, 5);
+    bench.submit_request(2, &earlier, false, 5);
     bench.finish();
     let outcomes = bench.outcomes();
     let of = |group| spans(outcomes[&(group, 0)].as_ref().unwrap());
