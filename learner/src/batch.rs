@@ -82,7 +82,7 @@ struct SampledTokens<'a> {
 pub struct Assembly {
     limits: SequenceLimits,
     /// The version from which the step starts.
-    held: PolicyVersion,
+    current: PolicyVersion,
     /// The earlier versions that may have sampled its tokens.
     known: Vec<PolicyVersion>,
     /// How many groups were announced.
@@ -96,15 +96,15 @@ impl Assembly {
     /// versions that it remembers.
     pub fn begin(
         begin: BeginStep,
-        held: &PolicyVersion,
-        made: &[PolicyVersion],
+        current: &PolicyVersion,
+        history: &[PolicyVersion],
         limits: SequenceLimits,
     ) -> Self {
         let requested = begin.version.unwrap_or_default();
-        let error = check_versions(&requested, &begin.known, held, made).err();
+        let error = check_versions(&requested, &begin.known, current, history).err();
         Self {
             limits,
-            held: requested,
+            current: requested,
             known: begin.known,
             expected: begin.groups,
             groups: Vec::new(),
@@ -128,7 +128,7 @@ impl Assembly {
         if let Some(error) = self.error {
             return Err(error);
         }
-        let step = self.held.step.saturating_add(1);
+        let step = self.current.step.saturating_add(1);
         if end.step != step {
             let found = end.step;
             return Err(format!(
@@ -143,7 +143,7 @@ impl Assembly {
             ));
         }
         Ok(Batch {
-            version: self.held,
+            version: self.current,
             groups: self.groups,
         })
     }
@@ -276,7 +276,7 @@ impl Assembly {
     /// by the current version or by one that was announced.
     fn staleness(&self, completion: &Completion) -> Result<(u64, u64), String> {
         let spans = &completion.versions;
-        let held = &self.held;
+        let current = &self.current;
         if spans.first().is_none_or(|first| first.start != 0) {
             return Err("no version is given for its first token".to_owned());
         }
@@ -286,16 +286,16 @@ impl Assembly {
         let mut max = 0;
         for (span, end) in spans.iter().zip(ends) {
             let version = span.version.clone().unwrap_or_default();
-            if version != *held && !self.known.contains(&version) {
+            if version != *current && !self.known.contains(&version) {
                 return Err(format!(
                     "sampled by version {} from token {} on, which was not announced; this learner \
                      is at {}",
                     version.short(),
                     span.start,
-                    held.short()
+                    current.short()
                 ));
             }
-            let age = held.step.saturating_sub(version.step);
+            let age = current.step.saturating_sub(version.step);
             sum += age * end.saturating_sub(u64::from(span.start));
             max = max.max(age);
         }
