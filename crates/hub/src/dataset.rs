@@ -31,8 +31,8 @@ impl FromStr for DatasetFile {
             place: format!("`{text}`"),
             message: format!(
                 "not a valid dataset file ({message}); write hf:ORG/NAME[@REVISION]:PATH with the \
-                 file's \
-                 path in the repository, e.g. hf:openai/gsm8k:main/train-00000-of-00001.parquet"
+                 file's path in the repository, e.g. \
+                 hf:openai/gsm8k:main/train-00000-of-00001.parquet"
             ),
         };
         let rest = text

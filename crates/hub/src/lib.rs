@@ -215,8 +215,7 @@ impl Repository {
             }
             HubError::Status { status: 403, .. } => {
                 "the token has no read access (403): accept the terms on the repository's page, \
-                 or set \
-                 HF_TOKEN to another token"
+                 or set HF_TOKEN to another token"
             }
             HubError::Status { status: 404, .. } => {
                 "there is no such repository or revision (404): check both names"

@@ -120,7 +120,8 @@ impl ChatTemplate {
         Some(end.trim_start().to_owned())
     }
 
-    /// Renders a conversation. With `add_generation_prompt` the text ends where the model's turn begins.
+    /// Renders a conversation. With `add_generation_prompt` the text ends where the model's turn
+    /// begins.
     ///
     /// # Errors
     /// When the template refuses the conversation, or takes too long.
@@ -153,7 +154,8 @@ impl ChatTemplate {
     }
 }
 
-/// `{% generation %}` marks the assistant's text for training. It is replaced by a block without effect.
+/// `{% generation %}` marks the assistant's text for training. It is replaced by a block without
+/// effect.
 fn without_generation_marks(template: &str) -> Result<String> {
     let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}")
         .map_err(|error| ModelError::Template(error.to_string()))?;

@@ -198,8 +198,8 @@ impl LoraConfig {
         ] {
             if !empty(&json[key]) {
                 return Err(bad(format!(
-                    "{key} = {} is not supported; merge the adapter in PEFT (merge_and_unload, then save_pretrained), and \
-                     use the merged model",
+                    "{key} = {} is not supported; merge the adapter in PEFT (merge_and_unload, \
+                     then save_pretrained), and use the merged model",
                     json[key]
                 )));
             }
@@ -212,8 +212,8 @@ impl LoraConfig {
             && !keeps_base_model.contains(&name.to_lowercase().as_str())
         {
             return Err(bad(format!(
-                "init_lora_weights = {start} changes the base model's weights as PEFT loads the adapter, \
-                 and Tina does not; save it from PEFT as a plain LoRA adapter \
+                "init_lora_weights = {start} changes the base model's weights as PEFT loads the \
+                 adapter, and Tina does not; save it from PEFT as a plain LoRA adapter \
                  (save_pretrained(..., path_initial_model_for_weight_conversion=...))"
             )));
         }

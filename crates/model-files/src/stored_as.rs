@@ -66,8 +66,7 @@ impl FromStr for StoredAs {
         if name.starts_with('q') || name.starts_with("iq") {
             message += &format!(
                 ". For other quantizations use llama.cpp: export to model.gguf, then run \
-                 llama-quantize model.gguf \
-                 model-{name}.gguf {name}"
+                 llama-quantize model.gguf model-{name}.gguf {name}"
             );
         }
         unsupported(message)

@@ -135,7 +135,8 @@ impl Tokenizer {
         self.is_added(first).then_some(first)
     }
 
-    /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token are skipped.
+    /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token
+    /// are skipped.
     pub fn decode(&self, ids: &[u32], skip_special: bool) -> Result<String> {
         match self.pieces.get_or_init(|| Pieces::of(&self.inner)) {
             Some(pieces) => Ok(pieces.text(ids, skip_special)),

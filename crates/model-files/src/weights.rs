@@ -17,7 +17,8 @@ mod random;
 pub mod renamed;
 pub mod safetensors;
 
-/// A model's weights. Their names are those of Llama's files, such as `model.layers.0.self_attn.q_proj.weight`.
+/// A model's weights. Their names are those of Llama's files, such as
+/// `model.layers.0.self_attn.q_proj.weight`.
 pub trait Weights: Send + Sync {
     /// Loads a contiguous CPU tensor in its stored dtype: F32, BF16 or F16. Quantized tensors are
     /// dequantized to F32.
@@ -76,7 +77,8 @@ pub fn check_shape(name: &str, found: &[usize], expected: &[usize]) -> Result<()
     )))
 }
 
-/// Checks that a model's files have all tensors that the model needs, and no unknown ones, before any is loaded.
+/// Checks that a model's files have all tensors that the model needs, and no unknown ones, before
+/// any is loaded.
 pub(crate) fn check_tensors(
     config: &ModelConfig,
     found: &BTreeMap<&str, &[usize]>,

@@ -54,7 +54,8 @@ impl SaveKind {
     }
 }
 
-/// When a checkpoint with this time to live may be deleted. Clients can't read dates beyond the year 9999.
+/// When a checkpoint with this time to live may be deleted. Clients can't read dates beyond the
+/// year 9999.
 pub(crate) fn expiry(now: u64, ttl_seconds: u64) -> u64 {
     const END_OF_9999: u64 = 253_402_300_799;
     now.saturating_add(ttl_seconds).min(END_OF_9999)

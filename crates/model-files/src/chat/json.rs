@@ -14,7 +14,8 @@ struct Style {
     sort_keys: bool,
 }
 
-/// Python's `json.dumps(value, ensure_ascii=False, …)` with the arguments `indent`, `separators` and `sort_keys`.
+/// Python's `json.dumps(value, ensure_ascii=False, …)` with the arguments `indent`, `separators`
+/// and `sort_keys`.
 pub(super) fn dumps(value: &Value, arguments: Kwargs) -> Result<Value, Error> {
     let indent: Option<usize> = arguments.get("indent")?;
     let (item_separator, key_separator) = match arguments.get::<Option<Value>>("separators")? {
@@ -112,7 +113,8 @@ impl Style {
     }
 }
 
-/// Formats a float as Python's `repr` does, with an exponent of two digits below 1e-4 and from 1e16 on.
+/// Formats a float as Python's `repr` does, with an exponent of two digits below 1e-4 and from 1e16
+/// on.
 fn float(value: f64) -> String {
     let scientific = format!("{value:e}");
     let exponent = scientific.split_once('e');

@@ -50,7 +50,8 @@ pub struct Family {
     pub model_type: &'static str,
     /// The model's class in `architectures` of `config.json`.
     pub class: &'static str,
-    /// `general.architecture` in a GGUF file, or `None` if Tina neither reads nor writes such files.
+    /// `general.architecture` in a GGUF file, or `None` if Tina neither reads nor writes such
+    /// files.
     pub gguf: Option<&'static str>,
     /// Whether llama.cpp uses interleaved RoPE instead of half-split RoPE, and permutes the rows of
     /// q and k to match.
@@ -286,7 +287,8 @@ impl Architecture {
     }
 }
 
-/// Multiplies the queries of a position by `1 + beta * ln(1 + floor(position / original_max_positions))`.
+/// Multiplies the queries of a position by `1 + beta * ln(1 + floor(position /
+/// original_max_positions))`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct QueryScaling {
     pub beta: f32,

@@ -12,7 +12,8 @@ use crate::error::{ModelError, Result, unsupported};
 mod mixers;
 mod rope;
 
-/// Reads a file that Python wrote. Python's `NaN` and `Infinity`, which JSON doesn't have, are read as `null`.
+/// Reads a file that Python wrote. Python's `NaN` and `Infinity`, which JSON doesn't have, are read
+/// as `null`.
 pub fn read_json(file: &str, text: &str) -> Result<Value> {
     let failed = |error| ModelError::Config(format!("{file}: {error}"));
     serde_json::from_str(text).or_else(|error| {
@@ -28,8 +29,8 @@ impl ModelConfig {
     /// Reads `config.json`. Missing keys get the defaults of `transformers`.
     ///
     /// # Errors
-    /// When the text is not such a file, a value is missing or impossible, or Tina doesn't support the model; the
-    /// error names the key.
+    /// When the text is not such a file, a value is missing or impossible, or Tina doesn't support
+    /// the model; the error names the key.
     pub fn from_hf_json(text: &str) -> Result<Self> {
         let mut json = read_json("config.json", text)?;
         let Some(model_type) = json["model_type"].as_str() else {

@@ -12,8 +12,8 @@ pub enum LayerKind {
 
 /// The recurrent layers of a model.
 ///
-/// Their inputs go through a convolution over the last few tokens. In Qwen3.5 a gated delta net follows. LFM2 has only
-/// the convolution, with a gate before and after it.
+/// Their inputs go through a convolution over the last few tokens. In Qwen3.5 a gated delta net
+/// follows. LFM2 has only the convolution, with a gate before and after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recurrent {
     /// The indices of these layers.

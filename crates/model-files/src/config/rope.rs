@@ -13,7 +13,8 @@ pub enum RopeScaling {
     Linear {
         factor: f32,
     },
-    /// Llama 3.1 divides low frequencies by `factor`, keeps high ones, and interpolates between them.
+    /// Llama 3.1 divides low frequencies by `factor`, keeps high ones, and interpolates between
+    /// them.
     Llama3 {
         factor: f32,
         /// Frequencies with wavelengths above `original_max_positions / low_freq_factor` are

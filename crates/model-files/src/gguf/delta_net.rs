@@ -1,7 +1,8 @@
 //! The order of value heads of gated delta nets in GGUF files.
 //!
-//! If a key head serves several value heads, Hugging Face puts these next to each other: k0v0, k0v1, k1v0, k1v1.
-//! llama.cpp puts the first value head of each key head first: k0v0, k1v0, k0v1, k1v1.
+//! If a key head serves several value heads, Hugging Face puts these next to each other: k0v0,
+//! k0v1, k1v0, k1v1. llama.cpp puts the first value head of each key head first: k0v0, k1v0, k0v1,
+//! k1v1.
 
 use candle_core::Tensor;
 

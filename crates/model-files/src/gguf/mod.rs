@@ -34,8 +34,8 @@ mod write;
 pub use weights::to_blocks;
 pub use write::{rewrite, write};
 
-/// Tokens that end a turn, a message or a document even if the file has no key for them. This is the part of
-/// llama.cpp's list (`llama-vocab.cpp`, `special_eog_ids`) that Tina's families use.
+/// Tokens that end a turn, a message or a document even if the file has no key for them. This is
+/// the part of llama.cpp's list (`llama-vocab.cpp`, `special_eog_ids`) that Tina's families use.
 const ENDS: [&str; 8] = [
     "<|im_end|>",
     "<|eot_id|>",
@@ -189,8 +189,8 @@ impl ShapeMetadata<'_> {
         Ok(())
     }
 
-    /// The number of key heads in each layer of LFM2, which is 0 in layers without attention. Other families have one
-    /// number for all layers, and get an empty list here.
+    /// The number of key heads in each layer of LFM2, which is 0 in layers without attention. Other
+    /// families have one number for all layers, and get an empty list here.
     fn key_heads_of_layers(&self) -> Result<Vec<i64>> {
         let heads = match self.architecture {
             Architecture::Lfm2 => self.gguf.integers(&self.key("attention.head_count_kv"))?,
@@ -360,8 +360,7 @@ fn tokenizer(gguf: &GgufFile) -> Result<Tokenizer> {
         return unsupported(format!(
             "tokenizer.ggml.model `{model}`: only GGUF files with byte-level BPE (`gpt2`) can be \
              loaded, not those with SentencePiece, such as Llama 2 and Mistral 7B. Use the \
-             model's repository or folder in Hugging \
-             Face layout, which has a tokenizer.json"
+             model's repository or folder in Hugging Face layout, which has a tokenizer.json"
         ));
     }
     let pre = gguf.need_string("tokenizer.ggml.pre")?;

@@ -86,8 +86,8 @@ pub(super) fn gguf_name(name: &str, architecture: Architecture) -> Option<String
     Some(format!("blk.{layer}.{module}.{kind}"))
 }
 
-/// Whether a tensor is the weight of a convolution, which llama.cpp stores as a matrix in f32. `name` is Hugging
-/// Face's.
+/// Whether a tensor is the weight of a convolution, which llama.cpp stores as a matrix in f32.
+/// `name` is Hugging Face's.
 pub(super) fn is_convolution(name: &str) -> bool {
     name.ends_with("conv1d.weight") || name.ends_with("conv.conv.weight")
 }

@@ -93,7 +93,8 @@ const WHOLE_PIECES: [&str; 7] = [
 ];
 
 impl Tokenizer {
-    /// Builds the byte-level BPE tokenizer that a GGUF file describes. It gives the same ids as llama.cpp.
+    /// Builds the byte-level BPE tokenizer that a GGUF file describes. It gives the same ids as
+    /// llama.cpp.
     pub fn from_gguf(vocabulary: &GgufVocabulary<'_>) -> Result<Self> {
         let (pre, tokens, kinds) = (vocabulary.pre, vocabulary.tokens, vocabulary.kinds);
         let known = PRE_TOKENIZERS.iter().find(|(name, _)| *name == pre);

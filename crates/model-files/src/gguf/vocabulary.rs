@@ -117,8 +117,7 @@ fn pre_tokenizer(
     }
     unsupported(
         "a GGUF file of this model: its tokenizer isn't a byte-level BPE that Tina can write. \
-         Export a \
-         folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
+         Export a folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
     )
 }
 

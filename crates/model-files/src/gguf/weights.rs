@@ -152,7 +152,8 @@ pub(super) fn separate(gguf: &mut GgufFile, config: &ModelConfig) -> Result<()> 
         };
         let (mut first, last) = (0, parts.len() - 1);
         for (at, part) in parts.into_iter().enumerate() {
-            // The last part gets all remaining rows, so that a wrong number of rows shows as a wrong shape.
+            // The last part gets all remaining rows, so that a wrong number of rows shows as a
+            // wrong shape.
             let rows = if at == last {
                 usize::MAX
             } else {

@@ -45,8 +45,7 @@ pub(super) fn weights(folder: &Path, names: Names) -> Result<SafetensorsWeights>
         return Err(ModelError::bad_file(
             folder,
             "neither model.safetensors nor model.safetensors.index.json was found; weights in \
-             other \
-             formats (such as pytorch_model.bin) must be saved as safetensors first",
+             other formats (such as pytorch_model.bin) must be saved as safetensors first",
         ));
     };
     weights.rename(|name| names.with_usual_prefix(&without_wrappers(name)));

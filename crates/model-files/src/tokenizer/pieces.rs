@@ -56,7 +56,8 @@ impl Pieces {
         begins.zip(&self.tokens).map(token).collect()
     }
 
-    /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token are skipped.
+    /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token
+    /// are skipped.
     pub(super) fn text(&self, ids: &[u32], skip_special: bool) -> String {
         let mut text = Vec::with_capacity(4 * ids.len());
         for &id in ids {

@@ -27,10 +27,11 @@ impl MappedFile {
             unsafe_code,
             reason = "a mapping is the only way to read weights without a copy"
         )]
-        // SAFETY: the mapping is private and read-only, and lives as long as its owner. Nothing writes to a model file
-        // after it is complete: Tina's caches rename finished files into place, as the Hub's cache does. A user who
-        // overwrites the model of a running process breaks that, as with every program that maps its weights. All bytes
-        // are checked as they are interpreted.
+        // SAFETY: the mapping is private and read-only, and lives as long as its owner. Nothing
+        // writes to a model file after it is complete: Tina's caches rename finished files into
+        // place, as the Hub's cache does. A user who overwrites the model of a running process
+        // breaks that, as with every program that maps its weights. All bytes are checked as they
+        // are interpreted.
         let bytes = unsafe { Mmap::map(&file) }.map_err(ModelError::io(path))?;
         Ok(Self {
             path: path.to_path_buf(),
