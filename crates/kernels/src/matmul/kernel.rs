@@ -113,7 +113,7 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
                 sums[r][p] = scale.mul(sums[r][p]);
             }
         }
-        if let Some(bias) = tile.finish.then.bias {
+        if let Some(bias) = tile.finish.epilogue.bias {
             for p in 0..P {
                 let bias = V::load(bias.as_ptr().add(tile.column + p * LANES));
                 for r in 0..H {
@@ -121,7 +121,7 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
                 }
             }
         }
-        if let Some(lora) = tile.finish.then.lora {
+        if let Some(lora) = tile.finish.epilogue.lora {
             let rank = lora.b.inner();
             let lora_hidden = lora.low.as_ptr().add(tile.row * lora.stride);
             let b = lora.b.groups().add(tile.column * rank);
@@ -138,7 +138,7 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
                 }
             }
         }
-        let add = match tile.finish.then.add {
+        let add = match tile.finish.epilogue.add {
             Add::Nothing => None,
             Add::Out => Some(tile.out.cast_const()),
             Add::Rows(rows) => Some(rows.as_ptr().add(tile.row * tile.out_stride + tile.column)),
@@ -161,17 +161,17 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
 /// # Safety
 /// As [`multiply`].
 unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
-    let Finish { scale, then } = &tile.finish;
+    let Finish { scale, epilogue } = &tile.finish;
     for (r, c) in (0..rows).flat_map(|r| (0..tile.columns).map(move |c| (r, c))) {
         let (row, column) = (tile.row + r, tile.column + c);
         // SAFETY: r is a row of the tile and c is less than `tile.columns`, so both lie inside
         // `partial`, out and the LoRA factor.
         unsafe {
             let mut sum = scale * *tile.partial.add(r * tile.partial_stride + c);
-            if let Some(bias) = then.bias {
+            if let Some(bias) = epilogue.bias {
                 sum += bias[column];
             }
-            if let Some(lora) = then.lora {
+            if let Some(lora) = epilogue.lora {
                 let rank = lora.b.inner();
                 let b = lora
                     .b
@@ -182,7 +182,7 @@ unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
                 }
             }
             let out = tile.out.add(r * tile.out_stride + c);
-            match then.add {
+            match epilogue.add {
                 Add::Nothing => {}
                 Add::Out => sum += *out,
                 Add::Rows(rows) => sum += rows[row * tile.out_stride + column],

@@ -118,12 +118,15 @@ pub fn fastest_format() -> Format {
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the processor doesn't support the format
 /// of w.
-pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
-    matmul_at(simd_level(), x, w, out, then);
+pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Then<'_>) {
+    matmul_at(simd_level(), x, w, out, epilogue);
 }
 
-fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], then: Then<'_>) {
-    let finish = Finish { scale: 1.0, then };
+fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Then<'_>) {
+    let finish = Finish {
+        scale: 1.0,
+        epilogue,
+    };
     multiply(level, x, w, out, finish);
 }
 
@@ -136,8 +139,8 @@ pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
 }
 
 fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
-    let then = Then::default();
-    multiply(level, Rows::F32(x), w, out, Finish { scale, then });
+    let epilogue = Then::default();
+    multiply(level, Rows::F32(x), w, out, Finish { scale, epilogue });
 }
 
 /// Converts x to the type that the kernels read, and runs the matmul.
@@ -151,7 +154,7 @@ fn multiply(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: 
     if out.is_empty() {
         return;
     }
-    check(level, kind, rows, columns, &finish.then);
+    check(level, kind, rows, columns, &finish.epilogue);
     assert!(inner > 0, "matmul: the inner dimension is zero");
     let height = tile::height(level, rows);
     let mut go = |x: *const u8| {
@@ -202,16 +205,16 @@ fn first<T: Clone + Default>(buffer: &mut Vec<T>, len: usize) -> &mut [T] {
 
 /// Panics if the processor doesn't support this arithmetic, or if a term of the epilogue has the
 /// wrong shape.
-fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, then: &Then<'_>) {
+fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, epilogue: &Then<'_>) {
     assert!(
         kind != Kind::Dot || level == SimdLevel::Avx512Bf16,
         "matmul: this processor has no bf16 dot products"
     );
     assert!(
-        then.bias.is_none_or(|b| b.len() == columns),
+        epilogue.bias.is_none_or(|b| b.len() == columns),
         "matmul: the bias has the wrong length"
     );
-    if let Some(lora) = then.lora {
+    if let Some(lora) = epilogue.lora {
         let rank = lora.b.inner();
         assert!(
             lora.b.columns() == columns
@@ -220,7 +223,7 @@ fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, then: &Then<
             "matmul: the LoRA term has the wrong shape"
         );
     }
-    if let Add::Rows(add) = then.add {
+    if let Add::Rows(add) = epilogue.add {
         assert!(
             add.len() == rows * columns,
             "matmul: the addend has the wrong length"

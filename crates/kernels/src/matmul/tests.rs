@@ -477,12 +477,18 @@ fn what_out_holds_can_be_added() {
         let w = Frozen::direct(&w, k, n, format);
         for level in levels_of(format) {
             let (mut a, mut b) = (before.clone(), vec![0f32; m * n]);
-            let then = |add| Then {
+            let epilogue = |add| Then {
                 add,
                 ..Then::default()
             };
-            matmul_at(level, Rows::F32(&x), &w, &mut a, then(Add::Out));
-            matmul_at(level, Rows::F32(&x), &w, &mut b, then(Add::Rows(&before)));
+            matmul_at(level, Rows::F32(&x), &w, &mut a, epilogue(Add::Out));
+            matmul_at(
+                level,
+                Rows::F32(&x),
+                &w,
+                &mut b,
+                epilogue(Add::Rows(&before)),
+            );
             assert_eq!(bits(&a), bits(&b));
         }
     }

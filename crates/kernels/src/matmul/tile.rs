@@ -81,7 +81,7 @@ pub(super) struct Job<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Finish<'a> {
     pub(super) scale: f32,
-    pub(super) then: Then<'a>,
+    pub(super) epilogue: Then<'a>,
 }
 
 // SAFETY: tasks read x and w and write disjoint parts of out (see `run`).
