@@ -7,7 +7,7 @@ mod world;
 
 use crate::support::Bench;
 use tracing_subscriber::{filter::Targets, prelude::*};
-use world::{Faults, Life, live};
+use world::{Faults, Scenario, run_scenario};
 
 const STEPS: u64 = 16;
 
@@ -17,7 +17,7 @@ fn number(name: &str) -> Option<u64> {
 
 /// Runs `check` for `TINA_SIMULATION_CLUSTERS` seeds (default 8), or only for
 /// `TINA_SIMULATION_SEED`. With a single seed, `TINA_LOG=info` shows the roles' logs.
-fn worlds(check: impl Fn(u64)) {
+fn for_each_seed(check: impl Fn(u64)) {
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
         // The first test to get here installs the subscriber for all tests.
         let levels = std::env::var("TINA_LOG").unwrap_or_default();
@@ -36,13 +36,13 @@ fn worlds(check: impl Fn(u64)) {
 #[test]
 fn in_lock_step_no_fault_changes_a_byte() {
     let bench = Bench::new();
-    live(&bench, &Life::new("calm", 0, Faults::None));
+    run_scenario(&bench, &Scenario::new("calm", 0, Faults::None));
     let (adapter, consumed) = (bench.final_adapter("calm"), bench.consumed("calm"));
     assert_eq!(bench.steps("calm").len() as u64, STEPS);
-    worlds(|seed| {
+    for_each_seed(|seed| {
         let name = format!("seed-{seed}");
-        let told = live(&bench, &Life::new(&name, seed, Faults::Many));
-        let again = format!("TINA_SIMULATION_SEED={seed} replays it; what happened:\n{told}");
+        let trace = run_scenario(&bench, &Scenario::new(&name, seed, Faults::Many));
+        let again = format!("TINA_SIMULATION_SEED={seed} replays it; what happened:\n{trace}");
         assert!(bench.final_adapter(&name) == adapter, "{again}");
         assert_eq!(bench.consumed(&name), consumed, "{again}");
     });
@@ -53,12 +53,12 @@ fn in_lock_step_no_fault_changes_a_byte() {
 #[test]
 fn ahead_of_the_learner_each_prompt_is_trained_on_once_and_nothing_is_too_old() {
     let bench = Bench::new();
-    live(&bench, &Life::new("calm", 0, Faults::None).ahead(2));
+    run_scenario(&bench, &Scenario::new("calm", 0, Faults::None).ahead(2));
     let consumed = bench.consumed("calm");
-    worlds(|seed| {
+    for_each_seed(|seed| {
         let name = format!("seed-{seed}");
-        let told = live(&bench, &Life::new(&name, seed, Faults::Many).ahead(2));
-        let again = format!("TINA_SIMULATION_SEED={seed} replays it; what happened:\n{told}");
+        let trace = run_scenario(&bench, &Scenario::new(&name, seed, Faults::Many).ahead(2));
+        let again = format!("TINA_SIMULATION_SEED={seed} replays it; what happened:\n{trace}");
         assert_eq!(bench.consumed(&name), consumed, "{again}");
         assert!(bench.staleness(&name) <= 2, "{again}");
     });
@@ -70,7 +70,7 @@ fn a_seed_replays_exactly() {
     for seed in number("TINA_SIMULATION_SEED").map_or(0..3, |seed| seed..seed + 1) {
         let [first, second] = [0, 1].map(|_| {
             let bench = Bench::new();
-            live(&bench, &Life::new("run", seed, Faults::Many).ahead(1))
+            run_scenario(&bench, &Scenario::new("run", seed, Faults::Many).ahead(1))
         });
         let sent = (first.sent(), second.sent());
         let differs = sent.0.iter().zip(&sent.1).find(|(a, b)| a != b);

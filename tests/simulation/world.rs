@@ -61,14 +61,14 @@ pub(crate) enum Faults {
 }
 
 /// The parameters of one simulated run.
-pub(crate) struct Life {
+pub(crate) struct Scenario {
     name: String,
     seed: u64,
     faults: Faults,
     max_staleness: u64,
 }
 
-impl Life {
+impl Scenario {
     pub(crate) fn new(name: &str, seed: u64, faults: Faults) -> Self {
         Self {
             name: name.to_owned(),
@@ -108,25 +108,25 @@ impl Life {
 }
 
 /// A network write: its virtual time in µs, and the connection endpoint that made it.
-type Sent = (u64, String);
+type NetworkWrite = (u64, String);
 
 /// Records all network writes until the run ends. Sizes aren't recorded, because headers contain
 /// the wall-clock date.
 #[derive(Default)]
 struct Recorder {
-    sent: Vec<Sent>,
+    sent: Vec<NetworkWrite>,
     over: bool,
 }
 
 /// A trace of injected faults and cluster events, with their virtual times.
 #[derive(Clone, Default)]
-pub(crate) struct Told {
+pub(crate) struct Trace {
     lines: Arc<Mutex<Vec<String>>>,
     recorder: Arc<Mutex<Recorder>>,
 }
 
-impl Told {
-    pub(crate) fn sent(&self) -> Vec<Sent> {
+impl Trace {
+    pub(crate) fn sent(&self) -> Vec<NetworkWrite> {
         self.recorder.lock().unwrap().sent.clone()
     }
 
@@ -155,7 +155,7 @@ impl Told {
     }
 }
 
-impl fmt::Display for Told {
+impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.lines.lock().unwrap().join("\n"))
     }
@@ -271,9 +271,13 @@ fn options(role: Role) -> ClientOptions {
 }
 
 /// Starts the roles on their hosts. The returned cell receives the summary when the run finishes.
-fn settle(sim: &mut Sim<'_>, config: &RunConfig, told: &Told) -> Arc<Mutex<Option<RunSummary>>> {
+fn start_roles(
+    sim: &mut Sim<'_>,
+    config: &RunConfig,
+    trace: &Trace,
+) -> Arc<Mutex<Option<RunSummary>>> {
     let done = Arc::new(Mutex::new(None));
-    let (config, say, summary) = (config.clone(), told.clone(), done.clone());
+    let (config, say, summary) = (config.clone(), trace.clone(), done.clone());
     sim.host(COORDINATOR, move || {
         let journal: PathBuf = config.run_dir().join(JOURNAL_FILE);
         let options = CoordinatorOptions {
@@ -306,7 +310,7 @@ fn settle(sim: &mut Sim<'_>, config: &RunConfig, told: &Told) -> Arc<Mutex<Optio
             Ok(())
         }
     });
-    let say = told.clone();
+    let say = trace.clone();
     sim.host(LEARNER, move || {
         let say = say.clone();
         async move {
@@ -322,7 +326,7 @@ fn settle(sim: &mut Sim<'_>, config: &RunConfig, told: &Told) -> Arc<Mutex<Optio
         }
     });
     for worker in WORKERS {
-        let say = told.clone();
+        let say = trace.clone();
         sim.host(worker, move || {
             let say = say.clone();
             async move {
@@ -343,7 +347,7 @@ fn settle(sim: &mut Sim<'_>, config: &RunConfig, told: &Told) -> Arc<Mutex<Optio
 
 /// An active fault.
 #[derive(Clone, Copy)]
-enum Broken {
+enum Fault {
     /// The process crashed, and its peers see the connections close.
     Dead(&'static str),
     /// The machine went down without closing its connections.
@@ -362,7 +366,7 @@ fn peers(host: &str) -> &'static [&'static str] {
     }
 }
 
-impl Broken {
+impl Fault {
     fn new(rng: &mut ChaCha8Rng) -> Self {
         let hosts = [LEARNER, WORKERS[0], WORKERS[1], COORDINATOR];
         let any = hosts[rng.random_range(0..4)];
@@ -403,7 +407,7 @@ impl Broken {
         }
     }
 
-    fn mend(self, sim: &mut Sim<'_>) -> String {
+    fn heal(self, sim: &mut Sim<'_>) -> String {
         match self {
             Self::Dead(host) | Self::Dark(host) => {
                 peers(host).iter().for_each(|&peer| sim.repair(host, peer));
@@ -423,13 +427,13 @@ impl Broken {
 }
 
 /// Injects and repairs faults according to the seed.
-struct Fate {
+struct FaultInjector {
     rng: ChaCha8Rng,
     next: Duration,
-    broken: Option<Broken>,
+    broken: Option<Fault>,
 }
 
-impl Fate {
+impl FaultInjector {
     fn new(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0xfa7e);
         let next = Duration::from_millis(rng.random_range(100..2_500));
@@ -441,7 +445,7 @@ impl Fate {
     }
 
     /// Injects or repairs a fault if one is due, and returns a description of the change.
-    fn strike(&mut self, sim: &mut Sim<'_>) -> Option<String> {
+    fn inject(&mut self, sim: &mut Sim<'_>) -> Option<String> {
         let now = sim.elapsed();
         if now < self.next {
             return None;
@@ -453,53 +457,53 @@ impl Fate {
         };
         self.next = now + Duration::from_millis(wait);
         if let Some(broken) = self.broken.take() {
-            return Some(broken.mend(sim));
+            return Some(broken.heal(sim));
         }
         if now > FAULTS_END {
             return None;
         }
-        let broken = Broken::new(&mut self.rng);
+        let broken = Fault::new(&mut self.rng);
         self.broken = Some(broken);
         Some(broken.happen(sim))
     }
 }
 
 /// Simulates a cluster until its run finishes.
-pub(crate) fn live(bench: &Bench, life: &Life) -> Told {
-    let mut rng = ChaCha8Rng::seed_from_u64(life.seed);
-    let told = Told::default();
+pub(crate) fn run_scenario(bench: &Bench, scenario: &Scenario) -> Trace {
+    let mut rng = ChaCha8Rng::seed_from_u64(scenario.seed);
+    let trace = Trace::default();
     let (latency, slowest) = (rng.random_range(2..150), rng.random_range(20..300));
     let _simulation = simulate(Arc::new(Turmoil {
         slowest: Duration::from_millis(slowest),
         // The process id seeds the jitter of the reconnect backoff.
         process_id: rng.random(),
-        recorder: told.recorder.clone(),
+        recorder: trace.recorder.clone(),
         rng: Mutex::new(rng),
     }));
     let mut sim = turmoil::Builder::new()
-        .rng_seed(life.seed)
+        .rng_seed(scenario.seed)
         .tick_duration(Duration::from_millis(1))
         .max_message_latency(Duration::from_millis(latency))
         .simulation_duration(DEADLINE * 2)
         .enable_random_order()
         .build();
-    let config = life.config(bench);
-    let done = settle(&mut sim, &config, &told);
-    let mut fate = Fate::new(life.seed);
+    let config = scenario.config(bench);
+    let done = start_roles(&mut sim, &config, &trace);
+    let mut injector = FaultInjector::new(scenario.seed);
     while done.lock().unwrap().is_none() {
-        if life.faults == Faults::Many
-            && let Some(what) = fate.strike(&mut sim)
+        if scenario.faults == Faults::Many
+            && let Some(what) = injector.inject(&mut sim)
         {
             let at = sim.elapsed().as_secs_f64();
-            let mut lines = told.lines.lock().unwrap();
+            let mut lines = trace.lines.lock().unwrap();
             lines.push(format!("{at:>8.3} s  {what}"));
         }
         let stepped = sim.step();
-        let again = || format!("seed {}: what happened:\n{told}", life.seed);
+        let again = || format!("seed {}: what happened:\n{trace}", scenario.seed);
         stepped.unwrap_or_else(|error| panic!("{error}; {}", again()));
         assert!(sim.elapsed() < DEADLINE, "not done; {}", again());
     }
     let summary = done.lock().unwrap().take().unwrap();
-    assert_eq!(summary.steps, STEPS, "{told}");
-    told
+    assert_eq!(summary.steps, STEPS, "{trace}");
+    trace
 }
