@@ -94,8 +94,8 @@ impl WantedCall {
         };
         let is_known = |name: &String| self.arguments.iter().any(|one| one.name == *name);
         let unknown = given.keys().filter(|name| !is_known(name)).count();
-        let wanted = self.arguments.iter();
-        let counted = wanted.filter(|one| !one.may_be_missing || given.contains_key(&one.name));
+        let expected = self.arguments.iter();
+        let counted = expected.filter(|one| !one.may_be_missing || given.contains_key(&one.name));
         let (mut correct, mut all) = (0, unknown);
         for argument in counted {
             let value = given.get(&argument.name);
@@ -112,7 +112,7 @@ impl WantedCall {
 impl Argument {
     fn is(&self, value: &Value) -> bool {
         let mut values = self.values.iter();
-        values.any(|wanted| is_same(wanted, value, self.lists_values))
+        values.any(|expected| is_same(expected, value, self.lists_values))
     }
 
     /// Returns the first accepted value, or `None` if there is none and the argument must be
@@ -136,8 +136,8 @@ impl Argument {
 
 /// Returns whether two values match. Numbers are compared by value, and strings ignore case,
 /// whitespace and a final period.
-fn is_same(wanted: &Value, value: &Value, lists_values: bool) -> bool {
-    match (wanted, value) {
+fn is_same(expected: &Value, value: &Value, lists_values: bool) -> bool {
+    match (expected, value) {
         // serde_json may read `12.57e-7` and `1.257e-6` as numbers that differ in their last bits.
         (Value::Number(a), Value::Number(b)) if a.is_f64() || b.is_f64() => {
             let [a, b] = [a, b].map(|number| number.as_f64().unwrap_or(f64::NAN));
@@ -150,16 +150,18 @@ fn is_same(wanted: &Value, value: &Value, lists_values: bool) -> bool {
             a.len() == b.len() && pairs.all(|(a, b)| is_same(a, b, lists_values))
         }
         (Value::Object(a), Value::Object(b)) => {
-            let is_field = |(name, wanted): (&String, &Value)| match (wanted, b.get(name)) {
+            let is_field = |(name, expected): (&String, &Value)| match (expected, b.get(name)) {
                 (Value::Array(any), None) => lists_values && any.iter().any(|one| *one == ""),
                 (Value::Array(any), Some(value)) if lists_values => {
-                    any.iter().any(|wanted| is_same(wanted, value, true))
+                    any.iter().any(|expected| is_same(expected, value, true))
                 }
-                (wanted, value) => value.is_some_and(|value| is_same(wanted, value, lists_values)),
+                (expected, value) => {
+                    value.is_some_and(|value| is_same(expected, value, lists_values))
+                }
             };
             b.keys().all(|name| a.contains_key(name)) && a.iter().all(is_field)
         }
-        _ => wanted == value,
+        _ => expected == value,
     }
 }
 
@@ -178,8 +180,8 @@ fn as_in_bfcl(text: &str) -> String {
 
 /// Parses the tool calls in a completion in the same way as `tina serve`. `prompt` contains the
 /// tool definitions, and is empty if it is unknown.
-pub fn calls_of_answer(answer: &str, wanted: &[WantedCall], prompt: &str) -> Vec<Call> {
-    let mut tools: Vec<Value> = wanted.iter().map(WantedCall::function).collect();
+pub fn calls_of_answer(answer: &str, expected: &[WantedCall], prompt: &str) -> Vec<Call> {
+    let mut tools: Vec<Value> = expected.iter().map(WantedCall::function).collect();
     // A call without markers must name a function that the prompt defines.
     let mut words: Vec<&str> = answer
         .split(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))
@@ -192,8 +194,8 @@ pub fn calls_of_answer(answer: &str, wanted: &[WantedCall], prompt: &str) -> Vec
         let is_named = |space| prompt.contains(&format!("\"name\":{space}\"{word}\""));
         is_named("") || is_named(" ")
     };
-    let is_wanted = |word: &&str| wanted.iter().any(|call| call.name == **word);
-    let others = words.into_iter().filter(|word| !is_wanted(word));
+    let is_expected = |word: &&str| expected.iter().any(|call| call.name == **word);
+    let others = words.into_iter().filter(|word| !is_expected(word));
     let others = others.filter(is_described);
     tools.extend(others.map(|name| json!({"type": "function", "function": {"name": name}})));
     calls(answer, &tools).map_or_else(Vec::new, |(_, calls)| calls)
@@ -204,18 +206,18 @@ const MAX_WORDS: usize = 200;
 
 /// Scores a completion's tool calls between 0 and 1. The score is 1 if it has every expected call
 /// and no other, in any order.
-pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {
-    let all = wanted.len().max(given.len());
+pub fn share_of_calls(expected: &[WantedCall], given: &[Call]) -> f64 {
+    let all = expected.len().max(given.len());
     if all == 0 {
         return 1.0;
     }
     let mut pairs: Vec<(f64, usize, usize)> = Vec::new();
-    for (at, wanted) in wanted.iter().enumerate() {
+    for (at, expected) in expected.iter().enumerate() {
         let shares = given.iter().enumerate();
-        pairs.extend(shares.map(|(other, call)| (wanted.share(call), at, other)));
+        pairs.extend(shares.map(|(other, call)| (expected.share(call), at, other)));
     }
     pairs.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
-    let (mut is_found, mut is_used) = (vec![false; wanted.len()], vec![false; given.len()]);
+    let (mut is_found, mut is_used) = (vec![false; expected.len()], vec![false; given.len()]);
     let mut sum = 0.0;
     for (share, at, other) in pairs {
         if !is_found[at] && !is_used[other] {
@@ -228,9 +230,9 @@ pub fn share_of_calls(wanted: &[WantedCall], given: &[Call]) -> f64 {
 
 /// Verifies the tool calls in a text against the reference answer.
 pub(crate) fn judge(reference: &str, text: &str, prompt: &str) -> Judgement {
-    let wanted = WantedCall::of_gold(reference);
-    let given = calls_of_answer(text, &wanted, prompt);
-    let outcome = match share_of_calls(&wanted, &given) {
+    let expected = WantedCall::of_gold(reference);
+    let given = calls_of_answer(text, &expected, prompt);
+    let outcome = match share_of_calls(&expected, &given) {
         1.0.. => Outcome::Equal,
         _ if given.is_empty() => Outcome::Different(Difference::NoAnswer),
         _ => Outcome::Different(Difference::Unequal),
@@ -248,8 +250,8 @@ fn shown(calls: &[Call]) -> String {
 /// Formats a reference answer for display. Tool calls are formatted like [`ParsedToolCall`], and
 /// any other text is unchanged.
 pub fn shown_gold(reference: &str) -> Cow<'_, str> {
-    let wanted = WantedCall::of_gold(reference);
-    let calls: Vec<Call> = wanted.iter().map(WantedCall::example).collect();
+    let expected = WantedCall::of_gold(reference);
+    let calls: Vec<Call> = expected.iter().map(WantedCall::example).collect();
     if calls.is_empty() {
         return reference.into();
     }
@@ -270,9 +272,9 @@ mod tests {
     const MUSIC: &str = r#"[{"name": "play", "arguments": {"artist": "Air", "year": 1998}}]"#;
 
     fn share(reference: &str, answer: &str) -> f64 {
-        let wanted = WantedCall::of_gold(reference);
+        let expected = WantedCall::of_gold(reference);
         let prompt = r#"{"name": "play"} {"name":"stop"}"#;
-        share_of_calls(&wanted, &calls_of_answer(answer, &wanted, prompt))
+        share_of_calls(&expected, &calls_of_answer(answer, &expected, prompt))
     }
 
     #[test]
