@@ -129,15 +129,15 @@ fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
 /// calls. If any call is malformed, returns `None`, so that the client sees the raw text. `tools`
 /// are the tool definitions of the request.
 pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<Call>)> {
-    let said = behind_thoughts(answer);
-    let begin = answer.len() - said.len();
-    if said.contains("<think>") {
+    let reply = behind_thoughts(answer);
+    let begin = answer.len() - reply.len();
+    if reply.contains("<think>") {
         return None;
     }
-    let read = |start: usize| Some((start, Reader { tools }.calls(&said[start..])?));
-    let marked = first_mark(said);
+    let read = |start: usize| Some((start, Reader { tools }.calls(&reply[start..])?));
+    let marked = first_mark(reply);
     // A call without a marker must name a known function. Its arguments may contain markers.
-    let line = before_line(said, begin == 0, tools);
+    let line = before_line(reply, begin == 0, tools);
     let line = Some(line).filter(|line| marked.is_none_or(|mark| *line < mark));
     let is_known = |call: &Call| reader::find(tools, &call.name).is_some();
     let unmarked = line.and_then(read);
