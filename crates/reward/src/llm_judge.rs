@@ -278,8 +278,8 @@ impl<'a> Ranking<'a> {
     /// and the reasoning. The error describes a malformed reply.
     pub fn read(&self, reply: &str) -> Result<(Vec<f64>, String), String> {
         let reply = behind_thoughts(reply);
-        let (count, said) = (self.answers.len(), shortened(reply));
-        let wrong = || format!("the judge gave no ranking of {count} answers: {said:?}");
+        let (count, excerpt) = (self.answers.len(), shortened(reply));
+        let wrong = || format!("the judge gave no ranking of {count} answers: {excerpt:?}");
         let label = regex!(r"(?i)\W*\branking\W*:\W*([\d >=,]+)");
         let (order, reason) = read_label(reply, label).ok_or_else(wrong)?;
         let mut worth = vec![None; count];
