@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_has_its_own_form() {
+    fn each_rule_has_its_own_format() {
         let texts = [
             "<think>\na\n</think>\n<answer>\nb\n</answer>",
             "<think>a</think> <answer>b</answer>",

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_target_stands_in_the_prompt() {
+    fn the_target_is_read_from_the_prompt() {
         let rule = L1Exact {
             judge: None,
             target: None,

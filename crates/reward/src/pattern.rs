@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_match_anywhere_is_right() {
+    fn a_match_anywhere_scores_one() {
         let regex = compile(r"(?s)<think>.*</think>\s*<answer>.*</answer>").expect("compiles");
         let good = "<think>\nhm\n</think>\n<answer>4</answer>";
         assert_eq!(score(&regex, good), Verdict::Scored(1.0));

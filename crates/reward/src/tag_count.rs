@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_counts_when_it_stands_there_once() {
+    fn a_tag_counts_when_it_occurs_once() {
         let all = "<think>\na\n</think>\n<answer>\nb\n</answer>";
         for (text, tina, open_r1) in [
             (all, 1.0, 1.0),

@@ -96,7 +96,7 @@ mod tests {
     use crate::Comma;
 
     #[test]
-    fn any_of_several_answers_is_right() {
+    fn any_of_several_answers_is_correct() {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
         let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {

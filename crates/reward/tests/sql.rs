@@ -34,7 +34,7 @@ fn rewards(asked: &[(&str, &str)]) -> Option<Vec<Value>> {
 }
 
 #[test]
-fn queries_are_right_that_give_the_same_rows() {
+fn queries_are_correct_that_give_the_same_rows() {
     let asked = [
         (
             OLDER,

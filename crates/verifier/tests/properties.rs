@@ -85,19 +85,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn any_text_gets_a_verdict(reference in text(), completion in text()) {
+    fn any_text_is_verified_in_time(reference in text(), completion in text()) {
         bounded(&reference, &completion);
         bounded(&format!("${reference}$"), &format!("\\boxed{{{completion}}}"));
     }
 
     #[test]
-    fn any_characters_get_a_verdict(reference in any::<String>(), completion in any::<String>()) {
+    fn any_characters_are_verified_in_time(reference in any::<String>(), completion in any::<String>()) {
         bounded(&reference, &completion);
         bounded(&format!("${reference}$"), &format!("\\boxed{{{completion}}}"));
     }
 
     #[test]
-    fn an_unrelated_text_is_never_right(
+    fn an_unrelated_text_is_never_correct(
         known in select(REFERENCES.split('|').collect::<Vec<_>>()),
         any in text(),
         prose in prose(),

@@ -57,7 +57,7 @@ const MADE: usize = 400;
 const MAX_WRONG: f64 = 1.0 / 500.0;
 
 #[test]
-fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
+fn a_reference_answer_matches_itself_and_no_other_of_its_category() {
     let mut state = 5_u64;
     let mut random = |below: usize| {
         state = state
@@ -114,7 +114,7 @@ fn a_gold_is_right_word_for_word_and_no_other_one_of_its_list_is() {
 
 #[test]
 #[ignore = "needs datasets in TINA_DATA, which `.ci/nightly verifier` generates"]
-fn golds_of_a_folder() {
+fn reference_answers_of_a_folder() {
     let folder = std::env::var("TINA_DATA").expect("TINA_DATA names a folder");
     let shown = std::env::var("TINA_SHOWN").map_or(SHOWN, |shown| shown.parse().unwrap());
     let mut files: Vec<_> = fs::read_dir(folder)

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_token_passes() {
+    fn only_the_correct_token_passes() {
         let check = TokenCheck::new(Some("s3cret"));
         assert!(call(&check, Some("Bearer s3cret")).is_ok());
         for wrong in [

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_right_as_a_whole_or_in_part() {
+    fn a_call_gets_full_or_partial_credit() {
         for (answer, expected) in [
             (
                 r#"<tool_call>{"name": "play", "arguments": {"year": 1998.0, "artist": " air."}}</tool_call>"#,

@@ -19,7 +19,7 @@ fn call(name: &str, arguments: Value) -> (String, Value) {
 }
 
 #[test]
-fn calls_of_every_form_are_found() {
+fn calls_of_every_format_are_found() {
     let all = json!({"a": 1, "text": "it's", "exact": true, "b": null, "more": [1, ["x"]]});
     for answer in [
         r#"<tool_call>{"name": "add", "arguments": {"a": 1, "text": "it's", "exact": true, "b": null, "more": [1, ["x"]]}}</tool_call>"#,

@@ -177,13 +177,13 @@ impl ReferenceAnswer {
         // A grid of numbers parses as a mathematical expression, so also try it with one line per
         // row.
         let is_open = verification.outcome != Outcome::Equal && !text.contains('[');
-        let lines = is_open
-            .then(|| layout::grid_in_lines(self.text()))
-            .flatten();
-        let in_lines = lines.map(|lines| Self::read(&lines).judge(completion, question));
-        in_lines
-            .filter(|other| other.outcome == Outcome::Equal)
-            .unwrap_or(verification)
+        if is_open && let Some(lines) = layout::grid_in_lines(self.text()) {
+            let in_lines = Self::judge(&Self::read(&lines), completion, question);
+            if in_lines.outcome == Outcome::Equal {
+                return in_lines;
+            }
+        }
+        verification
     }
 
     /// Verifies only the content of the completion's last `\boxed{…}`.

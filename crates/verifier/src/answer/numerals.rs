@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_golds_say_what_a_comma_means() {
+    fn the_meaning_of_a_comma_is_detected_from_all_reference_answers() {
         assert_eq!(Comma::of(["3,14", "7", "0,5", "1.250"]), Comma::Decimal);
         assert_eq!(Comma::of(["1\u{a0}250,5"]), Comma::Decimal);
         for references in [

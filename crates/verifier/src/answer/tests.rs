@@ -9,7 +9,7 @@ use super::*;
 /// sample`, temperature 0.7) for additions and ASDiv problems. Some of its pairs use the model's
 /// own answer as the reference answer.
 #[test]
-fn pairs_are_judged_as_a_person_would() {
+fn pairs_are_verified_as_labelled() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers");
     let mut wrong = Vec::new();
     let mut count = 0;

@@ -219,7 +219,7 @@ fn of_a_chain_the_last_side_is_kept_where_asked() {
 }
 
 #[test]
-fn the_papers_configuration_mends_no_operators() {
+fn the_papers_configuration_repairs_no_operators() {
     let repairs = Repairs {
         malformed_operators: false,
         nits: false,

@@ -103,7 +103,7 @@ proptest! {
     }
 
     #[test]
-    fn the_verdict_is_the_same_both_ways_and_never_panics(a in value(), b in value()) {
+    fn the_result_is_the_same_both_ways_and_never_panics(a in value(), b in value()) {
         prop_assume!(parsed(&a).is_ok() && parsed(&b).is_ok());
         let (one, other) = (compare(&a, &b, 300_000), compare(&b, &a, 300_000));
         let scalars = [&a, &b].into_iter().all(|text| shape::is_scalar(&read(text)));
