@@ -62,7 +62,7 @@ pub fn load_resumed_config(
     let config = RunConfig::load_resumed(path, sets, &stored.to_string(), check)?;
     for key in journal.additions(&config)? {
         notify(&format!(
-            "not in the config that the run began with, and used from now on: {key}"
+            "this key was not in the run's original config and applies from now on: {key}"
         ));
     }
     Ok(config)
@@ -128,7 +128,7 @@ kind = "numeric"
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_where_it_stands() {
+    fn invalid_values_are_reported_at_their_location() {
         for set in [
             "data.source=arithmetic:addmax",
             "data.prompt_template={question",

@@ -140,7 +140,7 @@ impl Programs {
             Ok(answer) = answer => Ok(answer),
             given_up = given_up.wait_for(Option::is_some) => Err(match given_up {
                 Ok(reason) => reason.clone().unwrap_or_else(|| ProgramFailed(String::new())),
-                Err(_) => ProgramFailed("the run ends".to_owned()),
+                Err(_) => ProgramFailed("the run is shutting down".to_owned()),
             }),
         }
     }
@@ -171,7 +171,7 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
             biased;
             ended = process.child.wait() => {
                 let how = ended.map_or_else(|e| e.to_string(), |status| status.to_string());
-                let reason = format!("ended by itself ({how})");
+                let reason = format!("exited ({how})");
                 tracing::debug!(program = %pool.spec.name, "{reason}");
                 if !process.answered {
                     pool.failed_start(&reason);
@@ -232,7 +232,7 @@ impl Pool {
         if may_succeed && let Some(jobs) = self.again.upgrade() {
             let _ = jobs.send(job);
         } else {
-            let reason = format!("its program {}", failure.unwrap_or_default());
+            let reason = format!("the program {}", failure.unwrap_or_default());
             let _ = job.reply.send(ProgramAnswer {
                 verdict: Verdict::NotJudged(reason),
                 reason: None,
@@ -246,7 +246,7 @@ impl Pool {
         let failures = self.failed_starts.fetch_add(1, Ordering::Relaxed) + 1;
         if failures >= MAX_FAILED_STARTS {
             self.give_up(&format!(
-                "{reason}; {failures} processes in a row gave no answer"
+                "{reason}; {failures} processes in a row failed to respond"
             ));
         }
     }
@@ -260,8 +260,8 @@ impl Pool {
         let silent = self.silent_starts.fetch_add(1, Ordering::Relaxed) + 1;
         let start = self.spec.start_timeout.as_secs_f64();
         let reason = format!(
-            "gave no answer in the {start} s that it may take to start (start_timeout_s) and {} s for its work \
-             (timeout_s)",
+            "failed to respond within {start} s for startup (start_timeout_s) plus {} s for the \
+             request (timeout_s)",
             self.spec.timeout.as_secs_f64()
         );
         tracing::warn!(program = %self.spec.name, "{reason}");
@@ -274,8 +274,9 @@ impl Pool {
         let (name, command) = (&self.spec.name, self.spec.command.join(" "));
         let folder = std::env::current_dir().unwrap_or_default();
         let mut text = format!(
-            "{name}: the program `{command}` {reason}. Try it by hand in {}: it gets one JSON object a line on \
-             standard input, and answers each with a line {{\"id\": ..., \"reward\": ...}}, flushed",
+            "{name}: the program `{command}` {reason}. Try running it manually in {}: it must \
+             read one JSON object per line from standard input, and for each one write and flush \
+             a line {{\"id\": ..., \"reward\": ...}}",
             folder.display()
         );
         if let Some(log) = &self.spec.log {
@@ -309,7 +310,7 @@ impl Process {
         let (program, args) = spec
             .command
             .split_first()
-            .ok_or_else(|| std::io::Error::other("no program is named"))?;
+            .ok_or_else(|| std::io::Error::other("the command is empty"))?;
         let stderr = match &spec.log {
             Some(path) => open_log(path)?.into(),
             None => Stdio::inherit(),
@@ -383,9 +384,9 @@ impl Process {
         if line.pop_if(|last| *last == b'\n').is_some() {
             Ok(line)
         } else if line.len() > MAX_ANSWER {
-            Err(format!("answered with more than {MAX_ANSWER} bytes"))
+            Err(format!("responded with more than {MAX_ANSWER} bytes"))
         } else {
-            Err("died before it answered".to_owned())
+            Err("exited before responding".to_owned())
         }
     }
 
@@ -412,16 +413,14 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     let start: String = text.chars().take(100).collect();
     let wrong = |what: &str| Err(format!("{what}: {start:?}"));
     let Ok(answer) = object(&text) else {
-        return wrong("answered with a line that is no JSON object");
+        return wrong("responded with a line that is not a JSON object");
     };
     let found = answer.get("id").and_then(Value::as_u64);
     if found.is_some_and(|found| found < id) {
         return Ok(None);
     }
     if found != Some(id) {
-        return wrong(&format!(
-            "answered without the id {id} that it was asked by"
-        ));
+        return wrong(&format!("responded without the id of the request ({id})"));
     }
     let reason = answer.get("reason").and_then(Value::as_str);
     let reason: Option<String> = reason.map(|reason| reason.chars().take(1000).collect());
@@ -433,7 +432,7 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
         let reason = reason.as_deref().unwrap_or("its program gives no reason");
         Verdict::NotJudged(reason.to_owned())
     } else {
-        return wrong("answered without a number, true, false or null as its reward");
+        return wrong("responded without a number, true, false or null as its reward");
     };
     let metrics = answer.get("metrics").and_then(Value::as_object);
     let metrics = metrics.into_iter().flatten().take(MAX_METRICS);

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_judged_is_counted_apart_and_not_as_zero() {
+    fn unscored_completions_are_counted_separately() {
         let (stop, cut) = (v1::FinishReason::Stop, v1::FinishReason::Length);
         let done = StepDone {
             version: Version {

@@ -194,8 +194,8 @@ async fn keep_running(
 fn describe(status: ExitStatus, out_of_memory: bool) -> String {
     if out_of_memory && status.signal() == Some(Signal::KILL.as_raw()) {
         return format!(
-            "{status}: the memory of this machine, container or job ran out. Give it more, or let the run take \
-             less: learner.memory_mb, rollout.kv_memory_mb"
+            "{status}: the memory of this machine, container or job ran out. Add memory, or lower \
+             learner.memory_mb or rollout.kv_memory_mb"
         );
     }
     status.to_string()

@@ -14,8 +14,8 @@ use crate::driver::CoordinatorError;
 /// server's tokenizer.
 const COMPARED_TOKENS: usize = 64;
 
-const OTHER_VOCABULARY: &str =
-    "this model has another vocabulary than model.source; take a larger one of the same family";
+const OTHER_VOCABULARY: &str = "the teacher has a different vocabulary than model.source; use a larger model of the same \
+     family";
 
 /// Rejects a teacher whose vocabulary or stop tokens differ from the policy's. A teacher with a
 /// different stop token would train the policy never to stop.
@@ -37,8 +37,8 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), Coordina
     let ends = |text: &TextModel| BTreeSet::from_iter(text.stop_token_ids.clone());
     if ends(&teacher) != ends(text) {
         return Err(failed(
-            "this model ends its answers with another token than model.source; take two base models, or two that were \
-             tuned for conversations",
+            "the teacher has different stop tokens than model.source; use two base models or two \
+             chat models",
         ));
     }
     Ok(())
@@ -93,7 +93,9 @@ impl PromptPrefixes {
         };
         let failed = |message: &str| CoordinatorError::of_key("teacher.system_prompt", message);
         let Some(template) = &text.chat else {
-            return Err(failed("needs a chat template, and prompts are plain text"));
+            return Err(failed(
+                "needs a chat template, but this run's prompts are plain text",
+            ));
         };
         let render = |system: Option<&str>| {
             let system = system.map(|system| turn("system", system));

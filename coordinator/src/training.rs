@@ -66,7 +66,10 @@ pub fn run(
         drop(Services::bind(&config.cluster).await?);
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
         if !options.resume && !options.overwrite && folder.journal().exists() {
-            note("an earlier start of this run finished no step, so it begins anew".to_owned());
+            note(
+                "an earlier attempt at this run completed no steps, so it starts from scratch"
+                    .to_owned(),
+            );
         }
         let source = &config.model.source;
         let opening = format!("opening the model {source} (downloaded first if necessary)");

@@ -47,7 +47,8 @@ pub(crate) fn settle(
     }
     config.model.dtype = chosen;
     Some(format!(
-        "model.dtype = {}: the GPU has too little free memory for weights in bf16 beside the run",
+        "model.dtype = {}: the GPU has too little free memory for this run with bf16 weights, so \
+         they are quantized",
         chosen.as_str()
     ))
 }

@@ -318,7 +318,7 @@ async fn an_episode_is_what_the_model_read_and_sampled() {
 }
 
 #[tokio::test]
-async fn calls_of_functions_and_their_results_are_one_conversation_as_it_was_sampled() {
+async fn tool_calls_and_results_form_one_conversation_with_the_sampled_tokens() {
     if !python() {
         return;
     }
@@ -359,7 +359,7 @@ async fn programs_don_t_ask_a_proxy_for_the_model() {
     let played = bench.play(json!({"play": "by_proxy", "proxy": url})).await;
     assert_eq!(played.answer.verdict, Verdict::Scored(1.0));
     assert_eq!(played.answer.reason.map(|said| said.len()), Some(2));
-    assert!(proxy.accept().is_err(), "the proxy was asked");
+    assert!(proxy.accept().is_err(), "the proxy was contacted");
 }
 
 #[tokio::test]
@@ -374,7 +374,11 @@ async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_i
         (&said[..2], bench.read(&played.completion).len()),
         (&said[2..4], 2)
     );
-    assert_ne!(said[..2], said[4..], "asked anew it may say something else");
+    assert_ne!(
+        said[..2],
+        said[4..],
+        "a new request must be sampled independently"
+    );
     let first = bench.play(json!({"play": "eight"})).await;
     assert_eq!(bench.read(&first.completion).len(), 8);
     let other = Bench::answering(8).await;
@@ -408,10 +412,10 @@ async fn programs_that_misbehave_cost_one_episode() {
     }
     let bench = Bench::new().await;
     for (play, reason) in [
-        ("never", "never asked the model"),
+        ("never", "never called the model"),
         ("null", "no idea"),
-        ("dies", "died before it answered"),
-        ("nonsense", "no JSON object"),
+        ("dies", "exited before responding"),
+        ("nonsense", "not a JSON object"),
         ("hangs", "more than 5 s"),
     ] {
         // Run a successful episode first, so that the failure isn't counted as a failed start.

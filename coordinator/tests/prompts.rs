@@ -43,7 +43,7 @@ fn ask_all(
 const PLAIN: &str = "{% for m in messages %}{{ m.role }} {{ m.content }}.{% endfor %}";
 
 #[test]
-fn the_config_tells_the_template_what_it_wants() {
+fn chat_template_kwargs_reach_the_template() {
     let template =
         "{{ messages[0].content }}{% if not enable_thinking | default(true) %} no{% endif %}";
     assert_eq!(ask(template, &[]).unwrap().0.text, "2+2");

@@ -49,7 +49,7 @@ fn a_resume_that_is_refused_leaves_the_folder_as_it_was() {
     let own = config(folder.path(), &["data.source=problems.jsonl"]);
     let nothing = refused(own.clone(), true, false);
     assert!(
-        nothing.to_string().contains("holds no run to go on with"),
+        nothing.to_string().contains("contains no run to resume"),
         "{nothing}"
     );
     assert!(!own.run_dir().exists());
@@ -66,7 +66,7 @@ fn a_resume_that_is_refused_leaves_the_folder_as_it_was() {
 
     write("{\"question\": \"1+2\", \"answer\": \"3\"}\n");
     let error = refused(own.clone(), true, false).to_string();
-    assert!(error.contains("other problems"), "{error}");
+    assert!(error.contains("a different dataset"), "{error}");
     assert_eq!(kept(), before);
 }
 

@@ -145,7 +145,10 @@ impl Episodes {
             && let Some(reason) = reason
         {
             self.reported_unscored = true;
-            let text = format!("an episode could not be judged, and is left out: {reason}");
+            let text = format!(
+                "an episode could not be scored and is excluded from the loss: \
+                {reason}"
+            );
             reporter.send(RunEvent::Note(text));
         }
         Some(Event::Scored(Arc::new(completion)))
@@ -207,7 +210,7 @@ fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, St
         rest = remaining;
     }
     let mut completion = Completion::new(played.completion)
-        .map_err(|what| format!("an episode came to a completion {what}"))?;
+        .map_err(|what| format!("an episode produced an invalid completion {what}"))?;
     let (reward, reason) = match played.answer.verdict {
         Verdict::Scored(reward) => (Some(reward), None),
         Verdict::NotJudged(reason) => (None, Some(reason)),

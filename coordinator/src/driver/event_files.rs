@@ -83,7 +83,10 @@ impl EventFile {
             match file.write_all(&records) {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(error) => {
-                    tracing::warn!("{}: no more curves are written: {error}", path.display());
+                    tracing::warn!(
+                        "{}: TensorBoard logging stopped after a write error: {error}",
+                        path.display()
+                    );
                     ControlFlow::Break(())
                 }
             }

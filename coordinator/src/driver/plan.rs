@@ -34,7 +34,7 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
     }
     if stops.len() > MAX_STOPS {
         let message = format!(
-            "{} including the model's own; the maximum is {MAX_STOPS}",
+            "there are {} stop tokens, including the model's own; the maximum is {MAX_STOPS}",
             stops.len()
         );
         return unfit("sampling.stop_token_ids", message);

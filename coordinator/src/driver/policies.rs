@@ -73,7 +73,8 @@ impl Policies {
             let bytes = policy.weights.read()?;
             if sha256(&bytes) != version.digest {
                 return Err(format!(
-                    "the adapter {version} changed since the evaluation began: bring the old one back"
+                    "the adapter {version} has changed since the evaluation started; restore the \
+                     original file"
                 ));
             }
             self.memory.put(version.to_wire(), bytes);

@@ -235,8 +235,8 @@ impl Reporter {
         let next_is_done = self.at_last_step.elapsed_seconds + self.estimate(2);
         (next_is_done > limit).then(|| {
             format!(
-                "{key} will be reached during this step, so the run ends after it; `--resume` with a higher one \
-                 goes on"
+                "{key} will be reached during this step, so the run ends after it; to continue, \
+                 raise the limit and use `--resume`"
             )
         })
     }

@@ -11,7 +11,7 @@ use tina_scheduler::{Event, StreamId};
 use crate::services::Outbox;
 
 /// The reason given for closing a stream whose command queue is full.
-const UNREAD: &str = "it doesn't read its commands";
+const UNREAD: &str = "the process is not reading its commands";
 
 type Streams<C> = BTreeMap<StreamId, Outbox<C>>;
 
@@ -97,7 +97,7 @@ impl Roles {
     pub(super) fn stop_all(&mut self, reason: &str, over: bool) {
         for outbox in take(&mut self.workers).into_values() {
             if self.keep_workers {
-                outbox.put_off("the run begins");
+                outbox.put_off("the training run is starting; reconnect to join it");
             } else {
                 let reason = reason.to_owned();
                 outbox.finish(to_worker(ToWorker::Stop(WorkerStop { reason, over })));

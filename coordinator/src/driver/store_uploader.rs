@@ -60,8 +60,9 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
     if let Some(here) = Reader::open(&folder.join(JOURNAL_FILE))? {
         if here.run_id()? != state.run_id {
             let message = format!(
-                "{} and {} have different runs with this name: --overwrite replaces both with a new run, \
-                 another run.name keeps them; to continue the run in the store, move the folder away",
+                "{} and {} have different runs with this name. Use --overwrite to replace both \
+                 with a new run, or another run.name to keep them. To resume the stored run, move \
+                 the local directory elsewhere",
                 store.place(),
                 folder.display()
             );

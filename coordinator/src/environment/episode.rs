@@ -144,7 +144,10 @@ impl Drop for Waiting<'_> {
 pub(super) fn over() -> ApiError {
     ApiError {
         code: Some("episode_over"),
-        ..ApiError::new(409, "the episode is over: the program has answered")
+        ..ApiError::new(
+            409,
+            "the episode is over: the program has already returned its reward",
+        )
     }
 }
 
@@ -272,7 +275,7 @@ impl Episode {
         if state.response_ids.len() >= most as usize {
             state.hit_limit = true;
             return Err(limit(format!(
-                "an episode has {most} calls of the model at most (environment.max_calls)"
+                "an episode is limited to {most} model calls (environment.max_calls)"
             )));
         }
         let as_written = state.with_written_answers(body);
@@ -293,7 +296,8 @@ impl Episode {
             let mut too_long = |count: usize| {
                 state.hit_limit = true;
                 limit(format!(
-                    "the conversation has {count} tokens; the limit is {most} with the answer (environment.max_tokens)"
+                    "the conversation has {count} tokens; the limit is {most}, including the \
+                     response (environment.max_tokens)"
                 ))
             };
             if let Some(count) = tokenizer.tokens_beyond(text, most) {
@@ -325,7 +329,10 @@ impl Episode {
         let (own, wanted) = (&self.spec.params, request.params());
         let room = self.model.max_tokens - request.prompt().len();
         if wanted.temperature != own.temperature || wanted.top_p != own.top_p {
-            tracing::debug!("a client's temperature or top_p is ignored: those of the run apply");
+            tracing::debug!(
+                "a client's temperature or top_p is ignored: the run's sampling \
+                parameters apply"
+            );
         }
         SamplingParams {
             form: self.grammar(wanted).to_owned(),
@@ -376,8 +383,8 @@ impl Episode {
         completion.group_id = self.spec.group_id;
         completion.sample_index = self.spec.sample_index;
         if completion.tokens.is_empty() && matches!(answer.verdict, Verdict::Scored(_)) {
-            let reason =
-                "its program never asked the model: it finds it at base_url, or OPENAI_BASE_URL";
+            let reason = "the program never called the model; point its client at base_url or \
+                 OPENAI_BASE_URL";
             answer.verdict = Verdict::NotJudged(reason.to_owned());
         }
         let reason = match &answer.verdict {

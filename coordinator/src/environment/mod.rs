@@ -99,7 +99,9 @@ impl Environment {
         calls: mpsc::UnboundedSender<ModelCall>,
     ) -> Result<Self, ProgramFailed> {
         let failed = |error: &dyn std::fmt::Display| {
-            ProgramFailed(format!("no port for the environment's programs: {error}"))
+            ProgramFailed(format!(
+                "can't start the local API server for the environment: {error}"
+            ))
         };
         let key = new_secret().map_err(|error| failed(&error))?;
         let server = Server::start(key).await.map_err(|error| failed(&error))?;
@@ -149,7 +151,9 @@ impl Environment {
         let answer = self.programs.ask(Box::new(request)).await?;
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         let played = session.take().map(|session| session.episode.end(answer));
-        played.ok_or_else(|| ProgramFailed("an episode ended that no program began".to_owned()))
+        played.ok_or_else(|| {
+            ProgramFailed("internal error: an episode ended without having started".to_owned())
+        })
     }
 }
 

@@ -86,7 +86,7 @@ impl Server {
             names: AtomicU64::new(1),
             task: tokio::spawn(async move {
                 if let Ok(Err(error)) = serving.await {
-                    tracing::warn!(%error, "the environment's port is closed");
+                    tracing::warn!(%error, "the environment's API server stopped");
                 }
             }),
         })

@@ -92,8 +92,11 @@ pub fn folder(name: &str, run: &Path) -> Result<PathBuf, String> {
         let mut steps: Vec<u64> = steps.collect();
         steps.sort_unstable();
         match &steps[..] {
-            [] => format!("{run} has no adapter yet: the first is there after a step"),
-            steps => format!("{run} has no such adapter; it has those of steps {steps:?}, best, latest and {BASE}"),
+            [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
+            steps => format!(
+                "{run} has no such adapter; the available ones are steps {steps:?}, \
+                best, latest and {BASE}"
+            ),
         }
     })
 }

@@ -125,29 +125,30 @@ pub(super) fn advise(config: &RunConfig, found: &Findings) -> Advice {
         return advice;
     }
     if found.signal >= MANY {
-        return Advice::fine(
-            "some answers are better than others, and the model learns from the difference",
-        );
+        return Advice::fine("enough groups have a nonzero advantage for RL to make progress");
     }
     if found.cut_off >= MANY {
         let value = (2 * config.max_tokens()).to_string();
         let cut_off = percent(found.cut_off);
-        let reason = format!("{cut_off} of the answers are cut off before they are right");
+        let reason = format!(
+            "{cut_off} of the completions are truncated before reaching a \
+            correct answer"
+        );
         return Advice::change("sampling.max_tokens", value, reason);
     }
     let group = config.algorithm.completions_per_prompt;
     if found.signal_if_doubled >= found.signal + 0.1 && group < LARGEST_GROUP {
         let reason = format!(
-            "with twice as many answers to each problem about {} of the groups teach something, instead of {}. Steps \
-             take twice as long",
+            "with twice as many completions per prompt, about {} of the groups have a nonzero \
+             advantage instead of {}. Steps take twice as long",
             percent(found.signal_if_doubled),
             percent(found.signal)
         );
         let value = (2 * group).to_string();
         return Advice::change("algorithm.completions_per_prompt", value, reason);
     }
-    let reason = "the model hardly ever finds a right answer, so there is nothing to reward. Take a larger model, or easier \
-                  problems (data.source)";
+    let reason = "the model almost never samples a correct answer, so nearly all groups have zero \
+        advantage. Use a larger model or easier examples (data.source)";
     Advice::change("model.source", None, reason.to_owned())
 }
 
@@ -157,7 +158,7 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
     let (right, longest) = (percent(found.right), found.longest_gold);
     if found.right >= SOLVED {
         let reason = format!(
-            "{right} of the answers are right already, so there is little left to learn. Take harder problems"
+            "accuracy is already {right}, so there is little left to learn. Use harder examples"
         );
         return Some(Advice::change("data.source", None, reason));
     }
@@ -165,8 +166,10 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
     let learns_from_them = is_rarely_right && found.given.teach();
     // The comparison is `>=` because the stop token needs one more position.
     if longest >= config.max_tokens() && (learns_from_them || !found.given.have_solutions) {
-        let reason =
-            format!("right answers have up to {longest} tokens, so the longest can't be given");
+        let reason = format!(
+            "reference answers have up to {longest} tokens, so the longest would be \
+                truncated"
+        );
         let value = (2 * longest).to_string();
         return Some(Advice::change("sampling.max_tokens", value, reason));
     }
@@ -178,7 +181,7 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
         return None;
     }
     let reason = format!(
-        "{}, and the model isn't told what to answer with",
+        "{}, and the prompt doesn't specify the answer format",
         few_are_right(found)
     );
     let template = &config.data.prompt_template;
@@ -190,8 +193,8 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
 
 fn few_are_right(found: &Findings) -> String {
     match found.right {
-        0.0 => "no answer is right".to_owned(),
-        right => format!("only {} of the answers are right", percent(right)),
+        0.0 => "no completion is correct".to_owned(),
+        right => format!("accuracy is only {}", percent(right)),
     }
 }
 
@@ -199,12 +202,14 @@ fn few_are_right(found: &Findings) -> String {
 fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
     if config.sft.steps > 0 {
         return Advice::fine(
-            "the run begins with right answers (sft.steps), which teach the model how to answer",
+            "the run starts with SFT on the reference answers (sft.steps), which teaches the \
+             answer format",
         );
     }
     let mut reason = format!(
-        "{}, and rewards only strengthen what the model finds by itself. Let the first steps learn from the right answers of \
-         the data: that teaches labels, extracts and wording, though not how to work something out",
+        "{}, and RL only reinforces what the model already samples. Start with SFT on the \
+         dataset's reference answers, which teaches labels, extraction and wording, but not \
+         reasoning",
         few_are_right(found)
     );
     let labels = match &found.given.kind {
@@ -217,8 +222,7 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
         steps => steps,
     };
     if enough > most {
-        reason +=
-            &format!(". {labels} labels need about {enough} such steps: raise run.steps, too");
+        reason += &format!(". {labels} labels need about {enough} SFT steps: raise run.steps, too");
     }
     let value = config.suggested_warmup().max(enough.min(most));
     Advice::change("sft.steps", value.to_string(), reason)
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn right_answers_are_told_apart_by_what_showing_them_teaches() {
+    fn reference_answers_are_classified_by_whether_sft_helps() {
         let all = |one: &dyn Fn(usize) -> (String, String)| {
             let examples = (0..40).map(one);
             let examples = examples.map(|(text, reference)| prompt(&text, &reference));

@@ -154,7 +154,10 @@ impl Measurement {
         })?;
         self.done()?.ok_or_else(|| {
             let journal = self.journal();
-            CoordinatorError::Other(format!("{}: it has no pass rates", journal.display()))
+            CoordinatorError::Other(format!(
+                "{}: the journal contains no pass rates",
+                journal.display()
+            ))
         })
     }
 

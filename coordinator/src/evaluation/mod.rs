@@ -219,15 +219,15 @@ fn check(options: &EvaluationOptions) -> Result<(), CoordinatorError> {
         let message = "more than 1 needs a temperature above 0: greedy completions of one prompt are all the same";
         ("samples", message)
     } else if !(options.top_p > 0.0 && options.top_p <= 1.0) {
-        ("top-p", "must be above 0, and 1 at most")
+        ("top-p", "must be above 0 and at most 1")
     } else if options.max_tokens == 0 {
         ("max-tokens", "must be 1 or more")
     } else if options.limit == Some(0) {
         ("limit", "must be 1 or more")
     } else if options.suites.is_empty() {
-        ("suite", "names nothing to evaluate on")
+        ("suite", "at least one suite is required")
     } else if options.adapters.is_empty() {
-        ("adapter", "names nothing to evaluate")
+        ("adapter", "at least one adapter is required")
     } else {
         return Ok(());
     };
@@ -239,7 +239,7 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
     for wanted in &options.suites {
         let suite = suites::find(wanted, options.suite_dir.as_deref(), options.download)?;
         if found.iter().any(|other| other.name == suite.name) {
-            return Err(of_suite(&suite.name, "it is asked for twice"));
+            return Err(of_suite(&suite.name, "it is listed twice"));
         }
         found.push(suite);
     }
@@ -261,7 +261,7 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let data = Dataset::to_evaluate(&prompts);
     let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
     let mut notes = vec![format!(
-        "{} problems ({}), {} each, for {}",
+        "{} examples ({}), {} each, for {}",
         data.held_out_len(),
         counts.collect::<Vec<_>>().join(", "),
         table::completions(options.samples),
@@ -270,7 +270,10 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let (room, longest) = (text.config.max_positions, data.longest_prompt());
     let left = u32::try_from(room.saturating_sub(longest)).unwrap_or(u32::MAX);
     if left == 0 {
-        let message = format!("a prompt has {longest} tokens, the model's context {room}");
+        let message = format!(
+            "a prompt of {longest} tokens leaves no room for a completion in \
+            the model's context of {room} tokens"
+        );
         return Err(of_option("suite", &message));
     }
     let max_tokens = options.max_tokens.min(left);
@@ -376,7 +379,7 @@ fn prompts(
         let (rendered, kept) = read_suite(options, suite, &renderer)?;
         problems.extend(kept);
         if rendered.is_empty() {
-            let message = "there are no problems in it (data.held_out)";
+            let message = "it has no examples (data.held_out)";
             return Err(of_suite(&suite.name, message));
         }
         let mut add = |name: String, grammar: &dyn Fn(&Prompt) -> String| {

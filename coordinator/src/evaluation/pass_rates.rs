@@ -44,7 +44,8 @@ pub(crate) async fn measure(
     // Other events are dropped, because the training run reports them itself when it starts.
     let notify = |event| match event {
         RunEvent::Bound { address, .. } if !launch => note(format!(
-            "to join now: tina rollout-worker --coordinator http://{address}; the learner once the run begins"
+            "workers can join now: tina rollout-worker --coordinator http://{address}; the \
+             learner can join once training starts"
         )),
         RunEvent::Note(text) => note(text),
         _ => {}
@@ -60,7 +61,8 @@ pub(crate) async fn measure(
         let is_new = part.done()?.is_none();
         if is_new {
             note(format!(
-                "data.pass_rate: the base model answers {} problems, {SAMPLES} times each",
+                "data.pass_rate: sampling the base model on {} examples, {SAMPLES} completions \
+                 each",
                 part.data.held_out_len()
             ));
         }

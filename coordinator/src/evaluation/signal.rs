@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn rewards_that_differ_among_wrong_answers_teach_too() {
+    fn varying_rewards_of_incorrect_completions_give_a_signal() {
         let example: JudgedAnswers = (0..8).map(|at| (false, f64::from(at))).collect();
         assert!(mean(&SignalForecast::of(&vec![example; 50]), 8, 0.0) > 0.95);
     }

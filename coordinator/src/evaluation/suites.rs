@@ -114,8 +114,8 @@ pub(super) fn find(
     match source {
         Some(source) if download => Ok(suite(wanted, source)),
         Some(source) => Err(missing(format!(
-            "it is not at hand, and nothing is downloaded unasked: --download fetches {source}, \
-             --suite-dir DIR names a folder with {wanted}.jsonl or {wanted}.parquet"
+            "it was not found locally. Use --download to fetch {source}, or --suite-dir DIR for a \
+             directory with {wanted}.jsonl or {wanted}.parquet"
         ))),
         None if Path::new(wanted).is_file() => {
             let stem = Path::new(wanted).file_stem().unwrap_or_default();
@@ -155,7 +155,7 @@ pub(super) fn read(
         }
     }
     if examples.is_empty() {
-        return Err(bad(format!("{source}: there are no problems in it")));
+        return Err(bad(format!("{source}: it has no examples")));
     }
     Ok(examples)
 }
@@ -264,7 +264,8 @@ fn field_names<'a>(
         all.find(is_filled).or(found.as_deref()).ok_or_else(|| {
             let names: Vec<&str> = row.keys().map(String::as_str).collect();
             format!(
-                "no field for the {what}: the row has {}; looked for are data.{what}_field of the config, {}",
+                "no field for the {what}: the row has {}; expected the field named by \
+                 data.{what}_field, or one of {}",
                 names.join(", "),
                 usual.join(", ")
             )
@@ -378,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn choices_are_asked_behind_rows_with_other_fields() {
+    fn choices_are_rendered_after_rows_with_other_fields() {
         let text = "{\"problem\": \"Size?\", \"solution\": \"2\"}\n\
             {\"question\": \"Which?\", \"choices\": [\"red\", \"blue\"], \"answer\": 1}\n";
         let examples = read_text(text, &config(""), PromptStyle::Config).unwrap();
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn the_right_choice_stands_where_the_seed_puts_it() {
+    fn the_seed_determines_the_position_of_the_correct_choice() {
         let row = |n: usize| {
             format!(
                 "{{\"Question\": \"Which {n}?\", \"Correct Answer\": \"yes\\n\", \

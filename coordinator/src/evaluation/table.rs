@@ -9,8 +9,8 @@ use super::EvaluationReport;
 impl EvaluationReport {
     pub fn markdown(&self) -> String {
         let mut text = format!(
-            "# Evaluation\n\n{}: {} a problem, temperature {}, top-p {}, {} tokens at most, \
-         {}, seed {}. Intervals are of 95 %, over problems.\n\n",
+            "# Evaluation\n\n{}: {} per example, temperature {}, top-p {}, {} tokens at most, {}, \
+             seed {}. Ranges are 95 % confidence intervals over examples.\n\n",
             self.model,
             completions(self.samples),
             self.temperature,
@@ -33,11 +33,11 @@ impl EvaluationReport {
         });
         let labels: String = labels.collect();
         if !labels.is_empty() {
-            text += &format!("\n## Right for each label\n\n{labels}");
+            text += &format!("\n## Per-label accuracy\n\n{labels}");
         }
         if !self.changes.is_empty() {
             text +=
-                "\n## Changes\n\nDifference of pass@1 in percentage points, paired by problem.\n\n";
+                "\n## Changes\n\nDifference of pass@1 in percentage points, paired by example.\n\n";
             let rows = self.changes.iter().map(|change| {
                 let difference = &change.difference;
                 let verdict = if difference.low > 0.0 {
@@ -45,7 +45,7 @@ impl EvaluationReport {
                 } else if difference.high < 0.0 {
                     "worse"
                 } else {
-                    "can't be told"
+                    "not significant"
                 };
                 vec![
                     change.adapter.clone(),
@@ -55,7 +55,7 @@ impl EvaluationReport {
                     verdict.to_owned(),
                 ]
             });
-            let header = ["adapter", "than", "suite", "difference", "verdict"];
+            let header = ["adapter", "baseline", "suite", "difference", "result"];
             text += &table(&header, rows.collect());
         }
         text
@@ -67,16 +67,9 @@ fn results(report: &EvaluationReport) -> String {
     let all = suites.flat_map(|suite| &suite.pass_at_k).map(|pass| pass.k);
     let powers: BTreeSet<u32> = all.filter(|k| *k > 1).collect();
     let names: Vec<String> = powers.iter().map(|k| format!("pass@{k}")).collect();
-    let mut header = vec!["adapter", "suite", "problems", "pass@1"];
+    let mut header = vec!["adapter", "suite", "examples", "pass@1"];
     header.extend(names.iter().map(String::as_str));
-    header.extend([
-        "length",
-        "truncated",
-        "not judged",
-        "tokens",
-        "time",
-        "cost",
-    ]);
+    header.extend(["length", "truncated", "unscored", "tokens", "time", "cost"]);
     let mut rows = Vec::new();
     for adapter in &report.adapters {
         for suite in &adapter.suites {

@@ -109,7 +109,7 @@ pub async fn try_out(
     if measurement.done()?.is_none() {
         let problems = measurement.data.held_out_len();
         let _ = events.send(RunEvent::Note(format!(
-            "{} answers {problems} problems, {ANSWERS} times each",
+            "sampling {} on {problems} examples, {ANSWERS} completions each",
             config.model.source
         )));
     }

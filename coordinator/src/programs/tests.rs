@@ -121,8 +121,8 @@ async fn one_that_dies_or_answers_nonsense_is_started_anew() {
          'null': 'reward = None', 'long': 'reward = \"x\" * (1 << 21)'}.get(text, ''))",
     );
     for (text, word) in [
-        ("die", "died before it answered"),
-        ("noise", "no JSON object"),
+        ("die", "exited before responding"),
+        ("noise", "not a JSON object"),
         ("other", "without the id"),
         ("text", "without a number"),
         ("nan", "gives no reason"),
@@ -187,7 +187,7 @@ async fn one_that_always_dies_is_an_error_for_every_completion() {
         let asked = ["a", "b", "c"].map(|text| ask_for(&program, ask(text)));
         for verdict in futures::future::join_all(asked).await {
             let error = verdict.expect_err("given up");
-            assert!(error.0.contains("gave no answer"), "{error}");
+            assert!(error.0.contains("failed to respond"), "{error}");
         }
     }
 }
@@ -212,7 +212,7 @@ async fn one_may_start_slowly_but_not_for_ever() {
     assert_eq!(ask_for(&slow, ask("abc")).await, Ok(Verdict::Scored(1.0)));
     let silent = Programs::start(spec("sleep 60", 100));
     let error = ask_for(&silent, ask("abc")).await.expect_err("given up");
-    for words in ["reward \"mine\"", "gave no answer", "start_timeout_s"] {
+    for words in ["reward \"mine\"", "failed to respond", "start_timeout_s"] {
         assert!(error.0.contains(words), "{error}");
     }
 }

@@ -150,7 +150,7 @@ impl JudgeClient {
                 (reply.and_then(|reply| ranking.read(&reply)), usd)
             }
             None => {
-                let reason = "all answers are equal".to_owned();
+                let reason = "all completions are identical".to_owned();
                 (Ok((ranking.all_equal(), reason)), 0.0)
             }
         };
@@ -196,7 +196,8 @@ impl JudgeClient {
             Failure::Passing(reason) | Failure::Config(reason) => reason,
             Failure::NoCredit(reason) => {
                 return Err(ProgramFailed(format!(
-                    "reward {:?}: {reason}. The judge has no credit left; once it has, the run goes on with --resume",
+                    "reward {:?}: {reason}. The judge has no credit left; add credit, then \
+                     continue with --resume",
                     self.name
                 )));
             }
@@ -209,8 +210,8 @@ impl JudgeClient {
             return Ok(reason);
         }
         Err(ProgramFailed(format!(
-            "reward {:?}: {reason}. The judge has answered no question yet; check url, model and key_env. One that needs \
-             longer needs a higher timeout_s, or fewer slots",
+            "reward {:?}: {reason}. The judge has not responded to any request; check url, model \
+             and key_env. If it is slow, raise timeout_s or lower slots",
             self.name
         )))
     }
@@ -230,7 +231,7 @@ impl JudgeClient {
             .map_err(|error| Failure::Passing(error.to_string()))??;
         self.has_answered.store(true, Relaxed);
         let Some(content) = response["choices"][0]["message"]["content"].as_str() else {
-            return Err(Failure::Passing("the judge's answer has no text".into()));
+            return Err(Failure::Passing("the judge's response has no text".into()));
         };
         let usd = self.price(&response["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);

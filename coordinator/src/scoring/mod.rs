@@ -132,9 +132,11 @@ impl ConfiguredReward {
             Finding::Verdict(Verdict::Scored(value)) if value.is_finite() => {
                 (Some(value), None, None)
             }
-            Finding::Verdict(Verdict::Scored(value)) => {
-                (None, None, Some(format!("its value is {value}")))
-            }
+            Finding::Verdict(Verdict::Scored(value)) => (
+                None,
+                None,
+                Some(format!("the reward is not finite: {value}")),
+            ),
             Finding::Verdict(Verdict::NotJudged(reason)) => (None, None, Some(reason)),
         };
         RewardValue {
@@ -531,7 +533,7 @@ fn log_unscored(completion: &Completion) {
     for reward in &completion.rewards {
         if let Some(reason) = &reward.reason {
             let sample = completion.id();
-            tracing::debug!(reward = %reward.name, ?sample, "not judged: {reason}");
+            tracing::debug!(reward = %reward.name, ?sample, "unscored: {reason}");
         }
     }
 }

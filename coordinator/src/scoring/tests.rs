@@ -101,7 +101,7 @@ fn a_group_is_finished_when_it_is_complete_and_only_once() {
 }
 
 #[test]
-fn what_is_not_judged_is_skipped_or_zero_as_the_config_says() {
+fn unscored_rewards_are_skipped_or_zero_as_configured() {
     let one = |more: &str| {
         let scorer = scorer(&format!(
             "[[reward]]\nkind = \"regex\"\npattern = \"a\"\n{more}"

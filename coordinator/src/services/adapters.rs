@@ -35,7 +35,8 @@ impl adapters_server::Adapters for Service {
         {
             let published = timeout(PATIENCE, store.publish(&version.digest, &bytes)).await;
             if !matches!(published, Ok(Ok(()))) {
-                tracing::info!(version = %version.short(), "not in run.store: {published:?}");
+                tracing::info!(version = %version.short(), "the adapter could not be uploaded to \
+                    run.store: {published:?}");
             }
         }
         Ok(Response::new(reply))

@@ -54,11 +54,13 @@ impl Limits {
         };
         let tokens = &completion.tokens;
         if group.number() >= groups || completion.sample_index >= samples {
-            return Err("of a sample that the run doesn't have".to_owned());
+            return Err("for a sample that the run doesn't have".to_owned());
         }
         if tokens.is_empty() || tokens.len() > longest as usize {
             let count = tokens.len();
-            return Err(format!("of {count} tokens, 1 to {longest} are possible"));
+            return Err(format!(
+                "of {count} tokens, but the length must be 1 to {longest}"
+            ));
         }
         if let Some(token) = tokens.iter().find(|token| **token >= self.vocab_size) {
             let size = self.vocab_size;
@@ -75,7 +77,7 @@ impl Limits {
         let count = failed.sample_indices.len();
         let most = self.samples.max(self.eval_samples).max(1);
         demand(count <= most as usize, || {
-            format!("{count} failed samples of one group")
+            format!("{count} failed samples exceed the group size")
         })
     }
 
@@ -83,7 +85,7 @@ impl Limits {
         check_slots(ready.slots)?;
         let link = ready.gpu_link.len();
         demand(matches!(link, 0 | gpu_link::NAME_BYTES), || {
-            format!("a link of {link} bytes")
+            format!("the NCCL id has an invalid length of {link} bytes")
         })?;
         check_text("model digest", &ready.model_digest)?;
         check_device(ready.device.as_ref())
@@ -98,7 +100,7 @@ impl Limits {
 
     pub(super) fn check_heartbeat(beat: &v1::WorkerHeartbeat) -> Result<(), String> {
         check_slots(beat.slots)?;
-        check_amounts(&[("tokens a second", beat.tokens_per_second)])
+        check_amounts(&[("throughput", beat.tokens_per_second)])
     }
 
     pub(super) fn check_learner_ready(&self, ready: &v1::LearnerReady) -> Result<(), String> {
@@ -124,7 +126,7 @@ impl Limits {
                 && one.thousandths.len() / 2 <= self.sample_tokens as usize
         };
         demand(result.apart.iter().all(fine), || {
-            "log-probs of completions that the step doesn't have".to_owned()
+            "the step result has log-probs for completions that are not in the step".to_owned()
         })?;
         result.metrics.as_ref().map_or(Ok(()), check_metrics)
     }
@@ -139,7 +141,7 @@ impl Limits {
     fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), String> {
         let (count, most) = (logprobs.len(), self.probe_logprobs);
         demand(count <= most as usize, || {
-            format!("{count} log-probs of the probe, which has {most}")
+            format!("received {count} log-probs for the probe, which has only {most}")
         })
     }
 }
@@ -150,7 +152,7 @@ fn demand(is_fine: bool, error: impl FnOnce() -> String) -> Result<(), String> {
 
 fn check_slots(slots: u32) -> Result<(), String> {
     demand(slots <= MAX_SLOTS, || {
-        format!("{slots} slots, at most {MAX_SLOTS} are taken")
+        format!("{slots} slots exceed the maximum of {MAX_SLOTS}")
     })
 }
 
@@ -170,7 +172,7 @@ pub(super) fn check_hello(
 
 fn check_text(what: &str, text: &str) -> Result<(), String> {
     demand(text.len() <= MAX_NAME, || {
-        format!("a {what} of {} bytes", text.len())
+        format!("a {what} of {} bytes is too long", text.len())
     })
 }
 
@@ -178,7 +180,7 @@ fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), String> {
     let Some(device) = device else { return Ok(()) };
     check_text("device", &device.device)?;
     check_text("device's name", &device.name)?;
-    check_text("device's arithmetic", &device.numerics)
+    check_text("numerics description", &device.numerics)
 }
 
 /// Checks that counts and durations are finite and not negative.
@@ -186,7 +188,9 @@ fn check_amounts(amounts: &[(&str, f64)]) -> Result<(), String> {
     let wrong = |(_, value): &&(&str, f64)| !(value.is_finite() && *value >= 0.0);
     let found = amounts.iter().find(wrong);
     found.map_or(Ok(()), |(what, value)| {
-        Err(format!("its {what} is {value}"))
+        Err(format!(
+            "the reported {what} is {value}, but must be finite and not negative"
+        ))
     })
 }
 
@@ -196,19 +200,19 @@ fn check_metrics(m: &v1::StepMetrics) -> Result<(), String> {
         return Err(format!("the step's {what} is {value}"));
     }
     check_amounts(&[
-        ("gradient's norm", m.grad_norm),
+        ("gradient norm", m.grad_norm),
         ("learning rate", m.lr),
         ("mean ratio", m.ratio_mean),
         ("largest ratio", m.ratio_max),
-        ("clipped share", m.clip_fraction),
+        ("clip fraction", m.clip_fraction),
         ("largest log-prob difference", m.logprob_diff_max),
         ("mean log-prob difference", m.logprob_diff_mean),
-        ("effective sample share", m.effective_sample_share),
-        ("corrected share", m.corrected_fraction),
+        ("effective sample fraction", m.effective_sample_share),
+        ("importance-corrected fraction", m.corrected_fraction),
         ("mean staleness", m.staleness_mean),
         ("forward time", m.seconds_forward),
         ("backward time", m.seconds_backward),
-        ("optimiser's time", m.seconds_optimizer),
+        ("optimizer time", m.seconds_optimizer),
         ("publishing time", m.seconds_publish),
         ("checkpointing time", m.seconds_checkpoint),
         ("time", m.seconds_total),
@@ -349,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_s_numbers_are_finite_or_it_is_told_which_is_not() {
+    fn non_finite_learner_metrics_are_rejected_by_name() {
         let result = || v1::StepResult {
             probe_logprobs: vec![-0.5; 3],
             metrics: Some(v1::StepMetrics {
@@ -371,7 +375,7 @@ mod tests {
             (|r| metrics(r).loss = f64::NAN, "loss is NaN"),
             (
                 |r| metrics(r).grad_norm = f64::INFINITY,
-                "gradient's norm is inf",
+                "gradient norm is inf",
             ),
             (|r| metrics(r).seconds_total = -1.0, "time is -1"),
         ];
@@ -405,7 +409,7 @@ mod tests {
             ..Default::default()
         };
         let error = Limits::check_heartbeat(&beat).unwrap_err();
-        assert!(error.contains("tokens a second is NaN"), "{error}");
+        assert!(error.contains("throughput is NaN"), "{error}");
         let loaded = v1::AdapterLoaded {
             probe_logprobs: vec![0.0; 4],
             ..Default::default()

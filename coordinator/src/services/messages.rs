@@ -67,7 +67,7 @@ impl Limits {
         use learner_message::Message;
         let version = |version: &Option<v1::PolicyVersion>| {
             let version = version.as_ref().and_then(Version::from_wire);
-            version.ok_or_else(|| "no policy version is named".to_owned())
+            version.ok_or_else(|| "the message has no valid policy version".to_owned())
         };
         Ok(match message {
             Message::Hello(_) => return Err("a second Hello".to_owned()),

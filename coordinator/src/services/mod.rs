@@ -89,8 +89,9 @@ impl Services {
         let secret = read_token(cluster.token_file.as_deref().map(Path::new))?;
         if let Some(role) = secret.as_deref().and_then(role_of_token) {
             return Err(ServiceError::Other(format!(
-                "the coordinator's token (cluster.token_file or TINA_TOKEN) is that of the role {role}: it needs \
-                 the secret that roles' tokens are made from"
+                "the coordinator's token (cluster.token_file or TINA_TOKEN) is a token for the \
+                 role {role}, but the coordinator needs the shared secret from which role tokens \
+                 are derived"
             )));
         }
         let options = ListenOptions {
@@ -171,7 +172,10 @@ pub fn allow_connections() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!("open files stay limited to {:?}: {error}", limit.current);
+        tracing::warn!(
+            "can't raise the limit on open files above {:?}: {error}",
+            limit.current
+        );
     }
 }
 

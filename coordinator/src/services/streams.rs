@@ -227,7 +227,7 @@ async fn read_learner(
 
 async fn first<M>(messages: &mut Streaming<M>) -> Result<Option<M>, Status> {
     let first = tokio::time::timeout(HELLO_DEADLINE, messages.message()).await;
-    first.map_err(|_| Status::deadline_exceeded("no Hello came in time"))?
+    first.map_err(|_| Status::deadline_exceeded("timed out waiting for Hello"))?
 }
 
 /// Truncates an unvalidated name for use in error messages.

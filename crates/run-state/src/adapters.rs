@@ -75,7 +75,7 @@ impl AdapterDir {
             let folder = writer.folder.display();
             let remedy = match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                    "; free some space, then go on with --resume"
+                    "; free some space, then continue with --resume"
                 }
                 _ => "",
             };
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_adapter_that_stood_aside_at_a_death_comes_back() {
+    async fn an_adapter_that_was_moved_aside_is_recovered_after_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let open = || {
             let keep = Keep { every: 0, last: 5 };

@@ -150,8 +150,8 @@ impl RunFolder {
         let path_as_set = config.run_dir();
         if resume && !path_as_set.join(JOURNAL_FILE).exists() {
             return Err(FolderError(format!(
-                "{} holds no run to go on with: leave --resume out to begin it, or see that run.name and run.dir are \
-                 right",
+                "{} contains no run to resume: omit --resume to start one, or check run.name and \
+                 run.dir",
                 path_as_set.display()
             )));
         }

@@ -26,7 +26,7 @@ pub fn forget_failure(run_dir: &Path) {
 pub fn failure(run_dir: &Path) -> Option<String> {
     let text = fs::read_to_string(run_dir.join(ERROR_FILE)).ok()?;
     Some(match text.trim_end() {
-        "" => "there was no room on the disk to write down why".to_owned(),
+        "" => "the reason could not be recorded because the disk was full".to_owned(),
         reason => reason.to_owned(),
     })
 }

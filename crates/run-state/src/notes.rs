@@ -117,7 +117,7 @@ fn collapse(history: &RecentHistory<'_>) -> Option<String> {
     let lr = history.config.and_then(|config| config.learner.lr);
     let help = match (lr, without_sft) {
         (_, Some(config)) if has_labels => format!(
-            "and show it right answers first: --overwrite --set sft.steps={}",
+            "with SFT on the reference answers first: --overwrite --set sft.steps={}",
             config.suggested_warmup()
         ),
         (Some(lr), _) => format!(
@@ -133,8 +133,8 @@ fn collapse(history: &RecentHistory<'_>) -> Option<String> {
     };
     let shown: Vec<String> = answers.iter().map(shown).collect();
     Some(format!(
-        "{} of all completions say {}, whatever is asked. The model won't find other answers by itself. \
-         Start again {help}",
+        "{} of all completions say {}, regardless of the prompt (mode collapse). The model won't \
+         explore other answers on its own. Start again {help}",
         percent(share),
         shown.join(" or ")
     ))
@@ -214,20 +214,21 @@ fn reason_text(reason: NoSignal) -> Option<&'static str> {
     Some(match reason {
         NoSignal::Unspecified => return None,
         NoSignal::CutOff => {
-            "There was nothing to learn from: the completions were truncated (raise sampling.max_tokens), or episodes \
-             reached the limits of [environment]."
+            "No learning signal: the completions were truncated (raise sampling.max_tokens), or \
+             episodes reached the limits of [environment]."
         }
         NoSignal::NotJudged => {
-            "There was nothing to learn from: no completion could be judged. `tina data` shows the right answers, \
-             docs/rewards.md describes what each reward accepts; the output of programs is in logs/reward-N.log and \
-             logs/environment.log."
+            "No learning signal: the completions could not be scored. `tina data` shows the \
+             reference answers, and docs/rewards.md describes what each reward accepts; the \
+             output of programs is in logs/reward-N.log and logs/environment.log."
         }
         NoSignal::Alike => {
-            "There was nothing to learn from: all completions of each prompt got the same reward. Try easier problems, \
-             a higher algorithm.completions_per_prompt, or a reward with more levels between wrong and right."
+            "No learning signal: all completions of each prompt got the same reward (zero \
+             advantage). Try easier examples, a higher algorithm.completions_per_prompt, or a \
+             reward that gives partial credit."
         }
         NoSignal::Solved => {
-            "Solved: hardly any completion was wrong, so there was nothing left to learn."
+            "Solved: nearly all completions were correct, so there was nothing left to learn."
         }
     })
 }
@@ -268,21 +269,23 @@ fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     };
     let help = match right(history) {
         Some(right) if right >= SOLVED => format!(
-            "{} are right, so there is little left to learn: use harder problems, or end the run here.",
+            "Accuracy is {}, so there is little left to learn: use harder examples, or end the \
+             run here.",
             percent(right)
         ),
         Some(right) if right > TOO_HARD => format!(
-            "{} are right, so some problems are always solved and others never: algorithm.max_resamples = 2 asks other \
-             problems in their place.",
+            "Accuracy is {}, so some examples are always solved and others never: \
+             algorithm.max_resamples = 2 replaces such groups with new prompts (dynamic sampling).",
             percent(right)
         ),
-        _ => "Try easier problems, a higher algorithm.completions_per_prompt, or a reward with more levels \
-              between wrong and right."
+        _ => "Try easier examples, a higher algorithm.completions_per_prompt, or a reward that \
+            gives partial credit."
             .to_owned(),
     };
     let (share, lately) = (percent(share), lately(history));
     Some(format!(
-        "{share} of groups had no learning signal {lately}: all {what} got the same reward. {help}"
+        "{share} of groups had no learning signal {lately}: all {what} got the same reward (zero \
+         advantage). {help}"
     ))
 }
 
@@ -335,8 +338,8 @@ fn truncation(history: &RecentHistory<'_>) -> Option<String> {
     if let Some(config) = history.config.filter(|config| config.has_environment()) {
         let (calls, tokens) = (config.environment.max_calls, config.environment.max_tokens);
         return Some(format!(
-            "{share} of episodes were cut off {lately}: they reached environment.max_calls ({calls}) or \
-             environment.max_tokens ({tokens})."
+            "{share} of episodes were truncated {lately}: they reached environment.max_calls \
+             ({calls}) or environment.max_tokens ({tokens})."
         ));
     }
     let limit = history
@@ -359,13 +362,13 @@ fn not_judged(history: &RecentHistory<'_>) -> Option<String> {
     let (share, lately) = (percent(share.min(1.0)), lately(history));
     Some(if has_environment(history) {
         format!(
-            "{share} of episodes could not be judged {lately}. The reason stands with each; logs/environment.log has \
-             what the program wrote."
+            "{share} of episodes could not be scored {lately}. Each episode records the reason, \
+             and logs/environment.log has the program's output."
         )
     } else {
         format!(
-            "{share} of completions could not be judged {lately}. `tina data` shows the gold answers, docs/rewards.md \
-             describes what each reward accepts."
+            "{share} of completions could not be scored {lately}. `tina data` shows the reference \
+             answers, and docs/rewards.md describes what each reward accepts."
         )
     })
 }
@@ -376,8 +379,9 @@ fn accuracy_drop(history: &RecentHistory<'_>) -> Option<String> {
     let best = history.evals.iter().find(|eval| eval.step == best)?;
     (last.accuracy_high < best.accuracy_low).then(|| {
         format!(
-            "Accuracy fell from {} after step {} to {} after step {}. adapters/best is the better adapter; a \
-             smaller learner.lr or a KL term (algorithm.kl_beta) helps to prevent this.",
+            "Accuracy fell from {} after step {} to {} after step {}. adapters/best is the better \
+             adapter; a smaller learner.lr or a KL penalty (algorithm.kl_beta) helps to prevent \
+             this.",
             percent(best.accuracy),
             best.step,
             percent(last.accuracy),
@@ -392,8 +396,9 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
     });
     let logprob_mismatch = logprob_mismatch.filter(|logprob_mismatch| *logprob_mismatch >= 0.05)?;
     Some(format!(
-        "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: training is off-policy. A \
-         smaller algorithm.max_staleness or algorithm.importance helps.",
+        "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: \
+         training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
+         sampling (algorithm.importance).",
         lately(history)
     ))
 }
@@ -408,7 +413,8 @@ fn idle(history: &RecentHistory<'_>) -> Option<String> {
     };
     if let Some(share) = share(|step| step.seconds_learner_wait) {
         let help = if has_environment(history) {
-            "more workers would speed up the run, or a quicker program or more environment.processes."
+            "more workers, a faster environment or a higher environment.processes would speed up \
+             the run."
         } else {
             "more workers would speed up the run."
         };
@@ -426,8 +432,8 @@ fn idle(history: &RecentHistory<'_>) -> Option<String> {
         // On a shared CPU, the learner uses the cores of the idle workers.
         Some(config) if shares_cpu(config) => return None,
         Some(config) if config.algorithm.max_staleness == 0 => {
-            "if they have processors of their own, algorithm.max_staleness = 1 lets them sample ahead, but the run can then no \
-             longer be repeated byte for byte."
+            "if they have their own devices, algorithm.max_staleness = 1 lets them sample ahead \
+             (off-policy), but the run is then no longer bit-for-bit reproducible."
         }
         _ => "there are more workers than the learner can use.",
     };
@@ -492,7 +498,7 @@ mod tests {
         assert!(!is_reported(&[step("no", 1.0, 0.5), step("no", 0.6, 0.5)]));
         assert!(!is_reported(&[]));
         for (answer, words) in [
-            ("", "95 % of all completions say nothing, whatever"),
+            ("", "95 % of all completions say nothing, regardless"),
             (&*"word ".repeat(30), "say \"word word"),
         ] {
             let note = notes(&[step(answer, 0.95, 0.0)], &[], None).concat();
@@ -505,7 +511,8 @@ mod tests {
         let two = |right| step("Billing|Sales", 0.99, right);
         let three = |right| step("Billing|Sales|Tech", 1.0, right);
         let note_for = |steps: &[StepRecord]| notes(steps, &[], None).concat();
-        let words = "99 % of all completions say \"Billing\" or \"Sales\", whatever is asked.";
+        let words = "99 % of all completions say \"Billing\" or \"Sales\", regardless of the \
+            prompt";
         let note = note_for(&[two(0.5)]);
         assert!(note.starts_with(words), "{note}");
         // The latest step may have only one of these answers, or no prompt that needs a different
@@ -521,7 +528,7 @@ mod tests {
         assert_eq!(few_answers(&vec![three(0.95); 99]), None);
         // In the step before, the same answer was the most frequent, but there were others.
         let now = note_for(&[step("Sales", 0.5, 0.3), step("Sales", 0.99, 0.3)]);
-        assert!(now.contains("say \"Sales\", whatever"), "{now}");
+        assert!(now.contains("say \"Sales\", regardless"), "{now}");
         // The model gives other answers again.
         assert_eq!(note_for(&[two(0.5), three(0.9)]), "");
         assert_eq!(note_for(&[two(0.5), step("Sales", 0.5, 0.3)]), "");
@@ -541,7 +548,7 @@ mod tests {
             notes[0].clone()
         });
         assert!(
-            with.starts_with("99 % of all completions say \"Billing\", whatever is asked."),
+            with.starts_with("99 % of all completions say \"Billing\", regardless of the prompt"),
             "{with}"
         );
         assert!(with.ends_with("--overwrite --set sft.steps=20"), "{with}");
@@ -552,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_solved_where_answers_were_right_for_several_steps() {
+    fn a_task_is_solved_after_several_steps_of_high_accuracy() {
         let config = config(&[]);
         let step = |no_signal: NoSignal, right| StepRecord {
             no_signal: no_signal.into(),
@@ -575,11 +582,12 @@ mod tests {
         let note_for = |steps: &[StepRecord]| notes(steps, &[], Some(&config)).concat();
         assert_eq!(note_for(std::slice::from_ref(&solved)), "");
         assert!(
-            note_for(&vec![solved.clone(); 3]).contains("100 % are right, so there is little left")
+            note_for(&vec![solved.clone(); 3])
+                .contains("Accuracy is 100 %, so there is little left")
         );
         let some = note_for(&vec![half; 3]);
         assert!(
-            some.contains("53 % are right, so some problems are always solved"),
+            some.contains("Accuracy is 53 %, so some examples are always solved"),
             "{some}"
         );
 
@@ -594,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pace_is_told_where_steps_learnt_and_it_is_unusual() {
+    fn an_unusual_policy_change_is_reported_for_rl_steps() {
         let step = |policy_change, tokens_trained| StepRecord {
             policy_change,
             learner: Some(StepMetrics {

@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lower_end_never_falls_where_more_is_right() {
+    fn the_lower_bound_rises_with_accuracy() {
         let lows: Vec<f64> = (0..=30)
             .map(|right| {
                 let correct: Vec<u32> = (0..30).map(|i| u32::from(i < right)).collect();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_k_that_are_told_double() {
+    fn reported_k_are_powers_of_two() {
         assert_eq!(powers(1).collect::<Vec<_>>(), [1]);
         assert_eq!(powers(20).collect::<Vec<_>>(), [1, 2, 4, 8, 16]);
         assert_eq!(powers(0).count(), 0);

@@ -18,7 +18,7 @@ use crate::{
 pub const TAIL: usize = 32;
 
 /// The message for a run that ended by early stopping. See [`has_stopped_improving`].
-pub const NO_GAIN: &str = "held-out answers got no better, so the run ended here (eval.patience)";
+pub const NO_GAIN: &str = "early stopping: the held-out results stopped improving (eval.patience)";
 
 /// The accuracy of an evaluation, with its interval.
 pub fn accuracy_of(record: &v1::EvalRecord) -> Estimate {
@@ -110,7 +110,7 @@ pub fn of_ended_run(
     } else if has_stopped_improving(&evals, config.eval.patience) {
         (v1::Phase::Done, NO_GAIN)
     } else {
-        let message = "it ended before its last step; --resume goes on";
+        let message = "the run ended before its last step; --resume continues it";
         (v1::Phase::Stopped, message)
     };
     let report = v1::RunStatus {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_has_stopped_improving_when_its_evaluations_bring_nothing_or_all_is_right() {
+    fn early_stopping_triggers_on_a_plateau_or_perfect_accuracy() {
         let has_stopped = |accuracies: &[f64], patience| {
             let record = |(step, &accuracy)| v1::EvalRecord {
                 step: step as u64,

@@ -22,11 +22,11 @@ impl JournalError {
         match source.sqlite_error_code() {
             Some(Code::DatabaseCorrupt | Code::NotADatabase) => Self::damaged(path, source),
             Some(Code::SystemIoFailure) if code == Some(rusqlite::ffi::SQLITE_IOERR_SHORT_READ) => {
-                Self::damaged(path, &"it is cut short")
+                Self::damaged(path, &"the file is truncated")
             }
             Some(Code::DiskFull) => Self::Other(format!(
-                "journal {path_shown}: the disk is full. Nothing that was acknowledged is lost: free some space, then \
-                 go on with --resume"
+                "journal {path_shown}: the disk is full. Nothing that was acknowledged is lost: \
+                 free some space, then continue with --resume"
             )),
             _ => Self::Other(format!("journal {path_shown}: {source}")),
         }
@@ -34,9 +34,9 @@ impl JournalError {
 
     pub(super) fn damaged(path: &Path, what: &dyn std::fmt::Display) -> Self {
         Self::Damaged(format!(
-            "journal {} is damaged: {what}. Nothing in it is used or changed: bring back a copy of it from before \
-             (without the files -wal and -shm beside it), or start a new run (another run.name, or --overwrite); the \
-             run's adapters and checkpoints are files of their own",
+            "journal {} is damaged: {what}. It has not been used or modified. Restore a backup \
+             (and remove the -wal and -shm files next to it), or start a new run (another \
+             run.name, or --overwrite). The run's adapters and checkpoints are separate files",
             path.display()
         ))
     }
@@ -60,16 +60,16 @@ impl JournalError {
         };
         let learn_on = if adapter.exists() && differences.iter().all(fits) {
             format!(
-                "\nTo go on from what this run has learnt, start one with another name from its adapter: \
-                 --set run.name=NAME --set lora.init_from={}",
+                "\nTo keep this run's progress, start a new run from its adapter: --set \
+                 run.name=NAME --set lora.init_from={}",
                 std::path::absolute(&adapter).unwrap_or(adapter).display()
             )
         } else {
             String::new()
         };
         Self::Other(format!(
-            "journal {} was begun with another config; it differs in\n{}\nRestore the old values, or start a new run \
-             (another run.name, or --overwrite){learn_on}",
+            "journal {} was created with a different config; it differs in\n{}\nRestore the old \
+             values, or start a new run (another run.name, or --overwrite){learn_on}",
             path.display(),
             differences.join("\n")
         ))
@@ -77,9 +77,9 @@ impl JournalError {
 
     pub(super) fn other_problems(path: &Path) -> Self {
         Self::Other(format!(
-            "journal {} was begun with other problems: the file of data.source, the model's tokenizer or its chat \
-             template changed since, and the completions in it were sampled for other prompts. Bring the old ones back, \
-             or start a new run (another run.name, or --overwrite)",
+            "journal {} was created with a different dataset: data.source, the tokenizer or the \
+             chat template has changed, so the stored completions no longer match the prompts. \
+             Restore the old files, or start a new run (another run.name, or --overwrite)",
             path.display()
         ))
     }

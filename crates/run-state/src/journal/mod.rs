@@ -206,7 +206,9 @@ impl Journal {
         let started = BlockingWorker::start("journal", COMMIT_LIMIT, work);
         let (requests, thread) = started.map_err(|error| {
             let path = path.display();
-            JournalError::Other(format!("journal {path}: no thread for it: {error}"))
+            JournalError::Other(format!(
+                "journal {path}: can't start the writer thread: {error}"
+            ))
         })?;
         let journal = Self {
             path: path.into(),

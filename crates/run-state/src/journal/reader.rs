@@ -143,7 +143,7 @@ impl Reader {
         // If the stored evaluation lacks a key, it is a different evaluation.
         all.extend(fingerprint::missing(&stored, fingerprint));
         if all.is_empty() && self.problems()? != problems {
-            all.push("  the problems, or how the model is asked them".to_owned());
+            all.push("  the examples or their prompts".to_owned());
         }
         Ok(all)
     }
@@ -156,7 +156,7 @@ impl Reader {
     pub fn counters(&self) -> Result<Counters> {
         let text = self.meta("counters")?.unwrap_or_else(|| "{}".into());
         let read = serde_json::from_str(&text);
-        read.map_err(|error| self.damaged(format!("its counters: {error}")))
+        read.map_err(|error| self.damaged(format!("its counters can't be parsed: {error}")))
     }
 
     pub fn steps_done(&self) -> Result<u64> {
@@ -182,7 +182,7 @@ impl Reader {
         what: &str,
     ) -> Result<Vec<T>> {
         let rows = self.rows(select, params, |row| row.get::<_, Vec<u8>>(0))?;
-        let damaged = |error| self.damaged(format!("record of a {what}: {error}"));
+        let damaged = |error| self.damaged(format!("invalid {what} record: {error}"));
         let decode = |row: Vec<u8>| T::decode(&*row).map_err(damaged);
         rows.into_iter().map(decode).collect()
     }
@@ -217,7 +217,7 @@ impl Reader {
             Ok((checksums::holds(row)?, Arc::new(completion)))
         })?;
         if let Some((_, completion)) = rows.iter().find(|(sound, _)| !sound) {
-            let message = format!("{:?} is not what was written", completion.id());
+            let message = format!("{:?} has an invalid checksum", completion.id());
             return Err(self.damaged(message));
         }
         Ok(rows.into_iter().map(|(_, completion)| completion).collect())
@@ -241,7 +241,7 @@ impl Reader {
             Ok((id, episode))
         })?;
         let sound = |(id, episode): ((i64, u32), Option<v1::Episode>)| {
-            let message = || self.damaged("an episode is not what was written");
+            let message = || self.damaged("an episode is corrupted");
             Ok((id, episode.ok_or_else(message)?))
         };
         rows.into_iter().map(sound).collect()

@@ -139,7 +139,7 @@ impl Writer {
         for table in checksums::TABLES {
             let sound = self.rows(&format!("SELECT * FROM {table}"), [], checksums::holds)?;
             if let Some(at) = sound.iter().position(|sound| !sound) {
-                let message = format!("row {} of {table} is not what was written", at + 1);
+                let message = format!("row {} of {table} has an invalid checksum", at + 1);
                 return Err(self.damaged(message));
             }
         }

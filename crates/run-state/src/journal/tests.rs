@@ -122,7 +122,7 @@ async fn a_run_is_restored_as_it_was_left() {
 }
 
 #[tokio::test]
-async fn the_best_answer_to_a_problem_is_its_first_right_one() {
+async fn the_best_completion_is_the_first_correct_one() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("run.db");
     let (journal, _) = open(&path, &config(&[])).unwrap();
@@ -165,7 +165,7 @@ async fn the_best_answer_to_a_problem_is_its_first_right_one() {
 }
 
 #[tokio::test]
-async fn nobody_is_told_of_a_completion_before_another_connection_can_read_it() {
+async fn a_completion_is_acknowledged_only_after_its_commit() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("run.db");
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -251,7 +251,9 @@ async fn a_journal_of_other_problems_is_refused() {
     let error =
         Journal::open(&path, &fingerprint(&config(&[])), "others", "run-1", |_| {}).unwrap_err();
     assert!(
-        error.to_string().contains("begun with other problems"),
+        error
+            .to_string()
+            .contains("created with a different dataset"),
         "{error}"
     );
     open(&path, &config(&[])).unwrap();
@@ -270,7 +272,7 @@ async fn a_journal_of_another_schema_is_refused() {
 }
 
 #[tokio::test]
-async fn verdicts_that_wait_for_the_group_are_kept_and_then_given() {
+async fn pending_group_rewards_are_stored_and_then_updated() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("run.db");
     let (journal, _) = open(&path, &config(&[])).unwrap();

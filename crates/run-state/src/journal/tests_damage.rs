@@ -70,7 +70,10 @@ async fn a_damaged_journal_is_refused_or_as_it_was() {
         put(&path, &flipped);
         match state(&path).await {
             // The flipped bit is in unused space, so the state must be unchanged.
-            Ok(found) => assert!(found == expected, "byte {at}: another state, silently"),
+            Ok(found) => assert!(
+                found == expected,
+                "byte {at}: the corruption changed the state without an error"
+            ),
             Err(_) => refused += 1,
         }
     }
@@ -91,7 +94,7 @@ async fn a_torn_journal_is_refused_and_named_with_what_to_do() {
         let error = state(&path).await.unwrap_err();
         assert!(matches!(error, JournalError::Damaged(_)), "{error}");
         let text = error.to_string();
-        let all = ["run.db", "bring back a copy", "--overwrite"];
+        let all = ["run.db", "Restore a backup", "--overwrite"];
         assert!(all.iter().all(|part| text.contains(part)), "{text}");
     }
 }
