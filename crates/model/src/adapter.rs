@@ -106,7 +106,8 @@ pub struct Adapter {
 }
 
 impl Adapter {
-    /// Creates a new adapter as PEFT does: A uniform in ±1/√inner (Kaiming with a = √5), and B zero.
+    /// Creates a new adapter as PEFT does: A uniform in ±1/√inner (Kaiming with a = √5), and B
+    /// zero.
     ///
     /// # Errors
     /// Fails if `lora` is out of range.
@@ -162,7 +163,8 @@ impl Adapter {
             let before = matrix.modules.iter().take_while(|other| **other != module);
             let first: usize = before.map(rows).sum();
             let outer: usize = matrix.modules.iter().map(rows).sum();
-            // A layer without an adapter gets zeros, which have no effect and which training doesn't change.
+            // A layer without an adapter gets zeros, which have no effect and which training
+            // doesn't change.
             let has = |side| stored.contains_key(&names.in_peft(layer, &matrix.path, side));
             let is_there = !quirks.is_partial || has("A") || has("B");
             let load = |side: &str, shape: [usize; 2]| {
@@ -377,7 +379,8 @@ struct Quirks {
     has_embeddings: bool,
 }
 
-/// Removes the adapter's name, which some programs leave in a tensor's name, as in `lora_A.default.weight`.
+/// Removes the adapter's name, which some programs leave in a tensor's name, as in
+/// `lora_A.default.weight`.
 fn plain_name(name: &str) -> String {
     for side in [".lora_A.", ".lora_B."] {
         if let Some((module, rest)) = name.split_once(side) {

@@ -1,7 +1,8 @@
-//! The memory limits of this process's control groups, which containers, Slurm jobs and systemd units set.
+//! The memory limits of this process's control groups, which containers, Slurm jobs and systemd
+//! units set.
 //!
-//! A process is limited by its own group and by all groups above it. Version 2 names groups in lines `0::PATH` of
-//! `/proc/self/cgroup`, and version 1 in lines `N:memory:PATH`. Both are read.
+//! A process is limited by its own group and by all groups above it. Version 2 names groups in
+//! lines `0::PATH` of `/proc/self/cgroup`, and version 1 in lines `N:memory:PATH`. Both are read.
 
 use std::{
     fs,
@@ -57,8 +58,8 @@ impl ControlGroups {
                 }
                 _ => continue,
             };
-            // In a container the path may be that of the host, which doesn't exist here. Then the mount itself is the
-            // group.
+            // In a container the path may be that of the host, which doesn't exist here. Then the
+            // mount itself is the group.
             let path = mount.join(path.trim_start_matches('/'));
             let above = path.ancestors().take_while(|path| path.starts_with(&mount));
             groups.extend(above.map(|path| (path.to_owned(), files)));
@@ -102,8 +103,8 @@ pub(crate) fn available() -> Option<usize> {
     ControlGroups::own().available()
 }
 
-/// How many processes the kernel has killed because memory ran out, in this process's control groups or on the whole
-/// machine.
+/// How many processes the kernel has killed because memory ran out, in this process's control
+/// groups or on the whole machine.
 pub fn memory_kills() -> usize {
     let machine = counter(Path::new("/proc/vmstat"), "oom_kill");
     ControlGroups::own().kills() + machine.unwrap_or(0)

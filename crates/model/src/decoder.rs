@@ -338,7 +338,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Computes [`Decoder::sequence_log_probs`] on a GPU, with sampling passes that score a token in each row.
+    /// Computes [`Decoder::sequence_log_probs`] on a GPU, with sampling passes that score a token
+    /// in each row.
     pub(crate) fn sampling_log_probs(
         &self,
         model: &CudaModel,

@@ -6,7 +6,8 @@
 
 use crate::kernels::{scatter::mix, thread_pool};
 
-/// The number of neighbouring values whose random numbers come from one 64-bit number, with 16 bits each.
+/// The number of neighbouring values whose random numbers come from one 64-bit number, with 16 bits
+/// each.
 const TOGETHER: usize = 4;
 const ROWS: usize = 16;
 
@@ -42,7 +43,8 @@ impl<'a> DropMask<'a> {
         }
     }
 
-    /// Returns x `[rows, width]` with dropped values set to 0, and the others scaled by 1 / (1 − p).
+    /// Returns x `[rows, width]` with dropped values set to 0, and the others scaled by 1 / (1 −
+    /// p).
     pub(crate) fn apply(&self, x: &[f32], width: usize) -> Vec<f32> {
         let mut out = vec![0f32; x.len()];
         thread_pool::for_each_chunk(&mut out, ROWS * width, |chunk, out| {

@@ -1,8 +1,8 @@
-//! Writes a model with its adapter merged in for other programs: a folder for `transformers`, or a GGUF file for
-//! llama.cpp.
+//! Writes a model with its adapter merged in for other programs: a folder for `transformers`, or a
+//! GGUF file for llama.cpp.
 //!
-//! A merged matrix is `W + scale · B A`, summed in f32 and rounded once to the type in which it is stored. The whole
-//! model is in memory while it is written.
+//! A merged matrix is `W + scale · B A`, summed in f32 and rounded once to the type in which it is
+//! stored. The whole model is in memory while it is written.
 
 use std::path::Path;
 
@@ -79,8 +79,8 @@ impl Export {
         hf_folder::write(folder, &self.place, &self.model.text, &self.merged(), dtype)
     }
 
-    /// Writes a GGUF file. If the model came from a GGUF file, its metadata and all tensors without an adapter stay as
-    /// they are.
+    /// Writes a GGUF file. If the model came from a GGUF file, its metadata and all tensors without
+    /// an adapter stay as they are.
     ///
     /// # Errors
     /// Fails if the file can't be written, or the format can't express something.

@@ -1,6 +1,7 @@
 //! The policy: a frozen language model with a LoRA adapter, for sampling and for training.
 //!
-//! - [`ModelSource`], [`open()`], [`Tokenizer`], [`ChatTemplate`]: a model's files, read by `crates/model-files`.
+//! - [`ModelSource`], [`open()`], [`Tokenizer`], [`ChatTemplate`]: a model's files, read by
+//!   `crates/model-files`.
 //! - [`Decoder`]: the transformer. [`Decoder::advance`] runs prefill and decode steps over a paged
 //!   [`KvCache`], and [`Decoder::forward`] returns [`SavedActivations`] for the backward pass.
 //! - `cpu`: the layers on a CPU, with the functions of [`kernels`]. `cuda`: the layers on a GPU.

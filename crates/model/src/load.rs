@@ -78,8 +78,8 @@ pub fn parse_device(text: &str) -> Result<Device> {
     Gpu::open(ordinal).map(Device::Cuda)
 }
 
-/// Checks that [`parse_device`] would find a GPU ("cuda:N") and its libraries, without creating a CUDA context. Any other
-/// device passes.
+/// Checks that [`parse_device`] would find a GPU ("cuda:N") and its libraries, without creating a
+/// CUDA context. Any other device passes.
 ///
 /// # Errors
 /// The error says what is missing, and how to get it.
@@ -164,8 +164,8 @@ impl<'a> Loader<'a> {
         })
     }
 
-    /// The format of weights on a CPU: f32 if the config says so or the model is stored in f32 or f16, and else the
-    /// fastest format of this processor (see docs/performance.md).
+    /// The format of weights on a CPU: f32 if the config says so or the model is stored in f32 or
+    /// f16, and else the fastest format of this processor (see docs/performance.md).
     fn format(&self) -> Format {
         let first = "model.layers.0.self_attn.q_proj.weight";
         match self.options.dtype {

@@ -71,8 +71,8 @@ pub struct PassMemory {
 }
 
 impl PassMemory {
-    /// The memory that a pass takes on a GPU, computed without a GPU and without loading the model. `dtype` is the type of
-    /// the frozen weights.
+    /// The memory that a pass takes on a GPU, computed without a GPU and without loading the model.
+    /// `dtype` is the type of the frozen weights.
     ///
     /// # Errors
     /// Fails if the GPU kernels don't support the model's shapes.
@@ -105,7 +105,8 @@ impl PassMemory {
         kept * self.layer + (self.layers - kept) * self.input + again
     }
 
-    /// The memory of this pass in a process that has run `largest` before, whose buffers stay allocated.
+    /// The memory of this pass in a process that has run `largest` before, whose buffers stay
+    /// allocated.
     pub fn beside(&self, largest: &Self) -> Self {
         Self {
             working: self.working.max(largest.working),
@@ -312,7 +313,8 @@ impl Widths {
     }
 }
 
-/// The memory that the system could provide without swapping, and that the process's control groups allow.
+/// The memory that the system could provide without swapping, and that the process's control groups
+/// allow.
 fn cpu_available() -> Option<usize> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
     let system = meminfo.as_deref().and_then(mem_available);

@@ -13,7 +13,7 @@ use tina_model_files::{ModelError, Result};
 /// The next-token log-probs at one position, at temperature 1.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ranked {
-    /// The log-prob of the next token in the text, or `None` after the last token.
+    /// The log-prob of the next token in the sequence, or `None` after the last token.
     pub logprob: Option<f32>,
     /// The most likely tokens and their log-probs, in descending order.
     pub likeliest: Vec<(u32, f32)>,

@@ -196,7 +196,8 @@ impl Decoder {
     /// Runs the forward pass over packed sequences.
     ///
     /// # Errors
-    /// Fails if there are no rows, an id is unknown, or a sequence is longer than the model's context.
+    /// Fails if there are no rows, an id is unknown, or a sequence is longer than the model's
+    /// context.
     pub fn forward(
         &self,
         rows: &PackedRows,

@@ -174,7 +174,8 @@ impl LayerBackward<'_> {
     /// Backpropagates through a linear layer with LoRA. `d` is the gradient of its output, and
     /// `d_x` receives the gradient of its input x, `[rows, inner]`, plus `add`.
     ///
-    /// With u = s dY B and t = s dropout(x) Aᵀ: dB = dYᵀ t, dA = uᵀ dropout(x), dx = dY W + dropout(u A).
+    /// With u = s dY B and t = s dropout(x) Aᵀ: dB = dYᵀ t, dA = uᵀ dropout(x), dx = dY W +
+    /// dropout(u A).
     pub(crate) fn linear(
         &mut self,
         module: LoraModule,

@@ -139,7 +139,8 @@ pub(crate) enum SavedLayer {
 
 /// Activation buffers that are currently unused, and that later passes reuse instead of allocating.
 ///
-/// The pool never holds more than the largest pass so far has needed, whatever the order of small and large passes.
+/// The pool never holds more than the largest pass so far has needed, whatever the order of small
+/// and large passes.
 #[derive(Debug, Default)]
 pub(crate) struct ActivationPool(Mutex<FreeLayers>);
 
@@ -151,8 +152,8 @@ struct FreeLayers {
 }
 
 impl ActivationPool {
-    /// Prepares for a pass with `count` layers of `need` bytes. Memory is freed until the pool and the pass together
-    /// take no more than the largest pass so far.
+    /// Prepares for a pass with `count` layers of `need` bytes. Memory is freed until the pool and
+    /// the pass together take no more than the largest pass so far.
     pub(crate) fn prepare(&self, count: usize, need: usize) {
         let mut store = lock(&self.0);
         store.limit = store.limit.max(count * need);

@@ -40,7 +40,8 @@ struct SampledPass {
 }
 
 impl SampledRows {
-    /// Forgets all rows. From now on up to `room` rows of sampling passes with `adapter` are stored.
+    /// Forgets all rows. From now on up to `room` rows of sampling passes with `adapter` are
+    /// stored.
     pub(crate) fn restart(&mut self, adapter: &Adapter, room: usize) {
         *self = Self {
             adapter: (room > 0).then(|| adapter.clone()),

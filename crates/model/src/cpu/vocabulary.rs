@@ -32,8 +32,8 @@ struct TargetRow<'a> {
 }
 
 impl CpuModel {
-    /// The number of rows whose logits are computed at a time. With vocabularies of about 50,000 tokens they fit into
-    /// the processor's cache.
+    /// The number of rows whose logits are computed at a time. With vocabularies of about 50,000
+    /// tokens they fit into the processor's cache.
     pub(crate) const SLICE: usize = 64;
 
     /// The size in bytes of the probabilities that a pass saves, or `None` if they are recomputed.

@@ -24,7 +24,8 @@ pub(crate) struct Backward<'a, 'p> {
     pub(crate) pass: CudaPass<'p>,
     pub(crate) saved: &'a CudaActivations,
     pub(crate) at: BackwardBuffers,
-    /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and then Bᵀ.
+    /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and
+    /// then Bᵀ.
     gradients: &'a Buffer<f32>,
     /// The LoRA scale s.
     scale: f32,

@@ -35,7 +35,8 @@ pub struct GpuMemory {
     pub free: usize,
 }
 
-/// An open GPU. All threads share its one stream, so work is done and memory is freed in the order of their calls.
+/// An open GPU. All threads share its one stream, so work is done and memory is freed in the order
+/// of their calls.
 #[derive(Debug)]
 pub struct Gpu {
     stream: Arc<CudaStream>,
@@ -194,7 +195,8 @@ impl Gpu {
         Ok(self.stream.context().compute_capability()?)
     }
 
-    /// The number of free bytes. Memory that this process has freed is returned to the system first.
+    /// The number of free bytes. Memory that this process has freed is returned to the system
+    /// first.
     pub fn free_bytes(&self) -> Option<usize> {
         let context = self.stream.context();
         if context.has_async_alloc() {
@@ -235,7 +237,8 @@ impl Gpu {
             arguments.iter().map(|a| address(a).cast_mut()).collect();
         let [x, y, z] = grid.map(|blocks| blocks as u32);
         let (function, stream) = (kernel.cu_function(), self.stream()?.cu_stream());
-        // SAFETY: each argument has the type of the kernel's parameter, and is copied before the call returns.
+        // SAFETY: each argument has the type of the kernel's parameter, and is copied before the
+        // call returns.
         unsafe {
             result::launch_kernel(
                 function,
@@ -405,7 +408,8 @@ impl<T: DeviceRepr> Buffer<T> {
 }
 
 impl<T> Drop for Buffer<T> {
-    /// Binds the context, because a buffer may be dropped on any thread and freeing memory needs a current context.
+    /// Binds the context, because a buffer may be dropped on any thread and freeing memory needs a
+    /// current context.
     fn drop(&mut self) {
         let context = self.0.context();
         context.record_err(context.bind_to_thread());

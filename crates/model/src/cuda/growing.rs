@@ -100,7 +100,7 @@ impl GrowingMemory {
         self.pieces.iter().sum()
     }
 
-    /// Copies bytes from one place in this memory to another.
+    /// Copies `bytes` bytes between two offsets in this memory.
     pub(super) fn copy(&self, from: usize, to: usize, bytes: usize) -> Result<(), DriverError> {
         let [from, to] = [from, to].map(|at| self.start + at as u64);
         let stream = self.gpu.stream()?.cu_stream();

@@ -20,7 +20,8 @@ pub struct GpuSpeed {
     pub flops: f64,
 }
 
-/// Work that takes less time than this is repeated, because a single launch is too short to measure.
+/// Work that takes less time than this is repeated, because a single launch is too short to
+/// measure.
 const LONG: Duration = Duration::from_millis(10);
 
 impl Gpu {

@@ -113,7 +113,8 @@ impl Slot {
 /// The slots that get tokens in a pass.
 #[derive(Default)]
 pub(crate) struct SlotPlan {
-    /// The slot, the position of its first new token, and the number of new tokens, in the order of the pass's rows.
+    /// The slot, the position of its first new token, and the number of new tokens, in the order of
+    /// the pass's rows.
     runs: Vec<(usize, usize, usize)>,
     /// The position of each new token.
     pub(crate) positions: Vec<u32>,
@@ -157,8 +158,9 @@ impl KvCache {
         self.slots.len()
     }
 
-    /// The number of bytes that are allocated for keys and values. It grows with the tokens that prompts and slots hold
-    /// at once, in steps of about 16 MiB on a CPU and a 64th of the memory on a GPU.
+    /// The number of bytes that are allocated for keys and values. It grows with the tokens that
+    /// prompts and slots hold at once, in steps of about 16 MiB on a CPU and a 64th of the memory
+    /// on a GPU.
     pub fn bytes(&self) -> usize {
         self.pool.pages.bytes() + self.states.bytes()
     }
@@ -248,7 +250,8 @@ impl KvCache {
     /// Starts a completion of `prompt` in `slot`.
     ///
     /// # Errors
-    /// Fails if there is no such slot, it is in use, the prompt doesn't fit, or another cache computed the prompt.
+    /// Fails if there is no such slot, it is in use, the prompt doesn't fit, or another cache
+    /// computed the prompt.
     pub fn attach(&mut self, slot: usize, prompt: &PromptKv) -> Result<()> {
         self.check_prompt(prompt.len())?;
         let place = self.slots.get_mut(slot).ok_or_else(|| no_slot(slot))?;

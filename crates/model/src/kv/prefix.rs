@@ -6,7 +6,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::kernels::attention::PAGE;
 
-/// The SHA-256 of a page's tokens and all tokens before them. Its keys and values depend only on these.
+/// The SHA-256 of a page's tokens and all tokens before them. Its keys and values depend only on
+/// these.
 type PageKey = [u8; 32];
 
 /// A page whose keys and values a prompt can reuse.
