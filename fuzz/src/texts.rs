@@ -71,7 +71,7 @@ workers = [{ device = \"cpu\", slots = 4 }]
 }
 
 /// Reads a dataset twice: once with a filter and nested field paths, and once with plain columns.
-fn read_dataset(path: &Path) -> Option<()> {
+fn try_row_formats(path: &Path) -> Option<()> {
     let source = path.display().to_string().parse::<Source>().ok()?;
     let template = |text| PromptTemplate::parse(text).expect("a template");
     let formats = [
@@ -91,7 +91,7 @@ fn read_dataset(path: &Path) -> Option<()> {
 
 /// Reads the input as a JSONL dataset.
 pub fn json_lines(bytes: &[u8]) -> Option<()> {
-    read_dataset(&file("problems.jsonl", bytes))
+    try_row_formats(&file("problems.jsonl", bytes))
 }
 
 /// Returns datasets with flat rows, nested rows, and JSON embedded in strings.
@@ -109,7 +109,7 @@ pub fn json_lines_seeds() -> Vec<Vec<u8>> {
 
 /// Reads the input as a Parquet dataset.
 pub fn parquet(bytes: &[u8]) -> Option<()> {
-    read_dataset(&file("problems.parquet", bytes))
+    try_row_formats(&file("problems.parquet", bytes))
 }
 
 /// Returns a file with two row groups for each compression codec.
