@@ -178,7 +178,8 @@ fn run_once(command: &mut Command) -> Result<Value> {
     let output = child.wait_with_output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let last = text.lines().rfind(|line| line.starts_with('{'));
-    let (Some(last), true) = (last, output.status.success()) else {
+    let last = if output.status.success() { last } else { None };
+    let Some(last) = last else {
         return Err(format!(
             "the benchmark failed or printed no results ({})\n{text}",
             output.status

@@ -12,8 +12,8 @@
 //!
 //! `tests/mutations.rs` runs thousands of mutations per target on any toolchain. To use cargo-fuzz,
 //! first write the seeds with `TINA_FUZZ_CORPUS=fuzz/corpus cargo test -p tina-fuzz corpus`. Then
-//! run one target in this folder: `TINA_FUZZ_TARGET=gguf cargo +nightly fuzz run target
-//! fuzz/corpus/gguf`.
+//! run one target in this folder:
+//! `TINA_FUZZ_TARGET=gguf cargo +nightly fuzz run target fuzz/corpus/gguf`.
 
 #![allow(
     clippy::unwrap_used,
