@@ -273,30 +273,6 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
         let reason = format!("format {} is not supported", state.format);
         return Err(damaged(folder, STATE, reason));
     }
-
-    /// Reads a file of a checkpoint, and checks it against `sums`, the content of `SHA256SUMS`.
-    fn read_verified(folder: &Path, name: &str, sums: &[u8]) -> Result<Vec<u8>, CheckpointError> {
-        let bytes = read_file(folder, name)?;
-        let expected = sum(name, &bytes);
-        let listed = String::from_utf8_lossy(sums);
-        if listed.lines().any(|line| line == expected.trim_end()) {
-            return Ok(bytes);
-        }
-        let reason = "its content does not match the digest in SHA256SUMS";
-        Err(damaged(folder, name, reason.to_owned()))
-    }
-
-    fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
-        let path = folder.join(name);
-        fs::read(&path).map_err(io_error(&path))
-    }
-
-    fn damaged(folder: &Path, name: &str, reason: String) -> CheckpointError {
-        CheckpointError::Damaged {
-            path: folder.join(name),
-            reason,
-        }
-    }
     let result = if state.has_result {
         let bytes = read_verified(folder, RESULT, &sums)?;
         let decoded = StepResult::decode(bytes.as_slice());
@@ -316,6 +292,30 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
         adapter: adapter.into(),
         result,
     })
+}
+
+/// Reads a file of a checkpoint, and checks it against `sums`, the content of `SHA256SUMS`.
+fn read_verified(folder: &Path, name: &str, sums: &[u8]) -> Result<Vec<u8>, CheckpointError> {
+    let bytes = read_file(folder, name)?;
+    let expected = sum(name, &bytes);
+    let listed = String::from_utf8_lossy(sums);
+    if listed.lines().any(|line| line == expected.trim_end()) {
+        return Ok(bytes);
+    }
+    let reason = "its content does not match the digest in SHA256SUMS";
+    Err(damaged(folder, name, reason.to_owned()))
+}
+
+fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
+    let path = folder.join(name);
+    fs::read(&path).map_err(io_error(&path))
+}
+
+fn damaged(folder: &Path, name: &str, reason: String) -> CheckpointError {
+    CheckpointError::Damaged {
+        path: folder.join(name),
+        reason,
+    }
 }
 
 fn unhex(text: &str) -> Option<Vec<u8>> {

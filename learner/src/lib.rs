@@ -4,8 +4,8 @@
 //! on one batch after another. Data-parallel [`ranks`] may compute parts of each gradient.
 //!
 //! The learner guarantees the following:
-//! - The same batch on the same state gives the same adapter bytes, resumed or not, with one rank or
-//!   several.
+//! - The same batch on the same state gives the same adapter bytes, resumed or not, with one rank
+//!   or several.
 //! - A batch is trained on only if its tokens were sampled by versions that the run allows.
 //! - If a step has a checkpoint, that is on disk before the next step begins.
 //!

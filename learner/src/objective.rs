@@ -169,11 +169,6 @@ pub(crate) fn weighted_sequences(
                 normaliser.count(index, sample.token_count());
             }
         }
-
-        fn is_in_loss(sample: &ScoredSample, settings: &TrainSettings) -> bool {
-            let is_masked = settings.algorithm.mask_truncated && sample.truncated;
-            sample.reward.is_some() && !is_masked
-        }
     }
     // A KL term or a teacher gives tokens a gradient even if their advantage is 0.
     let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
@@ -192,6 +187,11 @@ pub(crate) fn weighted_sequences(
         }
     }
     sequences
+}
+
+fn is_in_loss(sample: &ScoredSample, settings: &TrainSettings) -> bool {
+    let is_masked = settings.algorithm.mask_truncated && sample.truncated;
+    sample.reward.is_some() && !is_masked
 }
 
 /// Finds the samples for which the learner's log-probs differ from the sampler's (the

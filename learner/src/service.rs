@@ -1,7 +1,7 @@
 //! The learner's service loop: carries messages between the coordinator and the [`LearnerRun`].
 //!
-//! 1. On Welcome it loads the run's model, restores the checkpoint that the run resumes from, publishes
-//!    the adapter, and reports Ready.
+//! 1. On Welcome it loads the run's model, restores the checkpoint that the run resumes from,
+//!    publishes the adapter, and reports Ready.
 //! 2. For each batch it trains, publishes the new adapter (weight sync), and reports the result.
 //!    The checkpoint is written concurrently, while workers already sample with the new adapter.
 //! 3. When the run ends or the process is shut down, it cancels the running step and saves a
@@ -192,8 +192,8 @@ impl Learner {
         }
     }
 
-    /// Makes the run continue from the version that the coordinator has recorded. If the run's model
-    /// isn't loaded, this loads it.
+    /// Makes the run continue from the version that the coordinator has recorded. If the run's
+    /// model isn't loaded, this loads it.
     async fn resume(&mut self, welcome: LearnerWelcome) -> Result<(), LearnerError> {
         let spec = welcome.spec.unwrap_or_default();
         let resume = welcome.resume;

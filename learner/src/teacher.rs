@@ -137,8 +137,8 @@ impl Teacher {
     /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. This happens
     /// after group normalisation, so groups with equal rewards still have a learning signal.
     ///
-    /// Also returns the mean of `log p_policy - log p_teacher`, which estimates the KL divergence from
-    /// the teacher, and the cost of the passes for it.
+    /// Also returns the mean of `log p_policy - log p_teacher`, which estimates the KL divergence
+    /// from the teacher, and the cost of the passes for it.
     pub(crate) fn advise(
         &self,
         trainer: &Trainer,

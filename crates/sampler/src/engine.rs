@@ -232,7 +232,8 @@ impl Engine {
         self.swap_adapter();
     }
 
-    /// Changes the version of the current adapter, after a training step that didn't change its weights.
+    /// Changes the version of the current adapter, after a training step that didn't change its
+    /// weights.
     pub fn rename_adapter(&mut self, version: PolicyVersion) {
         self.adapter.rename(version);
     }
@@ -461,7 +462,8 @@ fn prompt_error(request: &Request, error: &ModelError) -> String {
     format!("prompt of group {}: {error}", request.id)
 }
 
-/// Frees the memory of an adapter on another thread, because this takes milliseconds for a large one.
+/// Frees the memory of an adapter on another thread, because this takes milliseconds for a large
+/// one.
 fn drop_on_other_thread(adapter: PolicyAdapter) {
     let thread = std::thread::Builder::new().name("old adapter".to_owned());
     // If no thread can be started, the adapter is dropped here with the closure.

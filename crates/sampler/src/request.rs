@@ -17,7 +17,8 @@ pub struct Request {
     pub id: u64,
     /// The token ids of the prompt.
     pub prompt: Vec<u32>,
-    /// A part of the completions' seeds, which also contain the engine's seed, their index and the policy version.
+    /// A part of the completions' seeds, which also contain the engine's seed, their index and the
+    /// policy version.
     pub prompt_key: [u8; PROMPT_KEY_BYTES],
     /// The sampling parameters, and the conditions that end a completion.
     pub params: SamplingParams,
@@ -49,7 +50,8 @@ pub fn distribution_of(params: &SamplingParams) -> Distribution {
 /// The events that [`Engine::step`](crate::Engine::step) returns.
 #[derive(Debug)]
 pub enum Event {
-    /// A completion has new tokens. Only an engine [with token events](crate::Engine::with_token_events) reports this.
+    /// A completion has new tokens. Only an engine [with token
+    /// events](crate::Engine::with_token_events) reports this.
     Tokens {
         /// The id of the request.
         id: u64,

@@ -19,7 +19,8 @@ const MIN_PROMPT_ROWS: usize = 128;
 const LOW_LATENCY_ROWS: usize = 32;
 /// Slots are added while the KV cache takes less than this share of its memory.
 const GROW_BELOW: f64 = 0.6;
-/// No sequence starts if the KV cache would then take more than this share of its memory. Above it, slots are removed.
+/// No sequence starts if the KV cache would then take more than this share of its memory. Above it,
+/// slots are removed.
 const SHRINK_ABOVE: f64 = 0.9;
 
 /// One completion of a request.
@@ -153,7 +154,8 @@ impl BatchScheduler {
         Ok(())
     }
 
-    /// Removes completions of a request, or all of them if `indices` is empty. Returns the slots that became free.
+    /// Removes completions of a request, or all of them if `indices` is empty. Returns the slots
+    /// that became free.
     pub(crate) fn cancel(&mut self, id: u64, indices: &[u32]) -> Vec<usize> {
         self.waiting
             .retain(|sample| !sample.is_selected(id, indices));
@@ -195,7 +197,8 @@ impl BatchScheduler {
         fewest.map(|sequence| sequence.slot)
     }
 
-    /// Whether there is memory for a sequence with this many new pages to start, or to continue after a preemption.
+    /// Whether there is memory for a sequence with this many new pages to start, or to continue
+    /// after a preemption.
     pub(crate) fn may_start(&self, kv: &KvUsage, pages: usize) -> bool {
         self.limit.admits(kv.after_next_pass() + pages * kv.page)
     }

@@ -1,7 +1,7 @@
 //! The random numbers of a completion.
 //!
-//! They depend only on the run's seed, the prompt key, the sample's index and the policy version. So any worker samples
-//! the same completion.
+//! They depend only on the run's seed, the prompt key, the sample's index and the policy version.
+//! So any worker samples the same completion.
 
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -17,8 +17,8 @@ pub struct Uniforms {
 }
 
 impl Uniforms {
-    /// Creates a ChaCha8 generator. Its seed is the SHA-256 of run seed, prompt key, sample index and adapter digest,
-    /// with integers in little-endian order.
+    /// Creates a ChaCha8 generator. Its seed is the SHA-256 of run seed, prompt key, sample index
+    /// and adapter digest, with integers in little-endian order.
     pub fn new(
         run_seed: u64,
         prompt_key: &[u8; PROMPT_KEY_BYTES],

@@ -36,7 +36,8 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    /// Creates a completion without tokens. `max_sequence_tokens` limits prompt and completion together.
+    /// Creates a completion without tokens. `max_sequence_tokens` limits prompt and completion
+    /// together.
     pub(crate) fn new(
         request: Arc<Request>,
         index: u32,
@@ -86,8 +87,8 @@ impl Sequence {
         Ok(grammar.is_complete())
     }
 
-    /// The tokens whose keys and values are not yet computed, if the cache has the first `cached` tokens of prompt and
-    /// completion.
+    /// The tokens whose keys and values are not yet computed, if the cache has the first `cached`
+    /// tokens of prompt and completion.
     pub(crate) fn uncached(&self, cached: usize) -> &[u32] {
         let of_completion = cached.saturating_sub(self.request.prompt.len());
         self.tokens.get(of_completion..).unwrap_or_default()

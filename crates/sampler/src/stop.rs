@@ -1,11 +1,12 @@
 //! Finds stop strings in the text of a completion as its tokens come.
 //!
-//! A stop string may begin in one token and end in another, and the bytes of a character may be spread over several
-//! tokens.
+//! A stop string may begin in one token and end in another, and the bytes of a character may be
+//! spread over several tokens.
 
 /// Turns tokens into text. This is the tokenizer, or a replacement in tests.
 pub trait TokenText: Send + Sync {
-    /// The text of these tokens, including special tokens. Bytes of incomplete characters become U+FFFD.
+    /// The text of these tokens, including special tokens. Bytes of incomplete characters become
+    /// U+FFFD.
     fn text(&self, tokens: &[u32]) -> Result<String, String>;
 }
 
@@ -26,8 +27,8 @@ pub struct StopScan {
     stops: Vec<String>,
     /// The end of the text before `read`, in which a stop string may begin.
     tail: String,
-    /// Tokens `[context, read)` were read already. They are decoded again with the next tokens, because a token's text
-    /// may depend on the one before it.
+    /// Tokens `[context, read)` were read already. They are decoded again with the next tokens,
+    /// because a token's text may depend on the one before it.
     context: usize,
     read: usize,
 }
@@ -42,8 +43,8 @@ impl StopScan {
         }
     }
 
-    /// Whether the text contains a stop string. `tokens` are all tokens of the completion so far. Call this after each
-    /// token.
+    /// Whether the text contains a stop string. `tokens` are all tokens of the completion so far.
+    /// Call this after each token.
     pub fn reached(&mut self, tokens: &[u32], decode: &dyn TokenText) -> Result<bool, String> {
         if self.stops.is_empty() {
             return Ok(false);

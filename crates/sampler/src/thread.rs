@@ -55,8 +55,8 @@ pub struct EngineThread {
 }
 
 impl EngineThread {
-    /// Moves the engine to its own thread. The channels have no bound, because there is at most one event for each
-    /// requested sample, or for each token.
+    /// Moves the engine to its own thread. The channels have no bound, because there is at most one
+    /// event for each requested sample, or for each token.
     ///
     /// # Errors
     /// Fails if the system can't start a thread.

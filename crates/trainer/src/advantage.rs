@@ -1,20 +1,20 @@
 //! Group-relative advantages, which compare a completion's reward with the other completions of its
 //! prompt.
 //!
-//! - [`Advantage::Group`]: `A = (r - mean) / (std + 1e-4)` with the unbiased standard deviation: GRPO
-//!   (DeepSeekMath, arXiv 2402.03300, section 4.1.2), with the constants of TRL 0.15.2, which Tina's
-//!   recipe is built on.
-//! - [`Advantage::Unscaled`]: `A = r - mean`: dividing by the standard deviation gives prompts that are
-//!   almost always, or almost never, solved more weight than others (Dr. GRPO: Liu et al., arXiv
-//!   2503.20783, section 3).
-//! - [`Advantage::Batch`]: `A = (r - mean) / (std + 1e-4)` with the mean of the group and the standard
-//!   deviation of all rewards of the batch, which a few completions can't throw off (Liu et al., arXiv
-//!   2508.08221, section 4.1; TRL's `scale_rewards = "batch"`).
-//! - [`Advantage::LeaveOneOut`]: `A = r - mean of the others`, which is `n / (n - 1)` times the distance
-//!   from the mean: RLOO (arXiv 2402.14740, equation 8).
+//! - [`Advantage::Group`]: `A = (r - mean) / (std + 1e-4)` with the unbiased standard deviation:
+//!   GRPO (DeepSeekMath, arXiv 2402.03300, section 4.1.2), with the constants of TRL 0.15.2, which
+//!   Tina's recipe is built on.
+//! - [`Advantage::Unscaled`]: `A = r - mean`: dividing by the standard deviation gives prompts that
+//!   are almost always, or almost never, solved more weight than others (Dr. GRPO: Liu et al.,
+//!   arXiv 2503.20783, section 3).
+//! - [`Advantage::Batch`]: `A = (r - mean) / (std + 1e-4)` with the mean of the group and the
+//!   standard deviation of all rewards of the batch, which a few completions can't throw off (Liu
+//!   et al., arXiv 2508.08221, section 4.1; TRL's `scale_rewards = "batch"`).
+//! - [`Advantage::LeaveOneOut`]: `A = r - mean of the others`, which is `n / (n - 1)` times the
+//!   distance from the mean: RLOO (arXiv 2402.14740, equation 8).
 //! - [`Advantage::Whitened`]: `r - mean` of the group, divided by the standard deviation of these
-//!   differences over the batch (their mean is 0): REINFORCE++ with baseline (arXiv 2501.03262, section
-//!   3.2).
+//!   differences over the batch (their mean is 0): REINFORCE++ with baseline (arXiv 2501.03262,
+//!   section 3.2).
 
 use tina_config::Advantage;
 

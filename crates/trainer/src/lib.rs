@@ -25,7 +25,8 @@
 //! # }
 //! ```
 //!
-//! The learner (`tina-learner`) and the Tinker API (`tina-tinker`) are services around a [`Trainer`].
+//! The learner (`tina-learner`) and the Tinker API (`tina-tinker`) are services around a
+//! [`Trainer`].
 //!
 //! The same calls always give a bit-identical adapter, for any number of data-parallel [`ranks`].
 //!

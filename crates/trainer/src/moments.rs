@@ -19,7 +19,8 @@ impl Moments {
         safetensors::serialize(named, None).map_err(|error| error.to_string())
     }
 
-    /// Reads a file of moments for these parameters. An error names the moment that is missing or has another shape.
+    /// Reads a file of moments for these parameters. An error names the moment that is missing or
+    /// has another shape.
     pub(crate) fn from_safetensors(
         bytes: &[u8],
         updates: u64,

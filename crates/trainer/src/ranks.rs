@@ -267,7 +267,7 @@ impl Gathering<'_> {
                 warn!(
                     late,
                     seconds = allowed.as_secs_f64(),
-                    "ranks timed out; rank 0 computes their micro-batches"
+                    "ranks timed out; recomputing their micro-batches"
                 );
                 self.alone = true;
                 self.dismiss_all(

@@ -106,7 +106,8 @@ impl From<Vec<f32>> for PerToken {
 }
 
 impl TrainingSequence {
-    /// A completion of a prompt, sampled by the current policy, with an advantage and a weight of 1.
+    /// A completion of a prompt, sampled by the current policy, with an advantage and a weight of
+    /// 1.
     pub fn new(prompt: impl Into<Arc<[u32]>>, tokens: impl Into<Arc<[u32]>>) -> Self {
         Self {
             prompt: prompt.into(),
@@ -133,7 +134,7 @@ impl TrainingSequence {
         let targets = self.target_count();
         let fits = match &self.is_target {
             Some(is_target) => is_target.len() == tokens && self.targets.is_none(),
-            None => tokens > 0 && targets % tokens == 0,
+            None => tokens > 0 && targets.is_multiple_of(tokens),
         };
         if !fits || targets == 0 {
             return Err(format!("{targets} targets for {tokens} tokens"));

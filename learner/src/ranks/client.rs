@@ -254,15 +254,6 @@ fn work(
             Adapter::from_safetensors(file, &train.lora, decoder.config(), decoder.device());
         *latest = Some(received.map_err(LearnerError::from)?);
     }
-
-    /// Sends a reply to rank 0, frame by frame. A closed stream cancels the job.
-    fn send_reply(outgoing: &Sender<Message>, reply: &RankAnswer) -> Result<(), TrainError> {
-        for frame in frames(&encode(reply)) {
-            let sent = outgoing.blocking_send(Message::Frame(frame));
-            sent.map_err(|_| TrainError::Cancelled)?;
-        }
-        Ok(())
-    }
     let Some(adapter) = latest.as_ref() else {
         return Err(End::lost("the adapter for a job was never sent"));
     };
@@ -278,5 +269,14 @@ fn work(
         seconds = started.elapsed().as_secs_f64(),
         "this rank's share of a gradient is done"
     );
+    Ok(())
+}
+
+/// Sends a reply to rank 0, frame by frame. A closed stream cancels the job.
+fn send_reply(outgoing: &Sender<Message>, reply: &RankAnswer) -> Result<(), TrainError> {
+    for frame in frames(&encode(reply)) {
+        let sent = outgoing.blocking_send(Message::Frame(frame));
+        sent.map_err(|_| TrainError::Cancelled)?;
+    }
     Ok(())
 }

@@ -45,7 +45,8 @@ impl Engine {
         })
     }
 
-    /// Allocates memory for more pages. If the device has too little, this lowers the limit and returns false.
+    /// Allocates memory for more pages. If the device has too little, this lowers the limit and
+    /// returns false.
     fn reserve(&mut self, pages: usize) -> bool {
         match self.cache.reserve(pages) {
             Err(error) if error.is_out_of_memory() && self.cache.bytes() > 0 => {
@@ -116,7 +117,9 @@ impl Engine {
         // The sample also copies the prompt's last page and its recurrent state.
         let pages = prompt + sampled.div_ceil(PAGE) + 1 + state;
         // Prompts that were queued since `kv` was measured have allocated pages.
-        (kv.held, kv.page) = self.cache.pages_held();
+        let (held, page) = self.cache.pages_held();
+        kv.held = held;
+        kv.page = page;
         let next: usize = kv.sequences.iter().map(|sequence| sequence.pages).sum();
         self.scheduler.may_start(kv, pages) && self.reserve(next + pages)
     }

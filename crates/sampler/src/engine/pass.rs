@@ -168,7 +168,8 @@ impl Engine {
         ))
     }
 
-    /// Samples the first tokens of the sequences in these slots from their prompts, and returns the number of tokens.
+    /// Samples the first tokens of the sequences in these slots from their prompts, and returns the
+    /// number of tokens.
     pub(super) fn first_tokens(&mut self, started: &[StartedSequence]) -> u64 {
         if started.is_empty() {
             return 0;

@@ -31,7 +31,8 @@ pub(super) struct Prompts {
     pub(super) open: Vec<Open>,
 }
 
-/// Whether two requests have the same prompt. Ids may be used again, so the content is compared, too.
+/// Whether two requests have the same prompt. Ids may be used again, so the content is compared,
+/// too.
 pub(super) fn same_prompt(a: &Request, b: &Request) -> bool {
     a.id == b.id && a.prompt == b.prompt
 }

@@ -1,5 +1,5 @@
-//! CISPO (MiniMax-M1, arXiv 2506.13585, equations 4 and 5): REINFORCE with a clipped importance weight
-//! that has no gradient of its own,
+//! CISPO (MiniMax-M1, arXiv 2506.13585, equations 4 and 5): REINFORCE with a clipped importance
+//! weight that has no gradient of its own,
 //!
 //! ```text
 //! -sg(min(r, 1 + clip_high)) A log new,    r = exp(new - old)

@@ -9,7 +9,8 @@
 //! - [`Kl`] is the KL penalty against the reference model, implemented in [`kl`].
 //! - [`Importance`] is the importance sampling correction for off-policy tokens, in [`importance`].
 //!
-//! The weights come with the sequences: [`aggregation`] has the usual means over tokens, completions and groups.
+//! The weights come with the sequences: [`aggregation`] has the usual means over tokens,
+//! completions and groups.
 //!
 //! | loss | file |
 //! |---|---|
@@ -262,7 +263,8 @@ impl Loss {
     /// log-prob.
     pub const CROSS_ENTROPY: Self = Self::new(Objective::LogProb, Clip::NONE);
 
-    /// PPO's clipped objective, as GRPO uses it. For tokens of the current policy it is the plain policy gradient.
+    /// PPO's clipped objective, as GRPO uses it. For tokens of the current policy it is the plain
+    /// policy gradient.
     pub const PPO: Self = Self::new(grpo::RECIPE.objective, grpo::RECIPE.clip);
 
     /// A loss without KL term and importance correction.

@@ -12,9 +12,9 @@ pub(super) const BNPO: Recipe = Recipe {
 };
 
 /// Dr. GRPO (arXiv 2503.20783, section 3): a sum that is divided by a constant (`masked_mean` by
-/// `MAX_TOKENS` in the paper's listing), so a token counts the same in a short and in a long completion.
-/// Advantages are not divided by the standard deviation, so prompts that are almost always or almost never
-/// solved don't count more.
+/// `MAX_TOKENS` in the paper's listing), so a token counts the same in a short and in a long
+/// completion. Advantages are not divided by the standard deviation, so prompts that are almost
+/// always or almost never solved don't count more.
 pub(super) const DR_GRPO: Recipe = Recipe {
     aggregation: Aggregation::Constant,
     advantage: Advantage::Unscaled,
@@ -59,8 +59,9 @@ mod tests {
         close(gradients[1], 0.5 / 8.0);
     }
 
-    /// Two completions of one prompt, rewards 1 and 0, limit 10: advantages 1/2 and -1/2. The loss is
-    /// -(1/2 * 2 tokens) / 20 + (1/2 * 6 tokens) / 20, and a token's gradient is -A * ratio / 20.
+    /// Two completions of one prompt, rewards 1 and 0, limit 10: advantages 1/2 and -1/2. The loss
+    /// is -(1/2 * 2 tokens) / 20 + (1/2 * 6 tokens) / 20, and a token's gradient is -A * ratio /
+    /// 20.
     #[test]
     fn dr_grpo_in_closed_form() {
         let (loss, gradients) = batch(&DR_GRPO, &[(0.5, 2, 0.0), (-0.5, 6, 0.0)]);
