@@ -30,9 +30,8 @@ pub(crate) struct Args {
     /// cluster's secret
     #[arg(long, value_name = "ID", hide = true)]
     rollout_worker: Option<String>,
-    /// Address and port on which to listen for other data-parallel ranks, if learner.ranks is above
-    /// 1. Port 0: any free port. Addresses other than loopback require TLS and a token (or
-    /// --ranks-client-ca)
+    /// Address and port on which to listen for other data-parallel ranks (learner.ranks). Port 0:
+    /// any free port. Addresses other than loopback require TLS and a token (or --ranks-client-ca)
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0")]
     ranks_listen: String,
     /// Certificate chain (PEM) for connections from other ranks; turns on TLS
