@@ -341,7 +341,7 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
     );
     let told = std::fs::read_to_string(bench.path("runs/one/problems.txt")).unwrap();
     assert!(
-        told.starts_with(&format!("{left} problems to train on")),
+        told.starts_with(&format!("{left} examples to train on")),
         "{told}"
     );
 
@@ -359,7 +359,7 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
     let ended = bench.up("none", &narrow).finish();
     assert_eq!(ended.status, Some(1));
     assert!(
-        ended.stderr.contains("too few problems are left"),
+        ended.stderr.contains("too few examples are left"),
         "{}",
         ended.stderr
     );

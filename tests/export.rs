@@ -47,7 +47,7 @@ fn a_run_is_taken_away_and_gone_on_from() {
     assert!(written.contains("merged/model.safetensors"), "{written}");
     let card = fs::read_to_string(bench.path("merged/README.md")).unwrap();
     assert!(card.contains("| accuracy after | "), "{card}");
-    assert!(card.contains(" of 4 held-out problems |"), "{card}");
+    assert!(card.contains(" of 4 held-out examples |"), "{card}");
     assert!(!card.contains("not measured"), "{card}");
     // The model card must not contain local paths.
     assert!(!card.contains(bench.path(".").to_str().unwrap()), "{card}");

@@ -203,7 +203,7 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
     );
     assert!(refusal(&[]).contains("corrections.jsonl, line 2"));
     write_corrections(&bench, &[json!({"question": "say 50", "answer": "A"})]);
-    assert!(refusal(&[]).contains("meets all corrections already"));
+    assert!(refusal(&[]).contains("already satisfies all corrections"));
 
     // The two rows contradict each other, so training continues after an intermediate adapter has
     // passed the checks and become the candidate.
@@ -228,7 +228,7 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
     let mut lines = BufReader::new(killed.stderr.take().unwrap())
         .lines()
         .take(50);
-    let has_passed = lines.any(|line| line.unwrap().contains(": 1 corrections met"));
+    let has_passed = lines.any(|line| line.unwrap().contains(": 1 corrections satisfied"));
     killed.kill().unwrap();
     assert_eq!(killed.wait().unwrap().code(), None);
     assert!(has_passed);

@@ -41,14 +41,14 @@ fn a_config_is_written_that_can_be_used_and_is_never_overwritten_unasked() {
     let init = ["init", "my sums.jsonl", "--model", "model"];
     let shown = printed(&run(&bench, &init));
     for words in [
-        "30 problems to train on, 10 held out",
+        "30 examples to train on, 10 held out",
         " + 0?",
         "learner.lr = ",
         "tina up my-sums.toml",
     ] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
-    assert_eq!(shown.matches("--- right answer: ").count(), 3, "{shown}");
+    assert_eq!(shown.matches("--- reference answer: ").count(), 3, "{shown}");
     let config = || fs::read_to_string(bench.path("my-sums.toml")).unwrap();
     let written = config();
     assert!(
@@ -186,7 +186,7 @@ fn rows_in_windows_1252_are_read_and_skipped_rows_explained_once() {
     let windows: Vec<u8> = table.chars().map(|c| u8::try_from(c).unwrap()).collect();
     fs::write(bench.path("p.csv"), windows).unwrap();
     let shown = printed(&run(&bench, &["init", "p.csv", "--model", "model"]));
-    for words in ["30 problems to train on", "2 bad rows", "Windows-1252"] {
+    for words in ["30 examples to train on", "2 bad rows", "Windows-1252"] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
     assert_eq!(shown.matches("skipped: ").count(), 1, "{shown}");
@@ -231,14 +231,14 @@ fn what_a_question_needs_is_asked_and_the_rest_is_named() {
     let shown = printed(&run(&bench, &["init", "p.jsonl", "--model", "model"]));
     for words in [
         "question: \"Question\" with Body, answer: \"Answer\"",
-        "not asked: Equation",
+        "not in the prompt: Equation",
         "birds on the fence.\n\nHow many",
-        "30 problems to train on",
+        "30 examples to train on",
     ] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
     let shown = printed(&run(&bench, &["data", "p.toml"]));
-    assert!(shown.contains("not asked: Equation"), "{shown}");
+    assert!(shown.contains("not in the prompt: Equation"), "{shown}");
 
     write(
         &bench,

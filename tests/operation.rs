@@ -182,7 +182,7 @@ fn damaged_checkpoints_are_named_on_the_terminal_in_the_status_and_on_the_page()
     assert_eq!(ended.status, Some(1), "{}", ended.stdout);
     for text in shown().iter().chain([&ended.stderr]) {
         assert!(
-            text.contains("can't go on from any checkpoint")
+            text.contains("can't resume from any checkpoint")
                 && text.contains("failed") | text.contains("error"),
             "{text}"
         );
@@ -216,7 +216,7 @@ fn a_damaged_adapter_and_a_start_that_begins_anew_are_named() {
         ],
     );
     assert!(
-        again.contains("finished no step, so it begins anew"),
+        again.contains("completed no steps, so it starts from scratch"),
         "{again}"
     );
 

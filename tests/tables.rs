@@ -81,7 +81,7 @@ fn question_and_answer_are_found_and_the_config_reads_the_same() {
             "--overwrite",
         ];
         let shown = printed(&folder, &init);
-        for words in [fields, asked, "23 problems to train on, 7 held out"] {
+        for words in [fields, asked, "23 examples to train on, 7 held out"] {
             assert!(shown.contains(words), "{words}: {shown}");
         }
         assert!(

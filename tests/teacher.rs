@@ -83,6 +83,6 @@ fn a_server_with_another_vocabulary_is_refused_before_the_run() {
         .up("other", &[&SHORT[..], &["--set", &url]].concat())
         .finish();
     assert_eq!(ended.status, Some(1), "{}", ended.stderr);
-    let said = "teacher.url: this model has another vocabulary";
+    let said = "teacher.url: the teacher has a different vocabulary";
     assert!(ended.stderr.contains(said), "{}", ended.stderr);
 }

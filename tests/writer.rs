@@ -95,7 +95,7 @@ fn a_list_of_tools_becomes_checked_problems_and_nothing_is_paid_twice() {
     assert!(
         first
             .stdout
-            .contains("12000 tokens to read and 1200 to write, $0.02"),
+            .contains("12000 input tokens and 1200 output tokens, $0.02"),
         "{}",
         first.stdout
     );
@@ -108,9 +108,9 @@ fn a_list_of_tools_becomes_checked_problems_and_nothing_is_paid_twice() {
     let second = init(&bench, "tools.json", &server.url, &price);
     assert_eq!(second.status, Some(0), "{}", second.stderr);
     for words in [
-        "didn't fit the schema",
-        "were there already",
-        "got another answer",
+        "didn't match the schema",
+        "were duplicates",
+        "got a different answer",
         "tina up new.toml",
     ] {
         assert!(second.stdout.contains(words), "{words}: {}", second.stdout);
@@ -187,7 +187,7 @@ fn a_writer_that_is_of_no_use_is_given_up_with_the_reason() {
     let nonsense = Judge::start(|_| (200, "Once upon a time {".to_owned()));
     let ended = init(&bench, "tools.json", &nonsense.url, &[]);
     assert!(
-        ended.stderr.contains("too little of what it writes"),
+        ended.stderr.contains("too few of the generated examples"),
         "{}",
         ended.stderr
     );
@@ -198,7 +198,7 @@ fn a_writer_that_is_of_no_use_is_given_up_with_the_reason() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let ended = init(&bench, "tools.json", &url, &["--writer-timeout", "1"]);
-    assert!(ended.stderr.contains("it is too slow"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("the request timed out"), "{}", ended.stderr);
 
     let foreign = run(&bench, &["init", "tools.json", "--writer", &nonsense.url]);
     assert!(

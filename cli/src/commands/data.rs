@@ -312,7 +312,7 @@ mod tests {
                 "       10  rows",
                 "        2  dropped: duplicate prompt, 1 of them with a different answer",
                 "        8  to train on",
-                "    not asked: Equation, Type"
+                "    not in the prompt: Equation, Type"
             ]
         );
     }

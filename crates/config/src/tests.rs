@@ -242,7 +242,7 @@ fn a_reward_s_keys_must_fit_its_kind() {
         ),
         (
             vec!["reward.0.kind=length", "reward.0.compat=trl"],
-            "reward.0.compat: there are no numbers of \"trl\"",
+            "reward.0.compat: \"trl\" has no implementation of this reward",
         ),
         (
             vec!["reward.0.kind=tag_count", "reward.0.rule=think"],
@@ -250,7 +250,7 @@ fn a_reward_s_keys_must_fit_its_kind() {
         ),
         (
             vec!["reward.0.kind=format", "reward.0.language=rust"],
-            "is for rule \"code\"",
+            "only applies to rule \"code\"",
         ),
         (
             vec!["reward.0.kind=external"],

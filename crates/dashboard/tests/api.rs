@@ -287,7 +287,7 @@ async fn what_is_wrong_is_said_in_sentences() {
         "87 % of groups had no learning signal in the last 5 steps",
         "The policy hardly changes: by 0.0010 nats per token and step in the last 5 steps. The learner.lr",
         "50 % of completions were truncated",
-        "100 % of completions could not be judged",
+        "100 % of completions could not be scored",
         "The learner waited for completions 90 %",
     ];
     assert_eq!(notes.len(), words.len(), "{notes:#?}");

@@ -267,7 +267,7 @@ fn what_a_type_or_a_format_cannot_say_is_refused() {
     let mut tokenizer: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     tokenizer["pre_tokenizer"] = Value::Null;
     std::fs::write(&path, tokenizer.to_string()).unwrap();
-    assert!(refused().contains("its tokenizer is none of the byte-level ones"));
+    assert!(refused().contains("its tokenizer isn't a byte-level BPE"));
 
     let mut tensors = MapWeights::random(
         &ModelConfig::from_hf_json(&config("qwen2").to_string()).unwrap(),
@@ -283,7 +283,7 @@ fn what_a_type_or_a_format_cannot_say_is_refused() {
     let export = Export::open(&source, None, Some(StoredAs::F16)).unwrap();
     let error = export.write_folder(folder.path()).unwrap_err().to_string();
     assert!(
-        error.contains(name) && error.contains("say bf16"),
+        error.contains(name) && error.contains("use bf16"),
         "{error}"
     );
 }

@@ -267,16 +267,16 @@ fn what_is_wrong_with_a_folder_is_said_by_file_and_tensor() {
         weights.truncate(weights.len() - 3);
     };
     let cases = [
-        (broken(&without("config.json")), "config.json: not there"),
+        (broken(&without("config.json")), "config.json: not found"),
         (
             broken(&without("tokenizer.json")),
-            "tokenizer.json: not there",
+            "tokenizer.json: not found",
         ),
         (
             broken(&without("model.safetensors")),
             "must be saved as safetensors first",
         ),
-        (broken(&cut), "cut short"),
+        (broken(&cut), "truncated"),
         (
             broken(&with("intermediate_size", json!(7))),
             "tensor `model.layers.0.mlp.down_proj.weight` has shape [4, 6], expected [4, 7]",
@@ -287,7 +287,7 @@ fn what_is_wrong_with_a_folder_is_said_by_file_and_tensor() {
         ),
         (
             broken(&with("num_hidden_layers", json!(1))),
-            "has none of that name",
+            "has no such tensor",
         ),
         (
             broken(&with("vocab_size", json!(4))),
@@ -620,7 +620,7 @@ fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
     assert_eq!(open_elsewhere(&by_commit, &hub, cache, &[]).unwrap(), other);
     let error = open_elsewhere("hf:toy/model@v3", &hub, cache, &[]).unwrap_err();
     assert!(
-        error.starts_with("hf:toy/model@v3: the Hub is out of reach"),
+        error.starts_with("hf:toy/model@v3: the Hub is unreachable"),
         "{error}"
     );
     let error = open_elsewhere("hf:toy/model@v3", &hub, cache, &offline).unwrap_err();
@@ -643,7 +643,7 @@ fn what_the_hub_does_not_give_is_said_with_what_to_do() {
         ),
         (
             "hf:toy/gated",
-            "hf:toy/gated@main: the Hub wants to know who asks (401)",
+            "hf:toy/gated@main: authentication is required (401)",
         ),
     ];
     for (source, expected) in cases {
@@ -725,5 +725,5 @@ fn a_datasets_file_is_fetched_once_and_beside_a_model_of_the_same_name() {
     hub.stop();
     assert_eq!(fetch(main, &[]).unwrap(), COMMIT);
     let error = fetch("file hf:toy/model:c.jsonl", &[]).unwrap_err();
-    assert!(error.contains("the Hub is out of reach"), "{error}");
+    assert!(error.contains("the Hub is unreachable"), "{error}");
 }
