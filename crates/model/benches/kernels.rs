@@ -16,7 +16,9 @@ use tina_model::{
     kernels::{
         self,
         bf16::to_bf16,
-        matmul::{Add, Format, Frozen, Packed, Rows, Then, Thin, matmul, product, thin_gradient},
+        matmul::{
+            Add, Format, Frozen, Packed, Rows, Then, Thin, matmul_scaled, product, thin_gradient,
+        },
         rows, thread_pool,
     },
 };
@@ -137,7 +139,7 @@ fn thin_matmuls(c: &mut Criterion) {
         let mut lora_hidden = vec![0f32; m * rank];
         group.throughput(Throughput::Elements((2 * m * k * rank) as u64));
         group.bench_function(format!("x·Aᵀ {m}x{k}x{rank}"), |b| {
-            b.iter(|| matmul(black_box(&x), &a, &mut lora_hidden, 2.0));
+            b.iter(|| matmul_scaled(black_box(&x), &a, &mut lora_hidden, 2.0));
         });
     }
     for (m, n) in [(512, HIDDEN), (512, WIDE), (4096, HIDDEN)] {

@@ -134,7 +134,7 @@ fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogu
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
-pub fn matmul(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
+pub fn matmul_scaled(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     matmul_scaled_at(simd_level(), x, w, out, scale);
 }
 

@@ -12,7 +12,7 @@ use crate::{
     kernels::{
         attention::Segment,
         elementwise,
-        matmul::{Add, Then, Thin, matmul, product, thin_gradient},
+        matmul::{Add, Then, Thin, matmul_scaled, product, thin_gradient},
         rows,
     },
     training::another_adapter,
@@ -206,7 +206,7 @@ impl LayerBackward<'_> {
         };
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
         sized(lora_hidden_grad, x.len() / linear.forward.inner() * rank);
-        matmul(d, &packed.b, lora_hidden_grad, lora.scale);
+        matmul_scaled(d, &packed.b, lora_hidden_grad, lora.scale);
         let lora_hidden = &self.activations.lora_hidden[index];
         thin_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
         match lora.mask(module) {
@@ -231,7 +231,7 @@ impl LayerBackward<'_> {
                 );
                 product(operand.rows, w, d_x, then);
                 let mut through = vec![0f32; d_x.len()];
-                matmul(lora_hidden_grad, &packed.a, &mut through, 1.0);
+                matmul_scaled(lora_hidden_grad, &packed.a, &mut through, 1.0);
                 elementwise::add(d_x, &mask.apply(&through, inner));
             }
         }

@@ -33,7 +33,7 @@ use crate::{
     kernels::{
         attention::Heads,
         bf16::to_bf16,
-        matmul::{Format, Frozen, Rows, Then, matmul, product},
+        matmul::{Format, Frozen, Rows, Then, matmul_scaled, product},
         memory::sized,
         rows,
     },
@@ -201,8 +201,8 @@ impl<'a> LayerLora<'a> {
         let a = &pair.packed()?.a;
         sized(lora_hidden, x.len() / a.inner() * a.columns());
         match self.mask(module) {
-            None => matmul(x, a, lora_hidden, self.scale),
-            Some(mask) => matmul(&mask.apply(x, a.inner()), a, lora_hidden, self.scale),
+            None => matmul_scaled(x, a, lora_hidden, self.scale),
+            Some(mask) => matmul_scaled(&mask.apply(x, a.inner()), a, lora_hidden, self.scale),
         }
         Ok(())
     }
