@@ -17,7 +17,7 @@ use tina_model::{
         self,
         bf16::to_bf16,
         matmul::{
-            Add, Format, Frozen, Packed, Rows, Then, Thin, matmul_scaled, product, thin_gradient,
+            Add, Format, Frozen, Packed, Rows, Then, Thin, matmul, matmul_scaled, thin_gradient,
         },
         rows, thread_pool,
     },
@@ -97,7 +97,7 @@ fn matmuls(c: &mut Criterion) {
             let mut out = vec![0f32; m * n];
             group.throughput(Throughput::Elements((2 * m * k * n) as u64));
             group.bench_function(BenchmarkId::from_parameter(format!("{m}x{k}x{n}")), |b| {
-                b.iter(|| product(black_box(rows), &w, &mut out, Then::default()));
+                b.iter(|| matmul(black_box(rows), &w, &mut out, Then::default()));
             });
         }
         let (m, k, n) = (512, HIDDEN, HIDDEN);
@@ -119,7 +119,7 @@ fn matmuls(c: &mut Criterion) {
                     }),
                     add: Add::Rows(&residual),
                 };
-                product(black_box(Rows::F32(&x)), &w, &mut out, then);
+                matmul(black_box(Rows::F32(&x)), &w, &mut out, then);
             });
         });
     }

@@ -118,7 +118,7 @@ pub fn fastest_format() -> Format {
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the processor doesn't support the format
 /// of w.
-pub fn product(x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Then<'_>) {
+pub fn matmul(x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Then<'_>) {
     matmul_at(simd_level(), x, w, out, epilogue);
 }
 

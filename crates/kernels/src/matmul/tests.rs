@@ -332,7 +332,7 @@ impl Column {
 
     /// The reference dot product of a row with this column: an integer sum over each block of 32,
     /// which is then scaled.
-    fn product(&self, x: &[f32]) -> f32 {
+    fn dot(&self, x: &[f32]) -> f32 {
         let blocks = x.chunks(BLOCK).zip(self.levels.chunks(BLOCK));
         blocks
             .zip(&self.scales)
@@ -360,7 +360,7 @@ fn check_blocks(k: usize, columns: &[Column], packed: &Frozen, dense: &[f32], to
         let mut want = vec![0f32; m * n];
         for (r, c) in (0..m).flat_map(|r| (0..n).map(move |c| (r, c))) {
             let x = &x[r * k..(r + 1) * k];
-            let sum = columns[c].product(x);
+            let sum = columns[c].dot(x);
             let terms = x.iter().zip(&dense[c * k..(c + 1) * k]);
             let exact: f64 = terms.map(|(x, w)| f64::from(*x) * f64::from(*w)).sum();
             let error = (f64::from(sum) - exact).abs();
@@ -463,7 +463,7 @@ fn non_finite_inputs_propagate_through_quantized_matmuls() {
         let mut x = values(64, 35);
         x[40] = wrong;
         let mut out = vec![0f32; 16];
-        product(Rows::F32(&x), &w, &mut out, Then::default());
+        matmul(Rows::F32(&x), &w, &mut out, Then::default());
         assert!(out.iter().all(|y| !y.is_finite()), "{wrong}: {out:?}");
     }
 }
@@ -535,7 +535,7 @@ fn a_matrix_in_mapped_memory_is_like_any() {
         let packed = Frozen::direct(&w, k, n, format);
         assert!(packed.bytes() > 2 << 20);
         let mut out = vec![0f32; m * n];
-        product(Rows::F32(&x), &packed, &mut out, Then::default());
+        matmul(Rows::F32(&x), &packed, &mut out, Then::default());
         let want: f64 = (0..k)
             .map(|i| f64::from(x[2 * k + i]) * f64::from(w[i * n + n - 1]))
             .sum();

@@ -12,7 +12,7 @@ use crate::{
     kernels::{
         attention::Segment,
         elementwise,
-        matmul::{Add, Then, Thin, matmul_scaled, product, thin_gradient},
+        matmul::{Add, Then, Thin, matmul, matmul_scaled, thin_gradient},
         rows,
     },
     training::another_adapter,
@@ -201,7 +201,7 @@ impl LayerBackward<'_> {
         };
         let pair = lora.pair(module).zip(self.sums.pairs[index].as_mut());
         let Some((pair, sums)) = pair else {
-            product(operand.rows, w, d_x, then);
+            matmul(operand.rows, w, d_x, then);
             return Ok(());
         };
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
@@ -218,7 +218,7 @@ impl LayerBackward<'_> {
                     b: &packed.a,
                 };
                 let lora = Some(thin);
-                product(operand.rows, w, d_x, Then { lora, ..then });
+                matmul(operand.rows, w, d_x, Then { lora, ..then });
             }
             Some(mask) => {
                 let inner = linear.forward.inner();
@@ -229,7 +229,7 @@ impl LayerBackward<'_> {
                     1.0,
                     &mut sums.a,
                 );
-                product(operand.rows, w, d_x, then);
+                matmul(operand.rows, w, d_x, then);
                 let mut through = vec![0f32; d_x.len()];
                 matmul_scaled(lora_hidden_grad, &packed.a, &mut through, 1.0);
                 elementwise::add(d_x, &mask.apply(&through, inner));

@@ -33,7 +33,7 @@ use crate::{
     kernels::{
         attention::Heads,
         bf16::to_bf16,
-        matmul::{Format, Frozen, Rows, Then, matmul_scaled, product},
+        matmul::{Format, Frozen, Rows, Then, matmul, matmul_scaled},
         memory::sized,
         rows,
     },
@@ -145,7 +145,7 @@ impl CpuLinear {
     fn apply(&self, x: Operand<'_>, then: Then<'_>, out: &mut Vec<f32>) {
         let rows = x.wide.len() / self.forward.inner();
         sized(out, rows * self.forward.columns());
-        product(x.rows, &self.forward, out, then);
+        matmul(x.rows, &self.forward, out, then);
     }
 
     /// Looks up the rows `ids` of an embedding, `[ids, inner]`.

@@ -12,7 +12,7 @@ use crate::cpu::{
 };
 use crate::kernels::{
     delta_net::{self, Decay, DeltaHeads, DeltaRows, gates, gates_backward, previous_rows},
-    matmul::{Add, Then, product},
+    matmul::{Add, Then, matmul},
     memory::sized,
     rows::{self, Activation::Silu},
 };
@@ -137,7 +137,7 @@ impl LayerBackward<'_> {
                 add,
                 ..Then::default()
             };
-            product(d.rows, weight, &mut back.normed, then);
+            matmul(d.rows, weight, &mut back.normed, then);
         }
 
         self.convolutions_backward(net, w)
