@@ -17,7 +17,8 @@ use tina_model::{
         self,
         bf16::to_bf16,
         matmul::{
-            Add, Format, Frozen, Packed, Rows, Then, Thin, matmul, matmul_scaled, thin_gradient,
+            Addend, Epilogue, Format, Frozen, Packed, Rows, Thin, matmul, matmul_scaled,
+            thin_gradient,
         },
         rows, thread_pool,
     },
@@ -97,7 +98,7 @@ fn matmuls(c: &mut Criterion) {
             let mut out = vec![0f32; m * n];
             group.throughput(Throughput::Elements((2 * m * k * n) as u64));
             group.bench_function(BenchmarkId::from_parameter(format!("{m}x{k}x{n}")), |b| {
-                b.iter(|| matmul(black_box(rows), &w, &mut out, Then::default()));
+                b.iter(|| matmul(black_box(rows), &w, &mut out, Epilogue::default()));
             });
         }
         let (m, k, n) = (512, HIDDEN, HIDDEN);
@@ -110,14 +111,14 @@ fn matmuls(c: &mut Criterion) {
         group.throughput(Throughput::Elements((2 * m * (k + RANK) * n) as u64));
         group.bench_function("512x576x576, rounding, LoRA, residual", |bench| {
             bench.iter(|| {
-                let then = Then {
+                let then = Epilogue {
                     bias: None,
                     lora: Some(Thin {
                         low: &lora_hidden,
                         stride: RANK,
                         b: &b,
                     }),
-                    add: Add::Rows(&residual),
+                    add: Addend::Rows(&residual),
                 };
                 matmul(black_box(Rows::F32(&x)), &w, &mut out, then);
             });

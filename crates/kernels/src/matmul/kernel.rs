@@ -6,7 +6,7 @@ use std::arch::x86_64::*;
 use std::hint::black_box;
 
 use super::{
-    Add, integer,
+    Addend, integer,
     tile::{Finish, Kind, MAX_LINES, Tile},
 };
 #[cfg(target_arch = "x86_64")]
@@ -139,9 +139,9 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
             }
         }
         let add = match tile.finish.epilogue.add {
-            Add::Nothing => None,
-            Add::Out => Some(tile.out.cast_const()),
-            Add::Rows(rows) => Some(rows.as_ptr().add(tile.row * tile.out_stride + tile.column)),
+            Addend::Nothing => None,
+            Addend::Out => Some(tile.out.cast_const()),
+            Addend::Rows(rows) => Some(rows.as_ptr().add(tile.row * tile.out_stride + tile.column)),
         };
         for r in 0..H {
             for p in 0..P {
@@ -183,9 +183,9 @@ unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
             }
             let out = tile.out.add(r * tile.out_stride + c);
             match epilogue.add {
-                Add::Nothing => {}
-                Add::Out => sum += *out,
-                Add::Rows(rows) => sum += rows[row * tile.out_stride + column],
+                Addend::Nothing => {}
+                Addend::Out => sum += *out,
+                Addend::Rows(rows) => sum += rows[row * tile.out_stride + column],
             }
             *out = sum;
         }

@@ -72,7 +72,7 @@ pub struct Thin<'a> {
 
 /// The last term that the epilogue adds.
 #[derive(Clone, Copy, Debug, Default)]
-pub enum Add<'a> {
+pub enum Addend<'a> {
     /// Nothing is added, and out is overwritten.
     #[default]
     Nothing,
@@ -84,13 +84,13 @@ pub enum Add<'a> {
 
 /// The fused operations after a matmul, in this order: `x · W + bias + lora_hidden · B + add`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Then<'a> {
+pub struct Epilogue<'a> {
     /// The bias, `[N]`.
     pub bias: Option<&'a [f32]>,
     /// The contribution of a LoRA adapter.
     pub lora: Option<Thin<'a>>,
     /// A final term, such as a residual connection.
-    pub add: Add<'a>,
+    pub add: Addend<'a>,
 }
 
 /// Names the matmul arithmetic of a weight format. Two processes that report the same name get
@@ -118,11 +118,11 @@ pub fn fastest_format() -> Format {
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the processor doesn't support the format
 /// of w.
-pub fn matmul(x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Then<'_>) {
+pub fn matmul(x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Epilogue<'_>) {
     matmul_at(simd_level(), x, w, out, epilogue);
 }
 
-fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Then<'_>) {
+fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Epilogue<'_>) {
     let finish = Finish {
         scale: 1.0,
         epilogue,
@@ -139,7 +139,7 @@ pub fn matmul_scaled(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
 }
 
 fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
-    let epilogue = Then::default();
+    let epilogue = Epilogue::default();
     multiply(level, Rows::F32(x), w, out, Finish { scale, epilogue });
 }
 
@@ -205,7 +205,7 @@ fn first<T: Clone + Default>(buffer: &mut Vec<T>, len: usize) -> &mut [T] {
 
 /// Panics if the processor doesn't support this arithmetic, or if a term of the epilogue has the
 /// wrong shape.
-fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, epilogue: &Then<'_>) {
+fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, epilogue: &Epilogue<'_>) {
     assert!(
         kind != Kind::Dot || level == SimdLevel::Avx512Bf16,
         "matmul: this processor has no bf16 dot products"
@@ -223,7 +223,7 @@ fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, epilogue: &T
             "matmul: the LoRA term has the wrong shape"
         );
     }
-    if let Add::Rows(add) = epilogue.add {
+    if let Addend::Rows(add) = epilogue.add {
         assert!(
             add.len() == rows * columns,
             "matmul: the addend has the wrong length"

@@ -63,16 +63,16 @@ impl Extras {
         }
     }
 
-    fn epilogue(&self, row: usize, rows: usize) -> Then<'_> {
+    fn epilogue(&self, row: usize, rows: usize) -> Epilogue<'_> {
         let n = self.bias.len();
-        Then {
+        Epilogue {
             bias: Some(&self.bias),
             lora: Some(Thin {
                 low: &self.low[row * self.stride..(row + rows) * self.stride],
                 stride: self.stride,
                 b: &self.b,
             }),
-            add: Add::Rows(&self.add[row * n..(row + rows) * n]),
+            add: Addend::Rows(&self.add[row * n..(row + rows) * n]),
         }
     }
 
@@ -216,7 +216,7 @@ fn the_dot_product_gives_its_scalar_reference_bits() {
         let (x, w) = (coarse(&values(m * k, 7)), coarse(&values(k * n, 8)));
         let packed = Frozen::direct(&w, k, n, Format::Bf16);
         let mut out = vec![0f32; m * n];
-        matmul_at(level, Rows::F32(&x), &packed, &mut out, Then::default());
+        matmul_at(level, Rows::F32(&x), &packed, &mut out, Epilogue::default());
         for (r, c) in (0..m).flat_map(|r| (0..n).map(move |c| (r, c))) {
             let mut sum = 0f32;
             for i in (0..k).step_by(2) {
@@ -239,7 +239,7 @@ fn a_processor_without_bf16_dot_products_rejects_bf16_matmuls() {
             Rows::F32(&x),
             &w,
             &mut out,
-            Then::default(),
+            Epilogue::default(),
         );
     };
     let refused = std::panic::catch_unwind(run).unwrap_err();
@@ -260,8 +260,8 @@ fn rows_in_bf16_and_rows_rounded_to_it_are_one() {
         for level in levels_of(format) {
             let (mut a, mut b) = (vec![0f32; m * n], vec![0f32; m * n]);
             let x = coarse(&x);
-            matmul_at(level, Rows::F32(&x), &w, &mut a, Then::default());
-            matmul_at(level, Rows::Bf16(&rounded), &w, &mut b, Then::default());
+            matmul_at(level, Rows::F32(&x), &w, &mut a, Epilogue::default());
+            matmul_at(level, Rows::Bf16(&rounded), &w, &mut b, Epilogue::default());
             assert_eq!(bits(&a), bits(&b));
         }
     }
@@ -412,7 +412,7 @@ fn matrices_in_blocks_give_the_scalar_reference_bits_at_every_level() {
 fn matmul_bits(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
     let matmul_at = |level| {
         let mut out = vec![f32::NAN; x.len() / w.inner() * w.columns()];
-        matmul_at(level, Rows::F32(x), w, &mut out, Then::default());
+        matmul_at(level, Rows::F32(x), w, &mut out, Epilogue::default());
         bits(&out)
     };
     levels_of(format).map(matmul_at).collect()
@@ -463,7 +463,7 @@ fn non_finite_inputs_propagate_through_quantized_matmuls() {
         let mut x = values(64, 35);
         x[40] = wrong;
         let mut out = vec![0f32; 16];
-        matmul(Rows::F32(&x), &w, &mut out, Then::default());
+        matmul(Rows::F32(&x), &w, &mut out, Epilogue::default());
         assert!(out.iter().all(|y| !y.is_finite()), "{wrong}: {out:?}");
     }
 }
@@ -477,17 +477,17 @@ fn what_out_holds_can_be_added() {
         let w = Frozen::direct(&w, k, n, format);
         for level in levels_of(format) {
             let (mut a, mut b) = (before.clone(), vec![0f32; m * n]);
-            let epilogue = |add| Then {
+            let epilogue = |add| Epilogue {
                 add,
-                ..Then::default()
+                ..Epilogue::default()
             };
-            matmul_at(level, Rows::F32(&x), &w, &mut a, epilogue(Add::Out));
+            matmul_at(level, Rows::F32(&x), &w, &mut a, epilogue(Addend::Out));
             matmul_at(
                 level,
                 Rows::F32(&x),
                 &w,
                 &mut b,
-                epilogue(Add::Rows(&before)),
+                epilogue(Addend::Rows(&before)),
             );
             assert_eq!(bits(&a), bits(&b));
         }
@@ -535,7 +535,7 @@ fn a_matrix_in_mapped_memory_is_like_any() {
         let packed = Frozen::direct(&w, k, n, format);
         assert!(packed.bytes() > 2 << 20);
         let mut out = vec![0f32; m * n];
-        matmul(Rows::F32(&x), &packed, &mut out, Then::default());
+        matmul(Rows::F32(&x), &packed, &mut out, Epilogue::default());
         let want: f64 = (0..k)
             .map(|i| f64::from(x[2 * k + i]) * f64::from(w[i * n + n - 1]))
             .sum();

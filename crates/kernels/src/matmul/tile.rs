@@ -6,7 +6,7 @@
 use std::{mem::MaybeUninit, ops::Range};
 
 use super::{
-    Then,
+    Epilogue,
     integer::RowBlock,
     kernel,
     quantised::{Width, block_lines},
@@ -81,7 +81,7 @@ pub(super) struct Job<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Finish<'a> {
     pub(super) scale: f32,
-    pub(super) epilogue: Then<'a>,
+    pub(super) epilogue: Epilogue<'a>,
 }
 
 // SAFETY: tasks read x and w and write disjoint parts of out (see `run`).

@@ -12,7 +12,7 @@ use crate::{
     kernels::{
         attention::Segment,
         elementwise,
-        matmul::{Add, Then, Thin, matmul, matmul_scaled, thin_gradient},
+        matmul::{Addend, Epilogue, Thin, matmul, matmul_scaled, thin_gradient},
         rows,
     },
     training::another_adapter,
@@ -141,7 +141,7 @@ impl LayerBackward<'_> {
             d_result = &back.temp;
         }
         let d_inner = &mut back.inner;
-        self.linear(Down, &w.inner, d_result, Add::Nothing, d_inner, scratch)?;
+        self.linear(Down, &w.inner, d_result, Addend::Nothing, d_inner, scratch)?;
         sized(&mut back.gate, a.gate.len());
         sized(&mut back.up, a.up.len());
         let (d_gate, d_up, d_normed) = (&mut back.gate, &mut back.up, &mut back.normed);
@@ -149,8 +149,8 @@ impl LayerBackward<'_> {
         norms
             .post_attention
             .run(&a.post_attn_residual, &mut w.normed);
-        self.linear(Gate, &w.normed, d_gate, Add::Nothing, d_normed, scratch)?;
-        self.linear(Up, &w.normed, d_up, Add::Out, d_normed, scratch)?;
+        self.linear(Gate, &w.normed, d_gate, Addend::Nothing, d_normed, scratch)?;
+        self.linear(Up, &w.normed, d_up, Addend::Out, d_normed, scratch)?;
         let d_middle = &mut back.post_attn_residual;
         norms
             .post_attention
@@ -168,7 +168,14 @@ impl LayerBackward<'_> {
             d = &back.temp;
         }
         let (d_x, scratch) = (&mut back.attn_output, &mut w.scratch);
-        self.linear(LoraModule::O, &a.attn_output, d, Add::Nothing, d_x, scratch)
+        self.linear(
+            LoraModule::O,
+            &a.attn_output,
+            d,
+            Addend::Nothing,
+            d_x,
+            scratch,
+        )
     }
 
     /// Backpropagates through a linear layer with LoRA. `d` is the gradient of its output, and
@@ -181,7 +188,7 @@ impl LayerBackward<'_> {
         module: LoraModule,
         x: &[f32],
         d: &[f32],
-        add: Add<'_>,
+        add: Addend<'_>,
         d_x: &mut Vec<f32>,
         scratch: &mut Scratch,
     ) -> Result<()> {
@@ -195,9 +202,9 @@ impl LayerBackward<'_> {
         sized(d_x, x.len());
         let w = linear.for_gradients(weight);
         let operand = self.model.operand(d, half);
-        let then = Then {
+        let then = Epilogue {
             add,
-            ..Then::default()
+            ..Epilogue::default()
         };
         let pair = lora.pair(module).zip(self.sums.pairs[index].as_mut());
         let Some((pair, sums)) = pair else {
@@ -218,7 +225,7 @@ impl LayerBackward<'_> {
                     b: &packed.a,
                 };
                 let lora = Some(thin);
-                matmul(operand.rows, w, d_x, Then { lora, ..then });
+                matmul(operand.rows, w, d_x, Epilogue { lora, ..then });
             }
             Some(mask) => {
                 let inner = linear.forward.inner();

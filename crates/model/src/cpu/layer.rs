@@ -9,7 +9,7 @@ use super::{
 use crate::kernels::{
     delta_net::DeltaRows,
     elementwise,
-    matmul::{Add, Then, Thin},
+    matmul::{Addend, Epilogue, Thin},
     rows,
 };
 use tina_model_files::{Result, lora::LoraModule};
@@ -97,8 +97,8 @@ impl LayerForward<'_> {
             &mut w.normed,
             half,
         );
-        self.linear(Gate, x, lora_hidden, Add::Nothing, &mut a.gate)?;
-        self.linear(Up, x, lora_hidden, Add::Nothing, &mut a.up)?;
+        self.linear(Gate, x, lora_hidden, Addend::Nothing, &mut a.gate)?;
+        self.linear(Up, x, lora_hidden, Addend::Nothing, &mut a.up)?;
         sized(&mut w.inner, a.gate.len());
         let rounded = model.rounded(a.gate.len(), half);
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
@@ -118,9 +118,9 @@ impl LayerForward<'_> {
         out: &mut Vec<f32>,
     ) -> Result<()> {
         let Some(norm) = &self.layer.norms.results[usize::from(module == LoraModule::Down)] else {
-            return self.linear(module, x, lora_hidden, Add::Rows(residual), out);
+            return self.linear(module, x, lora_hidden, Addend::Rows(residual), out);
         };
-        self.linear(module, x, lora_hidden, Add::Nothing, result)?;
+        self.linear(module, x, lora_hidden, Addend::Nothing, result)?;
         norm.run(result, out);
         elementwise::add(out, residual);
         Ok(())
@@ -133,11 +133,11 @@ impl LayerForward<'_> {
         module: LoraModule,
         x: Operand<'_>,
         lora_hidden: &mut [Vec<f32>; 7],
-        add: Add<'_>,
+        add: Addend<'_>,
         out: &mut Vec<f32>,
     ) -> Result<()> {
         let linear = &self.layer.linears[module as usize];
-        let mut then = Then {
+        let mut then = Epilogue {
             bias: linear.bias.as_deref(),
             lora: None,
             add,

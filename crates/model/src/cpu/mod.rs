@@ -33,7 +33,7 @@ use crate::{
     kernels::{
         attention::Heads,
         bf16::to_bf16,
-        matmul::{Format, Frozen, Rows, Then, matmul, matmul_scaled},
+        matmul::{Epilogue, Format, Frozen, Rows, matmul, matmul_scaled},
         memory::sized,
         rows,
     },
@@ -138,11 +138,11 @@ impl CpuLinear {
 
     /// Computes x Wᵀ without an adapter.
     pub(crate) fn project(&self, x: Operand<'_>, out: &mut Vec<f32>) {
-        self.apply(x, Then::default(), out);
+        self.apply(x, Epilogue::default(), out);
     }
 
     /// Computes x Wᵀ, `[rows, outer]`, with a fused epilogue (bias, LoRA and residual).
-    fn apply(&self, x: Operand<'_>, then: Then<'_>, out: &mut Vec<f32>) {
+    fn apply(&self, x: Operand<'_>, then: Epilogue<'_>, out: &mut Vec<f32>) {
         let rows = x.wide.len() / self.forward.inner();
         sized(out, rows * self.forward.columns());
         matmul(x.rows, &self.forward, out, then);

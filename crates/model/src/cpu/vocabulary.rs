@@ -12,7 +12,7 @@ use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
     kernels::{
         elementwise,
-        matmul::{Format, Rows, Then, matmul},
+        matmul::{Epilogue, Format, Rows, matmul},
         thread_pool,
     },
     packed_rows::Target,
@@ -157,7 +157,7 @@ impl CpuModel {
                     let others =
                         &saved_probs.others[i * Self::SLICE * vocab..][..slice.len() * vocab];
                     let complements = &saved_probs.complements[i * Self::SLICE..][..slice.len()];
-                    matmul(Rows::Bf16(others), w_out, &mut w.next, Then::default());
+                    matmul(Rows::Bf16(others), w_out, &mut w.next, Epilogue::default());
                     let own: Vec<u32> = slice.iter().map(|t| t.token).collect();
                     self.output().gather(&own, &mut w.normed);
                     let means = w.next.chunks_exact_mut(width);
@@ -183,7 +183,7 @@ impl CpuModel {
                         dist.log_prob_gradient(logits, target.token, **grad, scratch);
                     });
                     let d = self.operand(&w.logits, &mut w.scratch.half);
-                    matmul(d.rows, w_out, &mut w.next, Then::default());
+                    matmul(d.rows, w_out, &mut w.next, Epilogue::default());
                 }
                 for (target, d) in slice.iter().zip(w.next.chunks_exact(width)) {
                     let at = target.row as usize * width;

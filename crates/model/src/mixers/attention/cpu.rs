@@ -6,7 +6,7 @@ use crate::cpu::{
 };
 use crate::kernels::{
     attention::{self, AttentionRows},
-    matmul::Add,
+    matmul::Addend,
     memory::sized,
     rows,
 };
@@ -32,13 +32,13 @@ impl LayerForward<'_> {
             None => &mut a.q,
         };
         if attention.gated {
-            self.linear(Q, x, &mut a.lora_hidden, Add::Nothing, joined)?;
+            self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, joined)?;
             sized(projected, joined.len() / 2);
             sized(&mut a.output_gate, joined.len() / 2);
             let width = self.model.heads.width;
             rows::split_pairs(joined, width, projected, &mut a.output_gate);
         } else {
-            self.linear(Q, x, &mut a.lora_hidden, Add::Nothing, projected)?;
+            self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, projected)?;
         }
         if let Some(norm) = &layer.norms.q {
             norm.run(&a.raw_q, &mut a.q);
@@ -46,14 +46,14 @@ impl LayerForward<'_> {
         self.model.apply_rope(&mut a.q, rope.queries(), 1.0);
 
         match &layer.norms.k {
-            None => self.linear(K, x, &mut a.lora_hidden, Add::Nothing, &mut a.k)?,
+            None => self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.k)?,
             Some(norm) => {
-                self.linear(K, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_k)?;
+                self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_k)?;
                 norm.run(&a.raw_k, &mut a.k);
             }
         }
         self.model.apply_rope(&mut a.k, &rope.keys, 1.0);
-        self.linear(V, x, &mut a.lora_hidden, Add::Nothing, &mut a.v)?;
+        self.linear(V, x, &mut a.lora_hidden, Addend::Nothing, &mut a.v)?;
 
         sized(&mut a.attn_output, a.q.len());
         attend.attend(attention, a)?;
@@ -113,14 +113,14 @@ impl LayerBackward<'_> {
             d = &w.inner;
         }
         let (x, d_x, scratch) = (&w.normed, &mut back.normed, &mut w.scratch);
-        self.linear(Q, x, d, Add::Nothing, d_x, scratch)?;
+        self.linear(Q, x, d, Addend::Nothing, d_x, scratch)?;
 
         self.model.apply_rope(&mut back.k, &rope.keys, -1.0);
         if let Some(norm) = &layer.norms.k {
             norm.run_backward(&a.raw_k, &back.k, &mut back.temp);
             std::mem::swap(&mut back.k, &mut back.temp);
         }
-        self.linear(K, x, &back.k, Add::Out, d_x, scratch)?;
-        self.linear(V, x, &back.v, Add::Out, d_x, scratch)
+        self.linear(K, x, &back.k, Addend::Out, d_x, scratch)?;
+        self.linear(V, x, &back.v, Addend::Out, d_x, scratch)
     }
 }

@@ -9,7 +9,7 @@ use crate::cpu::{
 use crate::kernels::{
     delta_net::{Convolution, previous_rows},
     elementwise::multiply,
-    matmul::Add,
+    matmul::Addend,
     memory::sized,
 };
 use tina_model_files::{
@@ -35,9 +35,9 @@ impl LayerForward<'_> {
         a: &mut Activations,
         attend: &mut dyn Attend,
     ) -> Result<()> {
-        self.linear(Q, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_q)?;
-        self.linear(K, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_k)?;
-        self.linear(V, x, &mut a.lora_hidden, Add::Nothing, &mut a.raw_v)?;
+        self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_q)?;
+        self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_k)?;
+        self.linear(V, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_v)?;
         sized(&mut a.v, a.raw_v.len());
         multiply(&a.raw_q, &a.raw_v, &mut a.v);
         attend.convolve(convolution, &a.v, &mut a.ungated);
@@ -67,8 +67,8 @@ impl LayerBackward<'_> {
 
         self.layer.norms.input.run(&a.input, &mut w.normed);
         let (x, d_x, scratch) = (&w.normed, &mut back.normed, &mut w.scratch);
-        self.linear(Q, x, &back.q, Add::Nothing, d_x, scratch)?;
-        self.linear(K, x, &back.k, Add::Out, d_x, scratch)?;
-        self.linear(V, x, &back.v, Add::Out, d_x, scratch)
+        self.linear(Q, x, &back.q, Addend::Nothing, d_x, scratch)?;
+        self.linear(K, x, &back.k, Addend::Out, d_x, scratch)?;
+        self.linear(V, x, &back.v, Addend::Out, d_x, scratch)
     }
 }

@@ -12,7 +12,7 @@ use crate::cpu::{
 };
 use crate::kernels::{
     delta_net::{self, Decay, DeltaHeads, DeltaRows, gates, gates_backward, previous_rows},
-    matmul::{Add, Then, matmul},
+    matmul::{Addend, Epilogue, matmul},
     memory::sized,
     rows::{self, Activation::Silu},
 };
@@ -66,7 +66,7 @@ impl LayerForward<'_> {
             (V, &None, &mut a.raw_v, &mut a.v),
         ];
         for (convolution, (module, norm, raw, out)) in net.convolutions.iter().zip(parts) {
-            self.linear(module, x, &mut a.lora_hidden, Add::Nothing, raw)?;
+            self.linear(module, x, &mut a.lora_hidden, Addend::Nothing, raw)?;
             match norm {
                 None => attend.convolve(convolution, raw, out),
                 Some(norm) => {
@@ -128,14 +128,14 @@ impl LayerBackward<'_> {
         gates_backward(&net.decay, &a.gate_inputs, &a.gates, &back.gates, d_inputs);
         sized(&mut back.normed, a.input.len());
         for (linear, d, add) in [
-            (&net.output_gate, &*d_gate, Add::Nothing),
-            (&net.gates, &*d_inputs, Add::Out),
+            (&net.output_gate, &*d_gate, Addend::Nothing),
+            (&net.gates, &*d_inputs, Addend::Out),
         ] {
             let weight = linear.for_gradients(&mut w.scratch.weight);
             let d = self.model.operand(d, &mut w.scratch.half);
-            let then = Then {
+            let then = Epilogue {
                 add,
-                ..Then::default()
+                ..Epilogue::default()
             };
             matmul(d.rows, weight, &mut back.normed, then);
         }
@@ -165,7 +165,7 @@ impl LayerBackward<'_> {
             sized(&mut back.temp, raw.len());
             kernel.backward(raw, &previous, d, &mut back.temp);
             let (x, d_x) = (&w.normed, &mut back.normed);
-            self.linear(module, x, &back.temp, Add::Out, d_x, &mut w.scratch)?;
+            self.linear(module, x, &back.temp, Addend::Out, d_x, &mut w.scratch)?;
         }
         Ok(())
     }
