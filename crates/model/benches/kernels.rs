@@ -17,8 +17,8 @@ use tina_model::{
         self,
         bf16::to_bf16,
         matmul::{
-            Addend, Epilogue, Format, Frozen, Packed, Rows, Thin, matmul, matmul_scaled,
-            thin_gradient,
+            Addend, Epilogue, Format, Frozen, LoraTerm, Packed, Rows, lora_gradient, matmul,
+            matmul_scaled,
         },
         rows, thread_pool,
     },
@@ -113,8 +113,8 @@ fn matmuls(c: &mut Criterion) {
             bench.iter(|| {
                 let then = Epilogue {
                     bias: None,
-                    lora: Some(Thin {
-                        low: &lora_hidden,
+                    lora: Some(LoraTerm {
+                        lora_hidden: &lora_hidden,
                         stride: RANK,
                         b: &b,
                     }),
@@ -148,7 +148,7 @@ fn thin_matmuls(c: &mut Criterion) {
         let mut out = vec![0f32; RANK * n];
         group.throughput(Throughput::Elements((2 * m * n * RANK) as u64));
         group.bench_function(format!("gradient {m}x{n}x{RANK}"), |b| {
-            b.iter(|| thin_gradient(black_box(&u), RANK, &x, 0.5, &mut out));
+            b.iter(|| lora_gradient(black_box(&u), RANK, &x, 0.5, &mut out));
         });
     }
 }

@@ -123,7 +123,7 @@ pub(super) unsafe fn end<V: Lanes, const H: usize, const P: usize>(
         }
         if let Some(lora) = tile.finish.epilogue.lora {
             let rank = lora.b.inner();
-            let lora_hidden = lora.low.as_ptr().add(tile.row * lora.stride);
+            let lora_hidden = lora.lora_hidden.as_ptr().add(tile.row * lora.stride);
             let b = lora.b.groups().add(tile.column * rank);
             for k in 0..rank {
                 let mut w = [V::splat(0.0); P];
@@ -177,7 +177,10 @@ unsafe fn finish_edge(tile: &Tile<'_>, rows: usize) {
                     .b
                     .groups()
                     .add(column / LANES * rank * LANES + column % LANES);
-                for (k, x) in lora.low[row * lora.stride..][..rank].iter().enumerate() {
+                for (k, x) in lora.lora_hidden[row * lora.stride..][..rank]
+                    .iter()
+                    .enumerate()
+                {
                     sum = x.mul_add(*b.add(k * LANES), sum);
                 }
             }

@@ -20,11 +20,11 @@ const TASK: usize = TILE_GROUPS * LANES;
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.
-pub fn thin_gradient(u: &[f32], rank: usize, x: &[f32], scale: f32, out: &mut [f32]) {
+pub fn lora_gradient(u: &[f32], rank: usize, x: &[f32], scale: f32, out: &mut [f32]) {
     gradient_at(simd_level(), u, rank, x, scale, out);
 }
 
-/// Runs [`thin_gradient`] at the given SIMD level, which the processor must support.
+/// Runs [`lora_gradient`] at the given SIMD level, which the processor must support.
 pub(super) fn gradient_at(
     level: SimdLevel,
     u: &[f32],

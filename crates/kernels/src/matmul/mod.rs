@@ -32,7 +32,7 @@ use self::{
     tile::{Finish, Job, Kind},
 };
 pub use self::{
-    lora_gradient::thin_gradient,
+    lora_gradient::lora_gradient,
     packed::{Format, Frozen, Packed},
 };
 use super::{
@@ -59,11 +59,11 @@ impl Rows<'_> {
 
 /// The LoRA term that is added to the matmul with the frozen weights: `+ lora_hidden · B`.
 #[derive(Clone, Copy, Debug)]
-pub struct Thin<'a> {
+pub struct LoraTerm<'a> {
     /// The output of LoRA's down-projection, `s · x Aᵀ`, in rows of `stride` floats, of which the
     /// first `b.inner()` are read. Modules with the same input can share one buffer, each taking
     /// the slice that starts at its first column.
-    pub low: &'a [f32],
+    pub lora_hidden: &'a [f32],
     /// The row stride of `lora_hidden`, in floats.
     pub stride: usize,
     /// LoRA's up-projection, `[rank, N]`.
@@ -88,7 +88,7 @@ pub struct Epilogue<'a> {
     /// The bias, `[N]`.
     pub bias: Option<&'a [f32]>,
     /// The contribution of a LoRA adapter.
-    pub lora: Option<Thin<'a>>,
+    pub lora: Option<LoraTerm<'a>>,
     /// A final term, such as a residual connection.
     pub add: Addend<'a>,
 }
@@ -219,7 +219,7 @@ fn check(level: SimdLevel, kind: Kind, rows: usize, columns: usize, epilogue: &E
         assert!(
             lora.b.columns() == columns
                 && lora.stride >= rank
-                && lora.low.len() >= rows.saturating_sub(1) * lora.stride + rank,
+                && lora.lora_hidden.len() >= rows.saturating_sub(1) * lora.stride + rank,
             "matmul: the LoRA term has the wrong shape"
         );
     }

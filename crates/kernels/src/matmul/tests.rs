@@ -43,7 +43,7 @@ const SHAPES: [(usize, usize, usize); 14] = [
 /// The inputs for every term of the epilogue.
 struct Extras {
     bias: Vec<f32>,
-    low: Vec<f32>,
+    lora_hidden: Vec<f32>,
     stride: usize,
     b: Packed,
     add: Vec<f32>,
@@ -56,7 +56,7 @@ impl Extras {
         let stride = Self::RANK + 2;
         Self {
             bias: values(columns, 21),
-            low: values(rows * stride, 22),
+            lora_hidden: values(rows * stride, 22),
             stride,
             b: Packed::direct(&values(Self::RANK * columns, 23), Self::RANK, columns),
             add: values(rows * columns, 24),
@@ -67,8 +67,8 @@ impl Extras {
         let n = self.bias.len();
         Epilogue {
             bias: Some(&self.bias),
-            lora: Some(Thin {
-                low: &self.low[row * self.stride..(row + rows) * self.stride],
+            lora: Some(LoraTerm {
+                lora_hidden: &self.lora_hidden[row * self.stride..(row + rows) * self.stride],
                 stride: self.stride,
                 b: &self.b,
             }),
@@ -81,7 +81,7 @@ impl Extras {
         let mut b = vec![0f32; Self::RANK];
         self.b.column(column, &mut b);
         sum += self.bias[column];
-        for (hidden, b) in self.low[row * self.stride..].iter().zip(&b) {
+        for (hidden, b) in self.lora_hidden[row * self.stride..].iter().zip(&b) {
             sum = hidden.mul_add(*b, sum);
         }
         sum + self.add[row * self.bias.len() + column]
@@ -90,7 +90,7 @@ impl Extras {
     fn at(&self, row: usize, column: usize) -> f64 {
         let mut b = vec![0f32; Self::RANK];
         self.b.column(column, &mut b);
-        let hidden = &self.low[row * self.stride..];
+        let hidden = &self.lora_hidden[row * self.stride..];
         let lora: f64 = hidden
             .iter()
             .zip(&b)

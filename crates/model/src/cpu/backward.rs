@@ -12,7 +12,7 @@ use crate::{
     kernels::{
         attention::Segment,
         elementwise,
-        matmul::{Addend, Epilogue, Thin, matmul, matmul_scaled, thin_gradient},
+        matmul::{Addend, Epilogue, LoraTerm, lora_gradient, matmul, matmul_scaled},
         rows,
     },
     training::another_adapter,
@@ -215,12 +215,12 @@ impl LayerBackward<'_> {
         sized(lora_hidden_grad, x.len() / linear.forward.inner() * rank);
         matmul_scaled(d, &packed.b, lora_hidden_grad, lora.scale);
         let lora_hidden = &self.activations.lora_hidden[index];
-        thin_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
+        lora_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
         match lora.mask(module) {
             None => {
-                thin_gradient(lora_hidden_grad, rank, x, 1.0, &mut sums.a);
-                let thin = Thin {
-                    low: lora_hidden_grad,
+                lora_gradient(lora_hidden_grad, rank, x, 1.0, &mut sums.a);
+                let thin = LoraTerm {
+                    lora_hidden: lora_hidden_grad,
                     stride: rank,
                     b: &packed.a,
                 };
@@ -229,7 +229,7 @@ impl LayerBackward<'_> {
             }
             Some(mask) => {
                 let inner = linear.forward.inner();
-                thin_gradient(
+                lora_gradient(
                     lora_hidden_grad,
                     rank,
                     &mask.apply(x, inner),

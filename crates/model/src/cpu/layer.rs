@@ -9,7 +9,7 @@ use super::{
 use crate::kernels::{
     delta_net::DeltaRows,
     elementwise,
-    matmul::{Addend, Epilogue, Thin},
+    matmul::{Addend, Epilogue, LoraTerm},
     rows,
 };
 use tina_model_files::{Result, lora::LoraModule};
@@ -148,8 +148,8 @@ impl LayerForward<'_> {
             let hidden = &mut lora_hidden[module as usize];
             lora.project_down(module, pair, x.wide, hidden)?;
             let (stride, b) = (pair.rank(), &pair.packed()?.b);
-            then.lora = Some(Thin {
-                low: hidden,
+            then.lora = Some(LoraTerm {
+                lora_hidden: hidden,
                 stride,
                 b,
             });
