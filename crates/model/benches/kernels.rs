@@ -17,8 +17,8 @@ use tina_model::{
         self,
         bf16::to_bf16,
         matmul::{
-            Addend, Epilogue, Format, Frozen, LoraTerm, Packed, Rows, lora_gradient, matmul,
-            matmul_scaled,
+            Addend, Epilogue, FrozenMatrix, LoraTerm, MatmulInput, Packed, WeightFormat,
+            lora_gradient, matmul, matmul_scaled,
         },
         rows, thread_pool,
     },
@@ -58,13 +58,13 @@ fn group<'a>(c: &'a mut Criterion, name: &str) -> BenchmarkGroup<'a, WallTime> {
 }
 
 /// Creates a weight matrix in this format. A quantized matrix has 4 bits per weight.
-fn frozen(k: usize, n: usize, format: Format) -> Frozen {
+fn frozen(k: usize, n: usize, format: WeightFormat) -> FrozenMatrix {
     let w = values(k * n, 2);
-    if format != Format::Blocks {
-        return Frozen::direct(&w, k, n, format);
+    if format != WeightFormat::Blocks {
+        return FrozenMatrix::direct(&w, k, n, format);
     }
     let levels = w.iter().map(|w| ((w + 0.5) * 15.9) as i8);
-    Frozen::of_blocks(&Blocks {
+    FrozenMatrix::from_blocks(&Blocks {
         rows: n,
         inner: k,
         bits: Bits::Four,
@@ -75,7 +75,7 @@ fn frozen(k: usize, n: usize, format: Format) -> Frozen {
 
 fn matmuls(c: &mut Criterion) {
     let _hot = thread_pool::stay_hot();
-    for format in [Format::F32, kernels::matmul::fastest_format()] {
+    for format in [WeightFormat::F32, kernels::matmul::fastest_format()] {
         let mut group = group(c, &format!("matmul/{}", kernels::numerics(format)));
         for (m, k, n) in [
             (1, HIDDEN, WIDE),
@@ -91,8 +91,8 @@ fn matmuls(c: &mut Criterion) {
             let x = values(m * k, 1);
             let x_rounded = rounded(&x);
             let rows = match format {
-                Format::Bf16 => Rows::Bf16(&x_rounded),
-                _ => Rows::F32(&x),
+                WeightFormat::Bf16 => MatmulInput::Bf16(&x_rounded),
+                _ => MatmulInput::F32(&x),
             };
             let w = frozen(k, n, format);
             let mut out = vec![0f32; m * n];
@@ -120,7 +120,7 @@ fn matmuls(c: &mut Criterion) {
                     }),
                     add: Addend::Rows(&residual),
                 };
-                matmul(black_box(Rows::F32(&x)), &w, &mut out, then);
+                matmul(black_box(MatmulInput::F32(&x)), &w, &mut out, then);
             });
         });
     }

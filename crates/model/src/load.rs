@@ -9,7 +9,7 @@ use crate::{
     cpu::{CpuLayer, CpuLinear, CpuModel, CpuNorm, LayerNorms, Matrix},
     cuda::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight},
     decoder::Backend,
-    kernels::matmul::{Format, fastest_format},
+    kernels::matmul::{WeightFormat, fastest_format},
     mixers::CpuMixer,
     rotary::RotaryEmbedding,
 };
@@ -166,17 +166,17 @@ impl<'a> Loader<'a> {
 
     /// The format of weights on a CPU: f32 if the config says so or the model is stored in f32 or
     /// f16, and else the fastest format of this processor (see docs/performance.md).
-    fn format(&self) -> Format {
+    fn format(&self) -> WeightFormat {
         let first = "model.layers.0.self_attn.q_proj.weight";
         match self.options.dtype {
-            Dtype::F32 => Format::F32,
-            Dtype::Auto if self.weights.is_wide(first) => Format::F32,
+            Dtype::F32 => WeightFormat::F32,
+            Dtype::Auto if self.weights.is_wide(first) => WeightFormat::F32,
             Dtype::Auto | Dtype::Bf16 => fastest_format(),
-            Dtype::Blocks(_) => Format::Blocks,
+            Dtype::Blocks(_) => WeightFormat::Blocks,
         }
     }
 
-    fn cpu_model(&self, format: Format) -> Result<CpuModel> {
+    fn cpu_model(&self, format: WeightFormat) -> Result<CpuModel> {
         let config = self.config;
         let linear = |spec: LinearSpec| self.packed(&spec, format);
         let embedding = linear(self.embedding())?;
@@ -371,14 +371,14 @@ impl<'a> Loader<'a> {
         Ok(in_f32(&self.weights.load(name, shape)?)?)
     }
 
-    fn packed(&self, spec: &LinearSpec, format: Format) -> Result<CpuLinear> {
+    fn packed(&self, spec: &LinearSpec, format: WeightFormat) -> Result<CpuLinear> {
         let bias = spec
             .bias_name()
             .map(|name| self.values(&name, &[spec.outer]));
         let (name, shape) = (spec.weight(), spec.shape());
         let bias = bias.transpose()?;
         let blocks = match (self.rounded_to_blocks(spec)?, format) {
-            (None, Format::Blocks) => self.weights.blocks(&name, &shape)?,
+            (None, WeightFormat::Blocks) => self.weights.blocks(&name, &shape)?,
             (blocks, _) => blocks,
         };
         let weight = match &blocks {

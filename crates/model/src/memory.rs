@@ -8,7 +8,7 @@ use crate::{
     decoder::{Backend, Decoder},
     kernels::{
         attention::{CHUNK, PAGE},
-        matmul::Format,
+        matmul::WeightFormat,
         thread_pool,
     },
     load::{Device, LoadOptions},
@@ -251,14 +251,14 @@ fn cpu_memory(
 
 /// The memory that matmuls need to convert their inputs and one chunk of logits to the weights'
 /// format. `rows` and `logits` count values, and `kept` is the size of the saved probabilities.
-fn converted_bytes(format: Format, rows: usize, logits: usize, kept: usize) -> usize {
+fn converted_bytes(format: WeightFormat, rows: usize, logits: usize, kept: usize) -> usize {
     match format {
-        Format::F32 => 0,
+        WeightFormat::F32 => 0,
         // Saved probabilities are already bf16, so the logits need no conversion.
-        Format::Bf16 if kept > 0 => BF16 * rows,
-        Format::Bf16 => BF16 * rows.max(logits),
+        WeightFormat::Bf16 if kept > 0 => BF16 * rows,
+        WeightFormat::Bf16 => BF16 * rows.max(logits),
         // Inputs are quantized in blocks, and saved probabilities are converted to f32 first.
-        Format::Blocks => {
+        WeightFormat::Blocks => {
             let levels = rows.max(logits).div_ceil(BLOCK) * (BLOCK * BF16 + 2 * F32);
             levels + if kept > 0 { F32 * logits } else { 0 }
         }

@@ -33,7 +33,7 @@ use self::{
 };
 pub use self::{
     lora_gradient::lora_gradient,
-    packed::{Format, Frozen, Packed},
+    packed::{FrozenMatrix, Packed, WeightFormat},
 };
 use super::{
     SimdLevel,
@@ -43,12 +43,12 @@ use super::{
 
 /// Rows of x, `[rows, K]`.
 #[derive(Clone, Copy, Debug)]
-pub enum Rows<'a> {
+pub enum MatmulInput<'a> {
     F32(&'a [f32]),
     Bf16(&'a [bf16]),
 }
 
-impl Rows<'_> {
+impl MatmulInput<'_> {
     fn len(&self) -> usize {
         match self {
             Self::F32(x) => x.len(),
@@ -95,34 +95,40 @@ pub struct Epilogue<'a> {
 
 /// Names the matmul arithmetic of a weight format. Two processes that report the same name get
 /// bit-identical results.
-pub fn numerics(format: Format) -> &'static str {
+pub fn numerics(format: WeightFormat) -> &'static str {
     match format {
-        Format::F32 => "f32",
-        Format::Bf16 => "bf16-dot",
-        Format::Blocks => "int16",
+        WeightFormat::F32 => "f32",
+        WeightFormat::Bf16 => "bf16-dot",
+        WeightFormat::Blocks => "int16",
     }
 }
 
 /// The fastest format on this machine, if f32's precision isn't needed.
-pub fn fastest_format() -> Format {
+pub fn fastest_format() -> WeightFormat {
     if simd_level() == SimdLevel::Avx512Bf16 {
-        Format::Bf16
+        WeightFormat::Bf16
     } else {
-        Format::Blocks
+        WeightFormat::Blocks
     }
 }
 
 /// Computes `out = x · W + bias + lora_hidden · B + add`, with x `[rows, K]` and out `[rows, N]`,
-/// both row-major. x is rounded as the [`Format`] of w requires.
+/// both row-major. x is rounded as the [`WeightFormat`] of w requires.
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the processor doesn't support the format
 /// of w.
-pub fn matmul(x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Epilogue<'_>) {
+pub fn matmul(x: MatmulInput<'_>, w: &FrozenMatrix, out: &mut [f32], epilogue: Epilogue<'_>) {
     matmul_at(simd_level(), x, w, out, epilogue);
 }
 
-fn matmul_at(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], epilogue: Epilogue<'_>) {
+fn matmul_at(
+    level: SimdLevel,
+    x: MatmulInput<'_>,
+    w: &FrozenMatrix,
+    out: &mut [f32],
+    epilogue: Epilogue<'_>,
+) {
     let finish = Finish {
         scale: 1.0,
         epilogue,
@@ -140,11 +146,23 @@ pub fn matmul_scaled(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
 
 fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     let epilogue = Epilogue::default();
-    multiply(level, Rows::F32(x), w, out, Finish { scale, epilogue });
+    multiply(
+        level,
+        MatmulInput::F32(x),
+        w,
+        out,
+        Finish { scale, epilogue },
+    );
 }
 
 /// Converts x to the type that the kernels read, and runs the matmul.
-fn multiply(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: Finish<'_>) {
+fn multiply(
+    level: SimdLevel,
+    x: MatmulInput<'_>,
+    w: &FrozenMatrix,
+    out: &mut [f32],
+    finish: Finish<'_>,
+) {
     let (kind, inner, columns) = (w.kind(), w.inner(), w.columns());
     let rows = out.len().checked_div(columns).unwrap_or(0);
     assert!(
@@ -174,22 +192,22 @@ fn multiply(level: SimdLevel, x: Rows<'_>, w: &Frozen, out: &mut [f32], finish: 
         unsafe { tile::run(&job) }
     };
     match (kind, x) {
-        (Kind::F32, Rows::F32(x)) => go(x.as_ptr().cast()),
-        (Kind::Dot, Rows::Bf16(x)) => go(x.as_ptr().cast()),
-        (Kind::Dot, Rows::F32(x)) => ROUNDED.with_borrow_mut(|scratch| {
+        (Kind::F32, MatmulInput::F32(x)) => go(x.as_ptr().cast()),
+        (Kind::Dot, MatmulInput::Bf16(x)) => go(x.as_ptr().cast()),
+        (Kind::Dot, MatmulInput::F32(x)) => ROUNDED.with_borrow_mut(|scratch| {
             let rounded = first(scratch, x.len());
             to_bf16(x, rounded);
             go(rounded.as_ptr().cast());
         }),
-        (Kind::Blocks(bits), Rows::F32(x)) => LEVELS.with_borrow_mut(|scratch| {
+        (Kind::Blocks(bits), MatmulInput::F32(x)) => LEVELS.with_borrow_mut(|scratch| {
             let levels = first(scratch, rows * integer::blocks(inner));
             integer::round_rows(x, inner, bits, height, levels);
             go(levels.as_ptr().cast());
         }),
-        (_, Rows::Bf16(x)) => WIDENED.with_borrow_mut(|scratch| {
+        (_, MatmulInput::Bf16(x)) => WIDENED.with_borrow_mut(|scratch| {
             let wide = first(scratch, x.len());
             to_f32(x, wide);
-            multiply(level, Rows::F32(wide), w, out, finish);
+            multiply(level, MatmulInput::F32(wide), w, out, finish);
         }),
     }
 }

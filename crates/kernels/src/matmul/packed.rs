@@ -36,7 +36,7 @@ pub(super) type HalfTile = [[f32; LANES]; LANES];
 
 /// How the weights of a frozen matrix are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum WeightFormat {
     /// Weights and activations are f32.
     F32,
     /// Weights and activations are rounded to bf16, and accumulated in f32. This needs a processor
@@ -48,12 +48,12 @@ pub enum Format {
     Blocks,
 }
 
-impl From<Format> for Kind {
-    fn from(format: Format) -> Self {
+impl From<WeightFormat> for Kind {
+    fn from(format: WeightFormat) -> Self {
         match format {
-            Format::F32 => Self::F32,
-            Format::Bf16 => Self::Dot,
-            Format::Blocks => Self::Blocks(Width::Sixteen),
+            WeightFormat::F32 => Self::F32,
+            WeightFormat::Bf16 => Self::Dot,
+            WeightFormat::Blocks => Self::Blocks(Width::Sixteen),
         }
     }
 }
@@ -61,7 +61,7 @@ impl From<Format> for Kind {
 /// A frozen weight matrix of `inner` rows (K) and `columns` (N), packed for
 /// [`matmul`](super::matmul()).
 #[derive(Debug)]
-pub struct Frozen {
+pub struct FrozenMatrix {
     kind: Kind,
     inner: usize,
     columns: usize,
@@ -76,22 +76,22 @@ enum Source<'a> {
     /// A row-major `[columns, inner]` matrix.
     Transposed(&'a [f32]),
     /// An already packed matrix of `columns` rows and `inner` columns.
-    Packed(&'a Frozen),
+    Packed(&'a FrozenMatrix),
 }
 
-impl Frozen {
+impl FrozenMatrix {
     /// Packs the transpose of a row-major `[columns, inner]` matrix. The matmul then computes `x ·
     /// wᵀ`, as in the forward pass of a linear layer. Weights are rounded to the nearest value of
     /// the format, with ties to even.
-    pub fn transposed(w: &[f32], columns: usize, inner: usize, format: Format) -> Self {
+    pub fn transposed(w: &[f32], columns: usize, inner: usize, format: WeightFormat) -> Self {
         assert_eq!(w.len(), columns * inner, "the matrix has the wrong length");
         let source = Source::Transposed(w);
         Self::pack(source, inner, columns, format.into(), Vec::new())
     }
 
     /// Packs a row-major `[inner, columns]` matrix. The matmul then computes `x · w`, which is the
-    /// gradient of a linear layer's input. Weights are rounded as in [`Frozen::transposed`].
-    pub fn direct(w: &[f32], inner: usize, columns: usize, format: Format) -> Self {
+    /// gradient of a linear layer's input. Weights are rounded as in [`FrozenMatrix::transposed`].
+    pub fn direct(w: &[f32], inner: usize, columns: usize, format: WeightFormat) -> Self {
         assert_eq!(w.len(), columns * inner, "the matrix has the wrong length");
         let source = Source::Direct(w);
         Self::pack(source, inner, columns, format.into(), Vec::new())
@@ -99,7 +99,7 @@ impl Frozen {
 
     /// Packs the transpose of a quantized `[columns, inner]` matrix. The matmul then computes `x ·
     /// wᵀ`.
-    pub fn of_blocks(w: &Blocks) -> Self {
+    pub fn from_blocks(w: &Blocks) -> Self {
         Self {
             kind: Kind::Blocks(w.bits.into()),
             inner: w.inner,
@@ -115,12 +115,12 @@ impl Frozen {
     /// weights are requantized, because the blocks then run along the other dimension.
     pub fn transpose<'a>(&self, room: &'a mut Option<Self>) -> &'a Self {
         let lines = room.take().map(|before| before.lines).unwrap_or_default();
-        let (inner, columns, kind) = (self.columns, self.inner, self.kind_of_transpose());
+        let (inner, columns, kind) = (self.columns, self.inner, self.transposed_kind());
         let source = Source::Packed(self);
         room.insert(Self::pack(source, inner, columns, kind, lines))
     }
 
-    fn kind_of_transpose(&self) -> Kind {
+    fn transposed_kind(&self) -> Kind {
         match self.kind {
             Kind::Blocks(_) => Kind::Blocks(Width::Sixteen),
             kind => kind,
@@ -157,7 +157,7 @@ impl Frozen {
     }
 
     /// Writes column `n` to `out`, which has `inner` values. It is a row of the matrix that was
-    /// given to [`Frozen::transposed`].
+    /// given to [`FrozenMatrix::transposed`].
     pub fn column(&self, n: usize, out: &mut [f32]) {
         let lane = n % LANES;
         let lines = self.panel(n / LANES);
@@ -188,9 +188,9 @@ impl Frozen {
         size_of_val(&*self.lines)
     }
 
-    /// The memory that [`Frozen::transpose`] takes, in bytes.
+    /// The memory that [`FrozenMatrix::transpose`] takes, in bytes.
     pub fn bytes_of_transpose(&self) -> usize {
-        lines_of(self.kind_of_transpose(), self.columns, self.inner) * size_of::<Line>()
+        lines_of(self.transposed_kind(), self.columns, self.inner) * size_of::<Line>()
     }
 
     pub(super) fn kind(&self) -> Kind {
@@ -315,22 +315,27 @@ dispatch!(
 
 /// A matrix in f32, such as a factor of LoRA.
 #[derive(Debug)]
-pub struct Packed(Frozen);
+pub struct Packed(FrozenMatrix);
 
 impl Packed {
     pub fn transposed(w: &[f32], columns: usize, inner: usize) -> Self {
-        Self(Frozen::transposed(w, columns, inner, Format::F32))
+        Self(FrozenMatrix::transposed(
+            w,
+            columns,
+            inner,
+            WeightFormat::F32,
+        ))
     }
 
     pub fn direct(w: &[f32], inner: usize, columns: usize) -> Self {
-        Self(Frozen::direct(w, inner, columns, Format::F32))
+        Self(FrozenMatrix::direct(w, inner, columns, WeightFormat::F32))
     }
 }
 
 impl Deref for Packed {
-    type Target = Frozen;
+    type Target = FrozenMatrix;
 
-    fn deref(&self) -> &Frozen {
+    fn deref(&self) -> &FrozenMatrix {
         &self.0
     }
 }

@@ -104,17 +104,17 @@ impl Extras {
 fn matmuls_equal_f64_at_every_level_for_both_packings() {
     for ((m, k, n), format) in SHAPES.iter().flat_map(|s| FORMATS.map(|f| (*s, f))) {
         let (mut x, mut w) = (values(m * k, 1), values(k * n, 2));
-        if format == Format::Bf16 {
+        if format == WeightFormat::Bf16 {
             (x, w) = (coarse(&x), coarse(&w));
         }
         let w_t: Vec<f32> = (0..n * k).map(|i| w[(i % k) * n + i / k]).collect();
         let extras = Extras::new(m, n);
         for level in levels_of(format) {
             let mut out = vec![f32::NAN; m * n];
-            let packed = Frozen::direct(&w, k, n, format);
+            let packed = FrozenMatrix::direct(&w, k, n, format);
             matmul_at(
                 level,
-                Rows::F32(&x),
+                MatmulInput::F32(&x),
                 &packed,
                 &mut out,
                 extras.epilogue(0, m),
@@ -124,17 +124,21 @@ fn matmuls_equal_f64_at_every_level_for_both_packings() {
                     .map(|i| f64::from(x[r * k + i]) * f64::from(w[i * n + c]))
                     .sum();
                 let error = (f64::from(out[r * n + c]) - want - extras.at(r, c)).abs();
-                let tolerance = if format == Format::Blocks { 5e-3 } else { 1e-4 };
+                let tolerance = if format == WeightFormat::Blocks {
+                    5e-3
+                } else {
+                    1e-4
+                };
                 assert!(
                     error < tolerance,
                     "{m} {k} {n} {format:?} {level:?}: {error}"
                 );
             }
             let mut again = vec![0f32; m * n];
-            let packed = Frozen::transposed(&w_t, n, k, format);
+            let packed = FrozenMatrix::transposed(&w_t, n, k, format);
             matmul_at(
                 level,
-                Rows::F32(&x),
+                MatmulInput::F32(&x),
                 &packed,
                 &mut again,
                 extras.epilogue(0, m),
@@ -144,11 +148,11 @@ fn matmuls_equal_f64_at_every_level_for_both_packings() {
     }
 }
 
-const FORMATS: [Format; 3] = [Format::F32, Format::Bf16, Format::Blocks];
+const FORMATS: [WeightFormat; 3] = [WeightFormat::F32, WeightFormat::Bf16, WeightFormat::Blocks];
 
 /// The SIMD levels of this machine that support a weight format.
-fn levels_of(format: Format) -> impl Iterator<Item = SimdLevel> {
-    levels().filter(move |level| format != Format::Bf16 || *level == SimdLevel::Avx512Bf16)
+fn levels_of(format: WeightFormat) -> impl Iterator<Item = SimdLevel> {
+    levels().filter(move |level| format != WeightFormat::Bf16 || *level == SimdLevel::Avx512Bf16)
 }
 
 #[test]
@@ -156,12 +160,12 @@ fn a_row_alone_has_the_bits_it_has_in_any_batch() {
     for format in FORMATS {
         for (k, n) in [(67, 100), (130, 16), (65, 20), (64, 48)] {
             let (x, w) = (values(70 * k, 3), values(k * n, 4));
-            let w = Frozen::direct(&w, k, n, format);
+            let w = FrozenMatrix::direct(&w, k, n, format);
             let extras = Extras::new(70, n);
             for level in levels_of(format) {
                 let rows = |first: usize, m: usize| {
                     let mut out = vec![0f32; m * n];
-                    let x = Rows::F32(&x[first * k..(first + m) * k]);
+                    let x = MatmulInput::F32(&x[first * k..(first + m) * k]);
                     matmul_at(level, x, &w, &mut out, extras.epilogue(first, m));
                     bits(&out)
                 };
@@ -179,7 +183,7 @@ fn a_row_alone_has_the_bits_it_has_in_any_batch() {
 fn fused_multiply_adds_give_the_scalar_bits_at_every_level() {
     for (m, k, n) in SHAPES {
         let (x, w) = (values(m * k, 5), values(k * n, 6));
-        let packed = Frozen::direct(&w, k, n, Format::F32);
+        let packed = FrozenMatrix::direct(&w, k, n, WeightFormat::F32);
         let extras = Extras::new(m, n);
         let mut want = vec![0f32; m * n];
         for (r, c) in (0..m).flat_map(|r| (0..n).map(move |c| (r, c))) {
@@ -190,7 +194,7 @@ fn fused_multiply_adds_give_the_scalar_bits_at_every_level() {
             let mut out = vec![0f32; m * n];
             matmul_at(
                 level,
-                Rows::F32(&x),
+                MatmulInput::F32(&x),
                 &packed,
                 &mut out,
                 extras.epilogue(0, m),
@@ -214,9 +218,15 @@ fn the_dot_product_gives_its_scalar_reference_bits() {
     }
     for (m, k, n) in SHAPES {
         let (x, w) = (coarse(&values(m * k, 7)), coarse(&values(k * n, 8)));
-        let packed = Frozen::direct(&w, k, n, Format::Bf16);
+        let packed = FrozenMatrix::direct(&w, k, n, WeightFormat::Bf16);
         let mut out = vec![0f32; m * n];
-        matmul_at(level, Rows::F32(&x), &packed, &mut out, Epilogue::default());
+        matmul_at(
+            level,
+            MatmulInput::F32(&x),
+            &packed,
+            &mut out,
+            Epilogue::default(),
+        );
         for (r, c) in (0..m).flat_map(|r| (0..n).map(move |c| (r, c))) {
             let mut sum = 0f32;
             for i in (0..k).step_by(2) {
@@ -231,12 +241,12 @@ fn the_dot_product_gives_its_scalar_reference_bits() {
 
 #[test]
 fn a_processor_without_bf16_dot_products_rejects_bf16_matmuls() {
-    let w = Frozen::direct(&[1.0; 32], 2, 16, Format::Bf16);
+    let w = FrozenMatrix::direct(&[1.0; 32], 2, 16, WeightFormat::Bf16);
     let run = || {
         let (x, mut out) = ([1.0; 2], [0.0; 16]);
         matmul_at(
             SimdLevel::Portable,
-            Rows::F32(&x),
+            MatmulInput::F32(&x),
             &w,
             &mut out,
             Epilogue::default(),
@@ -256,12 +266,18 @@ fn rows_in_bf16_and_rows_rounded_to_it_are_one() {
     let x = values(m * k, 9);
     let rounded: Vec<bf16> = x.iter().map(|v| bf16::from_f32(*v)).collect();
     for format in FORMATS {
-        let w = Frozen::direct(&values(k * n, 10), k, n, format);
+        let w = FrozenMatrix::direct(&values(k * n, 10), k, n, format);
         for level in levels_of(format) {
             let (mut a, mut b) = (vec![0f32; m * n], vec![0f32; m * n]);
             let x = coarse(&x);
-            matmul_at(level, Rows::F32(&x), &w, &mut a, Epilogue::default());
-            matmul_at(level, Rows::Bf16(&rounded), &w, &mut b, Epilogue::default());
+            matmul_at(level, MatmulInput::F32(&x), &w, &mut a, Epilogue::default());
+            matmul_at(
+                level,
+                MatmulInput::Bf16(&rounded),
+                &w,
+                &mut b,
+                Epilogue::default(),
+            );
             assert_eq!(bits(&a), bits(&b));
         }
     }
@@ -352,7 +368,13 @@ impl Column {
 
 /// Checks that a quantized matmul is bit-identical to the reference at every SIMD level, and within
 /// `tolerance` of the float matmul.
-fn check_blocks(k: usize, columns: &[Column], packed: &Frozen, dense: &[f32], tolerance: f64) {
+fn check_blocks(
+    k: usize,
+    columns: &[Column],
+    packed: &FrozenMatrix,
+    dense: &[f32],
+    tolerance: f64,
+) {
     let n = columns.len();
     assert_eq!((packed.inner(), packed.columns()), (k, n));
     for m in [1, 3, 7, 50] {
@@ -371,7 +393,7 @@ fn check_blocks(k: usize, columns: &[Column], packed: &Frozen, dense: &[f32], to
             let mut out = vec![f32::NAN; m * n];
             matmul_at(
                 level,
-                Rows::F32(&x),
+                MatmulInput::F32(&x),
                 packed,
                 &mut out,
                 extras.epilogue(0, m),
@@ -387,7 +409,7 @@ fn matrices_in_blocks_give_the_scalar_reference_bits_at_every_level() {
         for (bits_of_a_level, bytes) in [(Bits::Four, 20), (Bits::Eight, 36)] {
             let w = blocks(n, k, bits_of_a_level);
             let dense: Vec<f32> = (0..n * k).map(|i| w.weight(i)).collect();
-            let packed = Frozen::of_blocks(&w);
+            let packed = FrozenMatrix::from_blocks(&w);
             let columns: Vec<Column> = (0..n).map(|c| Column::stored(&w, c)).collect();
             check_blocks(k, &columns, &packed, &dense, 1e-2);
             let mut column = vec![0f32; k];
@@ -403,16 +425,16 @@ fn matrices_in_blocks_give_the_scalar_reference_bits_at_every_level() {
         let w = values(k * n, 34);
         let transposed: Vec<f32> = (0..n * k).map(|i| w[i % k * n + i / k]).collect();
         let columns: Vec<Column> = transposed.chunks(k).map(Column::rounded).collect();
-        let packed = Frozen::direct(&w, k, n, Format::Blocks);
+        let packed = FrozenMatrix::direct(&w, k, n, WeightFormat::Blocks);
         check_blocks(k, &columns, &packed, &transposed, 1e-2);
     }
 }
 
 /// Returns the output bits of a matmul at every SIMD level that supports the format.
-fn matmul_bits(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
+fn matmul_bits(x: &[f32], w: &FrozenMatrix, format: WeightFormat) -> Vec<Vec<u32>> {
     let matmul_at = |level| {
         let mut out = vec![f32::NAN; x.len() / w.inner() * w.columns()];
-        matmul_at(level, Rows::F32(x), w, &mut out, Epilogue::default());
+        matmul_at(level, MatmulInput::F32(x), w, &mut out, Epilogue::default());
         bits(&out)
     };
     levels_of(format).map(matmul_at).collect()
@@ -422,18 +444,18 @@ fn matmul_bits(x: &[f32], w: &Frozen, format: Format) -> Vec<Vec<u32>> {
 fn a_packing_made_from_that_of_the_transpose_gives_the_bits_of_one_made_directly() {
     // One buffer is reused for all matrices, so it both grows and shrinks.
     let mut room = None;
-    let mut check = |forward: &Frozen, format| {
+    let mut check = |forward: &FrozenMatrix, format| {
         let (k, n) = (forward.columns(), forward.inner());
         let mut w = vec![0f32; k * n];
         for (i, row) in w.chunks_exact_mut(n).enumerate() {
             forward.column(i, row);
         }
-        let direct = Frozen::direct(&w, k, n, format);
+        let direct = FrozenMatrix::direct(&w, k, n, format);
         let made = forward.transpose(&mut room);
         assert_eq!((made.inner(), made.columns()), (k, n));
         assert_eq!(made.bytes(), direct.bytes());
         assert_eq!(forward.bytes_of_transpose(), direct.bytes());
-        let column = |w: &Frozen, i| {
+        let column = |w: &FrozenMatrix, i| {
             let mut column = vec![0f32; k];
             w.column(i, &mut column);
             bits(&column)
@@ -445,25 +467,28 @@ fn a_packing_made_from_that_of_the_transpose_gives_the_bits_of_one_made_directly
     };
     for ((_, k, n), format) in SHAPES.iter().flat_map(|s| FORMATS.map(|f| (*s, f))) {
         check(
-            &Frozen::transposed(&values(k * n, 41), k, n, format),
+            &FrozenMatrix::transposed(&values(k * n, 41), k, n, format),
             format,
         );
     }
     for (k, n) in [(5, 32), (33, 96), (48, 1056)] {
         for bits in [Bits::Four, Bits::Eight] {
-            check(&Frozen::of_blocks(&blocks(k, n, bits)), Format::Blocks);
+            check(
+                &FrozenMatrix::from_blocks(&blocks(k, n, bits)),
+                WeightFormat::Blocks,
+            );
         }
     }
 }
 
 #[test]
 fn non_finite_inputs_propagate_through_quantized_matmuls() {
-    let w = Frozen::of_blocks(&blocks(16, 64, Bits::Four));
+    let w = FrozenMatrix::from_blocks(&blocks(16, 64, Bits::Four));
     for wrong in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         let mut x = values(64, 35);
         x[40] = wrong;
         let mut out = vec![0f32; 16];
-        matmul(Rows::F32(&x), &w, &mut out, Epilogue::default());
+        matmul(MatmulInput::F32(&x), &w, &mut out, Epilogue::default());
         assert!(out.iter().all(|y| !y.is_finite()), "{wrong}: {out:?}");
     }
 }
@@ -474,17 +499,23 @@ fn what_out_holds_can_be_added() {
     let (x, w) = (values(m * k, 11), values(k * n, 12));
     let before = values(m * n, 13);
     for format in FORMATS {
-        let w = Frozen::direct(&w, k, n, format);
+        let w = FrozenMatrix::direct(&w, k, n, format);
         for level in levels_of(format) {
             let (mut a, mut b) = (before.clone(), vec![0f32; m * n]);
             let epilogue = |add| Epilogue {
                 add,
                 ..Epilogue::default()
             };
-            matmul_at(level, Rows::F32(&x), &w, &mut a, epilogue(Addend::Out));
             matmul_at(
                 level,
-                Rows::F32(&x),
+                MatmulInput::F32(&x),
+                &w,
+                &mut a,
+                epilogue(Addend::Out),
+            );
+            matmul_at(
+                level,
+                MatmulInput::F32(&x),
                 &w,
                 &mut b,
                 epilogue(Addend::Rows(&before)),
@@ -514,14 +545,17 @@ fn stores_scale() {
 fn columns_come_back_as_they_went_in() {
     let (n, k) = (21, 11);
     let w = values(n * k, 16);
-    for (format, want) in [(Format::F32, w.clone()), (Format::Bf16, coarse(&w))] {
-        let packed = Frozen::transposed(&w, n, k, format);
+    for (format, want) in [
+        (WeightFormat::F32, w.clone()),
+        (WeightFormat::Bf16, coarse(&w)),
+    ] {
+        let packed = FrozenMatrix::transposed(&w, n, k, format);
         let mut row = vec![0f32; k];
         for i in 0..n {
             packed.column(i, &mut row);
             assert_eq!(row, want[i * k..(i + 1) * k]);
         }
-        let groups = n.div_ceil(16) * if format == Format::F32 { 11 } else { 6 };
+        let groups = n.div_ceil(16) * if format == WeightFormat::F32 { 11 } else { 6 };
         assert_eq!(packed.bytes(), groups * 64);
     }
 }
@@ -531,11 +565,11 @@ fn a_matrix_in_mapped_memory_is_like_any() {
     // The matrix is larger than a huge page, so its memory is mapped.
     let (m, k, n) = (3, 701, 1601);
     let (x, w) = (coarse(&values(m * k, 25)), coarse(&values(k * n, 26)));
-    for format in [Format::F32, fastest_format()] {
-        let packed = Frozen::direct(&w, k, n, format);
+    for format in [WeightFormat::F32, fastest_format()] {
+        let packed = FrozenMatrix::direct(&w, k, n, format);
         assert!(packed.bytes() > 2 << 20);
         let mut out = vec![0f32; m * n];
-        matmul(Rows::F32(&x), &packed, &mut out, Epilogue::default());
+        matmul(MatmulInput::F32(&x), &packed, &mut out, Epilogue::default());
         let want: f64 = (0..k)
             .map(|i| f64::from(x[2 * k + i]) * f64::from(w[i * n + n - 1]))
             .sum();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use half::bf16;
 
 use super::sampled_rows::ReusedRows;
-use crate::kernels::matmul::Frozen;
+use crate::kernels::matmul::FrozenMatrix;
 
 /// The activations that a layer's forward pass saves for its backward pass, in row-major f32.
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ pub(crate) struct Scratch {
     /// The gradient of the LoRA hidden activations, s dY B, `[rows, rank]`.
     pub(crate) lora_hidden_grad: Vec<f32>,
     /// A weight transposed for the backward matmul, if the model doesn't keep a transposed copy.
-    pub(crate) weight: Option<Frozen>,
+    pub(crate) weight: Option<FrozenMatrix>,
 }
 
 /// What the forward pass has saved of one layer for the backward pass.

@@ -33,7 +33,7 @@ use crate::{
     kernels::{
         attention::Heads,
         bf16::to_bf16,
-        matmul::{Epilogue, Format, Frozen, Rows, matmul, matmul_scaled},
+        matmul::{Epilogue, FrozenMatrix, MatmulInput, WeightFormat, matmul, matmul_scaled},
         memory::sized,
         rows,
     },
@@ -52,7 +52,7 @@ pub(crate) use training::CpuActivations;
 #[derive(Debug)]
 pub(crate) struct CpuModel {
     pub(crate) heads: Heads,
-    pub(crate) format: Format,
+    pub(crate) format: WeightFormat,
     pub(crate) embedding: CpuLinear,
     pub(crate) lm_head: Option<CpuLinear>,
     pub(crate) layers: Vec<CpuLayer>,
@@ -96,9 +96,9 @@ pub(crate) struct CpuNorm {
 #[derive(Debug)]
 pub(crate) struct CpuLinear {
     /// W, packed for `x Wᵀ`.
-    pub(crate) forward: Frozen,
+    pub(crate) forward: FrozenMatrix,
     /// W, packed for the backward matmul `dY W`, if the layer keeps both layouts.
-    backward: Option<Frozen>,
+    backward: Option<FrozenMatrix>,
     pub(crate) bias: Option<Vec<f32>>,
 }
 
@@ -115,21 +115,25 @@ pub(crate) struct Matrix<'a> {
 }
 
 impl CpuLinear {
-    pub(crate) fn new(weight: &Matrix<'_>, bias: Option<Vec<f32>>, format: Format) -> Self {
+    pub(crate) fn new(weight: &Matrix<'_>, bias: Option<Vec<f32>>, format: WeightFormat) -> Self {
         let (values, outer, inner) = (weight.values, weight.outer, weight.inner);
         Self {
             forward: match weight.blocks {
-                Some(blocks) => Frozen::of_blocks(blocks),
-                None => Frozen::transposed(values, outer, inner, format),
+                Some(blocks) => FrozenMatrix::from_blocks(blocks),
+                None => FrozenMatrix::transposed(values, outer, inner, format),
             },
-            backward: (weight.pack_twice).then(|| Frozen::direct(values, outer, inner, format)),
+            backward: (weight.pack_twice)
+                .then(|| FrozenMatrix::direct(values, outer, inner, format)),
             bias,
         }
     }
 
     /// Returns W, packed for the backward matmul `dY W`. If the layer doesn't keep that layout, W
     /// is transposed into `room`.
-    pub(crate) fn for_gradients<'a>(&'a self, room: &'a mut Option<Frozen>) -> &'a Frozen {
+    pub(crate) fn for_gradients<'a>(
+        &'a self,
+        room: &'a mut Option<FrozenMatrix>,
+    ) -> &'a FrozenMatrix {
         match &self.backward {
             Some(packed) => packed,
             None => self.forward.transpose(room),
@@ -212,7 +216,7 @@ impl<'a> LayerLora<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Operand<'a> {
     wide: &'a [f32],
-    pub(crate) rows: Rows<'a>,
+    pub(crate) rows: MatmulInput<'a>,
 }
 
 impl CpuModel {
@@ -256,7 +260,7 @@ impl CpuModel {
 
     /// Resizes `half` to `n` values and returns it, or returns `None` if matmuls don't read bf16.
     fn rounded<'a>(&self, n: usize, half: &'a mut Vec<bf16>) -> Option<&'a mut [bf16]> {
-        (self.format == Format::Bf16).then(|| {
+        (self.format == WeightFormat::Bf16).then(|| {
             sized(half, n);
             &mut half[..]
         })
@@ -265,8 +269,8 @@ impl CpuModel {
     /// Pairs f32 rows with their bf16 copy, which must already be filled if matmuls read bf16.
     fn as_operand<'a>(&self, wide: &'a [f32], half: &'a [bf16]) -> Operand<'a> {
         let rows = match self.format {
-            Format::F32 | Format::Blocks => Rows::F32(wide),
-            Format::Bf16 => Rows::Bf16(half),
+            WeightFormat::F32 | WeightFormat::Blocks => MatmulInput::F32(wide),
+            WeightFormat::Bf16 => MatmulInput::Bf16(half),
         };
         Operand { wide, rows }
     }

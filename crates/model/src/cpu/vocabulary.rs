@@ -12,7 +12,7 @@ use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
     kernels::{
         elementwise,
-        matmul::{Epilogue, Format, Rows, matmul},
+        matmul::{Epilogue, MatmulInput, WeightFormat, matmul},
         thread_pool,
     },
     packed_rows::Target,
@@ -37,9 +37,13 @@ impl CpuModel {
     pub(crate) const SLICE: usize = 64;
 
     /// The size in bytes of the probabilities that a pass saves, or `None` if they are recomputed.
-    pub(crate) fn probability_bytes(format: Format, targets: usize, vocab: usize) -> Option<usize> {
+    pub(crate) fn probability_bytes(
+        format: WeightFormat,
+        targets: usize,
+        vocab: usize,
+    ) -> Option<usize> {
         let bytes = targets * vocab * size_of::<bf16>();
-        (format != Format::F32 && bytes <= MAX_SAVED_BYTES).then_some(bytes)
+        (format != WeightFormat::F32 && bytes <= MAX_SAVED_BYTES).then_some(bytes)
     }
 
     /// Calls `take` with the logits `[rows, vocab]` of the rows from `first` on, one chunk at a
@@ -157,7 +161,12 @@ impl CpuModel {
                     let others =
                         &saved_probs.others[i * Self::SLICE * vocab..][..slice.len() * vocab];
                     let complements = &saved_probs.complements[i * Self::SLICE..][..slice.len()];
-                    matmul(Rows::Bf16(others), w_out, &mut w.next, Epilogue::default());
+                    matmul(
+                        MatmulInput::Bf16(others),
+                        w_out,
+                        &mut w.next,
+                        Epilogue::default(),
+                    );
                     let own: Vec<u32> = slice.iter().map(|t| t.token).collect();
                     self.output().gather(&own, &mut w.normed);
                     let means = w.next.chunks_exact_mut(width);

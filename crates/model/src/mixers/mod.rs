@@ -5,7 +5,7 @@
 pub(crate) mod attention;
 pub(crate) mod recurrent;
 
-use crate::{kernels::matmul::Format, load::Loader};
+use crate::{kernels::matmul::WeightFormat, load::Loader};
 use attention::Attention;
 use recurrent::{CpuConvolution, CpuDeltaNet, gpu::CudaRecurrent};
 use tina_model_files::Result;
@@ -25,7 +25,7 @@ pub(crate) enum CudaMixer {
 
 impl Loader<'_> {
     /// Loads the mixer of a layer for a CPU.
-    pub(crate) fn mixer(&self, layer: usize, format: Format) -> Result<CpuMixer> {
+    pub(crate) fn mixer(&self, layer: usize, format: WeightFormat) -> Result<CpuMixer> {
         let config = self.config;
         match config.recurrent_of(layer) {
             Some(net) => self.recurrent_for_cpu(layer, net, format),

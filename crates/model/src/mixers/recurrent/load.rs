@@ -12,7 +12,7 @@ use crate::{
     cuda::{HostLinear, HostWeight},
     kernels::{
         delta_net::{Convolution, Decay, DeltaHeads},
-        matmul::Format,
+        matmul::WeightFormat,
     },
     load::Loader,
     mixers::CpuMixer,
@@ -38,7 +38,7 @@ impl Loader<'_> {
         &self,
         layer: usize,
         net: &Recurrent,
-        format: Format,
+        format: WeightFormat,
     ) -> Result<CpuMixer> {
         // The states of recurrent layers follow each other in memory.
         let state = self.config.index_in_kind(layer) * net.state_floats(self.config.hidden_size);
@@ -135,7 +135,7 @@ impl Loader<'_> {
         net: &Recurrent,
         heads: DeltaHeads,
         state: usize,
-        format: Format,
+        format: WeightFormat,
     ) -> Result<CpuDeltaNet> {
         let hidden = self.config.hidden_size;
         let weights = self.delta_net_weights(layer, net, heads)?;
