@@ -63,7 +63,7 @@ pub fn zeros<T: ZeroBytes>(len: usize) -> Vec<T> {
 
 /// Resizes `buffer` to `n` elements with unspecified values. If it has to grow, it gets no spare
 /// capacity.
-pub fn sized<T: ZeroBytes>(buffer: &mut Vec<T>, n: usize) {
+pub fn resize_buffer<T: ZeroBytes>(buffer: &mut Vec<T>, n: usize) {
     if buffer.capacity() < n {
         // The old memory is freed first, and its values are not copied.
         *buffer = Vec::new();

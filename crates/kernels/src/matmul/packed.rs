@@ -16,7 +16,7 @@ use crate::{
     blocks::{BLOCK, Blocks},
     dispatch,
     math::LANES,
-    memory::{ZeroBytes, sized},
+    memory::{ZeroBytes, resize_buffer},
     thread_pool,
 };
 
@@ -134,7 +134,7 @@ impl FrozenMatrix {
         kind: Kind,
         mut lines: Vec<Line>,
     ) -> Self {
-        sized(&mut lines, lines_of(kind, inner, columns));
+        resize_buffer(&mut lines, lines_of(kind, inner, columns));
         thread_pool::for_each_chunk(&mut lines, kind.lines(inner), |panel, lines| {
             pack_panel(source, inner, columns, kind, panel, lines);
         });

@@ -5,7 +5,7 @@
 
 use super::{
     Activations, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora, RopeAngles, Scratch, Workspace,
-    sized,
+    resize_buffer,
 };
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
@@ -106,7 +106,7 @@ pub(crate) struct LayerBackward<'a> {
 impl CpuNorm {
     /// Computes the gradient of the RMSNorm's input `x` from `d`, the gradient of its output.
     pub(crate) fn run_backward(&self, x: &[f32], d: &[f32], d_x: &mut Vec<f32>) {
-        sized(d_x, x.len());
+        resize_buffer(d_x, x.len());
         rows::rms_norm_backward(x, &self.weight, self.eps, d, d_x);
     }
 }
@@ -132,7 +132,7 @@ impl LayerBackward<'_> {
         use LoraModule::{Down, Gate, Up};
         let (norms, a) = (&self.layer.norms, self.activations);
         let (back, scratch) = (&mut w.back, &mut w.scratch);
-        sized(&mut w.inner, a.gate.len());
+        resize_buffer(&mut w.inner, a.gate.len());
         let activation = self.model.activation;
         rows::gate_mul(activation, &a.gate, &a.up, &mut w.inner, None);
         let mut d_result = d;
@@ -142,8 +142,8 @@ impl LayerBackward<'_> {
         }
         let d_inner = &mut back.inner;
         self.linear(Down, &w.inner, d_result, Addend::Nothing, d_inner, scratch)?;
-        sized(&mut back.gate, a.gate.len());
-        sized(&mut back.up, a.up.len());
+        resize_buffer(&mut back.gate, a.gate.len());
+        resize_buffer(&mut back.up, a.up.len());
         let (d_gate, d_up, d_normed) = (&mut back.gate, &mut back.up, &mut back.normed);
         rows::gate_mul_backward(activation, &a.gate, &a.up, d_inner, d_gate, d_up);
         norms
@@ -199,7 +199,7 @@ impl LayerBackward<'_> {
             weight,
         } = scratch;
         let linear = &self.layer.linears[index];
-        sized(d_x, x.len());
+        resize_buffer(d_x, x.len());
         let w = linear.for_gradients(weight);
         let operand = self.model.operand(d, half);
         let then = Epilogue {
@@ -212,7 +212,7 @@ impl LayerBackward<'_> {
             return Ok(());
         };
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
-        sized(lora_hidden_grad, x.len() / linear.forward.inner() * rank);
+        resize_buffer(lora_hidden_grad, x.len() / linear.forward.inner() * rank);
         matmul_scaled(d, &packed.b, lora_hidden_grad, lora.scale);
         let lora_hidden = &self.activations.lora_hidden[index];
         lora_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);

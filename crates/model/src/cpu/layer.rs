@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::{
     Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora,
-    Operand, RopeAngles, Workspace, sized,
+    Operand, RopeAngles, Workspace, resize_buffer,
 };
 use crate::kernels::{
     delta_net::DeltaRows,
@@ -41,7 +41,7 @@ pub(crate) struct LayerForward<'a> {
 impl CpuNorm {
     /// Writes the RMSNorm of x, `[rows, width]`, to `out`.
     pub(crate) fn run(&self, x: &[f32], out: &mut Vec<f32>) {
-        sized(out, x.len());
+        resize_buffer(out, x.len());
         rows::rms_norm(x, &self.weight, self.eps, out, None);
     }
 }
@@ -99,7 +99,7 @@ impl LayerForward<'_> {
         );
         self.linear(Gate, x, lora_hidden, Addend::Nothing, &mut a.gate)?;
         self.linear(Up, x, lora_hidden, Addend::Nothing, &mut a.up)?;
-        sized(&mut w.inner, a.gate.len());
+        resize_buffer(&mut w.inner, a.gate.len());
         let rounded = model.rounded(a.gate.len(), half);
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
         let x = model.as_operand(&w.inner, half);

@@ -34,7 +34,7 @@ use crate::{
         attention::Heads,
         bf16::to_bf16,
         matmul::{Epilogue, FrozenMatrix, MatmulInput, WeightFormat, matmul, matmul_scaled},
-        memory::sized,
+        memory::resize_buffer,
         rows,
     },
     mixers::{CpuMixer, attention::Attention, recurrent::CpuConvolution},
@@ -148,14 +148,14 @@ impl CpuLinear {
     /// Computes x Wᵀ, `[rows, outer]`, with a fused epilogue (bias, LoRA and residual).
     fn apply(&self, x: Operand<'_>, then: Epilogue<'_>, out: &mut Vec<f32>) {
         let rows = x.wide.len() / self.forward.inner();
-        sized(out, rows * self.forward.columns());
+        resize_buffer(out, rows * self.forward.columns());
         matmul(x.rows, &self.forward, out, then);
     }
 
     /// Looks up the rows `ids` of an embedding, `[ids, inner]`.
     fn gather(&self, ids: &[u32], out: &mut Vec<f32>) {
         let inner = self.forward.inner();
-        sized(out, ids.len() * inner);
+        resize_buffer(out, ids.len() * inner);
         for (row, id) in out.chunks_exact_mut(inner).zip(ids) {
             self.forward.column(*id as usize, row);
         }
@@ -203,7 +203,7 @@ impl<'a> LayerLora<'a> {
         lora_hidden: &mut Vec<f32>,
     ) -> Result<()> {
         let a = &pair.packed()?.a;
-        sized(lora_hidden, x.len() / a.inner() * a.columns());
+        resize_buffer(lora_hidden, x.len() / a.inner() * a.columns());
         match self.mask(module) {
             None => matmul_scaled(x, a, lora_hidden, self.scale),
             Some(mask) => matmul_scaled(&mask.apply(x, a.inner()), a, lora_hidden, self.scale),
@@ -261,7 +261,7 @@ impl CpuModel {
     /// Resizes `half` to `n` values and returns it, or returns `None` if matmuls don't read bf16.
     fn rounded<'a>(&self, n: usize, half: &'a mut Vec<bf16>) -> Option<&'a mut [bf16]> {
         (self.format == WeightFormat::Bf16).then(|| {
-            sized(half, n);
+            resize_buffer(half, n);
             &mut half[..]
         })
     }
@@ -290,7 +290,7 @@ impl CpuModel {
         wide: &'a mut Vec<f32>,
         half: &'a mut Vec<bf16>,
     ) -> Operand<'a> {
-        sized(wide, x.len());
+        resize_buffer(wide, x.len());
         let rounded = self.rounded(x.len(), half);
         rows::rms_norm(x, &norm.weight, norm.eps, wide, rounded);
         self.as_operand(wide, half)

@@ -9,7 +9,7 @@ use std::{collections::HashMap, mem, ops::Range, sync::Arc};
 use super::{
     Activations, Attend, Attention, CpuActivations, CpuConvolution, CpuMixer, CpuModel,
     buffers::{SavedLayer, Workspace},
-    lock, sized,
+    lock, resize_buffer,
     training::OwnRows,
 };
 use crate::{
@@ -99,7 +99,7 @@ impl ReusedRows {
                 let (buffers, rows) = &from[*pass];
                 buffers[which].len() / rows
             });
-            sized(to[0], width * self.rows.len());
+            resize_buffer(to[0], width * self.rows.len());
             for (to, (pass, row)) in to[0].chunks_exact_mut(width.max(1)).zip(&self.rows) {
                 to.copy_from_slice(&from[*pass].0[which][row * width..][..width]);
             }
@@ -127,7 +127,7 @@ impl Attend for AllRows<'_> {
         let to = vec![&mut all.q, &mut all.k, &mut all.v];
         self.found
             .fill(self.layer, a, to, |a| vec![&a.q, &a.k, &a.v]);
-        sized(&mut all.attn_output, all.q.len());
+        resize_buffer(&mut all.attn_output, all.q.len());
         self.own.attend(layer, all)?;
         let width = a.attn_output.len() / missing.len();
         for (to, row) in a.attn_output.chunks_exact_mut(width).zip(missing) {
@@ -223,7 +223,7 @@ impl CpuModel {
     ) -> Result<()> {
         found.fill(layer, missing, all.buffers_mut(), Activations::buffers);
         if let CpuMixer::Attention(attention) = &self.layers[layer].mixer {
-            sized(&mut all.attn_output, all.q.len());
+            resize_buffer(&mut all.attn_output, all.q.len());
             own.attend(attention, all)?;
         }
         Ok(())

@@ -2,7 +2,9 @@
 
 use std::{mem, ops::Range};
 
-use super::{Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, lock, sized};
+use super::{
+    Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, lock, resize_buffer,
+};
 use crate::{
     decoder::{PassResult, SamplingPass},
     kernels::{
@@ -36,7 +38,7 @@ impl Attend for Sampling<'_> {
     }
 
     fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
-        sized(out, x.len());
+        resize_buffer(out, x.len());
         let kernel = &convolution.kernel;
         let (channels, seen) = (kernel.channels(), kernel.history());
         let ranges: Vec<_> = self.states.rows().collect();

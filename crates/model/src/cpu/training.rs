@@ -9,7 +9,7 @@ use super::{
     Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, RopeAngles, Workspace,
     backward::{LayerBackward, LayerGradients},
     buffers::{SavedLayer, SavedLayers},
-    sized,
+    resize_buffer,
 };
 use crate::{
     adapter::Adapter,
@@ -73,7 +73,7 @@ pub(super) struct OwnRows<'a> {
 
 impl Attend for OwnRows<'_> {
     fn convolve(&mut self, convolution: &CpuConvolution, x: &[f32], out: &mut Vec<f32>) {
-        sized(out, x.len());
+        resize_buffer(out, x.len());
         let previous = previous_rows(self.segments);
         convolution.kernel.forward(x, &previous, out);
     }
@@ -85,7 +85,7 @@ impl Attend for OwnRows<'_> {
     fn attend(&mut self, layer: &Attention, a: &mut Activations) -> Result<()> {
         let stats = self.stats.then(|| {
             let rows = a.q.len() / self.heads.query_row();
-            sized(&mut a.stats, rows * self.heads.stats_row());
+            resize_buffer(&mut a.stats, rows * self.heads.stats_row());
             &mut a.stats[..]
         });
         let rows = AttentionRows {

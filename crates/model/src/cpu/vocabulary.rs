@@ -5,7 +5,7 @@
 use half::bf16;
 
 use super::{
-    CpuActivations, CpuModel, sized,
+    CpuActivations, CpuModel, resize_buffer,
     training::{Probabilities, ScoredTargets},
 };
 use crate::{
@@ -80,7 +80,7 @@ impl CpuModel {
             let _hot = thread_pool::stay_hot();
             let mut saved_probs = should_save.then(|| std::mem::take(&mut w.probabilities));
             if let Some(saved_probs) = &mut saved_probs {
-                sized(saved_probs, targets.len() * vocab);
+                resize_buffer(saved_probs, targets.len() * vocab);
             }
             let mut saved_rows = saved_probs
                 .iter_mut()
@@ -156,7 +156,7 @@ impl CpuModel {
             let w_out = self.output().for_gradients(&mut w.scratch.weight);
             for (i, slice) in targets.chunks(Self::SLICE).enumerate() {
                 let logprob_grads = &logprob_grads[i * Self::SLICE..][..slice.len()];
-                sized(&mut w.next, slice.len() * width);
+                resize_buffer(&mut w.next, slice.len() * width);
                 if let Some(saved_probs) = &saved_probs {
                     let others =
                         &saved_probs.others[i * Self::SLICE * vocab..][..slice.len() * vocab];

@@ -7,7 +7,7 @@ use crate::cpu::{
 use crate::kernels::{
     attention::{self, AttentionRows},
     matmul::Addend,
-    memory::sized,
+    memory::resize_buffer,
     rows,
 };
 use tina_model_files::{
@@ -33,8 +33,8 @@ impl LayerForward<'_> {
         };
         if attention.gated {
             self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, joined)?;
-            sized(projected, joined.len() / 2);
-            sized(&mut a.output_gate, joined.len() / 2);
+            resize_buffer(projected, joined.len() / 2);
+            resize_buffer(&mut a.output_gate, joined.len() / 2);
             let width = self.model.heads.width;
             rows::split_pairs(joined, width, projected, &mut a.output_gate);
         } else {
@@ -55,11 +55,11 @@ impl LayerForward<'_> {
         self.model.apply_rope(&mut a.k, &rope.keys, 1.0);
         self.linear(V, x, &mut a.lora_hidden, Addend::Nothing, &mut a.v)?;
 
-        sized(&mut a.attn_output, a.q.len());
+        resize_buffer(&mut a.attn_output, a.q.len());
         attend.attend(attention, a)?;
         if attention.gated {
             std::mem::swap(&mut a.attn_output, &mut a.ungated);
-            sized(&mut a.attn_output, a.q.len());
+            resize_buffer(&mut a.attn_output, a.q.len());
             rows::sigmoid_mul(&a.output_gate, &a.ungated, &mut a.attn_output);
         }
         Ok(())
@@ -75,14 +75,14 @@ impl LayerBackward<'_> {
         if attention.gated {
             result = &a.ungated;
             std::mem::swap(&mut back.attn_output, &mut back.temp);
-            sized(&mut back.attn_output, result.len());
-            sized(&mut back.gate, result.len());
+            resize_buffer(&mut back.attn_output, result.len());
+            resize_buffer(&mut back.gate, result.len());
             let (gate, d) = (&a.output_gate, &back.temp);
             rows::sigmoid_mul_backward(gate, result, d, &mut back.gate, &mut back.attn_output);
         }
-        sized(&mut back.q, a.q.len());
-        sized(&mut back.k, a.k.len());
-        sized(&mut back.v, a.v.len());
+        resize_buffer(&mut back.q, a.q.len());
+        resize_buffer(&mut back.k, a.k.len());
+        resize_buffer(&mut back.v, a.v.len());
         let rows = AttentionRows {
             heads: self.model.heads,
             q: &a.q,
@@ -108,7 +108,7 @@ impl LayerBackward<'_> {
         }
         let mut d = &back.q;
         if attention.gated {
-            sized(&mut w.inner, 2 * back.q.len());
+            resize_buffer(&mut w.inner, 2 * back.q.len());
             rows::join_pairs(&back.q, &back.gate, self.model.heads.width, &mut w.inner);
             d = &w.inner;
         }

@@ -10,7 +10,7 @@ use crate::kernels::{
     delta_net::{Convolution, previous_rows},
     elementwise::multiply,
     matmul::Addend,
-    memory::sized,
+    memory::resize_buffer,
 };
 use tina_model_files::{
     Result,
@@ -38,10 +38,10 @@ impl LayerForward<'_> {
         self.linear(Q, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_q)?;
         self.linear(K, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_k)?;
         self.linear(V, x, &mut a.lora_hidden, Addend::Nothing, &mut a.raw_v)?;
-        sized(&mut a.v, a.raw_v.len());
+        resize_buffer(&mut a.v, a.raw_v.len());
         multiply(&a.raw_q, &a.raw_v, &mut a.v);
         attend.convolve(convolution, &a.v, &mut a.ungated);
-        sized(&mut a.attn_output, a.v.len());
+        resize_buffer(&mut a.attn_output, a.v.len());
         multiply(&a.raw_k, &a.ungated, &mut a.attn_output);
         Ok(())
     }
@@ -56,7 +56,7 @@ impl LayerBackward<'_> {
     ) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         for buffer in [&mut back.q, &mut back.k, &mut back.v, &mut back.temp] {
-            sized(buffer, a.v.len());
+            resize_buffer(buffer, a.v.len());
         }
         multiply(&back.attn_output, &a.ungated, &mut back.k);
         multiply(&back.attn_output, &a.raw_k, &mut back.q);

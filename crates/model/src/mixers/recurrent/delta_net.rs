@@ -13,7 +13,7 @@ use crate::cpu::{
 use crate::kernels::{
     delta_net::{self, Decay, DeltaHeads, DeltaRows, gates, gates_backward, previous_rows},
     matmul::{Addend, Epilogue, matmul},
-    memory::sized,
+    memory::resize_buffer,
     rows::{self, Activation::Silu},
 };
 use tina_model_files::{
@@ -77,15 +77,15 @@ impl LayerForward<'_> {
         }
         net.output_gate.project(x, &mut a.output_gate);
         net.gates.project(x, &mut a.gate_inputs);
-        sized(&mut a.gates, a.gate_inputs.len());
+        resize_buffer(&mut a.gates, a.gate_inputs.len());
         gates(&net.decay, &a.gate_inputs, &mut a.gates);
 
         let mut result = std::mem::take(&mut a.ungated);
-        sized(&mut result, a.v.len());
+        resize_buffer(&mut result, a.v.len());
         attend.run_delta_net(&net.states, net.rows(a), &mut result);
         a.ungated = result;
         net.norm.run(&a.ungated, heads);
-        sized(&mut a.attn_output, a.v.len());
+        resize_buffer(&mut a.attn_output, a.v.len());
         rows::gate_mul(Silu, &a.output_gate, heads, &mut a.attn_output, None);
         Ok(())
     }
@@ -108,25 +108,25 @@ impl LayerBackward<'_> {
     pub(crate) fn delta_net(&mut self, net: &CpuDeltaNet, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);
         net.norm.run(&a.ungated, &mut w.inner);
-        sized(&mut back.gate, a.attn_output.len());
-        sized(&mut back.up, a.attn_output.len());
+        resize_buffer(&mut back.gate, a.attn_output.len());
+        resize_buffer(&mut back.up, a.attn_output.len());
         let (d_gate, d_normed) = (&mut back.gate, &mut back.up);
         let (gate, d_result) = (&a.output_gate, &mut back.attn_output);
         rows::gate_mul_backward(Silu, gate, &w.inner, d_result, d_gate, d_normed);
         net.norm.run_backward(&a.ungated, d_normed, d_result);
 
-        sized(&mut back.q, a.q.len());
-        sized(&mut back.k, a.k.len());
-        sized(&mut back.v, a.v.len());
-        sized(&mut back.gates, a.gates.len());
+        resize_buffer(&mut back.q, a.q.len());
+        resize_buffer(&mut back.k, a.k.len());
+        resize_buffer(&mut back.v, a.v.len());
+        resize_buffer(&mut back.gates, a.gates.len());
         let d_rows = [&mut back.q, &mut back.k, &mut back.v, &mut back.gates].map(|d| &mut d[..]);
         delta_net::backward(net.rows(a), self.segments, d_result, d_rows);
 
         // These two projections have no LoRA.
         let d_inputs = &mut back.temp;
-        sized(d_inputs, a.gates.len());
+        resize_buffer(d_inputs, a.gates.len());
         gates_backward(&net.decay, &a.gate_inputs, &a.gates, &back.gates, d_inputs);
-        sized(&mut back.normed, a.input.len());
+        resize_buffer(&mut back.normed, a.input.len());
         for (linear, d, add) in [
             (&net.output_gate, &*d_gate, Addend::Nothing),
             (&net.gates, &*d_inputs, Addend::Out),
@@ -157,12 +157,12 @@ impl LayerBackward<'_> {
         for (convolution, (module, norm, raw, d)) in net.convolutions.iter().zip(parts) {
             let kernel = &convolution.kernel;
             if let Some(norm) = norm {
-                sized(&mut w.inner, raw.len());
+                resize_buffer(&mut w.inner, raw.len());
                 kernel.forward(raw, &previous, &mut w.inner);
                 norm.run_backward(&w.inner, d, &mut back.temp);
                 std::mem::swap(d, &mut back.temp);
             }
-            sized(&mut back.temp, raw.len());
+            resize_buffer(&mut back.temp, raw.len());
             kernel.backward(raw, &previous, d, &mut back.temp);
             let (x, d_x) = (&w.normed, &mut back.normed);
             self.linear(module, x, &back.temp, Addend::Out, d_x, &mut w.scratch)?;
