@@ -1,8 +1,8 @@
 //! Sets up sequences with random prompts for decoding measurements.
 
 use tina_model::{
-    Adapter, AllowedTokens, Decoder, Distribution, Draw, KvCache, Next, OpenPrompt, PREFILL_ROWS,
-    PromptKv, Sampled,
+    Adapter, AllowedTokens, Decoder, Distribution, KvCache, NextToken, OpenPrompt, PREFILL_ROWS,
+    PromptKv, SampleSpec, Sampled,
 };
 
 use crate::Result;
@@ -10,7 +10,7 @@ use crate::Result;
 /// Tokens per KV cache page. This many decoding steps fit into the last page, so no slot has to
 /// copy a page.
 const PAGE: usize = 16;
-const SAMPLE_SPEC: Draw = Draw {
+const SAMPLE_SPEC: SampleSpec = SampleSpec {
     distribution: Distribution::FULL,
     allowed: AllowedTokens::ALL,
     uniform: 0.5,
@@ -93,8 +93,8 @@ impl<'a> Decoding<'a> {
             &mut logits,
         )?;
         let sampled_tokens = next.into_iter().filter_map(|next| match next {
-            Next::Drawn(sampled) => Some(sampled),
-            Next::Logits(_) => None,
+            NextToken::Sampled(sampled) => Some(sampled),
+            NextToken::Logits(_) => None,
         });
         Ok(sampled_tokens.collect())
     }

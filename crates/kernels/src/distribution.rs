@@ -46,7 +46,7 @@ pub struct Sampled {
 
 /// Everything that is needed, apart from the logits, to sample a sequence's next token.
 #[derive(Clone, Debug)]
-pub struct Draw {
+pub struct SampleSpec {
     pub distribution: Distribution,
     /// The token mask for constrained decoding.
     pub allowed: AllowedTokens,
@@ -56,16 +56,16 @@ pub struct Draw {
 
 /// The output of a forward pass for a sequence's next token.
 #[derive(Clone, Copy, Debug)]
-pub enum Next<'a> {
+pub enum NextToken<'a> {
     /// The CPU backend returns logits `[vocab]`, so that the token can be sampled on any thread.
     Logits(&'a [f32]),
     /// The GPU backend has already sampled the token.
-    Drawn(Sampled),
+    Sampled(Sampled),
 }
 
-impl Next<'_> {
+impl NextToken<'_> {
     /// Returns the sampled token. `spec` must be the same as the one given to the forward pass.
-    pub fn token(self, spec: &Draw, scratch: &mut Scratch) -> Sampled {
+    pub fn token(self, spec: &SampleSpec, scratch: &mut SamplingScratch) -> Sampled {
         match self {
             Self::Logits(logits) if spec.allowed == AllowedTokens::ALL => {
                 spec.distribution.sample(logits, spec.uniform, scratch)
@@ -79,7 +79,7 @@ impl Next<'_> {
                 scratch.cut = cut;
                 sampled
             }
-            Self::Drawn(sampled) => sampled,
+            Self::Sampled(sampled) => sampled,
         }
     }
 }
@@ -97,7 +97,7 @@ pub struct TokenLogProb {
 
 /// Scratch memory for computing rows. Each thread has its own.
 #[derive(Debug, Default)]
-pub struct Scratch {
+pub struct SamplingScratch {
     exps: Vec<f32>,
     sums: Vec<f64>,
     kept: Vec<u32>,
@@ -168,7 +168,7 @@ impl Distribution {
     }
 
     /// Samples a token by inverse CDF in token id order, using `uniform` in [0, 1).
-    pub fn sample(&self, logits: &[f32], uniform: f64, scratch: &mut Scratch) -> Sampled {
+    pub fn sample(&self, logits: &[f32], uniform: f64, scratch: &mut SamplingScratch) -> Sampled {
         if self.temperature <= 0.0 {
             let token = argmax(logits);
             let logprob = self.log_prob(logits, token, scratch).logprob;
@@ -195,7 +195,12 @@ impl Distribution {
 
     /// The log-prob of `token`. The token counts as kept even if truncation would remove it,
     /// because GPU rounding can shift the cutoff by one token between the worker and the learner.
-    pub fn log_prob(&self, logits: &[f32], token: u32, scratch: &mut Scratch) -> TokenLogProb {
+    pub fn log_prob(
+        &self,
+        logits: &[f32],
+        token: u32,
+        scratch: &mut SamplingScratch,
+    ) -> TokenLogProb {
         let row = self.scored().row(logits, Some(token), scratch);
         let total = row.total();
         // H = ln Z − Σ p (x − max), over the kept tokens.
@@ -217,7 +222,13 @@ impl Distribution {
 
     /// Replaces the logits by the gradient of `d * log_prob(token)` with respect to them: `d / T *
     /// (1[i = token] − p_i)` for kept tokens, and 0 for the others.
-    pub fn log_prob_gradient(&self, logits: &mut [f32], token: u32, d: f32, scratch: &mut Scratch) {
+    pub fn log_prob_gradient(
+        &self,
+        logits: &mut [f32],
+        token: u32,
+        d: f32,
+        scratch: &mut SamplingScratch,
+    ) {
         let row = self.scored().row(logits, Some(token), scratch);
         let factor = d * row.inverse_temperature;
         let share = -(f64::from(factor) / row.total()) as f32;
@@ -232,7 +243,12 @@ impl Distribution {
         logits[token as usize] += factor;
     }
 
-    fn row(&self, logits: &[f32], include: Option<u32>, scratch: &mut Scratch) -> SoftmaxRow {
+    fn row(
+        &self,
+        logits: &[f32],
+        include: Option<u32>,
+        scratch: &mut SamplingScratch,
+    ) -> SoftmaxRow {
         let n = logits.len();
         scratch.exps.resize(n, 0.0);
         scratch.sums.resize(n.div_ceil(CHUNK), 0.0);
@@ -255,7 +271,7 @@ impl Distribution {
 
     /// Writes the bf16 probabilities of the row that `scratch` was last used for. Truncated tokens
     /// get 0.
-    pub fn probabilities(&self, scratch: &Scratch, out: &mut [bf16]) {
+    pub fn probabilities(&self, scratch: &SamplingScratch, out: &mut [bf16]) {
         if self.scored().truncates() {
             let share = (1.0 / sum_of(&scratch.exps, &scratch.kept)) as f32;
             out.fill(bf16::ZERO);
@@ -271,7 +287,7 @@ impl Distribution {
     /// Finds a lower bound on the scaled logits of the kept tokens, so that the whole vocabulary
     /// need not be sorted. The tokens that top-k or top-p keep are usually within a few nats of the
     /// likeliest token.
-    fn bound(&self, logits: &[f32], all: ExpSum, scratch: &Scratch) -> f32 {
+    fn bound(&self, logits: &[f32], all: ExpSum, scratch: &SamplingScratch) -> f32 {
         // The margin is larger than the rounding errors of sums in different orders.
         let goal = (f64::from(self.top_p) + 1e-4) * all.sum;
         let enough = |bound: &f32| {
@@ -299,10 +315,10 @@ impl Distribution {
         logits: &[f32],
         all: ExpSum,
         include: Option<u32>,
-        scratch: &mut Scratch,
+        scratch: &mut SamplingScratch,
     ) -> f64 {
         let bound = self.bound(logits, all, scratch);
-        let Scratch { exps, kept, .. } = scratch;
+        let SamplingScratch { exps, kept, .. } = scratch;
         kept.clear();
         // The likeliest token has the exponential 1, so min-p is a lower bound for exponentials.
         let inverse_temperature = 1.0 / self.temperature;
@@ -352,9 +368,9 @@ impl Distribution {
 }
 
 /// Calls `f` for every item, on all threads. Each thread has its own scratch memory.
-pub fn each_row<T: Send>(items: &mut [T], f: impl Fn(&mut T, &mut Scratch) + Sync) {
+pub fn each_row<T: Send>(items: &mut [T], f: impl Fn(&mut T, &mut SamplingScratch) + Sync) {
     thread_local! {
-        static SCRATCH: RefCell<Scratch> = RefCell::default();
+        static SCRATCH: RefCell<SamplingScratch> = RefCell::default();
     }
     thread_pool::for_each_chunk(items, 1, |_, items| {
         SCRATCH.with_borrow_mut(|scratch| items.iter_mut().for_each(|item| f(item, scratch)));

@@ -12,7 +12,7 @@ use criterion::{
 };
 use half::{bf16, f16};
 use tina_model::{
-    Bits, Blocks, Distribution, Scratch,
+    Bits, Blocks, Distribution, SamplingScratch,
     kernels::{
         self,
         bf16::to_bf16,
@@ -214,7 +214,7 @@ fn row_kernels(c: &mut Criterion) {
 fn distributions(c: &mut Criterion) {
     let mut group = group(c, "distribution");
     let logits: Vec<f32> = values(VOCABULARY, 1).iter().map(|x| 12.0 * x).collect();
-    let (mut gradient, mut scratch) = (logits.clone(), Scratch::default());
+    let (mut gradient, mut scratch) = (logits.clone(), SamplingScratch::default());
     let full = Distribution::FULL;
     group.throughput(Throughput::Elements(4 * VOCABULARY as u64));
     group.bench_function("log_prob", |b| {

@@ -12,7 +12,7 @@ use crate::{
     adapter::Adapter,
     cpu::CpuModel,
     cuda::{CudaModel, PassOutput, PassRows, RowRequest},
-    kernels::distribution::{Distribution, Draw, Next, Sampled},
+    kernels::distribution::{Distribution, NextToken, SampleSpec, Sampled},
     kernels::matmul,
     kv::{Floats, KvCache, OpenPrompt, PromptKv, SlotPlan},
     load::{Device, LoadOptions, Loader},
@@ -52,7 +52,7 @@ pub(crate) struct SamplingPass<'a> {
     pub(crate) slots: &'a SlotPlan,
     pub(crate) adapter: Option<&'a Adapter>,
     /// How to sample each slot's next token, or `None` if the caller wants logits.
-    pub(crate) sampling_params: Option<&'a [Draw]>,
+    pub(crate) sampling_params: Option<&'a [SampleSpec]>,
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
     /// The prefix hash of each row whose activations training can reuse.
@@ -75,7 +75,7 @@ impl<'a> SamplingPass<'a> {
         prompts: &'a [(&'a OpenPrompt, usize)],
         plan: &'a SlotPlan,
         slots: &[(usize, &[u32])],
-        sampling_params: Option<&'a [Draw]>,
+        sampling_params: Option<&'a [SampleSpec]>,
         adapter: Option<&'a Adapter>,
     ) -> Self {
         let (mut tokens, mut positions, mut keys) = (Vec::new(), Vec::new(), Vec::new());
@@ -227,17 +227,17 @@ impl Decoder {
     }
 
     /// Like [`Decoder::advance`], but returns each slot's next token, sampled with
-    /// `sampling_params`. A GPU returns only the tokens. On a CPU, [`Next::token`] samples them
+    /// `sampling_params`. A GPU returns only the tokens. On a CPU, [`NextToken::token`] samples them
     /// from `logits`.
     pub fn next_tokens<'a>(
         &self,
         cache: &mut KvCache,
         prompts: &mut [(&mut OpenPrompt, usize)],
         slots: &[(usize, &[u32])],
-        sampling_params: &[Draw],
+        sampling_params: &[SampleSpec],
         adapter: Option<&Adapter>,
         logits: &'a mut Vec<f32>,
-    ) -> Result<Vec<Next<'a>>> {
+    ) -> Result<Vec<NextToken<'a>>> {
         let sampled = self.pass(
             cache,
             prompts,
@@ -247,30 +247,33 @@ impl Decoder {
             logits,
         )?;
         if let Backend::Cuda(_) = self.backend {
-            return Ok(sampled.into_iter().map(Next::Drawn).collect());
+            return Ok(sampled.into_iter().map(NextToken::Sampled).collect());
         }
         let vocab = self.config.vocab_size;
         let of_slots = logits[prompts.len() * vocab..].chunks_exact(vocab);
-        Ok(of_slots.map(Next::Logits).collect())
+        Ok(of_slots.map(NextToken::Logits).collect())
     }
 
     /// Samples the first completion token for each of these prefilled prompts.
     ///
     /// # Errors
     /// Fails if a prompt belongs to another decoder.
-    pub fn first_tokens<'a>(&self, prompts: &[(&'a PromptKv, Draw)]) -> Result<Vec<Next<'a>>> {
+    pub fn first_tokens<'a>(
+        &self,
+        prompts: &[(&'a PromptKv, SampleSpec)],
+    ) -> Result<Vec<NextToken<'a>>> {
         let another =
             || ModelError::OutOfRange("the prompt was prefilled by another decoder".into());
         let mut on_gpu = Vec::new();
         let mut found = Vec::with_capacity(prompts.len());
         for (prompt, params) in prompts {
             match prompt.last_row().ok_or_else(another)? {
-                Floats::Cpu(logits) => found.push(Next::Logits(logits)),
+                Floats::Cpu(logits) => found.push(NextToken::Logits(logits)),
                 Floats::Gpu(logits) => on_gpu.push((logits, params.clone())),
             }
         }
         if let Backend::Cuda(model) = &self.backend {
-            found.extend(model.sample(&on_gpu)?.into_iter().map(Next::Drawn));
+            found.extend(model.sample(&on_gpu)?.into_iter().map(NextToken::Sampled));
         }
         if found.len() != prompts.len() {
             return Err(another());
@@ -285,7 +288,7 @@ impl Decoder {
         cache: &mut KvCache,
         prompts: &mut [(&mut OpenPrompt, usize)],
         slots: &[(usize, &[u32])],
-        sampling_params: Option<&[Draw]>,
+        sampling_params: Option<&[SampleSpec]>,
         adapter: Option<&Adapter>,
         logits: &mut Vec<f32>,
     ) -> Result<Vec<Sampled>> {

@@ -40,7 +40,8 @@ pub use packed_rows::{PackedRows, Target};
 pub use ranked::Ranked;
 pub use tina_kernels as kernels;
 pub use tina_kernels::distribution::{
-    AllowedTokens, Distribution, Draw, Next, Sampled, Scratch, TokenLogProb, each_row,
+    AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,
+    each_row,
 };
 pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatTemplate, Dtype, LoraConfig, LoraModule,

@@ -4,7 +4,7 @@
 use crate::{
     adapter::Adapter,
     decoder::{Backend, Decoder},
-    kernels::distribution::{Distribution, Scratch, each_row},
+    kernels::distribution::{Distribution, SamplingScratch, each_row},
     packed_rows::PackedRows,
     training::{DeviceActivations, ForwardOptions},
 };
@@ -20,7 +20,7 @@ pub struct Ranked {
 }
 
 impl Ranked {
-    fn of(logits: &[f32], next: Option<u32>, count: usize, scratch: &mut Scratch) -> Self {
+    fn of(logits: &[f32], next: Option<u32>, count: usize, scratch: &mut SamplingScratch) -> Self {
         let mut likeliest: Vec<(u32, f32)> = Vec::with_capacity(count + 1);
         for (id, logit) in (0..).zip(logits) {
             if likeliest.len() == count && likeliest.last().is_none_or(|last| last.1 >= *logit) {

@@ -3,8 +3,8 @@
 
 use tina_gpu_emulator::{launched, with_gpu};
 use tina_model::{
-    Adapter, AllowedTokens, BlockFormat, Decoder, Distribution, Draw, Dtype, LoadOptions,
-    MapWeights, ModelConfig, parse_device,
+    Adapter, AllowedTokens, BlockFormat, Decoder, Distribution, Dtype, LoadOptions, MapWeights,
+    ModelConfig, SampleSpec, parse_device,
 };
 
 fn model() -> ModelConfig {
@@ -55,7 +55,7 @@ fn bytes_read(dtype: Dtype) -> f64 {
     cache.attach(0, &prompts.unwrap()[0].0).unwrap();
 
     let before = launched().unwrap().len();
-    let params = Draw {
+    let params = SampleSpec {
         distribution: Distribution::FULL,
         allowed: AllowedTokens::ALL,
         uniform: 0.5,

@@ -4,7 +4,7 @@
 
 use tina_model::{
     Adapter, Decoder, Device, Distribution, Dtype, ForwardOptions, KvCache, LoadOptions,
-    MapWeights, ModelConfig, OpenPrompt, PackedRows, Scratch,
+    MapWeights, ModelConfig, OpenPrompt, PackedRows, SamplingScratch,
 };
 
 const VOCAB: usize = 320;
@@ -45,7 +45,7 @@ fn sample(
     slots: usize,
 ) -> Vec<Vec<Completion>> {
     let mut cache = decoder.new_cache(slots, 128).unwrap();
-    let (mut scratch, mut logits) = (Scratch::default(), Vec::new());
+    let (mut scratch, mut logits) = (SamplingScratch::default(), Vec::new());
     let uniform = |p: usize, c: usize, t: usize| {
         (((p * 7 + c * 131 + t * 17) as f64) * 0.618_033_988_7).fract()
     };

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command};
 
 use tina_model::{
     Adapter, Decoder, Device, Distribution, ForwardOptions, Keep, LoadOptions, ModelError,
-    ModelSource, PackedRows, Scratch, each_row, kernels::thread_pool, open,
+    ModelSource, PackedRows, SamplingScratch, each_row, kernels::thread_pool, open,
 };
 
 /// This variable turns a skip into a failure. CI sets it, because the Hub is reachable there.
@@ -98,7 +98,7 @@ impl Policy {
     fn sample(&self, jobs: &[Job], slots: usize) -> Completions {
         let decoder = &self.decoder;
         let mut cache = decoder.new_cache(slots, LONGEST_PROMPT + LONGEST).unwrap();
-        let (mut scratch, mut logits) = (Scratch::default(), Vec::new());
+        let (mut scratch, mut logits) = (SamplingScratch::default(), Vec::new());
         let mut done = Completions::new();
         let mut waiting: Vec<Job> = jobs.iter().rev().copied().collect();
         let mut running: Vec<Option<(Job, Completion)>> = vec![None; slots];
@@ -149,7 +149,7 @@ impl Policy {
         job: Job,
         completion: &mut Completion,
         logits: &[f32],
-        scratch: &mut Scratch,
+        scratch: &mut SamplingScratch,
     ) {
         let place = [job.0, job.1, completion.0.len()];
         let dist = self.distribution(job.0);

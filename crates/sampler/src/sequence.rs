@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Instant};
 
 use tina_grammar::{GrammarError, GrammarState};
-use tina_model::{AllowedTokens, Draw, Next, Scratch};
+use tina_model::{AllowedTokens, NextToken, SampleSpec, SamplingScratch};
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
 
 use crate::{
@@ -24,7 +24,7 @@ pub(crate) struct Sequence {
     /// The policy version that sampled each span of tokens.
     versions: Vec<VersionSpan>,
     /// The distribution, token mask and random number for sampling the next token.
-    draw: Draw,
+    draw: SampleSpec,
     uniforms: Uniforms,
     stop_scan: StopScan,
     /// The grammar state, if the completion uses constrained decoding.
@@ -52,7 +52,7 @@ impl Sequence {
             reported: 0,
             logprobs: Vec::new(),
             versions: Vec::new(),
-            draw: Draw {
+            draw: SampleSpec {
                 distribution: distribution_of(params),
                 allowed: AllowedTokens::ALL,
                 uniform: uniforms.next_uniform(),
@@ -123,17 +123,17 @@ impl Sequence {
     }
 
     /// Returns the inputs for sampling the next token.
-    pub(crate) fn draw(&self) -> Draw {
+    pub(crate) fn draw(&self) -> SampleSpec {
         self.draw.clone()
     }
 
     /// Adds the next token, which `version` has sampled.
     pub(crate) fn extend(
         &mut self,
-        next: Next<'_>,
+        next: NextToken<'_>,
         version: &PolicyVersion,
         decode: &dyn TokenText,
-        scratch: &mut Scratch,
+        scratch: &mut SamplingScratch,
     ) {
         let sampled = next.token(&self.draw, scratch);
         self.draw.uniform = self.uniforms.next_uniform();
@@ -244,8 +244,8 @@ mod tests {
         for (i, &token) in forced.iter().enumerate() {
             let mut logits = [0.0; 8];
             logits[token as usize] = 10.0;
-            let next = Next::Logits(&logits);
-            sequence.extend(next, &version, &Letters, &mut Scratch::default());
+            let next = NextToken::Logits(&logits);
+            sequence.extend(next, &version, &Letters, &mut SamplingScratch::default());
             assert_eq!(sequence.uncached(prompt + i), [token]);
             if sequence.has_ended() {
                 break;
@@ -329,8 +329,8 @@ mod tests {
         let version = request.version.clone().unwrap();
         let uniforms = Uniforms::new(0, &[0; 32], 1, &[0; 32]);
         let mut sequence = Sequence::new(request, 1, uniforms, 10);
-        let next = Next::Logits(&[f32::NAN; 8]);
-        sequence.extend(next, &version, &Letters, &mut Scratch::default());
+        let next = NextToken::Logits(&[f32::NAN; 8]);
+        sequence.extend(next, &version, &Letters, &mut SamplingScratch::default());
         assert!(sequence.has_ended());
         let error = sequence.into_completion().unwrap_err();
         assert!(error.contains("not finite"), "{error}");

@@ -38,7 +38,7 @@ fn a_parameter_that_cannot_be_is_named() {
 
 #[test]
 fn log_probs_and_entropy_equal_f64() {
-    let (x, mut scratch) = (logits(1200), Scratch::default());
+    let (x, mut scratch) = (logits(1200), SamplingScratch::default());
     for t in [1.0, 0.7, 2.5] {
         let p = probabilities(&x, t);
         let entropy: f64 = p.iter().map(|p| -p * p.ln()).sum();
@@ -54,7 +54,7 @@ fn log_probs_and_entropy_equal_f64() {
 
 #[test]
 fn samples_follow_the_probabilities_and_match_the_recomputed_log_prob() {
-    let (x, mut scratch) = (logits(600), Scratch::default());
+    let (x, mut scratch) = (logits(600), SamplingScratch::default());
     for dist in [
         Distribution {
             temperature: 0.8,
@@ -92,7 +92,7 @@ fn truncation_keeps_what_each_rule_says() {
         .map(|p| p.ln())
         .collect();
     let kept = |dist: Distribution| {
-        let mut scratch = Scratch::default();
+        let mut scratch = SamplingScratch::default();
         dist.row(&x, None, &mut scratch);
         scratch.kept
     };
@@ -145,7 +145,7 @@ fn truncation_of_a_long_row_keeps_what_sorting_all_of_it_would() {
                 top_k,
                 min_p: 0.0,
             };
-            let mut scratch = Scratch::default();
+            let mut scratch = SamplingScratch::default();
             let row = dist.row(&x, None, &mut scratch);
             let mut want: Vec<u32> = (0..n as u32).collect();
             want.sort_by(|a, b| x[*b as usize].total_cmp(&x[*a as usize]).then(a.cmp(b)));
@@ -175,7 +175,7 @@ fn truncation_of_a_long_row_keeps_what_sorting_all_of_it_would() {
 #[test]
 fn the_gradient_equals_finite_differences() {
     let x = logits(50);
-    let mut scratch = Scratch::default();
+    let mut scratch = SamplingScratch::default();
     for dist in [
         Distribution {
             temperature: 0.9,
@@ -191,7 +191,7 @@ fn the_gradient_equals_finite_differences() {
         let mut gradient = x.clone();
         dist.log_prob_gradient(&mut gradient, token, 1.5, &mut scratch);
         for i in 0..50 {
-            let at = |by: f32, scratch: &mut Scratch| {
+            let at = |by: f32, scratch: &mut SamplingScratch| {
                 let mut x = x.clone();
                 x[i] += by;
                 f64::from(dist.log_prob(&x, token, scratch).logprob)
@@ -210,7 +210,7 @@ fn greedy_takes_the_largest_and_scores_it_in_full() {
         temperature: 0.0,
         ..Distribution::FULL
     };
-    let mut scratch = Scratch::default();
+    let mut scratch = SamplingScratch::default();
     let got = dist.sample(&x, 0.99, &mut scratch);
     let best = (0..300).fold(0, |b, i| if x[i] > x[b] { i } else { b });
     assert_eq!(got.token as usize, best);

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     decoder::{PassResult, SamplingPass},
-    kernels::distribution::{AllowedTokens, Distribution, Draw, Sampled},
+    kernels::distribution::{AllowedTokens, Distribution, SampleSpec, Sampled},
     kv::{Floats, KvCache, PassStates},
 };
 use tina_model_files::Result;
@@ -18,7 +18,7 @@ const WORDS: usize = 8;
 #[derive(Clone, Debug)]
 pub(crate) enum RowRequest {
     /// Samples the next token.
-    Sample(Draw),
+    Sample(SampleSpec),
     /// Computes the log-prob of a token.
     Score(Distribution, u32),
 }
@@ -135,7 +135,7 @@ impl CudaModel {
     }
 
     /// Samples tokens from logits that an earlier pass left on the GPU.
-    pub(crate) fn sample(&self, rows: &[(&Buffer<f32>, Draw)]) -> Result<Vec<Sampled>> {
+    pub(crate) fn sample(&self, rows: &[(&Buffer<f32>, SampleSpec)]) -> Result<Vec<Sampled>> {
         let (gpu, vocab) = (&*self.gpu, self.config.vocab_size);
         let (mut requests, mut copies) = (Vec::new(), Vec::new());
         for (logits, params) in rows {

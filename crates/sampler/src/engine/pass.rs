@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, sync::atomic::Ordering};
 
-use tina_model::{Decoder, Draw, KvCache, ModelError, Next, PromptKv, each_row};
+use tina_model::{Decoder, KvCache, ModelError, NextToken, PromptKv, SampleSpec, each_row};
 use tina_proto::v1::PolicyVersion;
 
 use super::{Engine, prompt_error, prompts::same_prompt};
@@ -18,7 +18,7 @@ pub(super) struct StartedSequence {
 /// The model's prediction for the sequence in one slot.
 struct SlotPrediction<'a> {
     slot: usize,
-    next: Next<'a>,
+    next: NextToken<'a>,
 }
 
 /// Samples the next token, in parallel, for each sequence whose earlier tokens are all in the KV
@@ -123,7 +123,7 @@ impl Engine {
                 prompts.push((&mut prompt.rows, *rows));
             }
         }
-        let draws: Vec<Draw> = slots
+        let draws: Vec<SampleSpec> = slots
             .iter()
             .filter_map(|(slot, _)| self.sequences[*slot].as_ref())
             .map(Sequence::draw)

@@ -1,6 +1,6 @@
 //! Tests in-flight weight updates, which swap the adapter between two decoding steps.
 
-use tina_model::{AllowedTokens, Draw, Scratch};
+use tina_model::{AllowedTokens, SampleSpec, SamplingScratch};
 use tina_proto::v1::VersionSpan;
 
 use super::*;
@@ -91,14 +91,14 @@ fn forced(
         }
         let whole = [prompt, &completion.tokens[..at]].concat();
         let known = decoder.prefill(&mut cache, &[&whole], adapter.weights());
-        let draw = Draw {
+        let draw = SampleSpec {
             distribution: Distribution::FULL,
             allowed: AllowedTokens::ALL,
             uniform,
         };
         let known = known.unwrap().remove(0).0;
         let next = decoder.first_tokens(&[(&known, draw.clone())]).unwrap()[0];
-        let sampled = next.token(&draw, &mut Scratch::default());
+        let sampled = next.token(&draw, &mut SamplingScratch::default());
         drawn.push((sampled.token, sampled.logprob.to_bits()));
     }
     drawn.into_iter().unzip()
