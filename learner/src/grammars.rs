@@ -46,9 +46,9 @@ fn leave_out_forced(sequence: &mut TrainingSequence, trainer: &Trainer) -> Resul
     let places = 0..sequence.tokens.len();
     let sampled = places.clone().filter(|at| sequence.is_learnt(*at));
     let logprobs = sampled.zip(sequence.logprobs.iter());
-    let chosen = logprobs.filter(|(at, _)| !allowed[*at].is_one());
+    let chosen = logprobs.filter(|(at, _)| !allowed[*at].is_single_token());
     sequence.logprobs = chosen.map(|(_, logprob)| *logprob).collect();
-    let is_target = places.map(|at| sequence.is_learnt(at) && !allowed[at].is_one());
+    let is_target = places.map(|at| sequence.is_learnt(at) && !allowed[at].is_single_token());
     sequence.is_target = Some(is_target.collect());
     Ok(())
 }

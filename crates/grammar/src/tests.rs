@@ -58,9 +58,9 @@ fn answer(grammars: &GrammarCompiler, grammar: &Grammar, prompt: &[u32], seed: u
     while !state.is_complete() {
         let allowed = state.allowed().unwrap();
         let mut logits = vec![0.0; 300];
-        allowed.cut(&mut logits);
+        allowed.mask_logits(&mut logits);
         let choices: Vec<u32> = (0..300).filter(|id| logits[*id as usize] == 0.0).collect();
-        assert_eq!(allowed.is_one(), choices.len() == 1);
+        assert_eq!(allowed.is_single_token(), choices.len() == 1);
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);

@@ -71,12 +71,12 @@ impl NextToken<'_> {
                 spec.distribution.sample(logits, spec.uniform, scratch)
             }
             Self::Logits(logits) => {
-                let mut cut = std::mem::take(&mut scratch.cut);
+                let mut cut = std::mem::take(&mut scratch.masked_logits);
                 cut.clear();
                 cut.extend_from_slice(logits);
-                spec.allowed.cut(&mut cut);
+                spec.allowed.mask_logits(&mut cut);
                 let sampled = spec.distribution.sample(&cut, spec.uniform, scratch);
-                scratch.cut = cut;
+                scratch.masked_logits = cut;
                 sampled
             }
             Self::Sampled(sampled) => sampled,
@@ -102,7 +102,7 @@ pub struct SamplingScratch {
     sums: Vec<f64>,
     kept: Vec<u32>,
     /// A copy of a row's logits with the token mask applied.
-    cut: Vec<f32>,
+    masked_logits: Vec<f32>,
 }
 
 /// The softmax statistics of a row of logits. Its exponentials are in the scratch memory.

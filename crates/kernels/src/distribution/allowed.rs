@@ -20,7 +20,7 @@ impl AllowedTokens {
     }
 
     /// Whether exactly one token is allowed.
-    pub fn is_one(&self) -> bool {
+    pub fn is_single_token(&self) -> bool {
         let count = |words: &Arc<[u32]>| words.iter().map(|word| word.count_ones()).sum::<u32>();
         self.0.as_ref().is_some_and(|words| count(words) == 1)
     }
@@ -36,7 +36,7 @@ impl AllowedTokens {
     }
 
     /// Masks the logits of all tokens that are not allowed, so that their probability is 0.
-    pub fn cut(&self, logits: &mut [f32]) {
+    pub fn mask_logits(&self, logits: &mut [f32]) {
         let Some(words) = &self.0 else { return };
         let known = logits.len().min(words.len() * u32::BITS as usize);
         logits[known..].fill(FORBIDDEN);

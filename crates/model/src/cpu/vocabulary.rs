@@ -101,7 +101,7 @@ impl CpuModel {
                 each_row(&mut rows, |row, scratch| {
                     let token = row.target.token;
                     if let Some(allowed) = row.allowed {
-                        allowed.cut(row.logits);
+                        allowed.mask_logits(row.logits);
                     }
                     row.found = dist.log_prob(row.logits, token, scratch);
                     if let Some(out) = &mut row.probabilities {
@@ -184,7 +184,7 @@ impl CpuModel {
                     self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
                     let rows = w.logits.chunks_exact_mut(vocab);
                     for (logits, allowed) in rows.zip(allowed.iter().skip(i * Self::SLICE)) {
-                        allowed.cut(logits);
+                        allowed.mask_logits(logits);
                     }
                     let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
                     let mut rows: Vec<_> = rows.zip(logprob_grads).collect();
