@@ -378,7 +378,7 @@ dispatch!(
 /// `stride` floats, of which `columns` are rotated, in heads of `width` floats. cos and sin are
 /// `[rows, half]`, and cover the first `2 * half` values of each head. `sign` is 1 for the forward
 /// pass, and −1 for the inverse rotation, which gives the gradient.
-pub fn rotate_in_place(
+pub fn apply_rope_in_place(
     x: &mut [f32],
     stride: usize,
     columns: Range<usize>,
@@ -407,11 +407,11 @@ pub fn rotate_in_place(
 mod tests {
     use super::*;
 
-    /// Applies [`rotate_in_place`] to all columns, and writes the result to out.
+    /// Applies [`apply_rope_in_place`] to all columns, and writes the result to out.
     fn rotate(x: &[f32], cos: &[f32], sin: &[f32], sign: f32, width: usize, out: &mut [f32]) {
         out.copy_from_slice(x);
         let stride = rows_of(x.len(), rows_of(cos.len(), width / 2));
-        rotate_in_place(out, stride, 0..stride, cos, sin, sign, width);
+        apply_rope_in_place(out, stride, 0..stride, cos, sin, sign, width);
     }
 
     fn wave(n: usize, step: f32) -> Vec<f32> {
@@ -545,7 +545,7 @@ mod tests {
         let cos: Vec<f32> = angles.iter().map(|a| a.cos()).collect();
         let sin: Vec<f32> = angles.iter().map(|a| a.sin()).collect();
         let mut rotated = x.clone();
-        rotate_in_place(&mut rotated, stride, 5..21, &cos, &sin, 1.0, width);
+        apply_rope_in_place(&mut rotated, stride, 5..21, &cos, &sin, 1.0, width);
         for row in 0..rows {
             let at = |column: usize| row * stride + column;
             let angles = row * width / 2..(row + 1) * width / 2;

@@ -204,7 +204,9 @@ fn row_kernels(c: &mut Criterion) {
     let angles = values(m * 32, 4);
     group.throughput(bytes(8));
     group.bench_function("rotate_in_place", |b| {
-        b.iter(|| rows::rotate_in_place(black_box(&mut out), n, 0..n, &angles, &angles, 1.0, 64));
+        b.iter(|| {
+            rows::apply_rope_in_place(black_box(&mut out), n, 0..n, &angles, &angles, 1.0, 64)
+        });
     });
     group.throughput(bytes(6));
     group.bench_function("to_bf16", |b| b.iter(|| to_bf16(black_box(&y), &mut half)));

@@ -301,7 +301,7 @@ impl CpuModel {
     pub(crate) fn apply_rope(&self, x: &mut [f32], angles: &CosSin, sign: f32) {
         let stride = x.len().checked_div(angles.rows).unwrap_or(0);
         let (cos, sin) = (&angles.cos, &angles.sin);
-        rows::rotate_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);
+        rows::apply_rope_in_place(x, stride, 0..stride, cos, sin, sign, self.heads.width);
     }
 
     /// Computes the logits `[rows, vocab]` from hidden states after the final norm, `[rows,
