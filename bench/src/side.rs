@@ -67,7 +67,7 @@ pub(crate) struct Model {
 }
 
 pub(crate) fn run(side: &Side) -> Result<()> {
-    kernels::check_level()?;
+    kernels::check_simd_level()?;
     let report = match side {
         Side::Decode { sampling, model } => decode::measure(&Model::load(model, false)?, sampling),
         Side::Turns {

@@ -90,7 +90,7 @@ enum Command {
 fn main() -> ExitCode {
     shutdown::exit_on_broken_pipe();
     let command = Cli::parse().command;
-    let checked = tina_model::kernels::check_level().map_err(Failure::from);
+    let checked = tina_model::kernels::check_simd_level().map_err(Failure::from);
     match checked.and_then(|_| execute(command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<Stopped>() => ExitCode::from(Stopped::EXIT_STATUS),

@@ -44,14 +44,14 @@ impl SimdLevel {
 }
 
 /// Returns the SIMD level in use: the one that [`LEVEL_VARIABLE`] names, or else the fastest for
-/// this processor. An invalid value is ignored here, because [`check_level`] rejects it at startup.
+/// this processor. An invalid value is ignored here, because [`check_simd_level`] rejects it at startup.
 pub fn simd_level() -> SimdLevel {
     static LEVEL: OnceLock<SimdLevel> = OnceLock::new();
-    *LEVEL.get_or_init(|| check_level().unwrap_or_else(|_| best_simd_level()))
+    *LEVEL.get_or_init(|| check_simd_level().unwrap_or_else(|_| best_simd_level()))
 }
 
 /// Reads [`LEVEL_VARIABLE`]. Programs call this when they start.
-pub fn check_level() -> Result<SimdLevel, UnsupportedSimdLevel> {
+pub fn check_simd_level() -> Result<SimdLevel, UnsupportedSimdLevel> {
     match std::env::var_os(LEVEL_VARIABLE) {
         Some(wanted) if !wanted.is_empty() => named(&wanted.to_string_lossy(), highest()),
         _ => Ok(best_simd_level()),

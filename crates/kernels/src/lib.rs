@@ -43,7 +43,7 @@ pub mod scatter;
 pub mod thread_pool;
 
 pub use self::{
-    level::{LEVEL_VARIABLE, SimdLevel, UnsupportedSimdLevel, check_level, simd_level},
+    level::{LEVEL_VARIABLE, SimdLevel, UnsupportedSimdLevel, check_simd_level, simd_level},
     matmul::numerics,
 };
 
