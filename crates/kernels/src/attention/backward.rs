@@ -143,7 +143,7 @@ pub(super) fn backward_at(
         let (tree, key_head) = (&trees[i / heads.keys], i % heads.keys);
         let queries = QueryGradients {
             to: &d_q,
-            base: (key_head * heads.share() * heads.width) as isize,
+            base: (key_head * heads.group_size() * heads.width) as isize,
             stride: heads.query_row(),
         };
         for s in tree {
@@ -162,7 +162,7 @@ fn strips_at_once(
     d_q: &Shared<'_, f32>,
 ) {
     let heads = call.heads;
-    let size = heads.share() * heads.width;
+    let size = heads.group_size() * heads.width;
     let mut ends = Vec::with_capacity(strips.len() * heads.keys);
     let mut total = 0;
     for s in strips {
@@ -229,7 +229,7 @@ fn compute_strip(
     key_head: usize,
     queries: &QueryGradients<'_>,
 ) {
-    let (shape, share) = (call.shape, call.heads.share());
+    let (shape, share) = (call.shape, call.heads.group_size());
     let (rows, keys) = (
         block_positions(share) * share,
         s.keys.len().next_multiple_of(PAGE),
@@ -290,7 +290,7 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     scratch: &mut [f32],
 ) {
     let PageLayout { width, padded, .. } = call.shape;
-    let (heads, share) = (call.heads, call.heads.share());
+    let (heads, share) = (call.heads, call.heads.group_size());
     let n = strip.keys.len();
     let full = n.next_multiple_of(PAGE);
     let block_rows = block_positions(share) * share;
@@ -362,7 +362,7 @@ fn write_queries(
     d_q: &mut [f32],
 ) {
     let PageLayout { width, padded, .. } = call.shape;
-    let share = call.heads.share();
+    let share = call.heads.group_size();
     for (row, from) in block.zip(d_q.chunks_exact_mut(share * padded)) {
         // SAFETY: concurrent tasks write different rows, different heads or different buffers.
         let to = unsafe { queries.to.part(queries.at(row), share * width) };

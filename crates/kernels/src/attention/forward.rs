@@ -119,7 +119,7 @@ pub(super) fn attend_at(
     }
     let shape = PageLayout::new(heads);
     let (tasks, parts) = split_tasks(spans, heads);
-    let mut part_memory = vec![0f32; parts * heads.share() * (shape.padded + 2)];
+    let mut part_memory = vec![0f32; parts * heads.group_size() * (shape.padded + 2)];
     let call = ForwardContext {
         q,
         heads,
@@ -185,7 +185,7 @@ fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     task: &Task,
     scratch: &mut [f32],
 ) {
-    let rows = task.rows.len() * call.heads.share();
+    let rows = task.rows.len() * call.heads.group_size();
     // The tiles have about the same height.
     let tiles = rows.div_ceil(M);
     for t in 0..tiles {
@@ -210,7 +210,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     scratch: &mut [f32],
 ) {
     let PageLayout { width, padded, .. } = call.shape;
-    let (share, span) = (call.heads.share(), &call.spans[task.span]);
+    let (share, span) = (call.heads.group_size(), &call.spans[task.span]);
     let row = |r: usize| task.rows.start + (from + r) / share;
     let head = |r: usize| task.key_head * share + (from + r) % share;
     let (q, rest) = scratch.split_at_mut(R * padded);
@@ -273,7 +273,7 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
 /// chunk.
 #[inline(always)]
 fn write_row(call: &ForwardContext<'_>, task: &Task, r: usize, max: f32, sum: f32, values: &[f32]) {
-    let share = call.heads.share();
+    let share = call.heads.group_size();
     if let Some((_, part)) = task.part {
         let size = values.len() + 2;
         // SAFETY: each partial result is written by exactly one task.
@@ -498,7 +498,7 @@ fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     call: &ForwardContext<'_>,
     tasks: &[Task],
 ) {
-    let (share, padded) = (call.heads.share(), call.shape.padded);
+    let (share, padded) = (call.heads.group_size(), call.shape.padded);
     let size = padded + 2;
     let chunks = |task: &Task| call.spans[task.span].chunks();
     let first = |t: &&Task| t.part.is_some_and(|(chunk, _)| chunk == chunks(t).start);

@@ -37,7 +37,7 @@ use self::pages::Aligned;
 pub use self::{
     backward::backward,
     forward::{Span, attend},
-    pages::{PAGE, Pages, Places},
+    pages::{PAGE, PagePositions, Pages},
     pass::forward,
 };
 
@@ -73,7 +73,7 @@ impl Heads {
     }
 
     /// The number of query heads per KV head, which is the group size of grouped-query attention.
-    fn share(&self) -> usize {
+    fn group_size(&self) -> usize {
         self.queries / self.keys
     }
 

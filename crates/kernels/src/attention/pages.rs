@@ -96,9 +96,9 @@ pub struct Pages {
 
 /// A list of token positions, each in a different page.
 #[derive(Clone, Debug, Default)]
-pub struct Places(Vec<(u32, usize)>);
+pub struct PagePositions(Vec<(u32, usize)>);
 
-impl Places {
+impl PagePositions {
     /// Takes (page, position in the page) pairs. Returns `None` if a page occurs twice.
     pub fn new(places: Vec<(u32, usize)>) -> Option<Self> {
         let mut pages: Vec<u32> = places.iter().map(|p| p.0).collect();
@@ -222,7 +222,7 @@ impl Pages {
     }
 
     /// Writes one row of k and v `[n, keys * width]` into each of `places`.
-    pub fn append(&mut self, layer: usize, places: &Places, k: &[f32], v: &[f32]) {
+    pub fn append(&mut self, layer: usize, places: &PagePositions, k: &[f32], v: &[f32]) {
         let (shape, bits) = (self.shape, self.slab_bits);
         let row = shape.heads * shape.width;
         let offsets: Vec<_> = (places.0.iter())

@@ -64,7 +64,7 @@ fn naive(heads: Heads, q: &[f32], k: &[f32], v: &[f32], row: usize, seen: &[usiz
     let width = heads.width;
     let mut out = Vec::new();
     for h in 0..heads.queries {
-        let at = h / heads.share() * width;
+        let at = h / heads.group_size() * width;
         let q = &q[row * heads.query_row() + h * width..][..width];
         let score = |j: &usize| {
             let k = &k[j * heads.key_row() + at..][..width];
@@ -229,7 +229,7 @@ fn one_by_one_and_in_chunks_over_pages_gives_the_bits_of_a_pass() {
             }
             let mut out = vec![0.0; len * row];
             for i in 0..len {
-                let places = Places::new(vec![(table[i / PAGE], i % PAGE)]).unwrap();
+                let places = PagePositions::new(vec![(table[i / PAGE], i % PAGE)]).unwrap();
                 let keys = i * key_row..(i + 1) * key_row;
                 pages.append(1, &places, &x.k[keys.clone()], &x.v[keys]);
                 let span = Span {
@@ -336,7 +336,7 @@ fn a_copy_of_a_page_is_whole_and_its_own() {
     pages.write(1, &[b], 3, &x.v[..8], &x.k[..8]);
     assert_ne!(pages.page(1, a), pages.page(1, b));
     assert_eq!(pages.page(0, a), pages.page(0, b));
-    assert!(Places::new(vec![(a, 3), (a, 4)]).is_none());
+    assert!(PagePositions::new(vec![(a, 3), (a, 4)]).is_none());
 }
 
 /// Returns the gradients of Σ out · probe with respect to q, k and v.
@@ -373,7 +373,7 @@ fn naive_gradients(x: &Inputs, heads: Heads, segments: &[Segment], probe: &[f32]
         let seen = seen(segments, row, x.window);
         for h in 0..heads.queries {
             let at = row * query_row + h * width;
-            let key = |j: usize| j * key_row + h / heads.share() * width;
+            let key = |j: usize| j * key_row + h / heads.group_size() * width;
             let (q, d_out) = (&x.q[at..at + width], &probe[at..at + width]);
             let s: Vec<f64> = seen
                 .iter()

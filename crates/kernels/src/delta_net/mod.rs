@@ -230,7 +230,7 @@ fn run_columns<V: Lanes, const N: usize>(
 
 /// The rows of one sequence, and its state.
 #[derive(Debug)]
-pub struct DeltaRun<'a> {
+pub struct DeltaSequence<'a> {
     pub rows: Range<usize>,
     /// The state before the rows, with [`DeltaHeads::state`] floats. It becomes the state after them.
     pub state: &'a mut [f32],
@@ -240,7 +240,7 @@ pub struct DeltaRun<'a> {
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the rows of two sequences overlap.
-pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaRun<'_>], out: &mut [f32]) {
+pub fn advance(input: DeltaRows<'_>, runs: &mut [DeltaSequence<'_>], out: &mut [f32]) {
     let heads = input.heads;
     assert!(runs.windows(2).all(|w| w[0].rows.end <= w[1].rows.start));
     let out = Shared::new(out);

@@ -119,7 +119,7 @@ fn a_sequence_has_the_same_bits_in_pieces_and_at_every_level() {
         (8..20, 42..42),
         (20..23, 42..42),
     ] {
-        let run = |rows, state| DeltaRun { rows, state };
+        let run = |rows, state| DeltaSequence { rows, state };
         let mut runs = [run(rows, &mut first[..]), run(of_other, &mut other[..])];
         advance(input(&given), &mut runs, &mut pieces);
     }

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     decoder::{PassResult, SamplingPass},
     kernels::{
-        delta_net::{self, DeltaRows, DeltaRun},
+        delta_net::{self, DeltaRows, DeltaSequence},
         thread_pool,
     },
     kv::{Floats, KvCache, PassStates},
@@ -69,7 +69,7 @@ impl Attend for Sampling<'_> {
         let ranges: Vec<_> = self.states.rows().collect();
         let states = self.states.parts(states);
         let runs = ranges.into_iter().zip(states);
-        let runs = runs.map(|(rows, state)| DeltaRun { rows, state });
+        let runs = runs.map(|(rows, state)| DeltaSequence { rows, state });
         delta_net::advance(rows, &mut runs.collect::<Vec<_>>(), out);
     }
 }

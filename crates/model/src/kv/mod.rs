@@ -31,7 +31,7 @@ pub(crate) use self::state::PassStates;
 use self::state::{SequenceState, States};
 use crate::{
     cuda::{Buffer, CudaPages, Gpu},
-    kernels::attention::{self, Heads, NO_WINDOW, PAGE, Places, Span},
+    kernels::attention::{self, Heads, NO_WINDOW, PAGE, PagePositions, Span},
     packed_rows::text_keys,
 };
 use tina_model_files::{ModelError, Result};
@@ -121,7 +121,7 @@ pub(crate) struct SlotPlan {
     /// The prefix hash of each new token, if training can reuse its activations.
     pub(crate) keys: Vec<Option<u64>>,
     /// The page and offset of each new token on a CPU, if every slot gets exactly one token.
-    places: Option<Places>,
+    places: Option<PagePositions>,
 }
 
 impl KvCache {
@@ -395,7 +395,7 @@ impl KvCache {
             runs,
             positions,
             keys,
-            places: single.then(|| Places::new(places)).flatten(),
+            places: single.then(|| PagePositions::new(places)).flatten(),
         })
     }
 
