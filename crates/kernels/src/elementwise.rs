@@ -57,17 +57,17 @@ pub struct AdamWUpdate {
     /// Gradients are first multiplied by this factor, for example for gradient clipping.
     pub gradient_scale: f32,
     /// `[β1, 1 - β1]`: the weights of the old first moment and of the new gradient.
-    pub first: [f32; 2],
+    pub first_moment_weights: [f32; 2],
     /// `[β2, 1 - β2]`: the weights of the old second moment and of the squared gradient.
-    pub second: [f32; 2],
+    pub second_moment_weights: [f32; 2],
     /// The reciprocal square root of the second moment's bias correction.
     pub root_scale: f32,
     /// The ε that is added to the square root of the second moment.
     pub eps: f32,
     /// The learning rate divided by the first moment's bias correction.
-    pub rate: f32,
+    pub step_size: f32,
     /// The factor by which decoupled weight decay multiplies each parameter.
-    pub kept: f32,
+    pub weight_decay_factor: f32,
 }
 
 impl AdamWUpdate {
@@ -87,10 +87,13 @@ impl AdamWUpdate {
             parameters.iter_mut().zip(gradients).zip(moments)
         {
             let gradient = times(*gradient, self.gradient_scale);
-            *first = times(*first, self.first[0]) + times(gradient, self.first[1]);
-            *second = times(*second, self.second[0]) + times(gradient * gradient, self.second[1]);
+            *first = times(*first, self.first_moment_weights[0])
+                + times(gradient, self.first_moment_weights[1]);
+            *second = times(*second, self.second_moment_weights[0])
+                + times(gradient * gradient, self.second_moment_weights[1]);
             let root = second.sqrt() * self.root_scale + self.eps;
-            *parameter = times(*parameter, self.kept) - times(*first / root, self.rate);
+            *parameter =
+                times(*parameter, self.weight_decay_factor) - times(*first / root, self.step_size);
         }
     }
 }

@@ -74,12 +74,12 @@ impl Moments {
         let correction2 = (1.0 - beta2.powf(self.updates as f64)).sqrt();
         let update = AdamWUpdate {
             gradient_scale: gradient_scale as f32,
-            first: [beta1 as f32, (1.0 - beta1) as f32],
-            second: [beta2 as f32, (1.0 - beta2) as f32],
+            first_moment_weights: [beta1 as f32, (1.0 - beta1) as f32],
+            second_moment_weights: [beta2 as f32, (1.0 - beta2) as f32],
             root_scale: (1.0 / correction2) as f32,
             eps: adamw.eps as f32,
-            rate: (lr / correction1) as f32,
-            kept: (1.0 - lr * adamw.weight_decay) as f32,
+            step_size: (lr / correction1) as f32,
+            weight_decay_factor: (1.0 - lr * adamw.weight_decay) as f32,
         };
         let values = |tensor: &Tensor| tensor.flatten_all()?.to_vec1::<f32>();
         let mut updated = Vec::with_capacity(parameters.len());
