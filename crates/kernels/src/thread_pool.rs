@@ -25,7 +25,7 @@ use std::{
 
 /// How long a worker spins while waiting for the next call, before it sleeps.
 const SPIN_TIME: Duration = Duration::from_micros(30);
-/// The spin time while a [`Hot`] is held. A caller also spins this long while waiting for the
+/// The spin time while a [`KeepAwakeGuard`] is held. A caller also spins this long while waiting for the
 /// workers' last tasks.
 const LONG_SPIN_TIME: Duration = Duration::from_micros(200);
 /// The number of polls between two reads of the clock. They take about a microsecond.
@@ -60,15 +60,15 @@ pub fn threads() -> usize {
 /// While this guard is held, workers spin longer before they sleep.
 #[must_use]
 #[derive(Debug)]
-pub struct Hot(());
+pub struct KeepAwakeGuard(());
 
 /// Keeps the workers awake between calls until the guard is dropped.
-pub fn stay_hot() -> Hot {
+pub fn keep_awake() -> KeepAwakeGuard {
     thread_pool().hot.fetch_add(1, Ordering::Relaxed);
-    Hot(())
+    KeepAwakeGuard(())
 }
 
-impl Drop for Hot {
+impl Drop for KeepAwakeGuard {
     fn drop(&mut self) {
         thread_pool().hot.fetch_sub(1, Ordering::Relaxed);
     }
@@ -143,7 +143,7 @@ struct ThreadPool {
     /// The caller writes this while no worker is inside a call.
     job: UnsafeCell<Option<Job>>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
-    /// The number of [`Hot`] guards.
+    /// The number of [`KeepAwakeGuard`] guards.
     hot: AtomicUsize,
     sleeping: AtomicUsize,
     /// Threads hold this lock while they decide to sleep or wake others.
@@ -461,7 +461,7 @@ mod tests {
     #[test]
     fn guards_are_counted() {
         let before = thread_pool().hot.load(Ordering::Relaxed);
-        let (a, b) = (stay_hot(), stay_hot());
+        let (a, b) = (keep_awake(), keep_awake());
         drop(a);
         for_each(100, |_| {});
         drop(b);

@@ -74,7 +74,7 @@ fn frozen(k: usize, n: usize, format: WeightFormat) -> FrozenMatrix {
 }
 
 fn matmuls(c: &mut Criterion) {
-    let _hot = thread_pool::stay_hot();
+    let _hot = thread_pool::keep_awake();
     for format in [WeightFormat::F32, kernels::matmul::fastest_format()] {
         let mut group = group(c, &format!("matmul/{}", kernels::numerics(format)));
         for (m, k, n) in [
@@ -127,7 +127,7 @@ fn matmuls(c: &mut Criterion) {
 }
 
 fn thin_matmuls(c: &mut Criterion) {
-    let _hot = thread_pool::stay_hot();
+    let _hot = thread_pool::keep_awake();
     let mut group = group(c, "thin");
     for (m, k, rank) in [
         (1, HIDDEN, 3 * RANK),
@@ -154,7 +154,7 @@ fn thin_matmuls(c: &mut Criterion) {
 }
 
 fn row_kernels(c: &mut Criterion) {
-    let _hot = thread_pool::stay_hot();
+    let _hot = thread_pool::keep_awake();
     let mut group = group(c, "rows");
     let (m, n) = (512, HIDDEN);
     let (x, y, weight) = (values(m * n, 1), values(m * n, 2), values(n, 3));
@@ -242,7 +242,7 @@ fn distributions(c: &mut Criterion) {
 }
 
 fn calls(c: &mut Criterion) {
-    let _hot = thread_pool::stay_hot();
+    let _hot = thread_pool::keep_awake();
     let mut group = group(c, "thread_pool");
     group.bench_function("for_each", |b| {
         b.iter(|| {

@@ -84,7 +84,7 @@ impl CpuModel {
         states: &mut PassStates,
         logits: &mut Vec<f32>,
     ) -> Result<PassResult> {
-        let _hot = thread_pool::stay_hot();
+        let _hot = thread_pool::keep_awake();
         let mut attend = Sampling {
             cache,
             pass,

@@ -110,7 +110,7 @@ impl CpuModel {
         dropout: Option<Dropout>,
         keep: Option<LayersToSave>,
     ) -> Result<CpuActivations> {
-        let _hot = thread_pool::stay_hot();
+        let _hot = thread_pool::keep_awake();
         let mut saved = CpuActivations {
             rope: self.rotary.angles(&rows.positions),
             segments: rows.segments.clone(),
@@ -189,7 +189,7 @@ impl CpuModel {
         adapter: &Adapter,
         gradients: &mut [LayerGradients],
     ) -> Result<()> {
-        let _hot = thread_pool::stay_hot();
+        let _hot = thread_pool::keep_awake();
         let mut d = Vec::new();
         self.norm.run_backward(&saved.last, d_hidden, &mut d);
         // Dropping these layers returns their memory to the pool, even after an error.

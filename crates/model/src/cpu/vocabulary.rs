@@ -77,7 +77,7 @@ impl CpuModel {
             && Self::probability_bytes(self.format, targets.len(), vocab).is_some();
         let mut found = Vec::with_capacity(targets.len());
         let saved_probs = self.with_workspace(|w| {
-            let _hot = thread_pool::stay_hot();
+            let _hot = thread_pool::keep_awake();
             let mut saved_probs = should_save.then(|| std::mem::take(&mut w.probabilities));
             if let Some(saved_probs) = &mut saved_probs {
                 resize_buffer(saved_probs, targets.len() * vocab);
@@ -152,7 +152,7 @@ impl CpuModel {
         } = scored;
         let inverse_temperature = 1.0 / dist.scored().temperature;
         self.with_workspace(|w| {
-            let _hot = thread_pool::stay_hot();
+            let _hot = thread_pool::keep_awake();
             let w_out = self.output().for_gradients(&mut w.scratch.weight);
             for (i, slice) in targets.chunks(Self::SLICE).enumerate() {
                 let logprob_grads = &logprob_grads[i * Self::SLICE..][..slice.len()];
