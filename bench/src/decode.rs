@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tina_model::{Adapter, LoraConfig};
 use tina_sampler::{Engine, EngineOptions, PolicyAdapter};
 
-use crate::{Result, peak_mib, side::Model};
+use crate::{Result, peak_mib, side::BenchModel};
 
 /// An inference workload: distinct prompts with one completion each. No completion stops early.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -27,7 +27,7 @@ pub(crate) struct Sampling {
 
 /// Measures throughput in tokens/s. `prefill` covers the prompts up to each one's first sampled
 /// token, and `decode` covers the tokens after that.
-pub(crate) fn measure(model: &Model, sampling: &Sampling) -> Result<Value> {
+pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> {
     let mut engine = engine(model, sampling)?;
     // The untimed first run uses the full batch size, so that memory is allocated and the threads
     // are awake.
@@ -48,7 +48,7 @@ pub(crate) fn measure(model: &Model, sampling: &Sampling) -> Result<Value> {
 
 /// Creates an engine with a freshly initialized LoRA adapter, which is left unmerged as in a
 /// training run.
-pub(crate) fn engine(model: &Model, sampling: &Sampling) -> Result<Engine> {
+pub(crate) fn engine(model: &BenchModel, sampling: &Sampling) -> Result<Engine> {
     let decoder = &model.decoder;
     let tokenizer = Arc::new(model.tokenizer.clone());
     let options = EngineOptions {
@@ -68,7 +68,7 @@ pub(crate) fn engine(model: &Model, sampling: &Sampling) -> Result<Engine> {
 /// Samples one completion per prompt, with group ids starting at `first_group`. Returns the prefill
 /// and decoding throughput.
 fn sample(
-    model: &Model,
+    model: &BenchModel,
     engine: &mut Engine,
     sampling: &Sampling,
     first_group: u64,

@@ -59,7 +59,7 @@ pub(crate) struct ModelArgs {
 }
 
 /// A model loaded in the same way as in a training run.
-pub(crate) struct Model {
+pub(crate) struct BenchModel {
     pub(crate) decoder: Arc<Decoder>,
     pub(crate) tokenizer: Tokenizer,
     pub(crate) grammars: Arc<GrammarCompiler>,
@@ -69,18 +69,22 @@ pub(crate) struct Model {
 pub(crate) fn run(side: &Side) -> Result<()> {
     kernels::check_simd_level()?;
     let report = match side {
-        Side::Decode { sampling, model } => decode::measure(&Model::load(model, false)?, sampling),
+        Side::Decode { sampling, model } => {
+            decode::measure(&BenchModel::load(model, false)?, sampling)
+        }
         Side::Turns {
             conversations,
             model,
-        } => turns::measure(&Model::load(model, false)?, conversations),
-        Side::Train { training, model } => train::measure(&Model::load(model, true)?, training),
+        } => turns::measure(&BenchModel::load(model, false)?, conversations),
+        Side::Train { training, model } => {
+            train::measure(&BenchModel::load(model, true)?, training)
+        }
     };
     println!("{}", report?);
     Ok(())
 }
 
-impl Model {
+impl BenchModel {
     /// Loads the model as the learner does if `train` is set, and as a rollout worker does
     /// otherwise.
     fn load(args: &ModelArgs, train: bool) -> Result<Self> {

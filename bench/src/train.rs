@@ -12,7 +12,7 @@ use tina_learner::{
 use tina_model::Distribution;
 use tina_trainer::{Progress, TrainingSequence};
 
-use crate::{Result, peak_mib, side::Model};
+use crate::{Result, peak_mib, side::BenchModel};
 
 /// A training workload of random tokens, in which every completion has a non-zero advantage.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -35,7 +35,7 @@ pub(crate) struct Training {
 }
 
 /// Measures the duration of the step and of its phases, in seconds.
-pub(crate) fn measure(model: &Model, training: &Training) -> Result<Value> {
+pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> {
     let mut config = model.config.clone();
     // Masking lets a batch include completions that exist only to give the others an advantage. See
     // `group`.
@@ -86,7 +86,7 @@ pub(crate) fn measure(model: &Model, training: &Training) -> Result<Value> {
 
 /// Builds groups of random completions, with the log-probs that a rollout worker would have
 /// recorded.
-fn groups(model: &Model, training: &Training, sequences: usize) -> Result<Vec<Group>> {
+fn groups(model: &BenchModel, training: &Training, sequences: usize) -> Result<Vec<Group>> {
     let mut seeds = 1..;
     let mut random = |count| model.random_tokens(seeds.next().unwrap_or_default(), count);
     let mut groups = Vec::new();

@@ -9,7 +9,7 @@ use tina_sampler::Event;
 use crate::{
     Result,
     decode::{self, Sampling},
-    side::Model,
+    side::BenchModel,
 };
 
 /// A batch of conversations that advance in lockstep.
@@ -31,12 +31,12 @@ pub(crate) struct Conversations {
 
 /// Measures the time and the number of prefilled tokens twice: with one engine, which caches the
 /// prefixes from earlier turns, and with a new engine for each turn.
-pub(crate) fn measure(model: &Model, size: &Conversations) -> Result<Value> {
+pub(crate) fn measure(model: &BenchModel, size: &Conversations) -> Result<Value> {
     let (new_engines, one_engine) = (converse(model, size, false)?, converse(model, size, true)?);
     Ok(json!({ "one_engine": one_engine, "new_engines": new_engines }))
 }
 
-fn converse(model: &Model, size: &Conversations, one_engine: bool) -> Result<Value> {
+fn converse(model: &BenchModel, size: &Conversations, one_engine: bool) -> Result<Value> {
     let sampling = Sampling {
         sequences: size.conversations,
         prompt: size.turns * (size.prompt + size.new),

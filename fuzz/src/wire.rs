@@ -46,7 +46,7 @@ static VALID: LazyLock<ValidMessages> = LazyLock::new(|| ValidMessages {
 });
 
 /// A scheduler with a simulated scorer and journal, which both respond immediately.
-struct Run {
+struct SchedulerHarness {
     scheduler: Scheduler,
     now: Duration,
 }
@@ -74,7 +74,7 @@ pub(crate) const BATCH_LIMITS: SequenceLimits = SequenceLimits {
     max_sequence_tokens: MAX_TOKENS,
 };
 
-impl Run {
+impl SchedulerHarness {
     fn new(max_staleness: u64) -> Self {
         let seconds = Duration::from_secs;
         let plan = Plan {
@@ -173,7 +173,7 @@ impl Run {
 pub fn worker_stream(bytes: &[u8]) -> Option<()> {
     let mut accepted = true;
     for max_staleness in [0, 2] {
-        let mut run = Run::new(max_staleness);
+        let mut run = SchedulerHarness::new(max_staleness);
         run.learner_joins();
         // The worker under test joins first, so that it gets the first sampling requests.
         run.worker_joins(UNDER_TEST);
@@ -203,7 +203,7 @@ pub fn worker_stream_seeds() -> Vec<Vec<u8>> {
 /// Feeds the input to the scheduler as the learner's messages, after a worker has sampled the first
 /// batch.
 pub fn learner_stream(bytes: &[u8]) -> Option<()> {
-    let mut run = Run::new(0);
+    let mut run = SchedulerHarness::new(0);
     run.learner_joins();
     run.worker_joins(HONEST);
     for (group, index) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
