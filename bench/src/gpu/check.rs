@@ -3,8 +3,8 @@
 
 use serde_json::json;
 use tina_model::{
-    Adapter, Decoder, Device, Distribution, Dtype, ForwardOptions, Keep, LoadOptions, MapWeights,
-    ModelConfig, PackedRows,
+    Adapter, Decoder, Device, Distribution, Dtype, ForwardOptions, LoadOptions, MapWeights,
+    ModelConfig, PackedRows, SavePolicy,
 };
 
 use super::{Bench, Decoding, GpuReport, decoding::tokens};
@@ -121,7 +121,7 @@ fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Output
         .push_group(&prompt, &completions.each_ref().map(|c| &c[..]))
         .concat();
     let options = ForwardOptions {
-        keep: Keep::ALL,
+        save: SavePolicy::ALL,
         dropout: None,
     };
     let mut tape = decoder.forward(&rows, Some(adapter), &options)?;

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use serde_json::json;
-use tina_model::{Distribution, ForwardOptions, Keep, PackedRows, PassShape};
+use tina_model::{Distribution, ForwardOptions, PackedRows, PassShape, SavePolicy};
 
 use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
@@ -70,7 +70,7 @@ pub(super) fn learning(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> 
     let (first, targets) = (targets[0].len(), targets.concat());
     // Half of the free memory is for activations. The other half is workspace.
     let options = ForwardOptions {
-        keep: Keep::Activations {
+        save: SavePolicy::Activations {
             bytes: decoder.available_bytes().unwrap_or_default() / 2,
         },
         dropout: None,

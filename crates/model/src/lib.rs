@@ -58,4 +58,4 @@ pub use tina_model_files::{
         blocks::{Bits, BlockFormat, Blocks},
     },
 };
-pub use training::{ForwardOptions, Gradients, Keep, Tape};
+pub use training::{ForwardOptions, Gradients, SavePolicy, SavedActivations};

@@ -87,7 +87,7 @@ impl PassMemory {
     }
 
     /// How many layers can save all their activations within a total budget of `bytes`.
-    pub fn layers_kept(&self, bytes: usize) -> usize {
+    pub fn layers_saved(&self, bytes: usize) -> usize {
         let all = self.layers * self.layer;
         if bytes >= all {
             return self.layers;
@@ -351,11 +351,11 @@ mod tests {
             (399, 2),
             (400, 4),
         ] {
-            assert_eq!(memory.layers_kept(bytes), kept, "{bytes}");
+            assert_eq!(memory.layers_saved(bytes), kept, "{bytes}");
             let takes = memory.activations(kept);
             assert!(takes <= bytes || kept == 0, "{takes} > {bytes}");
         }
-        assert_eq!(memory.layers_kept(usize::MAX), 4);
+        assert_eq!(memory.layers_saved(usize::MAX), 4);
         assert_eq!(memory.activations(9), 400);
     }
 

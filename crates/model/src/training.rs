@@ -21,7 +21,7 @@ use tina_model_files::{ModelError, Result, tensors::cpu_tensor};
 /// What a forward pass saves for the backward pass. This controls activation checkpointing
 /// (gradient checkpointing).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Keep {
+pub enum SavePolicy {
     /// The pass saves nothing, and can't have a backward pass, as with `torch.no_grad()`.
     #[default]
     Nothing,
@@ -37,7 +37,7 @@ pub enum Keep {
     },
 }
 
-impl Keep {
+impl SavePolicy {
     /// Saves the activations of all layers, without activation checkpointing.
     pub const ALL: Self = Self::Activations { bytes: usize::MAX };
     /// Uses activation checkpointing in every layer, so only each layer's input is saved.
@@ -55,14 +55,14 @@ pub(crate) struct LayersToSave {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForwardOptions {
-    pub keep: Keep,
+    pub save: SavePolicy,
     /// The LoRA dropout, or `None` if log-probs must equal those of sampling.
     pub dropout: Option<Dropout>,
 }
 
 /// The output of a forward pass, with the activations that its backward pass needs.
 #[derive(Debug)]
-pub struct Tape {
+pub struct SavedActivations {
     rows: usize,
     pub(crate) backend: DeviceActivations,
 }
@@ -203,20 +203,20 @@ impl Decoder {
         rows: &PackedRows,
         adapter: Option<&Adapter>,
         options: &ForwardOptions,
-    ) -> Result<Tape> {
+    ) -> Result<SavedActivations> {
         if rows.is_empty() {
             return Err(ModelError::OutOfRange(
                 "the training pass has no tokens".into(),
             ));
         }
         self.check_tokens(&rows.tokens, &rows.positions)?;
-        let keep = match options.keep {
-            Keep::Nothing => None,
-            Keep::Activations { bytes } => {
+        let keep = match options.save {
+            SavePolicy::Nothing => None,
+            SavePolicy::Activations { bytes } => {
                 let lora = adapter.map(Adapter::config);
                 let memory = self.pass_memory(&PassShape::of(rows, 0), lora);
                 Some(LayersToSave {
-                    layers: memory.layers_kept(bytes),
+                    layers: memory.layers_saved(bytes),
                     bytes: memory.layer - memory.input,
                 })
             }
@@ -230,7 +230,7 @@ impl Decoder {
                 DeviceActivations::Cuda(model.forward(rows, adapter, dropout, keep)?)
             }
         };
-        Ok(Tape {
+        Ok(SavedActivations {
             rows: rows.len(),
             backend,
         })
@@ -243,7 +243,7 @@ impl Decoder {
     /// Fails if a target's row or token does not exist.
     pub fn log_probs(
         &self,
-        saved: &mut Tape,
+        saved: &mut SavedActivations,
         targets: &[Target],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
@@ -254,7 +254,7 @@ impl Decoder {
     /// allowed for each target. An empty list allows all tokens.
     pub fn log_probs_among(
         &self,
-        saved: &mut Tape,
+        saved: &mut SavedActivations,
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
@@ -307,7 +307,7 @@ impl Decoder {
     /// `logprob_grads` doesn't have one value for each target.
     pub fn backward(
         &self,
-        saved: Tape,
+        saved: SavedActivations,
         logprob_grads: &[f32],
         adapter: &Adapter,
         gradients: &mut Gradients,

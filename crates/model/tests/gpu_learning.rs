@@ -3,8 +3,8 @@
 use tina_gpu_emulator::with_gpu;
 use tina_model::{
     Adapter, AllowedTokens, BlockFormat, Decoder, Device, Distribution, Dropout, Dtype,
-    ForwardOptions, Keep, LoadOptions, MapWeights, ModelConfig, Multipliers, PackedRows, PassShape,
-    QueryScaling, Target,
+    ForwardOptions, LoadOptions, MapWeights, ModelConfig, Multipliers, PackedRows, PassShape,
+    QueryScaling, SavePolicy, Target,
 };
 
 use crate::gpu::{config, gemma, in_blocks, lfm2, load, qwen3_5, tokens};
@@ -73,8 +73,11 @@ fn dot(a: &[f32], b: &[f32]) -> f64 {
     terms.sum()
 }
 
-fn options(keep: Keep, dropout: Option<Dropout>) -> ForwardOptions {
-    ForwardOptions { keep, dropout }
+fn options(keep: SavePolicy, dropout: Option<Dropout>) -> ForwardOptions {
+    ForwardOptions {
+        save: keep,
+        dropout,
+    }
 }
 
 /// Computes the loss after adding `by` to the adapter's parameter `which`.
@@ -91,7 +94,7 @@ fn loss(
     parameters[which] = (&parameters[which] + by.reshape(shape).unwrap()).unwrap();
     let adapter = adapter.with_parameters(parameters).unwrap();
     let (rows, targets, logprob_grads) = rows();
-    let options = options(Keep::Nothing, dropout);
+    let options = options(SavePolicy::Nothing, dropout);
     let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
     let scored = decoder
         .log_probs_among(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
@@ -113,7 +116,7 @@ fn compare_decoders(
     dropout: Option<Dropout>,
 ) {
     let adapter = Adapter::random(4, config, 3).unwrap();
-    let options = options(Keep::ALL, dropout);
+    let options = options(SavePolicy::ALL, dropout);
     let (expected, of_cpu) = learn(cpu, &adapter, &options);
     let (found, of_gpu) = learn(gpu, &adapter, &options);
     for (expected, found) in expected.iter().zip(&found) {
@@ -268,7 +271,7 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
         let mut rows = PackedRows::new();
         let targets = rows.push_group(&[1, 2], &[&tokens(300, 1)]).concat();
         let learn = |decoder: &Decoder| {
-            let options = options(Keep::ALL, None);
+            let options = options(SavePolicy::ALL, None);
             let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
             let scored = decoder.log_probs(&mut saved, &targets, &DISTRIBUTION);
             let logprobs: Vec<f32> = scored.unwrap().iter().map(|s| s.logprob).collect();
@@ -305,10 +308,10 @@ fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
         let memory = gpu.pass_memory(&shape, Some(adapter.config()));
         let dropout = Some(Dropout { p: 0.2, seed: 8 });
         let run = |keep| learn(&gpu, &adapter, &options(keep, dropout));
-        let all = run(Keep::ALL);
-        assert!(all == run(Keep::INPUTS));
+        let all = run(SavePolicy::ALL);
+        assert!(all == run(SavePolicy::INPUTS));
         let bytes = memory.activations(1);
-        assert!(all == run(Keep::Activations { bytes }));
+        assert!(all == run(SavePolicy::Activations { bytes }));
     })
 }
 
@@ -329,7 +332,7 @@ fn learned_as_sampled(config: &ModelConfig) {
     let (prompt, completions) = (tokens(21, 1), [tokens(30, 2), tokens(9, 3)]);
     let mut rows = PackedRows::new();
     let targets = rows.push_group(&prompt, &[&completions[0], &completions[1]]);
-    let options = options(Keep::Nothing, None);
+    let options = options(SavePolicy::Nothing, None);
     for adapter in [Some(&adapter), None] {
         let mut saved = gpu.forward(&rows, adapter, &options).unwrap();
         for (targets, completion) in targets.iter().zip(&completions) {

@@ -8,8 +8,8 @@
 use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command};
 
 use tina_model::{
-    Adapter, Decoder, Device, Distribution, ForwardOptions, Keep, LoadOptions, ModelError,
-    ModelSource, PackedRows, SamplingScratch, each_row, kernels::thread_pool, open,
+    Adapter, Decoder, Device, Distribution, ForwardOptions, LoadOptions, ModelError, ModelSource,
+    PackedRows, SamplingScratch, SavePolicy, each_row, kernels::thread_pool, open,
 };
 
 /// This variable turns a skip into a failure. CI sets it, because the Hub is reachable there.
@@ -159,7 +159,7 @@ impl Policy {
     }
 
     /// Computes the log-prob bits of these completions in one training pass with shared prompts.
-    fn learn(&self, tokens: &BTreeMap<Job, Vec<u32>>, keep: Keep) -> BTreeMap<Job, Vec<u32>> {
+    fn learn(&self, tokens: &BTreeMap<Job, Vec<u32>>, keep: SavePolicy) -> BTreeMap<Job, Vec<u32>> {
         let mut rows = PackedRows::new();
         let mut targets = Vec::new();
         for (prompt, ids) in self.prompts.iter().enumerate() {
@@ -171,7 +171,7 @@ impl Policy {
             }
         }
         let options = ForwardOptions {
-            keep,
+            save: keep,
             ..ForwardOptions::default()
         };
         let mut saved = self
@@ -246,9 +246,14 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     let tokens: usize = recorded.values().map(|c| c.0.len()).sum();
 
     // Compare with training passes that are packed as a learner packs them.
-    for (pass, keep) in [Keep::Nothing, Keep::INPUTS, Keep::Nothing, Keep::Nothing]
-        .into_iter()
-        .enumerate()
+    for (pass, keep) in [
+        SavePolicy::Nothing,
+        SavePolicy::INPUTS,
+        SavePolicy::Nothing,
+        SavePolicy::Nothing,
+    ]
+    .into_iter()
+    .enumerate()
     {
         let of_pass = tokens_of(&recorded, |job| job.0 / 2 == pass);
         check(
@@ -260,7 +265,7 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     // The pass that saves all activations uses fewer sequences to limit memory, and mixes other
     // groups.
     let short = tokens_of(&recorded, |job| job.0 % 3 == 1 && policy.length(*job) < 70);
-    let kept = policy.learn(&short, Keep::ALL);
+    let kept = policy.learn(&short, SavePolicy::ALL);
     check(&recorded, &kept, "a pass that keeps its activations");
 
     let alone = tokens_of(&recorded, |job| matches!(job.1, 0 | 6));
@@ -336,7 +341,7 @@ fn the_process_with_one_thread() {
     let tokens: Vec<(Job, Vec<u32>)> =
         serde_json::from_slice(&fs::read(folder.join("tokens")).unwrap()).unwrap();
     let tokens = tokens.into_iter().collect();
-    let learned = policy.learn(&tokens, Keep::Nothing);
+    let learned = policy.learn(&tokens, SavePolicy::Nothing);
     let learned: Vec<(Job, Vec<u32>)> = learned.into_iter().collect();
     write("learned", serde_json::to_vec(&learned).unwrap());
 }

@@ -3,8 +3,8 @@
 
 use tina_config::MICRO_BATCH_TOKENS;
 use tina_model::{
-    Adapter, Decoder, Device, Distribution, ForwardOptions, Keep, LoraConfig, ModelError,
-    PackedRows, PassMemory, PassShape,
+    Adapter, Decoder, Device, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows,
+    PassMemory, PassShape, SavePolicy,
 };
 
 use crate::{loss::Loss, tree};
@@ -92,7 +92,7 @@ impl StepMemory {
     /// Returns how many layers can keep their activations within `limit`. The others are
     /// checkpointed.
     pub fn layers_kept(&self, limit: Option<usize>) -> usize {
-        self.pass.layers_kept(self.for_activations(limit))
+        self.pass.layers_saved(self.for_activations(limit))
     }
 }
 
@@ -167,7 +167,7 @@ fn run_tiny_pass(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelError>
     let mut rows = PackedRows::new();
     let targets = rows.push_group(&[0], &[&[0]]).concat();
     let options = ForwardOptions {
-        keep: Keep::ALL,
+        save: SavePolicy::ALL,
         dropout: None,
     };
     let mut tape = decoder.forward(&rows, Some(adapter), &options)?;

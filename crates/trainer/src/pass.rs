@@ -7,8 +7,8 @@ use std::{collections::HashMap, time::Instant};
 
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, Keep,
-    PackedRows, PassShape, Tape, Target, TokenLogProb,
+    Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, PackedRows,
+    PassShape, SavePolicy, SavedActivations, Target, TokenLogProb,
 };
 use tracing::warn;
 
@@ -230,13 +230,13 @@ impl PassComputer<'_> {
     }
 
     /// Returns the activation budget. Layers that exceed it use activation checkpointing.
-    fn keep(&self, packed: &PackedPass) -> Keep {
+    fn keep(&self, packed: &PackedPass) -> SavePolicy {
         let decoder = self.decoder;
         let adapter = self.adapter;
         if self.memory.is_none() {
             let free = decoder.available_bytes();
             let bytes = free.map_or(usize::MAX, |free| free / 2);
-            return Keep::Activations { bytes };
+            return SavePolicy::Activations { bytes };
         }
         let shape = PassShape::of(&packed.rows, packed.targets.len());
         let largest_shape = PassShape {
@@ -252,13 +252,13 @@ impl PassComputer<'_> {
         let largest = decoder.pass_memory(&largest_shape, Some(adapter.config()));
         step.pass = step.pass.beside(&largest);
         let bytes = step.for_activations(self.memory);
-        Keep::Activations { bytes }
+        SavePolicy::Activations { bytes }
     }
 
     /// Computes the loss and log-probs of one micro-batch, without a gradient.
     pub(crate) fn evaluate(&self, pass: &Pass) -> Result<PassOutcome, TrainError> {
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
-        let (_, _, outcome) = self.forward(pass, &packed, Keep::Nothing)?;
+        let (_, _, outcome) = self.forward(pass, &packed, SavePolicy::Nothing)?;
         Ok(outcome)
     }
 
@@ -268,8 +268,8 @@ impl PassComputer<'_> {
         &self,
         pass: &Pass,
         packed: &PackedPass,
-        keep: Keep,
-    ) -> Result<(Tape, Vec<f32>, PassOutcome), TrainError> {
+        keep: SavePolicy,
+    ) -> Result<(SavedActivations, Vec<f32>, PassOutcome), TrainError> {
         let started = Instant::now();
         let mut outcome = PassOutcome::default();
         let rows = packed.rows.len() as u64;
@@ -283,7 +283,10 @@ impl PassComputer<'_> {
             outcome.rows += rows;
         }
         let dropout = self.dropout;
-        let options = ForwardOptions { keep, dropout };
+        let options = ForwardOptions {
+            save: keep,
+            dropout,
+        };
         let (tape, scored) = packed.forward(self.decoder, Some(self.adapter), &options)?;
         outcome.rows += rows;
         let entropies = packed.places.iter().map(|at| scored[*at].entropy);
@@ -413,7 +416,7 @@ impl PackedPass {
         decoder: &Decoder,
         adapter: Option<&Adapter>,
         options: &ForwardOptions,
-    ) -> Result<(Tape, Vec<TokenLogProb>), TrainError> {
+    ) -> Result<(SavedActivations, Vec<TokenLogProb>), TrainError> {
         let mut tape = decoder.forward(&self.rows, adapter, options)?;
         let scored =
             decoder.log_probs_among(&mut tape, &self.targets, &self.allowed, &self.distribution)?;

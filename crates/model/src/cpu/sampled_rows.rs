@@ -174,7 +174,7 @@ impl CpuModel {
 
     /// Runs the forward pass for the missing rows, and saves their activations and the last layer's
     /// output.
-    pub(super) fn complete(
+    pub(super) fn forward_missing_rows(
         &self,
         saved: &mut CpuActivations,
         found: &Arc<ReusedRows>,

@@ -128,7 +128,9 @@ impl CpuModel {
             && let Some(found) = self.find_rows(rows, Some(adapter))
         {
             let found = Arc::new(found);
-            self.with_workspace(|w| self.complete(&mut saved, &found, rows, adapter, w))?;
+            self.with_workspace(|w| {
+                self.forward_missing_rows(&mut saved, &found, rows, adapter, w)
+            })?;
             self.norm.run(&saved.last, &mut saved.hidden);
             return Ok(saved);
         }

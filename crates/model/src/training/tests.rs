@@ -124,7 +124,7 @@ fn lora_gradients_equal_finite_differences_in_f64() {
         let wide = |t: &Tensor| t.to_dtype(DType::F64).unwrap();
         let parameters: Vec<Tensor> = single.parameters().iter().map(wide).collect();
         let options = ForwardOptions {
-            keep: Keep::ALL,
+            save: SavePolicy::ALL,
             dropout,
         };
         let found = gradients(&load(&config, &weights, Dtype::F32), &single, options);
@@ -169,9 +169,18 @@ fn activation_checkpointing_gives_the_same_gradient_bits() {
         let weights = MapWeights::random(&config, 9).unwrap();
         let adapter = Adapter::random(3, &config, 2).unwrap();
         let decoder = load(&config, &weights, dtype);
-        let run = |keep| gradients(&decoder, &adapter, ForwardOptions { keep, dropout });
-        let all = run(Keep::ALL);
-        assert_eq!(all, run(Keep::INPUTS));
+        let run = |keep| {
+            gradients(
+                &decoder,
+                &adapter,
+                ForwardOptions {
+                    save: keep,
+                    dropout,
+                },
+            )
+        };
+        let all = run(SavePolicy::ALL);
+        assert_eq!(all, run(SavePolicy::INPUTS));
         let (rows, targets, _) = rows();
         let shape = PassShape::of(&rows, targets.len());
         let memory = decoder.pass_memory(&shape, Some(adapter.config()));
@@ -179,8 +188,8 @@ fn activation_checkpointing_gives_the_same_gradient_bits() {
         // it.
         for kept in 1..3 {
             let bytes = memory.activations(kept);
-            assert_eq!(memory.layers_kept(bytes), kept);
-            assert_eq!(all, run(Keep::Activations { bytes }), "{kept} kept");
+            assert_eq!(memory.layers_saved(bytes), kept);
+            assert_eq!(all, run(SavePolicy::Activations { bytes }), "{kept} kept");
         }
     }
 }
@@ -203,7 +212,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
         let decoder = load(&config, &weights, Dtype::Bf16);
         let [adapter, other] = [4, 5].map(|seed| Adapter::random(3, &config, seed).unwrap());
         let keep = ForwardOptions {
-            keep: Keep::ALL,
+            save: SavePolicy::ALL,
             dropout: None,
         };
         let computed = gradients(&decoder, &adapter, keep);
@@ -264,7 +273,7 @@ fn gradients_are_the_same_whether_weights_were_packed_for_them_before_or_not() {
             let decoder = Decoder::load(&config, &weights, &options).unwrap();
             let memory = decoder.pass_memory(&PassShape::default(), None);
             let options = ForwardOptions {
-                keep: Keep::ALL,
+                save: SavePolicy::ALL,
                 dropout: None,
             };
             (memory.weights, gradients(&decoder, &adapter, options))
@@ -327,7 +336,7 @@ fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pa
             let memory = decoder.pass_memory(&shape, Some(adapter.config()));
             let bytes = memory.activations(kept);
             let options = ForwardOptions {
-                keep: Keep::Activations { bytes },
+                save: SavePolicy::Activations { bytes },
                 dropout: None,
             };
             let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
@@ -380,7 +389,7 @@ fn a_pass_that_ends_early_gives_its_memory_back() {
     let adapter = Adapter::random(3, &config, 2).unwrap();
     let (rows, targets, _) = rows();
     let options = ForwardOptions {
-        keep: Keep::ALL,
+        save: SavePolicy::ALL,
         dropout: None,
     };
     let pass = || decoder.forward(&rows, Some(&adapter), &options).unwrap();
@@ -407,7 +416,7 @@ fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
     let pass = |scale: f32, gradients: &mut Gradients| {
         let (rows, targets, d) = rows();
         let options = ForwardOptions {
-            keep: Keep::ALL,
+            save: SavePolicy::ALL,
             dropout: None,
         };
         let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
@@ -505,7 +514,7 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
         likeliest(&load(Dtype::F32), &mut targets, &rows);
         let run = |decoder: &Decoder| -> (Vec<f32>, Vec<f32>) {
             let options = ForwardOptions {
-                keep: Keep::ALL,
+                save: SavePolicy::ALL,
                 dropout: None,
             };
             let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
