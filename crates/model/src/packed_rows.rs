@@ -72,7 +72,7 @@ impl PackedRows {
 
     /// Adds sequences whose first `shared` tokens are the same, and returns the row of each of
     /// their tokens.
-    pub fn push_alike(&mut self, texts: &[Vec<u32>], shared: usize) -> Vec<Vec<u32>> {
+    pub fn push_with_shared_prefix(&mut self, texts: &[Vec<u32>], shared: usize) -> Vec<Vec<u32>> {
         let prefix = texts.first().map_or(&[][..], |text| &text[..shared]);
         let prefix_rows = self.push_sequence(prefix);
         let mut runs = Vec::new();
@@ -98,7 +98,7 @@ impl PackedRows {
         // Nothing follows the last token, so it needs no row.
         let text = |own: &&[u32]| [prompt, &own[..own.len().saturating_sub(1)]].concat();
         let texts: Vec<Vec<u32>> = completions.iter().map(text).collect();
-        let rows = self.push_alike(&texts, prompt.len());
+        let rows = self.push_with_shared_prefix(&texts, prompt.len());
         let targets = completions.iter().zip(rows).map(|(completion, rows)| {
             let pairs = rows.into_iter().skip(prompt.len() - 1).zip(*completion);
             let target = |(row, token): (u32, &u32)| Target { row, token: *token };
@@ -110,7 +110,7 @@ impl PackedRows {
     /// Adds a sequence without its first `shared` tokens, whose rows are the ranges in `prefix`.
     fn push(&mut self, text: &[u32], shared: usize, prefix: Vec<(usize, usize)>) -> Range<usize> {
         let start = self.tokens.len();
-        self.keys.extend(text_keys(0, text).skip(shared));
+        self.keys.extend(prefix_hashes(0, text).skip(shared));
         let len = text.len().saturating_sub(shared);
         self.tokens.extend(text.iter().skip(shared));
         self.positions
@@ -123,7 +123,7 @@ impl PackedRows {
 }
 
 /// Hashes the prefix that ends at each token. `before` is the hash of the preceding tokens, or 0.
-pub(crate) fn text_keys(before: u64, tokens: &[u32]) -> impl Iterator<Item = u64> {
+pub(crate) fn prefix_hashes(before: u64, tokens: &[u32]) -> impl Iterator<Item = u64> {
     tokens.iter().scan(before, |key, token| {
         *key = mix(*key ^ mix(u64::from(*token)));
         Some(*key)

@@ -369,7 +369,7 @@ impl PackedPass {
             rows.push_texts(&groups.flat_map(PassGroup::inputs).collect::<Vec<_>>())
         } else {
             groups
-                .flat_map(|group| rows.push_alike(&group.inputs(), group.shared))
+                .flat_map(|group| rows.push_with_shared_prefix(&group.inputs(), group.shared))
                 .collect()
         };
         let mut packed = Self {

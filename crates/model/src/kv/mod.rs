@@ -26,13 +26,13 @@ mod tests;
 use std::sync::Arc;
 
 use self::pool::{Lease, PagePool, Pages};
-pub use self::prompts::{OpenPrompt, shared_beginning};
+pub use self::prompts::{OpenPrompt, shared_prefix_len};
 pub(crate) use self::state::PassStates;
 use self::state::{SequenceState, States};
 use crate::{
     cuda::{Buffer, CudaPages, Gpu},
     kernels::attention::{self, Heads, NO_WINDOW, PAGE, PagePositions, Span},
-    packed_rows::text_keys,
+    packed_rows::prefix_hashes,
 };
 use tina_model_files::{ModelError, Result};
 
@@ -101,7 +101,7 @@ struct Slot {
     outdated: bool,
     /// The prefix hash of the sequence so far. It is `None` unless training can reuse the
     /// sequence's activations, which requires that the adapter hasn't changed.
-    text_key: Option<u64>,
+    prefix_hash: Option<u64>,
 }
 
 impl Slot {
@@ -189,7 +189,7 @@ impl KvCache {
         match &self.pool.pages {
             // Part of this memory is for recurrent states, which live outside the pages, so it is
             // only checked.
-            Pages::Gpu(own) if !self.shares_beginnings() => {
+            Pages::Gpu(own) if !self.supports_prefix_caching() => {
                 let missing = pages.saturating_sub(self.pool.free());
                 if missing == 0 {
                     return Ok(());
@@ -272,8 +272,8 @@ impl KvCache {
             table: prompt.pages.pages().to_vec(),
             own: Some(self.pool.lease()),
             outdated: false,
-            text_key: (prompt.for_learning)
-                .then(|| text_keys(0, &prompt.tokens).last())
+            prefix_hash: (prompt.for_learning)
+                .then(|| prefix_hashes(0, &prompt.tokens).last())
                 .flatten(),
         };
         Ok(())
@@ -291,7 +291,7 @@ impl KvCache {
     /// Fails if the cache is on a GPU, or a slot is empty.
     pub fn copy_last(&mut self, from: usize, to: usize) -> Result<()> {
         let last = self.len(from).checked_sub(1).ok_or_else(|| no_slot(from))?;
-        let text_key = self.slots[from].text_key;
+        let text_key = self.slots[from].prefix_hash;
         let from = (self.slots[from].table[last / PAGE], last % PAGE);
         let place = self.slots.get_mut(to).ok_or_else(|| no_slot(to))?;
         debug_assert_eq!(place.len(), last, "the slots hold different sequences");
@@ -301,7 +301,7 @@ impl KvCache {
         };
         pages.copy_position(from, to);
         place.decoded += 1;
-        place.text_key = text_key;
+        place.prefix_hash = text_key;
         Ok(())
     }
 
@@ -319,11 +319,11 @@ impl KvCache {
         if let Some(place) = self.slots.get(slot)
             && let Some(prompt) = &place.prompt
             && !place.outdated
-            && self.shares_beginnings()
+            && self.supports_prefix_caching()
         {
             let decoded = &completion[..place.decoded.min(completion.len())];
             let tokens = [&prompt.tokens[..], decoded].concat();
-            self.pool.keep(&tokens, prompt.len(), &place.table);
+            self.pool.cache_prefix(&tokens, prompt.len(), &place.table);
         }
         self.release(slot);
     }
@@ -332,10 +332,10 @@ impl KvCache {
     /// keep their stale keys and values, but prompts must be prefilled again before they are
     /// attached.
     pub fn change_adapter(&mut self) {
-        self.pool.forget();
+        self.pool.clear_prefix_cache();
         for place in &mut self.slots {
             place.outdated = true;
-            place.text_key = None;
+            place.prefix_hash = None;
         }
     }
 
@@ -382,10 +382,10 @@ impl KvCache {
         }
         let mut keys = Vec::with_capacity(rows.len());
         for (slot, new) in slots {
-            let text_key = &mut self.slots[*slot].text_key;
+            let text_key = &mut self.slots[*slot].prefix_hash;
             match *text_key {
                 None => keys.resize(keys.len() + new.len(), None),
-                Some(before) => keys.extend(text_keys(before, new).map(Some)),
+                Some(before) => keys.extend(prefix_hashes(before, new).map(Some)),
             }
             *text_key = keys.last().copied().flatten();
         }
@@ -403,7 +403,7 @@ impl KvCache {
     pub(crate) fn undo(&mut self, plan: &SlotPlan) {
         for (slot, _, n) in &plan.runs {
             self.slots[*slot].decoded -= n;
-            self.slots[*slot].text_key = None;
+            self.slots[*slot].prefix_hash = None;
         }
     }
 

@@ -219,12 +219,12 @@ impl PagePool {
 
     /// Adds the full pages of a sequence to the prefix cache. The first `prompt` tokens are its
     /// prompt.
-    pub(super) fn keep(&self, tokens: &[u32], prompt: usize, pages: &[u32]) {
+    pub(super) fn cache_prefix(&self, tokens: &[u32], prompt: usize, pages: &[u32]) {
         lock(&self.allocator).prefixes.insert(tokens, prompt, pages);
     }
 
     /// Leases the cached pages of the longest cached prefix of `tokens`.
-    pub(super) fn reuse(&self, tokens: &[u32]) -> Lease {
+    pub(super) fn lease_cached_prefix(&self, tokens: &[u32]) -> Lease {
         let mut allocator = lock(&self.allocator);
         let found = allocator.prefixes.find(tokens);
         allocator.has_conversations |= found.last().is_some_and(|page| page.sampled);
@@ -243,7 +243,7 @@ impl PagePool {
     }
 
     /// Clears the prefix cache, and frees its unreferenced pages.
-    pub(super) fn forget(&self) {
+    pub(super) fn clear_prefix_cache(&self) {
         let mut allocator = lock(&self.allocator);
         allocator.prefixes = PrefixCache::default();
         let pages = mem::take(&mut allocator.reusable);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Floats, KvCache, PromptKv};
-use crate::{kernels::attention::PAGE, packed_rows::text_keys};
+use crate::{kernels::attention::PAGE, packed_rows::prefix_hashes};
 use tina_model_files::{ModelError, Result};
 
 /// A prompt whose prefill is in progress. Dropping it frees its KV cache pages.
@@ -69,7 +69,7 @@ impl OpenPrompt {
         if !self.kv.for_learning {
             return vec![None; rows];
         }
-        let keys = text_keys(0, &self.kv.tokens[..self.done + rows]);
+        let keys = prefix_hashes(0, &self.kv.tokens[..self.done + rows]);
         keys.skip(self.done).map(Some).collect()
     }
 
@@ -91,7 +91,7 @@ impl OpenPrompt {
 
 /// The length of the common prefix that `prompt` can reuse from `other`. The last token is never
 /// reused, because its logits are needed.
-pub fn shared_beginning(prompt: &[u32], other: &[u32]) -> usize {
+pub fn shared_prefix_len(prompt: &[u32], other: &[u32]) -> usize {
     let alike = prompt.iter().zip(other).take_while(|(a, b)| a == b).count();
     alike.min(prompt.len().saturating_sub(1))
 }
@@ -99,9 +99,9 @@ pub fn shared_beginning(prompt: &[u32], other: &[u32]) -> usize {
 impl KvCache {
     /// Lets `prompt` reuse its common prefix with `from`, if that is longer than what it has
     /// prefilled. Full pages are shared, and the page in which the prefix ends is copied.
-    pub fn reuse(&mut self, prompt: &mut OpenPrompt, from: &PromptKv) {
+    pub fn reuse_prefix(&mut self, prompt: &mut OpenPrompt, from: &PromptKv) {
         let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
-        let rows = shared_beginning(&prompt.kv.tokens, &from.tokens);
+        let rows = shared_prefix_len(&prompt.kv.tokens, &from.tokens);
         if rows <= prompt.done || !pool.knows(source) || self.states.bytes_each() > 0 {
             return;
         }
@@ -121,7 +121,7 @@ impl KvCache {
         self.check_prompt(tokens.len())?;
         // The last token is always computed, because its logits are needed.
         let (_, before) = tokens.split_last().unwrap_or((&0, &[]));
-        let mut lease = self.pool.reuse(before);
+        let mut lease = self.pool.lease_cached_prefix(before);
         let reused = lease.pages().len();
         for _ in reused..tokens.len().div_ceil(PAGE) {
             self.pool.take(&mut lease)?;

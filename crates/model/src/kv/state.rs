@@ -115,7 +115,7 @@ impl KvCache {
     }
 
     /// Whether prompts can share a prefix, which recurrent layers prevent.
-    pub fn shares_beginnings(&self) -> bool {
+    pub fn supports_prefix_caching(&self) -> bool {
         self.states.floats == 0
     }
 

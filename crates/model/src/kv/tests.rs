@@ -137,7 +137,7 @@ fn prompts_share_their_common_prefix() {
         let one = prompt(&mut cache, first);
         let all = free(&cache) + first.div_ceil(PAGE);
         let mut open = cache.open_prompt(&vec![0; second]).unwrap();
-        cache.reuse(&mut open, &one);
+        cache.reuse_prefix(&mut open, &one);
         assert_eq!(open.computed(), shared, "{first} and {second}");
         let own = second.div_ceil(PAGE) - shared / PAGE;
         assert_eq!(free(&cache), all - first.div_ceil(PAGE) - own);
@@ -247,7 +247,7 @@ fn pages_that_may_be_reused_are_overwritten_last_and_from_the_end() {
     let reused = |cache: &mut KvCache| cache.open_prompt(&[0; 65]).unwrap().computed();
     let all = cache.pool.pages.count();
     let other = cache.open_prompt(&vec![1; (all - 4) * PAGE]).unwrap();
-    assert_eq!(cache.pool.reuse(&[0; 64]).pages().len(), 4);
+    assert_eq!(cache.pool.lease_cached_prefix(&[0; 64]).pages().len(), 4);
     let more = cache.open_prompt(&[2; PAGE]).unwrap();
     assert_eq!(cache.pool.pages.count(), all, "the cache didn't grow");
     drop((other, more));

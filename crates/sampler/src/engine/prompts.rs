@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use tina_model::{
-    Decoder, KvCache, ModelError, OpenPrompt, PromptKv, kernels::attention::PAGE, shared_beginning,
+    Decoder, KvCache, ModelError, OpenPrompt, PromptKv, kernels::attention::PAGE, shared_prefix_len,
 };
 
 use crate::request::Request;
@@ -84,7 +84,7 @@ impl Prompts {
     /// Reuses the cached prefix of another prompt, if that saves at least a page. Returns false if
     /// the other prompt has not computed the prefix yet.
     fn reuse_beginning(&mut self, which: usize, cache: &mut KvCache) -> bool {
-        if !cache.shares_beginnings() {
+        if !cache.supports_prefix_caching() {
             return true;
         }
         let (before, rest) = self.open.split_at_mut(which);
@@ -93,18 +93,18 @@ impl Prompts {
         };
         // The prompt may already have some rows from a finished sequence.
         let least = rows.computed() + PAGE;
-        let shared = |other: &Request| shared_beginning(&request.prompt, &other.prompt);
+        let shared = |other: &Request| shared_prefix_len(&request.prompt, &other.prompt);
         let computed = self.computed.iter();
         let longest = computed.max_by_key(|prompt| shared(&prompt.request));
         if let Some(prompt) = longest.filter(|prompt| shared(&prompt.request) >= least) {
-            cache.reuse(rows, &prompt.kv);
+            cache.reuse_prefix(rows, &prompt.kv);
             return true;
         }
         // Only earlier prompts are searched, so the first prompt with this prefix never waits.
         match before.iter().find(|open| shared(&open.request) >= least) {
             Some(open) if open.rows.computed() < shared(&open.request) => false,
             Some(open) => {
-                cache.reuse(rows, &open.rows.so_far());
+                cache.reuse_prefix(rows, &open.rows.so_far());
                 true
             }
             None => true,
