@@ -1,8 +1,8 @@
 //! Sets up sequences with random prompts for decoding measurements.
 
 use tina_model::{
-    Adapter, AllowedTokens, Decoder, Distribution, KvCache, NextToken, OpenPrompt, PREFILL_ROWS,
-    PromptKv, SampleSpec, Sampled,
+    Adapter, AllowedTokens, Decoder, Distribution, KvCache, NextToken, PREFILL_ROWS,
+    PendingPrefill, PromptKv, SampleSpec, Sampled,
 };
 
 use crate::Result;
@@ -48,9 +48,9 @@ impl<'a> Decoding<'a> {
     pub(super) fn fill(&mut self, count: usize) -> Result<()> {
         for number in self.prompts.len()..count {
             let tokens = tokens(self.decoder, self.prompt, number);
-            let mut open: OpenPrompt = self.decoder.open_prompt(&mut self.cache, &tokens)?;
-            while open.rest() > 0 {
-                let rows = open.rest().min(PREFILL_ROWS);
+            let mut open: PendingPrefill = self.decoder.open_prompt(&mut self.cache, &tokens)?;
+            while open.remaining() > 0 {
+                let rows = open.remaining().min(PREFILL_ROWS);
                 let (cache, logits) = (&mut self.cache, &mut Vec::new());
                 self.decoder.next_tokens(
                     cache,

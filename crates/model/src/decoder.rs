@@ -14,7 +14,7 @@ use crate::{
     cuda::{CudaModel, PassOutput, PassRows, RowRequest},
     kernels::distribution::{Distribution, NextToken, SampleSpec, Sampled},
     kernels::matmul,
-    kv::{Floats, KvCache, OpenPrompt, PromptKv, SlotPlan},
+    kv::{Floats, KvCache, PendingPrefill, PromptKv, SlotPlan},
     load::{Device, LoadOptions, Loader},
     memory::check_room,
 };
@@ -48,7 +48,7 @@ pub(crate) enum Backend {
 /// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of slots.
 pub(crate) struct SamplingPass<'a> {
     /// The prompts, each with its number of rows in this pass.
-    pub(crate) prompts: &'a [(&'a OpenPrompt, usize)],
+    pub(crate) prompts: &'a [(&'a PendingPrefill, usize)],
     pub(crate) slots: &'a SlotPlan,
     pub(crate) adapter: Option<&'a Adapter>,
     /// How to sample each slot's next token, or `None` if the caller wants logits.
@@ -72,7 +72,7 @@ pub(crate) struct PassResult {
 
 impl<'a> SamplingPass<'a> {
     fn new(
-        prompts: &'a [(&'a OpenPrompt, usize)],
+        prompts: &'a [(&'a PendingPrefill, usize)],
         plan: &'a SlotPlan,
         slots: &[(usize, &[u32])],
         sampling_params: Option<&'a [SampleSpec]>,
@@ -108,7 +108,7 @@ impl<'a> SamplingPass<'a> {
     /// The indices of the prompts whose prefill finishes in this pass.
     pub(crate) fn ended(&self) -> impl Iterator<Item = usize> {
         let prompts = self.prompts.iter().enumerate();
-        let ended = prompts.filter(|(_, (prompt, rows))| prompt.rest() == *rows);
+        let ended = prompts.filter(|(_, (prompt, rows))| prompt.remaining() == *rows);
         ended.map(|(which, _)| which)
     }
 }
@@ -199,7 +199,7 @@ impl Decoder {
     ///
     /// # Errors
     /// Fails if the prompt is empty, too long for the cache or the model, or has an unknown id.
-    pub fn open_prompt(&self, cache: &mut KvCache, prompt: &[u32]) -> Result<OpenPrompt> {
+    pub fn open_prompt(&self, cache: &mut KvCache, prompt: &[u32]) -> Result<PendingPrefill> {
         let Some(last) = prompt.len().checked_sub(1) else {
             return Err(ModelError::OutOfRange("the prompt is empty".into()));
         };
@@ -217,7 +217,7 @@ impl Decoder {
     pub fn advance(
         &self,
         cache: &mut KvCache,
-        prompts: &mut [(&mut OpenPrompt, usize)],
+        prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, &[u32])],
         adapter: Option<&Adapter>,
         logits: &mut Vec<f32>,
@@ -232,7 +232,7 @@ impl Decoder {
     pub fn next_tokens<'a>(
         &self,
         cache: &mut KvCache,
-        prompts: &mut [(&mut OpenPrompt, usize)],
+        prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, &[u32])],
         sampling_params: &[SampleSpec],
         adapter: Option<&Adapter>,
@@ -267,7 +267,7 @@ impl Decoder {
         let mut on_gpu = Vec::new();
         let mut found = Vec::with_capacity(prompts.len());
         for (prompt, params) in prompts {
-            match prompt.last_row().ok_or_else(another)? {
+            match prompt.last_logits().ok_or_else(another)? {
                 Floats::Cpu(logits) => found.push(NextToken::Logits(logits)),
                 Floats::Gpu(logits) => on_gpu.push((logits, params.clone())),
             }
@@ -286,7 +286,7 @@ impl Decoder {
     fn pass(
         &self,
         cache: &mut KvCache,
-        prompts: &mut [(&mut OpenPrompt, usize)],
+        prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, &[u32])],
         sampling_params: Option<&[SampleSpec]>,
         adapter: Option<&Adapter>,
@@ -297,7 +297,7 @@ impl Decoder {
         let plan = cache.plan(slots)?;
         let taken = cache.take_states(prompts, &counts);
         let mut states = taken.inspect_err(|_| cache.undo(&plan))?;
-        let next: Vec<(&OpenPrompt, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
+        let next: Vec<(&PendingPrefill, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
         let pass = SamplingPass::new(&next, &plan, slots, sampling_params, adapter);
         let ended: Vec<usize> = pass.ended().collect();
         let done = match &self.backend {
@@ -308,7 +308,7 @@ impl Decoder {
         cache.keep_states(states, prompts, &counts);
         prompts.iter_mut().for_each(|(p, rows)| p.advance(*rows));
         for (which, row) in ended.into_iter().zip(passed.prompts) {
-            prompts[which].0.keep(row);
+            prompts[which].0.set_last_logits(row);
         }
         Ok(passed.slots)
     }
@@ -317,7 +317,7 @@ impl Decoder {
     fn check_pass(
         &self,
         cache: &KvCache,
-        prompts: &[(&mut OpenPrompt, usize)],
+        prompts: &[(&mut PendingPrefill, usize)],
         slots: &[(usize, &[u32])],
     ) -> Result<()> {
         if prompts.is_empty() && slots.is_empty() {
@@ -326,10 +326,10 @@ impl Decoder {
             ));
         }
         for (prompt, rows) in prompts.iter() {
-            if *rows == 0 || *rows > prompt.rest() {
+            if *rows == 0 || *rows > prompt.remaining() {
                 return Err(ModelError::OutOfRange(format!(
                     "can't prefill {rows} tokens of a prompt that has {} left",
-                    prompt.rest()
+                    prompt.remaining()
                 )));
             }
         }
@@ -375,8 +375,8 @@ impl Decoder {
     ) -> Result<()> {
         let mut cache = self.new_cache(1, tokens.len())?;
         let mut prompt = self.open_prompt(&mut cache, tokens)?;
-        while prompt.rest() > 0 {
-            let n = prompt.rest().min(SCORED_ROWS);
+        while prompt.remaining() > 0 {
+            let n = prompt.remaining().min(SCORED_ROWS);
             let states = cache.take_states(&mut [(&mut prompt, n)], &[])?;
             let every: Vec<usize> = (0..n).collect();
             let (tokens, first) = prompt.next(n);
@@ -414,7 +414,7 @@ impl Decoder {
             let mut room = PREFILL_ROWS;
             let mut rows = Vec::new();
             for prompt in &mut open[ended..] {
-                let n = prompt.rest().min(room);
+                let n = prompt.remaining().min(room);
                 if n > 0 {
                     rows.push((prompt, n));
                 }
@@ -423,13 +423,13 @@ impl Decoder {
             self.advance(cache, &mut rows, &[], adapter, &mut logits)?;
             let found = logits.chunks_exact(self.config.vocab_size);
             for ((prompt, _), logits) in rows.iter().zip(found) {
-                if prompt.rest() == 0 {
+                if prompt.remaining() == 0 {
                     last[ended] = logits.to_vec();
                     ended += 1;
                 }
             }
         }
-        let kept = open.into_iter().map(OpenPrompt::finish);
+        let kept = open.into_iter().map(PendingPrefill::finish);
         kept.zip(last).map(|(kv, l)| Ok((kv?, l))).collect()
     }
 

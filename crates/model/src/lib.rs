@@ -33,7 +33,7 @@ pub use cuda::{Gpu, GpuMemory, GpuSpeed, gpu_sampling_bytes};
 pub use decoder::{Decoder, PREFILL_ROWS};
 pub use dropout::Dropout;
 pub use export::Export;
-pub use kv::{KvCache, OpenPrompt, PromptKv, shared_prefix_len};
+pub use kv::{KvCache, PendingPrefill, PromptKv, shared_prefix_len};
 pub use load::{Device, LoadOptions, check_gpu, gpu_memory, parse_device};
 pub use memory::{PassMemory, PassShape};
 pub use packed_rows::{PackedRows, Target};

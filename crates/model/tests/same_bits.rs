@@ -4,7 +4,7 @@
 
 use tina_model::{
     Adapter, Decoder, Device, Distribution, Dtype, ForwardOptions, KvCache, LoadOptions,
-    MapWeights, ModelConfig, OpenPrompt, PackedRows, SamplingScratch,
+    MapWeights, ModelConfig, PackedRows, PendingPrefill, SamplingScratch,
 };
 
 const VOCAB: usize = 320;
@@ -179,7 +179,7 @@ fn recorded_and_recomputed_log_probs_are_equal_to_the_last_bit() {
 struct Walk {
     tokens: Vec<u32>,
     prompt: usize,
-    open: Option<OpenPrompt>,
+    open: Option<PendingPrefill>,
     /// The number of tokens that have been computed.
     done: usize,
 }
@@ -215,7 +215,7 @@ fn run(decoder: &Decoder, adapter: &Adapter) -> Vec<(usize, usize, Vec<f32>)> {
         let (mut prompts, mut slots, mut of_slots, mut ends) = (vec![], vec![], vec![], vec![]);
         for (i, walk) in walks.iter_mut().enumerate() {
             let left = match &walk.open {
-                Some(open) => open.rest(),
+                Some(open) => open.remaining(),
                 None => walk.tokens.len() - walk.done,
             };
             let several = walk.open.is_some() || pass % 3 == 0;
@@ -248,7 +248,7 @@ fn run(decoder: &Decoder, adapter: &Adapter) -> Vec<(usize, usize, Vec<f32>)> {
             found.push((i, end, logits.to_vec()));
         }
         for (i, walk) in walks.iter_mut().enumerate() {
-            if let Some(open) = walk.open.take_if(|open| open.rest() == 0) {
+            if let Some(open) = walk.open.take_if(|open| open.remaining() == 0) {
                 assert_eq!(walk.done, walk.prompt);
                 cache.attach(i, &open.finish().unwrap()).unwrap();
             }
@@ -324,7 +324,7 @@ fn a_pass_that_fails_leaves_prompts_and_slots_as_they_were() {
             &mut logits,
         );
         assert!(done.is_err(), "case {case}");
-        assert_eq!((open.rest(), cache.len(0), cache.len(1)), (10, 3, 0));
+        assert_eq!((open.remaining(), cache.len(0), cache.len(1)), (10, 3, 0));
     }
     assert!(
         decoder

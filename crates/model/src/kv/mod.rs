@@ -26,7 +26,7 @@ mod tests;
 use std::sync::Arc;
 
 use self::pool::{Lease, PagePool, Pages};
-pub use self::prompts::{OpenPrompt, shared_prefix_len};
+pub use self::prompts::{PendingPrefill, shared_prefix_len};
 pub(crate) use self::state::PassStates;
 use self::state::{SequenceState, States};
 use crate::{
@@ -64,7 +64,7 @@ impl PromptKv {
     }
 
     /// The logits from which the first token of each completion is sampled.
-    pub(crate) fn last_row(&self) -> Option<&Floats> {
+    pub(crate) fn last_logits(&self) -> Option<&Floats> {
         self.last.as_deref()
     }
 
@@ -413,7 +413,7 @@ impl KvCache {
     /// v are `[rows, keys * width]`.
     pub(crate) fn attend_rows(
         &mut self,
-        prompts: &[(&OpenPrompt, usize)],
+        prompts: &[(&PendingPrefill, usize)],
         plan: &SlotPlan,
         layer: usize,
         window: usize,
@@ -447,7 +447,7 @@ impl KvCache {
     /// Returns the cache's GPU memory, and the spans of the prompts and slots in a pass.
     pub(crate) fn gpu_pages<'a>(
         &'a self,
-        prompts: &[(&'a OpenPrompt, usize)],
+        prompts: &[(&'a PendingPrefill, usize)],
         plan: &SlotPlan,
     ) -> Result<(&'a CudaPages, Vec<Span<'a>>)> {
         match &self.pool.pages {
@@ -479,7 +479,7 @@ impl Slot {
 /// Describes the rows and page table of each sequence in a pass, with prompts before slots.
 fn spans<'a>(
     slots: &'a [Slot],
-    prompts: &[(&'a OpenPrompt, usize)],
+    prompts: &[(&'a PendingPrefill, usize)],
     plan: &SlotPlan,
     window: usize,
 ) -> Vec<Span<'a>> {

@@ -8,14 +8,14 @@ use tina_model_files::{ModelError, Result};
 
 /// A prompt whose prefill is in progress. Dropping it frees its KV cache pages.
 #[derive(Debug)]
-pub struct OpenPrompt {
+pub struct PendingPrefill {
     /// The whole prompt. Only the prefilled tokens have keys and values.
     pub(super) kv: PromptKv,
     /// The number of tokens that are already prefilled.
     done: usize,
 }
 
-impl OpenPrompt {
+impl PendingPrefill {
     /// Sets whether training will reuse the activations of this prompt and its completions
     /// ([`Decoder::share_adapter`](crate::Decoder::share_adapter)).
     #[must_use]
@@ -25,7 +25,7 @@ impl OpenPrompt {
     }
 
     /// The number of tokens that remain to be prefilled.
-    pub fn rest(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.kv.len() - self.done
     }
 
@@ -48,7 +48,7 @@ impl OpenPrompt {
     /// # Errors
     /// Fails if prefill hasn't finished.
     pub fn finish(self) -> Result<PromptKv> {
-        if self.rest() > 0 {
+        if self.remaining() > 0 {
             return Err(ModelError::OutOfRange(format!(
                 "the prompt has {} tokens, but only {} are prefilled",
                 self.kv.len(),
@@ -79,7 +79,7 @@ impl OpenPrompt {
     }
 
     /// Stores the logits of the last token.
-    pub(crate) fn keep(&mut self, row: Floats) {
+    pub(crate) fn set_last_logits(&mut self, row: Floats) {
         self.kv.last = Some(Arc::new(row));
     }
 
@@ -99,7 +99,7 @@ pub fn shared_prefix_len(prompt: &[u32], other: &[u32]) -> usize {
 impl KvCache {
     /// Lets `prompt` reuse its common prefix with `from`, if that is longer than what it has
     /// prefilled. Full pages are shared, and the page in which the prefix ends is copied.
-    pub fn reuse_prefix(&mut self, prompt: &mut OpenPrompt, from: &PromptKv) {
+    pub fn reuse_prefix(&mut self, prompt: &mut PendingPrefill, from: &PromptKv) {
         let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
         let rows = shared_prefix_len(&prompt.kv.tokens, &from.tokens);
         if rows <= prompt.done || !pool.knows(source) || self.states.bytes_each() > 0 {
@@ -117,7 +117,7 @@ impl KvCache {
     }
 
     /// Allocates pages for a prompt. Tokens that hit the prefix cache count as already prefilled.
-    pub(crate) fn open_prompt(&mut self, tokens: &[u32]) -> Result<OpenPrompt> {
+    pub(crate) fn open_prompt(&mut self, tokens: &[u32]) -> Result<PendingPrefill> {
         self.check_prompt(tokens.len())?;
         // The last token is always computed, because its logits are needed.
         let (_, before) = tokens.split_last().unwrap_or((&0, &[]));
@@ -134,6 +134,6 @@ impl KvCache {
             for_learning: false,
         };
         let done = reused * PAGE;
-        Ok(OpenPrompt { kv, done })
+        Ok(PendingPrefill { kv, done })
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{Floats, KvCache, OpenPrompt};
+use super::{Floats, KvCache, PendingPrefill};
 use crate::cuda::{Buffer, Gpu};
 use tina_model_files::{ModelError, Result};
 
@@ -128,7 +128,7 @@ impl KvCache {
     /// because some layers may have updated them. Such sequences must be recomputed.
     pub(crate) fn take_states(
         &mut self,
-        prompts: &mut [(&mut OpenPrompt, usize)],
+        prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, usize)],
     ) -> Result<PassStates> {
         if self.states.floats == 0 {
@@ -168,7 +168,7 @@ impl KvCache {
     pub(crate) fn keep_states(
         &mut self,
         states: PassStates,
-        prompts: &mut [(&mut OpenPrompt, usize)],
+        prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, usize)],
     ) {
         let mut states = states.0.into_iter().map(|(_, state)| Arc::new(state));

@@ -45,7 +45,7 @@ fn prompt(cache: &mut KvCache, tokens: usize) -> PromptKv {
     compute(cache, open, tokens)
 }
 
-fn compute(cache: &mut KvCache, mut open: OpenPrompt, tokens: usize) -> PromptKv {
+fn compute(cache: &mut KvCache, mut open: PendingPrefill, tokens: usize) -> PromptKv {
     for first in (open.computed()..tokens).step_by(7) {
         let n = 7.min(tokens - first);
         for layer in 0..LAYERS {

@@ -142,7 +142,7 @@ impl Engine {
 
         // The last prompt is removed first, so that the others keep their indices.
         for (which, _) in batch.prompts.iter().rev() {
-            if self.prompts.open[*which].rows.rest() == 0 {
+            if self.prompts.open[*which].rows.remaining() == 0 {
                 self.prompts.finish(*which)?;
             }
         }

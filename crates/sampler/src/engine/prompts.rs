@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use tina_model::{
-    Decoder, KvCache, ModelError, OpenPrompt, PromptKv, kernels::attention::PAGE, shared_prefix_len,
+    Decoder, KvCache, ModelError, PendingPrefill, PromptKv, kernels::attention::PAGE,
+    shared_prefix_len,
 };
 
 use crate::request::Request;
@@ -20,7 +21,7 @@ struct Computed {
 /// A prompt whose prefill has not finished.
 pub(super) struct Open {
     pub(super) request: Arc<Request>,
-    pub(super) rows: OpenPrompt,
+    pub(super) rows: PendingPrefill,
 }
 
 /// The prompts of all requests that have samples in slots.
@@ -75,7 +76,7 @@ impl Prompts {
         let mut rows = vec![0; self.open.len()];
         for which in 0..rows.len() {
             if self.reuse_beginning(which, cache) {
-                rows[which] = self.open[which].rows.rest();
+                rows[which] = self.open[which].rows.remaining();
             }
         }
         rows

@@ -264,7 +264,7 @@ pub(super) fn a_prompt_can_be_cancelled_half_way_and_asked_for_again() {
     assert_eq!(bench.engine.prompts.open.len(), 2);
     bench.engine.cancel(3, &[]);
     assert_eq!(bench.engine.prompts.open.len(), 1);
-    assert!(bench.engine.prompts.open[0].rows.rest() < 700);
+    assert!(bench.engine.prompts.open[0].rows.remaining() < 700);
     bench.engine.cancel(1, &[]);
     assert!(bench.engine.prompts.open.is_empty());
     bench.sample_of(1, 700, &[0, 1]);
