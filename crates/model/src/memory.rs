@@ -131,9 +131,9 @@ impl Decoder {
     }
 
     /// Releases the GPU buffers of training passes, so that sampling can use the memory.
-    pub fn free_learning_memory(&self) {
+    pub fn free_training_memory(&self) {
         if let Backend::Cuda(model) = &self.backend {
-            model.free_learning_memory();
+            model.free_training_memory();
         }
     }
 

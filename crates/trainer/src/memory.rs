@@ -184,7 +184,7 @@ pub(crate) struct LearningBuffers<'a>(pub(crate) &'a Decoder);
 
 impl Drop for LearningBuffers<'_> {
     fn drop(&mut self) {
-        self.0.free_learning_memory();
+        self.0.free_training_memory();
     }
 }
 

@@ -175,7 +175,7 @@ impl PassComputer<'_> {
         if !is_out_of_memory(&done) {
             return done;
         }
-        self.decoder.free_learning_memory();
+        self.decoder.free_training_memory();
         let rows = pass.rows();
         let Some([first, second]) = pass.halves() else {
             return self.run_with_checkpointing(pass);
@@ -206,7 +206,7 @@ impl PassComputer<'_> {
 
     /// Builds the out-of-memory error, with the minimum memory needed and the memory available.
     fn no_room(&self, pass: &Pass) -> Result<TrainError, TrainError> {
-        self.decoder.free_learning_memory();
+        self.decoder.free_training_memory();
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let shape = PassShape::of(&packed.rows, packed.targets.len());
         let memory = StepMemory::new(self.decoder, self.adapter, self.loss, &shape);

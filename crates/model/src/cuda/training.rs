@@ -302,7 +302,7 @@ impl CudaModel {
     }
 
     /// Frees the buffers that the last training pass cached for the next one.
-    pub(crate) fn free_learning_memory(&self) {
+    pub(crate) fn free_training_memory(&self) {
         let state = &mut *lock(&self.state);
         state.vocabulary = None;
         *lock(&state.spare) = None;

@@ -47,7 +47,7 @@ pub struct PromptKv {
     /// The logits of the last token, `[vocab]`, once prefill has finished.
     last: Option<Arc<Floats>>,
     /// See [`PendingPrefill::for_training`].
-    for_learning: bool,
+    for_training: bool,
 }
 
 /// Floats in the memory of the device that computed them.
@@ -272,7 +272,7 @@ impl KvCache {
             table: prompt.pages.pages().to_vec(),
             own: Some(self.pool.lease()),
             outdated: false,
-            prefix_hash: (prompt.for_learning)
+            prefix_hash: (prompt.for_training)
                 .then(|| prefix_hashes(0, &prompt.tokens).last())
                 .flatten(),
         };

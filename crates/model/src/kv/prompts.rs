@@ -19,8 +19,8 @@ impl PendingPrefill {
     /// Sets whether training will reuse the activations of this prompt and its completions
     /// ([`Decoder::share_adapter`](crate::Decoder::share_adapter)).
     #[must_use]
-    pub fn for_learning(mut self, for_learning: bool) -> Self {
-        self.kv.for_learning = for_learning;
+    pub fn for_training(mut self, for_learning: bool) -> Self {
+        self.kv.for_training = for_learning;
         self
     }
 
@@ -66,7 +66,7 @@ impl PendingPrefill {
     /// Returns the prefix hashes of the next `rows` tokens, if training will reuse their
     /// activations.
     pub(crate) fn next_keys(&self, rows: usize) -> Vec<Option<u64>> {
-        if !self.kv.for_learning {
+        if !self.kv.for_training {
             return vec![None; rows];
         }
         let keys = prefix_hashes(0, &self.kv.tokens[..self.done + rows]);
@@ -131,7 +131,7 @@ impl KvCache {
             pages: Arc::new(lease),
             state: None,
             last: None,
-            for_learning: false,
+            for_training: false,
         };
         let done = reused * PAGE;
         Ok(PendingPrefill { kv, done })

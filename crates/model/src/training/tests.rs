@@ -222,7 +222,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
         let mut logits = Vec::new();
         for (prompt, for_learning) in [([1, 2, 3], true), ([11, 12, 13], false)] {
             let prompt = decoder.open_prompt(&mut cache, &prompt).unwrap();
-            let mut prompt = prompt.for_learning(for_learning);
+            let mut prompt = prompt.for_training(for_learning);
             let next = &mut [(&mut prompt, 3)];
             decoder
                 .advance(&mut cache, next, &[], Some(&adapter), &mut logits)

@@ -50,7 +50,7 @@ impl Prompts {
         if !self.has(request) {
             let prompt = decoder.open_prompt(cache, &request.prompt)?;
             // Greedy requests are evaluations, which are never trained on.
-            let rows = prompt.for_learning(request.params.temperature > 0.0);
+            let rows = prompt.for_training(request.params.temperature > 0.0);
             self.open.push(Open {
                 request: Arc::clone(request),
                 rows,
