@@ -37,7 +37,7 @@ pub use kv::{KvCache, PendingPrefill, PromptKv, shared_prefix_len};
 pub use load::{Device, LoadOptions, check_gpu, gpu_memory, parse_device};
 pub use memory::{PassMemory, PassShape};
 pub use packed_rows::{PackedRows, Target};
-pub use ranked::Ranked;
+pub use ranked::PositionLogProbs;
 pub use tina_kernels as kernels;
 pub use tina_kernels::distribution::{
     AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,

@@ -12,15 +12,20 @@ use tina_model_files::{ModelError, Result};
 
 /// The next-token log-probs at one position, at temperature 1.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Ranked {
+pub struct PositionLogProbs {
     /// The log-prob of the next token in the sequence, or `None` after the last token.
     pub logprob: Option<f32>,
     /// The most likely tokens and their log-probs, in descending order.
-    pub likeliest: Vec<(u32, f32)>,
+    pub top_tokens: Vec<(u32, f32)>,
 }
 
-impl Ranked {
-    fn of(logits: &[f32], next: Option<u32>, count: usize, scratch: &mut SamplingScratch) -> Self {
+impl PositionLogProbs {
+    fn from_logits(
+        logits: &[f32],
+        next: Option<u32>,
+        count: usize,
+        scratch: &mut SamplingScratch,
+    ) -> Self {
         let mut likeliest: Vec<(u32, f32)> = Vec::with_capacity(count + 1);
         for (id, logit) in (0..).zip(logits) {
             if likeliest.len() == count && likeliest.last().is_none_or(|last| last.1 >= *logit) {
@@ -37,7 +42,7 @@ impl Ranked {
         likeliest.iter_mut().for_each(|(_, value)| *value -= all);
         Self {
             logprob: next.map(|_| logprob),
-            likeliest,
+            top_tokens: likeliest,
         }
     }
 }
@@ -49,13 +54,13 @@ impl Decoder {
     /// # Errors
     /// Fails if `first` is out of range, the sequence exceeds the context length, or a token ID is
     /// unknown.
-    pub fn ranked(
+    pub fn top_log_probs(
         &self,
         tokens: &[u32],
         first: usize,
         count: usize,
         adapter: Option<&Adapter>,
-    ) -> Result<Vec<Ranked>> {
+    ) -> Result<Vec<PositionLogProbs>> {
         if first >= tokens.len() {
             return Err(ModelError::OutOfRange(
                 "there are no tokens to compute log-probs for".into(),
@@ -66,9 +71,16 @@ impl Decoder {
         // This is called with the logits of each chunk of positions, in order.
         let mut take = |logits: &[f32]| {
             let places = (first + ranked.len()..).zip(logits.chunks_exact(vocab));
-            let mut rows: Vec<_> = places.map(|place| (place, Ranked::default())).collect();
+            let mut rows: Vec<_> = places
+                .map(|place| (place, PositionLogProbs::default()))
+                .collect();
             each_row(&mut rows, |((at, logits), found), scratch| {
-                *found = Ranked::of(logits, tokens.get(*at + 1).copied(), count, scratch);
+                *found = PositionLogProbs::from_logits(
+                    logits,
+                    tokens.get(*at + 1).copied(),
+                    count,
+                    scratch,
+                );
             });
             ranked.extend(rows.into_iter().map(|(_, found)| found));
         };
@@ -114,23 +126,23 @@ mod tests {
         let decoder = Decoder::load(&config, &weights, &options).unwrap();
         let tokens: Vec<u32> = (0..150).map(|at| at * at % 40).collect();
         let expected = decoder.sequence_log_probs(&tokens, None, &Distribution::FULL);
-        let all = decoder.ranked(&tokens, 0, 40, None).unwrap();
+        let all = decoder.top_log_probs(&tokens, 0, 40, None).unwrap();
         let found: Vec<f32> = all.iter().filter_map(|place| place.logprob).collect();
         assert_eq!(found, expected.unwrap());
         assert_eq!((all.len(), all[149].logprob), (150, None));
         for (place, next) in all.iter().zip(&tokens[1..]) {
-            let likeliest = &place.likeliest;
+            let likeliest = &place.top_tokens;
             assert!(likeliest.is_sorted_by(|a, b| a.1 >= b.1));
             let sum: f32 = likeliest.iter().map(|(_, logprob)| logprob.exp()).sum();
             assert!((sum - 1.0).abs() < 1e-4, "{sum}");
             let own = likeliest.iter().find(|(id, _)| id == next).unwrap();
             assert!((own.1 - place.logprob.unwrap()).abs() < 1e-5);
         }
-        let some = decoder.ranked(&tokens, 70, 2, None).unwrap();
+        let some = decoder.top_log_probs(&tokens, 70, 2, None).unwrap();
         assert_eq!(
-            (some.len(), &some[0].likeliest[..]),
-            (80, &all[70].likeliest[..2])
+            (some.len(), &some[0].top_tokens[..]),
+            (80, &all[70].top_tokens[..2])
         );
-        assert!(decoder.ranked(&tokens, 150, 1, None).is_err());
+        assert!(decoder.top_log_probs(&tokens, 150, 1, None).is_err());
     }
 }

@@ -502,7 +502,9 @@ fn adapters_come_and_go() -> Result<(), String> {
             let (expected, found) = (probe(&cpu), probe(&gpu));
             assert!(difference(&expected, &found) < CLOSE);
             let ranked = |decoder: &Decoder| -> Vec<f32> {
-                let ranked = decoder.ranked(&prompt, 1, 1, Some(&adapter)).unwrap();
+                let ranked = decoder
+                    .top_log_probs(&prompt, 1, 1, Some(&adapter))
+                    .unwrap();
                 ranked.iter().filter_map(|place| place.logprob).collect()
             };
             let (expected, found) = (ranked(&cpu), ranked(&gpu));

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use tina_model::{Ranked, Tokenizer};
+use tina_model::{PositionLogProbs, Tokenizer};
 use tina_proto::{v1::FinishReason, version::sha256};
 use tokio::{sync::mpsc, time::timeout};
 
@@ -155,7 +155,7 @@ async fn score(
     let mut reason = FinishReason::Length;
     if plan.params.max_tokens > 0
         && let Some(last) = ranked.last_mut()
-        && let Some((token, logprob)) = last.likeliest.first().copied()
+        && let Some((token, logprob)) = last.top_tokens.first().copied()
     {
         last.logprob = Some(logprob);
         choice.push(&[token], tokenizer)?;
@@ -174,17 +174,20 @@ async fn score(
 /// prompt token if the prompt is echoed.
 fn add_logprobs(
     choice: &mut Choice,
-    ranked: &[Ranked],
+    ranked: &[PositionLogProbs],
     plan: &Plan,
     tokenizer: &Tokenizer,
 ) -> Result<(), ApiError> {
     let (echoed, unknown) = if plan.echo {
-        (plan.prompt_of(choice.index), Some(Ranked::default()))
+        (
+            plan.prompt_of(choice.index),
+            Some(PositionLogProbs::default()),
+        )
     } else {
         (&[][..], None)
     };
     let tokens = echoed.iter().chain(&choice.tokens).copied();
-    let places: Vec<(u32, &Ranked)> = tokens.zip(unknown.iter().chain(ranked)).collect();
+    let places: Vec<(u32, &PositionLogProbs)> = tokens.zip(unknown.iter().chain(ranked)).collect();
     let write = if plan.chat {
         logprobs::of_chat
     } else {

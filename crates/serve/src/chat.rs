@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 use tina_http::now;
-use tina_model::{Ranked, Tokenizer};
+use tina_model::{PositionLogProbs, Tokenizer};
 use tina_proto::v1::{Completion, SamplingParams};
 
 use crate::{
@@ -103,11 +103,11 @@ impl ChatRequest {
         choice.push(&completion.tokens, tokenizer)?;
         choice.finish(completion.finish_reason(), &reply, tokenizer)?;
         if self.plan.ranked.is_some() {
-            let place = |logprob: &f32| Ranked {
+            let place = |logprob: &f32| PositionLogProbs {
                 logprob: Some(*logprob),
-                ..Ranked::default()
+                ..PositionLogProbs::default()
             };
-            let ranked: Vec<Ranked> = completion.logprobs.iter().map(place).collect();
+            let ranked: Vec<PositionLogProbs> = completion.logprobs.iter().map(place).collect();
             let places: Vec<_> = completion.tokens.iter().copied().zip(&ranked).collect();
             choice.logprobs = logprobs::of_chat(tokenizer, &places)?;
         }

@@ -13,7 +13,7 @@ use std::{
 
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_http::HttpError;
-use tina_model::{AdapterFolder, Ranked};
+use tina_model::{AdapterFolder, PositionLogProbs};
 use tina_net::platform;
 use tina_proto::{
     v1::{Completion, PolicyVersion, SamplingParams},
@@ -355,14 +355,14 @@ impl EngineHandle {
         tokens: Vec<u32>,
         first: usize,
         count: usize,
-    ) -> Result<Vec<Ranked>, HttpError> {
+    ) -> Result<Vec<PositionLogProbs>, HttpError> {
         let permit = Arc::clone(&self.scoring).acquire_owned().await;
         let permit = permit.map_err(HttpError::internal)?;
         let (served, adapter) = (Arc::clone(&self.served), self.adapter.clone());
         let ranked = platform::run_blocking(move || {
             let _permit = permit;
             let decoder = &served.decoder;
-            decoder.ranked(&tokens, first, count, adapter.weights())
+            decoder.top_log_probs(&tokens, first, count, adapter.weights())
         });
         let ranked = ranked.await.map_err(HttpError::internal)?;
         ranked.map_err(HttpError::internal)

@@ -1,10 +1,10 @@
 //! Serializes log-probs for OpenAI's chat completions and completions endpoints.
 
 use serde_json::{Map, Value, json};
-use tina_model::{ModelError, Ranked, Tokenizer};
+use tina_model::{ModelError, PositionLogProbs, Tokenizer};
 
 /// Tokens, each with the top log-probs at its position.
-type Places<'a> = [(u32, &'a Ranked)];
+type Places<'a> = [(u32, &'a PositionLogProbs)];
 
 /// Returns the chat completions format, with one entry per token. `bytes` is set only if the token
 /// is valid UTF-8 by itself.
@@ -14,8 +14,8 @@ pub(crate) fn of_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Valu
         let bytes = (!text.contains('\u{fffd}')).then(|| text.as_bytes().to_vec());
         Ok(json!({"token": text, "logprob": logprob, "bytes": bytes}))
     };
-    let one = |(token, place): &(u32, &Ranked)| {
-        let likeliest = place.likeliest.iter();
+    let one = |(token, place): &(u32, &PositionLogProbs)| {
+        let likeliest = place.top_tokens.iter();
         let likeliest = likeliest.map(|(id, logprob)| entry(*id, Some(*logprob)));
         let mut one = entry(*token, place.logprob)?;
         one["top_logprobs"] = likeliest.collect::<Result<Vec<_>, _>>()?.into();
@@ -31,7 +31,7 @@ pub(crate) fn of_text(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Valu
     let mut offset = 0;
     for (token, place) in places {
         let mut likeliest = Map::new();
-        for (id, logprob) in &place.likeliest {
+        for (id, logprob) in &place.top_tokens {
             // If two tokens decode to the same text, the more probable one is kept.
             let text = tokenizer.decode(&[*id], false)?;
             likeliest.entry(text).or_insert_with(|| json!(logprob));

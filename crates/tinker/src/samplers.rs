@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tina_config::MAX_STOPS;
 use tina_http::HttpError;
-use tina_model::{Distribution, ModelError, Ranked};
+use tina_model::{Distribution, ModelError, PositionLogProbs};
 use tina_proto::{
     v1::{Completion, FinishReason, SamplingParams},
     version::Sha256,
@@ -200,7 +200,7 @@ impl SampleRequest {
         let mut places = engine.ranked(prompt.to_vec(), 0, k).await?;
         places.pop();
         // The first token has no log-prob, because nothing comes before it.
-        places.insert(0, Ranked::default());
+        places.insert(0, PositionLogProbs::default());
         let logprobs = places.iter().map(|place| place.logprob.unwrap_or(f32::NAN));
         response.prompt_logprobs = Some(wire::f32_bytes(&logprobs.collect::<Vec<_>>()));
         response.topk_prompt_logprobs = (k > 0).then(|| topk(&places, k));
@@ -268,9 +268,10 @@ fn sequence(completion: &Completion, ranked: Option<wire::TopkLogprobs>) -> wire
     }
 }
 
-fn topk(places: &[Ranked], k: usize) -> wire::TopkLogprobs {
-    let cell =
-        |place: &Ranked, at: usize| place.likeliest.get(at).copied().unwrap_or((0, -99_999.0));
+fn topk(places: &[PositionLogProbs], k: usize) -> wire::TopkLogprobs {
+    let cell = |place: &PositionLogProbs, at: usize| {
+        place.top_tokens.get(at).copied().unwrap_or((0, -99_999.0))
+    };
     let cells = places
         .iter()
         .flat_map(|place| (0..k).map(move |at| cell(place, at)));
