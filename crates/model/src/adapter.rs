@@ -189,7 +189,7 @@ impl Adapter {
         })?;
         let known: HashSet<String> = adapter.parameter_names().into_iter().collect();
         let is_extra = |name: &&String| {
-            !(known.contains(*name) || quirks.has_embeddings && embeddings::is_one(name))
+            !(known.contains(*name) || quirks.has_embeddings && embeddings::is_embedding(name))
         };
         if let Some(extra) = stored.keys().find(is_extra) {
             return Err(ModelError::Adapter(format!(

@@ -37,14 +37,14 @@ const VERSION_2: MemoryFiles = MemoryFiles {
 struct ControlGroups(Vec<(PathBuf, &'static MemoryFiles)>);
 
 impl ControlGroups {
-    fn own() -> Self {
+    fn current() -> Self {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        Self::of(&own, Path::new("/sys/fs/cgroup"))
+        Self::parse(&own, Path::new("/sys/fs/cgroup"))
     }
 
     /// Parses the text of `/proc/PID/cgroup` into directories under `root`, including all
     /// ancestors.
-    fn of(own: &str, root: &Path) -> Self {
+    fn parse(own: &str, root: &Path) -> Self {
         let mut groups = Vec::new();
         for line in own.lines() {
             let mut parts = line.splitn(3, ':').skip(1);
@@ -100,14 +100,14 @@ fn counter(file: &Path, name: &str) -> Option<usize> {
 
 /// The number of bytes that the control groups still allow this process, or `None` without a limit.
 pub(crate) fn available() -> Option<usize> {
-    ControlGroups::own().available()
+    ControlGroups::current().available()
 }
 
 /// How many processes the kernel has killed because memory ran out, in this process's control
 /// groups or on the whole machine.
 pub fn memory_kills() -> usize {
     let machine = counter(Path::new("/proc/vmstat"), "oom_kill");
-    ControlGroups::own().kills() + machine.unwrap_or(0)
+    ControlGroups::current().kills() + machine.unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -121,7 +121,7 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
         }
-        let groups = ControlGroups::of(own, root.path());
+        let groups = ControlGroups::parse(own, root.path());
         (root, groups)
     }
 

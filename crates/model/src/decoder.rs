@@ -16,7 +16,7 @@ use crate::{
     kernels::matmul,
     kv::{Floats, KvCache, PendingPrefill, PromptKv, SlotPlan},
     load::{Device, LoadOptions, Loader},
-    memory::check_room,
+    memory::check_fits_gpu,
 };
 use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
 
@@ -124,7 +124,7 @@ impl Decoder {
         weights: &dyn Weights,
         options: &LoadOptions,
     ) -> Result<Self> {
-        check_room(config, options)?;
+        check_fits_gpu(config, options)?;
         let backend = Loader::new(config, weights, options).backend()?;
         Ok(Self {
             config: config.clone(),

@@ -6,7 +6,7 @@ use candle_core::Tensor;
 use half::bf16;
 
 use crate::{
-    cpu::{CpuLayer, CpuLinear, CpuModel, CpuNorm, LayerNorms, Matrix},
+    cpu::{CpuLayer, CpuLinear, CpuModel, CpuRmsNorm, LayerNorms, Matrix},
     cuda::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight},
     decoder::Backend,
     kernels::matmul::{WeightFormat, fastest_format},
@@ -188,8 +188,8 @@ impl<'a> Loader<'a> {
             if let CpuMixer::DeltaNet(net) = &mixer {
                 let width = net.heads.key_width;
                 // DeltaNet scales its queries by 1/√width, as attention scales its scores.
-                norms.q = Some(CpuNorm::to_length(width, 1.0 / (width as f32).sqrt()));
-                norms.k = Some(CpuNorm::to_length(width, 1.0));
+                norms.q = Some(CpuRmsNorm::l2_norm(width, 1.0 / (width as f32).sqrt()));
+                norms.k = Some(CpuRmsNorm::l2_norm(width, 1.0));
             }
             layers.push(CpuLayer {
                 norms,
@@ -231,7 +231,7 @@ impl<'a> Loader<'a> {
         };
         let linear = |spec: LinearSpec| {
             let bias = spec.bias_name().map(|name| values(&name, &[spec.outer]));
-            let weight = match self.rounded_to_blocks(&spec)? {
+            let weight = match self.quantized(&spec)? {
                 Some(blocks) => HostWeight::Blocks(blocks),
                 None => HostWeight::Bf16(values(&spec.weight(), &spec.shape())?),
             };
@@ -283,13 +283,13 @@ impl<'a> Loader<'a> {
         })
     }
 
-    fn norm(&self, name: &str, width: usize, eps: f32) -> Result<CpuNorm> {
+    fn norm(&self, name: &str, width: usize, eps: f32) -> Result<CpuRmsNorm> {
         let weight = self.values(name, &[width])?;
-        Ok(CpuNorm { weight, eps })
+        Ok(CpuRmsNorm { weight, eps })
     }
 
     /// Loads the final RMSNorm, which precedes the LM head.
-    fn final_norm(&self) -> Result<CpuNorm> {
+    fn final_norm(&self) -> Result<CpuRmsNorm> {
         let config = self.config;
         let mut norm = self.norm("model.norm.weight", config.hidden_size, config.stream_eps())?;
         // Scaling the final norm's weight has the same effect as scaling the logits.
@@ -342,7 +342,7 @@ impl<'a> Loader<'a> {
 
     /// Quantizes a matrix if the dtype is a quantized one. A matrix that is already stored with the
     /// same number of bits isn't quantized again.
-    fn rounded_to_blocks(&self, spec: &LinearSpec) -> Result<Option<Blocks>> {
+    fn quantized(&self, spec: &LinearSpec) -> Result<Option<Blocks>> {
         let Dtype::Blocks(format) = self.options.dtype else {
             return Ok(None);
         };
@@ -377,7 +377,7 @@ impl<'a> Loader<'a> {
             .map(|name| self.values(&name, &[spec.outer]));
         let (name, shape) = (spec.weight(), spec.shape());
         let bias = bias.transpose()?;
-        let blocks = match (self.rounded_to_blocks(spec)?, format) {
+        let blocks = match (self.quantized(spec)?, format) {
             (None, WeightFormat::Blocks) => self.weights.blocks(&name, &shape)?,
             (blocks, _) => blocks,
         };

@@ -44,7 +44,7 @@ impl PassShape {
         }
     }
 
-    pub fn of(rows: &PackedRows, targets: usize) -> Self {
+    pub fn for_rows(rows: &PackedRows, targets: usize) -> Self {
         let seen = |s: &crate::kernels::attention::Segment| s.len * (s.first() + s.len);
         Self {
             rows: rows.len(),
@@ -107,7 +107,7 @@ impl PassMemory {
 
     /// The memory of this pass in a process that has run `largest` before, whose buffers stay
     /// allocated.
-    pub fn beside(&self, largest: &Self) -> Self {
+    pub fn after(&self, largest: &Self) -> Self {
         Self {
             working: self.working.max(largest.working),
             vocabulary: self.vocabulary.max(largest.vocabulary),
@@ -116,7 +116,7 @@ impl PassMemory {
     }
 
     /// The memory for everything but activations.
-    pub fn rest(&self) -> usize {
+    pub fn without_activations(&self) -> usize {
         self.weights + self.working + self.vocabulary
     }
 }
@@ -166,7 +166,7 @@ pub(crate) fn gpu_weight_bytes(config: &ModelConfig, dtype: Dtype) -> usize {
 }
 
 /// Rejects a model that doesn't fit into the GPU's free memory, before its weights are read.
-pub(crate) fn check_room(config: &ModelConfig, options: &LoadOptions) -> Result<()> {
+pub(crate) fn check_fits_gpu(config: &ModelConfig, options: &LoadOptions) -> Result<()> {
     let Device::Cuda(gpu) = &options.device else {
         return Ok(());
     };
@@ -194,7 +194,7 @@ fn cpu_memory(
     lora: Option<&LoraConfig>,
     shape: &PassShape,
 ) -> PassMemory {
-    let (heads, widths, rows) = (config.shape_of_heads(), Widths::of(config), shape.rows);
+    let (heads, widths, rows) = (config.shape_of_heads(), Widths::new(config), shape.rows);
     let Widths {
         q, k, v, result, ..
     } = widths;
@@ -280,7 +280,7 @@ struct Widths {
 }
 
 impl Widths {
-    fn of(config: &ModelConfig) -> Self {
+    fn new(config: &ModelConfig) -> Self {
         let heads = config.shape_of_heads();
         let (q, k) = (heads.query_row(), heads.key_row());
         let normed = |width: usize| if config.qk_norm { width } else { 0 };

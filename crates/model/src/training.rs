@@ -214,7 +214,7 @@ impl Decoder {
             SavePolicy::Nothing => None,
             SavePolicy::Activations { bytes } => {
                 let lora = adapter.map(Adapter::config);
-                let memory = self.pass_memory(&PassShape::of(rows, 0), lora);
+                let memory = self.pass_memory(&PassShape::for_rows(rows, 0), lora);
                 Some(LayersToSave {
                     layers: memory.layers_saved(bytes),
                     bytes: memory.layer - memory.input,
@@ -247,12 +247,12 @@ impl Decoder {
         targets: &[Target],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        self.log_probs_among(saved, targets, &[], dist)
+        self.constrained_log_probs(saved, targets, &[], dist)
     }
 
     /// Like [`Decoder::log_probs`], but normalizes over the tokens that constrained decoding
     /// allowed for each target. An empty list allows all tokens.
-    pub fn log_probs_among(
+    pub fn constrained_log_probs(
         &self,
         saved: &mut SavedActivations,
         targets: &[Target],
@@ -287,12 +287,12 @@ impl Decoder {
     ///
     /// # Errors
     /// Fails if the number of values doesn't fit `adapter`.
-    pub fn gradients_of(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients> {
+    pub fn gradients_from_values(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients> {
         let sums = match &self.backend {
             Backend::Cpu(_) => Sums::Cpu(layers_of(adapter, values)?),
             Backend::Cuda(model) => {
                 check_count(adapter, values)?;
-                Sums::Cuda(CudaGradients::of(&model.gpu, values)?)
+                Sums::Cuda(CudaGradients::from_values(&model.gpu, values)?)
             }
         };
         Ok(Gradients(Some(sums)))

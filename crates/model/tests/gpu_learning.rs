@@ -53,7 +53,7 @@ fn learn(
     let (rows, targets, logprob_grads) = rows();
     let mut saved = decoder.forward(&rows, Some(adapter), options).unwrap();
     let scored = decoder
-        .log_probs_among(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
+        .constrained_log_probs(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
         .unwrap();
     assert!(scored.iter().all(|token| token.entropy > 0.0));
     let mut sums = decoder.gradients();
@@ -97,7 +97,7 @@ fn loss(
     let options = options(SavePolicy::Nothing, dropout);
     let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
     let scored = decoder
-        .log_probs_among(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
+        .constrained_log_probs(&mut saved, &targets, &allowed(&targets), &DISTRIBUTION)
         .unwrap();
     let logprobs: Vec<f32> = scored.iter().map(|token| token.logprob).collect();
     dot(&logprob_grads, &logprobs)
@@ -304,7 +304,7 @@ fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
         let [_, gpu] = load(&config, &MapWeights::random(&config, 1).unwrap(), true);
         let adapter = Adapter::random(4, &config, 3).unwrap();
         let (rows, targets, _) = rows();
-        let shape = PassShape::of(&rows, targets.len());
+        let shape = PassShape::for_rows(&rows, targets.len());
         let memory = gpu.pass_memory(&shape, Some(adapter.config()));
         let dropout = Some(Dropout { p: 0.2, seed: 8 });
         let run = |keep| learn(&gpu, &adapter, &options(keep, dropout));

@@ -65,7 +65,7 @@ impl StepMemory {
     }
 
     fn rest(&self) -> usize {
-        self.beside + self.pass.rest()
+        self.beside + self.pass.without_activations()
     }
 
     /// Returns the peak memory of the process if the last `kept` layers keep their activations.
@@ -138,7 +138,7 @@ pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize)
     for factor in [16, 8, 4, 2] {
         let rows = factor * fewest;
         let pass = decoder.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora));
-        if pass.rest() - pass.weights + pass.activations(pass.layers) <= room {
+        if pass.without_activations() - pass.weights + pass.activations(pass.layers) <= room {
             return rows;
         }
     }

@@ -208,7 +208,7 @@ impl PassComputer<'_> {
     fn no_room(&self, pass: &Pass) -> Result<TrainError, TrainError> {
         self.decoder.free_training_memory();
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
-        let shape = PassShape::of(&packed.rows, packed.targets.len());
+        let shape = PassShape::for_rows(&packed.rows, packed.targets.len());
         let memory = StepMemory::new(self.decoder, self.adapter, self.loss, &shape);
         Ok(TrainError::NoRoom {
             tokens: packed.rows.len(),
@@ -238,7 +238,7 @@ impl PassComputer<'_> {
             let bytes = free.map_or(usize::MAX, |free| free / 2);
             return SavePolicy::Activations { bytes };
         }
-        let shape = PassShape::of(&packed.rows, packed.targets.len());
+        let shape = PassShape::for_rows(&packed.rows, packed.targets.len());
         let largest_shape = PassShape {
             rows: self.max_rows,
             targets: self.max_rows,
@@ -250,7 +250,7 @@ impl PassComputer<'_> {
             self.passes,
         );
         let largest = decoder.pass_memory(&largest_shape, Some(adapter.config()));
-        step.pass = step.pass.beside(&largest);
+        step.pass = step.pass.after(&largest);
         let bytes = step.for_activations(self.memory);
         SavePolicy::Activations { bytes }
     }
@@ -418,8 +418,12 @@ impl PackedPass {
         options: &ForwardOptions,
     ) -> Result<(SavedActivations, Vec<TokenLogProb>), TrainError> {
         let mut tape = decoder.forward(&self.rows, adapter, options)?;
-        let scored =
-            decoder.log_probs_among(&mut tape, &self.targets, &self.allowed, &self.distribution)?;
+        let scored = decoder.constrained_log_probs(
+            &mut tape,
+            &self.targets,
+            &self.allowed,
+            &self.distribution,
+        )?;
         Ok((tape, scored))
     }
 }

@@ -334,7 +334,7 @@ impl Gathering<'_> {
         let gradients = self
             .computer
             .decoder
-            .gradients_of(self.computer.adapter, &values)?;
+            .gradients_from_values(self.computer.adapter, &values)?;
         self.gradients.insert(sum.node, gradients);
         let places = &mut self.outcomes[passes];
         for (place, outcome) in places.iter_mut().zip(sum.outcomes) {

@@ -45,7 +45,7 @@ fn evaluate(
         .forward_backward(&sequences, &settings.loss)
         .unwrap();
     let values = trainer.gradients().unwrap().to_values().unwrap();
-    let gradients = decoder.gradients_of(adapter, &values).unwrap();
+    let gradients = decoder.gradients_from_values(adapter, &values).unwrap();
     let tensors = gradients.into_tensors(adapter).unwrap().unwrap();
     let flat = tensors
         .iter()

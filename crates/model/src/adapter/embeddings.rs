@@ -17,14 +17,16 @@ const HELP: &str = "Tina doesn't support trained embeddings. Merge the adapter i
                     then save_pretrained), and use the merged model";
 
 /// Returns the embedding and LM head tensors in an adapter's safetensors file.
-pub(super) fn of(file: &[u8]) -> Vec<(String, TensorView<'_>)> {
+pub(super) fn find(file: &[u8]) -> Vec<(String, TensorView<'_>)> {
     let file = SafeTensors::deserialize(file);
     let all = file.map(|file| file.tensors()).unwrap_or_default();
-    all.into_iter().filter(|(name, _)| is_one(name)).collect()
+    all.into_iter()
+        .filter(|(name, _)| is_embedding(name))
+        .collect()
 }
 
 /// Whether a tensor name is that of the embedding or the LM head.
-pub(super) fn is_one(name: &str) -> bool {
+pub(super) fn is_embedding(name: &str) -> bool {
     ["embed_tokens.weight", "lm_head.weight"]
         .iter()
         .any(|end| name.ends_with(end))

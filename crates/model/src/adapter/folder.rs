@@ -88,7 +88,7 @@ impl AdapterFolder {
     }
 
     fn load_as(&self, lora: &LoraConfig, model: &ModelConfig, device: &Device) -> Result<Adapter> {
-        let own = embeddings::of(&self.weights);
+        let own = embeddings::find(&self.weights);
         if !own.is_empty() {
             let base = || self.base_model()?.parse();
             embeddings::check(&own, base, model)?;
@@ -102,7 +102,7 @@ impl AdapterFolder {
 
     /// Whether [`Adapter::from_safetensors`] can read the file.
     pub fn is_plain(&self) -> bool {
-        !self.is_partial() && embeddings::of(&self.weights).is_empty()
+        !self.is_partial() && embeddings::find(&self.weights).is_empty()
     }
 
     /// Whether only some of a model's layers have an adapter.

@@ -4,8 +4,8 @@
 //! gradient, and LoRA gradients are accumulated over micro-batches.
 
 use super::{
-    Activations, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora, RopeAngles, Scratch, Workspace,
-    resize_buffer,
+    Activations, CpuLayer, CpuMixer, CpuModel, CpuRmsNorm, LayerLora, RopeAngles, Scratch,
+    Workspace, resize_buffer,
 };
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
@@ -103,7 +103,7 @@ pub(crate) struct LayerBackward<'a> {
     pub(crate) segments: &'a [Segment],
 }
 
-impl CpuNorm {
+impl CpuRmsNorm {
     /// Computes the gradient of the RMSNorm's input `x` from `d`, the gradient of its output.
     pub(crate) fn run_backward(&self, x: &[f32], d: &[f32], d_x: &mut Vec<f32>) {
         resize_buffer(d_x, x.len());
@@ -114,7 +114,7 @@ impl CpuNorm {
 impl LayerBackward<'_> {
     /// Replaces `d`, the gradient of the layer's output `[rows, hidden]`, with that of its input.
     pub(super) fn run(&mut self, d: &mut Vec<f32>, w: &mut Workspace) -> Result<()> {
-        self.feed_forward(d, w)?;
+        self.mlp(d, w)?;
         self.output(w)?;
         let (layer, a) = (self.layer, self.activations);
         match &layer.mixer {
@@ -128,7 +128,7 @@ impl LayerBackward<'_> {
     }
 
     /// Backpropagates through the MLP and its norm into `back.post_attn_residual`.
-    fn feed_forward(&mut self, d: &[f32], w: &mut Workspace) -> Result<()> {
+    fn mlp(&mut self, d: &[f32], w: &mut Workspace) -> Result<()> {
         use LoraModule::{Down, Gate, Up};
         let (norms, a) = (&self.layer.norms, self.activations);
         let (back, scratch) = (&mut w.back, &mut w.scratch);

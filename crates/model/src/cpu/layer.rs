@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::{
-    Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, CpuNorm, LayerLora,
+    Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, CpuRmsNorm, LayerLora,
     Operand, RopeAngles, Workspace, resize_buffer,
 };
 use crate::kernels::{
@@ -38,7 +38,7 @@ pub(crate) struct LayerForward<'a> {
     lora: Option<LayerLora<'a>>,
 }
 
-impl CpuNorm {
+impl CpuRmsNorm {
     /// Writes the RMSNorm of x, `[rows, width]`, to `out`.
     pub(crate) fn run(&self, x: &[f32], out: &mut Vec<f32>) {
         resize_buffer(out, x.len());

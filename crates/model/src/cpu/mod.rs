@@ -56,7 +56,7 @@ pub(crate) struct CpuModel {
     pub(crate) embedding: CpuLinear,
     pub(crate) lm_head: Option<CpuLinear>,
     pub(crate) layers: Vec<CpuLayer>,
-    pub(crate) norm: CpuNorm,
+    pub(crate) norm: CpuRmsNorm,
     pub(crate) rotary: RotaryEmbedding,
     /// Token embeddings are multiplied by this factor.
     pub(crate) embedding_scale: f32,
@@ -77,17 +77,17 @@ pub(crate) struct CpuLayer {
 
 #[derive(Debug)]
 pub(crate) struct LayerNorms {
-    pub(crate) input: CpuNorm,
-    pub(crate) post_attention: CpuNorm,
-    pub(crate) q: Option<CpuNorm>,
-    pub(crate) k: Option<CpuNorm>,
+    pub(crate) input: CpuRmsNorm,
+    pub(crate) post_attention: CpuRmsNorm,
+    pub(crate) q: Option<CpuRmsNorm>,
+    pub(crate) k: Option<CpuRmsNorm>,
     /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
-    pub(crate) results: [Option<CpuNorm>; 2],
+    pub(crate) results: [Option<CpuRmsNorm>; 2],
 }
 
 /// The weight of an RMSNorm.
 #[derive(Debug)]
-pub(crate) struct CpuNorm {
+pub(crate) struct CpuRmsNorm {
     pub(crate) weight: Vec<f32>,
     pub(crate) eps: f32,
 }
@@ -285,7 +285,7 @@ impl CpuModel {
     /// Applies RMSNorm to x, `[rows, hidden]`, and returns the result as a matmul input.
     fn normed<'a>(
         &self,
-        norm: &CpuNorm,
+        norm: &CpuRmsNorm,
         x: &[f32],
         wide: &'a mut Vec<f32>,
         half: &'a mut Vec<bf16>,

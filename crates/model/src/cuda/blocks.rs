@@ -83,8 +83,8 @@ impl CudaBlocks {
             levels: parts.iter().flat_map(|p| &p.levels).copied().collect(),
         };
         Ok(Self {
-            levels: Buffer::of(gpu, &levels_by_tile(&all))?,
-            scales: Buffer::of(gpu, &scales_by_tile(&all))?,
+            levels: Buffer::from_slice(gpu, &levels_by_tile(&all))?,
+            scales: Buffer::from_slice(gpu, &scales_by_tile(&all))?,
             bits: all.bits,
             outer: all.rows,
             inner: all.inner,

@@ -50,7 +50,7 @@ impl StridedRows {
 
 impl CudaDropout {
     pub(super) fn new(gpu: &Gpu, dropout: Dropout, keys: &[u64], rows: u64) -> Result<Self> {
-        let keys = Buffer::of(gpu, keys)?;
+        let keys = Buffer::from_slice(gpu, keys)?;
         Ok(Self {
             dropout,
             keys,

@@ -368,7 +368,7 @@ impl<T: DeviceRepr> Buffer<T> {
         Ok(Self(gpu.stream.alloc_zeros(len.max(1))?))
     }
 
-    pub(crate) fn of(gpu: &Gpu, values: &[T]) -> Result<Self> {
+    pub(crate) fn from_slice(gpu: &Gpu, values: &[T]) -> Result<Self> {
         let mut buffer = Self::new(gpu, values.len())?;
         buffer.write(values)?;
         Ok(buffer)

@@ -25,10 +25,10 @@ impl CudaGradients {
         })
     }
 
-    pub(crate) fn of(gpu: &Arc<Gpu>, values: &[f32]) -> Result<Self> {
+    pub(crate) fn from_values(gpu: &Arc<Gpu>, values: &[f32]) -> Result<Self> {
         Ok(Self {
             gpu: Arc::clone(gpu),
-            values: Buffer::of(gpu, values)?,
+            values: Buffer::from_slice(gpu, values)?,
         })
     }
 

@@ -143,7 +143,7 @@ impl Matmuls {
 
     /// Clears the plan cache if it is full. This must be called between passes, because a CUDA
     /// graph is captured with the plans that its step has just used.
-    pub(super) fn forget_when_full(&mut self) {
+    pub(super) fn clear_plans_if_full(&mut self) {
         if self.plans.len() >= MAX_PLANS {
             self.plans.clear();
         }

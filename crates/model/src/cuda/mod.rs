@@ -137,7 +137,7 @@ impl CudaModel {
                         .map(|lm_head| CudaLinear::new(gpu, &[lm_head]))
                         .transpose()?,
                     layers,
-                    norm: Buffer::of(gpu, norm)?,
+                    norm: Buffer::from_slice(gpu, norm)?,
                 },
                 adapter: Weak::new(),
                 graphs: CudaGraphCache::default(),

@@ -85,7 +85,7 @@ fn copy_lists<const N: usize>(gpu: &Gpu, lists: [Vec<i32>; N]) -> Result<(Buffer
         inputs.resize(inputs.len().next_multiple_of(2), 0);
         start
     });
-    let inputs = Buffer::of(gpu, &inputs)?;
+    let inputs = Buffer::from_slice(gpu, &inputs)?;
     let starts = starts.map(|start| inputs.at(start));
     Ok((inputs, starts))
 }

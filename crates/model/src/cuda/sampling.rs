@@ -102,7 +102,7 @@ impl CudaModel {
             state.load_adapter(gpu, adapter)?;
         }
         let lora_cols = adapter.as_ref().map_or(0, |adapter| adapter.widest());
-        state.matmuls.forget_when_full();
+        state.matmuls.clear_plans_if_full();
         let step = state.work.step(self, pages, spans, rows, lora_cols)?;
         let mut pass = CudaPass {
             gpu,

@@ -150,7 +150,7 @@ impl CudaModel {
             requests.extend(RowRequest::Sample(params.clone()).words(at));
         }
         let (requests, sampled) = (
-            Buffer::of(gpu, &requests)?,
+            Buffer::from_slice(gpu, &requests)?,
             Buffer::new(gpu, 2 * rows.len())?,
         );
         launch(gpu, rows.len(), [requests.at(0), sampled.at(0)], vocab)?;
@@ -184,7 +184,7 @@ pub(super) fn mask_logits(
     vocab: usize,
 ) -> Result<()> {
     let bits: Vec<u32> = allowed.iter().flat_map(|one| one.to_bits(vocab)).collect();
-    let bits = Buffer::of(gpu, &bits)?;
+    let bits = Buffer::from_slice(gpu, &bits)?;
     let words = vocab.div_ceil(u32::BITS as usize);
     gpu.launch(
         "forbid",

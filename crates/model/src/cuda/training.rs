@@ -97,7 +97,7 @@ impl Widths {
             heads: config.shape_of_heads(),
             qkv,
             mixed,
-            recurrent: RecurrentWidths::of(config),
+            recurrent: RecurrentWidths::new(config),
             saves_qkv: config.qk_norm || config.recurrent.is_some(),
             gated: config.attention_gate,
             result_norms: config.result_norms,
@@ -354,7 +354,7 @@ impl CudaModel {
         adapter: Option<&'a CudaAdapter>,
         matmuls: &'a mut Matmuls,
     ) -> CudaPass<'a> {
-        matmuls.forget_when_full();
+        matmuls.clear_plans_if_full();
         CudaPass {
             gpu: &self.gpu,
             config: &self.config,

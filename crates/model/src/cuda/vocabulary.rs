@@ -100,7 +100,10 @@ impl CudaModel {
         order.sort_by_key(|target| targets[*target].row);
         let word = |of: fn(&Target) -> u32| order.iter().map(move |i| of(&targets[*i]) as i32);
         let inputs: Vec<i32> = word(|t| t.row).chain(word(|t| t.token)).collect();
-        let (inputs, found) = (Buffer::of(gpu, &inputs)?, Buffer::<f32>::new(gpu, 2 * all)?);
+        let (inputs, found) = (
+            Buffer::from_slice(gpu, &inputs)?,
+            Buffer::<f32>::new(gpu, 2 * all)?,
+        );
         let directions = if saved.requires_grad { all * hidden } else { 0 };
         let directions = Buffer::<f32>::new(gpu, directions)?;
 
@@ -174,8 +177,11 @@ impl CudaModel {
         for row in 0..rows {
             starts[row + 1] += starts[row];
         }
-        let logprob_grads = Buffer::of(gpu, &logprob_grads.collect::<Vec<f32>>())?;
-        let (starts, hidden) = (Buffer::<i32>::of(gpu, &starts)?, self.config.hidden_size);
+        let logprob_grads = Buffer::from_slice(gpu, &logprob_grads.collect::<Vec<f32>>())?;
+        let (starts, hidden) = (
+            Buffer::<i32>::from_slice(gpu, &starts)?,
+            self.config.hidden_size,
+        );
         let arguments: [&dyn Argument; 5] = [
             &scored.directions.at(0),
             &logprob_grads.at(0),

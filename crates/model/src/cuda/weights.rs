@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     adapter::{Adapter, LayerPairs},
-    cpu::{CpuNorm, LayerNorms},
+    cpu::{CpuRmsNorm, LayerNorms},
     kernels::{
         bf16::{round, to_bf16},
         blocks::Blocks,
@@ -90,8 +90,8 @@ impl CudaLayer {
             .flat_map(|linear| linear.bias.iter().flatten().copied())
             .collect();
         let has_bias = !bias.is_empty();
-        let norm = |norm: &CpuNorm| Buffer::of(gpu, &norm.weight);
-        let optional = |own: &Option<CpuNorm>| own.as_ref().map(norm).transpose();
+        let norm = |norm: &CpuRmsNorm| Buffer::from_slice(gpu, &norm.weight);
+        let optional = |own: &Option<CpuRmsNorm>| own.as_ref().map(norm).transpose();
         let [qkv, o, gate_up, down] = FUSED_MODULES.map(|modules| {
             let mut parts: Vec<&HostLinear> =
                 modules.iter().map(|m| &linears[*m as usize]).collect();
@@ -107,7 +107,9 @@ impl CudaLayer {
             post_norm: norm(&norms.post_attention)?,
             q_norm: optional(&norms.q)?,
             k_norm: optional(&norms.k)?,
-            bias: has_bias.then(|| Buffer::of(gpu, &bias)).transpose()?,
+            bias: has_bias
+                .then(|| Buffer::from_slice(gpu, &bias))
+                .transpose()?,
             linears: [qkv?, o?, gate_up?, down?],
             result_norms: [optional(&norms.results[0])?, optional(&norms.results[1])?],
             mixer: match recurrent {
@@ -156,7 +158,7 @@ impl CudaLinear {
                     &all
                 }
             };
-            let (values, len) = (Buffer::of(gpu, values)?, values.len());
+            let (values, len) = (Buffer::from_slice(gpu, values)?, values.len());
             (len / inner, CudaWeights::Bf16 { values, room: 0 })
         } else {
             let outer = blocks.iter().map(|part| part.rows).sum();
@@ -290,7 +292,7 @@ impl CudaAdapter {
             places.push(layer);
         }
         Ok(Self {
-            weights: Buffer::of(gpu, &values)?,
+            weights: Buffer::from_slice(gpu, &values)?,
             places,
         })
     }

@@ -368,7 +368,7 @@ impl Workspace {
         });
         let values: Vec<f32> = values.collect();
         let pitch = values.len() / tables.len();
-        let buffer = Buffer::of(&model.gpu, &values)?;
+        let buffer = Buffer::from_slice(&model.gpu, &values)?;
         // Query tables follow the key tables. If there are none, queries use the key tables.
         let first_query_table = tables.len() - rope.len();
         self.rope_at = RopeTables {

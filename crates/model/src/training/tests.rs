@@ -182,7 +182,7 @@ fn activation_checkpointing_gives_the_same_gradient_bits() {
         let all = run(SavePolicy::ALL);
         assert_eq!(all, run(SavePolicy::INPUTS));
         let (rows, targets, _) = rows();
-        let shape = PassShape::of(&rows, targets.len());
+        let shape = PassShape::for_rows(&rows, targets.len());
         let memory = decoder.pass_memory(&shape, Some(adapter.config()));
         // Saving 3 of 4 layers isn't tested: recomputing the fourth takes more memory than saving
         // it.
@@ -332,7 +332,7 @@ fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pa
             (9, 9, 0),
         ] {
             let (rows, targets) = groups(n, len);
-            let shape = PassShape::of(&rows, targets.len());
+            let shape = PassShape::for_rows(&rows, targets.len());
             let memory = decoder.pass_memory(&shape, Some(adapter.config()));
             let bytes = memory.activations(kept);
             let options = ForwardOptions {
@@ -451,14 +451,18 @@ fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
     assert!(decoder.gradients().to_values().unwrap().is_empty());
 
     let values = empty.to_values().unwrap();
-    let again = decoder.gradients_of(&adapter, &values).unwrap();
+    let again = decoder.gradients_from_values(&adapter, &values).unwrap();
     let flat = |gradients: Gradients| -> Vec<Vec<f32>> {
         let tensors = gradients.into_tensors(&adapter).unwrap().unwrap();
         let flat = |t: &Tensor| t.flatten_all().unwrap().to_vec1().unwrap();
         tensors.iter().map(flat).collect()
     };
     assert_eq!(flat(again), flat(empty));
-    assert!(decoder.gradients_of(&adapter, &values[1..]).is_err());
+    assert!(
+        decoder
+            .gradients_from_values(&adapter, &values[1..])
+            .is_err()
+    );
 }
 
 /// Creates random weights, rounded to bf16, whose LM head is scaled by `sharpness`.

@@ -133,7 +133,7 @@ fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
         let tokens = crate::memory::default_pass_tokens(&decoder, adapter.config(), 64);
         let bytes = |rows| {
             let pass = decoder.pass_memory(&PassShape::at_most(rows, 64), Some(adapter.config()));
-            pass.rest() + pass.activations(pass.layers)
+            pass.without_activations() + pass.activations(pass.layers)
         };
         assert!((2048..16_384).contains(&tokens), "{tokens}");
         assert!(bytes(tokens) < 151 << 20 && bytes(2 * tokens) > 150 << 20);

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::CpuConvolution;
 use crate::cpu::{
-    Activations, Attend, CpuLinear, CpuNorm, Operand, Workspace, backward::LayerBackward,
+    Activations, Attend, CpuLinear, CpuRmsNorm, Operand, Workspace, backward::LayerBackward,
     layer::LayerForward,
 };
 use crate::kernels::{
@@ -35,12 +35,12 @@ pub(crate) struct CpuDeltaNet {
     pub(crate) gates: CpuLinear,
     pub(crate) decay: Decay,
     /// The RMSNorm on each head's output.
-    pub(crate) norm: CpuNorm,
+    pub(crate) norm: CpuRmsNorm,
 }
 
-impl CpuNorm {
+impl CpuRmsNorm {
     /// Creates an RMSNorm that scales each head to an L2 norm of `factor`.
-    pub(crate) fn to_length(width: usize, factor: f32) -> Self {
+    pub(crate) fn l2_norm(width: usize, factor: f32) -> Self {
         // RMSNorm divides by the L2 norm over √width, so the weight cancels that √width.
         let scale = factor / (width as f32).sqrt();
         Self {

@@ -109,12 +109,12 @@ impl CudaRecurrent {
         let net = host.net.as_ref().map(|net| {
             Ok::<_, ModelError>(CudaDeltaNet {
                 heads: net.heads,
-                decay: Buffer::of(gpu, &[&net.decay.factor[..], &net.decay.bias].concat())?,
-                norm: Buffer::of(gpu, &net.norm)?,
+                decay: Buffer::from_slice(gpu, &[&net.decay.factor[..], &net.decay.bias].concat())?,
+                norm: Buffer::from_slice(gpu, &net.norm)?,
             })
         });
         Ok(Self {
-            weight: Buffer::of(gpu, &weight)?,
+            weight: Buffer::from_slice(gpu, &weight)?,
             taps: host.taps,
             channels,
             state: host.state,
@@ -147,7 +147,7 @@ pub(crate) struct RecurrentWidths {
 }
 
 impl RecurrentWidths {
-    pub(crate) fn of(config: &ModelConfig) -> Self {
+    pub(crate) fn new(config: &ModelConfig) -> Self {
         let Some(net) = &config.recurrent else {
             return Self::default();
         };

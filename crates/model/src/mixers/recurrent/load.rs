@@ -8,7 +8,7 @@ use super::{
     gpu::{HostDeltaNet, HostRecurrent},
 };
 use crate::{
-    cpu::{CpuLinear, CpuNorm, Matrix},
+    cpu::{CpuLinear, CpuRmsNorm, Matrix},
     cuda::{HostLinear, HostWeight},
     kernels::{
         delta_net::{Convolution, Decay, DeltaHeads},
@@ -164,7 +164,7 @@ impl Loader<'_> {
             output_gate: linear(&weights.output_gate, heads.value_row()),
             gates: linear(&weights.gates, 2 * heads.values),
             decay: weights.decay,
-            norm: CpuNorm {
+            norm: CpuRmsNorm {
                 weight: weights.norm,
                 eps: self.config.rms_eps,
             },
