@@ -472,7 +472,7 @@ impl Scorer {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         // Some models delimit tool calls with special tokens, which the tool call verifier needs.
         let decoded = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
-            tina_chat::text_with_marks(completion.tokens(), tokenizer)
+            tina_chat::decode_with_tool_markers(completion.tokens(), tokenizer)
         } else {
             tokenizer.decode(completion.tokens(), true)
         };

@@ -31,7 +31,7 @@ impl<'a> ToolCallGrammar<'a> {
     pub fn new(renderer: &Renderer<'_>, text: &'a TextModel) -> Result<Self, ToolCallGrammarError> {
         let stops = text.stop_token_ids.iter();
         let stops = stops.map(|stop| text.tokenizer.decode(&[*stop], false));
-        let parts = renderer.parts_of_call(&stops.collect::<Result<Vec<_>, _>>()?);
+        let parts = renderer.tool_call_delimiters(&stops.collect::<Result<Vec<_>, _>>()?);
         // Some templates write arguments that aren't JSON. Those models also know the Hermes format
         // below, and the tool call parser accepts it from any model.
         let usual = [

@@ -17,7 +17,7 @@ mod template;
 mod tool_text;
 
 pub use grammar::{ToolCallGrammar, ToolCallGrammarError};
-pub use markers::{text_with_marks, without_other_specials};
+pub use markers::{decode_with_tool_markers, strip_non_tool_specials};
 pub use order::sort_arguments;
-pub use rendering::{Renderer, read_arguments};
+pub use rendering::{Renderer, parse_tool_arguments};
 pub use template::{ToolDescription, template_with_tools};

@@ -5,12 +5,15 @@ use tina_reward::calls;
 
 /// Decodes a completion for the tool call parser. Some models delimit tool calls with special
 /// tokens. Those are kept, and all other special tokens are skipped.
-pub fn text_with_marks(tokens: &[u32], tokenizer: &Tokenizer) -> Result<String, ModelError> {
-    tokenizer.decode(&without_other_specials(tokens, tokenizer)?, false)
+pub fn decode_with_tool_markers(
+    tokens: &[u32],
+    tokenizer: &Tokenizer,
+) -> Result<String, ModelError> {
+    tokenizer.decode(&strip_non_tool_specials(tokens, tokenizer)?, false)
 }
 
 /// Removes all special tokens except those that delimit tool calls.
-pub fn without_other_specials(
+pub fn strip_non_tool_specials(
     tokens: &[u32],
     tokenizer: &Tokenizer,
 ) -> Result<Vec<u32>, ModelError> {

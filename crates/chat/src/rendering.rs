@@ -162,7 +162,7 @@ impl<'a> Renderer<'a> {
 
     /// Returns the text that the template puts before a function name, between the name and the
     /// arguments, and after the arguments. Returns `None` if the arguments aren't rendered as JSON.
-    pub fn parts_of_call(&self, stops: &[String]) -> Option<[String; 3]> {
+    pub fn tool_call_delimiters(&self, stops: &[String]) -> Option<[String; 3]> {
         let text = self.render(question_and_call()).ok()?;
         let (_, answer) = text.rsplit_once(QUESTION)?;
         let (before, rest) = answer.rsplit_once(NAME)?;
@@ -178,7 +178,7 @@ impl<'a> Renderer<'a> {
     /// Returns the completion with which the model would call these functions, each given as
     /// `{"name": …, "arguments": {…}}`. The text stops before the end-of-turn marker or any of
     /// `stops`. Returns `None` if the template rejects the probe conversation.
-    pub fn calls_as_written(&self, functions: Vec<Value>, stops: &[String]) -> Option<String> {
+    pub fn render_tool_calls(&self, functions: Vec<Value>, stops: &[String]) -> Option<String> {
         const WORDS: &str = "Forty-two";
         let renderer = self.clone().with_generation_prompt(false);
         let answered = |answer: Value| {
@@ -261,7 +261,7 @@ fn until_stop<'t>(text: &'t str, stops: &[String]) -> &'t str {
 
 /// Parses tool call arguments that are JSON strings, as OpenAI clients send them, because chat
 /// templates expect objects. Returns false if a call has no arguments.
-pub fn read_arguments(calls: &mut [Value]) -> bool {
+pub fn parse_tool_arguments(calls: &mut [Value]) -> bool {
     calls.iter_mut().all(|call| {
         let Some(arguments) = call.pointer_mut("/function/arguments") else {
             return false;

@@ -118,7 +118,7 @@ fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
     let stops = model.stop_token_ids.iter();
     let stops = stops.filter_map(|stop| model.tokenizer.decode(&[*stop], false).ok());
     let stops: Vec<String> = stops.filter(|stop| !stop.is_empty()).collect();
-    Renderer::new(template, &model.tokenizer, &[], Map::new()).calls_as_written(calls, &stops)
+    Renderer::new(template, &model.tokenizer, &[], Map::new()).render_tool_calls(calls, &stops)
 }
 
 /// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are

@@ -111,7 +111,7 @@ impl Choice {
             tokens = rest;
         }
         let visible = if self.has_tools {
-            tina_chat::without_other_specials(tokens, tokenizer)?
+            tina_chat::strip_non_tool_specials(tokens, tokenizer)?
         } else {
             tokens.to_vec()
         };

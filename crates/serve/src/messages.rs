@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use tina_chat::{Renderer, read_arguments};
+use tina_chat::{Renderer, parse_tool_arguments};
 
 use crate::{ApiError, AskAsTrained, ChatFormat, request::Fields};
 
@@ -99,7 +99,7 @@ fn message(given: Fields<'_>) -> Result<Value, ApiError> {
         }
     }
     let mut calls: Vec<Value> = given.get("tool_calls")?.unwrap_or_default();
-    if !read_arguments(&mut calls) {
+    if !parse_tool_arguments(&mut calls) {
         let problem = "each tool call needs function.name and function.arguments";
         return Err(ApiError::field("tool_calls", problem));
     }

@@ -343,7 +343,7 @@ impl<'a> Improver<'a> {
         let read = done.into_iter().map(|(_, completion)| {
             Ok(Completion {
                 text: if self.config.rewards_calls() {
-                    tina_chat::text_with_marks(&completion.tokens, &text.tokenizer)?
+                    tina_chat::decode_with_tool_markers(&completion.tokens, &text.tokenizer)?
                 } else {
                     text.tokenizer.decode(&completion.tokens, true)?
                 },

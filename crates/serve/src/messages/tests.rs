@@ -287,7 +287,7 @@ fn an_example_to_learn_from_is_the_call_as_each_family_writes_it() {
         let text = &served.format.text;
         let template = text.chat.as_ref().unwrap();
         let renderer = Renderer::new(template, &text.tokenizer, &[], Map::new());
-        let written = renderer.calls_as_written(vec![call.clone()], &["<|im_end|>".to_owned()]);
+        let written = renderer.render_tool_calls(vec![call.clone()], &["<|im_end|>".to_owned()]);
         assert_eq!(written.as_deref(), Some(family.call), "{}", family.name);
     }
 }
@@ -459,7 +459,8 @@ fn a_call_that_is_forced_is_written_as_each_family_writes_it() {
             for seed in seeds {
                 let tokens = random_answer(&served.format.text, &plan, seed);
                 let text =
-                    tina_chat::text_with_marks(&tokens, &served.format.text.tokenizer).unwrap();
+                    tina_chat::decode_with_tool_markers(&tokens, &served.format.text.tokenizer)
+                        .unwrap();
                 let (before, calls) =
                     calls(&text, &tools).unwrap_or_else(|| panic!("{}: {text}", family.name));
                 assert_eq!((before, calls.len()), (0, 1), "{}: {text}", family.name);
