@@ -20,7 +20,7 @@ use crate::{
 
 /// The size of the LRU cache of compiled grammars. Each example of a dataset may have its own
 /// grammar.
-const KEPT: usize = 128;
+const MAX_CACHED_GRAMMARS: usize = 128;
 
 /// Compiles and caches grammars for one model's vocabulary.
 pub struct GrammarCompiler {
@@ -28,7 +28,7 @@ pub struct GrammarCompiler {
     /// The number of logits.
     vocab: usize,
     /// The end-of-sequence token ids.
-    ends: Vec<u32>,
+    eos_token_ids: Vec<u32>,
     /// Created lazily, because building it reads the whole vocabulary.
     factory: OnceLock<Result<ParserFactory, GrammarError>>,
     /// The cache of compiled grammars, most recently used last.
@@ -48,7 +48,7 @@ impl GrammarCompiler {
         Self {
             tokenizer: model.tokenizer.clone(),
             vocab: model.config.vocab_size,
-            ends: model.stop_token_ids.clone(),
+            eos_token_ids: model.stop_token_ids.clone(),
             factory: OnceLock::new(),
             compiled: Mutex::default(),
         }
@@ -71,7 +71,7 @@ impl GrammarCompiler {
         };
         let state = GrammarState(known.1.clone());
         compiled.push(known);
-        if compiled.len() > KEPT {
+        if compiled.len() > MAX_CACHED_GRAMMARS {
             compiled.remove(0);
         }
         Ok(state)
@@ -115,9 +115,9 @@ impl GrammarCompiler {
         let mut words = self.tokenizer.token_bytes().map_err(GrammarError::new)?;
         words.resize(self.vocab, Vec::new());
         let no_end = || GrammarError::new("the model has no end-of-sequence token");
-        let first_end = self.ends.first().ok_or_else(no_end)?;
+        let first_end = self.eos_token_ids.first().ok_or_else(no_end)?;
         let info = TokRxInfo::new(self.vocab as u32, *first_end);
-        let trie = TokTrie::from(&info, &words).with_eos_tokens(&self.ends);
+        let trie = TokTrie::from(&info, &words).with_eos_tokens(&self.eos_token_ids);
         let env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
         let mut factory = ParserFactory::new_simple(&env).map_err(GrammarError::new)?;
         factory.quiet().limits_mut().verbose_errors = false;

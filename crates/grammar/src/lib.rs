@@ -17,7 +17,7 @@ mod tests;
 
 pub use compiler::GrammarCompiler;
 pub use grammar::Grammar;
-pub use reasoning::ThoughtReader;
+pub use reasoning::ReasoningParser;
 pub use state::GrammarState;
 
 /// A grammar is invalid or unsupported, or a token doesn't match it.

@@ -47,7 +47,7 @@ pub(crate) fn token(marker: &str, tokenizer: &Tokenizer) -> Option<u32> {
 
 /// A streaming parser that separates the reasoning block from the constrained answer after it.
 #[derive(Clone, Debug)]
-pub struct ThoughtReader {
+pub struct ReasoningParser {
     stage: Stage,
     stream: TextStream,
     text: String,
@@ -63,7 +63,7 @@ enum Stage {
     Answer,
 }
 
-impl ThoughtReader {
+impl ReasoningParser {
     /// Creates a parser for a completion of this prompt.
     pub fn new(prompt: &[u32], tokenizer: &Tokenizer) -> Result<Self, ModelError> {
         let stage = match ReasoningBlock::after(prompt, tokenizer)? {
@@ -118,7 +118,7 @@ impl ThoughtReader {
 
     /// Returns the reasoning text once the block is closed, or once `is_last` says that the
     /// completion has ended.
-    pub fn thoughts(&self, is_last: bool) -> Option<&str> {
+    pub fn reasoning(&self, is_last: bool) -> Option<&str> {
         let is_over = is_last || !matches!(self.stage, Stage::Undecided(_) | Stage::Thinking(_));
         (is_over && !self.text.is_empty()).then_some(&self.text)
     }

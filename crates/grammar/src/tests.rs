@@ -164,14 +164,14 @@ fn a_model_that_thinks_does_so_before_the_form() {
             assert_eq!(tokens.contains(&CLOSE), thinks);
             assert!(["yes", "no"].contains(&text(&model, answer).trim_start()));
 
-            let mut reader = ThoughtReader::new(prompt, &model.tokenizer).unwrap();
+            let mut reader = ReasoningParser::new(prompt, &model.tokenizer).unwrap();
             let mut read = String::new();
             for token in tokens.chunks(1) {
                 let (begin, rest) = reader.take(token, &model.tokenizer).unwrap();
                 read += &(begin + &text(&model, rest));
             }
             assert!(["yes", "no"].contains(&&*read), "{read}");
-            assert!(thinks || reader.thoughts(true).is_none());
+            assert!(thinks || reader.reasoning(true).is_none());
         }
     }
     assert!(thought > 40, "no completion opened a reasoning block");

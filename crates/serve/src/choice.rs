@@ -1,7 +1,7 @@
 //! Incrementally decodes one completion into text, reasoning and tool calls.
 
 use serde_json::{Value, json};
-use tina_grammar::ThoughtReader;
+use tina_grammar::ReasoningParser;
 use tina_model::{ModelError, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
 use tina_reward::calls::{self, Call, before};
@@ -43,7 +43,7 @@ pub(crate) struct Choice {
     pub(crate) tokens: Vec<u32>,
     stream: TextStream,
     /// Separates the model's reasoning from a structured output.
-    thoughts: Option<ThoughtReader>,
+    thoughts: Option<ReasoningParser>,
     /// Whether the reasoning has been streamed.
     sent_reasoning: bool,
     /// Whether the request has tools. If so, the special tokens that delimit tool calls are kept in
@@ -74,7 +74,7 @@ impl Choice {
         let echo = echo.transpose()?.unwrap_or_default();
         let thoughts = plan
             .has_grammar()
-            .then(|| ThoughtReader::new(prompt, tokenizer));
+            .then(|| ReasoningParser::new(prompt, tokenizer));
         let has_tools = !plan.tools.is_empty();
         Ok(Self {
             index,
@@ -96,7 +96,7 @@ impl Choice {
     /// Returns the reasoning that precedes a structured output, once the reasoning is complete.
     pub(crate) fn thoughts(&self) -> Option<&str> {
         let is_last = self.end.is_some();
-        self.thoughts.as_ref()?.thoughts(is_last)
+        self.thoughts.as_ref()?.reasoning(is_last)
     }
 
     pub(crate) fn push(
