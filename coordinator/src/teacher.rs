@@ -62,7 +62,7 @@ fn check_server(
         (!own.trim().is_empty() && !own.contains('\u{fffd}')).then_some((token, own))
     });
     let (tokens, own): (Vec<u32>, Vec<String>) = own.unzip();
-    let scored = server.with_patience(Duration::ZERO).score(&[tokens]);
+    let scored = server.with_timeout(Duration::ZERO).score(&[tokens]);
     let scored = scored.map_err(|error| failed(&error.to_string()))?;
     let theirs = scored.iter().flat_map(|text| &text.tokens);
     let pairs: Vec<_> = own.iter().zip(theirs).collect();

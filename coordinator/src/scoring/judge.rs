@@ -83,7 +83,7 @@ impl JudgeClient {
         Self {
             name: name.to_owned(),
             config: config.clone(),
-            server: server.map(|server| Arc::new(server.with_patience(timeout))),
+            server: server.map(|server| Arc::new(server.with_timeout(timeout))),
             slots: Semaphore::new(config.slots as usize),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),

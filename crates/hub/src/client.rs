@@ -44,7 +44,7 @@ pub(super) enum HubError {
     #[error("{url}: {source}")]
     Network { url: String, source: Error },
     #[error("{url}: {message}")]
-    Answer { url: String, message: String },
+    BadResponse { url: String, message: String },
     /// A local file can't be read or written.
     #[error("can't save the download of {url}: {source}")]
     Disk { url: String, source: io::Error },
@@ -60,8 +60,8 @@ impl HubError {
     }
 
     /// Creates the error for a malformed response.
-    pub(super) fn response(url: &str, message: impl ToString) -> Self {
-        Self::Answer {
+    pub(super) fn bad_response(url: &str, message: impl ToString) -> Self {
+        Self::BadResponse {
             url: url.to_owned(),
             message: message.to_string(),
         }
@@ -195,7 +195,7 @@ impl Client {
     /// Resolves a revision to a commit hash. `file` is any file that the commit should contain.
     pub(super) fn commit(&self, revision: &str, file: &str) -> Result<String, HubError> {
         let error = match self.commit_from_api(revision) {
-            Err(error @ (HubError::Status { .. } | HubError::Answer { .. }))
+            Err(error @ (HubError::Status { .. } | HubError::BadResponse { .. }))
                 if !error.is_transient() =>
             {
                 error
@@ -215,17 +215,17 @@ impl Client {
         }
         let (kind, repo, revision) = (self.kind, &self.repo, revision.replace('/', "%2F"));
         let mut url = format!("{}/api/{kind}/{repo}/revision/{revision}", self.endpoint);
-        let response = self.ask(&Method::GET, &mut url)?;
+        let response = self.send_following_redirects(&Method::GET, &mut url)?;
         check(&url, &response)?;
         if response.status().is_redirection() {
             let to = text(response.headers(), "location").unwrap_or("nowhere");
             let message = format!("it redirects to {to}, which isn't the Hub");
-            return Err(HubError::response(&url, message));
+            return Err(HubError::bad_response(&url, message));
         }
         let body = io::BufReader::new(response.into_body().into_reader());
         let info = serde_json::from_reader::<_, Info>(body);
         info.map(|info| info.sha)
-            .map_err(|error| HubError::response(&url, error))
+            .map_err(|error| HubError::bad_response(&url, error))
     }
 
     /// Fetches the metadata of the file `name` at a revision.
@@ -236,12 +236,12 @@ impl Client {
         };
         let revision = revision.replace('/', "%2F");
         let mut url = format!("{}/{repo}/resolve/{revision}/{name}", self.endpoint);
-        let mut response = self.ask(&Method::HEAD, &mut url)?;
+        let mut response = self.send_following_redirects(&Method::HEAD, &mut url)?;
         // Some mirrors only support GET. The Hub's own errors have one of these headers.
         let is_refused = response.status().is_client_error() || response.status().is_server_error();
         let says_why = |name| response.headers().contains_key(name);
         if is_refused && !says_why("x-error-code") && !says_why("x-repo-commit") {
-            response = self.ask(&Method::GET, &mut url)?;
+            response = self.send_following_redirects(&Method::GET, &mut url)?;
         }
         let headers = response.headers();
         let lacks = text(headers, "x-error-code").unwrap_or("EntryNotFound");
@@ -257,7 +257,7 @@ impl Client {
         let size = text(headers, "x-linked-size").or_else(|| text(headers, "content-length"));
         let Some(etag) = etag.filter(|tag| is_plain(tag, "-_.")) else {
             let message = "the response has no usable ETag";
-            return Err(HubError::response(&url, message));
+            return Err(HubError::bad_response(&url, message));
         };
         Ok(FileMetadata {
             etag: etag.to_owned(),
@@ -272,7 +272,11 @@ impl Client {
     /// Sends an authenticated request, follows redirects within the Hub, and updates `url` to the
     /// final location. A redirect to another host is returned instead, so that the token isn't
     /// leaked.
-    fn ask(&self, method: &Method, url: &mut String) -> Result<Response<Body>, HubError> {
+    fn send_following_redirects(
+        &self,
+        method: &Method,
+        url: &mut String,
+    ) -> Result<Response<Body>, HubError> {
         for _ in 0..10 {
             let response = retried(self.max_retry_wait, || self.send(method, url))?;
             // Don't follow a redirect that already has the file's metadata, because its URL may be
@@ -287,7 +291,7 @@ impl Client {
                 None => return Ok(response),
             }
         }
-        Err(HubError::response(url, "too many redirects"))
+        Err(HubError::bad_response(url, "too many redirects"))
     }
 
     fn send(&self, method: &Method, url: &str) -> Result<Response<Body>, HubError> {

@@ -19,7 +19,7 @@ impl DatasetFile {
     pub fn fetch(&self) -> Result<PathBuf> {
         let (environment, path) = (Environment::from_process(), &self.path);
         let revision = self.revision.as_deref();
-        Repository::open(&environment, "datasets", &self.repo, revision, Some(path))?.need(path)
+        Repository::open(&environment, "datasets", &self.repo, revision, Some(path))?.require(path)
     }
 }
 

@@ -186,19 +186,19 @@ impl Repository {
     }
 
     /// Like [`Repository::file`], but a missing file is an error.
-    pub fn need(&self, name: &str) -> Result<PathBuf> {
-        self.file(name)?.ok_or_else(|| self.lacks(name))
+    pub fn require(&self, name: &str) -> Result<PathBuf> {
+        self.file(name)?.ok_or_else(|| self.missing_file(name))
     }
 
     /// Downloads an optional file. If the Hub was just unreachable, only the cache is used.
-    pub fn fetch_if_there(&self, name: &str) -> Result<()> {
+    pub fn fetch_optional(&self, name: &str) -> Result<()> {
         if !self.is_hub_unreachable {
             self.file(name)?;
         }
         Ok(())
     }
 
-    pub fn lacks(&self, name: &str) -> Error {
+    pub fn missing_file(&self, name: &str) -> Error {
         self.failed(if self.offline {
             format!("HF_HUB_OFFLINE is set and {name} is not in the cache")
         } else {

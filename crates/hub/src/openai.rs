@@ -122,7 +122,7 @@ impl OpenAiServer {
     }
 
     /// Sets the time limit of a request, including retries. `Duration::ZERO` disables retries.
-    pub fn with_patience(self, timeout: Duration) -> Self {
+    pub fn with_timeout(self, timeout: Duration) -> Self {
         let read_timeout = if timeout.is_zero() {
             READ_TIMEOUT
         } else {
@@ -148,7 +148,7 @@ impl OpenAiServer {
                     body["max_completion_tokens"] = value;
                 }
             }
-            let error = match self.ask("chat/completions", body.clone()) {
+            let error = match self.request("chat/completions", body.clone()) {
                 Err(error) if matches!(error.status(), Some(400 | 422)) => error,
                 response => return response,
             };
@@ -161,7 +161,7 @@ impl OpenAiServer {
 
     /// Posts a request to an endpoint such as `chat/completions`, with the model name added.
     /// Transient errors are retried with exponential backoff.
-    pub fn ask(&self, path: &str, mut body: Value) -> Result<Value, ServerError> {
+    pub fn request(&self, path: &str, mut body: Value) -> Result<Value, ServerError> {
         if let Some(model) = &self.model {
             body["model"] = json!(model);
         }
@@ -193,7 +193,7 @@ impl OpenAiServer {
         let (status, retry_after) = (response.status(), retry_after(response.headers()));
         let value: Result<Value, _> = serde_json::from_str(&body_text(url, response)?);
         if status.is_success() {
-            return value.map_err(|error| HubError::response(url, error));
+            return value.map_err(|error| HubError::bad_response(url, error));
         }
         let value = value.unwrap_or_default();
         let mut places = ["/error/message", "/message", "/detail", "/error"].iter();
@@ -225,7 +225,7 @@ impl OpenAiServer {
         let request = json!({
             "prompt": texts, "echo": true, "logprobs": 1, "max_tokens": 1, "temperature": 0,
         });
-        let mut response = self.ask("completions", request)?;
+        let mut response = self.request("completions", request)?;
         let choices: Result<Vec<Choice>, _> = serde_json::from_value(response["choices"].take());
         let mut choices = choices.unwrap_or_default();
         choices.sort_by_key(|choice| choice.index);
@@ -234,7 +234,7 @@ impl OpenAiServer {
             logprobs.is_some_and(|all| all.iter().all(Option::is_some))
         };
         if choices.len() != texts.len() || !choices.iter().zip(texts).all(is_whole) {
-            return Err(ServerError(HubError::response(
+            return Err(ServerError(HubError::bad_response(
                 &self.base,
                 "the server returns no prompt log-probs (`echo` with `logprobs`); vLLM, SGLang \
                  and `tina serve` do",
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn a_server_that_is_not_ready_in_time_is_given_up() {
         let (url, served) = serve(vec![(503, json!({}))]);
-        let hurried = server(&url).with_patience(Duration::ZERO);
+        let hurried = server(&url).with_timeout(Duration::ZERO);
         let error = hurried.score(&[vec![1, 2]]).unwrap_err();
         assert_eq!(error.status(), Some(503));
         served.join().unwrap();

@@ -95,7 +95,7 @@ fn a_busy_hub_is_asked_again_when_it_says() {
         ("GET /api/models/acme/tiny/revision/main", _) => commit(SHA1),
         _ => file("{}"),
     });
-    let path = hub.open().unwrap().need("config.json").unwrap();
+    let path = hub.open().unwrap().require("config.json").unwrap();
     assert_eq!(fs::read_to_string(path).unwrap(), "{}");
 }
 
@@ -114,10 +114,10 @@ fn the_cache_is_used_where_the_hub_gives_no_answer() {
             }
             _ => file("{}"),
         });
-        hub.open().unwrap().need("config.json").unwrap();
+        hub.open().unwrap().require("config.json").unwrap();
         let again = hub.open().unwrap();
         assert_eq!(again.commit, SHA1, "{status}");
-        again.need("config.json").unwrap();
+        again.require("config.json").unwrap();
     }
 }
 
@@ -143,7 +143,7 @@ fn commits_may_be_named_by_sha_256() {
     });
     let repository = hub.open().unwrap();
     assert_eq!(repository.commit, SHA256);
-    repository.need("config.json").unwrap();
+    repository.require("config.json").unwrap();
 }
 
 /// The mirror redirects to URLs on the same host that are signed for GET only.
@@ -158,7 +158,7 @@ fn a_file_is_not_looked_up_beyond_what_names_it() {
             (302, headers.to_owned(), String::new())
         }
     });
-    let path = hub.open().unwrap().need("model.safetensors").unwrap();
+    let path = hub.open().unwrap().require("model.safetensors").unwrap();
     assert_eq!(fs::read_to_string(path).unwrap(), "weights");
     let asked = hub.requests.lock().unwrap();
     assert!(!asked.contains(&"HEAD /signed".to_owned()), "{asked:?}");
@@ -178,7 +178,7 @@ fn a_mirror_may_know_less_than_the_hub() {
             _ => (refusal, String::new(), String::new()),
         });
         let repository = hub.open().unwrap();
-        let path = repository.need("config.json").unwrap();
+        let path = repository.require("config.json").unwrap();
         assert_eq!(fs::read_to_string(path).unwrap(), "{}");
     }
 }
@@ -191,7 +191,7 @@ fn what_is_public_is_fetched_with_an_old_token_too() {
         _ => file("{}"),
     });
     hub.environment.token = Some("old".to_owned());
-    hub.open().unwrap().need("config.json").unwrap();
+    hub.open().unwrap().require("config.json").unwrap();
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
     hub.environment.timeout = short;
     let repository = hub.open().unwrap();
     assert!(repository.is_hub_unreachable);
-    repository.fetch_if_there("chat_template.jinja").unwrap();
+    repository.fetch_optional("chat_template.jinja").unwrap();
 }
 
 #[test]

@@ -224,7 +224,7 @@ impl Client {
             let is_its = |object: &&Object| object.oid == file.sha256;
             let object = batch.objects.iter().find(is_its);
             let refused =
-                |message: &str| HubError::response(&url, format!("{}: {message}", file.name));
+                |message: &str| HubError::bad_response(&url, format!("{}: {message}", file.name));
             let object =
                 object.ok_or_else(|| refused("the file is missing from the Git LFS response"))?;
             if let Some(error) = &object.error {
@@ -262,7 +262,7 @@ impl Client {
                 parts.len(),
                 file.name
             );
-            return Err(HubError::response(&upload.href, message));
+            return Err(HubError::bad_response(&upload.href, message));
         };
         let mut done = Vec::with_capacity(parts.len());
         for (at, url) in parts.values().enumerate() {
@@ -321,7 +321,7 @@ impl Client {
             let text = body_text(url, response)?;
             let is_empty = text.trim().is_empty();
             let text = if is_empty { "null" } else { &text };
-            serde_json::from_str(text).map_err(|error| HubError::response(url, error))
+            serde_json::from_str(text).map_err(|error| HubError::bad_response(url, error))
         })
     }
 }

@@ -82,7 +82,7 @@ impl Baseline {
             .map_err(|error| format!("--against-key-env: {error}"))?;
         Ok(Some(Self {
             name: model.unwrap_or(url).to_owned(),
-            server: server.with_patience(TIMEOUT),
+            server: server.with_timeout(TIMEOUT),
             price: args.against_price,
             judge,
         }))

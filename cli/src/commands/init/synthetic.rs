@@ -86,7 +86,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     let (model, key_env) = (own.writer_model.as_deref(), own.writer_key_env.as_deref());
     let server = OpenAiServer::new(url, model, key_env)
         .map_err(|error| format!("--writer-key-env: {error}"))?
-        .with_patience(Duration::from_secs(own.writer_timeout.into()));
+        .with_timeout(Duration::from_secs(own.writer_timeout.into()));
     let file = &own.writer_out;
     let (rows, slots) = (own.writer_rows.get(), own.writer_slots.get());
     let writer = Writer::open(task, server, file, rows, slots, own.writer_max_tokens)?;

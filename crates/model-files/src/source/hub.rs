@@ -13,23 +13,23 @@ const INDEX: &str = "model.safetensors.index.json";
 /// Fetches the parts of a model that aren't in the cache, and returns their folder.
 pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: Parts) -> Result<PathBuf> {
     let repository = Repository::model(repo, revision)?;
-    let config = repository.need("config.json")?;
-    repository.need("tokenizer.json")?;
+    let config = repository.require("config.json")?;
+    repository.require("tokenizer.json")?;
     for name in [
         "tokenizer_config.json",
         "generation_config.json",
         "chat_template.jinja",
     ] {
-        repository.fetch_if_there(name)?;
+        repository.fetch_optional(name)?;
     }
     if parts == Parts::All && repository.file(SINGLE)?.is_none() {
         let index = repository.file(INDEX)?.ok_or_else(|| {
-            repository.lacks(&format!(
+            repository.missing_file(&format!(
                 "{SINGLE} or {INDEX} (weights in other formats aren't read)"
             ))
         })?;
         for shard in shards(&index)?.keys() {
-            repository.need(shard)?;
+            repository.require(shard)?;
         }
     }
     Ok(config.parent().map(Path::to_path_buf).unwrap_or_default())
