@@ -21,7 +21,7 @@ pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
 pub use hf_json::{read_json, stop_token_ids};
 pub use mixers::{LayerKind, Recurrent, SlidingWindow};
 pub use names::{Names, StoredMatrix, StoredTensor, is_left_out};
-pub use rope::{RopeScaling, Rotation};
+pub use rope::{RopeScaling, RopeVariant};
 pub use tina_kernels::rows::Activation;
 
 /// Everything that is needed to build a decoder, except its weights.
@@ -65,7 +65,7 @@ pub struct ModelConfig {
     /// Whether the outputs of attention and MLP are normalized before they are added to the
     /// residual stream.
     pub result_norms: bool,
-    pub unrotated_layers: Vec<usize>,
+    pub no_rope_layers: Vec<usize>,
     /// The position-dependent scaling of queries, if the model has it.
     pub query_scaling: Option<QueryScaling>,
     pub multipliers: Multipliers,

@@ -48,7 +48,7 @@ pub use tina_model_files::{
     Model, ModelConfig, ModelError, ModelSource, Result, StoredAs, TextModel, TextStream,
     Tokenizer, WordEncoder, cache_folder,
     config::{
-        Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, Rotation,
+        Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,
     },
     gguf::to_blocks,

@@ -1,24 +1,24 @@
 //! The rotary position embedding (RoPE). Both backends use cosines and sines that are computed
 //! here, on the CPU.
 
-use tina_model_files::config::{ModelConfig, QueryScaling, Rotation};
+use tina_model_files::config::{ModelConfig, QueryScaling, RopeVariant};
 
 /// The RoPE frequencies of a model. Sliding-window layers may have their own configuration.
 #[derive(Debug)]
 pub(crate) struct RotaryEmbedding {
-    rotations: Vec<Rotation>,
+    rotations: Vec<RopeVariant>,
     query_scaling: Option<QueryScaling>,
 }
 
 impl RotaryEmbedding {
     pub(crate) fn new(config: &ModelConfig) -> Self {
         Self {
-            rotations: config.rotations(),
+            rotations: config.rope_variants(),
             query_scaling: config.query_scaling,
         }
     }
 
-    /// Computes the RoPE angles at `positions`, for each of [`ModelConfig::rotations`].
+    /// Computes the RoPE angles at `positions`, for each of [`ModelConfig::rope_variants`].
     pub(crate) fn angles(&self, positions: &[u32]) -> Vec<RopeAngles> {
         let rope = self.rotations.iter().map(|rotation| {
             let keys = CosSin::new(rotation, positions, |_| 1.0);
@@ -41,7 +41,7 @@ pub(crate) struct CosSin {
 impl CosSin {
     /// Computes the cosines and sines at `positions`. `scale` gives an extra factor for each
     /// position.
-    fn new(rotation: &Rotation, positions: &[u32], scale: impl Fn(u32) -> f32) -> Self {
+    fn new(rotation: &RopeVariant, positions: &[u32], scale: impl Fn(u32) -> f32) -> Self {
         let (mut cos, mut sin) = (Vec::new(), Vec::new());
         for position in positions {
             let factor = rotation.factor * scale(*position);

@@ -169,7 +169,7 @@ fn qwen2_learns_with_biases_and_dropout() -> Result<(), String> {
 fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
-            unrotated_layers: vec![1],
+            no_rope_layers: vec![1],
             // With this size, the two values of a RoPE pair are in different lanes of a warp.
             rotary_dim: 48,
             query_scaling: Some(QueryScaling {
@@ -197,7 +197,7 @@ fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String
         let plain = config.clone();
         let without = [
             ModelConfig {
-                unrotated_layers: Vec::new(),
+                no_rope_layers: Vec::new(),
                 ..plain.clone()
             },
             ModelConfig {

@@ -60,7 +60,7 @@ pub struct Family {
     pub max_positions: usize,
     /// Every n-th layer has no RoPE. `no_rope_layer_interval` in `config.json` overrides this
     /// value.
-    pub unrotated_interval: Option<usize>,
+    pub no_rope_interval: Option<usize>,
     /// The default of `tie_word_embeddings`.
     pub tied_embeddings: bool,
     /// The default of `rms_norm_eps`.
@@ -72,9 +72,9 @@ pub struct Family {
 
 impl Family {
     /// The indices of the layers that have no RoPE by default, in a model with `layers` layers.
-    pub fn unrotated_layers(&self, layers: usize) -> Vec<usize> {
+    pub fn no_rope_layers(&self, layers: usize) -> Vec<usize> {
         let last = |interval| (0..layers).skip(interval - 1).step_by(interval).collect();
-        self.unrotated_interval.map_or_else(Vec::new, last)
+        self.no_rope_interval.map_or_else(Vec::new, last)
     }
 }
 
@@ -85,7 +85,7 @@ const LLAMA: Family = Family {
     gguf: Some("llama"),
     interleaved: true,
     max_positions: 2048,
-    unrotated_interval: None,
+    no_rope_interval: None,
     tied_embeddings: false,
     rms_eps: 1e-6,
     rope_theta: 1e4,
@@ -147,7 +147,7 @@ pub const FAMILIES: [Family; 14] = [
         class: "SmolLM3ForCausalLM",
         gguf: Some("smollm3"),
         max_positions: 32768,
-        unrotated_interval: Some(4),
+        no_rope_interval: Some(4),
         tied_embeddings: true,
         rope_theta: 2e6,
         ..LLAMA

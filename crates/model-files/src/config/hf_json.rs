@@ -82,8 +82,8 @@ impl ModelConfig {
             "attention_bias": self.qkv_bias,
             "hidden_act": "silu",
         });
-        if family.unrotated_interval.is_some() {
-            let rotated = (0..self.layers).map(|layer| u8::from(self.rotation_of(layer) == 0));
+        if family.no_rope_interval.is_some() {
+            let rotated = (0..self.layers).map(|layer| u8::from(self.rope_index(layer) == 0));
             json["no_rope_layers"] = rotated.collect();
         }
         if let Some(attention) = self.multipliers.attention
@@ -262,7 +262,7 @@ impl HfConfig {
                 _ => Activation::Silu,
             },
             result_norms: architecture == Architecture::Gemma3,
-            unrotated_layers: self.unrotated_layers(architecture),
+            no_rope_layers: self.layers_without_rope(architecture),
             query_scaling: match architecture {
                 Architecture::Ministral3 | Architecture::Mistral3 => {
                     rope.and_then(|rope| rope.query_scaling(max_positions))
@@ -292,7 +292,7 @@ impl HfConfig {
         }
     }
 
-    fn unrotated_layers(&self, architecture: Architecture) -> Vec<usize> {
+    fn layers_without_rope(&self, architecture: Architecture) -> Vec<usize> {
         let mut family = architecture.family();
         let layers = self.num_hidden_layers;
         if architecture == Architecture::GraniteHybrid
@@ -300,7 +300,7 @@ impl HfConfig {
         {
             return (0..layers).collect();
         }
-        match (family.unrotated_interval, &self.no_rope_layers) {
+        match (family.no_rope_interval, &self.no_rope_layers) {
             (None, _) => Vec::new(),
             (Some(_), Some(rotated)) => {
                 let unrotated = |layer: &usize| rotated.get(*layer) == Some(&0);
@@ -308,8 +308,8 @@ impl HfConfig {
             }
             (Some(usual), None) => {
                 let interval = self.no_rope_layer_interval.unwrap_or(usual);
-                family.unrotated_interval = Some(interval.max(1));
-                family.unrotated_layers(layers)
+                family.no_rope_interval = Some(interval.max(1));
+                family.no_rope_layers(layers)
             }
         }
     }

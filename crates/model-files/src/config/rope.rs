@@ -55,7 +55,7 @@ pub enum RopeScaling {
 
 /// The RoPE parameters that a group of layers shares.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Rotation {
+pub struct RopeVariant {
     /// `rotary_dim / 2` frequencies in radians per position. They are all zero for layers without
     /// RoPE.
     pub frequencies: Vec<f32>,
@@ -65,24 +65,24 @@ pub struct Rotation {
 
 impl ModelConfig {
     /// The model's distinct RoPE variants. [`ModelConfig::rope_index`] says which one a layer uses.
-    pub fn rotations(&self) -> Vec<Rotation> {
+    pub fn rope_variants(&self) -> Vec<RopeVariant> {
         // The attention kernels scale scores by 1 / √head_dim. Any other softmax scale is folded
         // into RoPE, half into the queries and half into the keys.
         let width = (self.head_dim as f32).sqrt();
         let share = (self.multipliers.attention).map_or(1.0, |own| (own * width).sqrt());
         let (frequencies, factor) = self.rope_frequencies();
-        let mut all = vec![Rotation {
+        let mut all = vec![RopeVariant {
             frequencies,
             factor: factor * share,
         }];
-        if !self.unrotated_layers.is_empty() {
-            all.push(Rotation {
+        if !self.no_rope_layers.is_empty() {
+            all.push(RopeVariant {
                 frequencies: vec![0.0; all[0].frequencies.len()],
                 factor: share,
             });
         }
         if let Some(theta) = self.window.as_ref().and_then(|window| window.rope_theta) {
-            all.push(Rotation {
+            all.push(RopeVariant {
                 frequencies: self.unscaled_frequencies(theta),
                 factor: share,
             });
@@ -91,10 +91,10 @@ impl ModelConfig {
     }
 
     /// The index of a layer's RoPE variant in [`ModelConfig::rope_variants`].
-    pub fn rotation_of(&self, layer: usize) -> usize {
+    pub fn rope_index(&self, layer: usize) -> usize {
         match self.window_at(layer).and_then(|window| window.rope_theta) {
-            Some(_) => 1 + usize::from(!self.unrotated_layers.is_empty()),
-            None => usize::from(self.unrotated_layers.contains(&layer)),
+            Some(_) => 1 + usize::from(!self.no_rope_layers.is_empty()),
+            None => usize::from(self.no_rope_layers.contains(&layer)),
         }
     }
 

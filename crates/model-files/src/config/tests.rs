@@ -50,7 +50,7 @@ fn llama_is_read_with_every_field() {
             window: None,
             activation: Activation::Silu,
             result_norms: false,
-            unrotated_layers: Vec::new(),
+            no_rope_layers: Vec::new(),
             query_scaling: None,
             multipliers: Multipliers::default(),
         }
@@ -90,10 +90,10 @@ fn qwen_families_differ_in_bias_and_norms() {
 fn families_have_parts_of_their_own() {
     let read = |change: Value| with(smollm2(), change).unwrap();
     let smollm3 = read(json!({"model_type": "smollm3", "num_hidden_layers": 9}));
-    assert_eq!(smollm3.unrotated_layers, [3, 7]);
+    assert_eq!(smollm3.no_rope_layers, [3, 7]);
     let named =
         read(json!({"model_type": "smollm3", "num_hidden_layers": 3, "no_rope_layers": [0, 1, 0]}));
-    assert_eq!(named.unrotated_layers, [0, 2]);
+    assert_eq!(named.no_rope_layers, [0, 2]);
 
     let mistral = read(json!({"model_type": "mistral", "sliding_window": null}));
     let llama = read(json!({}));
@@ -125,7 +125,7 @@ fn families_have_parts_of_their_own() {
     );
     // Attention already scales by 1/8 for a head size of 64, so only the remaining factor goes into
     // RoPE.
-    assert_eq!(granite.rotations()[0].factor, 0.125f32.sqrt());
+    assert_eq!(granite.rope_variants()[0].factor, 0.125f32.sqrt());
 
     let phi = read(json!({
         "model_type": "phi3", "partial_rotary_factor": 0.75, "original_max_position_embeddings": 4096,
@@ -133,7 +133,7 @@ fn families_have_parts_of_their_own() {
         "rope_scaling": {"type": "longrope", "short_factor": vec![2.0; 24], "long_factor": vec![3.0; 24]},
     }));
     assert_eq!((phi.rotary_dim, phi.max_positions), (48, 4096));
-    let rotation = &phi.rotations()[0];
+    let rotation = &phi.rope_variants()[0];
     assert_eq!(rotation.frequencies[0], 0.5);
     // √(1 + ln 32 / ln 4096)
     assert!((rotation.factor - 1.190_238).abs() < 1e-6);
@@ -197,8 +197,8 @@ fn windows_are_read_with_the_layers_that_have_them() {
         (&[0, 1, 2, 3, 4, 6][..], Some(2e4))
     );
     assert!(old.tied_embeddings && old.result_norms);
-    assert_eq!([old.rotation_of(4), old.rotation_of(5)], [1, 0]);
-    assert_eq!(old.rotations()[0].factor, 1.0);
+    assert_eq!([old.rope_index(4), old.rope_index(5)], [1, 0]);
+    assert_eq!(old.rope_variants()[0].factor, 1.0);
     let mut new = gemma;
     new["rope_theta"] = Value::Null;
     new["rope_local_base_freq"] = Value::Null;

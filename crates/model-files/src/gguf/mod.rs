@@ -171,7 +171,7 @@ impl ShapeMetadata<'_> {
             result_norms: false,
             recurrent: self.recurrent(layers, &heads_of_layers)?,
             // GGUF doesn't store which layers have no RoPE, so use the default, as llama.cpp does.
-            unrotated_layers: architecture.family().unrotated_layers(layers),
+            no_rope_layers: architecture.family().no_rope_layers(layers),
             query_scaling: self.query_scaling()?,
             multipliers: self.multipliers()?,
         }

@@ -81,12 +81,12 @@ pub fn write(
             config.architecture.model_type()
         ));
     };
-    let usual = config.architecture.family().unrotated_layers(config.layers);
-    if config.unrotated_layers != usual {
+    let usual = config.architecture.family().no_rope_layers(config.layers);
+    if config.no_rope_layers != usual {
         return unsupported(format!(
             "layers {:?} without RoPE in a GGUF file, where llama.cpp assumes layers {usual:?}; \
              export a folder",
-            config.unrotated_layers
+            config.no_rope_layers
         ));
     }
     if let Some(heads) = config.delta_heads()

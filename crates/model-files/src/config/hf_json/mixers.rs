@@ -91,7 +91,7 @@ impl HfConfig {
             .max(1);
         let layers = self.layers_of(SLIDING, |layer| match architecture {
             Qwen2 | Qwen3 => layer >= first,
-            SmolLm3 => self.unrotated_layers(architecture).contains(&layer),
+            SmolLm3 => self.layers_without_rope(architecture).contains(&layer),
             Gemma3 => !(layer + 1).is_multiple_of(pattern),
             _ => true,
         });

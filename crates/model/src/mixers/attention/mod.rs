@@ -25,7 +25,7 @@ impl Attention {
     pub(crate) fn new(config: &ModelConfig, layer: usize) -> Self {
         Self {
             index: config.index_in_kind(layer),
-            rotation: config.rotation_of(layer),
+            rotation: config.rope_index(layer),
             gated: config.attention_gate,
             window: config.window_of(layer),
         }

@@ -239,7 +239,7 @@ impl Layer<'_> {
             let factors: Vec<f64> = positions.map(|p| f64::from(scaling.at(*p))).collect();
             heads = heads.broadcast_mul(&Tensor::from_vec(factors, (rows, 1, 1), &Device::Cpu)?)?;
         }
-        if config.unrotated_layers.contains(&self.index) {
+        if config.no_rope_layers.contains(&self.index) {
             return heads.reshape((rows, columns));
         }
         let mut rotated = config.clone();
