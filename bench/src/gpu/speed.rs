@@ -38,7 +38,7 @@ pub(super) fn decoding(bench: &Bench<'_>, report: &mut GpuReport) -> Result<()> 
         steps.sort_by(f64::total_cmp);
         let step = steps[STEPS / 2];
         let model = decoder.config();
-        let read = weights + 2 * batch * decoding.prompt * model.kv_numbers();
+        let read = weights + 2 * batch * decoding.prompt * model.kv_elements_per_token();
         report.add(
             "Decoding",
             json!({

@@ -21,7 +21,7 @@ use tina_coordinator::{
 };
 use tina_data::PromptRenderer;
 use tina_model::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, ChatTemplate, Export, ModelSource, StoredAs,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, ChatTemplate, Export, ExportDtype, ModelSource,
     TextModel,
 };
 use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Data type of the weight matrices; q8_0 quantization only for GGUF [default: that of the base
     /// model, or f16 if it is quantized]
     #[arg(long, value_name = "f32|f16|bf16|q8_0")]
-    dtype: Option<StoredAs>,
+    dtype: Option<ExportDtype>,
     /// Overwrite existing files
     #[arg(long)]
     force: bool,
@@ -185,7 +185,7 @@ impl Run {
     }
 
     /// Writes the weights and their companion files. Returns the dtype of the merged matrices.
-    fn write(&self, args: &Args, target: &Target) -> Result<Option<StoredAs>, Failure> {
+    fn write(&self, args: &Args, target: &Target) -> Result<Option<ExportDtype>, Failure> {
         if let (Format::Peft, Some(folder)) = (args.format, &self.adapter) {
             for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
                 fs::copy(folder.join(name), target.place(name))?;

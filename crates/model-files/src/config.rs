@@ -20,7 +20,7 @@ mod tests;
 pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
 pub use hf_json::{read_json, stop_token_ids};
 pub use mixers::{LayerKind, Recurrent, SlidingWindow};
-pub use names::{Names, StoredMatrix, StoredTensor, is_left_out};
+pub use names::{StoredMatrix, StoredTensor, TensorNames, is_unused_tensor};
 pub use rope::{RopeScaling, RopeVariant};
 pub use tina_kernels::rows::Activation;
 
@@ -64,7 +64,7 @@ pub struct ModelConfig {
     pub activation: Activation,
     /// Whether the outputs of attention and MLP are normalized before they are added to the
     /// residual stream.
-    pub result_norms: bool,
+    pub post_norms: bool,
     pub no_rope_layers: Vec<usize>,
     /// The position-dependent scaling of queries, if the model has it.
     pub query_scaling: Option<QueryScaling>,
@@ -125,7 +125,7 @@ impl ModelConfig {
         };
         add("input_layernorm.weight", &[hidden]);
         add("post_attention_layernorm.weight", &[hidden]);
-        if self.result_norms {
+        if self.post_norms {
             add("attention_result_norm.weight", &[hidden]);
             add("mlp_result_norm.weight", &[hidden]);
         }
@@ -214,7 +214,7 @@ impl ModelConfig {
 
     /// The number of KV cache elements per token, over all layers. Recurrent layers have a
     /// fixed-size state instead, and don't count.
-    pub fn kv_numbers(&self) -> usize {
+    pub fn kv_elements_per_token(&self) -> usize {
         2 * self.kv_heads * self.head_dim * self.attention_layers()
     }
 

@@ -53,7 +53,7 @@ pub enum ModelError {
     #[error("GPU: {}{}", .0, self.gpu_remedy())]
     Gpu(#[from] DriverError),
     #[error("GPU: cuBLASLt: {}{}", .0, self.gpu_remedy())]
-    Product(#[from] CublasError),
+    Matmul(#[from] CublasError),
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
     #[error("{0}")]
@@ -70,7 +70,7 @@ impl ModelError {
         matches!(
             self,
             Self::Gpu(DriverError(CUDA_ERROR_OUT_OF_MEMORY | CUDA_ERROR_NOT_READY))
-                | Self::Product(CublasError(
+                | Self::Matmul(CublasError(
                     CUBLAS_STATUS_ALLOC_FAILED | CUBLAS_STATUS_EXECUTION_FAILED
                 ))
         )

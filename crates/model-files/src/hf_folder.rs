@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     config::{ModelConfig, read_json},
     error::{ModelError, Result},
-    source::{Place, TextModel, read_text},
+    source::{ModelLocation, TextModel, read_text},
     stored_as::rounded,
     weights::Weights,
 };
@@ -19,7 +19,7 @@ const TEMPLATE: &str = "chat_template.jinja";
 /// Writes all files of a model. The tokenizer's files are copied if the model came from a folder.
 pub fn write(
     folder: &Path,
-    place: &Place,
+    place: &ModelLocation,
     text: &TextModel,
     weights: &dyn Weights,
     dtype: DType,
@@ -27,7 +27,7 @@ pub fn write(
     // A multimodal model is exported without its vision encoder.
     let shape = text.config.for_text();
     let mut config = match place {
-        Place::Folder(source) => {
+        ModelLocation::Folder(source) => {
             for name in [
                 "tokenizer.json",
                 "tokenizer_config.json",
@@ -46,7 +46,7 @@ pub fn write(
                 }
             }
         }
-        Place::Gguf(_) => {
+        ModelLocation::Gguf(_) => {
             save(folder, "tokenizer.json", &text.tokenizer.to_json()?)?;
             let tokenizer = pretty(&text.tokenizer_config().into());
             save(folder, "tokenizer_config.json", &tokenizer)?;

@@ -30,6 +30,6 @@ pub use config::ModelConfig;
 pub use dtype::Dtype;
 pub use error::{ModelError, Result};
 pub use lora::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig, LoraModule};
-pub use source::{Model, ModelSource, TextModel, cache_folder, open, open_text};
-pub use stored_as::{StoredAs, rounded};
+pub use source::{ModelSource, OpenedModel, TextModel, cache_folder, open, open_text};
+pub use stored_as::{ExportDtype, rounded};
 pub use tokenizer::{TextStream, Tokenizer, WordEncoder};

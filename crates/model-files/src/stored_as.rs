@@ -11,7 +11,7 @@ use crate::{
 
 /// The dtype of an exported model's weight matrices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoredAs {
+pub enum ExportDtype {
     F32,
     /// Half precision, with 11 significant bits. The largest value is 65504.
     F16,
@@ -22,7 +22,7 @@ pub enum StoredAs {
     Q8_0,
 }
 
-impl StoredAs {
+impl ExportDtype {
     const NAMED: [(Self, &str); 4] = [
         (Self::F32, "f32"),
         (Self::F16, "f16"),
@@ -40,14 +40,14 @@ impl StoredAs {
     }
 }
 
-impl fmt::Display for StoredAs {
+impl fmt::Display for ExportDtype {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let named = Self::NAMED.into_iter().find(|(stored, _)| stored == self);
         f.write_str(named.map_or("", |(_, name)| name))
     }
 }
 
-impl FromStr for StoredAs {
+impl FromStr for ExportDtype {
     type Err = ModelError;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -98,13 +98,13 @@ mod tests {
     #[test]
     fn types_are_known_by_the_names_that_people_write() {
         for (text, stored) in [
-            ("Q8_0", StoredAs::Q8_0),
-            ("fp16", StoredAs::F16),
-            ("bfloat16", StoredAs::Bf16),
+            ("Q8_0", ExportDtype::Q8_0),
+            ("fp16", ExportDtype::F16),
+            ("bfloat16", ExportDtype::Bf16),
         ] {
-            assert_eq!(text.parse::<StoredAs>().unwrap(), stored);
+            assert_eq!(text.parse::<ExportDtype>().unwrap(), stored);
         }
-        let error = "q4_k_m".parse::<StoredAs>().unwrap_err().to_string();
+        let error = "q4_k_m".parse::<ExportDtype>().unwrap_err().to_string();
         assert!(
             error.contains("llama-quantize model.gguf model-q4_k_m.gguf q4_k_m"),
             "{error}"

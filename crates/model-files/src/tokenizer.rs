@@ -30,7 +30,7 @@ impl Tokenizer {
         // Some files contain the truncation and padding of the program that saved them.
         inner.with_truncation(None).map_err(failed)?;
         inner.with_padding(None);
-        Ok(Self::of(inner))
+        Ok(Self::new(inner))
     }
 
     /// Writes a `tokenizer.json`.
@@ -38,7 +38,7 @@ impl Tokenizer {
         self.inner.to_string(false).map_err(failed)
     }
 
-    pub fn of(inner: tokenizers::Tokenizer) -> Self {
+    pub fn new(inner: tokenizers::Tokenizer) -> Self {
         Self {
             inner: Arc::new(inner),
             pieces: Arc::default(),
@@ -138,7 +138,10 @@ impl Tokenizer {
     /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token
     /// are skipped.
     pub fn decode(&self, ids: &[u32], skip_special: bool) -> Result<String> {
-        match self.pieces.get_or_init(|| Pieces::of(&self.inner)) {
+        match self
+            .pieces
+            .get_or_init(|| Pieces::from_tokenizer(&self.inner))
+        {
             Some(pieces) => Ok(pieces.text(ids, skip_special)),
             None => self.inner.decode(ids, skip_special).map_err(failed),
         }
@@ -250,7 +253,7 @@ mod tests {
         let mut inner = (*vocabulary("smollm").unwrap().inner).clone();
         let pad = AddedToken::from("[PAD]", true);
         inner.add_special_tokens([pad]).unwrap();
-        let tokenizer = Tokenizer::of(inner).for_rows(48).unwrap();
+        let tokenizer = Tokenizer::new(inner).for_rows(48).unwrap();
         assert_eq!(tokenizer.encode("ab").unwrap(), [3, 4]);
         let error = tokenizer.encode("a[PAD]").unwrap_err().to_string();
         assert!(error.contains("`[PAD]` is token 48"), "{error}");

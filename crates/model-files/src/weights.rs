@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use candle_core::{DType, Device, Tensor};
 
-use crate::config::{ModelConfig, is_left_out};
+use crate::config::{ModelConfig, is_unused_tensor};
 use crate::error::{ModelError, Result, unsupported};
 
 pub use tina_kernels::blocks;
@@ -98,7 +98,7 @@ pub(crate) fn check_tensors(
     let ignored = |name: &str| {
         name.ends_with("lm_head.weight")
             || name.ends_with("rotary_emb.inv_freq")
-            || is_left_out(name)
+            || is_unused_tensor(name)
     };
     let is_unknown = |name: &&str| !expected.contains_key(*name) && !ignored(name);
     match found.keys().copied().find(is_unknown) {

@@ -14,18 +14,18 @@ use crate::{
     merged::Merged,
 };
 use tina_model_files::{
-    ModelError, Result, StoredAs, gguf, hf_folder,
+    ExportDtype, ModelError, Result, gguf, hf_folder,
     lora::LoraModule,
-    source::{self, Model, ModelSource, Parts, Place, TextModel},
+    source::{self, DownloadScope, ModelLocation, ModelSource, OpenedModel, TextModel},
 };
 
 /// A model to be written, with the adapter to merge into it.
 #[derive(Debug)]
 pub struct Export {
-    place: Place,
-    model: Model,
+    place: ModelLocation,
+    model: OpenedModel,
     adapter: Option<Adapter>,
-    stored: StoredAs,
+    stored: ExportDtype,
 }
 
 impl Export {
@@ -37,13 +37,13 @@ impl Export {
     pub fn open(
         source: &ModelSource,
         adapter: Option<&AdapterFolder>,
-        stored: Option<StoredAs>,
+        stored: Option<ExportDtype>,
     ) -> Result<Self> {
         let model = source::open(source)?;
         let config = &model.text.config;
         let adapter = adapter.map(|adapter| adapter.load(config, &Device::Cpu));
         Ok(Self {
-            place: source::locate(source, Parts::All)?,
+            place: source::locate(source, DownloadScope::All)?,
             adapter: adapter.transpose()?,
             stored: stored.map_or_else(|| original_dtype(&model), Ok)?,
             model,
@@ -51,7 +51,7 @@ impl Export {
     }
 
     /// The type in which matrices are written.
-    pub fn stored(&self) -> StoredAs {
+    pub fn stored(&self) -> ExportDtype {
         self.stored
     }
 
@@ -66,10 +66,10 @@ impl Export {
     /// Fails if a file can't be written, or the format can't express something.
     pub fn write_folder(&self, folder: &Path) -> Result<()> {
         let dtype = match self.stored {
-            StoredAs::F32 => DType::F32,
-            StoredAs::F16 => DType::F16,
-            StoredAs::Bf16 => DType::BF16,
-            StoredAs::Q8_0 => {
+            ExportDtype::F32 => DType::F32,
+            ExportDtype::F16 => DType::F16,
+            ExportDtype::Bf16 => DType::BF16,
+            ExportDtype::Q8_0 => {
                 return Err(ModelError::Unsupported(
                     "q8_0 is a GGUF-only quantization; use f16, bf16 or f32 to export a folder"
                         .into(),
@@ -87,11 +87,11 @@ impl Export {
     pub fn write_gguf(&self, file: &Path, name: &str) -> Result<()> {
         let (text, merged) = (&self.model.text, self.merged());
         match &self.place {
-            Place::Gguf(source) => {
+            ModelLocation::Gguf(source) => {
                 let changes = |name: &str| merged.changes(name);
                 gguf::rewrite(file, source, text, &merged, changes, self.stored)
             }
-            Place::Folder(_) => gguf::write(file, name, text, &merged, self.stored),
+            ModelLocation::Folder(_) => gguf::write(file, name, text, &merged, self.stored),
         }
     }
 
@@ -101,15 +101,15 @@ impl Export {
 }
 
 /// The dtype of a model's matrices, or f16 if they are quantized.
-fn original_dtype(model: &Model) -> Result<StoredAs> {
+fn original_dtype(model: &OpenedModel) -> Result<ExportDtype> {
     let name = "model.layers.0.self_attn.q_proj.weight";
     let (inner, outer) = model.text.config.widths(0, LoraModule::Q);
     if model.weights.is_quantised(name) {
-        return Ok(StoredAs::F16);
+        return Ok(ExportDtype::F16);
     }
     Ok(match model.weights.load(name, &[outer, inner])?.dtype() {
-        DType::BF16 => StoredAs::Bf16,
-        DType::F16 => StoredAs::F16,
-        _ => StoredAs::F32,
+        DType::BF16 => ExportDtype::Bf16,
+        DType::F16 => ExportDtype::F16,
+        _ => ExportDtype::F32,
     })
 }

@@ -44,14 +44,14 @@ pub use tina_kernels::distribution::{
     each_row,
 };
 pub use tina_model_files::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatTemplate, Dtype, LoraConfig, LoraModule,
-    Model, ModelConfig, ModelError, ModelSource, Result, StoredAs, TextModel, TextStream,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatTemplate, Dtype, ExportDtype, LoraConfig,
+    LoraModule, ModelConfig, ModelError, ModelSource, OpenedModel, Result, TextModel, TextStream,
     Tokenizer, WordEncoder, cache_folder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,
     },
-    gguf::to_blocks,
+    gguf::quantize_blocks,
     open, open_text,
     weights::{
         MapWeights, Weights,

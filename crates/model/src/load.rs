@@ -16,7 +16,7 @@ use crate::{
 use tina_model_files::{
     Dtype, ModelError, Result,
     config::ModelConfig,
-    gguf::to_blocks,
+    gguf::quantize_blocks,
     lora::LoraModule,
     tensors::{cpu_tensor, in_bf16, in_f32, with_slices},
     weights::{
@@ -333,7 +333,7 @@ impl<'a> Loader<'a> {
         }
         let [q, k, v, o, gate, up, down] = LoraModule::ALL.map(linear);
         let linears = [q?, k?, v?, o?, gate?, up?, down?];
-        if config.result_norms {
+        if config.post_norms {
             norms.results[0] = Some(norm("attention_result_norm", hidden)?);
             norms.results[1] = Some(norm("mlp_result_norm", hidden)?);
         }
@@ -359,7 +359,7 @@ impl<'a> Loader<'a> {
             format
         };
         let weight = self.tensor(&spec.weight(), &spec.shape())?;
-        Ok(Some(to_blocks(&weight, format)?))
+        Ok(Some(quantize_blocks(&weight, format)?))
     }
 
     /// Loads a tensor as a flat list of f32.

@@ -205,7 +205,7 @@ fn cpu_memory(
     let layer = q + k + v + result + widths.raw + widths.gates + rest;
     // For each token the scratch buffers hold eight hidden-size vectors, four MLP-size vectors, the
     // attention output, q, k, v, the RoPE angles, and one LoRA vector.
-    let temp = if config.result_norms {
+    let temp = if config.post_norms {
         q.max(hidden)
     } else if config.qk_norm {
         q.max(v)
@@ -285,7 +285,7 @@ impl Widths {
         let (q, k) = (heads.query_row(), heads.key_row());
         let normed = |width: usize| if config.qk_norm { width } else { 0 };
         let gated = if config.attention_gate { q } else { 0 };
-        let results = if config.result_norms {
+        let results = if config.post_norms {
             2 * config.hidden_size
         } else {
             0

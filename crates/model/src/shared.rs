@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use tina_model_files::{Dtype, Model, Result};
+use tina_model_files::{Dtype, OpenedModel, Result};
 
 use crate::{Adapter, Decoder, LoadOptions, PassShape, cpu::lock, decoder::Backend, parse_device};
 
@@ -16,7 +16,7 @@ impl Decoder {
     ///
     /// # Errors
     /// See [`Decoder::load`] and [`parse_device`].
-    pub fn load_shared(model: &Model, device: &str, dtype: Dtype) -> Result<Arc<Self>> {
+    pub fn load_shared(model: &OpenedModel, device: &str, dtype: Dtype) -> Result<Arc<Self>> {
         let key = format!("{} {device} {dtype:?}", model.digest);
         // The lock is held while loading, so a concurrent caller waits and then gets the same copy.
         let mut loaded = lock(&LOADED);

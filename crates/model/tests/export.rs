@@ -7,7 +7,7 @@ use candle_core::{DType, Tensor};
 use serde_json::{Value, json};
 use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, AdapterFolder, Decoder, Device, Distribution, Dtype,
-    Export, LoadOptions, MapWeights, ModelConfig, ModelSource, StoredAs, open,
+    Export, ExportDtype, LoadOptions, MapWeights, ModelConfig, ModelSource, open,
 };
 
 const TOKENS: [u32; 12] = [3, 1, 4, 1, 5, 9, 2, 6, 5, 3, 5, 8];
@@ -103,11 +103,11 @@ fn relative_error(one: &[f32], other: &[f32]) -> f32 {
 
 /// The tolerance is four times the rounding error of a weight, which is 2^-11 in f16, and 2^-8 in
 /// bf16 and q8_0. In f32 it covers differences in summation order.
-fn bound(stored: StoredAs) -> f32 {
+fn bound(stored: ExportDtype) -> f32 {
     2f32.powi(match stored {
-        StoredAs::F32 => -19,
-        StoredAs::F16 => -9,
-        StoredAs::Bf16 | StoredAs::Q8_0 => -6,
+        ExportDtype::F32 => -19,
+        ExportDtype::F16 => -9,
+        ExportDtype::Bf16 | ExportDtype::Q8_0 => -6,
     })
 }
 
@@ -133,7 +133,12 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
             "the adapter has an effect"
         );
 
-        for stored in [StoredAs::F32, StoredAs::F16, StoredAs::Bf16, StoredAs::Q8_0] {
+        for stored in [
+            ExportDtype::F32,
+            ExportDtype::F16,
+            ExportDtype::Bf16,
+            ExportDtype::Q8_0,
+        ] {
             let export = Export::open(&source, Some(&adapter), Some(stored)).unwrap();
             let check = |written: ModelSource| {
                 let relative_error = relative_error(&log_probs(&written, None), &expected);
@@ -154,7 +159,7 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
             let gguf = check(ModelSource::Gguf(file));
             // Export the GGUF file again as a Hugging Face folder, to check the conversion in that
             // direction.
-            let again = Export::open(&gguf, None, Some(StoredAs::F32)).unwrap();
+            let again = Export::open(&gguf, None, Some(ExportDtype::F32)).unwrap();
             let out = at(&format!("{family}-{stored}"));
             std::fs::create_dir(&out).unwrap();
             again.write_folder(&out).unwrap();
@@ -162,7 +167,7 @@ fn an_exported_model_says_what_the_adapter_made_of_it() {
             match export.write_folder(&out) {
                 Ok(()) => drop(check(ModelSource::Folder(out))),
                 Err(error) => {
-                    assert_eq!(stored, StoredAs::Q8_0);
+                    assert_eq!(stored, ExportDtype::Q8_0);
                     assert!(
                         error.to_string().contains("GGUF-only quantization"),
                         "{error}"
@@ -181,7 +186,7 @@ fn a_gguf_file_keeps_what_no_adapter_touches() {
     let first = Export::open(
         &ModelSource::Folder(at("model")),
         None,
-        Some(StoredAs::Q8_0),
+        Some(ExportDtype::Q8_0),
     );
     first.unwrap().write_gguf(&at("q8.gguf"), "tiny").unwrap();
 
@@ -196,11 +201,11 @@ fn a_gguf_file_keeps_what_no_adapter_touches() {
     // The base model is quantized, so merged matrices become f16.
     let adapter = write_adapter(&at("adapter"), &source);
     let export = Export::open(&source, Some(&adapter), None).unwrap();
-    assert_eq!(export.stored(), StoredAs::F16);
+    assert_eq!(export.stored(), ExportDtype::F16);
     export.write_gguf(&at("merged.gguf"), "other").unwrap();
     let merged = ModelSource::Gguf(at("merged.gguf"));
     let (expected, found) = (log_probs(&source, Some(&adapter)), log_probs(&merged, None));
-    assert!(relative_error(&expected, &found) < bound(StoredAs::F16));
+    assert!(relative_error(&expected, &found) < bound(ExportDtype::F16));
     let (before, after) = (open(&source).unwrap(), open(&merged).unwrap());
     for (name, quantised) in [
         ("model.embed_tokens.weight", true),
@@ -215,9 +220,9 @@ fn a_gguf_file_keeps_what_no_adapter_touches() {
 fn a_model_stays_in_its_own_type() {
     let folder = tempfile::tempdir().unwrap();
     for (dtype, stored) in [
-        (DType::F32, StoredAs::F32),
-        (DType::F16, StoredAs::F16),
-        (DType::BF16, StoredAs::Bf16),
+        (DType::F32, ExportDtype::F32),
+        (DType::F16, ExportDtype::F16),
+        (DType::BF16, ExportDtype::Bf16),
     ] {
         let (model, out) = (folder.path().join("model"), folder.path().join("out"));
         std::fs::create_dir_all(&out).unwrap();
@@ -280,7 +285,7 @@ fn what_a_type_or_a_format_cannot_say_is_refused() {
     tensors.insert(name.to_owned(), large);
     let tensors: HashMap<String, Tensor> = tensors.into_iter().collect();
     candle_core::safetensors::save(&tensors, at("model").join("model.safetensors")).unwrap();
-    let export = Export::open(&source, None, Some(StoredAs::F16)).unwrap();
+    let export = Export::open(&source, None, Some(ExportDtype::F16)).unwrap();
     let error = export.write_folder(folder.path()).unwrap_err().to_string();
     assert!(
         error.contains(name) && error.contains("use bf16"),

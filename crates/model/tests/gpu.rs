@@ -6,7 +6,7 @@ use tina_gpu_emulator::{with_gpu, with_gpu_of, with_gpu_where};
 use tina_model::{
     Activation, Adapter, BlockFormat, Decoder, Device, Distribution, Dtype, KvCache, LoadOptions,
     LoraConfig, LoraModule, MapWeights, ModelConfig, Recurrent, SlidingWindow, parse_device,
-    to_blocks,
+    quantize_blocks,
 };
 
 const VOCAB: usize = 200;
@@ -30,7 +30,7 @@ pub(crate) fn gemma() -> ModelConfig {
             tokens: 24,
             rope_theta: Some(100.0),
         }),
-        result_norms: true,
+        post_norms: true,
         activation: Activation::Gelu,
         ..config("qwen3", 256, 3)
     }
@@ -54,7 +54,7 @@ pub(crate) fn lfm2() -> ModelConfig {
     ModelConfig {
         recurrent: Some(Recurrent {
             layers: vec![0],
-            taps: 3,
+            conv_kernel_size: 3,
             heads: None,
         }),
         ..config("qwen3", 64, 3)
@@ -98,7 +98,7 @@ pub(crate) fn in_blocks(config: &ModelConfig, format: BlockFormat) -> (Decoder, 
         };
         if weight.rank() == 2 {
             let wide = weight.to_dtype(DType::F32).unwrap();
-            let values = to_blocks(&wide, format).unwrap().values();
+            let values = quantize_blocks(&wide, format).unwrap().values();
             *weight = Tensor::from_vec(values, weight.shape(), weight.device()).unwrap();
         }
     }

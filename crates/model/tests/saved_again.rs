@@ -5,7 +5,7 @@ use std::{collections::HashMap, path::Path};
 
 use candle_core::Tensor;
 use serde_json::{Value, json};
-use tina_model::{MapWeights, Model, ModelConfig, ModelSource, open};
+use tina_model::{MapWeights, ModelConfig, ModelSource, OpenedModel, open};
 
 const TOKENIZER: &str = r#"{"version": "1.0", "added_tokens": [],
     "model": {"type": "BPE", "vocab": {"a": 0, "b": 1}, "merges": []}}"#;
@@ -28,7 +28,7 @@ fn tensors(config: &Value) -> HashMap<String, Tensor> {
         .collect()
 }
 
-fn opened(folder: &Path, config: &Value, tensors: &HashMap<String, Tensor>) -> Model {
+fn opened(folder: &Path, config: &Value, tensors: &HashMap<String, Tensor>) -> OpenedModel {
     std::fs::write(folder.join("config.json"), config.to_string()).unwrap();
     std::fs::write(folder.join("tokenizer.json"), TOKENIZER).unwrap();
     candle_core::safetensors::save(tensors, folder.join("model.safetensors")).unwrap();

@@ -85,7 +85,7 @@ impl GpuPlan {
             fixed: processes * (CONTEXT + pass.weights)
                 + workers.len() * sampling
                 + ADAPTERS * parameters,
-            sequence: BF16 * longest * model.kv_numbers(),
+            sequence: BF16 * longest * model.kv_elements_per_token(),
             processes,
             workers: workers.len(),
             slots,

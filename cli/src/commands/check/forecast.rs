@@ -81,7 +81,8 @@ fn decode_seconds(
     let parameters = model.parameter_count() as f64;
     let stored = PassMemory::on_gpu(model, dtype, None, &PassShape::default());
     let weights = stored.map_or(0, |memory| memory.weights);
-    let cached = BF16 * batch * (lengths.prompt + lengths.completion / 2) * model.kv_numbers();
+    let cached =
+        BF16 * batch * (lengths.prompt + lengths.completion / 2) * model.kv_elements_per_token();
     let reading = (weights + cached) as f64 / speed.bandwidth;
     let computing = 2.0 * parameters * batch as f64 / speed.flops;
     lengths.completion as f64 * reading.max(computing) / EFFICIENCY

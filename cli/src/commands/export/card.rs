@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tina_config::RunConfig;
-use tina_model::{ModelSource, StoredAs};
+use tina_model::{ExportDtype, ModelSource};
 use tina_run_state::{
     journal::Reader,
     summary::{accuracy_of, reward_of},
@@ -27,7 +27,7 @@ pub(super) struct Card<'a> {
     pub(super) step: Option<u64>,
     pub(super) form: Form,
     /// The dtype of the merged weight matrices.
-    pub(super) stored: Option<StoredAs>,
+    pub(super) stored: Option<ExportDtype>,
     /// The name of the exported file or folder.
     pub(super) name: String,
     pub(super) example: UsageExample,

@@ -5,7 +5,7 @@
 
 use itertools::Itertools as _;
 
-use super::{names::Names, positive};
+use super::{names::TensorNames, positive};
 use crate::error::{Result, unsupported};
 
 /// The family that a model belongs to.
@@ -67,7 +67,7 @@ pub struct Family {
     pub rms_eps: f32,
     /// The default of `rope_theta`.
     pub rope_theta: f32,
-    pub names: Names,
+    pub names: TensorNames,
 }
 
 impl Family {
@@ -89,7 +89,7 @@ const LLAMA: Family = Family {
     tied_embeddings: false,
     rms_eps: 1e-6,
     rope_theta: 1e4,
-    names: Names::LLAMA,
+    names: TensorNames::LLAMA,
 };
 
 const MINISTRAL3: Family = Family {
@@ -110,7 +110,7 @@ const QWEN35: Family = Family {
     gguf: Some("qwen35"),
     interleaved: false,
     max_positions: 32768,
-    names: Names::QWEN35,
+    names: TensorNames::QWEN35,
     ..LLAMA
 };
 
@@ -157,7 +157,7 @@ pub const FAMILIES: [Family; 14] = [
         architecture: Architecture::Mistral3,
         model_type: "mistral3",
         class: "Mistral3ForConditionalGeneration",
-        names: Names::BESIDE_IMAGES,
+        names: TensorNames::MULTIMODAL,
         ..MINISTRAL3
     },
     Family {
@@ -167,7 +167,7 @@ pub const FAMILIES: [Family; 14] = [
         gguf: None,
         max_positions: 4096,
         rms_eps: 1e-5,
-        names: Names::PHI,
+        names: TensorNames::PHI,
         ..LLAMA
     },
     Family {
@@ -182,7 +182,7 @@ pub const FAMILIES: [Family; 14] = [
         model_type: "granitemoehybrid",
         class: "GraniteMoeHybridForCausalLM",
         gguf: Some("granite"),
-        names: Names::SHARED_MLP,
+        names: TensorNames::SHARED_MLP,
         ..LLAMA
     },
     QWEN35,
@@ -190,7 +190,7 @@ pub const FAMILIES: [Family; 14] = [
         architecture: Architecture::Qwen35,
         model_type: "qwen3_5",
         class: "Qwen3_5ForConditionalGeneration",
-        names: Names::QWEN35_BESIDE_IMAGES,
+        names: TensorNames::QWEN35_MULTIMODAL,
         ..QWEN35
     },
     Family {
@@ -203,7 +203,7 @@ pub const FAMILIES: [Family; 14] = [
         tied_embeddings: true,
         rms_eps: 1e-5,
         rope_theta: 1e6,
-        names: Names::LFM2,
+        names: TensorNames::LFM2,
         ..LLAMA
     },
     Family {
@@ -214,7 +214,7 @@ pub const FAMILIES: [Family; 14] = [
         max_positions: 131_072,
         tied_embeddings: true,
         rope_theta: 1e6,
-        names: Names::GEMMA3,
+        names: TensorNames::GEMMA3,
         ..LLAMA
     },
 ];

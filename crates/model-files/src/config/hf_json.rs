@@ -261,7 +261,7 @@ impl HfConfig {
                 Architecture::Gemma3 => Activation::Gelu,
                 _ => Activation::Silu,
             },
-            result_norms: architecture == Architecture::Gemma3,
+            post_norms: architecture == Architecture::Gemma3,
             no_rope_layers: self.layers_without_rope(architecture),
             query_scaling: match architecture {
                 Architecture::Ministral3 | Architecture::Mistral3 => {

@@ -19,7 +19,7 @@ pub struct Recurrent {
     /// The indices of these layers.
     pub layers: Vec<usize>,
     /// The kernel size of the causal convolution.
-    pub taps: usize,
+    pub conv_kernel_size: usize,
     /// The heads of the delta net, or `None` if there is only a convolution.
     pub heads: Option<DeltaHeads>,
 }
@@ -44,12 +44,12 @@ impl Recurrent {
     /// and the recurrent state of each head.
     pub fn state_floats(&self, hidden: usize) -> usize {
         let states = self.heads.as_ref().map_or(0, DeltaHeads::state);
-        (self.taps - 1) * self.channels(hidden) + states
+        (self.conv_kernel_size - 1) * self.channels(hidden) + states
     }
 
     /// Names and shapes of a layer's tensors, except those that LoRA can adapt.
     pub(super) fn tensors(&self, hidden: usize) -> Vec<(&'static str, Vec<usize>)> {
-        let convolution = vec![self.channels(hidden), 1, self.taps];
+        let convolution = vec![self.channels(hidden), 1, self.conv_kernel_size];
         let Some(heads) = &self.heads else {
             return vec![("conv.conv.weight", convolution)];
         };
@@ -67,7 +67,7 @@ impl Recurrent {
 
     /// Rejects invalid sizes.
     pub(super) fn check(&self) -> Result<()> {
-        within("the convolution kernel size", self.taps, 64)?;
+        within("the convolution kernel size", self.conv_kernel_size, 64)?;
         let Some(heads) = &self.heads else {
             return Ok(());
         };

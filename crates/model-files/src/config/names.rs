@@ -12,7 +12,7 @@ const HEAD: &str = "lm_head.weight";
 
 /// Whether a tensor belongs to a component that Tina doesn't load: the vision encoder or the
 /// multi-token prediction head.
-pub fn is_left_out(stored: &str) -> bool {
+pub fn is_unused_tensor(stored: &str) -> bool {
     let bare = stored.strip_prefix("model.").unwrap_or(stored);
     let parts = ["vision_tower.", "multi_modal_projector.", "visual.", "mtp."];
     parts.iter().any(|start| bare.starts_with(start))
@@ -33,7 +33,7 @@ type NamedMatrix = (&'static str, &'static [LoraModule]);
 
 /// How the names in a family's files differ from Llama's.
 #[derive(Clone, Copy, Debug)]
-pub struct Names {
+pub struct TensorNames {
     /// The prefix of `layers`, `embed_tokens` and `norm`.
     body: &'static str,
     /// The prefix of `lm_head`.
@@ -74,7 +74,7 @@ impl StoredMatrix {
     }
 }
 
-impl Names {
+impl TensorNames {
     pub const LLAMA: Self = Self {
         body: "model.",
         head: "",
@@ -85,7 +85,7 @@ impl Names {
         norms_less_one: false,
     };
     /// The tensor names of a model with a vision encoder.
-    pub const BESIDE_IMAGES: Self = Self {
+    pub const MULTIMODAL: Self = Self {
         body: "language_model.model.",
         head: "language_model.",
         modules: "model.language_model.",
@@ -114,7 +114,7 @@ impl Names {
         norms_less_one: true,
         ..Self::LLAMA
     };
-    pub const QWEN35_BESIDE_IMAGES: Self = Self {
+    pub const QWEN35_MULTIMODAL: Self = Self {
         body: "model.language_model.",
         modules: "model.language_model.",
         ..Self::QWEN35

@@ -49,7 +49,7 @@ fn llama_is_read_with_every_field() {
             recurrent: None,
             window: None,
             activation: Activation::Silu,
-            result_norms: false,
+            post_norms: false,
             no_rope_layers: Vec::new(),
             query_scaling: None,
             multipliers: Multipliers::default(),
@@ -196,7 +196,7 @@ fn windows_are_read_with_the_layers_that_have_them() {
         (&window.layers[..], window.rope_theta),
         (&[0, 1, 2, 3, 4, 6][..], Some(2e4))
     );
-    assert!(old.tied_embeddings && old.result_norms);
+    assert!(old.tied_embeddings && old.post_norms);
     assert_eq!([old.rope_index(4), old.rope_index(5)], [1, 0]);
     assert_eq!(old.rope_variants()[0].factor, 1.0);
     let mut new = gemma;

@@ -18,7 +18,7 @@ use crate::{
     },
     error::{Result, unsupported},
     kernels::delta_net::DeltaHeads,
-    source::{Model, TextModel, digest},
+    source::{OpenedModel, TextModel, digest},
     tokenizer::Tokenizer,
     weights::{check_tensors, renamed::RenamedWeights},
 };
@@ -31,7 +31,7 @@ mod vocabulary;
 mod weights;
 mod write;
 
-pub use weights::to_blocks;
+pub use weights::quantize_blocks;
 pub use write::{rewrite, write};
 
 /// Tokens that end a turn, a message or a document even if the file has no key for them. This is
@@ -47,7 +47,7 @@ const ENDS: [&str; 8] = [
     "</s>",
 ];
 
-pub fn open(path: &Path) -> Result<Model> {
+pub fn open(path: &Path) -> Result<OpenedModel> {
     let gguf = GgufFile::open(path)?;
     // Hashing the file takes about as long as building the tokenizer, so both run in parallel.
     let files = [gguf.file.clone()];
@@ -55,7 +55,7 @@ pub fn open(path: &Path) -> Result<Model> {
     let text = text?;
     let weights = GgufWeights::new(gguf, &text.config)?;
     check_tensors(&text.config, &weights.shapes(), path)?;
-    Ok(Model {
+    Ok(OpenedModel {
         weights: Box::new(RenamedWeights::new(weights, &text.config)),
         text,
         digest,
@@ -168,7 +168,7 @@ impl ShapeMetadata<'_> {
             attention_gate: architecture.is_qwen35(),
             window: None,
             activation: Activation::Silu,
-            result_norms: false,
+            post_norms: false,
             recurrent: self.recurrent(layers, &heads_of_layers)?,
             // GGUF doesn't store which layers have no RoPE, so use the default, as llama.cpp does.
             no_rope_layers: architecture.family().no_rope_layers(layers),
@@ -232,7 +232,7 @@ impl ShapeMetadata<'_> {
                 layers: (0..layers)
                     .filter(|layer| heads_of_layers.get(*layer) == Some(&0))
                     .collect(),
-                taps: self.need("shortconv.l_cache")?,
+                conv_kernel_size: self.need("shortconv.l_cache")?,
                 heads: None,
             })),
             _ => Ok(None),
@@ -256,7 +256,7 @@ impl ShapeMetadata<'_> {
                 key_width: width,
                 value_width: width,
             }),
-            taps: self.need("ssm.conv_kernel")?,
+            conv_kernel_size: self.need("ssm.conv_kernel")?,
         })
     }
 

@@ -141,7 +141,7 @@ impl Tokenizer {
         });
         inner.add_tokens(recognised.collect_vec()).map_err(failed)?;
         inner.with_post_processor(post_processor(vocabulary)?);
-        Ok(Self::of(inner))
+        Ok(Self::new(inner))
     }
 }
 

@@ -209,7 +209,7 @@ impl Weights for GgufWeights {
 ///
 /// # Errors
 /// Fails if the row length isn't a multiple of the block size.
-pub fn to_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
+pub fn quantize_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
     let dtype = match format {
         BlockFormat::Q4_0 => GgmlDType::Q4_0,
         BlockFormat::Q4_1 => GgmlDType::Q4_1,
@@ -473,7 +473,7 @@ mod tests {
             (BlockFormat::Q4_1, 0.07),
             (BlockFormat::Q4_0, 0.13),
         ] {
-            let found = to_blocks(&matrix, format).unwrap().values();
+            let found = quantize_blocks(&matrix, format).unwrap().values();
             for (at, (found, value)) in found.iter().zip(&values).enumerate() {
                 let error = (found - value).abs() / (at / inner + 1) as f32;
                 assert!(error < most, "{found} for {value} in {format:?}");

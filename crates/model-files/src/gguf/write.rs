@@ -19,7 +19,7 @@ use crate::{
     config::{Architecture, LayerKind, ModelConfig, RopeScaling, StoredTensor},
     error::{ModelError, Result, unsupported},
     source::TextModel,
-    stored_as::{StoredAs, rounded},
+    stored_as::{ExportDtype, rounded},
     tensors::in_f32,
     weights::{Weights, blocks::BLOCK},
 };
@@ -39,7 +39,7 @@ pub fn rewrite(
     text: &TextModel,
     weights: &dyn Weights,
     is_changed: impl Fn(&str) -> bool,
-    stored: StoredAs,
+    stored: ExportDtype,
 ) -> Result<()> {
     let mut gguf = GgufFile::open(source)?;
     separate(&mut gguf, &text.config)?;
@@ -72,7 +72,7 @@ pub fn write(
     name: &str,
     text: &TextModel,
     weights: &dyn Weights,
-    stored: StoredAs,
+    stored: ExportDtype,
 ) -> Result<()> {
     let config = &text.config;
     let Some(architecture) = config.architecture.family().gguf else {
@@ -139,7 +139,7 @@ fn matrix(
     tensor: &StoredTensor,
     weights: &dyn Weights,
     config: &ModelConfig,
-    stored: StoredAs,
+    stored: ExportDtype,
 ) -> Result<QTensor> {
     let name = &tensor.name;
     let part = |(part, shape): &(String, Vec<usize>)| Ok(in_f32(&weights.load(part, shape)?)?);
@@ -158,7 +158,7 @@ fn matrix(
         (_, [_]) => GgmlDType::F32,
         _ if is_convolution(name) => GgmlDType::F32,
         // These rows aren't a multiple of the quantization block size.
-        (StoredAs::Q8_0, [.., inner]) if !inner.is_multiple_of(BLOCK) => GgmlDType::F16,
+        (ExportDtype::Q8_0, [.., inner]) if !inner.is_multiple_of(BLOCK) => GgmlDType::F16,
         _ => stored.ggml(),
     };
     if dtype == GgmlDType::F16 {
@@ -181,7 +181,7 @@ fn delta_net(config: &ModelConfig) -> Vec<(&'static str, Value)> {
     let half = config.rotary_dim / 2;
     let sections = [half.div_ceil(3), (half + 1) / 3, half / 3, 0].map(|n| Value::I32(n as i32));
     vec![
-        ("ssm.conv_kernel", size(net.taps)),
+        ("ssm.conv_kernel", size(net.conv_kernel_size)),
         ("ssm.state_size", size(heads.key_width)),
         ("ssm.group_count", size(heads.keys)),
         ("ssm.time_step_rank", size(heads.values)),
@@ -220,7 +220,7 @@ fn shape(config: &ModelConfig, name: &str) -> Metadata {
             LayerKind::Recurrent => Value::I32(0),
         });
         set("attention.head_count_kv", Value::Array(heads.collect()));
-        set("shortconv.l_cache", size(convolution.taps));
+        set("shortconv.l_cache", size(convolution.conv_kernel_size));
     } else {
         set("attention.head_count_kv", size(config.kv_heads));
     }
@@ -285,12 +285,12 @@ fn rope(config: &ModelConfig, name: &str, metadata: &mut Metadata) -> Result<Opt
 }
 
 /// llama.cpp's `general.file_type` code for the dtype of most matrices.
-fn file_type(stored: StoredAs) -> Value {
+fn file_type(stored: ExportDtype) -> Value {
     Value::U32(match stored {
-        StoredAs::F32 => 0,
-        StoredAs::F16 => 1,
-        StoredAs::Q8_0 => 7,
-        StoredAs::Bf16 => 32,
+        ExportDtype::F32 => 0,
+        ExportDtype::F16 => 1,
+        ExportDtype::Q8_0 => 7,
+        ExportDtype::Bf16 => 32,
     })
 }
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use itertools::Itertools as _;
 use serde_json::Value;
 
-use super::{Model, TextModel, digest, read_text, read_text_if_there};
+use super::{OpenedModel, TextModel, digest, read_text, read_text_if_there};
 use crate::chat::ChatTemplate;
-use crate::config::{ModelConfig, Names, stop_token_ids};
+use crate::config::{ModelConfig, TensorNames, stop_token_ids};
 use crate::error::{ModelError, Result};
 use crate::lora::ADAPTER_CONFIG;
 use crate::tokenizer::Tokenizer;
@@ -16,7 +16,7 @@ use crate::weights::check_tensors;
 use crate::weights::renamed::RenamedWeights;
 use crate::weights::safetensors::SafetensorsWeights;
 
-pub(super) fn open(folder: &Path) -> Result<Model> {
+pub(super) fn open(folder: &Path) -> Result<OpenedModel> {
     let (mut text, config) = open_text(folder)?;
     let names = text.config.architecture.family().names;
     let weights = weights(folder, names)?;
@@ -26,7 +26,7 @@ pub(super) fn open(folder: &Path) -> Result<Model> {
     text.config.tied_embeddings &= !weights.differ([&embedding, &head]);
     check_tensors(&text.config, &weights.shapes(), folder)?;
     let digest = digest(&config, weights.files());
-    Ok(Model {
+    Ok(OpenedModel {
         weights: Box::new(RenamedWeights::new(weights, &text.config)),
         text,
         digest,
@@ -34,7 +34,7 @@ pub(super) fn open(folder: &Path) -> Result<Model> {
 }
 
 /// Opens a folder's weights and normalizes the prefixes of their names.
-pub(super) fn weights(folder: &Path, names: Names) -> Result<SafetensorsWeights> {
+pub(super) fn weights(folder: &Path, names: TensorNames) -> Result<SafetensorsWeights> {
     let single = folder.join("model.safetensors");
     let index = folder.join("model.safetensors.index.json");
     let mut weights = if single.exists() {

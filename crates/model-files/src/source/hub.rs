@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use tina_hub::Repository;
 
-use super::Parts;
+use super::DownloadScope;
 use crate::{error::Result, weights::safetensors::shards};
 
 const SINGLE: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 
 /// Fetches the parts of a model that aren't in the cache, and returns their folder.
-pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: Parts) -> Result<PathBuf> {
+pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: DownloadScope) -> Result<PathBuf> {
     let repository = Repository::model(repo, revision)?;
     let config = repository.require("config.json")?;
     repository.require("tokenizer.json")?;
@@ -22,7 +22,7 @@ pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: Parts) -> Result<
     ] {
         repository.fetch_optional(name)?;
     }
-    if parts == Parts::All && repository.file(SINGLE)?.is_none() {
+    if parts == DownloadScope::All && repository.file(SINGLE)?.is_none() {
         let index = repository.file(INDEX)?.ok_or_else(|| {
             repository.missing_file(&format!(
                 "{SINGLE} or {INDEX} (weights in other formats aren't read)"

@@ -15,7 +15,7 @@ pub(super) struct Pieces {
 
 impl Pieces {
     /// Returns `None` if the tokenizer's decoder isn't byte-level.
-    pub(super) fn of(tokenizer: &Tokenizer) -> Option<Self> {
+    pub(super) fn from_tokenizer(tokenizer: &Tokenizer) -> Option<Self> {
         let Some(DecoderWrapper::ByteLevel(_)) = tokenizer.get_decoder() else {
             return None;
         };
@@ -78,7 +78,7 @@ impl Pieces {
 /// Returns the bytes of every token, indexed by id. Special tokens are prefixed with 0xff. Returns
 /// `None` if the tokenizer's decoder isn't supported.
 pub(super) fn token_bytes(tokenizer: &Tokenizer) -> Option<Vec<Vec<u8>>> {
-    if let Some(pieces) = Pieces::of(tokenizer) {
+    if let Some(pieces) = Pieces::from_tokenizer(tokenizer) {
         return Some(pieces.split());
     }
     let decoder = serde_json::to_string(tokenizer.get_decoder()?).ok()?;
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn every_token_and_any_row_of_tokens_has_the_library_s_text() {
         let tokenizer = tokenizer();
-        let pieces = Pieces::of(&tokenizer).unwrap();
+        let pieces = Pieces::from_tokenizer(&tokenizer).unwrap();
         let mut random = 1u64;
         for round in 0..2000u32 {
             let ids: Vec<u32> = if round < 310 {
@@ -171,6 +171,6 @@ mod tests {
     fn another_decoder_is_left_to_the_library() {
         let mut tokenizer = tokenizer();
         tokenizer.with_decoder(None::<ByteLevel>);
-        assert!(Pieces::of(&tokenizer).is_none());
+        assert!(Pieces::from_tokenizer(&tokenizer).is_none());
     }
 }

@@ -56,7 +56,7 @@ impl<'a> WordEncoder<'a> {
     pub fn new(tokenizer: &'a Tokenizer) -> Self {
         let words = cuts_at_spaces(&tokenizer.inner).then(RwLock::default);
         let numbers = if words.is_some() {
-            NumberCuts::of(&tokenizer.inner)
+            NumberCuts::from_tokenizer(&tokenizer.inner)
         } else {
             None
         };
@@ -125,7 +125,7 @@ fn split(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl NumberCuts {
-    fn of(tokenizer: &tokenizers::Tokenizer) -> Option<Self> {
+    fn from_tokenizer(tokenizer: &tokenizers::Tokenizer) -> Option<Self> {
         let digits = pre_tokenizers(tokenizer).iter().find_map(|one| match one {
             PreTokenizerWrapper::Digits(digits) if digits.individual_digits => Some(1),
             PreTokenizerWrapper::Split(split) => match &split.pattern {
@@ -304,9 +304,9 @@ mod tests {
         inner
             .add_tokens([tokenizers::AddedToken::from("a b", false)])
             .unwrap();
-        let added = Tokenizer::of(inner.clone());
+        let added = Tokenizer::new(inner.clone());
         inner.with_pre_tokenizer(None::<PreTokenizerWrapper>);
-        for tokenizer in [added, Tokenizer::of(inner)] {
+        for tokenizer in [added, Tokenizer::new(inner)] {
             let words = WordEncoder::new(&tokenizer);
             assert!(words.words.is_none());
             assert_eq!(

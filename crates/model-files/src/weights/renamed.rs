@@ -6,7 +6,7 @@ use candle_core::Tensor;
 
 use super::{Weights, blocks::Blocks, check_shape, missing};
 use crate::{
-    config::{ModelConfig, Names, StoredTensor},
+    config::{ModelConfig, StoredTensor, TensorNames},
     error::Result,
     tensors::in_f32,
 };
@@ -15,7 +15,7 @@ use crate::{
 pub struct RenamedWeights {
     files: Box<dyn Weights>,
     places: BTreeMap<String, StoredRows>,
-    names: Names,
+    names: TensorNames,
 }
 
 /// The row range of a stored tensor that corresponds to one Llama tensor.

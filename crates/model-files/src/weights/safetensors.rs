@@ -19,11 +19,11 @@ use crate::source::read_text;
 #[derive(Debug, Default)]
 pub struct SafetensorsWeights {
     files: Vec<Arc<MappedFile>>,
-    tensors: BTreeMap<String, Stored>,
+    tensors: BTreeMap<String, TensorEntry>,
 }
 
 #[derive(Debug)]
-struct Stored {
+struct TensorEntry {
     file: Arc<MappedFile>,
     dtype: Dtype,
     shape: Vec<usize>,
@@ -94,7 +94,7 @@ impl SafetensorsWeights {
         let start = 8 + header;
         for (name, info) in metadata.tensors() {
             let (from, to) = info.data_offsets;
-            let stored = Stored {
+            let stored = TensorEntry {
                 file: Arc::clone(&file),
                 dtype: info.dtype,
                 shape: info.shape.clone(),

@@ -28,7 +28,7 @@ pub fn gpu_sampling_bytes(
         widths.widest(),
         widths.max_lora_cols(),
     );
-    let norms = if config.result_norms { hidden } else { 0 };
+    let norms = if config.post_norms { hidden } else { 0 };
     let floats = hidden + widths.qkv + recurrent.convolved + recurrent.results + norms;
     let sums = widest.div_ceil(SLICE) * lora_cols;
     let row = F32 * (floats + sums) + BF16 * (widest + lora_cols + q + 2 * widths.inner);

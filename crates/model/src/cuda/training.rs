@@ -100,7 +100,7 @@ impl Widths {
             recurrent: RecurrentWidths::new(config),
             saves_qkv: config.qk_norm || config.recurrent.is_some(),
             gated: config.attention_gate,
-            result_norms: config.result_norms,
+            result_norms: config.post_norms,
             lora_cols: lora_columns(lora),
         }
     }

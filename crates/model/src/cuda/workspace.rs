@@ -327,7 +327,7 @@ impl Workspace {
         }
         let h = resize_buffer(gpu, &mut self.h, rows * hidden)?;
         let x = resize_buffer(gpu, &mut self.x, rows.max(wanted) * (widest + lora_cols))?;
-        let results = if config.result_norms { hidden } else { 0 };
+        let results = if config.post_norms { hidden } else { 0 };
         Ok(Addresses {
             h,
             post_attn_residual: h,

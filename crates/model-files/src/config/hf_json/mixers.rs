@@ -48,7 +48,7 @@ impl HfConfig {
             };
             return Some(Recurrent {
                 layers: self.layers_of(CONVOLUTION, is_recurrent),
-                taps: self.conv_l_cache.unwrap_or(3),
+                conv_kernel_size: self.conv_l_cache.unwrap_or(3),
                 heads: None,
             });
         }
@@ -58,7 +58,7 @@ impl HfConfig {
         let interval = self.full_attention_interval.unwrap_or(4).max(1);
         Some(Recurrent {
             layers: self.layers_of(DELTA_NET, |layer| !(layer + 1).is_multiple_of(interval)),
-            taps: self.linear_conv_kernel_dim.unwrap_or(4),
+            conv_kernel_size: self.linear_conv_kernel_dim.unwrap_or(4),
             heads: Some(DeltaHeads {
                 keys: self.linear_num_key_heads.unwrap_or(16),
                 values: self.linear_num_value_heads.unwrap_or(32),
@@ -176,7 +176,7 @@ pub(super) fn write(config: &ModelConfig, json: &mut Value) {
         return;
     };
     let Some(heads) = &recurrent.heads else {
-        json["conv_L_cache"] = recurrent.taps.into();
+        json["conv_L_cache"] = recurrent.conv_kernel_size.into();
         json["block_auto_adjust_ff_dim"] = false.into();
         json["norm_eps"] = number(config.rms_eps);
         return;
@@ -185,7 +185,7 @@ pub(super) fn write(config: &ModelConfig, json: &mut Value) {
     json["linear_num_value_heads"] = heads.values.into();
     json["linear_key_head_dim"] = heads.key_width.into();
     json["linear_value_head_dim"] = heads.value_width.into();
-    json["linear_conv_kernel_dim"] = recurrent.taps.into();
+    json["linear_conv_kernel_dim"] = recurrent.conv_kernel_size.into();
     // `partial_rotary_factor` can only be stored in `rope_parameters`.
     let share = config.rotary_dim as f32 / config.head_dim as f32;
     json["rope_parameters"] = json!({

@@ -17,7 +17,9 @@ use crate::{
     load::Loader,
     mixers::CpuMixer,
 };
-use tina_model_files::{Dtype, Result, config::Recurrent, gguf::to_blocks, tensors::cpu_tensor};
+use tina_model_files::{
+    Dtype, Result, config::Recurrent, gguf::quantize_blocks, tensors::cpu_tensor,
+};
 
 /// The DeltaNet weights that LoRA doesn't adapt.
 struct DeltaNetWeights {
@@ -49,7 +51,7 @@ impl Loader<'_> {
             }
             None => {
                 let weight = self.short_convolution(layer, net)?;
-                let kernel = Convolution::new(&weight, net.taps);
+                let kernel = Convolution::new(&weight, net.conv_kernel_size);
                 Ok(CpuMixer::Convolution(convolution(kernel, state)))
             }
         }
@@ -58,7 +60,7 @@ impl Loader<'_> {
     /// The weights of LFM2's convolutions, `[channels, taps]`.
     fn short_convolution(&self, layer: usize, net: &Recurrent) -> Result<Vec<f32>> {
         let name = format!("model.layers.{layer}.conv.conv.weight");
-        self.values(&name, &[self.config.hidden_size, 1, net.taps])
+        self.values(&name, &[self.config.hidden_size, 1, net.conv_kernel_size])
     }
 
     /// Loads the recurrent part of a layer for a GPU.
@@ -79,7 +81,7 @@ impl Loader<'_> {
                     weight: match self.options.dtype {
                         Dtype::Blocks(format) => {
                             let matrix = cpu_tensor(gates, (rows, hidden))?;
-                            HostWeight::Blocks(to_blocks(&matrix, format)?)
+                            HostWeight::Blocks(quantize_blocks(&matrix, format)?)
                         }
                         _ => HostWeight::Bf16(rounded(&gates)),
                     },
@@ -97,7 +99,7 @@ impl Loader<'_> {
         };
         Ok(Some(HostRecurrent {
             weight,
-            taps: net.taps,
+            taps: net.conv_kernel_size,
             state: self.config.index_in_kind(layer) * net.state_floats(hidden),
             net: delta_net,
         }))
@@ -119,7 +121,10 @@ impl Loader<'_> {
         Ok(DeltaNetWeights {
             output_gate: values("in_proj_z.weight", &[heads.value_row(), hidden])?,
             gates,
-            convolution: values("conv1d.weight", &[net.channels(hidden), 1, net.taps])?,
+            convolution: values(
+                "conv1d.weight",
+                &[net.channels(hidden), 1, net.conv_kernel_size],
+            )?,
             decay: Decay {
                 factor: logs.iter().map(|log| log.exp()).collect(),
                 bias: values("dt_bias", &[heads.values])?,
@@ -149,11 +154,16 @@ impl Loader<'_> {
             };
             CpuLinear::new(&weight, None, format)
         };
-        let (q, rest) = weights.convolution.split_at(heads.key_row() * net.taps);
-        let (k, v) = rest.split_at(heads.key_row() * net.taps);
+        let (q, rest) = weights
+            .convolution
+            .split_at(heads.key_row() * net.conv_kernel_size);
+        let (k, v) = rest.split_at(heads.key_row() * net.conv_kernel_size);
         let mut end = state;
         let convolutions = [q, k, v].map(|weight| {
-            let own = convolution(Convolution::new(weight, net.taps).with_silu(), end);
+            let own = convolution(
+                Convolution::new(weight, net.conv_kernel_size).with_silu(),
+                end,
+            );
             end = own.inputs.end;
             own
         });

@@ -100,7 +100,7 @@ impl Layer<'_> {
     }
 
     fn result_norm(&self, name: &str, x: Tensor) -> Result<Tensor> {
-        if self.policy.config.result_norms {
+        if self.policy.config.post_norms {
             self.norm(name, &x)
         } else {
             Ok(x)
