@@ -35,7 +35,7 @@ use tina_data::{Dataset, SftSchedule};
 use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
 use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1;
-use tina_remote_store::Saver;
+use tina_remote_store::SnapshotWriter;
 use tina_run_state::{
     adapters::{AdapterDir, Keep},
     folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
@@ -146,7 +146,7 @@ pub(crate) struct PreparedRun {
     /// Whether another run follows on the same address. Manually started workers are then told to
     /// reconnect instead of exiting.
     pub(crate) keep_workers: bool,
-    pub(crate) saver: Option<Saver>,
+    pub(crate) saver: Option<SnapshotWriter>,
     /// Whether to start the local processes listed in the config.
     pub(crate) launch: bool,
 }

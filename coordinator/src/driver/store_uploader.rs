@@ -9,7 +9,7 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_net::{host, platform};
-use tina_remote_store::{Before, Saver, Store, StoreError};
+use tina_remote_store::{PreviousSnapshot, SnapshotWriter, Store, StoreError};
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
@@ -114,21 +114,21 @@ fn install_restored(
 pub(crate) async fn claim(
     options: &CoordinatorOptions,
     folder: &RunFolder,
-) -> Result<Option<Saver>, CoordinatorError> {
+) -> Result<Option<SnapshotWriter>, CoordinatorError> {
     let Some(store) = open(&options.config)? else {
         return Ok(None);
     };
     let before = match store.latest().await {
         // The store is unreachable. The uploader will report that and retry.
-        Err(StoreError::Store { .. }) if options.resume => Before::Unknown,
+        Err(StoreError::Store { .. }) if options.resume => PreviousSnapshot::Unknown,
         Ok(Some(state)) if state.step > 0 && !options.resume && !options.overwrite => {
             return Err(FolderError::has_run(store.place().as_ref(), state.step).into());
         }
-        state => Before::from(&state?),
+        state => PreviousSnapshot::from(&state?),
     };
     // The run id contains the process id and the time, which makes this name unique.
     let writer = format!("{} ({})", host::address(), folder.new_run_id());
-    Ok(Some(Saver::new(Arc::new(store), writer, before)))
+    Ok(Some(SnapshotWriter::new(Arc::new(store), writer, before)))
 }
 
 /// Uploads a run to `run.store` in the background.
@@ -170,7 +170,7 @@ impl StoreUploader {
 /// The state of a [`StoreUploader`]'s background task: the run to upload and the channels for
 /// reporting errors.
 pub(super) struct UploadTask {
-    pub(super) saver: Saver,
+    pub(super) saver: SnapshotWriter,
     pub(super) folder: Arc<Path>,
     pub(super) run_id: String,
     pub(super) journal: Journal,

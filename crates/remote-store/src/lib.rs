@@ -43,7 +43,7 @@ use self::http::Http;
 
 pub use self::{
     manifest::Manifest,
-    saver::{Before, Saver},
+    saver::{PreviousSnapshot, SnapshotWriter},
 };
 
 /// The base timeout of a request, including retries. Each MiB transferred adds one second.

@@ -19,13 +19,13 @@ pub struct Manifest {
     pub step: u64,
     /// The name of the coordinator that saved the snapshot.
     pub writer: String,
-    pub(crate) files: Vec<Stored>,
+    pub(crate) files: Vec<ManifestFile>,
     /// Maps each symbolic link to its target.
     pub(crate) links: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Stored {
+pub(crate) struct ManifestFile {
     /// Path in the run's folder.
     pub(crate) path: String,
     pub(crate) size: u64,

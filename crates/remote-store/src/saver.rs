@@ -12,14 +12,14 @@ use std::{
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tina_proto::version::{hex, sha256};
 
-use crate::{Manifest, PARALLEL, Result, Store, StoreError, at, manifest::Stored};
+use crate::{Manifest, PARALLEL, Result, Store, StoreError, at, manifest::ManifestFile};
 
 /// A file's inode, modification time (seconds and nanoseconds) and size.
 type Stamp = (u64, i64, i64, u64);
 
 /// What was in the store when this process began.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Before {
+pub enum PreviousSnapshot {
     /// The store was unreachable.
     Unknown,
     Nothing,
@@ -27,7 +27,7 @@ pub enum Before {
     SavedBy(String),
 }
 
-impl From<&Option<Manifest>> for Before {
+impl From<&Option<Manifest>> for PreviousSnapshot {
     fn from(state: &Option<Manifest>) -> Self {
         let writer = state.as_ref().map(|state| state.writer.clone());
         writer.map_or(Self::Nothing, Self::SavedBy)
@@ -35,11 +35,11 @@ impl From<&Option<Manifest>> for Before {
 }
 
 #[derive(Debug)]
-pub struct Saver {
+pub struct SnapshotWriter {
     pub store: Arc<Store>,
     /// This process's unique name.
     writer: String,
-    pub(crate) before: Before,
+    pub(crate) before: PreviousSnapshot,
     /// The blobs of the previous snapshot's files, so that unchanged files aren't read again.
     known: HashMap<Stamp, Vec<String>>,
 }
@@ -55,9 +55,9 @@ fn part_size(path: &Path) -> u64 {
     }
 }
 
-impl Saver {
+impl SnapshotWriter {
     /// `writer` must be unique to this process.
-    pub fn new(store: Arc<Store>, writer: String, before: Before) -> Self {
+    pub fn new(store: Arc<Store>, writer: String, before: PreviousSnapshot) -> Self {
         Self {
             store,
             writer,
@@ -98,7 +98,7 @@ impl Saver {
                 None => self.upload(&path, size, &held).await?,
             };
             known.insert(stamp, parts.clone());
-            state.files.push(Stored {
+            state.files.push(ManifestFile {
                 path: name,
                 size,
                 parts,
@@ -137,9 +137,11 @@ impl Saver {
             && found.writer != self.writer
         {
             let is_ours = match &self.before {
-                Before::Unknown => found.run_id == state.run_id && found.step <= state.step,
-                Before::Nothing => false,
-                Before::SavedBy(writer) => found.writer == *writer,
+                PreviousSnapshot::Unknown => {
+                    found.run_id == state.run_id && found.step <= state.step
+                }
+                PreviousSnapshot::Nothing => false,
+                PreviousSnapshot::SavedBy(writer) => found.writer == *writer,
             };
             if !is_ours {
                 return Err(StoreError::Taken {

@@ -135,8 +135,8 @@ impl Fixture {
         self.objects.written.swap(0, Ordering::SeqCst)
     }
 
-    fn saver(&self, writer: &str, before: &Option<Manifest>) -> Saver {
-        Saver::new(self.store.clone(), writer.to_owned(), before.into())
+    fn saver(&self, writer: &str, before: &Option<Manifest>) -> SnapshotWriter {
+        SnapshotWriter::new(self.store.clone(), writer.to_owned(), before.into())
     }
 
     /// Restores the latest snapshot, and returns its step and files.
@@ -289,7 +289,7 @@ async fn of_two_coordinators_with_one_run_the_one_that_was_there_first_ends() {
     // These writers started while the store was unreachable.
     for (run, step, is_ours) in [("other", 3, false), ("id", 1, false), ("id", 2, true)] {
         let mut late = fixture.saver("late", &None);
-        late.before = Before::Unknown;
+        late.before = PreviousSnapshot::Unknown;
         let saved = late.save(&fixture.run(), run, step).await;
         assert_eq!(saved.is_ok(), is_ours, "{run} {step}");
     }
@@ -304,7 +304,7 @@ async fn a_shared_folder_is_a_store_too() {
     let store = Store::open(root.to_str().unwrap(), "mine").unwrap();
     assert!(store.latest().await.unwrap().is_none());
     fixture.write("run.db", &database(1));
-    let mut saver = Saver::new(Arc::new(store), "a".to_owned(), Before::Nothing);
+    let mut saver = SnapshotWriter::new(Arc::new(store), "a".to_owned(), PreviousSnapshot::Nothing);
     saver.save(&fixture.run(), "id", 1).await.unwrap();
     fixture.write("run.db", &database(2));
     saver.save(&fixture.run(), "id", 2).await.unwrap();
