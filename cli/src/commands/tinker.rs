@@ -6,7 +6,7 @@ use std::{
 };
 
 use tina_serve::{ChatFormat, Served};
-use tina_tinker::Host;
+use tina_tinker::TinkerOptions;
 
 use crate::{Failure, connection::Port, policy::Compute, shutdown};
 
@@ -40,7 +40,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (text, decoder, _) = loaded.await??;
     let mut names = args.names.clone();
     names.push(args.model.clone());
-    let host = Host {
+    let host = TinkerOptions {
         source: args.model.parse()?,
         names,
         folder: args.folder.clone(),

@@ -64,7 +64,7 @@ pub(crate) struct Promise {
 }
 
 impl Promise {
-    pub(crate) fn keep(mut self, result: Result<Reply, HttpError>) {
+    pub(crate) fn fulfil(mut self, result: Result<Reply, HttpError>) {
         self.send_result(result);
     }
 
@@ -241,7 +241,7 @@ mod tests {
         assert!(futures.begin("a").is_none());
         assert_eq!(futures.wait("a", Duration::ZERO).await, Ok(None));
         assert_eq!(futures.wait("b", Duration::ZERO).await, Err(()));
-        promise.keep(Ok(Reply::Json(json!(1))));
+        promise.fulfil(Ok(Reply::Json(json!(1))));
         for _ in 0..2 {
             let reply = futures.wait("a", Duration::ZERO).await.unwrap().unwrap();
             assert_eq!(*reply, Reply::Json(json!(1)));
@@ -263,7 +263,7 @@ mod tests {
         let futures = Arc::new(Futures::default());
         for id in ["a", "b", "c"] {
             let large = Reply::Proto(vec![0; MAX_RESULT_BYTES / 2 - 2048]);
-            futures.begin(id).unwrap().keep(Ok(large));
+            futures.begin(id).unwrap().fulfil(Ok(large));
         }
         let table = futures.table();
         assert!(!table.by_id.contains_key("a") && table.by_id.len() == 2);

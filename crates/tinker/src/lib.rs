@@ -34,7 +34,7 @@ use std::{io, path::PathBuf};
 use tina_net::listener::ListenError;
 
 pub use server::serve;
-pub use service::Host;
+pub use service::TinkerOptions;
 pub use store::remove_snapshots;
 
 #[derive(Debug, thiserror::Error)]

@@ -74,28 +74,28 @@ pub(crate) async fn train(
         Err(error) => {
             service.forget_model(&id);
             while let Ok((_, _, promise)) = inbox.try_recv() {
-                promise.keep(Err(error.clone()));
+                promise.fulfil(Err(error.clone()));
             }
-            return created.keep(Err(error));
+            return created.fulfil(Err(error));
         }
     };
-    created.keep(Ok(Reply::Json(reply)));
+    created.fulfil(Ok(Reply::Json(reply)));
     let mut order = CallQueue::<(Operation, Promise)>::new();
     loop {
         while let Some((work, promise)) = order.pop() {
             let host = Arc::clone(&service);
             let made = compute(&service, move || {
-                let result = work.make(&mut model, &host);
+                let result = work.execute(&mut model, &host);
                 (model, result)
             });
             match made.await {
                 Ok((back, result)) => {
                     model = back;
-                    promise.keep(result);
+                    promise.fulfil(result);
                 }
                 Err(error) => {
                     service.forget_model(&id);
-                    return promise.keep(Err(error));
+                    return promise.fulfil(Err(error));
                 }
             }
         }
@@ -114,7 +114,7 @@ pub(crate) async fn train(
             return;
         };
         if let Some((_, promise)) = order.push(number, (work, promise)) {
-            promise.keep(Err(HttpError::refused(format!(
+            promise.fulfil(Err(HttpError::refused(format!(
                 "call {number} was already processed, and its result has been evicted"
             ))));
         }
@@ -133,7 +133,7 @@ async fn compute<T: Send + 'static>(
 }
 
 impl Operation {
-    fn make(
+    fn execute(
         self,
         (training, record): &mut (TrainingRun, StepJournal),
         service: &Service,

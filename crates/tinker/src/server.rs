@@ -21,7 +21,7 @@ use crate::{
     ServeError,
     calls::Reply,
     requests::{field, read, unsupported},
-    service::{Host, Service},
+    service::{Service, TinkerOptions},
     store::{SaveKind, TinkerPath, expiry},
 };
 
@@ -36,7 +36,7 @@ type Routes = Router<Arc<Service>>;
 /// Serves the API until the process exits, and returns its URL. Clients must send `token`, prefixed
 /// with `tml-`, as their API key.
 pub async fn serve(
-    host: Host,
+    host: TinkerOptions,
     options: &ListenOptions,
     token: Option<&str>,
 ) -> Result<tina_http::Served, ServeError> {

@@ -39,7 +39,7 @@ pub(crate) const SNAPSHOTS: usize = 16;
 pub(crate) const POLL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub struct Host {
+pub struct TinkerOptions {
     /// The base model. Its adapters and sampling parameters aren't used.
     pub served: Served,
     /// The model's source, which is recorded as the base model of saved adapters.
@@ -70,7 +70,7 @@ pub(crate) struct Sampler {
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct ServiceState {
     sessions: HashMap<String, Session>,
     models: HashMap<String, ModelHandle>,
     pub(crate) samplers: HashMap<String, Sampler>,
@@ -87,11 +87,11 @@ pub(crate) struct Service {
     pub(crate) names: Vec<String>,
     /// `http` or `https`, as clients see this server.
     pub(crate) scheme: &'static str,
-    state: Mutex<State>,
+    state: Mutex<ServiceState>,
 }
 
 impl Service {
-    pub(crate) fn new(host: Host, scheme: &'static str) -> std::io::Result<Arc<Self>> {
+    pub(crate) fn new(host: TinkerOptions, scheme: &'static str) -> std::io::Result<Arc<Self>> {
         let served = Arc::new(host.served);
         let architecture = served.decoder.config().architecture;
         Ok(Arc::new(Self {
@@ -107,7 +107,7 @@ impl Service {
         }))
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ServiceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -168,7 +168,7 @@ impl Service {
     }
 
     /// Frees a session's models and samplers. Its checkpoints stay on disk.
-    fn end(&self, state: &mut State, id: &str) {
+    fn end(&self, state: &mut ServiceState, id: &str) {
         let Some(session) = state.sessions.remove(id) else {
             return;
         };
@@ -180,7 +180,7 @@ impl Service {
         state.samplers.retain(|name, _| !name.starts_with(&prefix));
     }
 
-    fn known(&self, base_model: &str) -> Result<(), HttpError> {
+    fn check_base_model(&self, base_model: &str) -> Result<(), HttpError> {
         if self.names.iter().any(|name| name == base_model) {
             return Ok(());
         }
@@ -194,7 +194,7 @@ impl Service {
         self: &Arc<Self>,
         request: &CreateModel,
     ) -> Result<Value, HttpError> {
-        self.known(&request.base_model)?;
+        self.check_base_model(&request.base_model)?;
         let wanted = &request.lora_config;
         let module = |module: &LoraModule| match module {
             LoraModule::Gate | LoraModule::Up | LoraModule::Down => wanted.train_mlp,
@@ -381,7 +381,7 @@ impl Service {
                 Some(self.store.folder(&place))
             }
             (None, Some(name)) => {
-                self.known(name)?;
+                self.check_base_model(name)?;
                 None
             }
             (None, None) => return Err(HttpError::new(422, "base_model or model_path is missing")),
@@ -408,7 +408,7 @@ impl Service {
             let service = Arc::clone(self);
             tokio::spawn(async move {
                 let sampled = async { ask.reply(&service, ask.plan(&service)?).await };
-                promise.keep(sampled.await);
+                promise.fulfil(sampled.await);
             });
         }
         Ok(reply)
@@ -420,7 +420,7 @@ fn no_model(id: &str) -> HttpError {
     HttpError::new(404, format!("there is no model {id}: {why}"))
 }
 
-fn drop_snapshot(state: &mut State, name: &str) {
+fn drop_snapshot(state: &mut ServiceState, name: &str) {
     let sampler = state.samplers.remove(name);
     let folder = sampler.and_then(|sampler| sampler.folder);
     let is_used = state.samplers.values().any(|other| other.folder == folder);

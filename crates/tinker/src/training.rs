@@ -82,15 +82,15 @@ impl TrainingRun {
     ) -> Result<Self, HttpError> {
         check_memory(&decoder, lora)?;
         let adapter = Adapter::init(lora, decoder.config(), seed).map_err(|e| explain(e.into()))?;
-        Self::of(Trainer::new(decoder, adapter, TrainerOptions::default()))
+        Self::from_trainer(Trainer::new(decoder, adapter, TrainerOptions::default()))
     }
 
     pub(crate) fn load(decoder: Arc<Decoder>, saved: &SavedTrainer) -> Result<Self, HttpError> {
         check_memory(&decoder, &saved.lora)?;
-        Self::of(Trainer::load(decoder, saved, TrainerOptions::default()))
+        Self::from_trainer(Trainer::load(decoder, saved, TrainerOptions::default()))
     }
 
-    fn of(trainer: Result<Trainer, TrainError>) -> Result<Self, HttpError> {
+    fn from_trainer(trainer: Result<Trainer, TrainError>) -> Result<Self, HttpError> {
         Ok(Self {
             trainer: trainer.map_err(explain)?,
             stats: LossStats::default(),
@@ -108,7 +108,7 @@ impl TrainingRun {
             )));
         }
         let decoder = Arc::clone(self.trainer.decoder());
-        *self = Self::of(Trainer::load(decoder, saved, TrainerOptions::default()))?;
+        *self = Self::from_trainer(Trainer::load(decoder, saved, TrainerOptions::default()))?;
         Ok(())
     }
 
