@@ -208,7 +208,7 @@ pub fn chat_template_seeds() -> Vec<Vec<u8>> {
 pub fn verify(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (reference, completion) = text.split_once('\n').unwrap_or((text, text));
-    ReferenceAnswer::read(reference).judge(completion, Some(reference));
+    ReferenceAnswer::read(reference).verify(completion, Some(reference));
     for config in [MathConfig::reference(), MathConfig::tina()] {
         config.verify(reference, completion);
         // Wrapping the completion in `\boxed` makes it reach the LaTeX parser more often.

@@ -8,7 +8,7 @@ use std::{
 use rayon::prelude::*;
 use serde_json::{Value, json};
 use tina_data::Text;
-use tina_reward::Judge;
+use tina_reward::Verifier;
 
 use crate::{Failure, lines};
 
@@ -41,9 +41,9 @@ enum Compat {
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let judge = match args.compat {
-        None => Judge::Answer,
-        Some(Compat::Tina) => Judge::Paper,
-        Some(Compat::MathVerify) => Judge::MathVerify,
+        None => Verifier::General,
+        Some(Compat::Tina) => Verifier::Paper,
+        Some(Compat::MathVerify) => Verifier::MathVerify,
     };
     let mut input = lines::open(args.input.as_deref())?;
     let mut out = std::io::stdout().lock();
@@ -92,14 +92,14 @@ fn batch(input: &mut Text) -> std::io::Result<Vec<Vec<u8>>> {
 }
 
 /// Returns the verifier's result or a parse error as JSON, or `None` for a blank line.
-fn reply(judge: Judge, number: usize, line: &[u8]) -> Option<Value> {
+fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
     let judged = || {
         let Some(line) = lines::Line::read(line)? else {
             return Ok(None);
         };
         let (reference, completion) = (line.reference()?, line.completion()?);
         let question = line.text("question")?.unwrap_or_default();
-        let judgement = judge.explain(&reference, &completion, &question);
+        let judgement = judge.verify(&reference, &completion, &question);
         Ok(Some(json!({
             "verdict": judgement.outcome.verdict(),
             "gold": reference.kind().to_string(),
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     fn replied(line: &str) -> serde_json::Value {
-        serde_json::to_value(reply(Judge::Answer, 7, line.as_bytes())).unwrap()
+        serde_json::to_value(reply(Verifier::General, 7, line.as_bytes())).unwrap()
     }
 
     #[test]

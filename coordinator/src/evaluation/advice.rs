@@ -10,7 +10,7 @@ use tina_data::{
     answer_kinds::{AnswerKind, mostly},
     instruction::{self, asks_itself, subject},
 };
-use tina_reward::Judge;
+use tina_reward::Verifier;
 use tina_run_state::{
     notes::{SOLVED, percent},
     questions,
@@ -60,7 +60,7 @@ pub(super) struct Findings {
     /// The length of the longest reference answer, in tokens.
     pub(super) longest_gold: u32,
     pub(super) given: GivenAnswers,
-    pub(super) judge: Option<Judge>,
+    pub(super) judge: Option<Verifier>,
     /// Whether the model is too small to benefit from step-by-step reasoning.
     pub(super) is_small: bool,
 }
@@ -230,14 +230,14 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
 
 /// Whether the prompt tells the model how to answer. If the verifier only accepts boxed answers,
 /// the prompt must mention the box.
-fn has_instruction(config: &RunConfig, judge: Option<Judge>) -> bool {
+fn has_instruction(config: &RunConfig, judge: Option<Verifier>) -> bool {
     let own = config.data.sources.iter();
     let own = own.filter_map(|source| source.prompt_template.as_deref());
     let mut all = own
         .chain([&*config.data.prompt_template])
         .chain(config.data.system_prompt.as_deref());
     match judge {
-        Some(Judge::Boxed) => all.any(|text| text.contains("boxed")),
+        Some(Verifier::Boxed) => all.any(|text| text.contains("boxed")),
         _ => all.any(|text| text.trim() != "{question}"),
     }
 }
@@ -249,7 +249,7 @@ fn instruction(config: &RunConfig, found: &Findings) -> String {
         subject(&config.data.answer_field)
     };
     match &found.given.kind {
-        _ if found.judge == Some(Judge::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
+        _ if found.judge == Some(Verifier::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
         // A reward program may score something other than code, so keep the instruction generic.
         AnswerKind::Code => "Give only the answer.".to_owned(),
         kind => instruction::instruction(kind, subject.as_deref(), !found.is_small),
@@ -341,7 +341,7 @@ mod tests {
             signal_if_doubled: 0.35,
             longest_gold: 6,
             given: given(AnswerKind::Number),
-            judge: Some(Judge::Answer),
+            judge: Some(Verifier::General),
             is_small: true,
         };
         let with = |change: &dyn Fn(&mut Findings)| {
@@ -352,7 +352,7 @@ mod tests {
         let of = |kind: AnswerKind| with(&|f| f.given = given(kind.clone()));
         let template = r#""{question}\nAnswer with a number only.""#;
         let labels = AnswerKind::Labels((0..77).map(|label| label.to_string()).collect());
-        let boxed = with(&|f| (f.unreadable, f.judge) = (0.9, Some(Judge::Boxed)));
+        let boxed = with(&|f| (f.unreadable, f.judge) = (0.9, Some(Verifier::Boxed)));
         let boxes = r#""{question} Be short.\nPut the answer into \\boxed{{}}.""#;
         for (config, found, key, value) in [
             (&told, boxed, "data.prompt_template", boxes),

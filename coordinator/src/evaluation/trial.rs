@@ -6,7 +6,7 @@ use serde::Serialize;
 use tina_config::{RunConfig, Shares};
 use tina_data::{Dataset, Prompt, ReferenceReport, answer_kinds::AnswerKind};
 use tina_model::{LoraConfig, TextModel};
-use tina_reward::{Judge, ReferenceAnswer};
+use tina_reward::{ReferenceAnswer, Verifier};
 use tina_run_state::{
     Completion, RoundId,
     statistics::{Estimate, Tally, mean_share, pass_at_1},
@@ -249,7 +249,7 @@ fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
 fn is_readable(
     completion: &Completion,
     prompt: &Prompt,
-    judge: Option<Judge>,
+    judge: Option<Verifier>,
     labels: &[ReferenceAnswer],
 ) -> bool {
     if completion.correct {
@@ -258,7 +258,7 @@ fn is_readable(
     let Some(judge) = judge else {
         return completion.judged;
     };
-    let explain = |reference| judge.explain(reference, &completion.text, &prompt.text);
+    let explain = |reference| judge.verify(reference, &completion.text, &prompt.text);
     if labels.is_empty() {
         return explain(&prompt.reference).answer.is_some();
     }

@@ -23,8 +23,8 @@ use tina_data::{Prompt, object};
 use tina_model::Tokenizer;
 use tina_net::platform;
 use tina_reward::{
-    CompletionView, External, Finding, Judge, Needs, NotJudged, OutcomeCache, ReferenceAnswer,
-    Reward, RewardKind, Share, Tokens, Verdict, llm_judge::Task,
+    CompletionView, External, Finding, Needs, NotJudged, OutcomeCache, ReferenceAnswer, Reward,
+    RewardKind, Share, Tokens, Verdict, Verifier, llm_judge::Task,
 };
 use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
@@ -471,7 +471,7 @@ impl Scorer {
     ) -> Option<ScoringInput> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         // Some models delimit tool calls with special tokens, which the tool call verifier needs.
-        let decoded = if rules.any(|rule| rule.judge() == Some(Judge::Calls)) {
+        let decoded = if rules.any(|rule| rule.judge() == Some(Verifier::ToolCalls)) {
             tina_chat::decode_with_tool_markers(completion.tokens(), tokenizer)
         } else {
             tokenizer.decode(completion.tokens(), true)

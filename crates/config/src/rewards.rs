@@ -1,7 +1,7 @@
 //! Defaults and checks of `[[reward]]` that depend on other sections.
 
 use tina_config_schema::Reader;
-use tina_reward::{Accuracy, Judge, Reward, RewardKind};
+use tina_reward::{Accuracy, Reward, RewardKind, Verifier};
 
 use super::{RewardAggregation, RunConfig};
 
@@ -47,7 +47,7 @@ impl RunConfig {
     }
 
     /// The verifier of the evaluation's reward, if that reward compares with a reference answer.
-    pub fn eval_judge(&self) -> Option<Judge> {
+    pub fn eval_judge(&self) -> Option<Verifier> {
         self.reward.get(self.eval_reward())?.kind.rule().judge()
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
-use tina_reward::{Judge, ReferenceAnswer, calls::shown_gold};
+use tina_reward::{ReferenceAnswer, Verifier, calls::shown_gold};
 use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
@@ -104,11 +104,11 @@ pub(crate) fn batch(
 
 fn sample(
     scored: &Completion,
-    judge: Option<Judge>,
+    judge: Option<Verifier>,
     reference: &ReferenceAnswer,
     prompt: &str,
 ) -> ShownSample {
-    let judged = judge.map(|judge| judge.explain(reference, &scored.text, prompt));
+    let judged = judge.map(|judge| judge.verify(reference, &scored.text, prompt));
     let rewards = scored.rewards.iter();
     let rewards = rewards.map(|reward| (reward.name.to_string(), reward.value.into()));
     let reasons = scored.rewards.iter();

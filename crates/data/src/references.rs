@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use rayon::prelude::*;
 use serde::Serialize;
 use tina_reward::{
-    Comma, Judge, ReferenceAnswer, Reward,
+    Comma, ReferenceAnswer, Reward, Verifier,
     calls::{names_of_gold, shown_gold},
 };
 
@@ -121,27 +121,31 @@ impl ReferenceReport {
 
 /// Finds the first reward with non-zero weight that can't score against this answer. Returns the
 /// reward's name, its verifier and the reason.
-fn unjudged(reference: &ReferenceAnswer, rewards: &[Reward]) -> Option<(String, Judge, String)> {
+fn unjudged(reference: &ReferenceAnswer, rewards: &[Reward]) -> Option<(String, Verifier, String)> {
     let mut counting = rewards.iter().filter(|reward| reward.weight != 0.0);
     counting.find_map(|reward| {
         let judge = reward.kind.rule().judge()?;
-        Some((reward.name.clone(), judge, judge.unjudged(reference)?))
+        Some((
+            reward.name.clone(),
+            judge,
+            judge.unscorable_reason(reference)?,
+        ))
     })
 }
 
 /// Suggests a config change for reference answers that this verifier can't use.
-fn help(judge: Judge) -> &'static str {
+fn help(judge: Verifier) -> &'static str {
     match judge {
-        Judge::Numeric => {
+        Verifier::Numeric => {
             "reward.kind = \"accuracy\" also handles non-numeric answers, or data.answer = \"number\" skips them"
         }
-        Judge::MathVerify | Judge::Paper | Judge::Reversed => {
+        Verifier::MathVerify | Verifier::Paper | Verifier::Reversed => {
             "this verifier expects LaTeX between dollar signs: set data.answer_template = \"${answer}$\""
         }
         // The tool call verifier accepts any reference answer. Plain text means that no call is
         // expected.
-        Judge::Calls => "",
-        Judge::Answer | Judge::Boxed => {
+        Verifier::ToolCalls => "",
+        Verifier::General | Verifier::Boxed => {
             "set data.answer_field to a field with only the final answer, or set data.answer = \"parseable\" \
              to skip answers that don't parse"
         }

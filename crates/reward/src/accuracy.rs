@@ -7,7 +7,7 @@
 use tina_config_schema::section;
 use tina_verifier::{Difference, Outcome};
 
-use crate::{Compat, CompletionView, Finding, Judge, Rule, VerifierName};
+use crate::{Compat, CompletionView, Finding, Rule, Verifier, VerifierName};
 
 section! {
     /// 1 if the completion's answer equals the reference answer, else 0.
@@ -42,14 +42,14 @@ fn no_empty_text(texts: &[String]) -> Option<String> {
 }
 
 impl Accuracy {
-    fn selected_verifier(&self) -> Judge {
+    fn selected_verifier(&self) -> Verifier {
         let reversed = self.compat == Some(Compat::OpenR1Base);
-        Judge::of(self.judge, self.compat, reversed)
+        Verifier::from_config(self.judge, self.compat, reversed)
     }
 }
 
 impl Rule for Accuracy {
-    fn judge(&self) -> Option<Judge> {
+    fn judge(&self) -> Option<Verifier> {
         Some(self.selected_verifier())
     }
 
@@ -59,7 +59,7 @@ impl Rule for Accuracy {
         let after = |end: &String| completion.text.rsplit_once(end.as_str());
         let outcome = match self.after.iter().find_map(after) {
             _ if self.after.is_empty() => completion.outcome(verifier),
-            Some((_, rest)) => verifier.explain(reference, rest, completion.prompt).outcome,
+            Some((_, rest)) => verifier.verify(reference, rest, completion.prompt).outcome,
             None => Outcome::Different(Difference::NoAnswer),
         };
         let correct = match self.compat {
@@ -77,7 +77,7 @@ impl Rule for Accuracy {
 macro_rules! verifier_rewards {
     ($($rule:ident),*) => {$(
         impl Rule for $rule {
-            fn judge(&self) -> Option<Judge> {
+            fn judge(&self) -> Option<Verifier> {
                 Some(Judge::$rule)
             }
 

@@ -13,7 +13,7 @@ mod reader;
 #[cfg(test)]
 mod samples;
 
-pub(crate) use expected::judge;
+pub(crate) use expected::verify_tool_calls;
 pub use expected::{WantedCall, calls_of_answer, names_of_gold, share_of_calls, shown_gold};
 use reader::Reader;
 

@@ -4,7 +4,7 @@ use std::{borrow::Cow, cell::RefCell};
 
 use tina_verifier::{Judgement, Outcome};
 
-use crate::{Compat, Judge, ReferenceAnswer};
+use crate::{Compat, ReferenceAnswer, Verifier};
 
 /// The available information about a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct CompletionView<'a> {
 
 /// Caches each verifier's result for one completion.
 #[derive(Debug, Default)]
-pub struct OutcomeCache(RefCell<Vec<(Judge, Judgement)>>);
+pub struct OutcomeCache(RefCell<Vec<(Verifier, Judgement)>>);
 
 impl CompletionView<'_> {
     /// Returns the completion, prefixed with any tags that end the prompt. For example, a chat
@@ -60,16 +60,16 @@ impl CompletionView<'_> {
         }
     }
 
-    pub(crate) fn outcome(&self, verifier: Judge) -> Outcome {
+    pub(crate) fn outcome(&self, verifier: Verifier) -> Outcome {
         self.verification(verifier).outcome
     }
 
     /// Returns the answer that the verifier extracted from the completion.
-    pub fn answer(&self, verifier: Judge) -> Option<String> {
+    pub fn answer(&self, verifier: Verifier) -> Option<String> {
         self.verification(verifier).answer
     }
 
-    fn verification(&self, verifier: Judge) -> Judgement {
+    fn verification(&self, verifier: Verifier) -> Judgement {
         let OutcomeCache(outcomes) = &self.outcomes;
         if let Some((_, known)) = outcomes
             .borrow()
@@ -78,7 +78,7 @@ impl CompletionView<'_> {
         {
             return known.clone();
         }
-        let verification = verifier.explain(self.reference, self.text, self.prompt);
+        let verification = verifier.verify(self.reference, self.text, self.prompt);
         outcomes.borrow_mut().push((verifier, verification.clone()));
         verification
     }
@@ -93,7 +93,7 @@ impl CompletionView<'_> {
     /// like Python), and count every answer as correct if there is no reference answer.
     pub(crate) fn measure(
         &self,
-        verifier: Judge,
+        verifier: Verifier,
         compat: Option<Compat>,
     ) -> Result<(u64, bool), String> {
         let outcome = self.outcome(verifier);

@@ -8,7 +8,7 @@
 
 use tina_config_schema::section;
 
-use crate::{Compat, CompletionView, Finding, Judge, Rule, Verdict, VerifierName};
+use crate::{Compat, CompletionView, Finding, Rule, Verdict, Verifier, VerifierName};
 
 /// The default `max_len` of the early implementations, in characters.
 const EARLY_MAX_LEN: u64 = 1000;
@@ -41,8 +41,8 @@ section! {
 }
 
 impl Rule for Cosine {
-    fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
-        let verifier = Judge::beside_length(self.judge, self.compat);
+    fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
+        let verifier = Verifier::for_length_reward(self.judge, self.compat);
         Some((verifier, self.compat))
     }
 
@@ -53,7 +53,7 @@ impl Rule for Cosine {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let verifier = Judge::beside_length(self.judge, self.compat);
+        let verifier = Verifier::for_length_reward(self.judge, self.compat);
         if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_gold() {
             return Verdict::Scored(1.0).into();
         }

@@ -13,7 +13,7 @@ use regex::{Regex, regex};
 use tina_config_schema::section;
 
 use crate::{
-    Compat, CompletionView, Finding, Judge, Rule, Share, VerifierName, pattern::Pattern,
+    Compat, CompletionView, Finding, Rule, Share, Verifier, VerifierName, pattern::Pattern,
     rule::range,
 };
 
@@ -46,7 +46,7 @@ macro_rules! l1 {
             fn keys(&self) -> Keys<'_> {
                 let usual = regex!(r"Think for (?:a maximum of |maximum )?(\d+) tokens");
                 Keys {
-                    verifier: Judge::beside_length(self.judge, self.compat),
+                    verifier: Verifier::for_length_reward(self.judge, self.compat),
                     target: self.target,
                     pattern: self.target_pattern.as_ref().map_or(usual, |pattern| &pattern.0),
                     compat: self.compat,
@@ -82,7 +82,7 @@ l1! {
 
 /// The settings that both L1 rewards share.
 struct Keys<'a> {
-    verifier: Judge,
+    verifier: Verifier,
     target: Option<u64>,
     pattern: &'a Regex,
     compat: Option<Compat>,
@@ -109,7 +109,7 @@ trait L1 {
 }
 
 impl<T: L1> Rule for T {
-    fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
+    fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
         let keys = self.keys();
         Some((keys.verifier, keys.compat))
     }

@@ -9,7 +9,7 @@
 
 use tina_config_schema::section;
 
-use crate::{Compat, CompletionView, Finding, Judge, Rule, Share, VerifierName, rule::range};
+use crate::{Compat, CompletionView, Finding, Rule, Share, Verifier, VerifierName, rule::range};
 
 section! {
     /// Length penalty: completions that are shorter than the others of their group earn more.
@@ -24,8 +24,8 @@ section! {
 }
 
 impl Rule for Length {
-    fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
-        let verifier = Judge::beside_length(self.judge, self.compat);
+    fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
+        let verifier = Verifier::for_length_reward(self.judge, self.compat);
         Some((verifier, self.compat))
     }
 
@@ -35,7 +35,7 @@ impl Rule for Length {
 
     /// The pending score's value is 1 for a correct answer and 0 for an incorrect one.
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        let verifier = Judge::beside_length(self.judge, self.compat);
+        let verifier = Verifier::for_length_reward(self.judge, self.compat);
         let measured = completion.measure(verifier, self.compat);
         match measured.map(|(length, correct)| (length, f64::from(correct))) {
             Ok((length, value)) => Finding::Share(Share { length, value }),

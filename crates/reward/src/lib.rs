@@ -43,7 +43,7 @@ pub use rule::{Finding, Needs, Rule, Share};
 pub use tina_verifier::{
     Comma, Kind, MathConfig, Outcome, ReferenceAnswer, behind_thoughts, literal,
 };
-pub use verifier::{Judge, VerifierName};
+pub use verifier::{Verifier, VerifierName};
 
 /// The result of one reward function for one completion.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,12 +1,12 @@
 //! The [`Rule`] trait, which every reward function implements.
 
-use crate::{Compat, CompletionView, Judge, Tokens, Verdict};
+use crate::{Compat, CompletionView, Tokens, Verdict, Verifier};
 
 /// A reward function: it declares which inputs it needs, and scores completions.
 pub trait Rule {
     /// Returns the verifier and `compat` of a reward that combines correctness with length, or
     /// `None` for any other reward.
-    fn weighs_lengths(&self) -> Option<(Judge, Option<Compat>)> {
+    fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
         None
     }
 
@@ -20,7 +20,7 @@ pub trait Rule {
     }
 
     /// Returns the verifier that this reward uses, or `None` if it doesn't depend on correctness.
-    fn judge(&self) -> Option<Judge> {
+    fn judge(&self) -> Option<Verifier> {
         self.weighs_lengths().map(|(verifier, _)| verifier)
     }
 

@@ -8,7 +8,7 @@
 use tina_config_schema::section;
 
 use crate::{
-    CompletionView, Finding, Judge, Rule, Verdict,
+    CompletionView, Finding, Rule, Verdict, Verifier,
     calls::{WantedCall, calls_of_answer, share_of_calls},
 };
 
@@ -25,8 +25,8 @@ section! {
 }
 
 impl Rule for ToolCall {
-    fn judge(&self) -> Option<Judge> {
-        Some(Judge::Calls)
+    fn judge(&self) -> Option<Verifier> {
+        Some(Verifier::ToolCalls)
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {

@@ -15,15 +15,15 @@ choices! {
 
 /// A rule-based verifier, which decides whether an answer is correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judge {
+pub enum Verifier {
     /// The general answer verifier, [`ReferenceAnswer::verify`].
-    Answer,
+    General,
     /// The last closed `\boxed{…}` must equal the reference answer.
     Boxed,
     /// The last number must equal the reference answer.
     Numeric,
     /// The tool calls must match those of the reference answer.
-    Calls,
+    ToolCalls,
     /// math-verify with its default arguments.
     MathVerify,
     /// math-verify as the paper's rewards configure it.
@@ -33,9 +33,9 @@ pub enum Judge {
     Reversed,
 }
 
-impl Judge {
+impl Verifier {
     /// Returns the verifier that the config selects, or else the one that `compat` implies.
-    pub(crate) fn of(
+    pub(crate) fn from_config(
         selected: Option<VerifierName>,
         compat: Option<Compat>,
         reversed: bool,
@@ -43,7 +43,7 @@ impl Judge {
         match (selected, compat) {
             (Some(VerifierName::Boxed), _) => Self::Boxed,
             (Some(VerifierName::Numeric), _) => Self::Numeric,
-            (None, None) => Self::Answer,
+            (None, None) => Self::General,
             (None, Some(Compat::MathVerify)) => Self::MathVerify,
             (None, Some(_)) if reversed => Self::Reversed,
             (None, Some(_)) => Self::Paper,
@@ -51,19 +51,22 @@ impl Judge {
     }
 
     /// Like [`Verifier::from_config`], for a reward that also depends on the completion's length.
-    pub(crate) fn beside_length(selected: Option<VerifierName>, compat: Option<Compat>) -> Self {
-        Self::of(selected, compat, Compat::is_early(compat))
+    pub(crate) fn for_length_reward(
+        selected: Option<VerifierName>,
+        compat: Option<Compat>,
+    ) -> Self {
+        Self::from_config(selected, compat, Compat::is_early(compat))
     }
 
     /// Returns why this verifier can't score any completion against this reference answer, or
     /// `None` if it can.
-    pub fn unjudged(self, reference: &ReferenceAnswer) -> Option<String> {
-        self.explain(reference, "", "").outcome.decided().err()
+    pub fn unscorable_reason(self, reference: &ReferenceAnswer) -> Option<String> {
+        self.verify(reference, "", "").outcome.decided().err()
     }
 
     /// Verifies a completion, and returns the outcome and the extracted answer. `prompt` is empty
     /// if it is unknown. If there are several reference answers, matching any of them is correct.
-    pub fn explain(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
+    pub fn verify(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
         let rank = |verification: &Judgement| match verification.outcome {
             Outcome::Equal => 0,
             // An inconclusive comparison might have matched, so it outranks a mismatch, unless this
@@ -79,10 +82,12 @@ impl Judge {
 
     fn compare(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
         match self {
-            Self::Answer => reference.judge(text, Some(prompt).filter(|prompt| !prompt.is_empty())),
-            Self::Boxed => reference.judge_box(text),
-            Self::Numeric => reference.judge_last_number(text),
-            Self::Calls => calls::judge(reference.text(), text, prompt),
+            Self::General => {
+                reference.verify(text, Some(prompt).filter(|prompt| !prompt.is_empty()))
+            }
+            Self::Boxed => reference.verify_boxed(text),
+            Self::Numeric => reference.verify_last_number(text),
+            Self::ToolCalls => calls::verify_tool_calls(reference.text(), text, prompt),
             Self::MathVerify => MathConfig::reference().verify(reference.text(), text),
             Self::Paper => MathConfig::tina().verify(reference.text(), text),
             Self::Reversed => MathConfig::reversed().verify(reference.text(), text),
@@ -100,15 +105,15 @@ mod tests {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
         let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
-            let correct = |verifier: Judge, text: &str| {
-                verifier.explain(&reference, text, "").outcome.verdict()
+            let correct = |verifier: Verifier, text: &str| {
+                verifier.verify(&reference, text, "").outcome.verdict()
             };
-            assert_eq!(correct(Judge::Answer, "It is NYC."), Some(true));
-            assert_eq!(correct(Judge::Answer, "New York"), Some(true));
-            assert_eq!(correct(Judge::Answer, "Boston"), Some(false));
-            assert_eq!(correct(Judge::Boxed, "\\boxed{NYC}"), Some(true));
-            assert_eq!(correct(Judge::Numeric, "so 7"), Some(true));
-            assert_eq!(Judge::Numeric.unjudged(&reference), None);
+            assert_eq!(correct(Verifier::General, "It is NYC."), Some(true));
+            assert_eq!(correct(Verifier::General, "New York"), Some(true));
+            assert_eq!(correct(Verifier::General, "Boston"), Some(false));
+            assert_eq!(correct(Verifier::Boxed, "\\boxed{NYC}"), Some(true));
+            assert_eq!(correct(Verifier::Numeric, "so 7"), Some(true));
+            assert_eq!(Verifier::Numeric.unscorable_reason(&reference), None);
         }
     }
 }

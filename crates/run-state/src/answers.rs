@@ -79,7 +79,10 @@ fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Compl
         .peekable();
     match same.peek() {
         Some(_) => same.any(|completion| completion.correct),
-        None => !matches!(reference.judge(answer, None).outcome, Outcome::Different(_)),
+        None => !matches!(
+            reference.verify(answer, None).outcome,
+            Outcome::Different(_)
+        ),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tina_data::{Example, ToolList};
-use tina_reward::{Judge, ReferenceAnswer};
+use tina_reward::{ReferenceAnswer, Verifier};
 
 use crate::Question;
 
@@ -186,12 +186,12 @@ impl Task {
     /// the same verifier as training.
     pub(crate) fn agrees(&self, example: &GeneratedExample, reply: &str) -> bool {
         let verifier = if self.has_tools() {
-            Judge::Calls
+            Verifier::ToolCalls
         } else {
-            Judge::Answer
+            Verifier::General
         };
         let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
-        let verdict = verifier.explain(&ReferenceAnswer::read(&example.answer), reply, &prompt);
+        let verdict = verifier.verify(&ReferenceAnswer::read(&example.answer), reply, &prompt);
         // The verifier leaves long texts unscored, so accept an exact match as well.
         verdict.outcome.verdict() == Some(true) || reply.trim() == example.answer.trim()
     }

@@ -65,7 +65,7 @@ fn value() -> impl Strategy<Value = String> {
 
 fn bounded(reference: &str, completion: &str) {
     let start = Instant::now();
-    ReferenceAnswer::read(reference).judge(completion, Some(completion));
+    ReferenceAnswer::read(reference).verify(completion, Some(completion));
     assert!(
         start.elapsed() < Duration::from_secs(2),
         "{reference} {completion}"
@@ -105,7 +105,7 @@ proptest! {
     ) {
         for reference in [known, &any] {
             for completion in [prose.clone(), format!("\\boxed{{{prose}}}"), format!("Answer: {prose}")] {
-                let verification = ReferenceAnswer::read(reference).judge(&completion, question.as_deref());
+                let verification = ReferenceAnswer::read(reference).verify(&completion, question.as_deref());
                 prop_assert_ne!(verification.outcome, Outcome::Equal, "{} {}", reference, completion);
             }
         }

@@ -96,7 +96,7 @@ fn a_reference_answer_matches_itself_and_no_other_of_its_category() {
                     tally.count(
                         &reference,
                         &answer,
-                        &reference.judge(&answer, None),
+                        &reference.verify(&answer, None),
                         correct,
                     );
                 }
@@ -139,14 +139,14 @@ fn reference_answers_of_a_folder() {
             let solution = row["solution"].as_str().unwrap_or_default();
             let start = Instant::now();
             let text = format!("{solution}\n\nThe final answer is $\\boxed{{{answer}}}$.");
-            let verification = reference.judge(&text, row["problem"].as_str());
+            let verification = reference.verify(&text, row["problem"].as_str());
             seconds += start.elapsed().as_secs_f64();
             repeated.count(&reference, answer, &verification, true);
             for text in written_otherwise(answer, reference.kind()) {
-                otherwise.judge(&reference, &text, true);
+                otherwise.verify(&reference, &text, true);
             }
             for text in made_wrong(answer, reference.kind()) {
-                changed.judge(&reference, &text, false);
+                changed.verify(&reference, &text, false);
             }
         }
         let rate = repeated.all as f64 / seconds;
@@ -179,8 +179,8 @@ struct Tally {
 }
 
 impl Tally {
-    fn judge(&mut self, reference: &ReferenceAnswer, answer: &str, correct: bool) {
-        let verification = reference.judge(&format!("So it is $\\boxed{{{answer}}}$."), None);
+    fn verify(&mut self, reference: &ReferenceAnswer, answer: &str, correct: bool) {
+        let verification = reference.verify(&format!("So it is $\\boxed{{{answer}}}$."), None);
         self.count(reference, answer, &verification, correct);
     }
 

@@ -7,7 +7,7 @@ use tina_config::RunConfig;
 use tina_coordinator::evaluation::{Evaluated, EvaluationReport, SuiteExamples};
 use tina_data::answer_kinds::AnswerKind;
 use tina_hub::OpenAiServer;
-use tina_reward::Judge;
+use tina_reward::Verifier;
 use tina_run_state::statistics::{Estimate, mean_share};
 use tina_synthetic_data::{Price, Question, RemoteModel, Reply};
 
@@ -42,7 +42,7 @@ pub(super) struct Baseline {
     name: String,
     server: OpenAiServer,
     price: Option<Price>,
-    judge: Judge,
+    judge: Verifier,
 }
 
 /// One model's results on one suite.
@@ -68,7 +68,7 @@ impl Baseline {
             return Ok(None);
         };
         let judge = if !own_rewards {
-            Some(Judge::Answer)
+            Some(Verifier::General)
         } else if config.has_environment() {
             None
         } else {
@@ -104,7 +104,7 @@ impl Baseline {
             let mut correct = Vec::new();
             for ((example, _), reply) in suite.problems.iter().zip(&replies) {
                 let (reference, prompt) = (&example.answer, &example.prompt);
-                let judged = self.judge.explain(reference, &reply.text, prompt);
+                let judged = self.judge.verify(reference, &reply.text, prompt);
                 correct.push(f64::from(judged.outcome.verdict() == Some(true)));
             }
             let mean = |of: &dyn Fn(&Reply) -> f64| {

@@ -281,8 +281,8 @@ impl<'a> Improver<'a> {
             None
         };
         let is_same = if wanted.is_empty() {
-            let judged = |judge: tina_reward::Judge| {
-                judge.explain(
+            let judged = |judge: tina_reward::Verifier| {
+                judge.verify(
                     &ReferenceAnswer::read(&correction.answer),
                     text,
                     &correction.prompt,

@@ -357,7 +357,7 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
     assert_eq!(example.prompt, "Capital of France?\n\nA) Rome\nB) Paris");
     let judged = |text: &str| {
         let prompt = format!("user\n{}\nassistant\n", example.prompt);
-        let judgement = tina_reward::Judge::Answer.explain(&example.answer, text, &prompt);
+        let judgement = tina_reward::Verifier::General.verify(&example.answer, text, &prompt);
         judgement.outcome.verdict()
     };
     for (text, correct) in [
@@ -383,7 +383,7 @@ fn commas_before_decimals_are_told_by_the_files_answers() {
     let source: Source = file.path().display().to_string().parse().expect("a source");
     let read = read_problems(&source, &RowFormat::default(), BadRows::Fail).expect("rows");
     assert!(read.report.decimal_comma);
-    let judgement = read.problems[1].answer.judge("It is 0.25.", None);
+    let judgement = read.problems[1].answer.verify("It is 0.25.", None);
     assert_eq!(judgement.outcome.verdict(), Some(true));
 }
 

@@ -229,7 +229,7 @@ pub fn share_of_calls(expected: &[WantedCall], given: &[Call]) -> f64 {
 }
 
 /// Verifies the tool calls in a text against the reference answer.
-pub(crate) fn judge(reference: &str, text: &str, prompt: &str) -> Judgement {
+pub(crate) fn verify_tool_calls(reference: &str, text: &str, prompt: &str) -> Judgement {
     let expected = WantedCall::of_gold(reference);
     let given = calls_of_answer(text, &expected, prompt);
     let outcome = match share_of_calls(&expected, &given) {

@@ -163,10 +163,10 @@ impl ReferenceAnswer {
     ///
     /// Extraction takes time linear in the completion's length, and the comparison takes bounded
     /// time. This never panics.
-    pub fn judge(&self, completion: &str, question: Option<&str>) -> Judgement {
+    pub fn verify(&self, completion: &str, question: Option<&str>) -> Judgement {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
-        let verification = self.judge_found(question, |reference, fuel| {
+        let verification = self.verify_extracted(question, |reference, fuel| {
             find::Search {
                 reference,
                 question,
@@ -178,7 +178,7 @@ impl ReferenceAnswer {
         // row.
         let is_open = verification.outcome != Outcome::Equal && !text.contains('[');
         if is_open && let Some(lines) = layout::grid_in_lines(self.text()) {
-            let in_lines = Self::judge(&Self::read(&lines), completion, question);
+            let in_lines = Self::verify(&Self::read(&lines), completion, question);
             if in_lines.outcome == Outcome::Equal {
                 return in_lines;
             }
@@ -187,15 +187,15 @@ impl ReferenceAnswer {
     }
 
     /// Verifies only the content of the completion's last `\boxed{…}`.
-    pub fn judge_box(&self, completion: &str) -> Judgement {
+    pub fn verify_boxed(&self, completion: &str) -> Judgement {
         let text = text::in_ascii(completion);
-        self.judge_found(None, |_, fuel| {
+        self.verify_extracted(None, |_, fuel| {
             Some(Answer::read(&find::last_box(&text)?.0, false, fuel))
         })
     }
 
     /// Verifies the last number of a completion, which must equal this answer exactly.
-    pub fn judge_last_number(&self, completion: &str) -> Judgement {
+    pub fn verify_last_number(&self, completion: &str) -> Judgement {
         let answer = number::last(completion);
         let outcome = match &self.meaning().number {
             None => Outcome::NotJudged(Unjudged::NotANumber(self.text().to_owned())),
@@ -207,7 +207,7 @@ impl ReferenceAnswer {
         Judgement { outcome, answer }
     }
 
-    fn judge_found(
+    fn verify_extracted(
         &self,
         question: Option<&str>,
         find: impl FnOnce(&Answer, &mut Fuel) -> Option<Answer>,

@@ -22,7 +22,7 @@ fn pairs_are_verified_as_labelled() {
             let case: serde_json::Value = serde_json::from_str(line).unwrap();
             let field = |name: &str| case[name].as_str();
             let reference = ReferenceAnswer::read(field("gold").unwrap());
-            let verification = reference.judge(field("completion").unwrap(), field("question"));
+            let verification = reference.verify(field("completion").unwrap(), field("question"));
             count += 1;
             if verification.outcome.verdict() != case["expected"].as_bool() {
                 let name = path.file_name().unwrap().display();
@@ -55,7 +55,7 @@ fn pairs_of_each_category_get_the_expected_reward() {
         let case: serde_json::Value = serde_json::from_str(line).unwrap();
         let field = |name: &str| case[name].as_str();
         let reference = ReferenceAnswer::read(field("gold").unwrap());
-        let verification = reference.judge(field("completion").unwrap(), field("question"));
+        let verification = reference.verify(field("completion").unwrap(), field("question"));
         let correct = verification.outcome == Outcome::Equal;
         let [all, agree] = kinds
             .entry(field("why").unwrap_or_default().to_owned())
