@@ -101,7 +101,7 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
         let question = line.text("question")?.unwrap_or_default();
         let judgement = judge.verify(&reference, &completion, &question);
         Ok(Some(json!({
-            "verdict": judgement.outcome.verdict(),
+            "verdict": judgement.outcome.is_correct(),
             "gold": reference.kind().to_string(),
             "answer": judgement.answer,
             "reason": judgement.outcome.reason(),

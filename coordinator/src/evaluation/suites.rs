@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(references.len(), 4);
         for (example, answer) in examples.iter().zip(["2", "1008", "0.5", "1.6"]) {
             assert_eq!(
-                example.answer.verify(answer, None).outcome.verdict(),
+                example.answer.verify(answer, None).outcome.is_correct(),
                 Some(true),
                 "{answer}"
             );

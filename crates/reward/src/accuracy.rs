@@ -5,7 +5,7 @@
 //! The `after` key follows `reasoning_accuracy_reward` in TRL's `trl/rewards/accuracy_rewards.py`.
 
 use tina_config_schema::section;
-use tina_verifier::{Difference, Outcome};
+use tina_verifier::{Difference, VerifyOutcome};
 
 use crate::{Compat, CompletionView, Finding, Rule, Verifier, VerifierName};
 
@@ -60,14 +60,14 @@ impl Rule for Accuracy {
         let outcome = match self.after.iter().find_map(after) {
             _ if self.after.is_empty() => completion.outcome(verifier),
             Some((_, rest)) => verifier.verify(reference, rest, completion.prompt).outcome,
-            None => Outcome::Different(Difference::NoAnswer),
+            None => VerifyOutcome::Different(Difference::NoAnswer),
         };
         let correct = match self.compat {
-            Some(Compat::OpenR1Base) => Ok(outcome.published()),
+            Some(Compat::OpenR1Base) => Ok(outcome.is_correct_as_published()),
             // The published code scores 0 if there is a reference answer but verification is
             // inconclusive.
-            Some(_) if !outcome.lacks_gold() => Ok(outcome == Outcome::Equal),
-            _ => outcome.decided(),
+            Some(_) if !outcome.lacks_reference() => Ok(outcome == VerifyOutcome::Equal),
+            _ => outcome.correctness(),
         };
         correct.map(f64::from).into()
     }
@@ -82,7 +82,7 @@ macro_rules! verifier_rewards {
             }
 
             fn score(&self, completion: &CompletionView<'_>) -> Finding {
-                completion.outcome(Judge::$rule).decided().map(f64::from).into()
+                completion.outcome(Judge::$rule).correctness().map(f64::from).into()
             }
         }
     )*};

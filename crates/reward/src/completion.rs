@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, cell::RefCell};
 
-use tina_verifier::{Judgement, Outcome};
+use tina_verifier::{Verification, VerifyOutcome};
 
 use crate::{Compat, ReferenceAnswer, Verifier};
 
@@ -43,7 +43,7 @@ pub struct CompletionView<'a> {
 
 /// Caches each verifier's result for one completion.
 #[derive(Debug, Default)]
-pub struct OutcomeCache(RefCell<Vec<(Verifier, Judgement)>>);
+pub struct OutcomeCache(RefCell<Vec<(Verifier, Verification)>>);
 
 impl CompletionView<'_> {
     /// Returns the completion, prefixed with any tags that end the prompt. For example, a chat
@@ -60,7 +60,7 @@ impl CompletionView<'_> {
         }
     }
 
-    pub(crate) fn outcome(&self, verifier: Verifier) -> Outcome {
+    pub(crate) fn outcome(&self, verifier: Verifier) -> VerifyOutcome {
         self.verification(verifier).outcome
     }
 
@@ -69,7 +69,7 @@ impl CompletionView<'_> {
         self.verification(verifier).answer
     }
 
-    fn verification(&self, verifier: Verifier) -> Judgement {
+    fn verification(&self, verifier: Verifier) -> Verification {
         let OutcomeCache(outcomes) = &self.outcomes;
         if let Some((_, known)) = outcomes
             .borrow()
@@ -99,9 +99,9 @@ impl CompletionView<'_> {
         let outcome = self.outcome(verifier);
         if Compat::is_early(compat) {
             let characters = self.text.chars().count() as u64;
-            return Ok((characters, outcome.published()));
+            return Ok((characters, outcome.is_correct_as_published()));
         }
-        Ok((self.length()?, outcome.decided()?))
+        Ok((self.length()?, outcome.correctness()?))
     }
 }
 

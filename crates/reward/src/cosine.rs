@@ -54,7 +54,7 @@ impl Rule for Cosine {
 
     fn score(&self, completion: &CompletionView<'_>) -> Finding {
         let verifier = Verifier::for_length_reward(self.judge, self.compat);
-        if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_gold() {
+        if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_reference() {
             return Verdict::Scored(1.0).into();
         }
         let value = |(length, correct)| self.value(length, correct);

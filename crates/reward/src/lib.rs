@@ -41,7 +41,7 @@ pub use external::External;
 pub use reward::{NotJudged, Reward, RewardKind};
 pub use rule::{Finding, Needs, Rule, Share};
 pub use tina_verifier::{
-    Comma, Kind, MathConfig, Outcome, ReferenceAnswer, behind_thoughts, literal,
+    Comma, Kind, MathConfig, ReferenceAnswer, VerifyOutcome, behind_thoughts, literal,
 };
 pub use verifier::{Verifier, VerifierName};
 

@@ -1,7 +1,7 @@
 //! The rule-based verifiers that rewards use to decide whether an answer is correct.
 
 use tina_config_schema::choices;
-use tina_verifier::{Judgement, MathConfig, Outcome};
+use tina_verifier::{MathConfig, Verification, VerifyOutcome};
 
 use crate::{Compat, ReferenceAnswer, calls};
 
@@ -61,26 +61,26 @@ impl Verifier {
     /// Returns why this verifier can't score any completion against this reference answer, or
     /// `None` if it can.
     pub fn unscorable_reason(self, reference: &ReferenceAnswer) -> Option<String> {
-        self.verify(reference, "", "").outcome.decided().err()
+        self.verify(reference, "", "").outcome.correctness().err()
     }
 
     /// Verifies a completion, and returns the outcome and the extracted answer. `prompt` is empty
     /// if it is unknown. If there are several reference answers, matching any of them is correct.
-    pub fn verify(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
-        let rank = |verification: &Judgement| match verification.outcome {
-            Outcome::Equal => 0,
+    pub fn verify(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Verification {
+        let rank = |verification: &Verification| match verification.outcome {
+            VerifyOutcome::Equal => 0,
             // An inconclusive comparison might have matched, so it outranks a mismatch, unless this
             // verifier can't use that reference answer at all.
-            Outcome::NotJudged(_) if verification.outcome.lacks_gold() => 3,
-            Outcome::NotJudged(_) => 1,
-            Outcome::Different(_) => 2,
+            VerifyOutcome::Unscored(_) if verification.outcome.lacks_reference() => 3,
+            VerifyOutcome::Unscored(_) => 1,
+            VerifyOutcome::Different(_) => 2,
         };
         let compare = |one| self.compare(one, text, prompt);
         let best = reference.each().iter().map(compare).min_by_key(rank);
         best.unwrap_or_else(|| self.compare(reference, text, prompt))
     }
 
-    fn compare(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Judgement {
+    fn compare(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Verification {
         match self {
             Self::General => {
                 reference.verify(text, Some(prompt).filter(|prompt| !prompt.is_empty()))
@@ -106,7 +106,7 @@ mod tests {
         let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
             let correct = |verifier: Verifier, text: &str| {
-                verifier.verify(&reference, text, "").outcome.verdict()
+                verifier.verify(&reference, text, "").outcome.is_correct()
             };
             assert_eq!(correct(Verifier::General, "It is NYC."), Some(true));
             assert_eq!(correct(Verifier::General, "New York"), Some(true));

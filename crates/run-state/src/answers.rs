@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_proto::v1;
-use tina_reward::{Outcome, ReferenceAnswer, calls::names_of_gold};
+use tina_reward::{ReferenceAnswer, VerifyOutcome, calls::names_of_gold};
 
 use crate::{Completion, statistics::Tally};
 
@@ -81,7 +81,7 @@ fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Compl
         Some(_) => same.any(|completion| completion.correct),
         None => !matches!(
             reference.verify(answer, None).outcome,
-            Outcome::Different(_)
+            VerifyOutcome::Different(_)
         ),
     }
 }

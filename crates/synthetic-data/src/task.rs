@@ -193,7 +193,7 @@ impl Task {
         let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
         let verdict = verifier.verify(&ReferenceAnswer::read(&example.answer), reply, &prompt);
         // The verifier leaves long texts unscored, so accept an exact match as well.
-        verdict.outcome.verdict() == Some(true) || reply.trim() == example.answer.trim()
+        verdict.outcome.is_correct() == Some(true) || reply.trim() == example.answer.trim()
     }
 
     /// Converts an example to a row of the output file.

@@ -17,7 +17,9 @@ mod pattern;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 pub use answer::{Comma, Kind, ReferenceAnswer};
-pub use math::{Difference, Judgement, MathConfig, Outcome, Unjudged, parse::ParseError};
+pub use math::{
+    Difference, MathConfig, UnscoredReason, Verification, VerifyOutcome, parse::ParseError,
+};
 
 /// Returns a deterministic hash, which is the same in every run.
 pub fn hash(what: impl Hash) -> u64 {

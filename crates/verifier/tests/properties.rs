@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use proptest::{collection::vec, prelude::*, sample::select};
-use tina_verifier::{MathConfig, Outcome, ReferenceAnswer};
+use tina_verifier::{MathConfig, ReferenceAnswer, VerifyOutcome};
 
 /// Fragments of answers and of the prose around them. [`SPACED`] has those that contain whitespace.
 const FRAGMENTS: &str = r##"$ $$ \[ \] \( \) \boxed{ \fbox{ } { \{ \} 0 1 7 -3 1,234 0.5 .5 5. 9^{9^{9^9}} 1e9999 10^{100} 99!!
@@ -106,7 +106,7 @@ proptest! {
         for reference in [known, &any] {
             for completion in [prose.clone(), format!("\\boxed{{{prose}}}"), format!("Answer: {prose}")] {
                 let verification = ReferenceAnswer::read(reference).verify(&completion, question.as_deref());
-                prop_assert_ne!(verification.outcome, Outcome::Equal, "{} {}", reference, completion);
+                prop_assert_ne!(verification.outcome, VerifyOutcome::Equal, "{} {}", reference, completion);
             }
         }
     }
@@ -114,14 +114,14 @@ proptest! {
     #[test]
     fn a_value_equals_itself(a in value()) {
         let verification = MathConfig::reference().verify(&format!("${a}$"), &format!("\\boxed{{{a} + 0}}"));
-        prop_assert_eq!(verification.outcome, Outcome::Equal);
+        prop_assert_eq!(verification.outcome, VerifyOutcome::Equal);
     }
 
     #[test]
     fn values_are_equal_both_ways(a in value(), b in value()) {
         let config = MathConfig::reference();
         let [one, other] = [(&a, &b), (&b, &a)].map(|(reference, answer)| {
-            config.verify(&format!("${reference}$"), &format!("\\boxed{{{answer}}}")).outcome.verdict()
+            config.verify(&format!("${reference}$"), &format!("\\boxed{{{answer}}}")).outcome.is_correct()
         });
         prop_assert_eq!(one, other);
     }

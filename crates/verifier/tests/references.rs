@@ -12,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use tina_verifier::{Judgement, Kind, ReferenceAnswer};
+use tina_verifier::{Kind, ReferenceAnswer, Verification};
 
 /// The minimum verifier accuracy on each file, for repeated, rewritten and incorrect answers.
 const LEAST: [f64; 3] = [0.99, 0.98, 0.98];
@@ -188,11 +188,11 @@ impl Tally {
         &mut self,
         reference: &ReferenceAnswer,
         answer: &str,
-        verification: &Judgement,
+        verification: &Verification,
         correct: bool,
     ) {
         self.all += 1;
-        if verification.outcome.verdict() != Some(correct) {
+        if verification.outcome.is_correct() != Some(correct) {
             let reason = verification.outcome.reason().unwrap_or_default();
             self.wrong.push(format!(
                 "{} ({}) | {answer} | {reason}",

@@ -105,7 +105,7 @@ impl Baseline {
             for ((example, _), reply) in suite.problems.iter().zip(&replies) {
                 let (reference, prompt) = (&example.answer, &example.prompt);
                 let judged = self.judge.verify(reference, &reply.text, prompt);
-                correct.push(f64::from(judged.outcome.verdict() == Some(true)));
+                correct.push(f64::from(judged.outcome.is_correct() == Some(true)));
             }
             let mean = |of: &dyn Fn(&Reply) -> f64| {
                 replies.iter().map(of).sum::<f64>() / replies.len().max(1) as f64

@@ -358,7 +358,7 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
     let judged = |text: &str| {
         let prompt = format!("user\n{}\nassistant\n", example.prompt);
         let judgement = tina_reward::Verifier::General.verify(&example.answer, text, &prompt);
-        judgement.outcome.verdict()
+        judgement.outcome.is_correct()
     };
     for (text, correct) in [
         ("B", true),
@@ -384,7 +384,7 @@ fn commas_before_decimals_are_told_by_the_files_answers() {
     let read = read_problems(&source, &RowFormat::default(), BadRows::Fail).expect("rows");
     assert!(read.report.decimal_comma);
     let judgement = read.problems[1].answer.verify("It is 0.25.", None);
-    assert_eq!(judgement.outcome.verdict(), Some(true));
+    assert_eq!(judgement.outcome.is_correct(), Some(true));
 }
 
 /// Reads a single row with the default format.

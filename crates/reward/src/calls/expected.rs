@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value, json};
 
 use super::{Call, calls, reader::type_of};
-use tina_verifier::{Difference, Judgement, Outcome};
+use tina_verifier::{Difference, Verification, VerifyOutcome};
 
 /// A tool call that the reference answer expects.
 #[derive(Clone, Debug, PartialEq)]
@@ -229,16 +229,16 @@ pub fn share_of_calls(expected: &[WantedCall], given: &[Call]) -> f64 {
 }
 
 /// Verifies the tool calls in a text against the reference answer.
-pub(crate) fn verify_tool_calls(reference: &str, text: &str, prompt: &str) -> Judgement {
+pub(crate) fn verify_tool_calls(reference: &str, text: &str, prompt: &str) -> Verification {
     let expected = WantedCall::of_gold(reference);
     let given = calls_of_answer(text, &expected, prompt);
     let outcome = match share_of_calls(&expected, &given) {
-        1.0.. => Outcome::Equal,
-        _ if given.is_empty() => Outcome::Different(Difference::NoAnswer),
-        _ => Outcome::Different(Difference::Unequal),
+        1.0.. => VerifyOutcome::Equal,
+        _ if given.is_empty() => VerifyOutcome::Different(Difference::NoAnswer),
+        _ => VerifyOutcome::Different(Difference::Unequal),
     };
     let answer = (!given.is_empty()).then(|| shown(&given));
-    Judgement { outcome, answer }
+    Verification { outcome, answer }
 }
 
 /// Formats calls for display.

@@ -34,7 +34,7 @@ use std::{
 use regex::regex;
 
 use crate::math::{
-    Difference, Judgement, Outcome, Unjudged,
+    Difference, UnscoredReason, Verification, VerifyOutcome,
     equal::evaluate::rational,
     expr::{Delimiter, Expr, Relation},
     fuel::{self, Fuel},
@@ -163,7 +163,7 @@ impl ReferenceAnswer {
     ///
     /// Extraction takes time linear in the completion's length, and the comparison takes bounded
     /// time. This never panics.
-    pub fn verify(&self, completion: &str, question: Option<&str>) -> Judgement {
+    pub fn verify(&self, completion: &str, question: Option<&str>) -> Verification {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
         let verification = self.verify_extracted(question, |reference, fuel| {
@@ -176,10 +176,10 @@ impl ReferenceAnswer {
         });
         // A grid of numbers parses as a mathematical expression, so also try it with one line per
         // row.
-        let is_open = verification.outcome != Outcome::Equal && !text.contains('[');
+        let is_open = verification.outcome != VerifyOutcome::Equal && !text.contains('[');
         if is_open && let Some(lines) = layout::grid_in_lines(self.text()) {
             let in_lines = Self::verify(&Self::read(&lines), completion, question);
-            if in_lines.outcome == Outcome::Equal {
+            if in_lines.outcome == VerifyOutcome::Equal {
                 return in_lines;
             }
         }
@@ -187,7 +187,7 @@ impl ReferenceAnswer {
     }
 
     /// Verifies only the content of the completion's last `\boxed{…}`.
-    pub fn verify_boxed(&self, completion: &str) -> Judgement {
+    pub fn verify_boxed(&self, completion: &str) -> Verification {
         let text = text::in_ascii(completion);
         self.verify_extracted(None, |_, fuel| {
             Some(Answer::read(&find::last_box(&text)?.0, false, fuel))
@@ -195,51 +195,56 @@ impl ReferenceAnswer {
     }
 
     /// Verifies the last number of a completion, which must equal this answer exactly.
-    pub fn verify_last_number(&self, completion: &str) -> Judgement {
+    pub fn verify_last_number(&self, completion: &str) -> Verification {
         let answer = number::last(completion);
         let outcome = match &self.meaning().number {
-            None => Outcome::NotJudged(Unjudged::NotANumber(self.text().to_owned())),
-            Some(reference) if answer.as_ref() == Some(reference) => Outcome::Equal,
-            Some(_) if answer.is_none() => Outcome::Different(Difference::NoAnswer),
-            Some(_) => Outcome::Different(Difference::Unequal),
+            None => VerifyOutcome::Unscored(UnscoredReason::NotANumber(self.text().to_owned())),
+            Some(reference) if answer.as_ref() == Some(reference) => VerifyOutcome::Equal,
+            Some(_) if answer.is_none() => VerifyOutcome::Different(Difference::NoAnswer),
+            Some(_) => VerifyOutcome::Different(Difference::Unequal),
         };
         let answer = answer.map(|number| number.to_string());
-        Judgement { outcome, answer }
+        Verification { outcome, answer }
     }
 
     fn verify_extracted(
         &self,
         question: Option<&str>,
         find: impl FnOnce(&Answer, &mut Fuel) -> Option<Answer>,
-    ) -> Judgement {
-        let (reference, mut fuel) = (&self.meaning().answer, Fuel::new(fuel::VERDICT));
+    ) -> Verification {
+        let (reference, mut fuel) = (&self.meaning().answer, Fuel::new(fuel::WORK_BUDGET));
         let found = find(reference, &mut fuel);
         let outcome = match &found {
-            None => Outcome::Different(Difference::NoAnswer),
+            None => VerifyOutcome::Different(Difference::NoAnswer),
             Some(answer) => {
                 let why = match (&answer.tree, &answer.parse_error) {
                     (None, Some(error)) => Difference::NotUnderstood(error.clone()),
                     _ => Difference::Unequal,
                 };
-                Outcome::of(compare::same(reference, answer, question, &mut fuel), why)
+                VerifyOutcome::from_comparison(
+                    compare::same(reference, answer, question, &mut fuel),
+                    why,
+                )
             }
         };
         let outcome = match self.kind() {
-            _ if outcome == Outcome::Equal => outcome,
+            _ if outcome == VerifyOutcome::Equal => outcome,
             Kind::NotUnderstood(_) if reference.key.is_empty() => {
-                Outcome::NotJudged(Unjudged::NoReference)
+                VerifyOutcome::Unscored(UnscoredReason::NoReference)
             }
-            Kind::NotUnderstood(why) => Outcome::NotJudged(Unjudged::ReferenceAnswer(why.clone())),
+            Kind::NotUnderstood(why) => {
+                VerifyOutcome::Unscored(UnscoredReason::ReferenceAnswer(why.clone()))
+            }
             _ => outcome,
         };
         let answer = found.map(|answer| answer.written);
-        Judgement { outcome, answer }
+        Verification { outcome, answer }
     }
 }
 
 impl ReferenceMeaning {
     fn of(text: &str, comma: Comma) -> Self {
-        let mut fuel = Fuel::new(fuel::VERDICT);
+        let mut fuel = Fuel::new(fuel::WORK_BUDGET);
         let plain = text::in_ascii(text);
         // The marker needs a trailing space, because grids may also contain `####`.
         let marked = plain.rsplit_once("#### ").map(|(_, answer)| answer.into());

@@ -24,7 +24,7 @@ fn pairs_are_verified_as_labelled() {
             let reference = ReferenceAnswer::read(field("gold").unwrap());
             let verification = reference.verify(field("completion").unwrap(), field("question"));
             count += 1;
-            if verification.outcome.verdict() != case["expected"].as_bool() {
+            if verification.outcome.is_correct() != case["expected"].as_bool() {
                 let name = path.file_name().unwrap().display();
                 wrong.push(format!(
                     "{name}:{} {line}\n   {} {verification:?}",
@@ -56,7 +56,7 @@ fn pairs_of_each_category_get_the_expected_reward() {
         let field = |name: &str| case[name].as_str();
         let reference = ReferenceAnswer::read(field("gold").unwrap());
         let verification = reference.verify(field("completion").unwrap(), field("question"));
-        let correct = verification.outcome == Outcome::Equal;
+        let correct = verification.outcome == VerifyOutcome::Equal;
         let [all, agree] = kinds
             .entry(field("why").unwrap_or_default().to_owned())
             .or_default();

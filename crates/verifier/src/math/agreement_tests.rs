@@ -11,7 +11,7 @@
 use std::{fs, path::Path};
 
 use super::{
-    Difference, Judgement, MathConfig, Outcome,
+    Difference, MathConfig, Verification, VerifyOutcome,
     equal::{Comparison, equal},
     extract::{Extraction, LatexExtraction},
     fuel::Fuel,
@@ -30,7 +30,7 @@ fn own_cases() {
         for (line, case) in lines(&path) {
             for (name, verifier) in [("default", &default), ("tina", &tina)] {
                 let verification = verifier.verify(text(&case, "gold"), text(&case, "completion"));
-                let correct = verification.outcome.verdict() == case[name].as_bool();
+                let correct = verification.outcome.is_correct() == case[name].as_bool();
                 tally.count(correct, || {
                     let path = path.file_name().unwrap().display();
                     let description = description(&case, &verification, "completion");
@@ -74,7 +74,7 @@ fn math_verify_suite(path: &Path) -> f64 {
             "verify" => {
                 let verification = config.verify(text(&case, "gold"), text(&case, "pred"));
                 let wanted = case["expected"].as_bool().unwrap();
-                let correct = verification.outcome.verdict().unwrap_or(false) == wanted;
+                let correct = verification.outcome.is_correct().unwrap_or(false) == wanted;
                 tally.count(correct, || {
                     format!(
                         "{id}: wanted {wanted}, {}",
@@ -103,7 +103,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                 .verify(wanted.last().unwrap_or(&"0"), text(&case, "pred"));
                 let unread = matches!(
                     verification.outcome,
-                    Outcome::Different(Difference::NoAnswer | Difference::NotUnderstood(_))
+                    VerifyOutcome::Different(Difference::NoAnswer | Difference::NotUnderstood(_))
                 );
                 let correct = if wanted.is_empty() {
                     unread
@@ -111,7 +111,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                     // Plain text has no gamma function, so only check that the answer parses.
                     !unread
                 } else {
-                    verification.outcome == Outcome::Equal
+                    verification.outcome == VerifyOutcome::Equal
                 };
                 tally.count(correct, || {
                     format!(
@@ -147,7 +147,7 @@ fn generated(path: &Path) -> [f64; 2] {
         for (_, case) in lines(path) {
             let verification = config.verify(text(&case, "gold_input"), text(&case, "pred"));
             let wanted = case[key].as_bool().unwrap();
-            let correct = verification.outcome.verdict().unwrap_or(false) == wanted;
+            let correct = verification.outcome.is_correct().unwrap_or(false) == wanted;
             let tally = match text(&case, "label_confidence") {
                 "certain" => &mut certain,
                 _ => &mut debatable,
@@ -237,7 +237,7 @@ fn suite_config(config: &Value) -> MathConfig {
     }
 }
 
-fn description(case: &Value, verification: &Judgement, completion: &str) -> String {
+fn description(case: &Value, verification: &Verification, completion: &str) -> String {
     format!(
         "got {:?}\n    reference {}\n    completion {}: {:?}",
         verification.outcome, case["gold"], case[completion], verification.answer

@@ -1,7 +1,7 @@
 //! A deterministic work budget ("fuel") that bounds the cost of verifying one completion.
 
 /// The work budget for one verification, which is about a millisecond on one core.
-pub(crate) const VERDICT: u64 = 30_000;
+pub(crate) const WORK_BUDGET: u64 = 30_000;
 
 /// The verification exceeded its work budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]

@@ -20,7 +20,7 @@ mod read;
 pub(crate) mod verify;
 
 pub use config::MathConfig;
-pub use verify::{Difference, Judgement, Outcome, Unjudged};
+pub use verify::{Difference, UnscoredReason, Verification, VerifyOutcome};
 
 #[cfg(test)]
 mod agreement_tests;

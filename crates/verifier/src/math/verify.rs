@@ -3,28 +3,28 @@
 use super::{
     MathConfig,
     equal::{Stop, equal},
-    fuel::{Fuel, VERDICT},
+    fuel::{Fuel, WORK_BUDGET},
     parse::ParseError::{self, OutOfFuel},
     read::{Extracted, read},
 };
 
 /// The outcome of verifying a completion, with the extracted answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Judgement {
-    pub outcome: Outcome,
+pub struct Verification {
+    pub outcome: VerifyOutcome,
     /// The answer as it is written in the completion, or `None` if no answer was found.
     pub answer: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum VerifyOutcome {
     /// The answer matches the reference answer.
     Equal,
     /// The answer is missing or doesn't match.
     Different(Difference),
     /// The verifier could not decide. Unlike [`VerifyOutcome::Different`], this doesn't mean
     /// incorrect.
-    NotJudged(Unjudged),
+    Unscored(UnscoredReason),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum Difference {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unjudged {
+pub enum UnscoredReason {
     #[error("no answer found in the reference answer")]
     NoReference,
     #[error("the reference answer {0:?} is not a number")]
@@ -49,39 +49,39 @@ pub enum Unjudged {
     TooMuchWork(String),
 }
 
-impl Outcome {
+impl VerifyOutcome {
     /// Converts the result of a comparison. `why` is the reason to report if the answers differ.
-    pub(crate) fn of(same: Result<bool, Stop>, why: Difference) -> Self {
+    pub(crate) fn from_comparison(same: Result<bool, Stop>, why: Difference) -> Self {
         match same {
             Ok(true) => Self::Equal,
             Ok(false) => Self::Different(why),
-            Err(stop) => Self::NotJudged(Unjudged::TooMuchWork(stop.to_string())),
+            Err(stop) => Self::Unscored(UnscoredReason::TooMuchWork(stop.to_string())),
         }
     }
 
     /// Returns whether the answer is correct, or `None` if it is unscored.
-    pub fn verdict(&self) -> Option<bool> {
-        self.decided().ok()
+    pub fn is_correct(&self) -> Option<bool> {
+        self.correctness().ok()
     }
 
     /// Returns whether the answer is correct, or the reason why it is unscored.
-    pub fn decided(&self) -> Result<bool, String> {
+    pub fn correctness(&self) -> Result<bool, String> {
         match self {
-            Self::NotJudged(why) => Err(why.to_string()),
+            Self::Unscored(why) => Err(why.to_string()),
             judged => Ok(*judged == Self::Equal),
         }
     }
 
     /// Returns whether the completion is unscored because there is no usable reference answer.
-    pub fn lacks_gold(&self) -> bool {
-        use Unjudged::{NoReference, NotANumber};
-        matches!(self, Self::NotJudged(NoReference | NotANumber(_)))
+    pub fn lacks_reference(&self) -> bool {
+        use UnscoredReason::{NoReference, NotANumber};
+        matches!(self, Self::Unscored(NoReference | NotANumber(_)))
     }
 
     /// Returns whether the published implementations count the answer as correct. They also do so
     /// if there is no reference answer.
-    pub fn published(&self) -> bool {
-        *self == Self::Equal || self.lacks_gold()
+    pub fn is_correct_as_published(&self) -> bool {
+        *self == Self::Equal || self.lacks_reference()
     }
 
     /// Returns why the answer is incorrect or unscored, or `None` if it is correct.
@@ -89,7 +89,7 @@ impl Outcome {
         match self {
             Self::Equal => None,
             Self::Different(why) => Some(why.to_string()),
-            Self::NotJudged(why) => Some(why.to_string()),
+            Self::Unscored(why) => Some(why.to_string()),
         }
     }
 }
@@ -100,24 +100,24 @@ impl MathConfig {
     ///
     /// Extraction takes time linear in the texts' lengths, and the comparison takes bounded time.
     /// This never panics.
-    pub fn verify(&self, reference: &str, completion: &str) -> Judgement {
-        let mut fuel = Fuel::new(VERDICT);
+    pub fn verify(&self, reference: &str, completion: &str) -> Verification {
+        let mut fuel = Fuel::new(WORK_BUDGET);
         let reference = read(reference, &self.reference, &mut fuel);
         let answer = read(completion, &self.answer, &mut fuel);
         let outcome = self.compare(&reference, &answer, &mut fuel);
-        Judgement {
+        Verification {
             outcome,
             answer: answer.extracted,
         }
     }
 
-    fn compare(&self, reference: &Extracted, answer: &Extracted, fuel: &mut Fuel) -> Outcome {
+    fn compare(&self, reference: &Extracted, answer: &Extracted, fuel: &mut Fuel) -> VerifyOutcome {
         let (Some(_), Some(reference_tree)) = (&reference.extracted, &reference.tree) else {
-            return Outcome::NotJudged(Unjudged::NoReference);
+            return VerifyOutcome::Unscored(UnscoredReason::NoReference);
         };
         // Identical strings match even if they don't parse.
         if reference.text == answer.text {
-            return Outcome::Equal;
+            return VerifyOutcome::Equal;
         }
         let same = match (reference_tree, &answer.tree) {
             (Ok(reference), Some(Ok(answer))) if self.swapped => {
@@ -126,13 +126,15 @@ impl MathConfig {
             (Ok(reference), Some(Ok(answer))) => equal(reference, answer, self.comparison, fuel),
             (Err(OutOfFuel(why)), _) | (Ok(_), Some(Err(OutOfFuel(why)))) => Err((*why).into()),
             (Err(parse_error), _) => {
-                return Outcome::NotJudged(Unjudged::ReferenceAnswer(parse_error.to_string()));
+                return VerifyOutcome::Unscored(UnscoredReason::ReferenceAnswer(
+                    parse_error.to_string(),
+                ));
             }
             (Ok(_), Some(Err(parse_error))) if answer.extracted.is_some() => {
-                return Outcome::Different(Difference::NotUnderstood(parse_error.clone()));
+                return VerifyOutcome::Different(Difference::NotUnderstood(parse_error.clone()));
             }
-            _ => return Outcome::Different(Difference::NoAnswer),
+            _ => return VerifyOutcome::Different(Difference::NoAnswer),
         };
-        Outcome::of(same, Difference::Unequal)
+        VerifyOutcome::from_comparison(same, Difference::Unequal)
     }
 }
