@@ -11,7 +11,8 @@ use std::{
 };
 
 use tina_reward::{
-    CompletionView, Finding, OutcomeCache, ReferenceAnswer, RewardKind, Tokens, Verdict,
+    CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, RewardKind, RewardScore,
+    RuleOutput,
 };
 
 use crate::{
@@ -31,14 +32,14 @@ fn has_number(question: &str) -> bool {
     let reference = ReferenceAnswer::read(reference);
     let view = CompletionView {
         text: answer,
-        tokens: Tokens::Unknown,
+        tokens: CompletionTokens::Unknown,
         reference: &reference,
         prompt: "",
         truncated: false,
         outcomes: OutcomeCache::default(),
     };
     let numeric = RewardKind::Numeric(tina_reward::Numeric {});
-    numeric.rule().score(&view) == Finding::Verdict(Verdict::Scored(1.0))
+    numeric.rule().score(&view) == RuleOutput::Score(RewardScore::Scored(1.0))
 }
 
 fn verdict(question: &str) -> (u16, String) {

@@ -26,7 +26,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use tina_data::{object, rows::number};
 use tina_net::auth::TOKEN_VARIABLE;
-use tina_reward::Verdict;
+use tina_reward::RewardScore;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -72,7 +72,7 @@ pub struct ProgramFailed(pub String);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProgramAnswer {
-    pub verdict: Verdict,
+    pub verdict: RewardScore,
     pub reason: Option<String>,
     pub metrics: Vec<(String, f64)>,
 }
@@ -234,7 +234,7 @@ impl Pool {
         } else {
             let reason = format!("the program {}", failure.unwrap_or_default());
             let _ = job.reply.send(ProgramAnswer {
-                verdict: Verdict::NotJudged(reason),
+                verdict: RewardScore::Unscored(reason),
                 reason: None,
                 metrics: Vec::new(),
             });
@@ -426,11 +426,11 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     let reason: Option<String> = reason.map(|reason| reason.chars().take(1000).collect());
     let reward = answer.get("reward");
     let verdict = if let Some(reward) = reward.and_then(finite_number) {
-        Verdict::Scored(reward)
+        RewardScore::Scored(reward)
     } else if reward == Some(&Value::Null) {
         // NaN is also parsed as null.
         let reason = reason.as_deref().unwrap_or("its program gives no reason");
-        Verdict::NotJudged(reason.to_owned())
+        RewardScore::Unscored(reason.to_owned())
     } else {
         return wrong("responded without a number, true, false or null as its reward");
     };

@@ -7,7 +7,7 @@ use tina_config::EnvironmentSection;
 use tina_coordinator::environment::{Environment, EpisodeSpec, ModelCall, Played};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_proto::v1::{self, FinishReason, SamplingParams};
-use tina_reward::Verdict;
+use tina_reward::RewardScore;
 use tina_run_state::Completion;
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
@@ -267,8 +267,8 @@ impl Bench {
     async fn verdict(&self, play: &str) -> (Result<f64, String>, String) {
         let played = self.play(json!({ "play": play })).await;
         let verdict = match played.answer.verdict {
-            Verdict::Scored(reward) => Ok(reward),
-            Verdict::NotJudged(reason) => Err(reason),
+            RewardScore::Scored(reward) => Ok(reward),
+            RewardScore::Unscored(reason) => Err(reason),
         };
         (verdict, played.answer.reason.unwrap_or_default())
     }
@@ -297,7 +297,7 @@ async fn an_episode_is_what_the_model_read_and_sampled() {
     }
     let bench = Bench::new().await;
     let played = bench.play(json!({"play": "two_turns"})).await;
-    assert_eq!(played.answer.verdict, Verdict::Scored(0.5));
+    assert_eq!(played.answer.verdict, RewardScore::Scored(0.5));
     assert_eq!(played.answer.metrics, [("seed".to_owned(), 7.0)]);
     let second = played.answer.reason.unwrap();
     let found = bench.read(&played.completion);
@@ -343,7 +343,7 @@ async fn a_request_whose_client_hung_up_is_answered_once_when_it_comes_again() {
     // The model waits for two calls, so the first is still pending when its client disconnects.
     let bench = Bench::answering(2).await;
     let played = bench.play(json!({"play": "hangs_up"})).await;
-    assert_eq!(played.answer.verdict, Verdict::Scored(1.0));
+    assert_eq!(played.answer.verdict, RewardScore::Scored(1.0));
     assert_eq!(bench.read(&played.completion).len(), 2);
 }
 
@@ -357,7 +357,7 @@ async fn programs_don_t_ask_a_proxy_for_the_model() {
     proxy.set_nonblocking(true).unwrap();
     let url = format!("http://{}", proxy.local_addr().unwrap());
     let played = bench.play(json!({"play": "by_proxy", "proxy": url})).await;
-    assert_eq!(played.answer.verdict, Verdict::Scored(1.0));
+    assert_eq!(played.answer.verdict, RewardScore::Scored(1.0));
     assert_eq!(played.answer.reason.map(|said| said.len()), Some(2));
     assert!(proxy.accept().is_err(), "the proxy was contacted");
 }

@@ -11,7 +11,7 @@ use tina_coordinator::{
 use tina_data::{Dataset, Prompt, PromptRenderer};
 use tina_model::{Decoder, TextModel, Tokenizer};
 use tina_proto::version::sha256;
-use tina_reward::Verdict;
+use tina_reward::RewardScore;
 use tina_run_state::{Completion, folder::CONFIG_FILE};
 use tina_serve::{
     ChatFormat, Served,
@@ -159,9 +159,9 @@ fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
         }
     }
     text += &match (&played.answer.verdict, &played.answer.reason) {
-        (Verdict::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
-        (Verdict::Scored(reward), None) => format!("reward {reward}"),
-        (Verdict::NotJudged(reason), _) => format!("unscored: {reason}"),
+        (RewardScore::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
+        (RewardScore::Scored(reward), None) => format!("reward {reward}"),
+        (RewardScore::Unscored(reason), _) => format!("unscored: {reason}"),
     };
     for (name, value) in &played.answer.metrics {
         text += &format!(", {name} {value}");

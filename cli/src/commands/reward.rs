@@ -10,7 +10,9 @@ use serde_json::{Map, Value, json};
 use tina_config::RunConfig;
 use tina_coordinator::{load_config, scoring::Scorer};
 use tina_model::{ModelSource, Tokenizer};
-use tina_reward::{CompletionView, OutcomeCache, ReferenceAnswer, Reward, Tokens, llm_judge::Task};
+use tina_reward::{
+    CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, Reward, llm_judge::JudgeTask,
+};
 use tina_run_state::RewardValue;
 
 use crate::{Failure, lines};
@@ -79,7 +81,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     for group in members.into_values() {
         let (input, mut rewards): (Vec<&InputCompletion>, Vec<_>) = group.into_iter().unzip();
         let texts: Vec<&str> = input.iter().map(|input| &*input.text).collect();
-        let task = Task {
+        let task = JudgeTask {
             prompt: &input[0].prompt,
             reference: input[0].reference.text(),
         };
@@ -133,11 +135,11 @@ impl InputCompletion {
         })
     }
 
-    fn tokens(&self) -> Tokens<'_> {
+    fn tokens(&self) -> CompletionTokens<'_> {
         match (&self.tokens, self.count) {
-            (Some(ids), _) => Tokens::Ids(ids),
-            (None, Some(count)) => Tokens::Count(count),
-            (None, None) => Tokens::Unknown,
+            (Some(ids), _) => CompletionTokens::Ids(ids),
+            (None, Some(count)) => CompletionTokens::Count(count),
+            (None, None) => CompletionTokens::Unknown,
         }
     }
 

@@ -8,7 +8,7 @@ use tina_data::Prompt;
 use tina_model::Tokenizer;
 use tina_net::platform::run_blocking;
 use tina_proto::v1;
-use tina_reward::Verdict;
+use tina_reward::RewardScore;
 use tina_run_state::{Completion, GroupId, Purpose, RewardValue, SampleId, folder::RunFolder};
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
@@ -212,8 +212,8 @@ fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, St
     let mut completion = Completion::new(played.completion)
         .map_err(|what| format!("an episode produced an invalid completion {what}"))?;
     let (reward, reason) = match played.answer.verdict {
-        Verdict::Scored(reward) => (Some(reward), None),
-        Verdict::NotJudged(reason) => (None, Some(reason)),
+        RewardScore::Scored(reward) => (Some(reward), None),
+        RewardScore::Unscored(reason) => (None, Some(reason)),
     };
     let metrics = played
         .answer

@@ -15,7 +15,7 @@ use tina_proto::{
     v1::{self, SamplingParams},
     version::{Digest, Sha256, sha256},
 };
-use tina_reward::Verdict;
+use tina_reward::RewardScore;
 use tina_run_state::{Completion, GroupId};
 use tina_serve::{ApiError, ChatApi, ChatFormat, ChatRequest, ChatResponse};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -382,14 +382,14 @@ impl Episode {
         }
         completion.group_id = self.spec.group_id;
         completion.sample_index = self.spec.sample_index;
-        if completion.tokens.is_empty() && matches!(answer.verdict, Verdict::Scored(_)) {
+        if completion.tokens.is_empty() && matches!(answer.verdict, RewardScore::Scored(_)) {
             let reason = "the program never called the model; point its client at base_url or \
                  OPENAI_BASE_URL";
-            answer.verdict = Verdict::NotJudged(reason.to_owned());
+            answer.verdict = RewardScore::Unscored(reason.to_owned());
         }
         let reason = match &answer.verdict {
-            Verdict::NotJudged(reason) => Some(reason),
-            Verdict::Scored(_) => answer.reason.as_ref(),
+            RewardScore::Unscored(reason) => Some(reason),
+            RewardScore::Scored(_) => answer.reason.as_ref(),
         };
         if let (Some(episode), Some(reason)) = (&mut completion.episode, reason) {
             episode.reason.clone_from(reason);

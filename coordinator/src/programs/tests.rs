@@ -53,14 +53,14 @@ fn ask(text: &str) -> Value {
     json!({ "completion": text, "gold": "1" })
 }
 
-async fn ask_for(program: &Programs, request: Value) -> Result<Verdict, ProgramFailed> {
+async fn ask_for(program: &Programs, request: Value) -> Result<RewardScore, ProgramFailed> {
     let answer = program.ask(Box::new(move |_| request.clone())).await?;
     Ok(answer.verdict)
 }
 
-fn not_judged(verdict: Result<Verdict, ProgramFailed>, word: &str) {
+fn not_judged(verdict: Result<RewardScore, ProgramFailed>, word: &str) {
     match verdict {
-        Ok(Verdict::NotJudged(reason)) => assert!(reason.contains(word), "{reason}"),
+        Ok(RewardScore::Unscored(reason)) => assert!(reason.contains(word), "{reason}"),
         other => panic!("{word}: {other:?}"),
     }
 }
@@ -78,8 +78,8 @@ async fn the_example_scores() {
         ask_for(&program, ask(&long)),
         ask_for(&program, ask(" "))
     );
-    assert_eq!(short, Ok(Verdict::Scored(1.0)));
-    assert_eq!(long, Ok(Verdict::Scored(0.5)));
+    assert_eq!(short, Ok(RewardScore::Scored(1.0)));
+    assert_eq!(long, Ok(RewardScore::Scored(0.5)));
     not_judged(none, "0 words");
 }
 
@@ -97,14 +97,14 @@ async fn one_that_hangs_is_killed_with_what_it_started_and_started_anew() {
     ));
     assert_eq!(
         ask_for(&program, ask("abc")).await,
-        Ok(Verdict::Scored(3.0))
+        Ok(RewardScore::Scored(3.0))
     );
     let began = Instant::now();
     not_judged(ask_for(&program, ask("hang")).await, "more than 2 s");
     assert!(began.elapsed() < Duration::from_secs(20));
     assert_eq!(
         ask_for(&program, ask("after")).await,
-        Ok(Verdict::Scored(5.0))
+        Ok(RewardScore::Scored(5.0))
     );
     sleep(Duration::from_secs(3)).await;
     assert!(!alive.exists(), "what it started lived on");
@@ -131,7 +131,7 @@ async fn one_that_dies_or_answers_nonsense_is_started_anew() {
     ] {
         assert_eq!(
             ask_for(&program, ask("four")).await,
-            Ok(Verdict::Scored(4.0))
+            Ok(RewardScore::Scored(4.0))
         );
         not_judged(ask_for(&program, ask(text)).await, word);
     }
@@ -145,11 +145,11 @@ async fn true_is_1_and_false_0() {
     let program = script("reward = text == 'right'");
     assert_eq!(
         ask_for(&program, ask("right")).await,
-        Ok(Verdict::Scored(1.0))
+        Ok(RewardScore::Scored(1.0))
     );
     assert_eq!(
         ask_for(&program, ask("wrong")).await,
-        Ok(Verdict::Scored(0.0))
+        Ok(RewardScore::Scored(0.0))
     );
 }
 
@@ -209,7 +209,10 @@ async fn one_may_start_slowly_but_not_for_ever() {
         variables: Vec::new(),
     };
     let slow = Programs::start(spec("sleep 1", 20_000));
-    assert_eq!(ask_for(&slow, ask("abc")).await, Ok(Verdict::Scored(1.0)));
+    assert_eq!(
+        ask_for(&slow, ask("abc")).await,
+        Ok(RewardScore::Scored(1.0))
+    );
     let silent = Programs::start(spec("sleep 60", 100));
     let error = ask_for(&silent, ask("abc")).await.expect_err("given up");
     for words in ["reward \"mine\"", "failed to respond", "start_timeout_s"] {
@@ -240,7 +243,7 @@ async fn the_example_runs_the_unit_tests_of_the_row() {
     ] {
         assert_eq!(
             ask_for(&program, ask(code)).await,
-            Ok(Verdict::Scored(reward)),
+            Ok(RewardScore::Scored(reward)),
             "{code}"
         );
     }
@@ -250,7 +253,10 @@ async fn the_example_runs_the_unit_tests_of_the_row() {
     for (result, reward) in [("a[0] + 1", 1.0), ("a[0]", 0.0)] {
         let completion = format!("```python\ndef f(a: List):\n    return {result}\n```");
         let ask = json!({ "completion": completion, "row": row });
-        assert_eq!(ask_for(&program, ask).await, Ok(Verdict::Scored(reward)));
+        assert_eq!(
+            ask_for(&program, ask).await,
+            Ok(RewardScore::Scored(reward))
+        );
     }
     let none = json!({ "completion": "x", "row": null });
     not_judged(ask_for(&program, none).await, "no tests");
@@ -271,7 +277,7 @@ async fn one_may_end_after_each_answer_and_say_more_than_a_reward() {
     });
     for process in 0..5 {
         let asked = program.ask(Box::new(|_| json!({"task": 1}))).await.unwrap();
-        assert_eq!(asked.verdict, Verdict::Scored(1.0));
+        assert_eq!(asked.verdict, RewardScore::Scored(1.0));
         assert_eq!(asked.reason.unwrap(), format!("process {process}"));
         let metrics = asked
             .metrics

@@ -17,7 +17,7 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tina_hub::{OpenAiServer, ServerError};
 use tina_net::platform;
-use tina_reward::llm_judge::{INSTRUCTIONS, LlmJudge, Ranking, Task, read_verdict};
+use tina_reward::llm_judge::{INSTRUCTIONS, JudgeTask, LlmJudge, Ranking, read_verdict};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 
 use crate::programs::ProgramFailed;
@@ -103,7 +103,7 @@ impl JudgeClient {
     /// Fails if the judge is misconfigured or out of credit.
     pub(super) async fn judge(
         &self,
-        task: Task<'_>,
+        task: JudgeTask<'_>,
         completion: &str,
     ) -> Result<JudgeScore, ProgramFailed> {
         let criteria = &self.config.criteria;
@@ -140,7 +140,7 @@ impl JudgeClient {
     /// Fails if the judge is misconfigured or out of credit.
     pub(super) async fn rank(
         &self,
-        task: Task<'_>,
+        task: JudgeTask<'_>,
         completions: &[&str],
     ) -> Result<Vec<JudgeScore>, ProgramFailed> {
         let ranking = Ranking::new(completions);

@@ -23,8 +23,9 @@ use tina_data::{Prompt, object};
 use tina_model::Tokenizer;
 use tina_net::platform;
 use tina_reward::{
-    CompletionView, External, Finding, Needs, NotJudged, OutcomeCache, ReferenceAnswer, Reward,
-    RewardKind, Share, Tokens, Verdict, Verifier, llm_judge::Task,
+    CompletionTokens, CompletionView, External, NotJudged, OutcomeCache, PendingScore,
+    ReferenceAnswer, Reward, RewardKind, RewardScore, RuleOutput, TokenNeeds, Verifier,
+    llm_judge::JudgeTask,
 };
 use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
@@ -126,18 +127,18 @@ impl ConfiguredReward {
         Ok(())
     }
 
-    fn value(&self, finding: Finding) -> RewardValue {
+    fn value(&self, finding: RuleOutput) -> RewardValue {
         let (value, share, reason) = match finding {
-            Finding::Share(share) => (None, Some(share), None),
-            Finding::Verdict(Verdict::Scored(value)) if value.is_finite() => {
+            RuleOutput::Pending(share) => (None, Some(share), None),
+            RuleOutput::Score(RewardScore::Scored(value)) if value.is_finite() => {
                 (Some(value), None, None)
             }
-            Finding::Verdict(Verdict::Scored(value)) => (
+            RuleOutput::Score(RewardScore::Scored(value)) => (
                 None,
                 None,
                 Some(format!("the reward is not finite: {value}")),
             ),
-            Finding::Verdict(Verdict::NotJudged(reason)) => (None, None, Some(reason)),
+            RuleOutput::Score(RewardScore::Unscored(reason)) => (None, None, Some(reason)),
         };
         RewardValue {
             name: self.name.clone(),
@@ -208,7 +209,7 @@ impl Scorer {
     }
 
     /// Returns the most detailed token information that any reward needs, and that reward's name.
-    pub fn needs(&self) -> Option<(Needs, &str)> {
+    pub fn needs(&self) -> Option<(TokenNeeds, &str)> {
         let rules = self.rules.iter();
         rules
             .map(|rule| (rule.reward.kind.rule().needs(), &*rule.name))
@@ -299,7 +300,8 @@ impl Scorer {
         let rules = self.rules.iter().enumerate();
         for (at, rule) in rules.filter(|(_, rule)| rule.judge().is_none()) {
             let share = |rewards: &Vec<RewardValue>| rewards.get(at).and_then(|r| r.share);
-            let shares: Vec<Share> = group.iter().filter_map(|rewards| share(rewards)).collect();
+            let shares: Vec<PendingScore> =
+                group.iter().filter_map(|rewards| share(rewards)).collect();
             let mut values = rule.reward.kind.rule().finish(&shares).into_iter();
             for rewards in group.iter_mut() {
                 if share(rewards).is_some()
@@ -318,7 +320,7 @@ impl Scorer {
     /// Fails if a judge is misconfigured or out of credit.
     pub async fn rank(
         &self,
-        task: Task<'_>,
+        task: JudgeTask<'_>,
         texts: &[&str],
         group: &mut [&mut Vec<RewardValue>],
     ) -> Result<(), ProgramFailed> {
@@ -366,7 +368,7 @@ impl Scorer {
         let texts: Vec<&str> = group.iter().map(|one| &*one.text).collect();
         let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();
         let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
-        let task = Task {
+        let task = JudgeTask {
             prompt: &plain(tokenizer, prompt.as_deref()),
             reference: prompt.as_ref().map_or("", |prompt| prompt.reference.text()),
         };
@@ -479,7 +481,7 @@ impl Scorer {
         let text = match decoded {
             Ok(text) => text,
             Err(error) => {
-                let verdict = Verdict::NotJudged(error.to_string());
+                let verdict = RewardScore::Unscored(error.to_string());
                 completion.rewards = self
                     .rules
                     .iter()
@@ -491,7 +493,7 @@ impl Scorer {
         let no_reference = ReferenceAnswer::default();
         let view = CompletionView {
             text: &text,
-            tokens: Tokens::Ids(completion.tokens()),
+            tokens: CompletionTokens::Ids(completion.tokens()),
             reference: prompt.map_or(&no_reference, |prompt| &prompt.reference),
             prompt: prompt.map_or("", |prompt| &prompt.text),
             truncated: completion.is_truncated(),
@@ -563,8 +565,8 @@ impl ScoringInput {
         }
     }
 
-    fn task(&self) -> Task<'_> {
-        Task {
+    fn task(&self) -> JudgeTask<'_> {
+        JudgeTask {
             prompt: &self.prompt,
             reference: &self.reference,
         }

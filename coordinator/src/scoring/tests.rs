@@ -15,7 +15,7 @@ fn scorer(rewards: &str) -> Scorer {
 fn view<'a>(text: &'a str, reference: &'a ReferenceAnswer, tokens: usize) -> CompletionView<'a> {
     CompletionView {
         text,
-        tokens: Tokens::Count(tokens),
+        tokens: CompletionTokens::Count(tokens),
         reference,
         prompt: "",
         truncated: false,

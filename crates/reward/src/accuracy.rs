@@ -7,7 +7,7 @@
 use tina_config_schema::section;
 use tina_verifier::{Difference, VerifyOutcome};
 
-use crate::{Compat, CompletionView, Finding, Rule, Verifier, VerifierName};
+use crate::{Compat, CompletionView, Rule, RuleOutput, Verifier, VerifierName};
 
 section! {
     /// 1 if the completion's answer equals the reference answer, else 0.
@@ -53,7 +53,7 @@ impl Rule for Accuracy {
         Some(self.selected_verifier())
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let verifier = self.selected_verifier();
         let reference = completion.reference;
         let after = |end: &String| completion.text.rsplit_once(end.as_str());
@@ -81,7 +81,7 @@ macro_rules! verifier_rewards {
                 Some(Judge::$rule)
             }
 
-            fn score(&self, completion: &CompletionView<'_>) -> Finding {
+            fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
                 completion.outcome(Judge::$rule).correctness().map(f64::from).into()
             }
         }

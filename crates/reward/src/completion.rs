@@ -8,7 +8,7 @@ use crate::{Compat, ReferenceAnswer, Verifier};
 
 /// The available information about a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tokens<'a> {
+pub enum CompletionTokens<'a> {
     /// Nothing is known, so rewards that count tokens leave the completion unscored.
     Unknown,
     /// The number of tokens, including the stop token.
@@ -16,7 +16,7 @@ pub enum Tokens<'a> {
     Ids(&'a [u32]),
 }
 
-impl Tokens<'_> {
+impl CompletionTokens<'_> {
     pub fn count(&self) -> Option<usize> {
         match self {
             Self::Unknown => None,
@@ -31,7 +31,7 @@ impl Tokens<'_> {
 pub struct CompletionView<'a> {
     /// The completion's text, without special tokens.
     pub text: &'a str,
-    pub tokens: Tokens<'a>,
+    pub tokens: CompletionTokens<'a>,
     pub reference: &'a ReferenceAnswer,
     /// The full prompt text. It is empty if the prompt is unknown.
     pub prompt: &'a str,
@@ -48,7 +48,7 @@ pub struct OutcomeCache(RefCell<Vec<(Verifier, Verification)>>);
 impl CompletionView<'_> {
     /// Returns the completion, prefixed with any tags that end the prompt. For example, a chat
     /// template that ends in `<think>` has already opened that tag.
-    pub(crate) fn turn(&self) -> Cow<'_, str> {
+    pub(crate) fn text_with_prefilled_tags(&self) -> Cow<'_, str> {
         const TAGS: [&str; 3] = ["<think>", "</think>", "<answer>"];
         let mut before = self.prompt.trim_end();
         while let Some(rest) = TAGS.iter().find_map(|tag| before.strip_suffix(tag)) {
@@ -109,7 +109,7 @@ impl CompletionView<'_> {
 mod tests {
     use super::*;
     use crate::{
-        Finding, Rule, Verdict,
+        RewardScore, Rule, RuleOutput,
         format::{Format, FormatRule},
         tag_count::{TagCount, TagRule},
     };
@@ -125,14 +125,14 @@ mod tests {
             let reference = ReferenceAnswer::read("4");
             rule.score(&CompletionView {
                 text,
-                tokens: Tokens::Unknown,
+                tokens: CompletionTokens::Unknown,
                 reference: &reference,
                 prompt,
                 truncated: false,
                 outcomes: OutcomeCache::default(),
             })
         };
-        let scored = |value| Finding::Verdict(Verdict::Scored(value));
+        let scored = |value| RuleOutput::Score(RewardScore::Scored(value));
         let (think, open_r1) = (format(FormatRule::Think), format(FormatRule::OpenR1));
         let tags = TagCount {
             rule: TagRule::OpenR1,

@@ -8,7 +8,7 @@
 
 use tina_config_schema::section;
 
-use crate::{Compat, CompletionView, Finding, Rule, Verdict, Verifier, VerifierName};
+use crate::{Compat, CompletionView, RewardScore, Rule, RuleOutput, Verifier, VerifierName};
 
 /// The default `max_len` of the early implementations, in characters.
 const EARLY_MAX_LEN: u64 = 1000;
@@ -52,10 +52,10 @@ impl Rule for Cosine {
         }
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let verifier = Verifier::for_length_reward(self.judge, self.compat);
         if Compat::is_early(self.compat) && completion.outcome(verifier).lacks_reference() {
-            return Verdict::Scored(1.0).into();
+            return RewardScore::Scored(1.0).into();
         }
         let value = |(length, correct)| self.value(length, correct);
         completion.measure(verifier, self.compat).map(value).into()

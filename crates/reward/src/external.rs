@@ -3,7 +3,7 @@
 
 use tina_config_schema::{positive_to, section};
 
-use crate::{CompletionView, Finding, Rule, Verdict};
+use crate::{CompletionView, RewardScore, Rule, RuleOutput};
 
 section! {
     /// A custom reward function: an external program in any language. `docs/rewards.md` describes
@@ -40,7 +40,7 @@ fn program(words: &[String]) -> Option<String> {
 }
 
 impl Rule for External {
-    fn score(&self, _: &CompletionView<'_>) -> Finding {
-        Verdict::NotJudged("the reward program was not run".to_owned()).into()
+    fn score(&self, _: &CompletionView<'_>) -> RuleOutput {
+        RewardScore::Unscored("the reward program was not run".to_owned()).into()
     }
 }

@@ -4,7 +4,7 @@
 use regex::regex;
 use tina_config_schema::{choices, section};
 
-use crate::{CompletionView, Finding, Rule, Verdict};
+use crate::{CompletionView, RewardScore, Rule, RuleOutput};
 
 choices! {
     /// A format rule from a published implementation.
@@ -48,13 +48,16 @@ impl Rule for Format {
         odd.then_some(("language", "only applies to rule \"code\""))
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        Verdict::Scored(f64::from(self.keeps(&completion.turn()))).into()
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
+        RewardScore::Scored(f64::from(
+            self.is_match(&completion.text_with_prefilled_tags()),
+        ))
+        .into()
     }
 }
 
 impl Format {
-    fn keeps(&self, text: &str) -> bool {
+    fn is_match(&self, text: &str) -> bool {
         match self.rule {
             FormatRule::Tina => text.matches("\n</think>\n").count() == 1,
             FormatRule::Think => {
@@ -92,8 +95,8 @@ mod tests {
         }
     }
 
-    fn score(format: &Format, text: &str) -> Verdict {
-        Verdict::Scored(f64::from(format.keeps(text)))
+    fn score(format: &Format, text: &str) -> RewardScore {
+        RewardScore::Scored(f64::from(format.is_match(text)))
     }
 
     #[test]
@@ -117,7 +120,7 @@ mod tests {
         ] {
             let format = format(rule, "rust");
             for (text, expected) in texts.iter().zip(expected) {
-                let expected = Verdict::Scored(f64::from(expected));
+                let expected = RewardScore::Scored(f64::from(expected));
                 assert_eq!(score(&format, text), expected, "{rule:?} {text:?}");
             }
         }
@@ -142,7 +145,7 @@ mod tests {
             let longer = |text: &String| pieces.map(|piece| format!("{text}{piece}"));
             texts = texts.iter().flat_map(longer).collect();
             for text in &texts {
-                assert_eq!(format.keeps(text), published.is_match(text), "{text:?}");
+                assert_eq!(format.is_match(text), published.is_match(text), "{text:?}");
             }
         }
     }
@@ -151,6 +154,6 @@ mod tests {
     fn a_language_is_text_and_no_pattern() {
         let format = format(FormatRule::Code, "c++");
         let text = "<think>\na\n</think>\n<answer>\n```c++\nb\n```\n</answer>";
-        assert_eq!(score(&format, text), Verdict::Scored(1.0));
+        assert_eq!(score(&format, text), RewardScore::Scored(1.0));
     }
 }

@@ -13,8 +13,8 @@ use regex::{Regex, regex};
 use tina_config_schema::section;
 
 use crate::{
-    Compat, CompletionView, Finding, Rule, Share, Verifier, VerifierName, pattern::Pattern,
-    rule::range,
+    Compat, CompletionView, PendingScore, Rule, RuleOutput, Verifier, VerifierName,
+    pattern::Pattern, rule::length_range,
 };
 
 /// Declares an L1 reward from its own keys and its formula, and adds the keys that both variants
@@ -43,9 +43,9 @@ macro_rules! l1 {
         }
 
         impl L1 for $kind {
-            fn keys(&self) -> Keys<'_> {
+            fn keys(&self) -> L1Settings<'_> {
                 let usual = regex!(r"Think for (?:a maximum of |maximum )?(\d+) tokens");
-                Keys {
+                L1Settings {
                     verifier: Verifier::for_length_reward(self.judge, self.compat),
                     target: self.target,
                     pattern: self.target_pattern.as_ref().map_or(usual, |pattern| &pattern.0),
@@ -81,14 +81,14 @@ l1! {
 }
 
 /// The settings that both L1 rewards share.
-struct Keys<'a> {
+struct L1Settings<'a> {
     verifier: Verifier,
     target: Option<u64>,
     pattern: &'a Regex,
     compat: Option<Compat>,
 }
 
-impl Keys<'_> {
+impl L1Settings<'_> {
     /// Returns the target length from the config, or else from the pattern's last match in the
     /// prompt.
     fn target(&self, prompt: &str) -> Result<u64, String> {
@@ -103,7 +103,7 @@ impl Keys<'_> {
 }
 
 trait L1 {
-    fn keys(&self) -> Keys<'_>;
+    fn keys(&self) -> L1Settings<'_>;
 
     fn value(&self, length: f64, target: f64, correct: bool) -> f64;
 }
@@ -119,24 +119,24 @@ impl<T: L1> Rule for T {
         self.keys().compat.is_some()
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let keys = self.keys();
         let share = completion.measure(keys.verifier, keys.compat);
         let share = share.and_then(|(length, correct)| {
             let target = keys.target(completion.prompt)? as f64;
             let value = self.value(length as f64, target, correct);
-            Ok(Share { length, value })
+            Ok(PendingScore { length, value })
         });
         match share {
-            Ok(share) if self.is_relative() => Finding::Share(share),
+            Ok(share) if self.is_relative() => RuleOutput::Pending(share),
             share => share.map(|share| share.value).into(),
         }
     }
 
     /// The published implementation gives every completion 0 if all have the same length.
-    fn finish(&self, shares: &[Share]) -> Vec<f64> {
-        let same = range(shares).is_none();
-        let value = |share: &Share| if same { 0.0 } else { share.value };
+    fn finish(&self, shares: &[PendingScore]) -> Vec<f64> {
+        let same = length_range(shares).is_none();
+        let value = |share: &PendingScore| if same { 0.0 } else { share.value };
         shares.iter().map(value).collect()
     }
 }

@@ -9,7 +9,10 @@
 
 use tina_config_schema::section;
 
-use crate::{Compat, CompletionView, Finding, Rule, Share, Verifier, VerifierName, rule::range};
+use crate::{
+    Compat, CompletionView, PendingScore, Rule, RuleOutput, Verifier, VerifierName,
+    rule::length_range,
+};
 
 section! {
     /// Length penalty: completions that are shorter than the others of their group earn more.
@@ -34,20 +37,20 @@ impl Rule for Length {
     }
 
     /// The pending score's value is 1 for a correct answer and 0 for an incorrect one.
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let verifier = Verifier::for_length_reward(self.judge, self.compat);
         let measured = completion.measure(verifier, self.compat);
         match measured.map(|(length, correct)| (length, f64::from(correct))) {
-            Ok((length, value)) => Finding::Share(Share { length, value }),
+            Ok((length, value)) => RuleOutput::Pending(PendingScore { length, value }),
             Err(reason) => Err(reason).into(),
         }
     }
 
-    fn finish(&self, shares: &[Share]) -> Vec<f64> {
-        let Some((min, max)) = range(shares) else {
+    fn finish(&self, shares: &[PendingScore]) -> Vec<f64> {
+        let Some((min, max)) = length_range(shares) else {
             return vec![0.0; shares.len()];
         };
-        let value = |share: &Share| {
+        let value = |share: &PendingScore| {
             let lambda = 0.5 - (share.length - min) as f64 / (max - min) as f64;
             let most = if share.value >= 1.0 { 0.5 } else { 0.0 };
             lambda.min(most)

@@ -36,10 +36,10 @@ mod verifier;
 
 pub use accuracy::{Accuracy, Numeric};
 pub use compat::Compat;
-pub use completion::{CompletionView, OutcomeCache, Tokens};
+pub use completion::{CompletionTokens, CompletionView, OutcomeCache};
 pub use external::External;
 pub use reward::{NotJudged, Reward, RewardKind};
-pub use rule::{Finding, Needs, Rule, Share};
+pub use rule::{PendingScore, Rule, RuleOutput, TokenNeeds};
 pub use tina_verifier::{
     Comma, Kind, MathConfig, ReferenceAnswer, VerifyOutcome, behind_thoughts, literal,
 };
@@ -47,9 +47,9 @@ pub use verifier::{Verifier, VerifierName};
 
 /// The result of one reward function for one completion.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
+pub enum RewardScore {
     Scored(f64),
     /// The completion could not be scored, for the given reason. This is different from a score of
     /// 0.
-    NotJudged(String),
+    Unscored(String),
 }

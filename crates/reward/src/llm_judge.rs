@@ -19,7 +19,7 @@ use tina_config_schema::{
 };
 use tina_verifier::{behind_thoughts, hash};
 
-use crate::{CompletionView, Finding, Rule, Share, Verdict};
+use crate::{CompletionView, PendingScore, RewardScore, Rule, RuleOutput};
 
 /// The judge's reasoning is truncated to this many characters.
 const MAX_REASON: usize = 300;
@@ -146,18 +146,20 @@ impl Rule for LlmJudge {
         self.compare == Compare::Group
     }
 
-    fn score(&self, _: &CompletionView<'_>) -> Finding {
+    fn score(&self, _: &CompletionView<'_>) -> RuleOutput {
         let (length, value) = (0, 0.0);
         match self.compare {
-            Compare::Each => Verdict::NotJudged("the LLM judge was not called".to_owned()).into(),
-            Compare::Group => Finding::Share(Share { length, value }),
+            Compare::Each => {
+                RewardScore::Unscored("the LLM judge was not called".to_owned()).into()
+            }
+            Compare::Group => RuleOutput::Pending(PendingScore { length, value }),
         }
     }
 }
 
 /// The task that the completions respond to, as it is shown to the judge.
 #[derive(Clone, Copy, Debug)]
-pub struct Task<'a> {
+pub struct JudgeTask<'a> {
     /// The prompt without the chat template's special tokens.
     pub prompt: &'a str,
     /// The reference answer, or an empty string if there is none.
@@ -177,7 +179,7 @@ fn quoted(text: &str) -> String {
     format!("{fence}\n{text}\n{fence}")
 }
 
-impl Task<'_> {
+impl JudgeTask<'_> {
     fn described(&self) -> String {
         let mut text = format!("The task:\n{}\n", quoted(self.prompt));
         if !self.reference.is_empty() {
@@ -218,7 +220,7 @@ fn shortened(text: &str) -> String {
     words.join(" ").chars().take(MAX_REASON).collect()
 }
 
-/// Returns the value of the last label such as `Verdict:`, which is the pattern's first group, and
+/// Returns the value of the last label such as `RewardScore:`, which is the pattern's first group, and
 /// the judge's reasoning. The reasoning is the text before the label, or else the text after it.
 fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
     let found = label.captures_iter(reply).last()?;
@@ -265,7 +267,7 @@ impl<'a> Ranking<'a> {
     }
 
     /// Returns the judge prompt, or `None` if all completions are identical and need no ranking.
-    pub fn question(&self, task: Task<'_>, criteria: &[Criterion]) -> Option<String> {
+    pub fn question(&self, task: JudgeTask<'_>, criteria: &[Criterion]) -> Option<String> {
         (self.answers.len() > 1).then(|| task.comparison(&self.answers, criteria))
     }
 
@@ -377,7 +379,7 @@ mod tests {
             assert!(read(order.clone()).is_err(), "{order}");
         }
         let equal = Ranking::new(&["a", " a"]);
-        let task = Task {
+        let task = JudgeTask {
             prompt: "",
             reference: "",
         };

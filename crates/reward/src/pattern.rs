@@ -4,7 +4,7 @@
 use regex::RegexBuilder;
 use tina_config_schema::{FromNode, Reader, section, toml, tree::Node};
 
-use crate::{CompletionView, Finding, Rule, Verdict};
+use crate::{CompletionView, RewardScore, Rule, RuleOutput};
 
 /// The size limit of a compiled pattern in bytes. It rejects patterns such as `(a{1000}){1000}`.
 const SIZE_LIMIT: usize = 1 << 20;
@@ -18,13 +18,13 @@ section! {
 }
 
 impl Rule for Regex {
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         score(&self.pattern.0, completion.text).into()
     }
 }
 
-fn score(regex: &regex::Regex, completion: &str) -> Verdict {
-    Verdict::Scored(f64::from(regex.is_match(completion)))
+fn score(regex: &regex::Regex, completion: &str) -> RewardScore {
+    RewardScore::Scored(f64::from(regex.is_match(completion)))
 }
 
 /// A compiled regular expression from a config.
@@ -71,8 +71,11 @@ mod tests {
     fn a_match_anywhere_scores_one() {
         let regex = compile(r"(?s)<think>.*</think>\s*<answer>.*</answer>").expect("compiles");
         let good = "<think>\nhm\n</think>\n<answer>4</answer>";
-        assert_eq!(score(&regex, good), Verdict::Scored(1.0));
-        assert_eq!(score(&regex, "<answer>4</answer>"), Verdict::Scored(0.0));
+        assert_eq!(score(&regex, good), RewardScore::Scored(1.0));
+        assert_eq!(
+            score(&regex, "<answer>4</answer>"),
+            RewardScore::Scored(0.0)
+        );
     }
 
     #[test]
@@ -85,6 +88,6 @@ mod tests {
     fn a_pattern_that_makes_others_explode_is_answered() {
         let regex = compile(r"(a+)+$").expect("compiles");
         let text = format!("{}b", "a".repeat(200_000));
-        assert_eq!(score(&regex, &text), Verdict::Scored(0.0));
+        assert_eq!(score(&regex, &text), RewardScore::Scored(0.0));
     }
 }

@@ -9,7 +9,7 @@
 use regex::regex;
 use tina_config_schema::section;
 
-use crate::{Compat, CompletionView, Finding, Rule, Verdict};
+use crate::{Compat, CompletionView, RewardScore, Rule, RuleOutput};
 
 section! {
     /// Counts markers of step-by-step (chain-of-thought) reasoning, such as numbered steps.
@@ -25,19 +25,19 @@ section! {
 }
 
 impl Rule for ReasoningSteps {
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         self.value(completion.text).into()
     }
 }
 
 impl ReasoningSteps {
-    fn value(&self, text: &str) -> Verdict {
+    fn value(&self, text: &str) -> RewardScore {
         let signs = match self.compat {
             None => regex!(r"(?m)Step \d+:|^\d+\.|\n-|\n\*|First,|Second,|Next,|Finally,"),
             Some(_) => regex!(r"Step \d+:|^\d+\.|\n-|\n\*|First,|Second,|Next,|Finally,"),
         };
         let found = signs.find_iter(text).take(self.steps as usize).count();
-        Verdict::Scored(found as f64 / f64::from(self.steps))
+        RewardScore::Scored(found as f64 / f64::from(self.steps))
     }
 }
 
@@ -55,10 +55,10 @@ mod tests {
             ("First, a\n- b\n* c", 1.0, 1.0),
             ("plain", 0.0, 0.0),
         ] {
-            assert_eq!(meant.value(text), Verdict::Scored(by_meaning), "{text}");
+            assert_eq!(meant.value(text), RewardScore::Scored(by_meaning), "{text}");
             assert_eq!(
                 published.value(text),
-                Verdict::Scored(as_published),
+                RewardScore::Scored(as_published),
                 "{text}"
             );
         }

@@ -10,7 +10,7 @@ use std::{collections::HashSet, hash::Hash};
 
 use tina_config_schema::section;
 
-use crate::{Compat, CompletionView, Finding, Needs, Rule, Tokens, Verdict};
+use crate::{Compat, CompletionTokens, CompletionView, RewardScore, Rule, RuleOutput, TokenNeeds};
 
 section! {
     /// Penalty for repeated n-grams.
@@ -34,24 +34,24 @@ fn no_bonus(value: &f64) -> Option<String> {
 }
 
 impl Rule for RepetitionPenalty {
-    fn needs(&self) -> Needs {
+    fn needs(&self) -> TokenNeeds {
         if Compat::is_early(self.compat) {
-            Needs::Text
+            TokenNeeds::Text
         } else {
-            Needs::Ids
+            TokenNeeds::Ids
         }
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         if Compat::is_early(self.compat) {
             let text = completion.text.to_lowercase();
             let words = text.split(is_python_space);
             let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-            return Verdict::Scored(self.penalty(&words)).into();
+            return RewardScore::Scored(self.penalty(&words)).into();
         }
         match completion.tokens {
-            Tokens::Ids(tokens) => Verdict::Scored(self.penalty(tokens)).into(),
-            _ => Verdict::NotJudged("the completion's token ids are unknown".to_owned()).into(),
+            CompletionTokens::Ids(tokens) => RewardScore::Scored(self.penalty(tokens)).into(),
+            _ => RewardScore::Unscored("the completion's token ids are unknown".to_owned()).into(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The [`Rule`] trait, which every reward function implements.
 
-use crate::{Compat, CompletionView, Tokens, Verdict, Verifier};
+use crate::{Compat, CompletionTokens, CompletionView, RewardScore, Verifier};
 
 /// A reward function: it declares which inputs it needs, and scores completions.
 pub trait Rule {
@@ -12,10 +12,10 @@ pub trait Rule {
 
     /// Returns the token information that this reward needs. The early implementations count
     /// characters, so they only need the text.
-    fn needs(&self) -> Needs {
+    fn needs(&self) -> TokenNeeds {
         match self.weighs_lengths() {
-            Some((_, compat)) if !Compat::is_early(compat) => Needs::Count,
-            _ => Needs::Text,
+            Some((_, compat)) if !Compat::is_early(compat) => TokenNeeds::Count,
+            _ => TokenNeeds::Text,
         }
     }
 
@@ -45,46 +45,46 @@ pub trait Rule {
 
     /// Scores one completion independently of its group. The work is linear in the text, except for
     /// the math verifier, which has a fixed work budget.
-    fn score(&self, completion: &CompletionView<'_>) -> Finding;
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput;
 
     /// Computes a group's final scores from the pending scores of its scored completions, in the
     /// same order.
-    fn finish(&self, shares: &[Share]) -> Vec<f64> {
+    fn finish(&self, shares: &[PendingScore]) -> Vec<f64> {
         shares.iter().map(|share| share.value).collect()
     }
 }
 
 /// The output of a reward function for one completion, before its group is complete.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Finding {
-    Verdict(Verdict),
+pub enum RuleOutput {
+    Score(RewardScore),
     /// The score depends on the rest of the group, and [`Rule::finish`] computes it.
-    Share(Share),
+    Pending(PendingScore),
 }
 
-impl From<Verdict> for Finding {
-    fn from(verdict: Verdict) -> Self {
-        Self::Verdict(verdict)
+impl From<RewardScore> for RuleOutput {
+    fn from(verdict: RewardScore) -> Self {
+        Self::Score(verdict)
     }
 }
 
 /// Converts a score, or the reason why the completion is unscored.
-impl From<Result<f64, String>> for Finding {
+impl From<Result<f64, String>> for RuleOutput {
     fn from(value: Result<f64, String>) -> Self {
-        Self::Verdict(value.map_or_else(Verdict::NotJudged, Verdict::Scored))
+        Self::Score(value.map_or_else(RewardScore::Unscored, RewardScore::Scored))
     }
 }
 
 /// One completion's input to a group-relative reward.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Share {
+pub struct PendingScore {
     /// The completion's length, in the reward's unit (tokens or characters).
     pub length: u64,
     pub value: f64,
 }
 
 /// Returns the minimum and maximum length in a group, or `None` if all lengths are equal.
-pub(crate) fn range(shares: &[Share]) -> Option<(u64, u64)> {
+pub(crate) fn length_range(shares: &[PendingScore]) -> Option<(u64, u64)> {
     let lengths = || shares.iter().map(|share| share.length);
     let (min, max) = (lengths().min()?, lengths().max()?);
     (min < max).then_some((min, max))
@@ -92,18 +92,18 @@ pub(crate) fn range(shares: &[Share]) -> Option<(u64, u64)> {
 
 /// The token information that a reward function needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Needs {
+pub enum TokenNeeds {
     Text,
     Count,
     Ids,
 }
 
-impl Tokens<'_> {
+impl CompletionTokens<'_> {
     /// Returns whether this information is enough for a reward with the given needs.
-    pub fn suffice(&self, needs: Needs) -> bool {
+    pub fn suffice(&self, needs: TokenNeeds) -> bool {
         match self {
-            Self::Unknown => needs == Needs::Text,
-            Self::Count(_) => needs <= Needs::Count,
+            Self::Unknown => needs == TokenNeeds::Text,
+            Self::Count(_) => needs <= TokenNeeds::Count,
             Self::Ids(_) => true,
         }
     }

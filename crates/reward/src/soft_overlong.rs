@@ -6,7 +6,7 @@
 
 use tina_config_schema::section;
 
-use crate::{CompletionView, Finding, Needs, Rule};
+use crate::{CompletionView, Rule, RuleOutput, TokenNeeds};
 
 section! {
     /// DAPO's overlong penalty, which grows from 0 to -1 over the last tokens before a length
@@ -22,8 +22,8 @@ section! {
 }
 
 impl Rule for SoftOverlong {
-    fn needs(&self) -> Needs {
-        Needs::Count
+    fn needs(&self) -> TokenNeeds {
+        TokenNeeds::Count
     }
 
     fn settle(&mut self, max_tokens: u64) {
@@ -36,7 +36,7 @@ impl Rule for SoftOverlong {
         too_much.then_some(("cache", "must not be more than max_len"))
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let (max_len, cache) = (self.max_len.unwrap_or(0), self.cache.unwrap_or(0));
         let value = |length| value(max_len, cache, length);
         completion.length().map(value).into()

@@ -2,7 +2,7 @@
 
 use tina_config_schema::{choices, section};
 
-use crate::{CompletionView, Finding, Rule, Verdict};
+use crate::{CompletionView, RewardScore, Rule, RuleOutput};
 
 choices! {
     /// The set of expected tags.
@@ -25,19 +25,19 @@ section! {
 }
 
 impl Rule for TagCount {
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
-        score(self.rule, &completion.turn()).into()
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
+        score(self.rule, &completion.text_with_prefilled_tags()).into()
     }
 }
 
 /// Returns the fraction of the expected tags that occur exactly once in `text`.
-fn score(rule: TagRule, text: &str) -> Verdict {
+fn score(rule: TagRule, text: &str) -> RewardScore {
     let tags: &[&str] = match rule {
         TagRule::Tina => &["<think>\n", "\n</think>\n"],
         TagRule::OpenR1 => &["<think>\n", "\n</think>\n", "\n<answer>\n", "\n</answer>"],
     };
     let once = tags.iter().filter(|tag| text.matches(**tag).count() == 1);
-    Verdict::Scored(once.count() as f64 / tags.len() as f64)
+    RewardScore::Scored(once.count() as f64 / tags.len() as f64)
 }
 
 #[cfg(test)]
@@ -55,12 +55,12 @@ mod tests {
         ] {
             assert_eq!(
                 score(TagRule::Tina, text),
-                Verdict::Scored(tina),
+                RewardScore::Scored(tina),
                 "{text:?}"
             );
             assert_eq!(
                 score(TagRule::OpenR1, text),
-                Verdict::Scored(open_r1),
+                RewardScore::Scored(open_r1),
                 "{text:?}"
             );
         }

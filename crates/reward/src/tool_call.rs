@@ -8,7 +8,7 @@
 use tina_config_schema::section;
 
 use crate::{
-    CompletionView, Finding, Rule, Verdict, Verifier,
+    CompletionView, RewardScore, Rule, RuleOutput, Verifier,
     calls::{WantedCall, calls_of_answer, share_of_calls},
 };
 
@@ -29,11 +29,11 @@ impl Rule for ToolCall {
         Some(Verifier::ToolCalls)
     }
 
-    fn score(&self, completion: &CompletionView<'_>) -> Finding {
+    fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let expected = WantedCall::of_gold(completion.reference.text());
         let given = calls_of_answer(completion.text, &expected, completion.prompt);
         let share = share_of_calls(&expected, &given);
         let counts = self.partial || share >= 1.0;
-        Verdict::Scored(if counts { share } else { 0.0 }).into()
+        RewardScore::Scored(if counts { share } else { 0.0 }).into()
     }
 }

@@ -6,10 +6,11 @@ use std::{error::Error, path::Path};
 use serde_json::Value;
 use tina_config_schema::{FromNode as _, Reader, tree};
 use tina_reward::{
-    CompletionView, Finding, OutcomeCache, ReferenceAnswer, Reward, Share, Tokens, Verdict,
+    CompletionTokens, CompletionView, OutcomeCache, PendingScore, ReferenceAnswer, Reward,
+    RewardScore, RuleOutput,
 };
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type TestResult<T> = Result<T, Box<dyn Error>>;
 
 /// Maps the parameter names of the published functions to Tina's config keys.
 const KEYS: [(&str, &str); 13] = [
@@ -71,7 +72,7 @@ fn table(case: &Value) -> Option<String> {
 }
 
 /// Parses and validates a `[[reward]]` table.
-fn reward(table: &str) -> Outcome<Reward> {
+fn reward(table: &str) -> TestResult<Reward> {
     let node = tree::parse(table, 0).map_err(|(_, message)| message)?;
     let mut reader = Reader::new(Vec::new(), |_| None);
     let reward = Reward::read(&node, "reward", &mut reader);
@@ -85,27 +86,27 @@ fn reward(table: &str) -> Outcome<Reward> {
 }
 
 /// Scores all completions of one prompt, in order.
-fn score_group(reward: &Reward, group: &[CompletionView<'_>]) -> Vec<Verdict> {
+fn score_group(reward: &Reward, group: &[CompletionView<'_>]) -> Vec<RewardScore> {
     let rule = reward.kind.rule();
-    let findings: Vec<Finding> = group
+    let findings: Vec<RuleOutput> = group
         .iter()
         .map(|completion| rule.score(completion))
         .collect();
-    let share = |finding: &Finding| match finding {
-        Finding::Share(share) => Some(*share),
-        Finding::Verdict(_) => None,
+    let share = |finding: &RuleOutput| match finding {
+        RuleOutput::Pending(share) => Some(*share),
+        RuleOutput::Score(_) => None,
     };
-    let shares: Vec<Share> = findings.iter().filter_map(share).collect();
+    let shares: Vec<PendingScore> = findings.iter().filter_map(share).collect();
     let mut values = rule.finish(&shares).into_iter();
     let verdicts = findings.into_iter().map(|finding| match finding {
-        Finding::Verdict(verdict) => verdict,
-        Finding::Share(_) => Verdict::Scored(values.next().expect("a value for each")),
+        RuleOutput::Score(verdict) => verdict,
+        RuleOutput::Pending(_) => RewardScore::Scored(values.next().expect("a value for each")),
     });
     verdicts.collect()
 }
 
 /// Scores the completions of a test case. Fails if the reward's config is invalid.
-fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
+fn case_scores(case: &Value) -> TestResult<Vec<RewardScore>> {
     let reward = reward(&table(case).ok_or("unknown reward function")?)?;
     let ids: Vec<Vec<u32>> = match &case["completion_ids"] {
         Value::Null => Vec::new(),
@@ -131,9 +132,9 @@ fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
         .map(|at| CompletionView {
             text: &texts[at],
             tokens: match (ids.get(at), lengths.get(at).and_then(Value::as_u64)) {
-                (Some(ids), _) => Tokens::Ids(ids),
-                (_, Some(count)) => Tokens::Count(count as usize),
-                _ => Tokens::Unknown,
+                (Some(ids), _) => CompletionTokens::Ids(ids),
+                (_, Some(count)) => CompletionTokens::Count(count as usize),
+                _ => CompletionTokens::Unknown,
             },
             reference: &references[at],
             prompt,
@@ -146,7 +147,7 @@ fn verdicts(case: &Value) -> Outcome<Vec<Verdict>> {
 
 /// Describes how a test case's scores differ from the expected ones, if they do.
 fn deviation(case: &Value) -> Option<String> {
-    let verdicts = verdicts(case);
+    let verdicts = case_scores(case);
     if case["error"].is_string() {
         return verdicts
             .is_ok()
@@ -157,9 +158,9 @@ fn deviation(case: &Value) -> Option<String> {
         Err(error) => return Some(error.to_string()),
     };
     let expected = case["expected"].as_array()?;
-    let fits = |(verdict, expected): (&Verdict, &Value)| match (verdict, expected.as_f64()) {
-        (Verdict::Scored(value), Some(expected)) => (value - expected).abs() < 1e-12,
-        (Verdict::NotJudged(_), None) => true,
+    let fits = |(verdict, expected): (&RewardScore, &Value)| match (verdict, expected.as_f64()) {
+        (RewardScore::Scored(value), Some(expected)) => (value - expected).abs() < 1e-12,
+        (RewardScore::Unscored(_), None) => true,
         _ => false,
     };
     let fine = verdicts.len() == expected.len() && verdicts.iter().zip(expected).all(fits);
@@ -167,7 +168,7 @@ fn deviation(case: &Value) -> Option<String> {
 }
 
 /// Runs the cases in a file, and returns their number and the failures.
-fn run(path: &Path) -> Outcome<(usize, Vec<String>)> {
+fn run(path: &Path) -> TestResult<(usize, Vec<String>)> {
     let text = std::fs::read_to_string(path)?;
     let mut wrong = Vec::new();
     for line in text.lines() {
@@ -180,7 +181,7 @@ fn run(path: &Path) -> Outcome<(usize, Vec<String>)> {
 }
 
 #[test]
-fn numbers_in_closed_form() -> Outcome<()> {
+fn numbers_in_closed_form() -> TestResult<()> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden.jsonl");
     let (count, wrong) = run(&path)?;
     assert!(count >= 20 && wrong.is_empty(), "{}", wrong.join("\n"));
@@ -212,7 +213,7 @@ const LEFT_OUT: [(&str, &str); 10] = [
 
 #[test]
 #[ignore = "needs calls of TRL's rewards in TINA_VERDICTS, which `.ci/nightly verifier` generates"]
-fn recorded_calls_of_the_published_code() -> Outcome<()> {
+fn recorded_calls_of_the_published_code() -> TestResult<()> {
     let folder = std::env::var("TINA_VERDICTS")?;
     let mut all = Vec::new();
     for name in ["tina", "open_r1", "trl"] {

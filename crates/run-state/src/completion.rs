@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_proto::v1;
-use tina_reward::Share;
+use tina_reward::PendingScore;
 
 use crate::ids::{GroupId, SampleId, Version};
 
@@ -148,7 +148,7 @@ pub struct RewardValue {
     pub value: Option<f64>,
     /// The per-completion input of a group-level reward. The value is computed once the group is
     /// complete.
-    pub share: Option<Share>,
+    pub share: Option<PendingScore>,
     /// The explanation of the value, or the reason why the completion is unscored.
     pub reason: Option<String>,
     /// The cost of this score in dollars, if it came from a paid LLM judge.

@@ -9,7 +9,7 @@ use tina_data::{Dataset, Prompt, answer_tokens};
 use tina_model::{Adapter, Decoder, TextModel};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reward::{
-    CompletionView, OutcomeCache, ReferenceAnswer, Tokens,
+    CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
     calls::{WantedCall, calls_of_answer, share_of_calls},
 };
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
@@ -241,7 +241,7 @@ impl<'a> Improver<'a> {
             .map(|(example, completion)| {
                 let view = CompletionView {
                     text: &completion.text,
-                    tokens: Tokens::Ids(&completion.tokens),
+                    tokens: CompletionTokens::Ids(&completion.tokens),
                     reference: &example.reference,
                     prompt: &example.text,
                     truncated: completion.is_truncated,

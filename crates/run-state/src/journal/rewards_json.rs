@@ -3,14 +3,16 @@
 //! ..., "reason": ..., "usd": ...}` (a score with its reason and cost).
 
 use serde_json::{Map, Value, json};
-use tina_reward::Share;
+use tina_reward::PendingScore;
 
 use crate::RewardValue;
 
 pub(super) fn to_json(rewards: &[RewardValue]) -> String {
     let member = |reward: &RewardValue| {
         let value = match (&reward.share, &reward.reason) {
-            (Some(Share { length, value }), _) => json!({ "length": length, "value": value }),
+            (Some(PendingScore { length, value }), _) => {
+                json!({ "length": length, "value": value })
+            }
             (None, Some(why)) => json!({ "value": reward.value, "reason": why, "usd": reward.usd }),
             (None, None) => json!(reward.value),
         };
@@ -43,8 +45,8 @@ fn read(name: &str, value: &Value) -> RewardValue {
     }
 }
 
-fn share(value: &Value) -> Option<Share> {
-    Some(Share {
+fn share(value: &Value) -> Option<PendingScore> {
+    Some(PendingScore {
         length: value.get("length")?.as_u64()?,
         value: value.get("value")?.as_f64()?,
     })

@@ -1,6 +1,6 @@
 use std::sync::{Arc, Mutex};
 
-use tina_reward::Share;
+use tina_reward::PendingScore;
 
 use super::*;
 use crate::{Completion, RewardValue, RoundId};
@@ -279,7 +279,7 @@ async fn pending_group_rewards_are_stored_and_then_updated() {
     journal.write(start());
     let round = RoundId::train(1);
     let mut waiting = Completion::clone(&scored(round, 0, 0));
-    waiting.rewards[1].share = Some(Share {
+    waiting.rewards[1].share = Some(PendingScore {
         length: 9,
         value: 0.1,
     });
