@@ -9,7 +9,7 @@ use tina_data::{
     DataReport, Dataset, PromptRenderer, ReaderVersion, ReferenceReport, SourceReport, WINDOWS_NOTE,
 };
 use tina_model::{ModelSource, Tokenizer};
-use tina_reward::calls::shown_gold;
+use tina_reward::calls::display_reference;
 
 use crate::Failure;
 
@@ -163,7 +163,11 @@ impl fmt::Display for Shown {
         if self.reference.is_empty() {
             return Ok(());
         }
-        write!(f, "\n--- reference answer: {}", shown_gold(&self.reference))
+        write!(
+            f,
+            "\n--- reference answer: {}",
+            display_reference(&self.reference)
+        )
     }
 }
 

@@ -9,7 +9,7 @@ use tina_coordinator::{
     load_config,
 };
 use tina_data::instruction::capitalized;
-use tina_reward::calls::shown_gold;
+use tina_reward::calls::display_reference;
 use tina_run_state::{questions, statistics::Estimate};
 
 use crate::{Failure, run, shutdown::Stopped};
@@ -212,7 +212,7 @@ impl std::fmt::Display for Shown {
             Some((end, _)) => format!("{}…", &answer[..end]),
             None => answer,
         };
-        let right = one_line(&shown_gold(&self.right_answer));
+        let right = one_line(&display_reference(&self.right_answer));
         write!(f, "{question}\n  {verdict}: {answer}")?;
         if self.correct {
             return Ok(());

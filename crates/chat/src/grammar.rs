@@ -79,7 +79,7 @@ impl<'a> ToolCallGrammar<'a> {
     /// A grammar for free text in which every tool call must match one of these tools.
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let [before, ..] = &self.parts;
-        let marker = calls::mark_of_call(before).unwrap_or(before);
+        let marker = calls::opening_marker(before).unwrap_or(before);
         let text_and_mark = Grammar::text_up_to(marker, self.tokenizer.special(marker));
         let mut rest = self.clone();
         rest.parts[0] = before[marker.len()..].to_owned();

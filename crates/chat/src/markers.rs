@@ -22,7 +22,7 @@ pub fn strip_non_tool_specials(
         let text = tokenizer.decode(&[token], false)?;
         let is_special = !text.is_empty() && tokenizer.decode(&[token], true)?.is_empty();
         // A marker may consist of several tokens, so matching its start is enough.
-        if !is_special || calls::begins_mark(&text) {
+        if !is_special || calls::is_marker_prefix(&text) {
             left.push(token);
         }
     }

@@ -171,7 +171,7 @@ impl<'a> Renderer<'a> {
         let is_json = values.next()?.ok()? == json!({"city": "Bern"});
         let between = &rest[..begin];
         let after = until_stop(&rest[begin + values.byte_offset()..], stops);
-        let call = &before[calls::begin_of_call(before)?..];
+        let call = &before[calls::partial_call_start(before)?..];
         is_json.then(|| [call, between, after].map(str::to_owned))
     }
 

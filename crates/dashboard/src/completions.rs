@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
-use tina_reward::{ReferenceAnswer, Verifier, calls::shown_gold};
+use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
 use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
@@ -93,7 +93,7 @@ pub(crate) fn batch(
             question,
             samples: samples.collect::<Result<_, ModelError>>()?,
             prompt: prompt.text,
-            reference: shown_gold(&prompt.reference).into_owned(),
+            reference: display_reference(&prompt.reference).into_owned(),
         });
     }
     // Only groups without completions are hidden. Replaced groups are shown, although they weren't

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
-use tina_reward::calls::shown_gold;
+use tina_reward::calls::display_reference;
 use tina_run_state::{
     GroupId, RoundId,
     statistics::{Estimate, Tally, difference},
@@ -53,7 +53,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
                 all.problems.push(Problem {
                     name: prompt.problem,
                     question,
-                    reference: shown_gold(&prompt.reference).into_owned(),
+                    reference: display_reference(&prompt.reference).into_owned(),
                     right: vec![None; all.steps.len()],
                 });
                 all.problems.len() - 1

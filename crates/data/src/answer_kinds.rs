@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use rayon::prelude::*;
-use tina_reward::{Kind, ReferenceAnswer, calls::names_of_gold};
+use tina_reward::{Kind, ReferenceAnswer, calls::reference_function_names};
 
 use super::choices::are_shown;
 
@@ -47,8 +47,9 @@ impl AnswerKind {
     /// or a choices field. `asks` is true if the inputs are actual questions, and false if they are
     /// documents to classify or extract from.
     pub fn of(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
-        let has_calls =
-            |(_, reference): &(&str, &ReferenceAnswer)| names_of_gold(reference.text()).is_some();
+        let has_calls = |(_, reference): &(&str, &ReferenceAnswer)| {
+            reference_function_names(reference.text()).is_some()
+        };
         // One tool call is enough, because the other examples may be requests that need no call.
         if examples.iter().any(has_calls) {
             return Self::Calls;

@@ -6,7 +6,7 @@ use rayon::prelude::*;
 use serde::Serialize;
 use tina_reward::{
     Comma, ReferenceAnswer, Reward, Verifier,
-    calls::{names_of_gold, shown_gold},
+    calls::{display_reference, reference_function_names},
 };
 
 use super::Dataset;
@@ -70,7 +70,7 @@ impl ReferenceReport {
             .par_iter()
             .map(|(_, reference, comma, _)| {
                 let reference = ReferenceAnswer::read_with(reference, *comma);
-                let kind = match names_of_gold(reference.text()) {
+                let kind = match reference_function_names(reference.text()) {
                     Some(_) => "call".to_owned(),
                     None => reference.kind().to_string(),
                 };
@@ -85,7 +85,7 @@ impl ReferenceReport {
                 .entry(kind)
                 .or_insert_with(|| ReferenceKind {
                     count: 0,
-                    example: shortened(&shown_gold(reference)),
+                    example: shortened(&display_reference(reference)),
                 });
             kind.count += count;
             if let Some((reward, judge, reason)) = unjudged {

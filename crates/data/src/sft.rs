@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use tina_chat::Renderer;
 use tina_config::RunConfig;
 use tina_model_files::{ChatTemplate, TextModel};
-use tina_reward::calls::{Call, WantedCall};
+use tina_reward::calls::{ExpectedCall, ParsedToolCall};
 
 use super::{DataError, Dataset, Prompt, conversation::turn, object, rows};
 
@@ -103,10 +103,10 @@ fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, Strin
 /// Formats the tool calls in a reference answer in the syntax of the model's chat template. Returns
 /// `None` if the answer has no tool calls.
 fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
-    let calls = WantedCall::of_gold(answer).into_iter();
+    let calls = ExpectedCall::from_reference(answer).into_iter();
     let calls: Vec<Value> = calls
         .map(|call| {
-            let Call { name, arguments } = call.example();
+            let ParsedToolCall { name, arguments } = call.example();
             let arguments: Value = serde_json::from_str(&arguments).unwrap_or_default();
             json!({"name": name, "arguments": arguments})
         })

@@ -14,8 +14,11 @@ mod reader;
 mod samples;
 
 pub(crate) use expected::verify_tool_calls;
-pub use expected::{WantedCall, calls_of_answer, names_of_gold, share_of_calls, shown_gold};
-use reader::Reader;
+pub use expected::{
+    ExpectedCall, display_reference, parse_completion_calls, reference_function_names,
+    score_tool_calls,
+};
+use reader::ToolCallParser;
 
 /// Markers that open tool calls, with the models that emit them.
 const OPEN: [&str; 9] = [
@@ -59,13 +62,13 @@ const INSIDE: [&str; 5] = [ARGUMENTS, CALL_ID, SEPARATOR, "<param", "</param>"];
 
 /// A tool call parsed from a model's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Call {
+pub struct ParsedToolCall {
     pub name: String,
     /// The arguments as JSON.
     pub arguments: String,
 }
 
-impl Call {
+impl ParsedToolCall {
     fn new(name: &str, arguments: Map<String, Value>) -> Self {
         let (name, arguments) = (name.to_owned(), Value::Object(arguments).to_string());
         Self { name, arguments }
@@ -73,13 +76,13 @@ impl Call {
 }
 
 /// Returns whether `text` is a prefix of any tool call marker.
-pub fn begins_mark(text: &str) -> bool {
+pub fn is_marker_prefix(text: &str) -> bool {
     let marks = OPEN.iter().chain(&CLOSE).chain(&FUNCTION);
     marks.chain(&INSIDE).any(|mark| mark.starts_with(text))
 }
 
 /// Formats the call for display, such as `play_music(artist="Air", year=1998)`.
-impl fmt::Display for Call {
+impl fmt::Display for ParsedToolCall {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fields: Map<String, Value> = serde_json::from_str(&self.arguments).unwrap_or_default();
         let written = |(name, value)| format!("{name}={value}");
@@ -101,7 +104,7 @@ pub fn before(text: &str, mark: &str) -> usize {
 /// Returns the length of the prefix of a partial output that can't belong to a tool call, and so is
 /// safe to stream. Trailing whitespace is held back, since a call may follow it. `begins` is true
 /// if `text` starts at the beginning of the output.
-pub fn certainly_text(text: &str, begins: bool, tools: &[Value]) -> usize {
+pub fn streamable_text_len(text: &str, begins: bool, tools: &[Value]) -> usize {
     if opens_call(text.trim_start()) {
         return 0;
     }
@@ -128,18 +131,18 @@ fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
 /// Parses the tool calls in an output, and returns the length of the text before them and the
 /// calls. If any call is malformed, returns `None`, so that the client sees the raw text. `tools`
 /// are the tool definitions of the request.
-pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<Call>)> {
+pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<ParsedToolCall>)> {
     let reply = behind_thoughts(answer);
     let begin = answer.len() - reply.len();
     if reply.contains("<think>") {
         return None;
     }
-    let read = |start: usize| Some((start, Reader { tools }.calls(&reply[start..])?));
+    let read = |start: usize| Some((start, ToolCallParser { tools }.calls(&reply[start..])?));
     let marked = first_mark(reply);
     // A call without a marker must name a known function. Its arguments may contain markers.
     let line = before_line(reply, begin == 0, tools);
     let line = Some(line).filter(|line| marked.is_none_or(|mark| *line < mark));
-    let is_known = |call: &Call| reader::find(tools, &call.name).is_some();
+    let is_known = |call: &ParsedToolCall| reader::find(tools, &call.name).is_some();
     let unmarked = line.and_then(read);
     let unmarked = unmarked.filter(|(_, calls)| calls.iter().all(is_known));
     let (start, calls) = unmarked.or_else(|| marked.and_then(read))?;
@@ -148,12 +151,12 @@ pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<Call>)> {
 
 /// Returns where the partial tool call at the end of a text starts: at its marker, or else at its
 /// JSON object.
-pub fn begin_of_call(text: &str) -> Option<usize> {
+pub fn partial_call_start(text: &str) -> Option<usize> {
     first_mark(text).or_else(|| text.rfind('{'))
 }
 
 /// Returns the opening marker of a tool call, if it has one.
-pub fn mark_of_call(call: &str) -> Option<&str> {
+pub fn opening_marker(call: &str) -> Option<&str> {
     let remainder = skip_any(call, &OPEN)?;
     Some(&call[..call.len() - remainder.len()])
 }

@@ -9,7 +9,7 @@ use tina_config_schema::section;
 
 use crate::{
     CompletionView, RewardScore, Rule, RuleOutput, Verifier,
-    calls::{WantedCall, calls_of_answer, share_of_calls},
+    calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
 
 section! {
@@ -30,9 +30,9 @@ impl Rule for ToolCall {
     }
 
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
-        let expected = WantedCall::of_gold(completion.reference.text());
-        let given = calls_of_answer(completion.text, &expected, completion.prompt);
-        let share = share_of_calls(&expected, &given);
+        let expected = ExpectedCall::from_reference(completion.reference.text());
+        let given = parse_completion_calls(completion.text, &expected, completion.prompt);
+        let share = score_tool_calls(&expected, &given);
         let counts = self.partial || share >= 1.0;
         RewardScore::Scored(if counts { share } else { 0.0 }).into()
     }

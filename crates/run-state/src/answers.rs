@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_proto::v1;
-use tina_reward::{ReferenceAnswer, VerifyOutcome, calls::names_of_gold};
+use tina_reward::{ReferenceAnswer, VerifyOutcome, calls::reference_function_names};
 
 use crate::{Completion, statistics::Tally};
 
@@ -95,7 +95,7 @@ pub fn labels(
     let mut labels = BTreeMap::<String, v1::LabelRecord>::new();
     let named = examples
         .into_iter()
-        .map(|(reference, tally)| (names_of_gold(reference.text()), reference, tally));
+        .map(|(reference, tally)| (reference_function_names(reference.text()), reference, tally));
     let named: Vec<(Option<String>, ReferenceAnswer, Tally)> = named.collect();
     let (count, are_calls) = (named.len(), named.iter().any(|(names, ..)| names.is_some()));
     for (functions, reference, tally) in &named {

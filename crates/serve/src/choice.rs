@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tina_grammar::ReasoningParser;
 use tina_model::{ModelError, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
-use tina_reward::calls::{self, Call, before};
+use tina_reward::calls::{self, ParsedToolCall, before};
 
 use crate::{reply::Reply, request::Plan};
 
@@ -20,7 +20,7 @@ pub(crate) enum Delta {
         logprobs: Value,
     },
     /// Tool calls, each with its id.
-    Calls(Vec<(String, Call)>),
+    Calls(Vec<(String, ParsedToolCall)>),
     End {
         ending: Ending,
         tokens: usize,
@@ -57,7 +57,7 @@ pub(crate) struct Choice {
     /// Whether the first chunk, which contains the role, has been streamed.
     sent_role: bool,
     /// The tool calls that follow `text`.
-    calls: Vec<Call>,
+    calls: Vec<ParsedToolCall>,
     pub(crate) logprobs: Value,
     pub(crate) end: Option<Ending>,
 }
@@ -159,13 +159,13 @@ impl Choice {
         if self.calls.is_empty() {
             return self.text[self.begin..].into();
         }
-        let call = |Call { name, arguments }: &Call| json!({"name": name, "arguments": serde_json::from_str::<Value>(arguments).unwrap_or_default()});
+        let call = |ParsedToolCall { name, arguments }: &ParsedToolCall| json!({"name": name, "arguments": serde_json::from_str::<Value>(arguments).unwrap_or_default()});
         self.calls.iter().map(call).collect()
     }
 
     /// Returns the tool calls with their ids. An id has nine digits, because Mistral's chat
     /// templates reject other lengths.
-    pub(crate) fn calls(&self, reply: &Reply) -> Vec<(String, Call)> {
+    pub(crate) fn calls(&self, reply: &Reply) -> Vec<(String, ParsedToolCall)> {
         let (reply, choice) = (reply.id % 1_000_000, self.index % 10);
         let id = |at| format!("{reply:06}{choice}{:02}", at % 100);
         (0..).map(id).zip(self.calls.iter().cloned()).collect()
@@ -209,7 +209,7 @@ impl Choice {
             let stops = plan.stop.iter().map(|stop| before(rest, stop));
             let ready = stops.fold(rest.len(), usize::min);
             if self.has_tools {
-                calls::certainly_text(&rest[..ready], self.sent_bytes == 0, &plan.tools)
+                calls::streamable_text_len(&rest[..ready], self.sent_bytes == 0, &plan.tools)
             } else {
                 ready
             }

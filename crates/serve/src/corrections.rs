@@ -10,7 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::{QuestionTemplate, ToolList};
-use tina_reward::calls::WantedCall;
+use tina_reward::calls::ExpectedCall;
 
 use crate::{AskAsTrained, ChatFormat, messages, request::Fields};
 
@@ -130,7 +130,7 @@ impl CorrectionFormat<'_> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
         let reference =
             |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.reference(answer);
-        let is_text = |reference: String| WantedCall::of_gold(&reference).is_empty();
+        let is_text = |reference: String| ExpectedCall::from_reference(&reference).is_empty();
         let answer = if !tools.is_empty() {
             reference(tools)?
         } else if self.format.tools.is_empty() || reference(&self.format.tools).is_ok_and(is_text) {

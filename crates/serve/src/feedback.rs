@@ -14,7 +14,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::QuestionTemplate;
-use tina_reward::calls::WantedCall;
+use tina_reward::calls::ExpectedCall;
 use tina_run_state::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_corrections};
 
 use crate::{
@@ -200,7 +200,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
     let checked = rows
         .check(&row)
         .map_err(|message| ApiError::field(field, message))?;
-    if checked.is_right() && !WantedCall::of_gold(&checked.answer).is_empty() {
+    if checked.is_right() && !ExpectedCall::from_reference(&checked.answer).is_empty() {
         row.answer = serde_json::from_str(&checked.answer).ok();
     }
     write(feedback, &row)

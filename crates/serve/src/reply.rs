@@ -1,7 +1,7 @@
 //! Writes responses in OpenAI's format, either complete or as streaming chunks.
 
 use serde_json::{Value, json};
-use tina_reward::calls::Call;
+use tina_reward::calls::ParsedToolCall;
 
 use crate::{
     ApiError,
@@ -47,7 +47,7 @@ impl AnswerWriter for CompletionWriter {
     }
 }
 
-fn tool_calls(calls: &[(String, Call)]) -> Value {
+fn tool_calls(calls: &[(String, ParsedToolCall)]) -> Value {
     let calls = calls.iter().enumerate().map(|(at, (id, call))| {
         let function = json!({"name": call.name, "arguments": call.arguments});
         json!({"index": at, "id": id, "type": "function", "function": function})

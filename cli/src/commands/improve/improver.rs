@@ -10,7 +10,7 @@ use tina_model::{Adapter, Decoder, TextModel};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
-    calls::{WantedCall, calls_of_answer, share_of_calls},
+    calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_serve::{ChatFormat, Correction};
@@ -273,8 +273,8 @@ impl<'a> Improver<'a> {
     }
 
     fn compare(&self, correction: &Correction, text: &str) -> Answer {
-        let wanted = WantedCall::of_gold(&correction.answer);
-        let calls = calls_of_answer(text, &wanted, &correction.prompt);
+        let wanted = ExpectedCall::from_reference(&correction.answer);
+        let calls = parse_completion_calls(text, &wanted, &correction.prompt);
         let judge = if correction.is_right() {
             self.config.eval_judge()
         } else {
@@ -291,7 +291,7 @@ impl<'a> Improver<'a> {
             text == correction.answer
                 || judge.is_some_and(|judge| judged(judge).outcome.reason().is_none())
         } else {
-            share_of_calls(&wanted, &calls) >= 1.0
+            score_tool_calls(&wanted, &calls) >= 1.0
         };
         let shown: Vec<String> = calls.iter().map(ToString::to_string).collect();
         Answer {

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use serde::Serialize;
-use tina_reward::calls::shown_gold;
+use tina_reward::calls::display_reference;
 
 use super::{count_satisfied, improver::TokenizedCorrection};
 
@@ -91,7 +91,7 @@ impl Report {
             .zip(last)
             .map(|((one, before), after)| Compared {
                 question: one.correction.question.clone(),
-                answer: shown_gold(&one.correction.answer).into_owned(),
+                answer: display_reference(&one.correction.answer).into_owned(),
                 reward: one.correction.reward,
                 before,
                 after,

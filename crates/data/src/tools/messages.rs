@@ -2,7 +2,7 @@
 //! chat templates expect.
 
 use serde_json::{Map, Value, json};
-use tina_reward::calls::{Call, calls};
+use tina_reward::calls::{ParsedToolCall, calls};
 
 use super::{ToolList, opened, parts, schema};
 
@@ -243,7 +243,7 @@ fn in_text(text: &str, tools: &ToolList) -> (String, Vec<Value>) {
     let Some((before, calls)) = calls(text, tools.functions()) else {
         return (text.to_owned(), Vec::new());
     };
-    let call = |Call { name, arguments }: Call| {
+    let call = |ParsedToolCall { name, arguments }: ParsedToolCall| {
         let arguments: Value = serde_json::from_str(&arguments).unwrap_or_default();
         json!({"name": name, "arguments": arguments})
     };

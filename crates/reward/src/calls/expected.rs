@@ -5,12 +5,12 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value, json};
 
-use super::{Call, calls, reader::type_of};
+use super::{ParsedToolCall, calls, reader::type_of};
 use tina_verifier::{Difference, Verification, VerifyOutcome};
 
 /// A tool call that the reference answer expects.
 #[derive(Clone, Debug, PartialEq)]
-pub struct WantedCall {
+pub struct ExpectedCall {
     pub name: String,
     arguments: Vec<Argument>,
 }
@@ -26,11 +26,11 @@ struct Argument {
     lists_values: bool,
 }
 
-impl WantedCall {
+impl ExpectedCall {
     /// Parses the calls of a reference answer: `[{"name": "add", "arguments": {"a": 1}}]`, or
     /// BFCL's ground truth, in which each argument has a list of accepted values. Any other
     /// reference answer is plain text and expects no call.
-    pub fn of_gold(reference: &str) -> Vec<Self> {
+    pub fn from_reference(reference: &str) -> Vec<Self> {
         let list: Option<Vec<Value>> = serde_json::from_str(reference).ok();
         let calls = list.and_then(|list| list.iter().map(Self::read).collect::<Option<Vec<_>>>());
         calls.unwrap_or_default()
@@ -67,10 +67,10 @@ impl WantedCall {
     }
 
     /// Returns a correct call, using the first accepted value of each argument.
-    pub fn example(&self) -> Call {
+    pub fn example(&self) -> ParsedToolCall {
         let first = |argument: &Argument| Some((argument.name.clone(), argument.first()?));
         let arguments = self.arguments.iter().filter_map(first);
-        Call::new(&self.name, arguments.collect())
+        ParsedToolCall::new(&self.name, arguments.collect())
     }
 
     /// Builds a tool definition, from which the tool call parser takes the argument types.
@@ -85,7 +85,7 @@ impl WantedCall {
 
     /// Scores a call between 0 and 1. The correct function earns half, and the other half is
     /// proportional to the fraction of correct arguments.
-    fn share(&self, call: &Call) -> f64 {
+    fn partial_credit(&self, call: &ParsedToolCall) -> f64 {
         if call.name != self.name {
             return 0.0;
         }
@@ -180,8 +180,12 @@ fn as_in_bfcl(text: &str) -> String {
 
 /// Parses the tool calls in a completion in the same way as `tina serve`. `prompt` contains the
 /// tool definitions, and is empty if it is unknown.
-pub fn calls_of_answer(answer: &str, expected: &[WantedCall], prompt: &str) -> Vec<Call> {
-    let mut tools: Vec<Value> = expected.iter().map(WantedCall::function).collect();
+pub fn parse_completion_calls(
+    answer: &str,
+    expected: &[ExpectedCall],
+    prompt: &str,
+) -> Vec<ParsedToolCall> {
+    let mut tools: Vec<Value> = expected.iter().map(ExpectedCall::function).collect();
     // A call without markers must name a function that the prompt defines.
     let mut words: Vec<&str> = answer
         .split(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))
@@ -206,7 +210,7 @@ const MAX_WORDS: usize = 200;
 
 /// Scores a completion's tool calls between 0 and 1. The score is 1 if it has every expected call
 /// and no other, in any order.
-pub fn share_of_calls(expected: &[WantedCall], given: &[Call]) -> f64 {
+pub fn score_tool_calls(expected: &[ExpectedCall], given: &[ParsedToolCall]) -> f64 {
     let all = expected.len().max(given.len());
     if all == 0 {
         return 1.0;
@@ -214,7 +218,7 @@ pub fn share_of_calls(expected: &[WantedCall], given: &[Call]) -> f64 {
     let mut pairs: Vec<(f64, usize, usize)> = Vec::new();
     for (at, expected) in expected.iter().enumerate() {
         let shares = given.iter().enumerate();
-        pairs.extend(shares.map(|(other, call)| (expected.share(call), at, other)));
+        pairs.extend(shares.map(|(other, call)| (expected.partial_credit(call), at, other)));
     }
     pairs.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
     let (mut is_found, mut is_used) = (vec![false; expected.len()], vec![false; given.len()]);
@@ -230,37 +234,37 @@ pub fn share_of_calls(expected: &[WantedCall], given: &[Call]) -> f64 {
 
 /// Verifies the tool calls in a text against the reference answer.
 pub(crate) fn verify_tool_calls(reference: &str, text: &str, prompt: &str) -> Verification {
-    let expected = WantedCall::of_gold(reference);
-    let given = calls_of_answer(text, &expected, prompt);
-    let outcome = match share_of_calls(&expected, &given) {
+    let expected = ExpectedCall::from_reference(reference);
+    let given = parse_completion_calls(text, &expected, prompt);
+    let outcome = match score_tool_calls(&expected, &given) {
         1.0.. => VerifyOutcome::Equal,
         _ if given.is_empty() => VerifyOutcome::Different(Difference::NoAnswer),
         _ => VerifyOutcome::Different(Difference::Unequal),
     };
-    let answer = (!given.is_empty()).then(|| shown(&given));
+    let answer = (!given.is_empty()).then(|| display_calls(&given));
     Verification { outcome, answer }
 }
 
 /// Formats calls for display.
-fn shown(calls: &[Call]) -> String {
-    let calls: Vec<String> = calls.iter().map(Call::to_string).collect();
+fn display_calls(calls: &[ParsedToolCall]) -> String {
+    let calls: Vec<String> = calls.iter().map(ParsedToolCall::to_string).collect();
     calls.join("; ")
 }
 
 /// Formats a reference answer for display. Tool calls are formatted like [`ParsedToolCall`], and
 /// any other text is unchanged.
-pub fn shown_gold(reference: &str) -> Cow<'_, str> {
-    let expected = WantedCall::of_gold(reference);
-    let calls: Vec<Call> = expected.iter().map(WantedCall::example).collect();
+pub fn display_reference(reference: &str) -> Cow<'_, str> {
+    let expected = ExpectedCall::from_reference(reference);
+    let calls: Vec<ParsedToolCall> = expected.iter().map(ExpectedCall::example).collect();
     if calls.is_empty() {
         return reference.into();
     }
-    shown(&calls).into()
+    display_calls(&calls).into()
 }
 
 /// Returns the names of the functions that a reference answer calls, or `None` if it calls none.
-pub fn names_of_gold(reference: &str) -> Option<String> {
-    let calls = WantedCall::of_gold(reference).into_iter();
+pub fn reference_function_names(reference: &str) -> Option<String> {
+    let calls = ExpectedCall::from_reference(reference).into_iter();
     let names: Vec<String> = calls.map(|call| call.name).collect();
     (!names.is_empty()).then(|| names.join(" and "))
 }
@@ -272,9 +276,12 @@ mod tests {
     const MUSIC: &str = r#"[{"name": "play", "arguments": {"artist": "Air", "year": 1998}}]"#;
 
     fn share(reference: &str, answer: &str) -> f64 {
-        let expected = WantedCall::of_gold(reference);
+        let expected = ExpectedCall::from_reference(reference);
         let prompt = r#"{"name": "play"} {"name":"stop"}"#;
-        share_of_calls(&expected, &calls_of_answer(answer, &expected, prompt))
+        score_tool_calls(
+            &expected,
+            &parse_completion_calls(answer, &expected, prompt),
+        )
     }
 
     #[test]
@@ -343,8 +350,8 @@ mod tests {
             assert_eq!(share(reference, answer), expected, "{answer}");
         }
         let first = r#"play(artist="Air", year=1998, at={"room":"hall"})"#;
-        assert_eq!(shown_gold(reference), first);
-        assert_eq!(names_of_gold(reference).as_deref(), Some("play"));
-        assert_eq!(shown_gold("Which artist?"), "Which artist?");
+        assert_eq!(display_reference(reference), first);
+        assert_eq!(reference_function_names(reference).as_deref(), Some("play"));
+        assert_eq!(display_reference("Which artist?"), "Which artist?");
     }
 }

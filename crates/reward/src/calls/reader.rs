@@ -3,8 +3,8 @@
 use serde_json::{Map, Value};
 
 use super::{
-    ARGUMENTS, CALL_ID, CLOSE, Call, FUNCTION, OPEN, SEPARATOR, begins_with_close, first_mark,
-    literal, skip_any,
+    ARGUMENTS, CALL_ID, CLOSE, FUNCTION, OPEN, ParsedToolCall, SEPARATOR, begins_with_close,
+    first_mark, literal, skip_any,
 };
 
 pub(super) fn find<'a>(tools: &'a [Value], name: &str) -> Option<&'a Value> {
@@ -12,14 +12,14 @@ pub(super) fn find<'a>(tools: &'a [Value], name: &str) -> Option<&'a Value> {
     functions.find(|function| function["name"] == name)
 }
 
-pub(super) struct Reader<'a> {
+pub(super) struct ToolCallParser<'a> {
     pub(super) tools: &'a [Value],
 }
 
-impl Reader<'_> {
+impl ToolCallParser<'_> {
     /// Parses one or more calls up to the end of the text. Plain text is allowed after a closing
     /// marker.
-    pub(super) fn calls(&self, mut text: &str) -> Option<Vec<Call>> {
+    pub(super) fn calls(&self, mut text: &str) -> Option<Vec<ParsedToolCall>> {
         let mut calls = Vec::new();
         // This is true while at least one more call is required.
         let mut is_open = true;
@@ -54,7 +54,7 @@ impl Reader<'_> {
 
     /// Parses the call, or the message with calls, at the start of the text. Returns the remaining
     /// text.
-    fn next<'a>(&self, text: &'a str, calls: &mut Vec<Call>) -> Option<&'a str> {
+    fn next<'a>(&self, text: &'a str, calls: &mut Vec<ParsedToolCall>) -> Option<&'a str> {
         if text.starts_with('{') {
             let (value, remainder) = literal::value(text)?;
             // Some models write a whole assistant message with a `tool_calls` field.
@@ -73,7 +73,7 @@ impl Reader<'_> {
     }
 
     /// Reads `add(a=1)`, `add[ARGS]{"a": 1}`, or a name and an object in a code fence.
-    fn named_call<'a>(&self, text: &'a str) -> Option<(Call, &'a str)> {
+    fn named_call<'a>(&self, text: &'a str) -> Option<(ParsedToolCall, &'a str)> {
         let text = text.strip_prefix("function").map_or(text, |remainder| {
             remainder.strip_prefix(SEPARATOR).unwrap_or(text)
         });
@@ -96,7 +96,7 @@ impl Reader<'_> {
 
     /// Parses `{"name": "add", "arguments": {"a": 1}}`, either bare or nested under `function` as
     /// in the OpenAI API.
-    fn json_call(&self, value: &Value) -> Option<Call> {
+    fn json_call(&self, value: &Value) -> Option<ParsedToolCall> {
         let inner = &value["function"];
         let value = if inner.is_object() { inner } else { value };
         let mut names = ["name", "function", "tool"].into_iter();
@@ -116,10 +116,10 @@ impl Reader<'_> {
     }
 
     /// Creates a call, and strips a namespace as in `functions.add` if that gives a known function.
-    fn call(&self, name: &str, arguments: Map<String, Value>) -> Call {
+    fn call(&self, name: &str, arguments: Map<String, Value>) -> ParsedToolCall {
         let mut names = [name, name.rsplit('.').next().unwrap_or(name)].into_iter();
         let known = names.find(|name| find(self.tools, name).is_some());
-        Call::new(known.unwrap_or(name), arguments)
+        ParsedToolCall::new(known.unwrap_or(name), arguments)
     }
 
     fn needs_nothing(&self, name: &str) -> bool {
@@ -131,7 +131,7 @@ impl Reader<'_> {
 
     /// Reads `<function=add><parameter=a>1</parameter></function>`, or the form with `name="add"`.
     /// The text begins after `function`.
-    fn tagged_call<'a>(&self, text: &'a str) -> Option<(Call, &'a str)> {
+    fn tagged_call<'a>(&self, text: &'a str) -> Option<(ParsedToolCall, &'a str)> {
         const PARAMETER: [&str; 3] = ["<parameter=", "<param name=", "<parameter name="];
         let (name, mut text) = tag(text)?;
         let types = find(self.tools, name).map(|function| &function["parameters"]["properties"]);

@@ -237,14 +237,14 @@ fn nothing_that_a_model_writes_is_too_much_and_streams_never_tell_a_call() {
         if round % 2 == 0 {
             answer += CALLS[dice.below(4)];
         }
-        assert!(answer.is_char_boundary(certainly_text(&answer, true, &[add()])));
+        assert!(answer.is_char_boundary(streamable_text_len(&answer, true, &[add()])));
         let Some((before, _)) = found(&answer) else {
             continue;
         };
         count += 1;
         let mut streamed = 0;
         for (end, _) in answer.char_indices() {
-            streamed += certainly_text(&answer[streamed..end], streamed == 0, &[add()]);
+            streamed += streamable_text_len(&answer[streamed..end], streamed == 0, &[add()]);
         }
         let text = &answer[..streamed];
         assert!(

@@ -1,6 +1,6 @@
 use serde_json::json;
 
-use tina_reward::calls::Call;
+use tina_reward::calls::ParsedToolCall;
 
 use super::*;
 use crate::testing::{served, tokenizer};
@@ -52,7 +52,7 @@ fn chat(content: &str, calls: &Value, reason: &'static str) -> Vec<Delta> {
             text(&call["function"]["name"]),
             text(&call["function"]["arguments"]),
         );
-        (text(&call["id"]), Call { name, arguments })
+        (text(&call["id"]), ParsedToolCall { name, arguments })
     };
     let calls = calls.as_array().unwrap().iter().map(call).collect();
     let ending = Ending { reason, stop: None };
