@@ -9,7 +9,7 @@ use tina_data::{
     rows::{Row, answers, text},
     utf8_noting,
 };
-use tina_reward::{Comma, ReferenceAnswer};
+use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use crate::Failure;
 
@@ -76,7 +76,7 @@ impl Line {
         };
         let wanted = "the reference answer as text or a number, or a list of them";
         let answers = answers.ok_or_else(|| self.wrong("gold", wanted))?;
-        Ok(ReferenceAnswer::any_of(&answers, Comma::Unknown))
+        Ok(ReferenceAnswer::any_of(&answers, CommaStyle::Unknown))
     }
 
     pub(crate) fn flag(&self, name: &str) -> Result<bool, String> {

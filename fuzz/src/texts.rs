@@ -209,7 +209,7 @@ pub fn verify(bytes: &[u8]) -> Option<()> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (reference, completion) = text.split_once('\n').unwrap_or((text, text));
     ReferenceAnswer::read(reference).verify(completion, Some(reference));
-    for config in [MathConfig::reference(), MathConfig::tina()] {
+    for config in [MathConfig::math_verify(), MathConfig::tina()] {
         config.verify(reference, completion);
         // Wrapping the completion in `\boxed` makes it reach the LaTeX parser more often.
         config.verify(

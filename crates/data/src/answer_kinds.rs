@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use rayon::prelude::*;
-use tina_reward::{Kind, ReferenceAnswer, calls::reference_function_names};
+use tina_reward::{ReferenceAnswer, ReferenceAnswerKind, calls::reference_function_names};
 
 use super::choices::are_shown;
 
@@ -54,11 +54,14 @@ impl AnswerKind {
         if examples.iter().any(has_calls) {
             return Self::Calls;
         }
-        let kinds: Vec<&Kind> = examples
+        let kinds: Vec<&ReferenceAnswerKind> = examples
             .par_iter()
             .map(|(_, reference)| reference.kind())
             .collect();
-        let are_letters = asks && kinds.iter().all(|kind| **kind == Kind::Letter);
+        let are_letters = asks
+            && kinds
+                .iter()
+                .all(|kind| **kind == ReferenceAnswerKind::Letter);
         if are_letters && mostly(examples, |(question, _)| are_shown(question)) {
             return Self::Choice;
         }
@@ -75,8 +78,13 @@ impl AnswerKind {
         if let Some(labels) = labels {
             return Self::Labels(labels);
         }
-        let is_text = |kind: &&Kind| matches!(kind, Kind::Text | Kind::NotUnderstood(_));
-        if mostly(&kinds, |kind| **kind == Kind::Number) {
+        let is_text = |kind: &&ReferenceAnswerKind| {
+            matches!(
+                kind,
+                ReferenceAnswerKind::Text | ReferenceAnswerKind::Unparsable(_)
+            )
+        };
+        if mostly(&kinds, |kind| **kind == ReferenceAnswerKind::Number) {
             return Self::Number;
         }
         if mostly(&kinds, is_text) {

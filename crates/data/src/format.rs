@@ -1,7 +1,7 @@
 //! Describes how rows are filtered and mapped to examples.
 
 use tina_config::{Answers, RunConfig};
-use tina_reward::Comma;
+use tina_reward::CommaStyle;
 
 use super::{
     DataError, Fields, Filter, PromptTemplate, ReaderVersion,
@@ -45,7 +45,7 @@ pub struct RowFormat {
     pub answer_template: PromptTemplate,
     /// Whether a comma in a reference answer is a decimal or a thousands separator, detected from
     /// the first rows.
-    pub comma: Comma,
+    pub comma: CommaStyle,
     /// A row is kept only if it passes all these filters.
     pub filter: Vec<Filter>,
     /// A row is kept only if its reference answer is of this kind.
@@ -73,7 +73,7 @@ impl Default for RowFormat {
             label_names: Vec::new(),
             template: PromptTemplate::field("question"),
             answer_template: PromptTemplate::field("answer"),
-            comma: Comma::Unknown,
+            comma: CommaStyle::Unknown,
             filter: Vec::new(),
             answers: Answers::Any,
             keep_row: false,
@@ -124,7 +124,7 @@ impl RowFormat {
         }
         let reference = |row| text(&*field(row, &format.answer_field)?);
         let references: Vec<String> = sample.iter().filter_map(reference).collect();
-        format.comma = Comma::of(references.iter().map(String::as_str));
+        format.comma = CommaStyle::detect(references.iter().map(String::as_str));
         if format.version >= ReaderVersion::WithChoices {
             let by = Choices::named_by_as(sample, &format.answer_field, format.version);
             // If the template already includes the choices, answers are left unchanged. Indices are

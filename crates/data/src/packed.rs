@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tina_reward::{Comma, ReferenceAnswer};
+use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use super::Prompt;
 
@@ -15,7 +15,7 @@ pub(super) struct Packed {
     #[serde(rename = "golds")]
     references: Texts,
     /// Whether commas in each reference answer are decimal or thousands separators.
-    commas: Vec<Comma>,
+    commas: Vec<CommaStyle>,
     /// The grammar for constrained decoding of each prompt, or an empty string.
     #[serde(rename = "forms")]
     grammars: Texts,
@@ -150,7 +150,7 @@ impl Packed {
         self.references.get(at as usize)
     }
 
-    pub(super) fn comma(&self, at: u32) -> Comma {
+    pub(super) fn comma(&self, at: u32) -> CommaStyle {
         self.commas[at as usize]
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use rayon::prelude::*;
 use serde::Serialize;
 use tina_reward::{
-    Comma, ReferenceAnswer, Reward, Verifier,
+    CommaStyle, ReferenceAnswer, Reward, Verifier,
     calls::{display_reference, reference_function_names},
 };
 
@@ -51,15 +51,15 @@ impl ReferenceReport {
     /// is parsed only once, because large datasets often have few distinct answers.
     fn of_texts<'a>(
         rewards: &[Reward],
-        references: impl Iterator<Item = (&'a str, &'a str, Comma)>,
+        references: impl Iterator<Item = (&'a str, &'a str, CommaStyle)>,
     ) -> Self {
         let mut numbers: HashMap<(&str, bool), usize> = HashMap::new();
-        let mut distinct: Vec<(&str, &str, Comma, usize)> = Vec::new();
+        let mut distinct: Vec<(&str, &str, CommaStyle, usize)> = Vec::new();
         // Some examples have no reference answer.
         for (example_id, reference, comma) in
             references.filter(|(_, reference, _)| !reference.is_empty())
         {
-            let key = (reference, comma == Comma::Decimal);
+            let key = (reference, comma == CommaStyle::Decimal);
             let number = *numbers.entry(key).or_insert(distinct.len());
             match distinct.get_mut(number) {
                 Some((.., count)) => *count += 1,
@@ -173,8 +173,8 @@ mod tests {
             RunConfig::parse(&text, "t.toml", Path::new("."), &[], crate::check).expect("valid");
         let numbers: Vec<String> = (0..answers.len()).map(|at| at.to_string()).collect();
         let references = numbers.iter().zip(answers);
-        let references =
-            references.map(|(number, reference)| (number.as_str(), *reference, Comma::Unknown));
+        let references = references
+            .map(|(number, reference)| (number.as_str(), *reference, CommaStyle::Unknown));
         ReferenceReport::of_texts(&config.reward, references)
     }
 

@@ -16,7 +16,7 @@ use rand::{
 };
 use rand_chacha::ChaCha8Rng;
 use tina_proto::version::{Sha256, hex};
-use tina_reward::{Comma, ReferenceAnswer};
+use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use super::{
     DataError, DataReport, Example, PromptRenderer, ReaderVersion, SourceReport,
@@ -346,7 +346,7 @@ impl Dataset {
     pub(super) fn references(
         &self,
         with_held_out: bool,
-    ) -> impl Iterator<Item = (&str, &str, Comma)> {
+    ) -> impl Iterator<Item = (&str, &str, CommaStyle)> {
         let held_out = if with_held_out {
             &self.held_out[..]
         } else {

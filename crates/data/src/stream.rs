@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rayon::prelude::*;
-use tina_reward::{Comma, Kind, ReferenceAnswer};
+use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 
 use super::{
     BadRow, DataError, Example, Fields, Parts, ReaderVersion, RowFormat, Source, SourceFile,
@@ -107,7 +107,7 @@ pub(super) fn stream_problems(
     let labels = std::mem::take(&mut reader.labels);
     let mut report = reader.finish(bad_rows, &fields)?;
     report.is_windows = how.is_windows.load(Ordering::Relaxed);
-    report.decimal_comma = format.comma == Comma::Decimal;
+    report.decimal_comma = format.comma == CommaStyle::Decimal;
     report.asked_with = format.parts.asked();
     if !files.is_empty() && !format.is_task {
         report
@@ -310,8 +310,11 @@ impl RowReader<'_> {
 fn fits(answer: &ReferenceAnswer, answers: Answers) -> bool {
     match answers {
         Answers::Any => true,
-        Answers::Parseable => !matches!(answer.kind(), Kind::Text | Kind::NotUnderstood(_)),
-        Answers::Number => *answer.kind() == Kind::Number,
+        Answers::Parseable => !matches!(
+            answer.kind(),
+            ReferenceAnswerKind::Text | ReferenceAnswerKind::Unparsable(_)
+        ),
+        Answers::Number => *answer.kind() == ReferenceAnswerKind::Number,
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use crate::behind_thoughts;
+use crate::strip_reasoning;
 
 mod expected;
 mod literal;
@@ -132,7 +132,7 @@ fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
 /// calls. If any call is malformed, returns `None`, so that the client sees the raw text. `tools`
 /// are the tool definitions of the request.
 pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<ParsedToolCall>)> {
-    let reply = behind_thoughts(answer);
+    let reply = strip_reasoning(answer);
     let begin = answer.len() - reply.len();
     if reply.contains("<think>") {
         return None;

@@ -41,7 +41,8 @@ pub use external::External;
 pub use reward::{NotJudged, Reward, RewardKind};
 pub use rule::{PendingScore, Rule, RuleOutput, TokenNeeds};
 pub use tina_verifier::{
-    Comma, Kind, MathConfig, ReferenceAnswer, VerifyOutcome, behind_thoughts, literal,
+    CommaStyle, MathConfig, ReferenceAnswer, ReferenceAnswerKind, VerifyOutcome, literal,
+    strip_reasoning,
 };
 pub use verifier::{Verifier, VerifierName};
 

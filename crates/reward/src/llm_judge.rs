@@ -17,7 +17,7 @@ use tina_config_schema::{
     FromNode, Reader, choices, mistyped, positive_to, section, toml,
     tree::{Node, Tree},
 };
-use tina_verifier::{behind_thoughts, hash};
+use tina_verifier::{hash, strip_reasoning};
 
 use crate::{CompletionView, PendingScore, RewardScore, Rule, RuleOutput};
 
@@ -194,7 +194,7 @@ impl JudgeTask<'_> {
             "{}\nThe answer to judge:\n{}\n\nThe criterion: {}\n\nDoes the answer meet the criterion? First give the reason \
              in one or two sentences. Then end with a line that is either \"Verdict: yes\" or \"Verdict: no\".",
             self.described(),
-            quoted(behind_thoughts(completion)),
+            quoted(strip_reasoning(completion)),
             criterion.text.trim(),
         )
     }
@@ -235,7 +235,7 @@ fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
 /// Parses the judge's reply into whether the criterion is met and the reasoning. The error
 /// describes a malformed reply.
 pub fn read_verdict(reply: &str) -> Result<(bool, String), String> {
-    let reply = behind_thoughts(reply);
+    let reply = strip_reasoning(reply);
     // Small models omit the label, and begin with the verdict.
     let first_word = regex!(r"(?i)^\W*(\w+)\W*");
     let label = regex!(r"(?i)\W*\bverdict\W*:\W*(\w+)\W*");
@@ -258,7 +258,7 @@ pub struct Ranking<'a> {
 
 impl<'a> Ranking<'a> {
     pub fn new(completions: &[&'a str]) -> Self {
-        let texts = || completions.iter().map(|text| behind_thoughts(text).trim());
+        let texts = || completions.iter().map(|text| strip_reasoning(text).trim());
         let sorted: BTreeSet<(u64, &str)> = texts().map(|text| (hash(text), text)).collect();
         let answers: Vec<&str> = sorted.into_iter().map(|(_, text)| text).collect();
         let place = |text| answers.iter().position(|answer| *answer == text);
@@ -279,7 +279,7 @@ impl<'a> Ranking<'a> {
     /// Parses the judge's ranking into a reward for each completion, from 1 (best) to 0 (worst),
     /// and the reasoning. The error describes a malformed reply.
     pub fn read(&self, reply: &str) -> Result<(Vec<f64>, String), String> {
-        let reply = behind_thoughts(reply);
+        let reply = strip_reasoning(reply);
         let (count, excerpt) = (self.answers.len(), shortened(reply));
         let wrong = || format!("the judge gave no ranking of {count} answers: {excerpt:?}");
         let label = regex!(r"(?i)\W*\branking\W*:\W*([\d >=,]+)");

@@ -88,7 +88,7 @@ impl Verifier {
             Self::Boxed => reference.verify_boxed(text),
             Self::Numeric => reference.verify_last_number(text),
             Self::ToolCalls => calls::verify_tool_calls(reference.text(), text, prompt),
-            Self::MathVerify => MathConfig::reference().verify(reference.text(), text),
+            Self::MathVerify => MathConfig::math_verify().verify(reference.text(), text),
             Self::Paper => MathConfig::tina().verify(reference.text(), text),
             Self::Reversed => MathConfig::reversed().verify(reference.text(), text),
         }
@@ -98,12 +98,12 @@ impl Verifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Comma;
+    use crate::CommaStyle;
 
     #[test]
     fn any_of_several_answers_is_correct() {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
-        let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
+        let reference = ReferenceAnswer::any_of(&texts, CommaStyle::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
             let correct = |verifier: Verifier, text: &str| {
                 verifier.verify(&reference, text, "").outcome.is_correct()

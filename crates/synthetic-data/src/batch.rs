@@ -4,7 +4,7 @@
 //! tool arguments vary with the batch number.
 
 use serde_json::{Map, Value, json};
-use tina_reward::behind_thoughts;
+use tina_reward::strip_reasoning;
 
 use crate::task::{ExampleKind, GeneratedExample, NO_FUNCTION, SHOWN, Task, calling};
 
@@ -195,7 +195,7 @@ impl Batch<'_> {
 
     /// Extracts the examples from a reply. This tolerates surrounding text and truncated output.
     pub(crate) fn read(&self, reply: &str) -> Vec<Result<GeneratedExample, Flaw>> {
-        let reply = behind_thoughts(reply);
+        let reply = strip_reasoning(reply);
         let objects = reply.match_indices('{').filter_map(|(at, _)| {
             let mut values = serde_json::Deserializer::from_str(&reply[at..]).into_iter::<Value>();
             values.next()?.ok()

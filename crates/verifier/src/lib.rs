@@ -16,7 +16,7 @@ mod pattern;
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-pub use answer::{Comma, Kind, ReferenceAnswer};
+pub use answer::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 pub use math::{
     Difference, MathConfig, UnscoredReason, Verification, VerifyOutcome, parse::ParseError,
 };
@@ -29,6 +29,6 @@ pub fn hash(what: impl Hash) -> u64 {
 }
 
 /// Returns the text after the last `</think>`, or the whole text if there is no such tag.
-pub fn behind_thoughts(text: &str) -> &str {
+pub fn strip_reasoning(text: &str) -> &str {
     text.rsplit_once("</think>").map_or(text, |(_, said)| said)
 }

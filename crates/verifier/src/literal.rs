@@ -8,7 +8,7 @@ const MAX_DEPTH: usize = 64;
 
 /// Describes how a dialect deviates from Python's literal syntax.
 #[derive(Debug)]
-pub struct Style {
+pub struct LiteralStyle {
     /// Returns whether a quote that is followed by this text ends a string.
     pub ends_string: fn(&str) -> bool,
     /// Returns whether a list or object ends before this text although its closing bracket is
@@ -19,29 +19,29 @@ pub struct Style {
 }
 
 /// The syntax of Python and NumPy.
-pub const PYTHON: Style = Style {
+pub const PYTHON: LiteralStyle = LiteralStyle {
     ends_string: |_| true,
     ends_list: |_| false,
     has_blanks: true,
 };
 
 /// Parses a text that consists of exactly one value.
-pub fn read(text: &str, style: &'static Style) -> Option<Value> {
-    let mut reader = Reader::new(text, style);
+pub fn read(text: &str, style: &'static LiteralStyle) -> Option<Value> {
+    let mut reader = LiteralReader::new(text, style);
     let value = reader.value()?;
     reader.rest.trim().is_empty().then_some(value)
 }
 
 /// Parses consecutive values from a text.
 #[derive(Debug)]
-pub struct Reader<'a> {
+pub struct LiteralReader<'a> {
     /// The input that has not been parsed yet.
     pub rest: &'a str,
-    style: &'static Style,
+    style: &'static LiteralStyle,
 }
 
-impl<'a> Reader<'a> {
-    pub fn new(text: &'a str, style: &'static Style) -> Self {
+impl<'a> LiteralReader<'a> {
+    pub fn new(text: &'a str, style: &'static LiteralStyle) -> Self {
         Self { rest: text, style }
     }
 

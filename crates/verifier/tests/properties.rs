@@ -70,7 +70,7 @@ fn bounded(reference: &str, completion: &str) {
         start.elapsed() < Duration::from_secs(2),
         "{reference} {completion}"
     );
-    for config in [MathConfig::reference(), MathConfig::tina()] {
+    for config in [MathConfig::math_verify(), MathConfig::tina()] {
         let start = Instant::now();
         config.verify(reference, completion);
         // The limit is generous, because tests run unoptimized and in parallel.
@@ -113,13 +113,13 @@ proptest! {
 
     #[test]
     fn a_value_equals_itself(a in value()) {
-        let verification = MathConfig::reference().verify(&format!("${a}$"), &format!("\\boxed{{{a} + 0}}"));
+        let verification = MathConfig::math_verify().verify(&format!("${a}$"), &format!("\\boxed{{{a} + 0}}"));
         prop_assert_eq!(verification.outcome, VerifyOutcome::Equal);
     }
 
     #[test]
     fn values_are_equal_both_ways(a in value(), b in value()) {
-        let config = MathConfig::reference();
+        let config = MathConfig::math_verify();
         let [one, other] = [(&a, &b), (&b, &a)].map(|(reference, answer)| {
             config.verify(&format!("${reference}$"), &format!("\\boxed{{{answer}}}")).outcome.is_correct()
         });

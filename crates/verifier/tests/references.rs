@@ -12,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use tina_verifier::{Kind, ReferenceAnswer, Verification};
+use tina_verifier::{ReferenceAnswer, ReferenceAnswerKind, Verification};
 
 /// The minimum verifier accuracy on each file, for repeated, rewritten and incorrect answers.
 const LEAST: [f64; 3] = [0.99, 0.98, 0.98];
@@ -204,7 +204,7 @@ impl Tally {
 }
 
 /// Returns equivalent spellings of an answer.
-fn written_otherwise(answer: &str, kind: &Kind) -> Vec<String> {
+fn written_otherwise(answer: &str, kind: &ReferenceAnswerKind) -> Vec<String> {
     let mut all = vec![
         answer.replace("\\frac", "\\dfrac"),
         answer.replace("\\left", "").replace("\\right", ""),
@@ -214,7 +214,7 @@ fn written_otherwise(answer: &str, kind: &Kind) -> Vec<String> {
             .replace("\\cdot", "\\times "),
         format!("\\text{{Answer: }} {answer}"),
     ];
-    if *kind == Kind::Expression
+    if *kind == ReferenceAnswerKind::Expression
         && let Some((first, second)) = answer.split_once('+')
         && !answer.contains(['(', '{', '[', '-', '='])
     {
@@ -234,7 +234,7 @@ fn written_otherwise(answer: &str, kind: &Kind) -> Vec<String> {
 }
 
 /// Returns incorrect variants of an answer, with a different digit, sign, order or unit of time.
-fn made_wrong(answer: &str, kind: &Kind) -> Vec<String> {
+fn made_wrong(answer: &str, kind: &ReferenceAnswerKind) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(at) = answer.rfind(|c: char| c.is_ascii_digit()) {
         let digit = answer.as_bytes()[at] - b'0';
@@ -245,7 +245,10 @@ fn made_wrong(answer: &str, kind: &Kind) -> Vec<String> {
             &answer[at + 1..]
         ));
     }
-    let signed = matches!(kind, Kind::Number | Kind::Expression);
+    let signed = matches!(
+        kind,
+        ReferenceAnswerKind::Number | ReferenceAnswerKind::Expression
+    );
     match answer.strip_prefix('-') {
         Some(rest) if signed && !rest.contains(['+', '-']) => all.push(rest.to_owned()),
         None if signed
@@ -256,7 +259,7 @@ fn made_wrong(answer: &str, kind: &Kind) -> Vec<String> {
         }
         _ => {}
     }
-    if *kind == Kind::Point
+    if *kind == ReferenceAnswerKind::Point
         && let Some(items) = answer
             .strip_prefix('(')
             .and_then(|rest| rest.strip_suffix(')'))
@@ -280,7 +283,10 @@ fn made_wrong(answer: &str, kind: &Kind) -> Vec<String> {
             all.push(answer.replacen(one, other, 1));
         }
     }
-    if *kind == Kind::Text && answer.len() > 2 && answer.bytes().all(|b| b.is_ascii_uppercase()) {
+    if *kind == ReferenceAnswerKind::Text
+        && answer.len() > 2
+        && answer.bytes().all(|b| b.is_ascii_uppercase())
+    {
         let turned: String = answer.chars().rev().collect();
         if turned != answer {
             all.push(turned);

@@ -1,11 +1,11 @@
 //! Parses tool call arguments, which models write as JSON, as Python literals, or as a mixture.
 
 use super::begins_with_close;
-use crate::literal::{self, Reader, Style};
+use crate::literal::{self, LiteralReader, LiteralStyle};
 use serde_json::{Map, Value};
 
 /// Small models miscount brackets, so a call's closing marker also closes any open lists.
-const CALL: Style = Style {
+const CALL: LiteralStyle = LiteralStyle {
     ends_string: is_end_of_string,
     ends_list: begins_with_close,
     has_blanks: false,
@@ -13,7 +13,7 @@ const CALL: Style = Style {
 
 /// Parses the value at the start of a text, and returns it with the remaining text.
 pub(super) fn value(text: &str) -> Option<(Value, &str)> {
-    let mut reader = Reader::new(text, &CALL);
+    let mut reader = LiteralReader::new(text, &CALL);
     let value = reader.value()?;
     Some((value, reader.rest))
 }
@@ -24,7 +24,7 @@ pub(super) fn whole(text: &str) -> Option<Value> {
 
 /// Parses Python keyword arguments, starting after the opening parenthesis: `a=1, b="x")`.
 pub(super) fn keywords(text: &str) -> Option<(Map<String, Value>, &str)> {
-    let mut reader = Reader::new(text, &CALL);
+    let mut reader = LiteralReader::new(text, &CALL);
     let mut arguments = Map::new();
     reader.items(')', |reader| {
         let name = reader.name('=')?;

@@ -4,8 +4,8 @@
 use regex::{Regex, regex};
 
 use super::{
-    find::{LONGEST, Search},
-    read::Answer,
+    find::{AnswerExtractor, LONGEST},
+    read::ParsedAnswer,
     text,
 };
 use crate::pattern::captured;
@@ -23,7 +23,7 @@ pub(super) enum Language {
 
 impl Language {
     /// Detects the language of a text that starts with an SQL statement or a shell command.
-    pub(super) fn of(text: &str) -> Option<Self> {
+    pub(super) fn detect(text: &str) -> Option<Self> {
         let languages = [Self::Sql, Self::Shell];
         languages.into_iter().find(|language| {
             let code = language.first(text);
@@ -118,17 +118,17 @@ fn in_order(command: &[String]) -> Vec<String> {
     [options, others].concat()
 }
 
-impl Search<'_> {
+impl AnswerExtractor<'_> {
     /// Extracts code from a text: the last fenced block in this language, or else the first
     /// statement or command.
-    pub(super) fn code(&mut self, text: &str, language: Language) -> Option<Answer> {
-        let is_code = |code: &&str| Language::of(code) == Some(language);
+    pub(super) fn code(&mut self, text: &str, language: Language) -> Option<ParsedAnswer> {
+        let is_code = |code: &&str| Language::detect(code) == Some(language);
         let blocks = inside(regex!(r"(?s)```[^\S\n]*\w*\n(.*?)(?:```|$)"), text);
         let block = blocks.filter(is_code).last();
         let marked = || inside(regex!(r"`([^`\n]+)`"), text).find(is_code);
         let code = block.or_else(marked).or_else(|| language.first(text));
         let code = code.unwrap_or(text::head(text, LONGEST));
-        Some(Answer::read(code, false, self.fuel))
+        Some(ParsedAnswer::read(code, false, self.fuel))
     }
 }
 

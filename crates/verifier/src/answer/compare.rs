@@ -3,10 +3,10 @@
 use num_traits::{One, Signed};
 use regex::regex;
 
-use super::{datetime::Clock, layout::same_parts, read::Answer, rules, text};
+use super::{datetime::Clock, layout::same_parts, read::ParsedAnswer, rules, text};
 use crate::{
     math::{
-        equal::{Comparison, Stop, equal, shape, try_any},
+        equal::{CompareError, Comparison, equal, shape, try_any},
         expr::{Expr, Function, Relation},
         fuel::Fuel,
         measure::Unit,
@@ -22,11 +22,11 @@ const COMPARISON: Comparison = Comparison {
 /// Returns whether an answer matches the reference answer. An error means that the comparison was
 /// inconclusive.
 pub(super) fn same(
-    reference: &Answer,
-    answer: &Answer,
+    reference: &ParsedAnswer,
+    answer: &ParsedAnswer,
     question: Option<&str>,
     fuel: &mut Fuel,
-) -> Result<bool, Stop> {
+) -> Result<bool, CompareError> {
     if let Some(language) = reference.language {
         return Ok(language.words(&reference.written) == language.words(&answer.written));
     }
@@ -35,7 +35,7 @@ pub(super) fn same(
     }
     let listed = reference.written.contains(',') || reference.written.contains(" and ");
     let ordered = listed && question.is_some_and(|queried| rules::ORDER.is_match(queried));
-    let sequence = ordered.then(|| Answer {
+    let sequence = ordered.then(|| ParsedAnswer {
         tree: reference.tree.as_ref().map(point),
         others: reference.others.iter().map(point).collect(),
         ..reference.clone()
@@ -50,7 +50,8 @@ pub(super) fn same(
     // One side is a bare choice letter, and the other may be the text of that choice in the
     // question.
     if let Some(letter) = bare_letter(reference).or(bare_letter(answer)) {
-        return match choice_text(letter, question).map(|text| Answer::read(text, false, fuel)) {
+        return match choice_text(letter, question).map(|text| ParsedAnswer::read(text, false, fuel))
+        {
             Some(choice) if bare_letter(reference).is_some() => same(&choice, answer, None, fuel),
             Some(choice) => same(reference, &choice, None, fuel),
             None => Ok(false),
@@ -89,7 +90,7 @@ pub(super) fn same(
 }
 
 /// Returns the choice letter of an answer that has no other text.
-fn bare_letter(answer: &Answer) -> Option<char> {
+fn bare_letter(answer: &ParsedAnswer) -> Option<char> {
     if answer.text.is_empty() {
         answer.letter
     } else {
@@ -99,7 +100,12 @@ fn bare_letter(answer: &Answer) -> Option<char> {
 
 /// Handles a letter that may be an initial: `J. Cole` matches neither `J. Smith` nor, if the
 /// question has no such choice, `J`.
-fn fits_initial(reference: &Answer, letter: char, answer: &Answer, question: Option<&str>) -> bool {
+fn fits_initial(
+    reference: &ParsedAnswer,
+    letter: char,
+    answer: &ParsedAnswer,
+    question: Option<&str>,
+) -> bool {
     if !reference.has_initial() || choice_text(letter, question).is_some() {
         return true;
     }
@@ -112,12 +118,12 @@ fn fits_initial(reference: &Answer, letter: char, answer: &Answer, question: Opt
 
 /// Returns whether two answers have the same value, given their expressions and units.
 fn same_value(
-    reference: &Answer,
+    reference: &ParsedAnswer,
     ours: &Expr,
-    answer: &Answer,
+    answer: &ParsedAnswer,
     theirs: &Expr,
     fuel: &mut Fuel,
-) -> Result<bool, Stop> {
+) -> Result<bool, CompareError> {
     let mut is = |ours: &Expr, theirs: &Expr| equal(ours, theirs, COMPARISON, fuel);
     if let (Some(ours), Some(theirs)) = (modulus(ours), modulus(theirs))
         && !is(ours, theirs)?
@@ -137,7 +143,7 @@ fn same_value(
         _ => None,
     };
     let factor = match (reference.unit.as_ref().or(dollars.as_ref()), &answer.unit) {
-        (Some(ours), Some(unit)) => match unit.of(ours) {
+        (Some(ours), Some(unit)) => match unit.conversion_factor(ours) {
             None if reference.unit.is_some() && wanted.and(named).is_none() => return Ok(false),
             factor => factor,
         },
@@ -222,7 +228,7 @@ pub(super) fn is_plain(answer: &Expr) -> bool {
 /// Returns whether an answer only restates the calculation instead of solving it. That is the case
 /// if it is copied from the question, or is arithmetic on numbers that all occur in the question
 /// (on any numbers, if the question is unknown).
-fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
+fn is_work(tree: &Expr, answer: &ParsedAnswer, question: Option<&str>) -> bool {
     if is_plain(tree) {
         return false;
     }
@@ -246,8 +252,8 @@ fn is_work(tree: &Expr, answer: &Answer, question: Option<&str>) -> bool {
 
 /// Returns whether two text answers match, ignoring spaces. Unless `ordered` is set, items joined
 /// by "and" and the letters of several choices may be in any order.
-fn same_words(reference: &Answer, answer: &Answer, ordered: bool) -> bool {
-    let parts = |answer: &Answer| -> Vec<String> {
+fn same_words(reference: &ParsedAnswer, answer: &ParsedAnswer, ordered: bool) -> bool {
+    let parts = |answer: &ParsedAnswer| -> Vec<String> {
         let words = text::words(&answer.text, reference.signs);
         let parts = words.split(|word| word == "and").map(<[_]>::concat);
         if !reference.has_choices() {

@@ -14,7 +14,7 @@ pub(super) struct Date {
     /// The month and the day.
     parts: [u32; 2],
     /// True if month and day are ambiguous and may be swapped, as in `3/5/2024`.
-    turns: bool,
+    may_swap: bool,
     /// The time of day. Midnight is ignored, because tables use it for dates without a time.
     time: Option<Clock>,
 }
@@ -79,7 +79,7 @@ impl Date {
         let date = Self {
             year,
             parts,
-            turns,
+            may_swap: turns,
             time,
         };
         fits.then_some((date, whole))
@@ -88,7 +88,7 @@ impl Date {
     /// Returns whether `other` matches this date. It may add a year or a time that this date lacks.
     pub(super) fn is(&self, other: &Self) -> bool {
         let [month, day] = other.parts;
-        let turned = (self.turns || other.turns) && self.parts == [day, month];
+        let turned = (self.may_swap || other.may_swap) && self.parts == [day, month];
         let is_time = |time: Clock| other.time.is_some_and(|other| time.is(other));
         (self.year.is_none() || self.year == other.year)
             && (turned || self.parts == other.parts)

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use regex::{Captures, regex};
 
 use super::{
-    find::{LONGEST, Search, is_denied, until_end},
+    find::{AnswerExtractor, LONGEST, is_denied, until_end},
     formula, numerals,
     question::answering,
-    read::{Answer, compound},
+    read::{ParsedAnswer, compound},
     rules::{
         ASIDE, CONCLUDES, EXPLAINED, FOLLOWS, ITEM, LATER, LEADS, QUANTITY, REASON, STOP, VALUE,
         VARIABLE,
@@ -19,7 +19,7 @@ use crate::{math::parse::is_function, number, pattern::captured};
 
 /// Removes parenthetical remarks if the reference answer is a number, as in `5 apples (7 - 2 = 5)`
 /// or `10 (red) + 5 (blue)`. A remark follows a word, or contains a word or an equation.
-pub(super) fn without_asides<'t>(text: &'t str, reference: &Answer) -> Cow<'t, str> {
+pub(super) fn without_asides<'t>(text: &'t str, reference: &ParsedAnswer) -> Cow<'t, str> {
     if !reference.is_plain_number() {
         return Cow::Borrowed(text);
     }
@@ -33,9 +33,9 @@ pub(super) fn without_asides<'t>(text: &'t str, reference: &Answer) -> Cow<'t, s
     })
 }
 
-impl Search<'_> {
+impl AnswerExtractor<'_> {
     /// Extracts the last formula or number of a text.
-    pub(super) fn last_number(&mut self, text: &str) -> Option<Answer> {
+    pub(super) fn last_number(&mut self, text: &str) -> Option<ParsedAnswer> {
         let written = |text: &&str| {
             text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
                 && text.contains(char::is_alphanumeric)
@@ -55,7 +55,7 @@ impl Search<'_> {
         // A list bullet is not a minus sign.
         let line = line.trim_start().trim_start_matches("- ");
         if let Some(result) = calculated(line, self.reference) {
-            return Some(Answer::read(result, true, self.fuel));
+            return Some(ParsedAnswer::read(result, true, self.fuel));
         }
         let count = |clause: &str| regex!(r"\d[\d.,:/]*").find_iter(clause).count();
         let line = captured(&LEADS, line).unwrap_or(line);
@@ -71,14 +71,14 @@ impl Search<'_> {
         let start = parts.filter(is_one).unwrap_or(start);
         let rest = line.get(start..)?;
         let answer = until_end(rest, formula::length(rest, true));
-        Some(Answer::read(answer, true, self.fuel))
+        Some(ParsedAnswer::read(answer, true, self.fuel))
     }
 }
 
 /// Returns the result of the calculation in a line, such as 20 % for `90 minutes / 450 minutes *
 /// 100 % = 20 % of her time`. Returns `None` if the left side has a variable, or if the line goes
 /// on to conclude another number.
-pub(super) fn calculated<'a>(line: &'a str, reference: &Answer) -> Option<&'a str> {
+pub(super) fn calculated<'a>(line: &'a str, reference: &ParsedAnswer) -> Option<&'a str> {
     if !reference.is_plain_number() {
         return None;
     }

@@ -10,8 +10,8 @@ use super::{
     datetime::Date,
     figure::{calculated, without_asides},
     formula,
-    question::{Labels, answering, in_its_words},
-    read::Answer,
+    question::{Labels, answering, in_reference_notation},
+    read::ParsedAnswer,
     rules::{
         ANNOUNCES, CORRECTS, DENIED, ENDS, FENCE, IS, JOINS, MARK, MARK_END, RESULT, STOP, TURN,
         WORK,
@@ -20,10 +20,10 @@ use super::{
     text,
 };
 use crate::{
-    behind_thoughts,
     math::extract::boxed::{ClosedBox, boxes},
     math::fuel::Fuel,
     pattern::captured,
+    strip_reasoning,
 };
 
 /// The maximum number of characters of a line or sentence that are searched for an answer.
@@ -81,7 +81,7 @@ fn announced_clauses(text: &str) -> Vec<&str> {
 fn final_part(text: &str) -> &str {
     let end = TURN.find(text).map_or(text.len(), |turn| turn.start());
     let text = text.get(..end).unwrap_or(text);
-    let stated = behind_thoughts(text);
+    let stated = strip_reasoning(text);
     if stated.trim().is_empty() {
         text
     } else {
@@ -108,19 +108,19 @@ fn marked(text: &str) -> Option<Cow<'_, str>> {
     (!inside.is_empty() && announced_clauses(after).is_empty()).then_some(inside.into())
 }
 
-pub(super) struct Search<'a> {
+pub(super) struct AnswerExtractor<'a> {
     /// The reference answer determines which kind of answer is extracted.
-    pub(super) reference: &'a Answer,
+    pub(super) reference: &'a ParsedAnswer,
     pub(super) question: Option<&'a str>,
     pub(super) fuel: &'a mut Fuel,
 }
 
-impl Search<'_> {
+impl AnswerExtractor<'_> {
     /// Extracts the answer from a completion. If the text or its marked answer equals the reference
     /// answer, that is returned. Otherwise the answer is extracted from the sentences.
-    pub(super) fn answer(&mut self, text: &str) -> Option<Answer> {
+    pub(super) fn answer(&mut self, text: &str) -> Option<ParsedAnswer> {
         let (reference, question) = (self.reference, self.question.unwrap_or_default());
-        let text = &in_its_words(final_part(text), reference, question);
+        let text = &in_reference_notation(final_part(text), reference, question);
         let phrase = reference.phrase.as_ref();
         let pieces = phrase.map(|phrase| text::joined(text, phrase));
         let text = pieces.as_deref().unwrap_or(text);
@@ -128,7 +128,7 @@ impl Search<'_> {
         if let Some((content, end)) = last_box(text) {
             let after = text.get(end..).unwrap_or_default();
             if !CORRECTS.is_match(after) || announced_clauses(after).is_empty() {
-                return Some(Answer::read(&content, false, self.fuel));
+                return Some(ParsedAnswer::read(&content, false, self.fuel));
             }
             rest = after;
         } else if let (_, Some(cut)) = boxes(text) {
@@ -147,13 +147,13 @@ impl Search<'_> {
         }
         let is_label =
             reference.is_text() && reference.truth.is_none() && reference.letter.is_none();
-        if is_label && let Some(labels) = Labels::of(question, &reference.text) {
+        if is_label && let Some(labels) = Labels::from_question(question, &reference.text) {
             let stated = clauses.iter().filter_map(|one| STOP.split(one).next());
             let chosen = stated
                 .chain([rest])
                 .find_map(|stated| labels.chosen(stated));
             let chosen = chosen.unwrap_or(text::tail(rest, LONGEST));
-            return Some(Answer::read(chosen, true, self.fuel));
+            return Some(ParsedAnswer::read(chosen, true, self.fuel));
         }
         if self.states_reference(whole) || self.states_reference(rest) {
             return Some(reference.clone());
@@ -163,7 +163,7 @@ impl Search<'_> {
         }
         let Some(newest) = clauses.first() else {
             return match worked_out(rest, question) {
-                Some(result) => Some(Answer::read(result, true, self.fuel)),
+                Some(result) => Some(ParsedAnswer::read(result, true, self.fuel)),
                 None => self.last_answer(rest),
             };
         };
@@ -188,7 +188,7 @@ impl Search<'_> {
     }
 
     /// Extracts the answer at the start of a clause, or else the last answer on its line.
-    fn answer_in_clause(&mut self, clause: &str) -> Option<Answer> {
+    fn answer_in_clause(&mut self, clause: &str) -> Option<ParsedAnswer> {
         let reference = self.reference;
         let line: &str = &without_asides(text::head(clause, LONGEST), reference);
         let short = until_end(line, formula::environment(line).unwrap_or(0));
@@ -199,7 +199,7 @@ impl Search<'_> {
         {
             return Some(stated);
         }
-        let answer = Answer::read(
+        let answer = ParsedAnswer::read(
             calculated(short, reference).unwrap_or(short),
             true,
             self.fuel,
@@ -212,11 +212,11 @@ impl Search<'_> {
 
     /// Extracts the last answer of a text: a choice letter, the words of the reference answer, a
     /// formula or a number.
-    fn last_answer(&mut self, text: &str) -> Option<Answer> {
+    fn last_answer(&mut self, text: &str) -> Option<ParsedAnswer> {
         let reference = self.reference;
         let text = text::tail(text, 4 * LONGEST);
         if let Some(letter) = reference.letter.and_then(|_| last_letter(text)) {
-            return Some(Answer::read(letter, true, self.fuel));
+            return Some(ParsedAnswer::read(letter, true, self.fuel));
         }
         if reference.is_text() || !text::has_digit(&reference.written) {
             let text = FENCE.replace_all(text, "");
@@ -232,7 +232,7 @@ impl Search<'_> {
                 _ => &**last,
             };
             if stated.is_some() || reference.is_text() {
-                return stated.or_else(|| Some(Answer::read(last, true, self.fuel)));
+                return stated.or_else(|| Some(ParsedAnswer::read(last, true, self.fuel)));
             }
         }
         self.last_number(text)

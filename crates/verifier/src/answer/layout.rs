@@ -4,13 +4,13 @@
 use regex::regex;
 use serde_json::Value;
 
-use super::{figure::without_number, find::Search, read::Answer, text};
+use super::{figure::without_number, find::AnswerExtractor, read::ParsedAnswer, text};
 use crate::literal;
 
 /// The maximum number of opening brackets that are tried as the start of a list or an object.
 const OPENINGS: usize = 20;
 
-impl Answer {
+impl ParsedAnswer {
     /// Returns whether the answer is multi-line, a list or an object, and is not a mathematical
     /// expression.
     pub(super) fn is_laid_out(&self) -> bool {
@@ -72,11 +72,11 @@ pub(super) fn same_parts(reference: &str, answer: &str) -> bool {
     }
 }
 
-impl Search<'_> {
+impl AnswerExtractor<'_> {
     /// Extracts a structured answer. The candidates are the whole text, the announced answer
     /// `stated`, a bracketed literal, and a block of lines with the expected shape. A candidate
     /// that matches the reference answer is preferred.
-    pub(super) fn laid_out(&mut self, text: &str, stated: Option<&str>) -> Option<Answer> {
+    pub(super) fn laid_out(&mut self, text: &str, stated: Option<&str>) -> Option<ParsedAnswer> {
         let reference = self.reference.written.as_str();
         let (open, close) = (reference.chars().next()?, reference.chars().next_back()?);
         let end = text.rfind(close).map_or(0, |at| at + close.len_utf8());
@@ -93,6 +93,6 @@ impl Search<'_> {
         let mut found = found.into_iter().flatten();
         let correct = found.clone().find(|found| same_parts(reference, found));
         let answer = correct.or_else(|| found.next_back())?;
-        Some(Answer::read(answer, false, self.fuel))
+        Some(ParsedAnswer::read(answer, false, self.fuel))
     }
 }

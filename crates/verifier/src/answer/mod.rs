@@ -40,8 +40,8 @@ use crate::math::{
     fuel::{self, Fuel},
 };
 use crate::number::{self, BigRational};
-pub use numerals::Comma;
-use read::Answer;
+pub use numerals::CommaStyle;
+use read::ParsedAnswer;
 
 /// A text with more words than this is treated as a worked solution, not as an answer.
 const MAX_WORDS: usize = 12;
@@ -53,7 +53,7 @@ pub struct ReferenceAnswer(Arc<ReferenceText>);
 #[derive(Debug)]
 struct ReferenceText {
     text: String,
-    comma: Comma,
+    comma: CommaStyle,
     /// The alternatives, if several answers are correct. The first one then determines the kind.
     several: Vec<ReferenceAnswer>,
     meaning: OnceLock<ReferenceMeaning>,
@@ -61,8 +61,8 @@ struct ReferenceText {
 
 #[derive(Debug)]
 struct ReferenceMeaning {
-    answer: Answer,
-    kind: Kind,
+    answer: ParsedAnswer,
+    kind: ReferenceAnswerKind,
     number: Option<BigRational>,
 }
 
@@ -82,7 +82,7 @@ impl Eq for ReferenceAnswer {}
 
 /// The kind of a reference answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ReferenceAnswerKind {
     /// A number, a percentage, a quantity: `1,250`, `\frac{1}{2}`, `1e-7`, `5 cm`.
     Number,
     /// Any other expression, such as `3\sqrt{13}` or `2x + 3`.
@@ -97,10 +97,10 @@ pub enum Kind {
     Letter,
     Text,
     /// The answer could not be parsed, for the given reason. It only matches identical text.
-    NotUnderstood(String),
+    Unparsable(String),
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ReferenceAnswerKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::Number => "number",
@@ -111,7 +111,7 @@ impl fmt::Display for Kind {
             Self::Equation => "equation",
             Self::Letter => "letter",
             Self::Text => "text",
-            Self::NotUnderstood(_) => "not understood",
+            Self::Unparsable(_) => "not understood",
         })
     }
 }
@@ -121,10 +121,10 @@ impl ReferenceAnswer {
     /// `\boxed{…}`, only the marked part is used. A compact JSON list of strings gives several
     /// answers, any of which is correct.
     pub fn read(text: &str) -> Self {
-        Self::read_with(text, Comma::Unknown)
+        Self::read_with(text, CommaStyle::Unknown)
     }
 
-    fn new(text: &str, comma: Comma, several: Vec<Self>) -> Self {
+    fn new(text: &str, comma: CommaStyle, several: Vec<Self>) -> Self {
         Self(Arc::new(ReferenceText {
             text: text.to_owned(),
             comma,
@@ -140,7 +140,7 @@ impl ReferenceAnswer {
             None => self
                 .0
                 .meaning
-                .get_or_init(|| ReferenceMeaning::of(text, *comma)),
+                .get_or_init(|| ReferenceMeaning::parse(text, *comma)),
         }
     }
 
@@ -150,11 +150,11 @@ impl ReferenceAnswer {
     }
 
     /// Returns how commas between digits are interpreted.
-    pub fn comma(&self) -> Comma {
+    pub fn comma(&self) -> CommaStyle {
         self.0.comma
     }
 
-    pub fn kind(&self) -> &Kind {
+    pub fn kind(&self) -> &ReferenceAnswerKind {
         &self.meaning().kind
     }
 
@@ -167,7 +167,7 @@ impl ReferenceAnswer {
         let (text, question) = (text::in_ascii(completion), question.map(text::in_ascii));
         let question = question.as_deref();
         let verification = self.verify_extracted(question, |reference, fuel| {
-            find::Search {
+            find::AnswerExtractor {
                 reference,
                 question,
                 fuel,
@@ -190,7 +190,7 @@ impl ReferenceAnswer {
     pub fn verify_boxed(&self, completion: &str) -> Verification {
         let text = text::in_ascii(completion);
         self.verify_extracted(None, |_, fuel| {
-            Some(Answer::read(&find::last_box(&text)?.0, false, fuel))
+            Some(ParsedAnswer::read(&find::last_box(&text)?.0, false, fuel))
         })
     }
 
@@ -210,7 +210,7 @@ impl ReferenceAnswer {
     fn verify_extracted(
         &self,
         question: Option<&str>,
-        find: impl FnOnce(&Answer, &mut Fuel) -> Option<Answer>,
+        find: impl FnOnce(&ParsedAnswer, &mut Fuel) -> Option<ParsedAnswer>,
     ) -> Verification {
         let (reference, mut fuel) = (&self.meaning().answer, Fuel::new(fuel::WORK_BUDGET));
         let found = find(reference, &mut fuel);
@@ -218,7 +218,7 @@ impl ReferenceAnswer {
             None => VerifyOutcome::Different(Difference::NoAnswer),
             Some(answer) => {
                 let why = match (&answer.tree, &answer.parse_error) {
-                    (None, Some(error)) => Difference::NotUnderstood(error.clone()),
+                    (None, Some(error)) => Difference::Unparsable(error.clone()),
                     _ => Difference::Unequal,
                 };
                 VerifyOutcome::from_comparison(
@@ -229,10 +229,10 @@ impl ReferenceAnswer {
         };
         let outcome = match self.kind() {
             _ if outcome == VerifyOutcome::Equal => outcome,
-            Kind::NotUnderstood(_) if reference.key.is_empty() => {
+            ReferenceAnswerKind::Unparsable(_) if reference.key.is_empty() => {
                 VerifyOutcome::Unscored(UnscoredReason::NoReference)
             }
-            Kind::NotUnderstood(why) => {
+            ReferenceAnswerKind::Unparsable(why) => {
                 VerifyOutcome::Unscored(UnscoredReason::ReferenceAnswer(why.clone()))
             }
             _ => outcome,
@@ -243,7 +243,7 @@ impl ReferenceAnswer {
 }
 
 impl ReferenceMeaning {
-    fn of(text: &str, comma: Comma) -> Self {
+    fn parse(text: &str, comma: CommaStyle) -> Self {
         let mut fuel = Fuel::new(fuel::WORK_BUDGET);
         let plain = text::in_ascii(text);
         // The marker needs a trailing space, because grids may also contain `####`.
@@ -251,7 +251,7 @@ impl ReferenceMeaning {
         let written = marked
             .or_else(|| find::last_box(&plain).map(|(content, _)| content))
             .unwrap_or_else(|| plain.to_string());
-        let answer = Answer::read(&comma.in_english(&written), false, &mut fuel);
+        let answer = ParsedAnswer::read(&comma.in_english(&written), false, &mut fuel);
         let tree = answer.tree.as_ref();
         let number = tree.and_then(|tree| rational(tree, &mut fuel).ok()?);
         let answer = answer.into_reference();
@@ -263,39 +263,41 @@ impl ReferenceMeaning {
     }
 }
 
-fn kind(answer: &Answer, number: bool) -> Kind {
+fn kind(answer: &ParsedAnswer, number: bool) -> ReferenceAnswerKind {
     let Some(tree) = &answer.tree else {
         // Some scripts don't separate words with spaces, so the length also gives a word estimate.
         let spaced = answer.text.split_whitespace().count();
         let words = spaced.max(answer.text.chars().count() / 12);
         return match &answer.parse_error {
-            _ if answer.letter.is_some() => Kind::Letter,
-            _ if answer.language.is_some() => Kind::Text,
-            _ if words == 0 => Kind::NotUnderstood("it is empty".to_owned()),
+            _ if answer.letter.is_some() => ReferenceAnswerKind::Letter,
+            _ if answer.language.is_some() => ReferenceAnswerKind::Text,
+            _ if words == 0 => ReferenceAnswerKind::Unparsable("it is empty".to_owned()),
             _ if words > MAX_WORDS && !answer.is_data() => {
-                Kind::NotUnderstood(format!("it is a text of {words} words"))
+                ReferenceAnswerKind::Unparsable(format!("it is a text of {words} words"))
             }
             Some(parse_error) if is_cut_off(&answer.text) && !answer.is_data() => {
-                Kind::NotUnderstood(parse_error.to_string())
+                ReferenceAnswerKind::Unparsable(parse_error.to_string())
             }
-            _ => Kind::Text,
+            _ => ReferenceAnswerKind::Text,
         };
     };
     match tree {
-        _ if number => Kind::Number,
-        Expr::Percent(_) => Kind::Number,
-        Expr::Text(_) => Kind::Text,
-        Expr::Set(_) | Expr::PlusMinus { .. } => Kind::List,
-        Expr::Matrix(_) => Kind::Point,
+        _ if number => ReferenceAnswerKind::Number,
+        Expr::Percent(_) => ReferenceAnswerKind::Number,
+        Expr::Text(_) => ReferenceAnswerKind::Text,
+        Expr::Set(_) | Expr::PlusMinus { .. } => ReferenceAnswerKind::List,
+        Expr::Matrix(_) => ReferenceAnswerKind::Point,
         Expr::Delimited { open, close, .. } if open == close && *open != Delimiter::Square => {
-            Kind::Point
+            ReferenceAnswerKind::Point
         }
-        Expr::Delimited { .. } | Expr::SetOperation(..) | Expr::SetBuilder { .. } => Kind::Interval,
+        Expr::Delimited { .. } | Expr::SetOperation(..) | Expr::SetBuilder { .. } => {
+            ReferenceAnswerKind::Interval
+        }
         Expr::Relation { operators, .. } if operators.iter().all(|o| *o == Relation::Equal) => {
-            Kind::Equation
+            ReferenceAnswerKind::Equation
         }
-        Expr::Relation { .. } | Expr::And(_) | Expr::Or(_) => Kind::Interval,
-        _ => Kind::Expression,
+        Expr::Relation { .. } | Expr::And(_) | Expr::Or(_) => ReferenceAnswerKind::Interval,
+        _ => ReferenceAnswerKind::Expression,
     }
 }
 

@@ -203,7 +203,7 @@ pub(super) fn money(text: &str) -> Option<String> {
 
 /// The meaning of a comma between digits in a dataset's reference answers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Comma {
+pub enum CommaStyle {
     /// The comma is ambiguous: `2,5` matches both a list of two answers and 2.5.
     #[default]
     Unknown,
@@ -211,10 +211,10 @@ pub enum Comma {
     Decimal,
 }
 
-impl Comma {
+impl CommaStyle {
     /// Detects the convention from the reference answers that have a comma or a point between
     /// digits.
-    pub fn of<'a>(references: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn detect<'a>(references: impl IntoIterator<Item = &'a str>) -> Self {
         let comma = regex!(r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$");
         let other = regex!(r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d");
         let (mut commas, mut others) = (0, 0);
@@ -307,16 +307,23 @@ mod tests {
 
     #[test]
     fn the_meaning_of_a_comma_is_detected_from_all_reference_answers() {
-        assert_eq!(Comma::of(["3,14", "7", "0,5", "1.250"]), Comma::Decimal);
-        assert_eq!(Comma::of(["1\u{a0}250,5"]), Comma::Decimal);
+        assert_eq!(
+            CommaStyle::detect(["3,14", "7", "0,5", "1.250"]),
+            CommaStyle::Decimal
+        );
+        assert_eq!(CommaStyle::detect(["1\u{a0}250,5"]), CommaStyle::Decimal);
         for references in [
             ["3.14", "2,5"],
             ["1,250", "7"],
             ["1, 2", "2,5"],
             ["1,2,3", "4,5"],
         ] {
-            assert_eq!(Comma::of(references), Comma::Unknown, "{references:?}");
+            assert_eq!(
+                CommaStyle::detect(references),
+                CommaStyle::Unknown,
+                "{references:?}"
+            );
         }
-        assert_eq!(Comma::Decimal.in_english("1.250,5 kg"), "1250.5 kg");
+        assert_eq!(CommaStyle::Decimal.in_english("1.250,5 kg"), "1250.5 kg");
     }
 }

@@ -7,9 +7,11 @@ use regex::{Captures, regex};
 
 use crate::number;
 
-use super::{compare::is_plain, datetime, find::LONGEST, numerals, read::Answer, rules, text};
+use super::{
+    compare::is_plain, datetime, find::LONGEST, numerals, read::ParsedAnswer, rules, text,
+};
 
-/// The class labels that a question offers, as in `Answer with one of: Billing, Kitchen.` The
+/// The class labels that a question offers, as in `ParsedAnswer with one of: Billing, Kitchen.` The
 /// reference answer is one of them.
 #[derive(Debug)]
 pub(super) struct Labels<'a> {
@@ -36,7 +38,7 @@ enum MentionKind {
 }
 
 impl<'a> Labels<'a> {
-    pub(super) fn of(question: &'a str, reference: &str) -> Option<Self> {
+    pub(super) fn from_question(question: &'a str, reference: &str) -> Option<Self> {
         let plain = rules::TAGS.replace_all(question, "\n");
         let remainder = plain.get(rules::OFFERS.find(&plain)?.start()..)?;
         let wanted = text::words(reference, false).concat();
@@ -240,7 +242,11 @@ pub(super) fn answering<'t>(
 /// Rewrites a completion in the notation of the question and the reference answer. For example,
 /// `infinity` becomes `\infty`, `4 out of 5` becomes `4`, and `7 dozen` becomes `7` if the question
 /// counts dozens.
-pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str) -> Cow<'t, str> {
+pub(super) fn in_reference_notation<'t>(
+    text: &'t str,
+    reference: &ParsedAnswer,
+    question: &str,
+) -> Cow<'t, str> {
     let Some(tree) = &reference.tree else {
         return match reference.date {
             Some(_) => regex!(r"(?i)\s*\n\W*time\W*:\W*").replace(text, " at "),
@@ -284,7 +290,9 @@ pub(super) fn in_its_words<'t>(text: &'t str, reference: &Answer, question: &str
         if reference.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
             replace(&rules::NONE, "0");
         }
-        if rules::SCORE.is_match(question) || Labels::of(question, &reference.text).is_some() {
+        if rules::SCORE.is_match(question)
+            || Labels::from_question(question, &reference.text).is_some()
+        {
             replace(regex!(r"\b(\d+)\s*/\s*\d+\b"), "$1");
         }
     }

@@ -29,13 +29,13 @@ use crate::{
 /// An answer with all of its plausible interpretations: text, choice letter, date, expression and
 /// so on.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Answer {
+pub(super) struct ParsedAnswer {
     pub(super) written: String,
     /// The normalized text, which is equal for answers that differ only in formatting.
     pub(super) key: String,
     /// The letter of a multiple-choice answer, as in `C` or `(C) 12`.
     pub(super) letter: Option<char>,
-    /// The text without the choice letter and any prefix such as `Answer:`. It is empty for a bare
+    /// The text without the choice letter and any prefix such as `ParsedAnswer:`. It is empty for a bare
     /// letter.
     pub(super) text: String,
     /// True if punctuation is significant, as in `C++` or `{'a': 1}`.
@@ -63,7 +63,7 @@ pub(super) struct Answer {
 /// The maximum length of an answer in bytes.
 const LONGEST: usize = 5_000;
 
-impl Answer {
+impl ParsedAnswer {
     /// Parses an answer. `prose` is true if the text comes from a sentence, and false if it is
     /// delimited, like the content of a box.
     pub(super) fn read(written: &str, prose: bool, fuel: &mut Fuel) -> Self {
@@ -166,7 +166,7 @@ impl Answer {
         // The "in" of `30 km in 5 days` doesn't mean inches.
         let words = tail.split(" in ").next().unwrap_or(tail);
         self.unit = Unit::leading(sign.unwrap_or(&words));
-        let mut read = |text: &str| parse(text, Syntax::Latex, Repairs::SLIPS, fuel);
+        let mut read = |text: &str| parse(text, Syntax::Latex, Repairs::DEFAULT, fuel);
         let is_whole = tail.is_empty() || head.is_empty() || goes_on;
         let whole = if is_whole { latex } else { head };
         let commas = whole.contains(',');
@@ -193,7 +193,7 @@ impl Answer {
     /// Prepares the answer for use as a reference answer. Code, and text that only looks like a
     /// number, is compared as text.
     pub(super) fn into_reference(mut self) -> Self {
-        if let Some(language) = Language::of(&self.written) {
+        if let Some(language) = Language::detect(&self.written) {
             return Self {
                 written: self.written,
                 key: self.key,
@@ -262,7 +262,7 @@ impl Answer {
     }
 }
 
-/// Strips prefixes such as `Answer:`, `the total is` and `about`.
+/// Strips prefixes such as `ParsedAnswer:`, `the total is` and `about`.
 fn without_label(text: &str) -> &str {
     let label = captured(&LABEL, text).unwrap_or_default();
     let counts = label.contains(|c: char| c.is_ascii_digit() || c == '\\')
@@ -303,7 +303,7 @@ fn are_variables(letters: &str) -> bool {
 fn product(letters: &str, fuel: &mut Fuel) -> Option<Expr> {
     let few = letters.len() <= 4 && letters.bytes().all(|b| b.is_ascii_lowercase());
     let factors: Vec<String> = letters.chars().map(String::from).collect();
-    few.then(|| parse(&factors.join(" "), Syntax::Latex, Repairs::SLIPS, fuel).ok())?
+    few.then(|| parse(&factors.join(" "), Syntax::Latex, Repairs::DEFAULT, fuel).ok())?
 }
 
 /// Parses an integer with a base prefix, such as `0x2A` or `0b101`.
@@ -334,7 +334,7 @@ pub(super) fn compound(text: &str) -> Option<(BigRational, Unit)> {
         return None;
     }
     let (_, last) = parts.last()?;
-    let size = |(number, unit): &(BigRational, Unit)| Some(number * unit.of(last)?);
+    let size = |(number, unit): &(BigRational, Unit)| Some(number * unit.conversion_factor(last)?);
     let total: Option<BigRational> = parts.iter().map(size).sum();
     Some((total?, last.clone()))
 }

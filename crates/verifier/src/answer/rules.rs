@@ -42,7 +42,7 @@ patterns! {
     INITIAL = r"\b[A-Z]\.\s+\pL";
     /// Matches an integer with a base prefix, such as `0x2A` or `0b101`.
     BASED = r"^0(?:[xX][0-9a-fA-F]+|b[01]+|o[0-7]+)\b";
-    /// Captures the answer after a prefix, as in `Answer: 15`, `the total is 15` or `area = 15`.
+    /// Captures the answer after a prefix, as in `ParsedAnswer: 15`, `the total is 15` or `area = 15`.
     LABEL = r"^[A-Za-z][A-Za-z' -]{2,60}?(?:[:=]| is | are | equals )\s*(.+)$";
     /// Matches qualifiers such as "approximately" before an answer, which are ignored.
     HEDGE = r"^(?i:(?:(?:approximately|about|roughly|around|exactly|only)\b|=|≈|\\approx)\s*)+";

@@ -3,9 +3,9 @@
 use regex::regex;
 
 use super::{
-    find::{Search, is_denied},
+    find::{AnswerExtractor, is_denied},
     question::{denies, is_negative},
-    read::Answer,
+    read::ParsedAnswer,
     rules::{CHOICES, CORRECTS, LETTER, PARTS},
     text,
 };
@@ -34,10 +34,15 @@ fn letter_in(text: &str) -> Option<&str> {
     Some(if several { "" } else { letter.as_str() })
 }
 
-impl Search<'_> {
+impl AnswerExtractor<'_> {
     /// Extracts a text answer from the last sentence, or from the opening of the first sentence
     /// (`Yes, because …`).
-    pub(super) fn last_statement(&mut self, first: &str, last: &str, text: &str) -> Option<Answer> {
+    pub(super) fn last_statement(
+        &mut self,
+        first: &str,
+        last: &str,
+        text: &str,
+    ) -> Option<ParsedAnswer> {
         let reference = self.reference;
         let mut parts = vec![last];
         // An enumeration such as `Monday, Tuesday, Wednesday` is not split, so that no single item
@@ -75,7 +80,7 @@ impl Search<'_> {
         &mut self,
         parts: &[&str],
         counts: impl Fn(&[String], &[String]) -> bool,
-    ) -> Option<Answer> {
+    ) -> Option<ParsedAnswer> {
         let reference = self.reference;
         let whole = text::words(parts.first()?, false);
         if whole.iter().any(|word| word == "or") && !reference.text.contains(" or ") {
@@ -86,7 +91,7 @@ impl Search<'_> {
             let says = stated
                 .find_map(|words| yes_or_no(&words).or_else(|| repeats(&words, self.question?)))?;
             let stated = if says { "yes" } else { "no" };
-            return Some(Answer::read(stated, true, self.fuel));
+            return Some(ParsedAnswer::read(stated, true, self.fuel));
         }
         let mut wanted = text::words(&reference.text, reference.signs);
         let several = wanted.len() > 1 || reference.has_choices();

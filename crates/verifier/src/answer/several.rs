@@ -5,12 +5,12 @@
 
 use serde_json::Value;
 
-use super::{Comma, ReferenceAnswer};
+use super::{CommaStyle, ReferenceAnswer};
 
 impl ReferenceAnswer {
     /// Creates a reference answer that accepts any of `answers`. See [`ReferenceAnswer::read_with`]
     /// for `comma`.
-    pub fn any_of(answers: &[String], comma: Comma) -> Self {
+    pub fn any_of(answers: &[String], comma: CommaStyle) -> Self {
         match answers {
             [] => Self::default(),
             [answer] => Self::one(answer, comma),
@@ -22,7 +22,7 @@ impl ReferenceAnswer {
     }
 
     /// Creates a reference answer without alternatives. A list with one string is unwrapped.
-    fn one(text: &str, comma: Comma) -> Self {
+    fn one(text: &str, comma: CommaStyle) -> Self {
         match listed(text).as_deref() {
             Some([entry]) => Self::new(entry, comma, Vec::new()),
             Some(entries) => Self::new(&list(entries, ", "), comma, Vec::new()),
@@ -32,7 +32,7 @@ impl ReferenceAnswer {
 
     /// Creates a reference answer with the given interpretation of commas (see
     /// [`CommaStyle::detect`]).
-    pub fn read_with(text: &str, comma: Comma) -> Self {
+    pub fn read_with(text: &str, comma: CommaStyle) -> Self {
         match listed(text) {
             Some(answers) if list(&answers, ",") == text => Self::any_of(&answers, comma),
             _ => Self::one(text, comma),
@@ -67,14 +67,14 @@ mod tests {
     #[test]
     fn the_text_of_several_answers_keeps_them() {
         let texts = ["New York", "NYC", "7"].map(str::to_owned);
-        let reference = ReferenceAnswer::any_of(&texts, Comma::Unknown);
+        let reference = ReferenceAnswer::any_of(&texts, CommaStyle::Unknown);
         assert_eq!(reference.text(), r#"["New York","NYC","7"]"#);
         let steps = [r#"["fill A","pour A->B"]"#.to_owned()];
-        let sequence = ReferenceAnswer::any_of(&steps, Comma::Unknown);
+        let sequence = ReferenceAnswer::any_of(&steps, CommaStyle::Unknown);
         assert_eq!(sequence.text(), r#"["fill A", "pour A->B"]"#);
         assert_eq!(ReferenceAnswer::read(sequence.text()).each().len(), 1);
         assert_eq!(ReferenceAnswer::read(r#"["2"]"#).text(), "2");
-        let one = ReferenceAnswer::any_of(&texts[1..2], Comma::Unknown);
+        let one = ReferenceAnswer::any_of(&texts[1..2], CommaStyle::Unknown);
         assert_eq!((one.text(), one.each().len()), ("NYC", 1));
         for one in ["[1, 2]", "[\"a\", 2]", "[\"a\"", "[]", "[a]"] {
             assert_eq!(ReferenceAnswer::read(one).each().len(), 1, "{one}");

@@ -22,7 +22,7 @@ use serde_json::Value;
 #[test]
 fn own_cases() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
-    let default = MathConfig::reference();
+    let default = MathConfig::math_verify();
     let tina = MathConfig::tina();
     let mut tally = Tally::default();
     for entry in fs::read_dir(folder).unwrap() {
@@ -103,7 +103,7 @@ fn math_verify_suite(path: &Path) -> f64 {
                 .verify(wanted.last().unwrap_or(&"0"), text(&case, "pred"));
                 let unread = matches!(
                     verification.outcome,
-                    VerifyOutcome::Different(Difference::NoAnswer | Difference::NotUnderstood(_))
+                    VerifyOutcome::Different(Difference::NoAnswer | Difference::Unparsable(_))
                 );
                 let correct = if wanted.is_empty() {
                     unread
@@ -138,7 +138,7 @@ fn math_verify_suite(path: &Path) -> f64 {
 /// configuration and under the paper's.
 fn generated(path: &Path) -> [f64; 2] {
     [
-        ("verdict", MathConfig::reference()),
+        ("verdict", MathConfig::math_verify()),
         ("verdict_tina_reward", MathConfig::tina()),
     ]
     .map(|(key, config)| {
@@ -222,7 +222,7 @@ fn suite_config(config: &Value) -> MathConfig {
         typed: has("expr"),
         first_only: config["extraction_mode"] == "first_match",
     };
-    let defaults = MathConfig::reference();
+    let defaults = MathConfig::math_verify();
     let float_rounding = config["float_rounding"].as_u64();
     MathConfig {
         reference: reading,

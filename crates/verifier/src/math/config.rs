@@ -20,7 +20,7 @@ pub struct MathConfig {
 impl MathConfig {
     /// Matches math-verify 0.9.0 with default arguments: `verify(parse(reference),
     /// parse(completion))`.
-    pub fn reference() -> Self {
+    pub fn math_verify() -> Self {
         Self {
             reference: Extraction::REFERENCE,
             answer: Extraction::REFERENCE,
@@ -55,7 +55,7 @@ impl MathConfig {
                 latex: Some(boxed),
                 ..Extraction::LATEX
             },
-            ..Self::reference()
+            ..Self::math_verify()
         }
     }
 
@@ -92,6 +92,6 @@ impl LatexExtraction {
     pub(crate) const REFERENCE: Self = Self {
         anywhere: true,
         boxed_priority: Some(50),
-        repairs: Repairs::SLIPS,
+        repairs: Repairs::DEFAULT,
     };
 }

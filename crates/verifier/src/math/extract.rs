@@ -67,7 +67,7 @@ pub(crate) struct Extraction {
 
 /// A span of text that may be the answer.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Find<'t> {
+pub(crate) struct Candidate<'t> {
     range: Range<usize>,
     /// The candidate's parts, which form a set if there are several. Each has its delimiters and
     /// boxes removed, and a flag for whether a percent sign or "percent" follows it.
@@ -102,7 +102,7 @@ impl<'t> Source<'t> {
 
     /// Returns the candidates of one priority, best first: by latest end, then by length, then
     /// LaTeX before plain text.
-    pub(crate) fn finds(&self, how: &Extraction, priority: i32) -> Vec<Find<'t>> {
+    pub(crate) fn candidates(&self, how: &Extraction, priority: i32) -> Vec<Candidate<'t>> {
         let mut finds = Vec::new();
         if let Some(latex) = &how.latex {
             self.latex(latex, priority, &mut finds);
@@ -115,7 +115,7 @@ impl<'t> Source<'t> {
         finds
     }
 
-    fn latex(&self, config: &LatexExtraction, priority: i32, finds: &mut Vec<Find<'t>>) {
+    fn latex(&self, config: &LatexExtraction, priority: i32, finds: &mut Vec<Candidate<'t>>) {
         static BEFORE: LazyLock<[Regex; 5]> =
             LazyLock::new(|| RULES.map(|(_, before, _)| pattern(&format!("(?s){before}$"))));
         static HOPE: LazyLock<Regex> = LazyLock::new(|| pattern(&format!("^{}", RULES[0].2)));
@@ -175,12 +175,12 @@ impl<'t> Source<'t> {
         range: Range<usize>,
         group: &[&Environment],
         config: &LatexExtraction,
-    ) -> Find<'t> {
+    ) -> Candidate<'t> {
         let part = |environment: &&Environment| {
             let inside = &self.text[environment.inside.clone()];
             (boxed::contents(inside, Boxes::All), environment.percent)
         };
-        Find {
+        Candidate {
             range,
             parts: group.iter().map(part).collect(),
             syntax: Syntax::Latex,
@@ -190,12 +190,12 @@ impl<'t> Source<'t> {
 
     /// Takes the span from the first `\boxed{` to the last `}`. The actual end of a box outside a
     /// math environment is determined when its content is extracted.
-    fn bare_box(&self, config: &LatexExtraction) -> Option<Find<'t>> {
+    fn bare_box(&self, config: &LatexExtraction) -> Option<Candidate<'t>> {
         let start = self.text.find("\\boxed{")?;
         let range = start..self.text.rfind('}')? + 1;
         let inside = self.text.get(range.clone());
         let inside = inside.filter(|inside| inside.len() > "\\boxed{}".len())?;
-        Some(Find {
+        Some(Candidate {
             range,
             parts: vec![(boxed::contents(inside, Boxes::Last), false)],
             syntax: Syntax::Latex,
@@ -203,7 +203,7 @@ impl<'t> Source<'t> {
         })
     }
 
-    fn typed(&self, priority: i32, finds: &mut Vec<Find<'t>>) {
+    fn typed(&self, priority: i32, finds: &mut Vec<Candidate<'t>>) {
         static PATTERNS: LazyLock<Vec<(i32, Regex)>> = LazyLock::new(|| {
             const PART: &str = r"[\d.\s+*×/^()÷-]";
             let start = r"(?:^|[\s=])(?:\*\*)?";
@@ -234,7 +234,7 @@ impl<'t> Source<'t> {
     }
 }
 
-fn typed<'t>(found: &Captures<'t>) -> Option<Find<'t>> {
+fn typed<'t>(found: &Captures<'t>) -> Option<Candidate<'t>> {
     let part = |name| found.name(name).map(|part: regex::Match<'t>| part.as_str());
     let number = || {
         let grouped = part("grouped").map(|grouped| grouped.replace([',', ' '], ""));
@@ -247,7 +247,7 @@ fn typed<'t>(found: &Captures<'t>) -> Option<Find<'t>> {
         Some(sum) => Cow::Borrowed(sum),
         None => Cow::Owned(number()?),
     };
-    Some(Find {
+    Some(Candidate {
         range: found.get(0)?.range(),
         parts: vec![(text, part("percent").is_some())],
         syntax: Syntax::Plain,

@@ -174,10 +174,10 @@ impl Unit {
             .replace('²', " 2 ")
             .replace('³', " 3 ")
             .replace(|c: char| "^{}().,*·".contains(c), " ");
-        Self::of_names(&spaced, &NAMES)
+        Self::from_names(&spaced, &NAMES)
     }
 
-    fn of_names(words: &str, names: &HashMap<String, Self>) -> Option<Self> {
+    fn from_names(words: &str, names: &HashMap<String, Self>) -> Option<Self> {
         let mut unit = Self {
             kinds: Vec::new(),
             size: BigRational::one(),
@@ -231,7 +231,7 @@ impl Unit {
 
     /// Returns the conversion factor from this unit to `other`, or `None` if their dimensions
     /// differ.
-    pub(crate) fn of(&self, other: &Self) -> Option<BigRational> {
+    pub(crate) fn conversion_factor(&self, other: &Self) -> Option<BigRational> {
         (self.kinds == other.kinds).then(|| &self.size / &other.size)
     }
 }
@@ -242,7 +242,11 @@ mod tests {
 
     #[test]
     fn units_are_told_apart_and_converted() {
-        let ratio = |a: &str, b: &str| Unit::read(a).unwrap().of(&Unit::read(b).unwrap());
+        let ratio = |a: &str, b: &str| {
+            Unit::read(a)
+                .unwrap()
+                .conversion_factor(&Unit::read(b).unwrap())
+        };
         let whole = |n: i64| Some(BigRational::from_integer(n.into()));
         assert_eq!(ratio("hours", "min"), whole(60));
         assert_eq!(ratio("sq. ft.", "inches^2"), whole(144));

@@ -2,7 +2,7 @@
 
 use super::{
     expr::Expr,
-    extract::{Extraction, Find, Source},
+    extract::{Candidate, Extraction, Source},
     fuel::Fuel,
     parse::{ParseError, parse},
 };
@@ -23,7 +23,7 @@ pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
     let source = Source::new(text);
     let priorities = how.priorities().into_iter();
     let mut answer = Extracted::default();
-    for find in priorities.flat_map(|priority| source.finds(how, priority)) {
+    for find in priorities.flat_map(|priority| source.candidates(how, priority)) {
         let parts = find.parts.iter().map(|(text, _)| text.trim());
         let written = parts.collect::<Vec<&str>>().join(" and ");
         if answer.text.is_none() && !written.is_empty() {
@@ -47,7 +47,7 @@ pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
 
 /// Parses a candidate's parts into a set. If a later part doesn't parse, only the first part is
 /// used.
-fn tree(find: &Find<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
+fn tree(find: &Candidate<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
     let mut trees = find.parts.iter().map(|(text, percent)| {
         if let Some(at) = unbalanced(text) {
             let message = "unmatched brace".to_owned();

@@ -2,7 +2,7 @@
 
 use super::{
     MathConfig,
-    equal::{Stop, equal},
+    equal::{CompareError, equal},
     fuel::{Fuel, WORK_BUDGET},
     parse::ParseError::{self, OutOfFuel},
     read::{Extracted, read},
@@ -32,7 +32,7 @@ pub enum Difference {
     #[error("no answer found")]
     NoAnswer,
     #[error("the answer can't be parsed: {0}")]
-    NotUnderstood(ParseError),
+    Unparsable(ParseError),
     #[error("not equal")]
     Unequal,
 }
@@ -51,7 +51,7 @@ pub enum UnscoredReason {
 
 impl VerifyOutcome {
     /// Converts the result of a comparison. `why` is the reason to report if the answers differ.
-    pub(crate) fn from_comparison(same: Result<bool, Stop>, why: Difference) -> Self {
+    pub(crate) fn from_comparison(same: Result<bool, CompareError>, why: Difference) -> Self {
         match same {
             Ok(true) => Self::Equal,
             Ok(false) => Self::Different(why),
@@ -131,7 +131,7 @@ impl MathConfig {
                 ));
             }
             (Ok(_), Some(Err(parse_error))) if answer.extracted.is_some() => {
-                return VerifyOutcome::Different(Difference::NotUnderstood(parse_error.clone()));
+                return VerifyOutcome::Different(Difference::Unparsable(parse_error.clone()));
             }
             _ => return VerifyOutcome::Different(Difference::NoAnswer),
         };

@@ -9,7 +9,7 @@ use std::{
 use num_bigint::BigInt;
 use num_traits::{FromPrimitive, One, ToPrimitive};
 
-use super::{Result, Stop};
+use super::{CompareError, Result};
 use crate::number::BigRational;
 
 /// The largest binary exponent. Larger numbers are reported as too large.
@@ -51,7 +51,7 @@ impl Complex {
             exponent,
         };
         if !up.is_finite() || exponent.abs() > LARGEST {
-            return Err(Stop::TooLarge);
+            return Err(CompareError::TooLarge);
         }
         Ok(value)
     }
@@ -103,7 +103,7 @@ impl Complex {
 
     /// Returns whether this value is negligible compared with `other`, or `None` if the error is
     /// too large to decide.
-    pub(super) fn vanishes_beside(&self, other: &Self) -> Option<bool> {
+    pub(super) fn is_negligible(&self, other: &Self) -> Option<bool> {
         let share = power_of_two(self.exponent - other.exponent.max(0));
         if !self.may_be_zero() {
             return Some(false);
@@ -130,7 +130,7 @@ impl Complex {
     }
 
     /// Returns the integer that this value equals within the error bound, if any.
-    pub(super) fn whole(&self) -> Option<BigInt> {
+    pub(super) fn to_integer(&self) -> Option<BigInt> {
         let value = self.part(self.re);
         let is_whole = (value - value.round()).abs() <= 2.0 * self.part(self.error);
         if is_whole { self.floor() } else { None }
@@ -167,7 +167,7 @@ impl Complex {
     }
 
     /// Multiplies by i.
-    pub(super) fn turned(&self) -> Self {
+    pub(super) fn times_i(&self) -> Self {
         self.with(0.0 - self.im, self.re)
     }
 
@@ -198,7 +198,7 @@ impl Complex {
 
     pub(super) fn over(&self, other: &Self) -> Result<Self> {
         if other.may_be_zero() {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
         let norm = other.re * other.re + other.im * other.im;
         let size = norm.sqrt();
@@ -211,7 +211,7 @@ impl Complex {
         let (re, im) = (self.part(self.re), self.part(self.im));
         let error = self.part(self.error) + ROUNDING * (re.abs() + im.abs() + 1.0);
         if re.abs() > LARGEST as f64 || error > 0.01 {
-            return Err(Stop::TooLarge);
+            return Err(CompareError::TooLarge);
         }
         let twos = (re / LN_2).round();
         let size = (re - twos * LN_2).exp();
@@ -222,7 +222,7 @@ impl Complex {
     /// Returns the principal value of the natural logarithm.
     pub(super) fn ln(&self) -> Result<Self> {
         if self.may_be_zero() {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
         let twos = self.exponent as f64 * LN_2;
         let error = 2.0 * self.error / self.size() + ROUNDING * (twos.abs() + 1.0);
@@ -231,8 +231,8 @@ impl Complex {
 
     /// Returns the sine and cosine, using sin z = −i sinh iz and cos z = cosh iz.
     pub(super) fn sin_cos(&self) -> Result<(Self, Self)> {
-        let (sinh, cosh) = self.turned().sinh_cosh()?;
-        Ok((Self::integer(0).minus(&sinh.turned())?, cosh))
+        let (sinh, cosh) = self.times_i().sinh_cosh()?;
+        Ok((Self::integer(0).minus(&sinh.times_i())?, cosh))
     }
 
     /// Returns the hyperbolic sine and cosine, which are (eᶻ ∓ e⁻ᶻ) / 2.
@@ -279,7 +279,7 @@ mod tests {
             let (sin, cos) = value.sin_cos().unwrap();
             close(&sin, x.sin());
             close(&cos, x.cos());
-            let slope = Complex::integer(1).plus(&value.turned()).unwrap();
+            let slope = Complex::integer(1).plus(&value.times_i()).unwrap();
             close(&slope.ln().unwrap().imaginary(), x.atan());
             if x > 0.0 {
                 close(&value.ln().unwrap(), x.ln());
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn identities_hold_within_the_bound_and_the_bound_is_small() {
-        let vanishes = |value: Complex| value.vanishes_beside(&Complex::integer(1)) == Some(true);
+        let vanishes = |value: Complex| value.is_negligible(&Complex::integer(1)) == Some(true);
         for x in [0.1, 0.7, 1.3, 5.0, 123.456] {
             let value = real(x);
             let (sin, cos) = value.sin_cos().unwrap();
@@ -318,7 +318,7 @@ mod tests {
     fn whole_numbers_are_known() {
         let root = power(0.5);
         let two = root.times(&root).unwrap();
-        assert_eq!(two.whole(), Some(BigInt::from(2)));
-        assert_eq!(root.whole(), None);
+        assert_eq!(two.to_integer(), Some(BigInt::from(2)));
+        assert_eq!(root.to_integer(), None);
     }
 }

@@ -1,7 +1,9 @@
 //! Evaluates an expression at a sample point for its variables. Arithmetic is exact while values
 //! are rational and small enough, and otherwise uses `f64`.
 
-use super::{BigRational, Constant, Expr, Fuel, Function, Result, Stop, complex::Complex, shape};
+use super::{
+    BigRational, CompareError, Constant, Expr, Fuel, Function, Result, complex::Complex, shape,
+};
 use crate::hash;
 use num_bigint::BigInt;
 use num_integer::Integer;
@@ -12,7 +14,7 @@ use std::{cmp::Ordering, hash::Hash};
 const BITS: u64 = 40_000;
 /// The maximum cost of an exact operation on fractions, which allows about 5,000 digits in
 /// numerator and denominator.
-const DEAREST: u64 = 9_000;
+const MAX_EXACT_COST: u64 = 9_000;
 #[derive(Clone, Debug)]
 pub(super) enum Number {
     Exact(BigRational),
@@ -23,7 +25,7 @@ pub(super) type Value = Result<Number>;
 
 /// The range from which the values of variables are sampled.
 #[derive(Clone, Copy, Debug, Hash)]
-pub(super) enum Point {
+pub(super) enum SamplePoint {
     Between(i64, i64),
     /// One of this many integers, starting at 2. Factorials need integer arguments.
     Whole(u64),
@@ -32,11 +34,11 @@ pub(super) enum Point {
 /// Evaluates an expression with exact rational arithmetic. Returns `None` if the value is not known
 /// to be rational, is undefined, or is too large.
 pub(crate) fn rational(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigRational>> {
-    let mut evaluator = Evaluator::new(Point::Whole(1), fuel);
+    let mut evaluator = Evaluator::new(SamplePoint::Whole(1), fuel);
     evaluator.rational = true;
     match evaluator.value(expression) {
         Ok(Number::Exact(value)) => Ok(Some(value)),
-        Err(stop @ Stop::OutOfFuel(_)) => Err(stop),
+        Err(stop @ CompareError::OutOfFuel(_)) => Err(stop),
         _ => Ok(None),
     }
 }
@@ -69,27 +71,27 @@ impl Number {
     }
 
     /// Converts the number to an integer, if it is one within the error bound.
-    pub(super) fn whole(&self) -> Result<BigInt> {
+    pub(super) fn to_integer(&self) -> Result<BigInt> {
         let whole = match self {
             Self::Exact(value) => value.is_integer().then(|| value.to_integer()),
-            Self::Near(value) => value.whole(),
+            Self::Near(value) => value.to_integer(),
         };
-        whole.ok_or(Stop::Undefined)
+        whole.ok_or(CompareError::Undefined)
     }
 
     pub(super) fn count(&self) -> Result<u64> {
-        let whole = self.whole()?;
+        let whole = self.to_integer()?;
         if whole.is_negative() {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
-        whole.to_u64().ok_or(Stop::TooLarge)
+        whole.to_u64().ok_or(CompareError::TooLarge)
     }
 }
 #[derive(Debug)]
 pub(super) struct Evaluator<'a> {
     /// If true, evaluation fails on any value that is not exactly rational.
     rational: bool,
-    point: Point,
+    point: SamplePoint,
     /// If true, odd roots of negative numbers are real: ∛−8 = −2.
     pub(super) real_roots: bool,
     /// Set once a non-real value occurs. Results may then depend on the branch cuts of roots and
@@ -101,7 +103,7 @@ pub(super) struct Evaluator<'a> {
 }
 
 impl<'a> Evaluator<'a> {
-    pub(super) fn new(point: Point, fuel: &'a mut Fuel) -> Self {
+    pub(super) fn new(point: SamplePoint, fuel: &'a mut Fuel) -> Self {
         Self {
             rational: false,
             point,
@@ -119,10 +121,10 @@ impl<'a> Evaluator<'a> {
                 self.leave_fractions()?;
                 Number::Near(Complex::pi())
             }
-            Expr::Constant(Constant::E) => self.of_one(Function::Exp, &exact(1))?,
+            Expr::Constant(Constant::E) => self.unary(Function::Exp, &exact(1))?,
             Expr::Constant(Constant::I) => {
                 self.leave_fractions()?;
-                Number::Near(Complex::integer(1).turned())
+                Number::Near(Complex::integer(1).times_i())
             }
             Expr::Symbol(name) => self.variable(name)?,
             Expr::Call(Function::Named, _) | Expr::Text(_) => {
@@ -147,7 +149,7 @@ impl<'a> Evaluator<'a> {
             Expr::Power(base, exponent) => {
                 let exponent = self.value(exponent)?;
                 if **base == Expr::Constant(Constant::E) {
-                    self.of_one(Function::Exp, &exponent)?
+                    self.unary(Function::Exp, &exponent)?
                 } else {
                     let base = self.value(base)?;
                     self.power(base, exponent)?
@@ -159,7 +161,7 @@ impl<'a> Evaluator<'a> {
                 self.call(*function, &values)?
             }
             // Sets, relations and matrices have no numeric value.
-            _ => return Err(Stop::Undefined),
+            _ => return Err(CompareError::Undefined),
         };
         self.left_reals |= !value.is_real();
         Ok(value)
@@ -171,13 +173,13 @@ impl<'a> Evaluator<'a> {
             return Ok(Some(one == other));
         }
         let (one, other) = (self.near(one)?, self.near(other)?);
-        Ok(one.minus(&other)?.vanishes_beside(&one))
+        Ok(one.minus(&other)?.is_negligible(&one))
     }
 
     /// Charges for an inexact operation, or fails if only rational values are allowed.
     fn leave_fractions(&mut self) -> Result<()> {
         if self.rational {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
         Ok(self.fuel.spend(4)?)
     }
@@ -195,9 +197,9 @@ impl<'a> Evaluator<'a> {
         self.leave_fractions()?;
         let random = hash((name, self.point));
         Ok(match self.point {
-            Point::Whole(count) => exact(2 + random % count),
+            SamplePoint::Whole(count) => exact(2 + random % count),
             // An odd numerator over a power of two avoids special values such as integers.
-            Point::Between(low, high) => {
+            SamplePoint::Between(low, high) => {
                 let part = BigInt::from((random >> 48) | 1) * (high - low);
                 let value = BigRational::new(part + (BigInt::from(low) << 16), BigInt::one() << 16);
                 Number::Exact(value)
@@ -212,7 +214,7 @@ impl<'a> Evaluator<'a> {
             match self.value(expression) {
                 // The value is rounded, so that the hash doesn't depend on how it was computed.
                 Ok(value) => return Ok(hash(self.near(&value)?.code())),
-                Err(stop @ Stop::OutOfFuel(_)) => return Err(stop),
+                Err(stop @ CompareError::OutOfFuel(_)) => return Err(stop),
                 Err(_) => {}
             }
         }
@@ -261,7 +263,7 @@ impl<'a> Evaluator<'a> {
 
     pub(super) fn over(&mut self, a: Number, b: Number) -> Value {
         match &b {
-            Number::Exact(below) if below.is_zero() => Err(Stop::Undefined),
+            Number::Exact(below) if below.is_zero() => Err(CompareError::Undefined),
             Number::Exact(below) => self.times(a, Number::Exact(below.recip())),
             Number::Near(below) => Ok(Number::Near(self.near(&a)?.over(below)?)),
         }
@@ -283,7 +285,7 @@ impl<'a> Evaluator<'a> {
                     .spend(2 + a.numer().bits() * b.numer().bits() / (64 * 64 * 64))?;
                 self.kept(whole(a.numer(), b.numer()).into())
             }
-            (Number::Exact(a), Number::Exact(b)) if cost(a) + cost(b) <= DEAREST => {
+            (Number::Exact(a), Number::Exact(b)) if cost(a) + cost(b) <= MAX_EXACT_COST => {
                 self.fuel.spend(cost(a) + cost(b))?;
                 self.kept(exactly(a, b))
             }
@@ -330,9 +332,9 @@ impl<'a> Evaluator<'a> {
                 }
             }
         }
-        let size = self.of_one(Function::Ln, &base)?;
+        let size = self.unary(Function::Ln, &base)?;
         let size = self.times(size, exponent)?;
-        self.of_one(Function::Exp, &size)
+        self.unary(Function::Exp, &size)
     }
 
     /// Computes a power exactly if the result is rational and small enough.
@@ -354,7 +356,7 @@ impl<'a> Evaluator<'a> {
         let mut base = base.clone();
         if degree > 1 {
             // Roots of negative numbers are ambiguous, and are left to the caller.
-            if base.is_negative() || degree as u64 > BITS || cost(&base) > DEAREST / 2 {
+            if base.is_negative() || degree as u64 > BITS || cost(&base) > MAX_EXACT_COST / 2 {
                 return Ok(None);
             }
             self.fuel.spend(20 + 4 * cost(&base))?;

@@ -1,7 +1,7 @@
 //! Evaluates mathematical functions.
 
 use super::{
-    Function, Result, Stop,
+    CompareError, Function, Result,
     complex::Complex,
     evaluate::{Evaluator, Number, Value, cost, exact},
 };
@@ -23,7 +23,7 @@ impl Evaluator<'_> {
             multiplied(first, step, half) * multiplied(first - half * step, step, count - half)
         }
         if count > LONGEST_PRODUCT {
-            return Err(Stop::TooLarge);
+            return Err(CompareError::TooLarge);
         }
         let words = count * u64::from(first.max(1).ilog2() + 1) / 64;
         self.fuel.spend(4 + count / 4 + words * words / 200)?;
@@ -35,8 +35,8 @@ impl Evaluator<'_> {
             (Function::Root, [x]) => self.root(x.clone(), exact(2)),
             (Function::Root, [x, degree]) => self.root(x.clone(), degree.clone()),
             (Function::Log, [x, base]) => {
-                let above = self.of_one(Function::Ln, x)?;
-                let below = self.of_one(Function::Ln, base)?;
+                let above = self.unary(Function::Ln, x)?;
+                let below = self.unary(Function::Ln, base)?;
                 self.over(above, below)
             }
             (Function::Factorial, [n]) => {
@@ -57,7 +57,7 @@ impl Evaluator<'_> {
                 self.over(above, below)
             }
             (Function::Gcd | Function::Lcm, several) => {
-                let whole = several.iter().map(Number::whole);
+                let whole = several.iter().map(Number::to_integer);
                 let whole = whole.collect::<Result<Vec<BigInt>>>()?;
                 for value in &whole {
                     self.fuel.spend(2 * cost(&value.clone().into()))?;
@@ -67,7 +67,7 @@ impl Evaluator<'_> {
                     _ => |a: BigInt, b: BigInt| a.lcm(&b),
                 };
                 let joined = whole.into_iter().reduce(join);
-                joined.map(exact).ok_or(Stop::Undefined)
+                joined.map(exact).ok_or(CompareError::Undefined)
             }
             (Function::Min | Function::Max, [first, rest @ ..]) => {
                 let mut best = first.clone();
@@ -81,12 +81,12 @@ impl Evaluator<'_> {
             }
             (Function::Mod, [a, n]) => {
                 let times = self.over(a.clone(), n.clone())?;
-                let times = self.of_one(Function::Floor, &times)?;
+                let times = self.unary(Function::Floor, &times)?;
                 let whole = self.times(times, n.clone())?;
                 self.minus(a.clone(), whole)
             }
-            (_, [x]) => self.of_one(function, x),
-            _ => Err(Stop::Undefined),
+            (_, [x]) => self.unary(function, x),
+            _ => Err(CompareError::Undefined),
         }
     }
 
@@ -95,21 +95,21 @@ impl Evaluator<'_> {
         self.power(of, exponent)
     }
 
-    pub(super) fn of_one(&mut self, function: Function, x: &Number) -> Value {
+    pub(super) fn unary(&mut self, function: Function, x: &Number) -> Value {
         match function {
             Function::Floor => {
                 return match x {
                     Number::Exact(value) => Ok(Number::Exact(value.floor())),
-                    Number::Near(value) => value.floor().map(exact).ok_or(Stop::TooLarge),
+                    Number::Near(value) => value.floor().map(exact).ok_or(CompareError::TooLarge),
                 };
             }
             Function::Ceil => {
                 let below = self.times(exact(-1), x.clone())?;
-                let below = self.of_one(Function::Floor, &below)?;
+                let below = self.unary(Function::Floor, &below)?;
                 return self.times(exact(-1), below);
             }
             Function::Abs if !x.is_real() => {
-                let conjugate = self.of_one(Function::Conjugate, x)?;
+                let conjugate = self.unary(Function::Conjugate, x)?;
                 let square = self.times(x.clone(), conjugate)?;
                 return self.root(square, exact(2));
             }
@@ -138,7 +138,7 @@ impl Evaluator<'_> {
                     Function::Cot => (cos, sin),
                     Function::Sec => (one, cos),
                     Function::Csc => (one, sin),
-                    _ => return Err(Stop::Undefined),
+                    _ => return Err(CompareError::Undefined),
                 };
                 above.over(&below)?
             }
@@ -155,14 +155,14 @@ impl Evaluator<'_> {
             self.root(rest, exact(2))?
         };
         if !x.is_real() || !other.is_real() {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
         let (x, other) = (self.near(x)?, self.near(&other)?);
         let (cos, sin) = match function {
             Function::Acos => (x, other),
             _ => (other, x),
         };
-        let ends = cos.plus(&sin.turned())?;
+        let ends = cos.plus(&sin.times_i())?;
         Ok(Number::Near(ends.ln()?.imaginary()))
     }
 }

@@ -3,7 +3,7 @@
 //! them.
 
 use super::{
-    BigRational, Comparer, Delimiter, Expr, Function, Relation, Result, SetOperation, Stop,
+    BigRational, CompareError, Comparer, Delimiter, Expr, Function, Relation, Result, SetOperation,
     numeric, rational, relation::difference, scalar::infinity, scalar::last_decimal, shape,
     try_all, try_any,
 };
@@ -62,7 +62,7 @@ impl Comparer<'_> {
         let mut places = Vec::new();
         let mut sets = [&ours, &theirs].into_iter();
         match sets.try_for_each(|set| self.places(set, &mut places)) {
-            Err(Stop::Undefined) => return self.same_parts(reference, answer),
+            Err(CompareError::Undefined) => return self.same_parts(reference, answer),
             found => found?,
         }
         // Endpoints written as decimals are compared with the decimal tolerance.
@@ -115,7 +115,7 @@ impl Comparer<'_> {
         Ok(())
     }
 
-    /// Collects the boundary points of a set of reals. Fails with [`Stop::Undefined`] if the
+    /// Collects the boundary points of a set of reals. Fails with [`CompareError::Undefined`] if the
     /// expression can't be interpreted as such a set.
     fn places(&mut self, set: &Expr, found: &mut Vec<BigRational>) -> Result<()> {
         self.fuel.spend(4)?;
@@ -132,12 +132,12 @@ impl Comparer<'_> {
                     ends => ends.len() != 2,
                 };
                 if falls || [open, close].contains(&&Delimiter::Angle) {
-                    return Err(Stop::Undefined);
+                    return Err(CompareError::Undefined);
                 }
                 items
             }
             Expr::Set(items) if items.iter().any(|i| matches!(i, Expr::Delimited { .. })) => {
-                return Err(Stop::Undefined);
+                return Err(CompareError::Undefined);
             }
             Expr::Set(items)
             | Expr::SetOperation(_, items)
@@ -149,7 +149,7 @@ impl Comparer<'_> {
                     element => *element == x(),
                 };
                 if !over_reals {
-                    return Err(Stop::Undefined);
+                    return Err(CompareError::Undefined);
                 }
                 return self.places(condition, found);
             }
@@ -160,12 +160,12 @@ impl Comparer<'_> {
                             self.roots(left, right, found)?;
                         }
                         [name, set] if *name == x() => self.places(set, found)?,
-                        _ => return Err(Stop::Undefined),
+                        _ => return Err(CompareError::Undefined),
                     }
                 }
                 return Ok(());
             }
-            _ => return Err(Stop::Undefined),
+            _ => return Err(CompareError::Undefined),
         };
         parts.iter().try_for_each(|part| self.places(part, found))
     }
@@ -178,11 +178,11 @@ impl Comparer<'_> {
             let here = self.difference(left, right, &far)?;
             let there = self.difference(left, right, &next)?;
             if here == there {
-                return Err(Stop::Undefined);
+                return Err(CompareError::Undefined);
             }
             let root = far - &here / (there - &here);
             if !self.difference(left, right, &root)?.is_zero() {
-                return Err(Stop::Undefined);
+                return Err(CompareError::Undefined);
             }
             found.push(root);
         }
@@ -192,7 +192,7 @@ impl Comparer<'_> {
     fn difference(&mut self, left: &Expr, right: &Expr, at: &BigRational) -> Result<BigRational> {
         let mut difference = difference(left, right);
         shape::replace(&mut difference, &x(), &Expr::Number(at.clone()));
-        rational(&difference, self.fuel)?.ok_or(Stop::Undefined)
+        rational(&difference, self.fuel)?.ok_or(CompareError::Undefined)
     }
 
     fn holds(&mut self, set: &Expr, place: &BigRational, near: &BigRational) -> Result<bool> {
@@ -236,7 +236,7 @@ impl Comparer<'_> {
                         return Ok(self.holds(right, place, near)? != negated);
                     }
                     match self.difference(left, right, place) {
-                        Err(Stop::Undefined) => Ok(false),
+                        Err(CompareError::Undefined) => Ok(false),
                         difference => Ok(holds(*operator, order(difference?))),
                     }
                 })?

@@ -1,6 +1,6 @@
 //! Compares matrices entry by entry, after evaluating their sums and products.
 
-use super::{BigRational, Comparer, Expr, Result, Stop, rational, shape, try_all};
+use super::{BigRational, CompareError, Comparer, Expr, Result, rational, shape, try_all};
 use num_traits::ToPrimitive;
 
 /// The maximum number of entries of matrices that are multiplied. `POWER` is the largest exponent.
@@ -8,7 +8,7 @@ const ENTRIES: usize = 64;
 const POWER: u32 = 8;
 
 type Rows = Vec<Vec<Expr>>;
-/// The error is [`Stop::Undefined`] if the expression is not a matrix or is too large.
+/// The error is [`CompareError::Undefined`] if the expression is not a matrix or is too large.
 type Matrix = Result<Rows>;
 
 pub(super) fn has_matrix(expression: &Expr) -> bool {
@@ -22,7 +22,8 @@ impl Comparer<'_> {
             (Ok(ours), Ok(theirs)) if ours.len() == theirs.len() => {
                 try_all(ours.iter().zip(&theirs), |(a, b)| self.in_order(a, b))
             }
-            (Err(stop @ Stop::OutOfFuel(_)), _) | (_, Err(stop @ Stop::OutOfFuel(_))) => Err(stop),
+            (Err(stop @ CompareError::OutOfFuel(_)), _)
+            | (_, Err(stop @ CompareError::OutOfFuel(_))) => Err(stop),
             _ => Ok(false),
         }
     }
@@ -43,7 +44,7 @@ impl Comparer<'_> {
                     Some(times @ 1..=POWER) => {
                         self.rows(&Expr::Product(vec![(**base).clone(); times as usize]))
                     }
-                    _ => Err(Stop::Undefined),
+                    _ => Err(CompareError::Undefined),
                 }
             }
             Expr::Sum(items) => self.joined(items, Self::sum),
@@ -60,7 +61,7 @@ impl Comparer<'_> {
                 }
                 Ok(rows)
             }
-            _ => Err(Stop::Undefined),
+            _ => Err(CompareError::Undefined),
         }
     }
 
@@ -70,7 +71,7 @@ impl Comparer<'_> {
         join: fn(&mut Self, &Rows, &Rows) -> Matrix,
     ) -> Matrix {
         let mut items = items.into_iter();
-        let first = self.rows(items.next().ok_or(Stop::Undefined)?)?;
+        let first = self.rows(items.next().ok_or(CompareError::Undefined)?)?;
         items.try_fold(first, |total, item| {
             let rows = self.rows(item)?;
             join(self, &total, &rows)
@@ -82,7 +83,7 @@ impl Comparer<'_> {
         let entry = |(a, b): (&Expr, &Expr)| Expr::Sum(vec![a.clone(), b.clone()]);
         let row = |(a, b): (&Vec<Expr>, &Vec<Expr>)| a.iter().zip(b).map(entry).collect();
         if widths(left) != widths(right) {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
         Ok(left.iter().zip(right).map(row).collect())
     }
@@ -91,7 +92,7 @@ impl Comparer<'_> {
         let (inner, width) = (right.len(), right.first().map_or(0, Vec::len));
         let fits = left.iter().all(|row| row.len() == inner);
         if !fits || inner * left.len().max(width) > ENTRIES {
-            return Err(Stop::Undefined);
+            return Err(CompareError::Undefined);
         }
         self.fuel.spend((left.len() * inner * width) as u64 * 8)?;
         let mut rows = Vec::with_capacity(left.len());

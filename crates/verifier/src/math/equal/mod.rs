@@ -38,7 +38,7 @@ pub(crate) struct Comparison {
 
 /// Why two answers can't be compared, or an expression has no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(crate) enum Stop {
+pub(crate) enum CompareError {
     /// The value is undefined, such as a division by zero, or the rounding error is too large to
     /// rule that out.
     #[error("a value is undefined")]
@@ -49,7 +49,7 @@ pub(crate) enum Stop {
     OutOfFuel(#[from] OutOfFuel),
 }
 
-type Result<T, E = Stop> = std::result::Result<T, E>;
+type Result<T, E = CompareError> = std::result::Result<T, E>;
 
 /// Returns whether `answer` is equivalent to `reference`. As in math-verify, this is not symmetric:
 /// a set as the reference answer accepts a tuple in any order, and an inequality accepts an

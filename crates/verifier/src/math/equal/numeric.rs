@@ -2,8 +2,8 @@
 //! its error bound, and are equal if they agree at several points.
 
 use super::{
-    BigRational, Expr, Fuel, Function, Result, Stop,
-    evaluate::{Evaluator, Number, Point},
+    BigRational, CompareError, Expr, Fuel, Function, Result,
+    evaluate::{Evaluator, Number, SamplePoint},
     shape,
 };
 use std::cmp::Ordering;
@@ -11,13 +11,13 @@ use std::cmp::Ordering;
 /// The number of points at which two expressions must agree to be considered equal.
 const ENOUGH: usize = 3;
 /// The sample ranges cover three magnitudes and include negative values.
-const POINTS: [Point; 6] = [
-    Point::Between(1, 4),
-    Point::Between(-3, 3),
-    Point::Between(4, 30),
-    Point::Between(0, 1),
-    Point::Between(-4, 3),
-    Point::Between(1, 5),
+const POINTS: [SamplePoint; 6] = [
+    SamplePoint::Between(1, 4),
+    SamplePoint::Between(-3, 3),
+    SamplePoint::Between(4, 30),
+    SamplePoint::Between(0, 1),
+    SamplePoint::Between(-4, 3),
+    SamplePoint::Between(1, 5),
 ];
 
 /// Returns whether two expressions agree at all sample points where both are defined. There must be
@@ -49,13 +49,16 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
         has_odd_root |= evaluator.odd_root;
         let same = match values {
             (Ok(one), Ok(other)) => evaluator.same(&one, &other),
-            (one, other) => Err(one.err().max(other.err()).unwrap_or(Stop::Undefined)),
+            (one, other) => Err(one
+                .err()
+                .max(other.err())
+                .unwrap_or(CompareError::Undefined)),
         };
         match same {
             Ok(Some(same)) if constant || !evaluator.left_reals => direct.push(same),
             Ok(Some(same)) if !is_signed(point) => detours.push(same),
-            Ok(_) | Err(Stop::Undefined) => {}
-            Err(Stop::TooLarge) => too_large = true,
+            Ok(_) | Err(CompareError::Undefined) => {}
+            Err(CompareError::TooLarge) => too_large = true,
             Err(stop) => return Err(stop),
         }
         if direct.len() >= enough || direct.contains(&false) {
@@ -64,13 +67,13 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
     }
     let all = if direct.is_empty() { detours } else { direct };
     if all.is_empty() && too_large {
-        return Err(Stop::TooLarge);
+        return Err(CompareError::TooLarge);
     }
     Ok((!all.is_empty() && !all.contains(&false), has_odd_root))
 }
 
 /// Chooses the sample points. They are integers if there is a factorial of a variable.
-fn points(reference: &Expr, answer: &Expr) -> Vec<Point> {
+fn points(reference: &Expr, answer: &Expr) -> Vec<SamplePoint> {
     let counts = |node: &Expr| match node {
         Expr::Call(Function::Factorial | Function::DoubleFactorial | Function::Binomial, items) => {
             items.iter().any(|item| !shape::is_constant(item))
@@ -79,13 +82,13 @@ fn points(reference: &Expr, answer: &Expr) -> Vec<Point> {
     };
     if shape::any(reference, &counts) || shape::any(answer, &counts) {
         // Small values come first, because a large factorial would hide small differences.
-        return (0..8).map(|at| Point::Whole(5 + 6 * at)).collect();
+        return (0..8).map(|at| SamplePoint::Whole(5 + 6 * at)).collect();
     }
     POINTS.to_vec()
 }
 
-fn is_signed(point: Point) -> bool {
-    matches!(point, Point::Between(..0, _))
+fn is_signed(point: SamplePoint) -> bool {
+    matches!(point, SamplePoint::Between(..0, _))
 }
 
 /// Returns whether the expression may be a piecewise function.
@@ -104,7 +107,7 @@ pub(super) fn constant(constant: &Expr, fuel: &mut Fuel) -> Result<Option<Number
         match evaluator.value(constant) {
             Ok(value) if value.is_real() || !evaluator.odd_root => return Ok(Some(value)),
             Ok(_) => {}
-            Err(Stop::Undefined) => return Ok(None),
+            Err(CompareError::Undefined) => return Ok(None),
             Err(stop) => return Err(stop),
         }
     }
@@ -128,7 +131,7 @@ pub(super) fn sign_of_ratio(one: Expr, other: Expr, fuel: &mut Fuel) -> Result<O
     for point in points(&ratio, &ratio) {
         let mut evaluator = Evaluator::new(point, fuel);
         let value = match evaluator.value(&ratio) {
-            Err(stop @ Stop::OutOfFuel(_)) => return Err(stop),
+            Err(stop @ CompareError::OutOfFuel(_)) => return Err(stop),
             Ok(value) if !(evaluator.left_reals && is_signed(point)) => value,
             _ => continue,
         };

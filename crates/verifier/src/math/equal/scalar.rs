@@ -1,7 +1,7 @@
 //! Compares two numbers, or two expressions in variables.
 
 use super::{
-    BigRational, Comparer, Constant, Expr, Function, Result, Stop, evaluate::cost, numeric,
+    BigRational, CompareError, Comparer, Constant, Expr, Function, Result, evaluate::cost, numeric,
     rational, shape, try_all,
 };
 use num_bigint::BigInt;
@@ -55,7 +55,7 @@ impl Comparer<'_> {
             return Ok(infinity(reference) == infinity(answer));
         }
         match numeric::same(reference, answer, self.fuel) {
-            Err(Stop::TooLarge) => self.towers(reference, answer),
+            Err(CompareError::TooLarge) => self.towers(reference, answer),
             same => same,
         }
     }
@@ -72,13 +72,16 @@ impl Comparer<'_> {
                 return Ok(false);
             }
         }
-        Err(Stop::TooLarge)
+        Err(CompareError::TooLarge)
     }
 
     /// Returns whether a constant is a power tower or a factorial that is too large to compute.
     fn is_tower(&mut self, constant: &Expr) -> Result<bool> {
         self.fuel.spend(1)?;
-        if !matches!(numeric::constant(constant, self.fuel), Err(Stop::TooLarge)) {
+        if !matches!(
+            numeric::constant(constant, self.fuel),
+            Err(CompareError::TooLarge)
+        ) {
             return Ok(false);
         }
         match constant {

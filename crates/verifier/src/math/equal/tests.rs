@@ -288,11 +288,11 @@ fn what_is_too_large_costs_little() {
     assert_eq!(compare(&format!("x^{{{tiny}}}"), "x^3", 100_000), Ok(false));
     for large in ["\\lfloor\\sqrt2^{3000000}\\rfloor", "\\sin 10^{5000}"] {
         let compared = compare(large, "0", 100_000);
-        assert_eq!(compared, Err(Stop::TooLarge), "{large}");
+        assert_eq!(compared, Err(CompareError::TooLarge), "{large}");
     }
     assert!(matches!(
         compare("(x+1)^7", "x", 5),
-        Err(Stop::OutOfFuel(_))
+        Err(CompareError::OutOfFuel(_))
     ));
 }
 

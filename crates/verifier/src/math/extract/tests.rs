@@ -7,13 +7,13 @@ use super::*;
 fn found(text: &str, how: Extraction) -> Vec<(i32, String)> {
     let source = Source::new(text);
     let at = |priority| {
-        let finds = source.finds(&how, priority).into_iter();
+        let finds = source.candidates(&how, priority).into_iter();
         finds.map(move |find| (priority, description(&find)))
     };
     how.priorities().into_iter().flat_map(at).collect()
 }
 
-fn description(find: &Find<'_>) -> String {
+fn description(find: &Candidate<'_>) -> String {
     let sign = |percent: bool| if percent { "%" } else { "" };
     let parts = find.parts.iter();
     let parts = parts.map(|(text, percent)| format!("{text}{}", sign(*percent)));

@@ -64,7 +64,7 @@ pub(crate) struct Repairs {
 
 impl Repairs {
     /// Enables all repairs, but keeps all sides of an equation.
-    pub(crate) const SLIPS: Self = Self {
+    pub(crate) const DEFAULT: Self = Self {
         units: true,
         malformed_operators: true,
         nits: true,
