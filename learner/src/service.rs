@@ -26,7 +26,7 @@ use tina_model::parse_device;
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     client::{AuthInterceptor, ClientOptions, learning_client},
-    gpu_link::GpuLinks,
+    gpu_link::NcclTransport,
     listener::ListenOptions,
     platform::run_blocking,
     session::{self, Commands, Exit, Messages, Role, Session},
@@ -102,7 +102,7 @@ pub async fn run(
     // may have to compile all kernels each time it is opened.
     let _device = parse_device(&options.device)?;
     let mut learner = Learner {
-        links: GpuLinks::on_device(&options.device),
+        links: NcclTransport::on_device(&options.device),
         options,
         listener: None,
         run: None,
@@ -136,7 +136,7 @@ type Saved = (LearnerRun, Result<(), LearnerError>);
 struct Learner {
     options: LearnerOptions,
     /// The GPU-to-GPU connections for weight sync.
-    links: GpuLinks,
+    links: NcclTransport,
     listener: Option<RankListener>,
     /// The run. It is `None` while `task` or `saving` owns it.
     run: Option<LearnerRun>,
@@ -484,7 +484,7 @@ async fn publish(
 
 /// Sends the adapter to workers from GPU to GPU (weight sync), in the background. Workers that
 /// don't receive it this way download it.
-async fn send_adapter(links: GpuLinks, receivers: Vec<Vec<u8>>, bytes: Arc<[u8]>) {
+async fn send_adapter(links: NcclTransport, receivers: Vec<Vec<u8>>, bytes: Arc<[u8]>) {
     for link in receivers {
         if let Err(why) = links.send(&link, bytes.to_vec()).await {
             warn!(

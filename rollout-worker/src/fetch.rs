@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
-    gpu_link::GpuLinks,
+    gpu_link::NcclTransport,
     platform,
 };
 use tina_proto::v1::PolicyVersion;
@@ -25,7 +25,7 @@ pub(crate) struct AdapterFetch {
     /// The NCCL link over which the learner sends the adapter, if it does.
     pub(crate) gpu_link: Option<Vec<u8>>,
     pub(crate) coordinator: GrpcTransport,
-    pub(crate) links: GpuLinks,
+    pub(crate) links: NcclTransport,
     pub(crate) stored: Option<Arc<StoredAdapters>>,
     pub(crate) loader: AdapterLoader,
 }

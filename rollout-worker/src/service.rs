@@ -20,7 +20,7 @@ use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, parse_de
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
     client::{AuthInterceptor, ClientOptions, rollouts_client},
-    gpu_link::GpuLinks,
+    gpu_link::NcclTransport,
     host, platform,
     session::{self, Commands, End, Exit, Messages, Role, Session, SessionError},
 };
@@ -111,7 +111,7 @@ pub async fn run(
         slots: options.slots.unwrap_or(0),
     };
     let mut worker = Worker {
-        links: GpuLinks::on_device(&options.device),
+        links: NcclTransport::on_device(&options.device),
         options,
         state: State::new(hello),
         engine: None,
@@ -134,7 +134,7 @@ struct Worker {
     model_task: Option<JoinHandle<Loaded>>,
     /// The adapter that is being fetched, if there is one.
     fetches: JoinSet<(PolicyVersion, Result<ReadyAdapter, String>)>,
-    links: GpuLinks,
+    links: NcclTransport,
     /// Access to `run.store`, for a worker on another machine than the coordinator's.
     stored: Option<Arc<StoredAdapters>>,
     /// When the last heartbeat was made, and how many tokens had been sampled by then.
@@ -328,7 +328,12 @@ fn engine_gone(why: &str) -> WorkerError {
 }
 
 /// Opens and loads the run's model, and builds the engine. This blocks for seconds.
-fn load(run: Arc<Run>, offer: &WorkerWelcome, options: &WorkerOptions, links: &GpuLinks) -> Loaded {
+fn load(
+    run: Arc<Run>,
+    offer: &WorkerWelcome,
+    options: &WorkerOptions,
+    links: &NcclTransport,
+) -> Loaded {
     let [slots, max_slots] = slots(options.slots, offer)?;
     let config = &run.config;
     let source: ModelSource = config.model.source.parse()?;
@@ -369,7 +374,7 @@ fn load(run: Arc<Run>, offer: &WorkerWelcome, options: &WorkerOptions, links: &G
         slots,
         device: Some(device_info(&options.device, decoder.numerics())),
         gpu_link: if wants_link {
-            Handle::current().block_on(links.name())
+            Handle::current().block_on(links.unique_id())
         } else {
             Vec::new()
         },

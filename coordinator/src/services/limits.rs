@@ -84,7 +84,7 @@ impl Limits {
     pub(super) fn check_ready(ready: &v1::WorkerReady) -> Result<(), String> {
         check_slots(ready.slots)?;
         let link = ready.gpu_link.len();
-        demand(matches!(link, 0 | gpu_link::NAME_BYTES), || {
+        demand(matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES), || {
             format!("the NCCL id has an invalid length of {link} bytes")
         })?;
         check_text("model digest", &ready.model_digest)?;
@@ -348,7 +348,8 @@ mod tests {
             gpu_link: vec![0; bytes],
             ..Default::default()
         };
-        let taken = [0, 5, gpu_link::NAME_BYTES].map(|b| Limits::check_ready(&ready(b)).is_ok());
+        let taken =
+            [0, 5, gpu_link::UNIQUE_ID_BYTES].map(|b| Limits::check_ready(&ready(b)).is_ok());
         assert_eq!(taken, [true, false, true]);
     }
 

@@ -22,7 +22,7 @@ use crate::{
         AuthChannel, AuthInterceptor, CALL_DEADLINE, CHUNK_DEADLINE, STREAM_OPEN_DEADLINE,
         adapters_client,
     },
-    gpu_link::GpuLinks,
+    gpu_link::NcclTransport,
 };
 use tina_proto::{
     v1::{AdapterChunk, AdapterRequest, PolicyVersion, adapters_client::AdaptersClient},
@@ -241,7 +241,7 @@ impl GrpcTransport {
         &self,
         version: &PolicyVersion,
         bytes: u64,
-        (links, link): (&GpuLinks, &[u8]),
+        (links, link): (&NcclTransport, &[u8]),
     ) -> Result<Vec<u8>, TransportError> {
         match links.receive(link, bytes, &version.digest).await {
             Ok(bytes) => Ok(bytes),

@@ -33,7 +33,7 @@ use crate::adapters::MAX_ADAPTER_BYTES;
 use tina_proto::version::{hex, sha256};
 
 /// The size of an `ncclUniqueId`.
-pub const NAME_BYTES: usize = 128;
+pub const UNIQUE_ID_BYTES: usize = 128;
 /// Selects the network interface of NCCL's own sockets. Tina requires it to be set (to `lo`),
 /// because by default NCCL listens, without authentication, on an interface that other machines can
 /// reach.
@@ -66,7 +66,7 @@ type Job = Box<dyn FnOnce(&mut dyn NcclBackend) + Send>;
 
 /// Sends and receives adapters over NCCL. The GPU is not initialized before the first use.
 #[derive(Clone)]
-pub struct GpuLinks {
+pub struct NcclTransport {
     thread: Arc<Mutex<Thread>>,
     deadline: Duration,
 }
@@ -78,7 +78,7 @@ enum Thread {
     Off,
 }
 
-impl GpuLinks {
+impl NcclTransport {
     /// Creates the transport for a process that computes on `device`. If the device is not a GPU or
     /// NCCL is not installed, transfers fail and callers fall back to gRPC.
     pub fn on_device(device: &str) -> Self {
@@ -95,7 +95,7 @@ impl GpuLinks {
     }
 
     /// Creates the unique id of a new link. The id is empty if NCCL is unavailable.
-    pub async fn name(&self) -> Vec<u8> {
+    pub async fn unique_id(&self) -> Vec<u8> {
         self.run(|backend| backend.get_unique_id())
             .await
             .unwrap_or_default()
@@ -183,7 +183,7 @@ fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
 }
 
 fn check(link: &[u8], bytes: u64) -> Result<(), String> {
-    if link.len() != NAME_BYTES {
+    if link.len() != UNIQUE_ID_BYTES {
         return Err(format!("invalid NCCL unique id of {} bytes", link.len()));
     }
     if bytes == 0 || bytes > MAX_ADAPTER_BYTES {

@@ -11,7 +11,7 @@ use tina_gpu_emulator::with_gpu_where;
 use tina_net::{
     adapters::chunks,
     auth::{Admission, Gate, TokenCheck},
-    gpu_link::{INTERFACE_VARIABLE, NAME_BYTES},
+    gpu_link::{INTERFACE_VARIABLE, UNIQUE_ID_BYTES},
 };
 use tina_proto::{
     v1::{
@@ -39,9 +39,9 @@ fn files_go_from_gpu_to_gpu() -> Result<(), String> {
     with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let [sender, receiver] = [(); 2].map(|()| GpuLinks::on_device("cuda:0"));
-            let link = receiver.name().await;
-            assert_eq!(link.len(), NAME_BYTES);
+            let [sender, receiver] = [(); 2].map(|()| NcclTransport::on_device("cuda:0"));
+            let link = receiver.unique_id().await;
+            assert_eq!(link.len(), UNIQUE_ID_BYTES);
             for seed in 0..2 {
                 let file: Vec<u8> = (0..1000).map(|i| (i * 7 + seed) as u8).collect();
                 let digest = sha256(&file);

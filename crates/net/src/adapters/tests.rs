@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     client::{ClientOptions, connect},
-    gpu_link::NAME_BYTES,
+    gpu_link::UNIQUE_ID_BYTES,
 };
 use tina_proto::v1::{
     PublishReply,
@@ -234,8 +234,8 @@ async fn an_adapter_that_comes_by_no_link_is_fetched() {
     let (version, bytes) = adapter(1000);
     let published = bytes.clone().into();
     transport.publish(&version, &published).await.unwrap();
-    let links = GpuLinks::on_device("cpu");
-    let received = transport.receive(&version, 1000, (&links, &[1; NAME_BYTES]));
+    let links = NcclTransport::on_device("cpu");
+    let received = transport.receive(&version, 1000, (&links, &[1; UNIQUE_ID_BYTES]));
     assert_eq!(received.await.unwrap(), bytes);
     assert_eq!(*store.offsets.lock().unwrap(), [0]);
 }

@@ -8,7 +8,7 @@ use cudarc::{
     nccl::sys::{ncclComm_t, ncclDataType_t, ncclUniqueId},
 };
 
-use super::{NAME_BYTES, NcclBackend, Side, nccl_library::Library};
+use super::{NcclBackend, Side, UNIQUE_ID_BYTES, nccl_library::NcclLibrary};
 
 /// The maximum number of cached communicators. Each holds GPU memory, and the communicator of a
 /// process that has exited is never used again.
@@ -16,7 +16,7 @@ const MAX_LINKS: usize = 16;
 
 /// NCCL on one GPU. It uses its own CUDA stream, separate from the model's compute streams.
 pub(super) struct Nccl {
-    library: Arc<Library>,
+    library: Arc<NcclLibrary>,
     stream: Arc<CudaStream>,
     /// The communicators by unique id, with the most recently used one last.
     links: VecDeque<(Vec<u8>, Communicator)>,
@@ -24,7 +24,7 @@ pub(super) struct Nccl {
 
 /// Owns an NCCL communicator, and aborts it when dropped.
 struct Communicator {
-    library: Arc<Library>,
+    library: Arc<NcclLibrary>,
     handle: ncclComm_t,
 }
 
@@ -32,18 +32,18 @@ impl Drop for Communicator {
     fn drop(&mut self) {
         // SAFETY: `handle` came from a successful `ncclCommInitRank`, is owned by this value alone,
         // and is not used after the abort.
-        unsafe { (self.library.abort)(self.handle) };
+        unsafe { (self.library.comm_abort)(self.handle) };
     }
 }
 
 impl Nccl {
     /// Also makes the GPU this thread's current device, because NCCL uses the current device.
     pub(super) fn open(ordinal: usize) -> Result<Self, String> {
-        let library = Arc::new(Library::open()?);
-        let context = CudaContext::new(ordinal).map_err(problem("creating the CUDA context"))?;
+        let library = Arc::new(NcclLibrary::open()?);
+        let context = CudaContext::new(ordinal).map_err(cuda_error("creating the CUDA context"))?;
         let stream = context
             .new_stream()
-            .map_err(problem("creating a CUDA stream"))?;
+            .map_err(cuda_error("creating a CUDA stream"))?;
         Ok(Self {
             library,
             stream,
@@ -51,12 +51,12 @@ impl Nccl {
         })
     }
 
-    fn join(&mut self, link: &[u8], side: Side) -> Result<Communicator, String> {
+    fn init_communicator(&mut self, link: &[u8], side: Side) -> Result<Communicator, String> {
         if self.links.len() >= MAX_LINKS {
             self.links.pop_front();
         }
         let mut id = ncclUniqueId {
-            internal: [0; NAME_BYTES],
+            internal: [0; UNIQUE_ID_BYTES],
         };
         for (to, from) in id.internal.iter_mut().zip(link) {
             *to = *from as _;
@@ -68,7 +68,7 @@ impl Nccl {
         let mut handle = std::ptr::null_mut();
         // SAFETY: `handle` is valid for writes, `rank` is below the world size of 2, and `open`
         // made a CUDA context current on this thread.
-        let joined = unsafe { (self.library.join)(&mut handle, 2, id, rank) };
+        let joined = unsafe { (self.library.comm_init_rank)(&mut handle, 2, id, rank) };
         self.library.check(joined, "ncclCommInitRank")?;
         Ok(Communicator {
             library: Arc::clone(&self.library),
@@ -80,10 +80,10 @@ impl Nccl {
 impl NcclBackend for Nccl {
     fn get_unique_id(&mut self) -> Result<Vec<u8>, String> {
         let mut id = ncclUniqueId {
-            internal: [0; NAME_BYTES],
+            internal: [0; UNIQUE_ID_BYTES],
         };
         // SAFETY: `id` is a live `ncclUniqueId` that is valid for writes.
-        let made = unsafe { (self.library.name)(&mut id) };
+        let made = unsafe { (self.library.get_unique_id)(&mut id) };
         self.library.check(made, "ncclGetUniqueId")?;
         Ok(id.internal.iter().map(|&byte| byte as u8).collect())
     }
@@ -92,12 +92,12 @@ impl NcclBackend for Nccl {
         let known = self.links.iter().position(|(name, _)| name == link);
         let communicator = match known.and_then(|at| self.links.remove(at)) {
             Some((_, communicator)) => communicator,
-            None => self.join(link, side)?,
+            None => self.init_communicator(link, side)?,
         };
         let stream = &self.stream;
         let mut buffer = stream
             .clone_htod(&bytes)
-            .map_err(problem("copying to the GPU"))?;
+            .map_err(cuda_error("copying to the GPU"))?;
         let sent = {
             let (address, _in_use) = buffer.device_ptr_mut(stream);
             let address = address as *mut c_void;
@@ -118,15 +118,15 @@ impl NcclBackend for Nccl {
         self.library.check(sent, "ncclBroadcast")?;
         stream
             .memcpy_dtoh(&buffer, &mut bytes)
-            .map_err(problem("copying from the GPU"))?;
+            .map_err(cuda_error("copying from the GPU"))?;
         stream
             .synchronize()
-            .map_err(problem("waiting for the NCCL transfer"))?;
+            .map_err(cuda_error("waiting for the NCCL transfer"))?;
         self.links.push_back((link.to_vec(), communicator));
         Ok(bytes)
     }
 }
 
-fn problem<E: Debug>(what: &'static str) -> impl FnOnce(E) -> String {
+fn cuda_error<E: Debug>(what: &'static str) -> impl FnOnce(E) -> String {
     move |error| format!("{what}: {error:?}")
 }

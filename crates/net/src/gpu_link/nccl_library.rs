@@ -14,11 +14,11 @@ const NAME: &str = "libnccl.so.2";
 const IN_PACKAGES: &str = "nvidia/nccl/lib/libnccl.so.2";
 
 /// Function pointers with the signatures declared in `nccl.h`.
-pub(super) struct Library {
+pub(super) struct NcclLibrary {
     /// The C function `ncclGetUniqueId`.
-    pub(super) name: unsafe extern "C" fn(*mut ncclUniqueId) -> ncclResult_t,
+    pub(super) get_unique_id: unsafe extern "C" fn(*mut ncclUniqueId) -> ncclResult_t,
     /// The C function `ncclCommInitRank`.
-    pub(super) join:
+    pub(super) comm_init_rank:
         unsafe extern "C" fn(*mut ncclComm_t, c_int, ncclUniqueId, c_int) -> ncclResult_t,
     /// The C function `ncclBroadcast`.
     pub(super) broadcast: unsafe extern "C" fn(
@@ -31,12 +31,12 @@ pub(super) struct Library {
         cudaStream_t,
     ) -> ncclResult_t,
     /// The C function `ncclCommAbort`.
-    pub(super) abort: unsafe extern "C" fn(ncclComm_t) -> ncclResult_t,
+    pub(super) comm_abort: unsafe extern "C" fn(ncclComm_t) -> ncclResult_t,
     /// The C function `ncclGetErrorString`.
-    error: unsafe extern "C" fn(ncclResult_t) -> *const c_char,
+    get_error_string: unsafe extern "C" fn(ncclResult_t) -> *const c_char,
 }
 
-impl Library {
+impl NcclLibrary {
     /// Loads the library from the system's search path, or else from Python's packages. It is never
     /// unloaded.
     pub(super) fn open() -> Result<Self, String> {
@@ -53,11 +53,11 @@ impl Library {
         // is leaked, so the pointers stay valid.
         unsafe {
             Ok(Self {
-                name: find(library, "ncclGetUniqueId")?,
-                join: find(library, "ncclCommInitRank")?,
+                get_unique_id: find(library, "ncclGetUniqueId")?,
+                comm_init_rank: find(library, "ncclCommInitRank")?,
                 broadcast: find(library, "ncclBroadcast")?,
-                abort: find(library, "ncclCommAbort")?,
-                error: find(library, "ncclGetErrorString")?,
+                comm_abort: find(library, "ncclCommAbort")?,
+                get_error_string: find(library, "ncclGetErrorString")?,
             })
         }
     }
@@ -69,7 +69,7 @@ impl Library {
         }
         // SAFETY: `ncclGetErrorString` returns a static, NUL-terminated string for every result
         // code.
-        let text = unsafe { CStr::from_ptr((self.error)(result)) };
+        let text = unsafe { CStr::from_ptr((self.get_error_string)(result)) };
         Err(format!("{what}: {}", text.to_string_lossy()))
     }
 }

@@ -24,7 +24,7 @@ struct End {
 impl NcclBackend for End {
     fn get_unique_id(&mut self) -> Result<Vec<u8>, String> {
         let name = self.wire.names.fetch_add(1, Ordering::SeqCst) as u8;
-        Ok(vec![name; NAME_BYTES])
+        Ok(vec![name; UNIQUE_ID_BYTES])
     }
 
     fn transfer(&mut self, link: &[u8], side: Side, mut bytes: Vec<u8>) -> Result<Vec<u8>, String> {
@@ -45,17 +45,17 @@ impl NcclBackend for End {
     }
 }
 
-fn end(wire: &Arc<Wire>, noisy: bool) -> GpuLinks {
+fn end(wire: &Arc<Wire>, noisy: bool) -> NcclTransport {
     let wire = wire.clone();
     let open: Open = Box::new(move || Ok(Box::new(End { wire, noisy })));
-    GpuLinks {
+    NcclTransport {
         deadline: Duration::from_millis(300),
         thread: Arc::new(Thread::Unused(open).into()),
     }
 }
 
 /// Returns false once a failure has disabled the transport.
-fn are_on(links: &GpuLinks) -> bool {
+fn are_on(links: &NcclTransport) -> bool {
     // A held lock means that a transfer is in progress, so the transport is enabled.
     let thread = links.thread.try_lock();
     thread.map_or(true, |thread| !matches!(*thread, Thread::Off))
@@ -63,7 +63,7 @@ fn are_on(links: &GpuLinks) -> bool {
 
 const CONTENT: &[u8] = b"an adapter";
 
-async fn receive(links: &GpuLinks, link: &[u8]) -> Result<Vec<u8>, String> {
+async fn receive(links: &NcclTransport, link: &[u8]) -> Result<Vec<u8>, String> {
     let bytes = CONTENT.len() as u64;
     links.receive(link, bytes, &sha256(CONTENT)).await
 }
@@ -72,8 +72,8 @@ async fn receive(links: &GpuLinks, link: &[u8]) -> Result<Vec<u8>, String> {
 async fn each_link_has_a_name_of_its_own_and_brings_what_is_sent_by_it() {
     let wire = Arc::default();
     let [learner, one, two] = [(); 3].map(|()| end(&wire, false));
-    let names = [one.name().await, two.name().await];
-    assert!(names[0] != names[1] && names.iter().all(|name| name.len() == NAME_BYTES));
+    let names = [one.unique_id().await, two.unique_id().await];
+    assert!(names[0] != names[1] && names.iter().all(|name| name.len() == UNIQUE_ID_BYTES));
     let send = async {
         for name in &names {
             learner.send(name, CONTENT.to_vec()).await.unwrap();
@@ -90,7 +90,7 @@ async fn each_link_has_a_name_of_its_own_and_brings_what_is_sent_by_it() {
 async fn who_waits_in_vain_tries_no_more() {
     let wire = Arc::default();
     let worker = end(&wire, false);
-    let link = vec![7; NAME_BYTES];
+    let link = vec![7; UNIQUE_ID_BYTES];
     assert!(
         receive(&worker, &link)
             .await
@@ -108,14 +108,14 @@ async fn who_waits_in_vain_tries_no_more() {
             .unwrap_err()
             .contains("is disabled")
     );
-    assert!(!are_on(&worker) && worker.name().await.is_empty());
+    assert!(!are_on(&worker) && worker.unique_id().await.is_empty());
 }
 
 #[tokio::test]
 async fn other_bytes_than_were_announced_are_not_believed() {
     let wire = Arc::default();
     let (learner, worker) = (end(&wire, false), end(&wire, true));
-    let link = worker.name().await;
+    let link = worker.unique_id().await;
     learner.send(&link, CONTENT.to_vec()).await.unwrap();
     assert!(
         receive(&worker, &link)
@@ -129,7 +129,7 @@ async fn other_bytes_than_were_announced_are_not_believed() {
 async fn what_is_no_link_or_no_file_is_refused_and_costs_nothing() {
     let links = end(&Arc::default(), false);
     assert!(receive(&links, &[1; 5]).await.is_err());
-    let link = vec![1; NAME_BYTES];
+    let link = vec![1; UNIQUE_ID_BYTES];
     for bytes in [0, MAX_ADAPTER_BYTES + 1] {
         assert!(links.receive(&link, bytes, &[0; 32]).await.is_err());
     }
@@ -139,14 +139,14 @@ async fn what_is_no_link_or_no_file_is_refused_and_costs_nothing() {
 
 #[tokio::test]
 async fn a_device_that_is_no_gpu_has_no_links() {
-    assert!(GpuLinks::on_device("cpu").name().await.is_empty());
+    assert!(NcclTransport::on_device("cpu").unique_id().await.is_empty());
 }
 
 #[tokio::test]
 async fn a_file_that_nobody_waits_for_any_more_turns_links_off() {
     let links = end(&Arc::default(), false);
-    assert!(!links.name().await.is_empty() && are_on(&links));
-    let link = vec![9; NAME_BYTES];
+    assert!(!links.unique_id().await.is_empty() && are_on(&links));
+    let link = vec![9; UNIQUE_ID_BYTES];
     let waiting = links.receive(&link, 10, &[0; 32]);
     assert!(timeout(Duration::from_millis(20), waiting).await.is_err());
     assert!(!are_on(&links));
