@@ -22,7 +22,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tina_config::{ClusterSection, DEFAULT_ADDRESS};
 use tina_net::{
     adapters::AdapterStore,
-    auth::{Admission, Gate, TokenError, read_token, role_of_token},
+    auth::{AuthGate, AuthPolicy, TokenError, read_token, role_of_token},
     listener::{ListenError, ListenOptions, Listener, ServerTls},
     tls::PemError,
 };
@@ -126,7 +126,7 @@ impl Services {
 async fn routes(
     mut server: Server,
     shared: &Arc<Shared>,
-    admission: &Admission,
+    admission: &AuthPolicy,
 ) -> Result<Router, ServiceError> {
     let (health, health_service) = tonic_health::server::health_reporter();
     let service = Service(shared.clone());
@@ -154,13 +154,13 @@ async fn routes(
     Ok(server
         // Health checks need no token.
         .add_service(health_service)
-        .add_service(Gate::new(rollouts, admission.clone()))
-        .add_service(Gate::new(learning, admission.clone()))
-        .add_service(Gate::new(adapters, admission.clone()))
-        .add_service(Gate::new(status, admission.clone()))
-        .add_service(Gate::new(control, admission.clone()))
-        .add_service(Gate::new(reflection_v1, admission.clone()))
-        .add_service(Gate::new(reflection_v1alpha, admission.clone())))
+        .add_service(AuthGate::new(rollouts, admission.clone()))
+        .add_service(AuthGate::new(learning, admission.clone()))
+        .add_service(AuthGate::new(adapters, admission.clone()))
+        .add_service(AuthGate::new(status, admission.clone()))
+        .add_service(AuthGate::new(control, admission.clone()))
+        .add_service(AuthGate::new(reflection_v1, admission.clone()))
+        .add_service(AuthGate::new(reflection_v1alpha, admission.clone())))
 }
 
 /// Raises the soft limit on open files to the hard limit. The default is often only 1,024, and each

@@ -11,7 +11,7 @@ use axum::{
 };
 use tina_http::{HttpError, guard, typed};
 use tina_net::{
-    auth::Admission,
+    auth::AuthPolicy,
     listener::{ListenError, ListenOptions, Listener},
     platform,
 };
@@ -36,7 +36,7 @@ pub async fn serve_with_routes(
     runs: Runs,
     options: &ListenOptions,
     token: Option<&str>,
-    more: impl FnOnce(Admission) -> Router,
+    more: impl FnOnce(AuthPolicy) -> Router,
 ) -> Result<tina_http::Served, ListenError> {
     let listener = Listener::bind_or_free_port(options, token).await?;
     Ok(tina_http::serve(listener, |admission| {
@@ -45,7 +45,7 @@ pub async fn serve_with_routes(
 }
 
 /// Returns the dashboard's routes, with `admission` controlling access.
-pub fn router(runs: Runs, admission: Admission) -> Router {
+pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
     let open = Router::new()
         .route(
             "/",

@@ -19,7 +19,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::StreamExt as _;
-use tina_net::{auth::Admission, listener::Listener};
+use tina_net::{auth::AuthPolicy, listener::Listener};
 use tokio::{sync::Semaphore, task::JoinHandle, time::timeout};
 use tonic::{Code, transport};
 
@@ -85,18 +85,18 @@ pub fn write_errors(routes: Router, write: fn(HttpError) -> Response) -> Router 
 ///
 /// If no token is configured, all routes require a local `Host` header. This prevents DNS rebinding
 /// by a web site that the user visits.
-pub fn guard(admission: Admission, open: Router, closed: Router) -> Router {
+pub fn guard(admission: AuthPolicy, open: Router, closed: Router) -> Router {
     let closed = closed.layer(middleware::from_fn_with_state(admission.clone(), admit));
     let all = open.merge(closed);
     all.layer(middleware::from_fn_with_state(admission, check_host))
 }
 
 async fn check_host(
-    State(admission): State<Admission>,
+    State(admission): State<AuthPolicy>,
     request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
-    if !admission.knows_host(&request) {
+    if !admission.allows_host(&request) {
         return Err(HttpError::new(
             403,
             "without a token, this port accepts only requests addressed to localhost",
@@ -106,12 +106,12 @@ async fn check_host(
 }
 
 async fn admit(
-    State(admission): State<Admission>,
+    State(admission): State<AuthPolicy>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
     key_as_token(&mut request);
-    admission.admit_request(&request).map_err(|status| {
+    admission.authorize_request(&request).map_err(|status| {
         let code = match status.code() {
             Code::Unauthenticated => 401,
             _ => 403,
@@ -201,7 +201,7 @@ pub fn typed(status: u16, kind: &'static str, body: impl Into<Body>) -> Response
 pub type Served = (String, JoinHandle<Result<(), transport::Error>>);
 
 /// Serves an API until the process exits. `router` builds the routes from the port's access policy.
-pub fn serve(listener: Listener, router: impl FnOnce(Admission) -> Router) -> Served {
+pub fn serve(listener: Listener, router: impl FnOnce(AuthPolicy) -> Router) -> Served {
     let url = listener.local_url();
     let (server, admission) = listener.server();
     let routes = server

@@ -10,8 +10,8 @@ mod gate;
 mod role;
 mod token;
 
-pub use gate::{Admission, Gate, certificate_roles, host_of};
-pub use role::{Role, Roles, UnknownRole, demand};
+pub use gate::{AuthGate, AuthPolicy, certificate_roles, host_of};
+pub use role::{Role, Roles, UnknownRole, allowed_roles};
 pub use token::{
     MIN_SECRET, TOKEN_VARIABLE, TokenCheck, TokenError, new_secret, read_token, role_of_token,
     role_token, token_for,

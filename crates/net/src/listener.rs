@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::{Certificate, Error, Identity, Server, ServerTlsConfig, server::Router};
 
 use crate::{
-    auth::{Admission, TokenCheck},
+    auth::{AuthPolicy, TokenCheck},
     client::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT},
     platform::{self, Socket},
     tls::{PemError, read_pem},
@@ -112,7 +112,7 @@ pub struct Listener {
     socket: Socket,
     address: SocketAddr,
     server: Server,
-    admission: Admission,
+    admission: AuthPolicy,
     scheme: &'static str,
 }
 
@@ -137,7 +137,7 @@ impl Listener {
             address: socket.address().map_err(failed)?,
             socket,
             server,
-            admission: Admission::new(TokenCheck::new(token), mutual),
+            admission: AuthPolicy::new(TokenCheck::new(token), mutual),
             scheme: if tls.is_some() { "https" } else { "http" },
         })
     }
@@ -176,7 +176,7 @@ impl Listener {
 
     /// Returns a server to add services to, and the policy that their
     /// [gates](crate::auth::AuthGate) enforce.
-    pub fn server(&self) -> (Server, Admission) {
+    pub fn server(&self) -> (Server, AuthPolicy) {
         (self.server.clone(), self.admission.clone())
     }
 

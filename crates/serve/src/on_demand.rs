@@ -10,7 +10,7 @@ use axum::{
     routing::any,
 };
 use tina_http::guard;
-use tina_net::{auth::Admission, platform};
+use tina_net::{auth::AuthPolicy, platform};
 use tokio::sync::Mutex;
 use tower_service::Service as _;
 
@@ -19,7 +19,7 @@ use crate::{ApiError, Served, server};
 /// Returns the routes for all runs. `load` opens a run by name and may block.
 pub fn on_demand(
     load: impl Fn(&str) -> Result<Served, String> + Send + Sync + 'static,
-    admission: Admission,
+    admission: AuthPolicy,
 ) -> Router {
     let (load, inner) = (Arc::new(load), admission.clone());
     let loaded = Arc::new(Mutex::new(None::<(String, Router)>));

@@ -21,7 +21,7 @@ use futures::future::OptionFuture;
 use serde_json::{Map, Value, json};
 use tina_http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed, write_errors};
 use tina_net::{
-    auth::Admission,
+    auth::AuthPolicy,
     listener::{ListenError, ListenOptions, Listener},
     platform,
 };
@@ -76,7 +76,7 @@ pub async fn serve(
     served: Served,
     options: &ListenOptions,
     token: Option<&str>,
-    dashboard: impl FnOnce(Admission) -> Option<Router>,
+    dashboard: impl FnOnce(AuthPolicy) -> Option<Router>,
 ) -> Result<tina_http::Served, ListenError> {
     let listener = Listener::bind(options, token).await?;
     Ok(tina_http::serve(listener, |admission| {
@@ -89,7 +89,7 @@ pub async fn serve(
     }))
 }
 
-pub(crate) fn router(served: Served, admission: Admission) -> Router {
+pub(crate) fn router(served: Served, admission: AuthPolicy) -> Router {
     let served = Arc::new(served);
     let api = Arc::new(Api {
         engines: Engines::new(Arc::clone(&served), true),

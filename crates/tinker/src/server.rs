@@ -13,7 +13,7 @@ use axum::{
 use serde_json::{Value, json};
 use tina_http::{HttpError, guard, now, read_bodies, typed, write_errors};
 use tina_net::{
-    auth::{Admission, host_of},
+    auth::{AuthPolicy, host_of},
     listener::{ListenOptions, Listener},
 };
 
@@ -58,7 +58,7 @@ pub async fn serve(
     }))
 }
 
-fn router(service: Arc<Service>, admission: Admission) -> Router {
+fn router(service: Arc<Service>, admission: AuthPolicy) -> Router {
     let open = Router::new()
         .route("/healthz", show(|_| Ok(json!({"status": "ok"}))))
         // This route needs no token, because its URLs are signed.

@@ -9,7 +9,7 @@ use std::{
 
 use tina_config::LearnerSection;
 use tina_net::{
-    auth::Gate,
+    auth::AuthGate,
     listener::{ListenError, ListenOptions, Listener},
 };
 use tina_proto::v1::{RunSpec, ranks_server::RanksServer};
@@ -64,7 +64,7 @@ impl RankListener {
         let service = RanksServer::new(ranks.clone()).max_decoding_message_size(MESSAGE_BYTES);
         let router = server
             .max_concurrent_streams(16)
-            .add_service(Gate::new(service, admission));
+            .add_service(AuthGate::new(service, admission));
         info!(address = %listener.address(), others, "listening for other ranks");
         let connected = ConnectedRanks {
             server: ranks.clone(),

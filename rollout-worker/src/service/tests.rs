@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tina_gpu_emulator::with_gpu_where;
 use tina_net::{
     adapters::chunks,
-    auth::{Admission, Gate, TokenCheck},
+    auth::{AuthGate, AuthPolicy, TokenCheck},
     gpu_link::{INTERFACE_VARIABLE, UNIQUE_ID_BYTES},
 };
 use tina_proto::{
@@ -202,15 +202,15 @@ impl Stage {
             fetches: AtomicU32::new(0),
         });
         let service = Service(Arc::clone(&coordinator));
-        let admission = Admission::new(TokenCheck::new(Some("right")), false);
+        let admission = AuthPolicy::new(TokenCheck::new(Some("right")), false);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let server = Server::builder()
-            .add_service(Gate::new(
+            .add_service(AuthGate::new(
                 RolloutsServer::new(service.clone()),
                 admission.clone(),
             ))
-            .add_service(Gate::new(AdaptersServer::new(service), admission));
+            .add_service(AuthGate::new(AdaptersServer::new(service), admission));
         platform::serve(
             server,
             platform::Socket::System(listener),

@@ -24,17 +24,17 @@ use tonic::{
 };
 use webpki::EndEntityCert;
 
-use super::{Role, Roles, TokenCheck, demand};
+use super::{Role, Roles, TokenCheck, allowed_roles};
 
 /// The credentials that callers must present. If both a certificate and a token are required, a
 /// caller has only the roles that both of them grant.
 #[derive(Clone, Debug)]
-pub struct Admission {
+pub struct AuthPolicy {
     tokens: TokenCheck,
     certificates: bool,
 }
 
-impl Admission {
+impl AuthPolicy {
     /// If `certificates` is true, the TLS layer has already required and verified a client
     /// certificate, which names the caller's roles.
     pub fn new(tokens: TokenCheck, certificates: bool) -> Self {
@@ -45,24 +45,24 @@ impl Admission {
     }
 
     /// Returns whether callers must present a token or a certificate.
-    pub fn asks(&self) -> bool {
-        self.certificates || self.tokens.asks()
+    pub fn requires_credentials(&self) -> bool {
+        self.certificates || self.tokens.requires_token()
     }
 
     /// Returns whether a browser request uses an allowed host name. This prevents DNS rebinding: if
     /// no credentials are required, the host must be a loopback name.
-    pub fn knows_host<B>(&self, request: &Request<B>) -> bool {
-        self.asks() || is_local(request)
+    pub fn allows_host<B>(&self, request: &Request<B>) -> bool {
+        self.requires_credentials() || is_local(request)
     }
 
     /// Calls [`AuthPolicy::authorize`] with the token and the certificates of a request.
-    pub fn admit_request<B>(&self, request: &Request<B>) -> Result<(), Status> {
+    pub fn authorize_request<B>(&self, request: &Request<B>) -> Result<(), Status> {
         let authorization = request.headers().get(AUTHORIZATION);
         let chain = request
             .extensions()
             .get::<TlsConnectInfo<TcpConnectInfo>>()
             .and_then(TlsConnectInfo::peer_certs);
-        self.admit(
+        self.authorize(
             request.uri().path(),
             authorization.map(|value| value.as_bytes()),
             chain.as_deref().map(Vec::as_slice),
@@ -75,7 +75,7 @@ impl Admission {
     /// # Errors
     /// Returns Unauthenticated if the token or certificate is missing or invalid, and
     /// PermissionDenied if the call needs another role.
-    pub fn admit(
+    pub fn authorize(
         &self,
         path: &str,
         authorization: Option<&[u8]>,
@@ -96,7 +96,7 @@ impl Admission {
             }
         }
         let by_token = self.tokens.roles(authorization)?;
-        let demanded = demand(path);
+        let demanded = allowed_roles(path);
         if demanded.is_empty() {
             return Err(Status::permission_denied(format!(
                 "{path}: no role may call this"
@@ -143,28 +143,28 @@ pub fn certificate_roles(certificate: &CertificateDer<'_>) -> Roles {
         .valid_uri_names()
         .filter_map(|uri| Role::ALL.into_iter().find(|role| role.uri() == uri))
         .collect();
-    Roles::of(&named)
+    Roles::new(&named)
 }
 
 /// Middleware that authorizes each call to a service. Unlike a tonic interceptor, it sees which
 /// method is called.
 #[derive(Clone, Debug)]
-pub struct Gate<S> {
+pub struct AuthGate<S> {
     inner: S,
-    admission: Admission,
+    admission: AuthPolicy,
 }
 
-impl<S> Gate<S> {
-    pub fn new(inner: S, admission: Admission) -> Self {
+impl<S> AuthGate<S> {
+    pub fn new(inner: S, admission: AuthPolicy) -> Self {
         Self { inner, admission }
     }
 }
 
-impl<S: NamedService> NamedService for Gate<S> {
+impl<S: NamedService> NamedService for AuthGate<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, B> Service<Request<B>> for Gate<S>
+impl<S, B> Service<Request<B>> for AuthGate<S>
 where
     S: Service<Request<B>, Response = Response<Body>, Error = Infallible>,
 {
@@ -177,7 +177,7 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        match self.admission.admit_request(&request) {
+        match self.admission.authorize_request(&request) {
             Ok(()) => Either::Left(self.inner.call(request)),
             Err(status) => Either::Right(ready(Ok(status.into_http()))),
         }
@@ -194,10 +194,10 @@ mod tests {
     const STATUS: &str = "/tina.v1.Status/GetStatus";
     const PUBLISH: &str = "/tina.v1.Adapters/Publish";
 
-    fn call(admission: &Admission, path: &str, token: Option<&str>) -> Result<(), Code> {
+    fn call(admission: &AuthPolicy, path: &str, token: Option<&str>) -> Result<(), Code> {
         let header = token.map(|token| format!("Bearer {token}"));
         admission
-            .admit(path, header.as_deref().map(str::as_bytes), None)
+            .authorize(path, header.as_deref().map(str::as_bytes), None)
             .map_err(|status| {
                 assert!(!status.message().contains("s3cret"), "{status}");
                 status.code()
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_role_s_token_opens_what_is_for_the_role_and_the_secret_everything() {
-        let admission = Admission::new(TokenCheck::new(Some("s3cret")), false);
+        let admission = AuthPolicy::new(TokenCheck::new(Some("s3cret")), false);
         for path in [WORK, STATUS, PUBLISH] {
             assert_eq!(call(&admission, path, Some("s3cret")), Ok(()));
             for wrong in [None, Some("s3cre"), Some("")] {
@@ -235,13 +235,13 @@ mod tests {
 
     #[test]
     fn without_token_and_certificates_all_may_do_all() {
-        let admission = Admission::new(TokenCheck::new(None), false);
+        let admission = AuthPolicy::new(TokenCheck::new(None), false);
         assert_eq!(call(&admission, PUBLISH, None), Ok(()));
     }
 
     #[test]
     fn where_certificates_are_asked_for_a_token_alone_is_not_enough() {
-        let admission = Admission::new(TokenCheck::new(Some("s3cret")), true);
+        let admission = AuthPolicy::new(TokenCheck::new(Some("s3cret")), true);
         assert_eq!(
             call(&admission, WORK, Some("s3cret")),
             Err(Code::Unauthenticated)
@@ -249,7 +249,7 @@ mod tests {
         let junk = CertificateDer::from(vec![0x30, 0x03, 1, 2, 3]);
         assert!(certificate_roles(&junk).is_empty());
         let status = admission
-            .admit(WORK, Some(b"Bearer s3cret"), Some(&[junk]))
+            .authorize(WORK, Some(b"Bearer s3cret"), Some(&[junk]))
             .unwrap_err();
         assert_eq!(status.code(), Code::PermissionDenied);
     }

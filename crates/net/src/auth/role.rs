@@ -59,9 +59,9 @@ pub struct Roles(pub(super) u8);
 
 impl Roles {
     pub const NONE: Self = Self(0);
-    pub const ALL: Self = Self::of(&Role::ALL);
+    pub const ALL: Self = Self::new(&Role::ALL);
 
-    pub const fn of(roles: &[Role]) -> Self {
+    pub const fn new(roles: &[Role]) -> Self {
         let (mut bits, mut at) = (0, 0);
         while at < roles.len() {
             bits |= 1 << roles[at] as u8;
@@ -98,12 +98,12 @@ impl fmt::Display for Roles {
 
 /// Returns the roles that may call the method at `path` (`/PACKAGE.SERVICE/METHOD`). Unlisted
 /// methods are denied, so a new method must be added here.
-pub fn demand(path: &str) -> Roles {
-    const WORKER: Roles = Roles::of(&[Role::Worker]);
-    const LEARNER: Roles = Roles::of(&[Role::Learner]);
-    const FETCHERS: Roles = Roles::of(&[Role::Worker, Role::Learner]);
-    const READERS: Roles = Roles::of(&[Role::Reader, Role::Operator]);
-    const OPERATOR: Roles = Roles::of(&[Role::Operator]);
+pub fn allowed_roles(path: &str) -> Roles {
+    const WORKER: Roles = Roles::new(&[Role::Worker]);
+    const LEARNER: Roles = Roles::new(&[Role::Learner]);
+    const FETCHERS: Roles = Roles::new(&[Role::Worker, Role::Learner]);
+    const READERS: Roles = Roles::new(&[Role::Reader, Role::Operator]);
+    const OPERATOR: Roles = Roles::new(&[Role::Operator]);
     if ["/metrics", "/tokenize", "/detokenize", "/tokenizer_info"].contains(&path) {
         return READERS;
     }
@@ -123,7 +123,7 @@ pub fn demand(path: &str) -> Roles {
         // `tina show` has the same API for each run.
         ("runs", route) => match route.find('/').map(|at| &route[at..]) {
             Some(route) if route.starts_with("/v1/") && !route.contains(['%', '?', '#']) => {
-                demand(route)
+                allowed_roles(route)
             }
             _ => Roles::NONE,
         },
@@ -159,11 +159,11 @@ mod tests {
 
     #[test]
     fn a_set_has_what_it_was_made_of() {
-        let set = Roles::of(&[Role::Worker, Role::Operator]);
+        let set = Roles::new(&[Role::Worker, Role::Operator]);
         assert!(set.has(Role::Worker) && set.has(Role::Operator));
         assert!(!set.has(Role::Learner) && !set.has(Role::Reader));
         assert_eq!(set.to_string(), "worker or operator");
-        assert!(set.and(Roles::of(&[Role::Reader])).is_empty());
+        assert!(set.and(Roles::new(&[Role::Reader])).is_empty());
         assert_eq!(Roles::ALL.and(set), set);
     }
 
@@ -177,7 +177,7 @@ mod tests {
                 for method in &service.method {
                     let (service, method) = (service.name(), method.name());
                     let path = format!("/{}.{service}/{method}", file.package());
-                    assert!(!demand(&path).is_empty(), "{path} is for no role");
+                    assert!(!allowed_roles(&path).is_empty(), "{path} is for no role");
                     methods += 1;
                 }
             }
@@ -191,18 +191,18 @@ mod tests {
             "tina.v1.Status/GetStatus",
             "/other.Service/GetStatus",
         ] {
-            assert!(demand(path).is_empty(), "{path}");
+            assert!(allowed_roles(path).is_empty(), "{path}");
         }
     }
 
     #[test]
     fn readers_may_ask_a_model_but_not_change_it() {
         for api in ["/v1", "/runs/tickets/v1"] {
-            assert!(demand(&format!("{api}/chat/completions")).has(Role::Reader));
+            assert!(allowed_roles(&format!("{api}/chat/completions")).has(Role::Reader));
             for route in ["feedback", "improve"] {
                 assert_eq!(
-                    demand(&format!("{api}/{route}")),
-                    Roles::of(&[Role::Operator])
+                    allowed_roles(&format!("{api}/{route}")),
+                    Roles::new(&[Role::Operator])
                 );
             }
         }
@@ -211,7 +211,7 @@ mod tests {
             "/runs/tickets/tina.v1.Rollouts/Work",
             "/runs",
         ] {
-            assert!(demand(path).is_empty(), "{path}");
+            assert!(allowed_roles(path).is_empty(), "{path}");
         }
     }
 
@@ -226,7 +226,9 @@ mod tests {
                 "/tina.v1.Status/GetStatus",
                 "/tina.v1.Control/Stop",
             ];
-            let may = calls.into_iter().filter(|path| demand(path).has(role));
+            let may = calls
+                .into_iter()
+                .filter(|path| allowed_roles(path).has(role));
             may.map(|path| path.split_once('/').unwrap().1.rsplit('/').next().unwrap())
                 .collect()
         };

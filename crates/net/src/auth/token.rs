@@ -84,10 +84,10 @@ impl TokenCheck {
     /// token. `None` accepts every caller.
     pub fn new(token: Option<&str>) -> Self {
         let accepted = |token: &str| match role_of_token(token) {
-            Some(role) => vec![(sha256(token.as_bytes()), Roles::of(&[role]))],
+            Some(role) => vec![(sha256(token.as_bytes()), Roles::new(&[role]))],
             None => Role::ALL
                 .into_iter()
-                .map(|role| (role_token(token, role), Roles::of(&[role])))
+                .map(|role| (role_token(token, role), Roles::new(&[role])))
                 .chain([(token.to_owned(), Roles::ALL)])
                 .map(|(token, roles)| (sha256(token.as_bytes()), roles))
                 .collect(),
@@ -98,7 +98,7 @@ impl TokenCheck {
     }
 
     /// Returns whether callers must present a token.
-    pub fn asks(&self) -> bool {
+    pub fn requires_token(&self) -> bool {
         self.expected.is_some()
     }
 
@@ -210,12 +210,12 @@ mod tests {
         let roles = |token: &str| check.roles(Some(format!("Bearer {token}").as_bytes())).ok();
         for role in Role::ALL {
             let token = role_token("s3cret", role);
-            assert_eq!(roles(&token), Some(Roles::of(&[role])));
+            assert_eq!(roles(&token), Some(Roles::new(&[role])));
             let narrow = TokenCheck::new(Some(&token));
             let header = |token: &str| format!("Bearer {token}").into_bytes();
             assert_eq!(
                 narrow.roles(Some(&header(&token))).ok(),
-                Some(Roles::of(&[role]))
+                Some(Roles::new(&[role]))
             );
             assert!(narrow.roles(Some(&header("s3cret"))).is_err());
         }
