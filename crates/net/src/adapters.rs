@@ -39,7 +39,7 @@ pub const CHUNK_BYTES: usize = 512 << 10;
 /// projections of a 7B model.
 pub const MAX_ADAPTER_BYTES: u64 = 4 << 30;
 /// A transfer fails after this many consecutive attempts without progress.
-const FRUITLESS_ATTEMPTS: u32 = 6;
+const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 6;
 
 /// An adapter transfer failed. `version` is the requested policy version.
 #[derive(Debug, thiserror::Error)]
@@ -86,10 +86,10 @@ pub struct GrpcTransport {
 }
 
 /// The reason why a transfer attempt ended before the adapter was complete.
-enum Broken {
+enum AttemptError {
     /// Another attempt may succeed.
-    Passing(String),
-    Final(TransportError),
+    Transient(String),
+    Permanent(TransportError),
 }
 
 /// Awaits an RPC about `version` with a timeout. `what` names the expected response in the timeout
@@ -99,8 +99,9 @@ async fn within<T>(
     what: &str,
     version: &PolicyVersion,
     call: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Broken> {
-    let silent = |_| Broken::Passing(format!("no {what} within {} s", deadline.as_secs_f64()));
+) -> Result<T, AttemptError> {
+    let silent =
+        |_| AttemptError::Transient(format!("no {what} within {} s", deadline.as_secs_f64()));
     let answer = timeout(deadline, call).await.map_err(silent)?;
     answer.map_err(|status| match status.code() {
         Code::NotFound
@@ -110,11 +111,11 @@ async fn within<T>(
         | Code::OutOfRange
         | Code::FailedPrecondition
         | Code::DataLoss
-        | Code::Unimplemented => Broken::Final(TransportError::Refused {
+        | Code::Unimplemented => AttemptError::Permanent(TransportError::Refused {
             version: version.short().to_string(),
             status: Box::new(status),
         }),
-        _ => Broken::Passing(status.to_string()),
+        _ => AttemptError::Transient(status.to_string()),
     })
 }
 
@@ -122,7 +123,7 @@ async fn within<T>(
 struct Attempts {
     version: String,
     backoff: Backoff,
-    fruitless: u32,
+    without_progress: u32,
     best: u64,
 }
 
@@ -131,28 +132,28 @@ impl Attempts {
         Self {
             version: version.short().to_string(),
             backoff: Backoff::new(longest_wait, Backoff::seed_for(&version.digest_hex())),
-            fruitless: 0,
+            without_progress: 0,
             best: 0,
         }
     }
 
     /// Waits until the next attempt is due, or fails if no retry is left. `held` is the number of
     /// bytes transferred so far.
-    async fn after(&mut self, broken: Broken, held: u64) -> Result<(), TransportError> {
+    async fn after(&mut self, broken: AttemptError, held: u64) -> Result<(), TransportError> {
         let last = match broken {
-            Broken::Passing(why) => why,
-            Broken::Final(error) => return Err(error),
+            AttemptError::Transient(why) => why,
+            AttemptError::Permanent(error) => return Err(error),
         };
         if held > self.best {
             self.best = held;
-            self.fruitless = 0;
+            self.without_progress = 0;
             self.backoff.reset();
         }
-        self.fruitless += 1;
-        if self.fruitless >= FRUITLESS_ATTEMPTS {
+        self.without_progress += 1;
+        if self.without_progress >= MAX_ATTEMPTS_WITHOUT_PROGRESS {
             return Err(TransportError::GaveUp {
                 version: self.version.clone(),
-                attempts: self.fruitless,
+                attempts: self.without_progress,
                 held,
                 last,
             });
@@ -169,7 +170,7 @@ impl GrpcTransport {
         Self {
             client: adapters_client(channel, auth),
             limit: MAX_ADAPTER_BYTES,
-            longest_wait: backoff::LONGEST,
+            longest_wait: backoff::MAX_DELAY,
             chunk_deadline: CHUNK_DEADLINE,
         }
     }
@@ -181,7 +182,7 @@ impl GrpcTransport {
         self
     }
 
-    async fn fetch_once(&self, assembly: &mut Assembly) -> Result<(), Broken> {
+    async fn fetch_once(&self, assembly: &mut Assembly) -> Result<(), AttemptError> {
         let version = assembly.version().clone();
         let request = AdapterRequest {
             digest: version.digest.clone(),
@@ -194,8 +195,8 @@ impl GrpcTransport {
         while !assembly.is_complete() {
             let chunk = within(self.chunk_deadline, "chunk", &version, chunks.message())
                 .await?
-                .ok_or_else(|| Broken::Passing("the stream ended early".to_owned()))?;
-            assembly.push(chunk).map_err(Broken::Final)?;
+                .ok_or_else(|| AttemptError::Transient("the stream ended early".to_owned()))?;
+            assembly.push(chunk).map_err(AttemptError::Permanent)?;
         }
         Ok(())
     }
@@ -205,7 +206,7 @@ impl GrpcTransport {
         &self,
         version: &PolicyVersion,
         bytes: &Arc<[u8]>,
-    ) -> Result<u64, Broken> {
+    ) -> Result<u64, AttemptError> {
         let total = bytes.len() as u64;
         let probe = AdapterChunk {
             version: Some(version.clone()),
@@ -266,7 +267,7 @@ impl GrpcTransport {
                 Ok(now) if now >= bytes.len() as u64 => return Ok(()),
                 Ok(now) => {
                     held = now;
-                    Broken::Passing(format!(
+                    AttemptError::Transient(format!(
                         "the server received only {now} of {} bytes",
                         bytes.len()
                     ))
@@ -282,7 +283,7 @@ impl GrpcTransport {
         version: &PolicyVersion,
         chunks: impl Stream<Item = AdapterChunk> + Send + 'static,
         deadline: Duration,
-    ) -> Result<u64, Broken> {
+    ) -> Result<u64, AttemptError> {
         let mut client = self.client.clone();
         let reply = within(
             deadline,

@@ -6,9 +6,9 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 /// The upper bound of the first delay.
-const FIRST: Duration = Duration::from_millis(200);
+const INITIAL_DELAY: Duration = Duration::from_millis(200);
 /// The default maximum delay.
-pub const LONGEST: Duration = Duration::from_secs(10);
+pub const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// Produces random delays between half of a growing ceiling and the ceiling, so that processes
 /// which lost the same server don't all reconnect at once.
@@ -24,7 +24,7 @@ impl Backoff {
     pub fn new(longest: Duration, seed: u64) -> Self {
         Self {
             longest,
-            ceiling: FIRST.min(longest),
+            ceiling: INITIAL_DELAY.min(longest),
             rng: ChaCha8Rng::seed_from_u64(seed),
         }
     }
@@ -47,7 +47,7 @@ impl Backoff {
 
     /// Restarts from the shortest delay. Call this after a success.
     pub fn reset(&mut self) {
-        self.ceiling = FIRST.min(self.longest);
+        self.ceiling = INITIAL_DELAY.min(self.longest);
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     fn waits(seed: u64, count: usize) -> Vec<Duration> {
-        let mut backoff = Backoff::new(LONGEST, seed);
+        let mut backoff = Backoff::new(MAX_DELAY, seed);
         (0..count).map(|_| backoff.next_wait()).collect()
     }
 
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn reset_starts_over() {
-        let mut backoff = Backoff::new(LONGEST, 3);
+        let mut backoff = Backoff::new(MAX_DELAY, 3);
         for _ in 0..8 {
             backoff.next_wait();
         }

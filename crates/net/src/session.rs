@@ -68,7 +68,7 @@ pub trait Role: Send + Sized {
     /// The role's name in messages, such as "worker".
     const NAME: &'static str;
     /// The maximum delay before reconnecting.
-    const LONGEST_WAIT: Duration = backoff::LONGEST;
+    const LONGEST_WAIT: Duration = backoff::MAX_DELAY;
 
     /// Describes the server for messages, such as "the coordinator at URL".
     fn server(&self) -> String;
@@ -198,7 +198,7 @@ pub async fn run<R: Role>(
     let mut backoff = Backoff::new(R::LONGEST_WAIT, Backoff::seed_for(&id));
     let mut last_contact = Instant::now();
     loop {
-        let (welcomed, end) = hold(role, shutdown.as_mut()).await;
+        let (welcomed, end) = run_session(role, shutdown.as_mut()).await;
         let last = match end {
             End::Stopped(reason) => return Ok(Exit::RunOver(reason)),
             End::Shutdown => return Ok(Exit::Shutdown),
@@ -233,7 +233,7 @@ pub async fn run<R: Role>(
 }
 
 /// Runs one session from connecting to its end. Also returns whether any command was received.
-async fn hold<R: Role>(
+async fn run_session<R: Role>(
     role: &mut R,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
 ) -> (bool, End<R::Error>) {

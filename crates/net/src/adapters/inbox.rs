@@ -14,7 +14,7 @@ use crate::client::CHUNK_DEADLINE;
 use tina_proto::v1::{AdapterChunk, PolicyVersion};
 
 /// The limit on concurrent Publish streams, and on interrupted uploads that are kept for resuming.
-const PLACES: usize = 2;
+const MAX_UPLOADS: usize = 2;
 
 /// Receives published adapters. If a stream breaks, its bytes are kept, so that the sender can
 /// resume the upload. Memory is bounded by a few adapters of the largest size.
@@ -52,7 +52,7 @@ impl Drop for Receiving<'_> {
     fn drop(&mut self) {
         if let Some(assembly) = self.assembly.take().filter(|assembly| assembly.held() > 0) {
             let mut partial = self.inbox.partial();
-            if partial.len() >= PLACES {
+            if partial.len() >= MAX_UPLOADS {
                 partial.pop_front();
             }
             partial.push_back(assembly);
@@ -74,7 +74,7 @@ impl Inbox {
     pub(super) fn new(limit: u64) -> Self {
         Self {
             limit,
-            streams: Semaphore::new(PLACES),
+            streams: Semaphore::new(MAX_UPLOADS),
             partial: Mutex::default(),
         }
     }

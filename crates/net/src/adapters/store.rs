@@ -21,16 +21,16 @@ use tina_proto::{
 
 /// The number of adapters kept in addition to the pinned one. A learner may publish this many
 /// before the next one is pinned.
-const KEPT: usize = 2;
+const MAX_UNPINNED: usize = 2;
 
 #[derive(Debug)]
 pub struct AdapterStore {
     inbox: Inbox,
-    held: Mutex<Held>,
+    held: Mutex<StoreContents>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct StoreContents {
     /// The digest of the adapter that workers fetch. This adapter is never evicted.
     pinned: Vec<u8>,
     adapters: VecDeque<(PolicyVersion, Arc<[u8]>)>,
@@ -45,7 +45,7 @@ impl AdapterStore {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, StoreContents> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -68,12 +68,12 @@ impl AdapterStore {
     /// Stores an adapter, and evicts the oldest unpinned adapters if there are too many.
     pub fn put(&self, version: PolicyVersion, bytes: Arc<[u8]>) {
         let mut held = self.held();
-        let Held { pinned, adapters } = &mut *held;
+        let StoreContents { pinned, adapters } = &mut *held;
         adapters.retain(|(other, _)| other.digest != version.digest);
         adapters.push_back((version, bytes));
         let is_free = |(version, _): &(PolicyVersion, _)| version.digest != *pinned;
         let surplus = adapters.iter().filter(|held| is_free(held)).count();
-        for _ in KEPT..surplus {
+        for _ in MAX_UNPINNED..surplus {
             if let Some(oldest) = adapters.iter().position(is_free) {
                 adapters.remove(oldest);
             }

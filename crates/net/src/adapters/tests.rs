@@ -208,7 +208,7 @@ async fn streams_that_never_bring_a_byte_are_given_up() {
     let TransportError::GaveUp { attempts, held, .. } = error else {
         panic!("{error}")
     };
-    assert_eq!((attempts, held), (FRUITLESS_ATTEMPTS, 0));
+    assert_eq!((attempts, held), (MAX_ATTEMPTS_WITHOUT_PROGRESS, 0));
 }
 
 #[tokio::test]
