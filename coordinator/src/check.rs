@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use tina_config::{ConfigError, Reader, RunConfig, without_retired_keys};
+use tina_config::{ConfigError, ConfigReader, RunConfig, without_retired_keys};
 use tina_run_state::{
     RoundId,
     folder::{CONFIG_FILE, JOURNAL_FILE},
@@ -93,7 +93,7 @@ pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigErro
 }
 
 /// Reports invalid settings at their location in the config file.
-fn check(config: &RunConfig, reader: &mut Reader) {
+fn check(config: &RunConfig, reader: &mut ConfigReader) {
     tina_data::check(config, reader);
     let algorithm = &config.algorithm;
     let most = u64::from(RoundId::GROUPS);

@@ -153,7 +153,7 @@ impl Run {
         let adapter = AdapterFolder::open(&folder)?;
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         let model = model.map_or_else(|| adapter.base_model(), |model| Ok(model.to_owned()))?;
-        let mut config = RunConfig::of_adapter(&name, &model, &adapter.config)?;
+        let mut config = RunConfig::for_adapter(&name, &model, &adapter.config)?;
         // A model without a chat template can't have been trained through one.
         let text = tina_model::open_text(&model.parse()?).ok();
         config.data.chat = text.is_none_or(|text| text.chat.is_some());

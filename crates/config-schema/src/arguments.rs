@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::{
-    FromNode, Reader, mistyped,
+    ConfigReader, FromNode, mistyped,
     tree::{Node, Tree},
 };
 
@@ -16,7 +16,7 @@ impl FromNode for Arguments {
     fn kind() -> String {
         "a table".to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match json(&node.tree) {
             Some(Value::Object(table)) => Some(Self(table)),
             _ => mistyped(node, path, reader),

@@ -15,8 +15,8 @@ pub mod tree;
 mod values;
 
 pub use arguments::Arguments;
-pub use ranges::{POSITIVE, Ranged, Rule, in_words, outside, positive_to};
-pub use reader::{Finding, Reader, nearest};
+pub use ranges::{POSITIVE, Ranged, Validator, in_words, outside, positive_to};
+pub use reader::{ConfigReader, KeyError, nearest};
 pub use section::{KeyInfo, Reload, Section, SectionInfo, join_doc};
 /// Re-exported because the macros' expansions use it.
 pub use toml;

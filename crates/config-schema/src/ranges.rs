@@ -6,7 +6,7 @@ use std::{
 };
 
 /// Validates a value, and returns an error message if it is invalid.
-pub type Rule<'a, T> = &'a dyn Fn(&T) -> Option<String>;
+pub type Validator<'a, T> = &'a dyn Fn(&T) -> Option<String>;
 
 /// A type whose keys can have a range.
 pub trait Ranged {

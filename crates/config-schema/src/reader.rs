@@ -3,37 +3,37 @@
 use std::{collections::HashMap, iter::successors};
 
 use crate::{
-    FromNode, Rule,
-    tree::{Entry, Node, Place, Tree},
+    FromNode, Validator,
+    tree::{Entry, Location, Node, Tree},
 };
 
 /// One error in a config.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Finding {
+pub struct KeyError {
     /// Where the key was written, or `None` if it wasn't.
-    pub place: Option<Place>,
+    pub place: Option<Location>,
     /// The key, as a path from the root.
     pub key: String,
     /// What is wrong, and how to fix it.
     pub message: String,
 }
 
-pub struct Reader {
-    pub findings: Vec<Finding>,
-    places: HashMap<String, Place>,
+pub struct ConfigReader {
+    pub errors: Vec<KeyError>,
+    places: HashMap<String, Location>,
     /// The keys of every section, for the hint that a key belongs in another section.
     known: Vec<(&'static str, Vec<&'static str>)>,
     /// Translates another trainer's name for a key into ours.
     ours: fn(&str) -> Option<&'static str>,
 }
 
-impl Reader {
+impl ConfigReader {
     pub fn new(
         known: Vec<(&'static str, Vec<&'static str>)>,
         ours: fn(&str) -> Option<&'static str>,
     ) -> Self {
         Self {
-            findings: Vec::new(),
+            errors: Vec::new(),
             places: HashMap::new(),
             known,
             ours,
@@ -41,8 +41,8 @@ impl Reader {
     }
 
     /// Reports an error for the key with this dotted path, at the given place.
-    pub fn report_error(&mut self, key: &str, place: Option<Place>, message: impl Into<String>) {
-        self.findings.push(Finding {
+    pub fn report_error(&mut self, key: &str, place: Option<Location>, message: impl Into<String>) {
+        self.errors.push(KeyError {
             place,
             key: key.to_owned(),
             message: message.into(),
@@ -58,12 +58,12 @@ impl Reader {
     }
 
     /// Returns where the key with this dotted path was written, if it was.
-    pub fn place_of(&self, path: &str) -> Option<Place> {
+    pub fn place_of(&self, path: &str) -> Option<Location> {
         self.places.get(path).copied()
     }
 
     /// Records where the key with this dotted path was written.
-    pub fn remember(&mut self, path: &str, place: Place) {
+    pub fn remember(&mut self, path: &str, place: Location) {
         self.places.insert(path.to_owned(), place);
     }
 
@@ -83,7 +83,7 @@ impl Reader {
     }
 
     /// Reports an unknown key in the table at `path`, whose valid keys are `keys`.
-    pub fn refuse(&mut self, entry: &Entry, path: &str, keys: &[&'static str]) {
+    pub fn report_unknown_key(&mut self, entry: &Entry, path: &str, keys: &[&'static str]) {
         let hint = self.hint(path, &entry.key, keys);
         let full = format!("{path}.{}", entry.key);
         self.report_error(&full, Some(entry.place), format!("unknown key{hint}"));
@@ -116,7 +116,7 @@ impl Reader {
         path: &str,
         name: &str,
         default: Option<T>,
-        rules: &[Rule<'_, T>],
+        rules: &[Validator<'_, T>],
     ) -> Option<T> {
         let full = format!("{path}.{name}");
         let Some(entry) = entries.iter().find(|entry| entry.key == name) else {

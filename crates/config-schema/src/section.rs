@@ -2,7 +2,7 @@
 //! its defaults and its documentation.
 
 use crate::{
-    Reader,
+    ConfigReader,
     tree::{Entry, Node},
 };
 
@@ -51,17 +51,17 @@ pub trait Section: Sized {
 
     /// Reads this section's keys from a table. Returns `None`, after reporting an error, if a
     /// required key is missing.
-    fn from_entries(entries: &[Entry], path: &str, reader: &mut Reader) -> Option<Self>;
+    fn from_entries(entries: &[Entry], path: &str, reader: &mut ConfigReader) -> Option<Self>;
 
     /// Returns the keys that are set, in declaration order.
     fn entries(&self) -> Vec<(&'static str, toml::Value)>;
 
     /// Reads a table and reports any unknown keys. Without a node, all keys get their defaults.
-    fn from_node(node: Option<&Node>, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn from_node(node: Option<&Node>, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let entries = node.map_or(&[][..], |node| reader.open(node, path));
         for entry in entries {
             if !Self::KEYS.contains(&entry.key.as_str()) {
-                reader.refuse(entry, path, Self::KEYS);
+                reader.report_unknown_key(entry, path, Self::KEYS);
             }
         }
         Self::from_entries(entries, path, reader)
@@ -137,11 +137,11 @@ macro_rules! section {
             fn from_entries(
                 entries: &[$crate::tree::Entry],
                 path: &str,
-                reader: &mut $crate::Reader,
+                reader: &mut $crate::ConfigReader,
             ) -> Option<Self> {
                 $(
                     let default: Option<$type> = $crate::section!(@default $($default)?);
-                    let rules: &[$crate::Rule<'_, $type>] = &[
+                    let rules: &[$crate::Validator<'_, $type>] = &[
                         $(&|value| $crate::outside(value, &$range, concat!($($why)?)),)?
                         $(&|value| $check(value),)?
                     ];
@@ -199,7 +199,7 @@ macro_rules! by_name {
             fn read(
                 node: &$crate::tree::Node,
                 path: &str,
-                reader: &mut $crate::Reader,
+                reader: &mut $crate::ConfigReader,
             ) -> Option<Self> {
                 let named = match &node.tree {
                     $crate::tree::Tree::Text(text) => {

@@ -9,7 +9,7 @@ use toml::{
 
 /// Where a key or a value was written.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Place {
+pub enum Location {
     File {
         /// The file's index: 0 is the config on the command line, 1 the file that it extends, and
         /// so on.
@@ -25,11 +25,11 @@ pub enum Place {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub tree: Tree,
-    pub place: Place,
+    pub place: Location,
 }
 
 impl Node {
-    fn empty_table(place: Place) -> Self {
+    fn empty_table(place: Location) -> Self {
         let tree = Tree::Table(Vec::new());
         Self { tree, place }
     }
@@ -54,7 +54,7 @@ pub enum Tree {
 pub struct Entry {
     pub key: String,
     /// Where the key was written.
-    pub place: Place,
+    pub place: Location,
     pub node: Node,
 }
 
@@ -79,7 +79,7 @@ impl Tree {
 /// Returns the byte range and the message of a TOML syntax error.
 pub fn parse(text: &str, file: usize) -> Result<Node, (Option<Range<usize>>, String)> {
     let table = DeTable::parse(text).map_err(|e| (e.span(), e.message().to_owned()))?;
-    let place = |offset| Place::File { file, offset };
+    let place = |offset| Location::File { file, offset };
     Ok(Node {
         tree: from_table(table.get_ref(), &place),
         place: place(table.span().start),
@@ -145,7 +145,7 @@ fn same_kind(one: &[Entry], other: &[Entry]) -> bool {
     kind(one) == kind(other)
 }
 
-fn from_table(table: &DeTable<'_>, place: &dyn Fn(usize) -> Place) -> Tree {
+fn from_table(table: &DeTable<'_>, place: &dyn Fn(usize) -> Location) -> Tree {
     let entries = table.iter().map(|(key, value)| Entry {
         key: key.get_ref().to_string(),
         place: place(key.span().start),
@@ -154,7 +154,7 @@ fn from_table(table: &DeTable<'_>, place: &dyn Fn(usize) -> Place) -> Tree {
     Tree::Table(entries.collect())
 }
 
-fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Place) -> Node {
+fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Location) -> Node {
     let tree = match value.get_ref() {
         DeValue::String(text) => Tree::Text(text.to_string()),
         DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
@@ -178,7 +178,7 @@ fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Place) -> N
 /// string. A number in the path indexes a list (`reward.0.weight=2`), and the index just past the
 /// end appends an item.
 pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
-    let place = Place::Set(index);
+    let place = Location::Set(index);
     let (path, text) = set
         .split_once('=')
         .ok_or("expected section.key=value, e.g. learner.lr=1e-5")?;
@@ -222,7 +222,7 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn set_value(text: &str, place: Place) -> Node {
+fn set_value(text: &str, place: Location) -> Node {
     if let Ok(table) = DeTable::parse(&format!("value = {text}"))
         && table.get_ref().len() == 1
         && let Some(value) = table.get_ref().get("value")

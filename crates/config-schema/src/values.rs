@@ -1,8 +1,8 @@
 //! The types that a key can have: how each is read, described, and written back as TOML.
 
 use crate::{
-    Reader, Section,
-    tree::{Node, Place, Tree},
+    ConfigReader, Section,
+    tree::{Location, Node, Tree},
 };
 
 /// A type that a key can have.
@@ -14,13 +14,13 @@ pub trait FromNode: Sized {
         Self::kind()
     }
     /// Reads the value. Returns `None`, after reporting an error, if it has the wrong type.
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self>;
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self>;
     /// Returns the value as TOML, or `None` if it is unset.
     fn to_toml(&self) -> Option<toml::Value>;
 }
 
 /// Reports that a value has the wrong type for its key.
-pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut Reader) -> Option<T> {
+pub fn mistyped<T: FromNode>(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<T> {
     let found = match &node.tree {
         Tree::Text(text) if text.chars().count() <= 60 => format!("text ({text:?})"),
         Tree::Integer(number) => number.to_string(),
@@ -36,11 +36,11 @@ impl FromNode for String {
     fn kind() -> String {
         "text".to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match (&node.tree, node.place) {
             (Tree::Text(text), _) => Some(text.clone()),
             // On the command line a name may look like a number: --set run.name=42
-            (Tree::Integer(number), Place::Set(_)) => Some(number.to_string()),
+            (Tree::Integer(number), Location::Set(_)) => Some(number.to_string()),
             _ => mistyped(node, path, reader),
         }
     }
@@ -53,7 +53,7 @@ impl FromNode for bool {
     fn kind() -> String {
         "true or false".to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match node.tree {
             Tree::Bool(value) => Some(value),
             _ => mistyped(node, path, reader),
@@ -68,7 +68,7 @@ impl FromNode for f64 {
     fn kind() -> String {
         "a number".to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match node.tree {
             Tree::Float(number) if number.is_finite() => Some(number),
             Tree::Integer(number) => Some(number as f64),
@@ -89,7 +89,7 @@ macro_rules! integers {
             fn expected() -> String {
                 "a non-negative integer".to_owned()
             }
-            fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+            fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
                 match node.tree {
                     Tree::Integer(number) if <$type>::try_from(number).is_ok() => {
                         <$type>::try_from(number).ok()
@@ -112,7 +112,7 @@ impl<T: FromNode> FromNode for Option<T> {
     fn expected() -> String {
         T::expected()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         T::read(node, path, reader).map(Some)
     }
     fn to_toml(&self) -> Option<toml::Value> {
@@ -126,7 +126,7 @@ impl<T: FromNode> FromNode for Vec<T> {
         let items = kind.trim_start_matches("a ").trim_start_matches("one of ");
         format!("a list of {items}")
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let Tree::Array(items) = &node.tree else {
             return mistyped(node, path, reader);
         };
@@ -148,7 +148,7 @@ impl<T: Section> FromNode for T {
     fn kind() -> String {
         format!("a table of {}", T::KEYS.join(", "))
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         T::from_node(Some(node), path, reader)
     }
     fn to_toml(&self) -> Option<toml::Value> {

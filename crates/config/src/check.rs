@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use tina_config_schema::Reader;
+use tina_config_schema::ConfigReader;
 use tina_net::{auth::TOKEN_VARIABLE, listener::is_loopback};
 use tina_reward::{Reward, RewardKind};
 
@@ -12,7 +12,7 @@ use super::{ExampleSource, RunConfig, rewards, rules::MAX_PROMPTS};
 const MAX_COMPLETIONS: u64 = 1 << 24;
 
 /// Reports every combination of keys in `config` that is invalid.
-pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
+pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
     check_work(config, reader);
     check_evaluation(config, reader);
     check_data(config, reader);
@@ -21,7 +21,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
     check_ports(config, reader);
 }
 
-fn check_work(config: &RunConfig, reader: &mut Reader) {
+fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
     let (learner, algorithm) = (&config.learner, &config.algorithm);
     if config.run.steps == 0 && config.data.epochs.is_none() {
         let message = "must be 1 or more, unless data.epochs is set";
@@ -62,7 +62,7 @@ fn check_work(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_sft(config: &RunConfig, reader: &mut Reader) {
+fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
     let sft = &config.sft;
     if sft.steps > config.run.steps && config.data.epochs.is_none() {
         let message = "must not be more than run.steps, which includes the SFT steps";
@@ -82,7 +82,7 @@ fn check_sft(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_teacher(config: &RunConfig, reader: &mut Reader) {
+fn check_teacher(config: &RunConfig, reader: &mut ConfigReader) {
     let teacher = &config.teacher;
     let has_server = teacher.url.is_some();
     for (key, value) in [("source", &teacher.source), ("adapter", &teacher.adapter)] {
@@ -105,7 +105,7 @@ fn check_teacher(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_evaluation(config: &RunConfig, reader: &mut Reader) {
+fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {
     let (eval, problems) = (&config.eval, config.eval_problems());
     if eval.samples > 1 && eval.temperature <= 0.0 {
         let message = "more than 1 needs eval.temperature above 0: greedy completions of one \
@@ -125,7 +125,7 @@ fn check_evaluation(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_data(config: &RunConfig, reader: &mut Reader) {
+fn check_data(config: &RunConfig, reader: &mut ConfigReader) {
     let data = &config.data;
     if data.source.is_none() && data.sources.is_empty() {
         let message =
@@ -149,7 +149,7 @@ fn check_data(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_grammar(config: &RunConfig, reader: &mut Reader) {
+fn check_grammar(config: &RunConfig, reader: &mut ConfigReader) {
     let sampling = &config.sampling;
     let grammars = [
         !sampling.choices.is_empty(),
@@ -169,7 +169,7 @@ fn check_grammar(config: &RunConfig, reader: &mut Reader) {
 }
 
 /// Checks the TLS keys, and requires a token and TLS for any address other than loopback.
-fn check_ports(config: &RunConfig, reader: &mut Reader) {
+fn check_ports(config: &RunConfig, reader: &mut ConfigReader) {
     let cluster = &config.cluster;
     if cluster.tls_cert.is_some() && cluster.tls_key.is_none() {
         reader.error_at("cluster.tls_cert", "needs cluster.tls_key too");
@@ -192,7 +192,7 @@ fn check_ports(config: &RunConfig, reader: &mut Reader) {
     }
 }
 
-fn check_address(config: &RunConfig, key: &str, listen: &str, reader: &mut Reader) {
+fn check_address(config: &RunConfig, key: &str, listen: &str, reader: &mut ConfigReader) {
     let cluster = &config.cluster;
     let Ok(listen) = listen.parse::<SocketAddr>() else {
         let message = "must be an IP address and a port, e.g. 127.0.0.1:7461 or [::1]:0";

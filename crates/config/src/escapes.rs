@@ -2,12 +2,12 @@
 //! `"\boxed"` loses its backslash. No prompt or pattern needs either character.
 
 use tina_config_schema::{
-    Reader,
+    ConfigReader,
     tree::{Node, Tree},
 };
 
 /// Reports every string below `path` that contains one of these characters.
-pub(super) fn report_error(node: &Node, path: &str, reader: &mut Reader) {
+pub(super) fn report_error(node: &Node, path: &str, reader: &mut ConfigReader) {
     let mut within = |key: &str, node: &Node| {
         let path = format!("{path}.{key}");
         report_error(node, path.trim_start_matches('.'), reader);

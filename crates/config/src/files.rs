@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use tina_config_schema::{
-    Finding, toml,
-    tree::{self, Node, Place, Tree},
+    KeyError, toml,
+    tree::{self, Location, Node, Tree},
 };
 
 use super::{ConfigError, sft_alias};
@@ -15,13 +15,13 @@ pub(super) const EXTENDS: &str = "extends";
 /// folder.
 const QUICKSTART: &str = include_str!("../../../deploy/quickstart.toml");
 /// File extensions of datasets, which users sometimes pass in place of a config.
-const PROBLEMS: [&str; 6] = ["jsonl", "ndjson", "json", "csv", "tsv", "parquet"];
+const DATASET_EXTENSIONS: [&str; 6] = ["jsonl", "ndjson", "json", "csv", "tsv", "parquet"];
 /// The maximum length of an `extends` chain.
 const MAX_FILES: usize = 16;
 
 /// One file of a config.
 #[derive(Clone, Debug)]
-pub(super) struct SourceFile {
+pub(super) struct ConfigFile {
     /// The file's name in error messages.
     pub(super) name: String,
     /// The absolute folder that relative paths in this file are resolved against.
@@ -32,8 +32,8 @@ pub(super) struct SourceFile {
     identity: Option<PathBuf>,
 }
 
-impl SourceFile {
-    fn of_text(text: &str, name: &str, folder: &Path) -> Self {
+impl ConfigFile {
+    fn from_text(text: &str, name: &str, folder: &Path) -> Self {
         Self {
             name: name.to_owned(),
             folder: folder.to_owned(),
@@ -55,29 +55,29 @@ impl SourceFile {
     }
 }
 
-/// All files of a config; a [`Place`]'s index points into them.
+/// All files of a config; a [`Location`]'s index points into them.
 #[derive(Clone, Debug)]
-pub(super) struct Files {
-    files: Vec<SourceFile>,
+pub(super) struct ConfigFiles {
+    files: Vec<ConfigFile>,
     /// The stored config of a resumed run, which supplies the keys that no file sets.
-    stored: Option<SourceFile>,
+    stored: Option<ConfigFile>,
     /// A resumed run may no longer need an input file, such as the adapter that it started from.
     pub(super) allow_missing_inputs: bool,
 }
 
-impl Files {
+impl ConfigFiles {
     pub(super) fn open(path: &Path) -> Result<Self, ConfigError> {
         if path == Path::new("quickstart") && !path.exists() {
-            return Ok(Self::of_text(QUICKSTART, "quickstart", Path::new("")));
+            return Ok(Self::from_text(QUICKSTART, "quickstart", Path::new("")));
         }
         let extension = path.extension().unwrap_or_default().to_string_lossy();
-        if PROBLEMS.contains(&&*extension.to_lowercase()) && path.is_file() {
+        if DATASET_EXTENSIONS.contains(&&*extension.to_lowercase()) && path.is_file() {
             let name = path.display();
-            return Err(ConfigError::Problems(vec![format!(
+            return Err(ConfigError::Invalid(vec![format!(
                 "{name}: this is a dataset, not a config: `tina init {name}` writes a config for it"
             )]));
         }
-        let file = SourceFile::read(path, path.display().to_string());
+        let file = ConfigFile::read(path, path.display().to_string());
         let file = file.map_err(|source| ConfigError::Unreadable {
             path: path.to_owned(),
             source,
@@ -90,9 +90,9 @@ impl Files {
     }
 
     /// Creates a config from text. Relative paths in it are resolved against `folder`.
-    pub(super) fn of_text(text: &str, name: &str, folder: &Path) -> Self {
+    pub(super) fn from_text(text: &str, name: &str, folder: &Path) -> Self {
         Self {
-            files: vec![SourceFile::of_text(text, name, folder)],
+            files: vec![ConfigFile::from_text(text, name, folder)],
             stored: None,
             allow_missing_inputs: false,
         }
@@ -101,7 +101,7 @@ impl Files {
     /// Adds the stored config of a resumed run, which supplies the keys that no file sets.
     pub(super) fn resume(&mut self, text: &str) {
         let name = "the run's stored config";
-        self.stored = Some(SourceFile::of_text(text, name, Path::new("")));
+        self.stored = Some(ConfigFile::from_text(text, name, Path::new("")));
         self.allow_missing_inputs = true;
     }
 
@@ -119,12 +119,12 @@ impl Files {
     }
 
     /// Whether `place` is in the stored config of a resumed run.
-    pub(super) fn is_stored(&self, place: Place) -> bool {
-        matches!(place, Place::File { file, .. } if file == self.files.len())
+    pub(super) fn is_stored(&self, place: Location) -> bool {
+        matches!(place, Location::File { file, .. } if file == self.files.len())
     }
 
     /// The file with this index; the stored config comes after all others.
-    fn file(&self, index: usize) -> Option<&SourceFile> {
+    fn file(&self, index: usize) -> Option<&ConfigFile> {
         if index == self.files.len() {
             return self.stored.as_ref();
         }
@@ -133,7 +133,7 @@ impl Files {
 
     /// Parses the config and all files that it extends, and merges them so that each file overrides
     /// its base ([`tree::merge`]). For a resumed run, the stored config fills in the rest.
-    pub(super) fn merged(&mut self) -> Result<Node, Finding> {
+    pub(super) fn merged(&mut self) -> Result<Node, KeyError> {
         let mut layers = Vec::new();
         while layers.len() < self.files.len() {
             let index = layers.len();
@@ -143,7 +143,7 @@ impl Files {
             self.files.extend(below);
         }
         let merged = layers.into_iter().rev().reduce(tree::merge);
-        let merged = merged.ok_or_else(|| complaint("", None, "there is no file"))?;
+        let merged = merged.ok_or_else(|| key_error("", None, "there is no file"))?;
         match self.stored {
             Some(_) => Ok(tree::fill(merged, self.parse(self.files.len())?)),
             None => Ok(merged),
@@ -151,21 +151,21 @@ impl Files {
     }
 
     /// Parses one file without following its `extends`.
-    pub(super) fn parse(&self, index: usize) -> Result<Node, Finding> {
+    pub(super) fn parse(&self, index: usize) -> Result<Node, KeyError> {
         let text = self.file(index).map_or("", |file| &file.text);
         let mut root = tree::parse(text, index).map_err(|(span, message)| {
-            let place = span.map(|span| Place::File {
+            let place = span.map(|span| Location::File {
                 file: index,
                 offset: span.start,
             });
-            complaint("", place, &message)
+            key_error("", place, &message)
         })?;
         sft_alias::rename_section(&mut root)?;
         Ok(root)
     }
 
     /// Removes the `extends` key from `root`, and reads the file that it names.
-    fn below(&self, index: usize, root: &mut Node) -> Result<Option<SourceFile>, Finding> {
+    fn below(&self, index: usize, root: &mut Node) -> Result<Option<ConfigFile>, KeyError> {
         let Tree::Table(entries) = &mut root.tree else {
             return Ok(None);
         };
@@ -173,7 +173,7 @@ impl Files {
             return Ok(None);
         };
         let entry = entries.swap_remove(at);
-        let refuse = |message: &str| complaint(EXTENDS, Some(entry.node.place), message);
+        let refuse = |message: &str| key_error(EXTENDS, Some(entry.node.place), message);
         let wanted = match &entry.node.tree {
             Tree::Text(wanted) if !wanted.is_empty() => wanted,
             _ => return Err(refuse("expected a config file, relative to this one")),
@@ -182,9 +182,9 @@ impl Files {
         let name = Path::new(&above.name).parent().unwrap_or(Path::new(""));
         let name = name.join(wanted).display().to_string();
         let path = above.folder.join(wanted);
-        let file = SourceFile::read(&path, name)
+        let file = ConfigFile::read(&path, name)
             .map_err(|error| refuse(&format!("{} can't be read: {error}", path.display())))?;
-        let is_same = |above: &SourceFile| above.identity == file.identity;
+        let is_same = |above: &ConfigFile| above.identity == file.identity;
         if let Some(first) = self.files.iter().position(is_same) {
             let mut names: Vec<&str> = self.files[first..].iter().map(|f| &*f.name).collect();
             names.push(&file.name);
@@ -201,9 +201,9 @@ impl Files {
 
     /// The folder against which a relative path written at `place` is resolved. Overrides and
     /// defaults use the first file's folder.
-    pub(super) fn folder(&self, place: Option<Place>) -> &Path {
+    pub(super) fn folder(&self, place: Option<Location>) -> &Path {
         let file = match place {
-            Some(Place::File { file, .. }) => file,
+            Some(Location::File { file, .. }) => file,
             _ => 0,
         };
         self.file(file).map_or(Path::new(""), |file| &file.folder)
@@ -226,8 +226,8 @@ impl Files {
     }
 }
 
-fn complaint(key: &str, place: Option<Place>, message: &str) -> Finding {
-    Finding {
+fn key_error(key: &str, place: Option<Location>, message: &str) -> KeyError {
+    KeyError {
         place,
         key: key.to_owned(),
         message: message.to_owned(),

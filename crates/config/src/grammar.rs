@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use tina_config_schema::Reader;
+use tina_config_schema::ConfigReader;
 use tina_grammar::{Grammar, GrammarError};
 
-use super::{RunConfig, SamplingSection, files::Files, paths};
+use super::{RunConfig, SamplingSection, files::ConfigFiles, paths};
 
 impl SamplingSection {
     /// Returns the key that sets a constraint and its grammar, or `None` if completions are
@@ -29,7 +29,12 @@ impl SamplingSection {
 
 /// Replaces the path of a JSON file by its content, because workers and the learner may run on
 /// other machines. An unreadable path is left unchanged.
-pub(crate) fn read_json(key: &str, value: &mut Option<String>, files: &Files, reader: &mut Reader) {
+pub(crate) fn read_json(
+    key: &str,
+    value: &mut Option<String>,
+    files: &ConfigFiles,
+    reader: &mut ConfigReader,
+) {
     if let Some(value) = value
         && !value.trim_start().starts_with(['{', '['])
         && let Ok(text) = fs::read_to_string(paths::locate(key, value, files, reader))

@@ -2,7 +2,7 @@
 //!
 //! 1. [`RunConfig::load`] reads the file (`files`), and the files that it `extends`, and puts the `--set`
 //!    overrides on top.
-//! 2. [`Reader`] reads the sections, and collects every error: unknown keys, wrong types, values out of range
+//! 2. [`ConfigReader`] reads the sections, and collects every error: unknown keys, wrong types, values out of range
 //!    (`rules`).
 //! 3. `check` finds keys that don't fit together. The caller's [`Check`] adds what this crate can't know,
 //!    for instance whether a data filter parses.
@@ -55,15 +55,15 @@ pub use sections::{
 };
 pub use sft_alias::with_documented_section;
 
+pub use tina_config_schema::{ConfigReader, Reload};
 use tina_config_schema::{
-    Finding, FromNode as _, Section as _, SectionInfo, nearest, toml,
-    tree::{self, Node, Place, Tree},
+    FromNode as _, KeyError, Section as _, SectionInfo, nearest, toml,
+    tree::{self, Location, Node, Tree},
 };
-pub use tina_config_schema::{Reader, Reload};
 use tina_net::auth::{Role, TokenError, read_token};
 use tina_reward::Reward;
 
-use files::Files;
+use files::ConfigFiles;
 
 macro_rules! run_config {
     ($($field:ident: $section:ty,)*) => {
@@ -87,7 +87,7 @@ macro_rules! run_config {
                 sections
             }
 
-            fn read(root: &[tree::Entry], reader: &mut Reader) -> Option<Self> {
+            fn read(root: &[tree::Entry], reader: &mut ConfigReader) -> Option<Self> {
                 let find = |name: &str| root.iter().find(|entry| entry.key == name);
                 $(let $field = <$section>::from_node(
                     find(stringify!($field)).map(|entry| &entry.node),
@@ -129,10 +129,10 @@ run_config! {
 }
 
 /// Validates what this crate can't, and reports errors to the reader.
-pub type Check = fn(&RunConfig, &mut Reader);
+pub type Check = fn(&RunConfig, &mut ConfigReader);
 
 /// Expands a leading `~` to the home folder, because no shell does that in a config.
-fn in_home(path: &str) -> String {
+fn expand_home(path: &str) -> String {
     let below = path
         .strip_prefix('~')
         .filter(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -159,7 +159,7 @@ pub enum ConfigError {
     /// Each line is `PLACE: KEY: MESSAGE`; the key is omitted if the error concerns none. The place
     /// is `FILE:LINE:COLUMN`, `--set OVERRIDE`, or just the file.
     #[error("{}", .0.join("\n"))]
-    Problems(Vec<String>),
+    Invalid(Vec<String>),
 }
 
 impl RunConfig {
@@ -174,7 +174,7 @@ impl RunConfig {
     /// # Errors
     /// Fails if the file can't be read, or with a list of all invalid keys.
     pub fn load(path: &Path, sets: &[String], check: Check) -> Result<Self, ConfigError> {
-        Self::build(&mut Files::open(path)?, sets, check).map(|(config, _)| config)
+        Self::build(&mut ConfigFiles::open(path)?, sets, check).map(|(config, _)| config)
     }
 
     /// [`RunConfig::load`] for finding a run that may be resumed. Input files may be missing, since such a run doesn't
@@ -184,7 +184,7 @@ impl RunConfig {
         sets: &[String],
         check: Check,
     ) -> Result<Self, ConfigError> {
-        let mut files = Files::open(path)?;
+        let mut files = ConfigFiles::open(path)?;
         files.allow_missing_inputs = true;
         Self::build(&mut files, sets, check).map(|(config, _)| config)
     }
@@ -198,7 +198,7 @@ impl RunConfig {
         stored: &str,
         check: Check,
     ) -> Result<Self, ConfigError> {
-        let mut files = Files::open(path)?;
+        let mut files = ConfigFiles::open(path)?;
         files.resume(stored);
         Self::build(&mut files, sets, check).map(|(config, _)| config)
     }
@@ -212,34 +212,35 @@ impl RunConfig {
         sets: &[String],
         check: Check,
     ) -> Result<Self, ConfigError> {
-        Self::build(&mut Files::of_text(text, name, folder), sets, check).map(|(config, _)| config)
+        Self::build(&mut ConfigFiles::from_text(text, name, folder), sets, check)
+            .map(|(config, _)| config)
     }
 
     /// Loads a config and returns it as TOML, with a comment after each explicitly set key that
     /// names its file and line, or `--set`.
     pub fn explain(path: &Path, sets: &[String], check: Check) -> Result<String, ConfigError> {
-        let mut files = Files::open(path)?;
+        let mut files = ConfigFiles::open(path)?;
         let (config, reader) = Self::build(&mut files, sets, check)?;
         Ok(config.write_toml(
             |section| section,
             |key| match reader.place_of(key)? {
-                Place::File { file, offset } => {
+                Location::File { file, offset } => {
                     let (name, line, _) = files.position(file, offset);
                     Some(format!("{name}:{line}"))
                 }
-                Place::Set(_) => Some("--set".to_owned()),
+                Location::Set(_) => Some("--set".to_owned()),
             },
         ))
     }
 
     /// Returns the config, and the reader that knows where each key was written.
     fn build(
-        files: &mut Files,
+        files: &mut ConfigFiles,
         sets: &[String],
         check: Check,
-    ) -> Result<(Self, Reader), ConfigError> {
+    ) -> Result<(Self, ConfigReader), ConfigError> {
         let root = files.merged();
-        let root = root.map_err(|finding| refusal(vec![finding], files, sets))?;
+        let root = root.map_err(|finding| invalid_config(vec![finding], files, sets))?;
         let mut reader = Self::reader();
         if !files.is_resumed() {
             escapes::report_error(&root, "", &mut reader);
@@ -251,18 +252,18 @@ impl RunConfig {
             check(config, &mut reader);
         }
         match config {
-            Some(config) if reader.findings.is_empty() => Ok((config, reader)),
-            _ => Err(refusal(reader.findings, files, sets)),
+            Some(config) if reader.errors.is_empty() => Ok((config, reader)),
+            _ => Err(invalid_config(reader.errors, files, sets)),
         }
     }
 
     /// Creates a reader that knows the keys of every section and of every kind of reward.
-    fn reader() -> Reader {
+    fn reader() -> ConfigReader {
         let rewards = Reward::kinds().map(|(_, info)| ("reward", info));
         let known = Self::sections().into_iter().chain(rewards);
         let names = |info: SectionInfo| info.keys.iter().map(|key| key.name).collect();
         let known = known.map(|(section, info)| (section, names(info)));
-        Reader::new(known.collect(), foreign::ours)
+        ConfigReader::new(known.collect(), foreign::ours)
     }
 
     /// Reads a complete config that another role or an earlier release wrote with
@@ -270,20 +271,20 @@ impl RunConfig {
     /// because the other checks need the files of the machine that wrote it.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let text = without_retired_keys(text);
-        let files = Files::of_text(&text, "the run's config", Path::new(""));
+        let files = ConfigFiles::from_text(&text, "the run's config", Path::new(""));
         let root = files.parse(0);
-        let root = root.map_err(|finding| refusal(vec![finding], &files, &[]))?;
+        let root = root.map_err(|finding| invalid_config(vec![finding], &files, &[]))?;
         let mut reader = Self::reader();
         match Self::read_all(root, &[], &mut reader) {
-            Some(config) if reader.findings.is_empty() => Ok(config),
-            _ => Err(refusal(reader.findings, &files, &[])),
+            Some(config) if reader.errors.is_empty() => Ok(config),
+            _ => Err(invalid_config(reader.errors, &files, &[])),
         }
     }
 
-    fn read_all(mut root: Node, sets: &[String], reader: &mut Reader) -> Option<Self> {
+    fn read_all(mut root: Node, sets: &[String], reader: &mut ConfigReader) -> Option<Self> {
         for (index, set) in sets.iter().enumerate() {
             if let Err(message) = tree::apply(&mut root, index, &with_documented_section(set)) {
-                reader.report_error("", Some(Place::Set(index)), message);
+                reader.report_error("", Some(Location::Set(index)), message);
             }
         }
         let Tree::Table(entries) = &root.tree else {
@@ -458,9 +459,9 @@ impl RunConfig {
     }
 
     /// Makes paths absolute, by [`paths::locate`].
-    fn resolve_paths(&mut self, files: &Files, reader: &mut Reader) {
-        self.run.dir = in_home(&self.run.dir);
-        self.run.store = self.run.store.as_deref().map(in_home);
+    fn resolve_paths(&mut self, files: &ConfigFiles, reader: &mut ConfigReader) {
+        self.run.dir = expand_home(&self.run.dir);
+        self.run.store = self.run.store.as_deref().map(expand_home);
         let data = &mut self.data;
         let mut sources = vec![
             ("data.source".to_owned(), data.source.as_mut()),
@@ -512,7 +513,7 @@ impl RunConfig {
     }
 
     /// Makes paths absolute, and fills in the keys that depend on other keys.
-    fn resolve(&mut self, files: &Files, reader: &mut Reader) {
+    fn resolve(&mut self, files: &ConfigFiles, reader: &mut ConfigReader) {
         self.resolve_paths(files, reader);
         let steps = reader.place_of("run.steps");
         match self.data.epochs {
@@ -553,25 +554,29 @@ fn why_no_section(entry: &tree::Entry) -> String {
 
 /// Formats the errors in the order in which their keys were written, each with its file, line and
 /// column.
-fn refusal(mut findings: Vec<Finding>, files: &Files, sets: &[String]) -> ConfigError {
+fn invalid_config(
+    mut findings: Vec<KeyError>,
+    files: &ConfigFiles,
+    sets: &[String],
+) -> ConfigError {
     findings.sort_by_key(|finding| match finding.place {
-        Some(Place::File { file, offset }) => (0, file, offset),
-        Some(Place::Set(index)) => (1, index, 0),
+        Some(Location::File { file, offset }) => (0, file, offset),
+        Some(Location::Set(index)) => (1, index, 0),
         None => (2, 0, 0),
     });
-    let place_of = |place: Option<Place>| match place {
-        Some(Place::File { file, offset }) => {
+    let place_of = |place: Option<Location>| match place {
+        Some(Location::File { file, offset }) => {
             let (name, line, column) = files.position(file, offset);
             format!("{name}:{line}:{column}")
         }
-        Some(Place::Set(index)) => {
+        Some(Location::Set(index)) => {
             format!("--set {}", sets.get(index).map_or("", String::as_str))
         }
         None => files.name().to_owned(),
     };
-    let line = |finding: &Finding| match finding.key.as_str() {
+    let line = |finding: &KeyError| match finding.key.as_str() {
         "" => format!("{}: {}", place_of(finding.place), finding.message),
         key => format!("{}: {key}: {}", place_of(finding.place), finding.message),
     };
-    ConfigError::Problems(findings.iter().map(line).collect())
+    ConfigError::Invalid(findings.iter().map(line).collect())
 }

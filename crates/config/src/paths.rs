@@ -5,17 +5,22 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_config_schema::{Reader, tree::Place};
+use tina_config_schema::{ConfigReader, tree::Location};
 
-use super::{files::Files, in_home};
+use super::{expand_home, files::ConfigFiles};
 
 /// Returns the location of `path`, the value of `key`. A path of `--set` that is in neither folder is reported to `reader`.
-pub(super) fn locate(key: &str, path: &str, files: &Files, reader: &mut Reader) -> PathBuf {
-    let path = in_home(path);
+pub(super) fn locate(
+    key: &str,
+    path: &str,
+    files: &ConfigFiles,
+    reader: &mut ConfigReader,
+) -> PathBuf {
+    let path = expand_home(path);
     let place = reader.place_of(key);
     let config_folder = files.folder(place);
     let in_config_folder = config_folder.join(&path);
-    let is_override = matches!(place, Some(Place::Set(_)));
+    let is_override = matches!(place, Some(Location::Set(_)));
     if !is_override || Path::new(&path).is_absolute() || !config_folder.is_dir() {
         return in_config_folder;
     }

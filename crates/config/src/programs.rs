@@ -7,7 +7,7 @@ use std::path::Path;
 
 use tina_reward::RewardKind;
 
-use super::{RunConfig, in_home};
+use super::{RunConfig, expand_home};
 
 /// File extensions that identify a command's first argument as a script.
 const SCRIPTS: [&str; 9] = ["py", "js", "mjs", "ts", "sh", "rb", "pl", "lua", "jl"];
@@ -29,7 +29,7 @@ pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, 
 pub(super) fn find_files(command: &mut [String], folder: &Path) {
     for word in command {
         let is_path = word.contains('/') || Path::new(word).extension().is_some();
-        let beside = folder.join(in_home(word));
+        let beside = folder.join(expand_home(word));
         if is_path && !Path::new(word).exists() && beside.is_file() {
             *word = beside.display().to_string();
         }

@@ -1,6 +1,6 @@
 //! Defaults and checks of `[[reward]]` that depend on other sections.
 
-use tina_config_schema::Reader;
+use tina_config_schema::ConfigReader;
 use tina_reward::{Accuracy, Reward, RewardKind, Verifier};
 
 use super::{RewardAggregation, RunConfig};
@@ -53,7 +53,7 @@ impl RunConfig {
 }
 
 /// Reports invalid combinations in `[[reward]]` and `eval.reward`.
-pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
+pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
     let rewards = &config.reward;
     if config.has_environment() {
         return check_environment(config, reader);
@@ -107,7 +107,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut Reader) {
 }
 
 /// An environment returns its own reward, and its tasks have no reference answers.
-fn check_environment(config: &RunConfig, reader: &mut Reader) {
+fn check_environment(config: &RunConfig, reader: &mut ConfigReader) {
     if !config.reward.is_empty() {
         let message =
             "the [environment] returns its own reward; remove either [[reward]] or [environment]";

@@ -1,7 +1,7 @@
 //! Validators for single string and list keys. A key names its validator in its declaration.
 
 use tina_config_schema::{
-    FromNode, Reader, mistyped, toml,
+    ConfigReader, FromNode, mistyped, toml,
     tree::{Node, Tree},
 };
 use tina_model_files::{LoraModule, ModelSource};
@@ -28,7 +28,7 @@ impl FromNode for Shares {
     fn kind() -> String {
         "two shares between 0 and 1, [from, to]".to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let ends = match &node.tree {
             Tree::Array(_) => Vec::<f64>::read(node, path, reader)?,
             _ => Vec::new(),

@@ -4,7 +4,7 @@
 //! overrides. Stored configs and JSON keep `warmup`, because programs and earlier releases read them.
 
 use tina_config_schema::{
-    Finding,
+    KeyError,
     tree::{Node, Tree},
 };
 
@@ -30,7 +30,7 @@ pub fn with_documented_section(text: &str) -> String {
 
 /// Renames `[warmup]` in the tree of one file. A file with both names is refused, because neither could
 /// be said to override the other.
-pub(crate) fn rename_section(root: &mut Node) -> Result<(), Finding> {
+pub(crate) fn rename_section(root: &mut Node) -> Result<(), KeyError> {
     let Tree::Table(entries) = &mut root.tree else {
         return Ok(());
     };
@@ -39,7 +39,7 @@ pub(crate) fn rename_section(root: &mut Node) -> Result<(), Finding> {
         return Ok(());
     };
     if has_documented_name {
-        return Err(Finding {
+        return Err(KeyError {
             place: Some(old.place),
             key: STORED_NAME.to_owned(),
             message:

@@ -24,7 +24,7 @@ fn parse(text: &str, sets: &[&str]) -> Result<RunConfig, Vec<String>> {
     let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
     let read = RunConfig::parse(text, "c.toml", Path::new("/configs"), &sets, |_, _| {});
     read.map_err(|error| match error {
-        ConfigError::Problems(problems) => problems,
+        ConfigError::Invalid(problems) => problems,
         other => vec![other.to_string()],
     })
 }

@@ -21,7 +21,7 @@ impl From<&LoraSection> for LoraConfig {
 impl RunConfig {
     /// Builds a minimal config for a standalone adapter, from its base model (`source`) and its
     /// LoRA settings.
-    pub fn of_adapter(name: &str, source: &str, lora: &LoraConfig) -> Result<Self, ConfigError> {
+    pub fn for_adapter(name: &str, source: &str, lora: &LoraConfig) -> Result<Self, ConfigError> {
         // Replace the characters that a run's name may not contain.
         let name = name.replace(|c: char| !c.is_alphanumeric() && !"-_.".contains(c), "-");
         let modules = lora.target_modules.iter().map(|module| module.name());

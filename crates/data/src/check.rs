@@ -1,10 +1,10 @@
 //! Validates the `[data]` section of a config before any file is read.
 
 use super::{Filter, PromptTemplate, Source};
-use tina_config::{Reader, RunConfig};
+use tina_config::{ConfigReader, RunConfig};
 
 /// Reports an error for each source, template or filter that doesn't parse.
-pub fn check(config: &RunConfig, reader: &mut Reader) {
+pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
     let data = &config.data;
     let mut report_error = |key: &str, message: String| reader.error_at(key, message);
     let sources = data.sources.iter().enumerate();

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use regex::{Regex, regex};
 use tina_config_schema::{
-    FromNode, Reader, choices, mistyped, positive_to, section, toml,
+    ConfigReader, FromNode, choices, mistyped, positive_to, section, toml,
     tree::{Node, Tree},
 };
 use tina_verifier::{hash, strip_reasoning};
@@ -119,7 +119,7 @@ impl FromNode for Criterion {
     fn kind() -> String {
         r#"a text or { text = "...", weight = 2.0 }"#.to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match &node.tree {
             Tree::Text(text) => Some(Self {
                 text: text.clone(),

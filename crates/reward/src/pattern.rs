@@ -2,7 +2,7 @@
 //! doesn't backtrack, so matching takes linear time.
 
 use regex::RegexBuilder;
-use tina_config_schema::{FromNode, Reader, section, toml, tree::Node};
+use tina_config_schema::{ConfigReader, FromNode, section, toml, tree::Node};
 
 use crate::{CompletionView, RewardScore, Rule, RuleOutput};
 
@@ -41,7 +41,7 @@ impl FromNode for Pattern {
     fn kind() -> String {
         "a regular expression".to_owned()
     }
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match compile(&String::read(node, path, reader)?) {
             Ok(regex) => Some(Self(regex)),
             Err(error) => {

@@ -1,7 +1,7 @@
 //! Parses one `[[reward]]` table of a config: the common keys, and the keys of its kind.
 
 use tina_config_schema::{
-    FromNode, Reader, Section, SectionInfo, choices, section, toml,
+    ConfigReader, FromNode, Section, SectionInfo, choices, section, toml,
     tree::{Entry, Node},
 };
 
@@ -36,7 +36,7 @@ macro_rules! kinds {
                 self,
                 entries: &[Entry],
                 path: &str,
-                reader: &mut Reader,
+                reader: &mut ConfigReader,
             ) -> Option<RewardKind> {
                 match self {
                     $(Self::$rule => Section::from_entries(entries, path, reader)
@@ -163,7 +163,7 @@ impl FromNode for Reward {
         "a table with a kind".to_owned()
     }
 
-    fn read(node: &Node, path: &str, reader: &mut Reader) -> Option<Self> {
+    fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let entries = reader.open(node, path);
         let common = Common::from_entries(entries, path, reader)?;
         let (kind, name) = (common.kind, common.kind.as_str());
@@ -171,7 +171,7 @@ impl FromNode for Reward {
         for entry in entries.iter().filter(|entry| !known.contains(&&*entry.key)) {
             let key = entry.key.as_str();
             if !Kind::ALL.iter().any(|kind| kind.keys().contains(&key)) {
-                reader.refuse(entry, path, &known);
+                reader.report_unknown_key(entry, path, &known);
                 continue;
             }
             let takes = match kind.keys() {

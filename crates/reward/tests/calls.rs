@@ -4,7 +4,7 @@
 use std::{error::Error, path::Path};
 
 use serde_json::Value;
-use tina_config_schema::{FromNode as _, Reader, tree};
+use tina_config_schema::{ConfigReader, FromNode as _, tree};
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, PendingScore, ReferenceAnswer, Reward,
     RewardScore, RuleOutput,
@@ -74,14 +74,14 @@ fn table(case: &Value) -> Option<String> {
 /// Parses and validates a `[[reward]]` table.
 fn reward(table: &str) -> TestResult<Reward> {
     let node = tree::parse(table, 0).map_err(|(_, message)| message)?;
-    let mut reader = Reader::new(Vec::new(), |_| None);
+    let mut reader = ConfigReader::new(Vec::new(), |_| None);
     let reward = Reward::read(&node, "reward", &mut reader);
     let invalid_key = reward
         .as_ref()
         .and_then(|reward| reward.kind.rule().validate());
     match reward {
-        Some(reward) if reader.findings.is_empty() && invalid_key.is_none() => Ok(reward),
-        _ => Err(format!("{table}: {:?} {invalid_key:?}", reader.findings).into()),
+        Some(reward) if reader.errors.is_empty() && invalid_key.is_none() => Ok(reward),
+        _ => Err(format!("{table}: {:?} {invalid_key:?}", reader.errors).into()),
     }
 }
 

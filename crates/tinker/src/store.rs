@@ -175,7 +175,7 @@ impl Checkpoints {
     /// Builds the config file for a run's folder. It has only the run name, the model and the LoRA
     /// settings.
     pub(crate) fn config(&self, run: &str, lora: &LoraConfig) -> Result<String, HttpError> {
-        let config = RunConfig::of_adapter(run, &self.source.to_string(), lora);
+        let config = RunConfig::for_adapter(run, &self.source.to_string(), lora);
         Ok(config.map_err(HttpError::internal)?.to_toml())
     }
 

@@ -18,7 +18,7 @@ fn folder(files: &[(&str, &str)]) -> TempDir {
 fn load(path: &Path, sets: &[&str]) -> Result<RunConfig, Vec<String>> {
     let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
     RunConfig::load(path, &sets, |_, _| {}).map_err(|error| match error {
-        ConfigError::Problems(problems) => problems,
+        ConfigError::Invalid(problems) => problems,
         other => vec![other.to_string()],
     })
 }
