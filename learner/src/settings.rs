@@ -119,7 +119,7 @@ impl Settings {
 impl TrainSettings {
     pub fn new(config: RunConfig, probe: Vec<u32>) -> Self {
         let max_tokens = config.max_tokens();
-        let sft_peak_lr = config.warmup_lr();
+        let sft_peak_lr = config.sft_lr();
         let has_teacher = config.has_teacher();
         let RunConfig {
             algorithm, learner, ..

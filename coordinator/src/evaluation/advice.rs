@@ -224,7 +224,7 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
     if enough > most {
         reason += &format!(". {labels} labels need about {enough} SFT steps: raise run.steps, too");
     }
-    let value = config.suggested_warmup().max(enough.min(most));
+    let value = config.suggested_sft_steps().max(enough.min(most));
     Advice::change("sft.steps", value.to_string(), reason)
 }
 

@@ -236,7 +236,7 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
 /// RL steps, including the effect of the preceding SFT steps.
 fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
     let usual = learning_rate(text.config.hidden_size, &LoraConfig::from(&config.lora));
-    let by_examples = RISE_BY_EXAMPLES * config.sft.steps as f64 * config.warmup_lr() / usual;
+    let by_examples = RISE_BY_EXAMPLES * config.sft.steps as f64 * config.sft_lr() / usual;
     let by_rewards = RISE_BY_REWARDS * config.learner.lr.unwrap_or(usual) / usual;
     let steps = config.run.steps.saturating_sub(config.sft.steps);
     (0..steps.clamp(1, FIRST_STEPS))

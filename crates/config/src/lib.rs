@@ -422,7 +422,7 @@ impl RunConfig {
 
     /// Whether this step (counted from 1) is SFT on targets that already exist, so that it needs no
     /// sampling.
-    pub fn learns_from_answers(&self, step: u64) -> bool {
+    pub fn is_offline_sft_step(&self, step: u64) -> bool {
         let are_there = self.sft.from == ExampleSource::Answers || self.data.pass_rate.is_some();
         step <= self.sft.steps && are_there
     }
@@ -434,7 +434,7 @@ impl RunConfig {
     }
 
     /// The recommended number of SFT steps for a classification or extraction run of this length.
-    pub fn suggested_warmup(&self) -> u64 {
+    pub fn suggested_sft_steps(&self) -> u64 {
         match self.run.steps {
             0 => 20, // The run's length depends on data.epochs and isn't known yet.
             steps => (2 * steps / 3).clamp(1, 20),
@@ -442,7 +442,7 @@ impl RunConfig {
     }
 
     /// The peak learning rate of the SFT steps.
-    pub fn warmup_lr(&self) -> f64 {
+    pub fn sft_lr(&self) -> f64 {
         // A decaying rate can start higher than a constant one.
         let factor = if self.sft.min_lr_ratio < 1.0 {
             10.0

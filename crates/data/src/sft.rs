@@ -37,7 +37,7 @@ pub fn examples(
     own: &HashMap<Vec<u32>, SftExample>,
 ) -> Result<SftSchedule, DataError> {
     let steps = 1..=config.sft.steps;
-    let steps = steps.take_while(|step| config.learns_from_answers(*step));
+    let steps = steps.take_while(|step| config.is_offline_sft_step(*step));
     let chat = model.chat.as_ref();
     let turn = chat.and_then(Turn::of_template).unwrap_or_default();
     let example = |prompt: &Prompt| {

@@ -117,7 +117,7 @@ pub fn scores_by_program(config: &RunConfig) -> bool {
 fn needs_answers(config: &RunConfig) -> bool {
     let judges = |reward: &Reward| reward.kind.rule().judge().is_some();
     config.reward.iter().any(judges)
-        || config.learns_from_answers(1) && config.sft.solution_field.is_none()
+        || config.is_offline_sft_step(1) && config.sft.solution_field.is_none()
         || config.data.answer != Answers::Any
         || config.data.balance_labels
 }

@@ -118,7 +118,7 @@ fn collapse(history: &RecentHistory<'_>) -> Option<String> {
     let help = match (lr, without_sft) {
         (_, Some(config)) if has_labels => format!(
             "with SFT on the reference answers first: --overwrite --set sft.steps={}",
-            config.suggested_warmup()
+            config.suggested_sft_steps()
         ),
         (Some(lr), _) => format!(
             "with a smaller learner.lr: --overwrite --set learner.lr={:.0e}",
