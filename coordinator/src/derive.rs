@@ -28,7 +28,7 @@ pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> 
     let lora = LoraConfig::from(&config.lora);
     let first = data.train().next();
     let thinks = first.is_some_and(|prompt| thinks(model, &prompt.text));
-    config.eval.problems = Some(config.eval_problems().min(data.held_out_len()));
+    config.eval.problems = Some(config.eval_examples().min(data.held_out_len()));
     config.fill_unset(Derived {
         lr: learning_rate(model.config.hidden_size, &lora),
         max_tokens: max_tokens(thinks, data.longest_prompt(), model.config.max_positions),

@@ -201,7 +201,7 @@ impl Run {
             // Creating the renderer installs the chat template that training used.
             PromptRenderer::new(&self.config, text)?;
         }
-        if self.config.rewards_calls()
+        if self.config.has_tool_call_reward()
             && let Some(own) = &text.chat
             && let Some(template) = template_with_tools(own, &text.tokenizer, Schemas)
         {

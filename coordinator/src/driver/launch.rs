@@ -53,7 +53,7 @@ pub(super) fn processes(
     let mut processes = Vec::new();
     let mut sharing = None;
     if prepared.trains() {
-        sharing = config.sharing_worker();
+        sharing = config.colocated_worker();
         processes.push(launch.learner(url, sharing)?);
         let run = folder.path().to_string_lossy();
         for (device, rank) in rank_devices(config).iter().zip(1..) {

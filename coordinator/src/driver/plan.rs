@@ -105,7 +105,7 @@ pub(super) fn plan(prepared: &PreparedRun) -> Plan {
         warmup_steps: prepared.examples.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
-        eval_problems: config.eval_problems() as u32,
+        eval_problems: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,
         eval_after: config.eval.after,
@@ -152,7 +152,7 @@ pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> 
         } else {
             config.max_tokens()
         },
-        eval_problems: config.eval_problems() as u32,
+        eval_problems: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
         probe_logprobs: probe.len().saturating_sub(1) as u32,
     }

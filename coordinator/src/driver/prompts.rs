@@ -35,7 +35,7 @@ impl Prompts {
     ) -> Self {
         Self {
             data,
-            eval_problems: config.eval_problems(),
+            eval_problems: config.eval_examples(),
             train: config.sampling_params(model_stop_ids),
             eval: config.eval_sampling_params(model_stop_ids),
             rounds: BTreeMap::new(),

@@ -150,7 +150,7 @@ impl Trial {
                 .collect(),
             _ => Vec::new(),
         };
-        let judge = config.eval_judge();
+        let judge = config.eval_verifier();
         let answer = |prompt: &Prompt, completion: &Arc<Completion>| TriedAnswer {
             readable: is_readable(completion, prompt, judge, &labels),
             completion: completion.clone(),

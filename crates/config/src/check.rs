@@ -106,7 +106,7 @@ fn check_teacher(config: &RunConfig, reader: &mut ConfigReader) {
 }
 
 fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {
-    let (eval, problems) = (&config.eval, config.eval_problems());
+    let (eval, problems) = (&config.eval, config.eval_examples());
     if eval.samples > 1 && eval.temperature <= 0.0 {
         let message = "more than 1 needs eval.temperature above 0: greedy completions of one \
                        prompt are all the same";

@@ -360,7 +360,7 @@ impl RunConfig {
     }
 
     /// The index of the worker that runs in the learner's process, if there is one (`rollout.share_model`).
-    pub fn sharing_worker(&self) -> Option<usize> {
+    pub fn colocated_worker(&self) -> Option<usize> {
         let takes_turns = self.algorithm.max_staleness == 0;
         let is_possible = self.rollout.share_model
             && takes_turns
@@ -428,7 +428,7 @@ impl RunConfig {
     }
 
     /// Whether any reward scores tool calls.
-    pub fn rewards_calls(&self) -> bool {
+    pub fn has_tool_call_reward(&self) -> bool {
         let mut kinds = self.reward.iter().map(|reward| &reward.kind);
         kinds.any(|kind| matches!(kind, tina_reward::RewardKind::ToolCall(_)))
     }

@@ -47,7 +47,7 @@ impl RunConfig {
     }
 
     /// The verifier of the evaluation's reward, if that reward compares with a reference answer.
-    pub fn eval_judge(&self) -> Option<Verifier> {
+    pub fn eval_verifier(&self) -> Option<Verifier> {
         self.reward.get(self.eval_reward())?.kind.rule().judge()
     }
 }

@@ -65,7 +65,7 @@ impl RunConfig {
     }
 
     /// The number of examples in an evaluation.
-    pub fn eval_problems(&self) -> usize {
+    pub fn eval_examples(&self) -> usize {
         self.eval.problems.unwrap_or(self.data.held_out)
     }
 

@@ -70,7 +70,10 @@ pub(crate) fn batch(
     tokenizer: impl FnOnce() -> Result<Tokenizer, DashboardError>,
 ) -> Result<Vec<Group>, DashboardError> {
     let prompts = run.prompts(round)?;
-    let judge = run.config.as_ref().and_then(|config| config.eval_judge());
+    let judge = run
+        .config
+        .as_ref()
+        .and_then(|config| config.eval_verifier());
     let scored = run.reader.batch(round)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;

@@ -138,9 +138,9 @@ impl ToolReader {
     /// Returns a reader if the config defines tools or has a tool call reward.
     pub(super) fn of_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
         let given = ToolList::of_config(config)?;
-        let wanted = config.rewards_calls() || given.is_some();
+        let wanted = config.has_tool_call_reward() || given.is_some();
         Ok(wanted.then(|| Self {
-            rewards_calls: Some(config.rewards_calls()),
+            rewards_calls: Some(config.has_tool_call_reward()),
             ..Self::with(given.unwrap_or_default())
         }))
     }

@@ -56,7 +56,7 @@ impl GpuPlan {
             .filter(|worker| worker.device == device)
             .collect();
         let learns = config.learner.device == device;
-        let shared = learns && config.sharing_worker().is_some();
+        let shared = learns && config.colocated_worker().is_some();
         let processes = workers.len() + usize::from(learns) - usize::from(shared);
 
         let lora = LoraConfig::from(&config.lora);

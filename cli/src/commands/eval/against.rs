@@ -72,7 +72,7 @@ impl Baseline {
         } else if config.has_environment() {
             None
         } else {
-            config.eval_judge()
+            config.eval_verifier()
         };
         let judge = judge.ok_or(
             "--against: the run's evaluations (eval.reward) must use a reward that checks reference answers, such as accuracy or tool_call",

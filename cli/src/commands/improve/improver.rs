@@ -99,7 +99,7 @@ impl<'a> Improver<'a> {
                 .iter()
                 .all(|one| one.correction.prompt != example.text)
         };
-        let mut held_out = data.held_out(config.eval_problems());
+        let mut held_out = data.held_out(config.eval_examples());
         held_out.retain(is_left);
         if held_out.is_empty() || !data.train().any(|example| is_left(&example)) {
             return Err(
@@ -276,7 +276,7 @@ impl<'a> Improver<'a> {
         let wanted = ExpectedCall::from_reference(&correction.answer);
         let calls = parse_completion_calls(text, &wanted, &correction.prompt);
         let judge = if correction.is_right() {
-            self.config.eval_judge()
+            self.config.eval_verifier()
         } else {
             None
         };
@@ -342,7 +342,7 @@ impl<'a> Improver<'a> {
         done.sort_by_key(|(id, _)| *id);
         let read = done.into_iter().map(|(_, completion)| {
             Ok(Completion {
-                text: if self.config.rewards_calls() {
+                text: if self.config.has_tool_call_reward() {
                     tina_chat::decode_with_tool_markers(&completion.tokens, &text.tokenizer)?
                 } else {
                     text.tokenizer.decode(&completion.tokens, true)?
