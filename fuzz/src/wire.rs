@@ -78,11 +78,11 @@ impl SchedulerHarness {
     fn new(max_staleness: u64) -> Self {
         let seconds = Duration::from_secs;
         let plan = Plan {
-            warmup_steps: 0,
+            offline_sft_steps: 0,
             steps: 3,
             groups_per_step: 2,
             samples_per_group: 2,
-            eval_problems: 1,
+            eval_examples: 1,
             eval_samples: 1,
             eval_before: false,
             eval_after: true,

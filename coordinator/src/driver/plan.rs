@@ -102,10 +102,10 @@ pub(super) fn plan(prepared: &PreparedRun) -> Plan {
     let fixed = prepared.fixed_policies.iter();
     Plan {
         steps: config.run.steps,
-        warmup_steps: prepared.examples.len() as u64,
+        offline_sft_steps: prepared.examples.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
-        eval_problems: config.eval_examples() as u32,
+        eval_examples: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,
         eval_after: config.eval.after,

@@ -78,7 +78,7 @@ impl Scheduler {
     fn early_limit(&self) -> usize {
         let plan = &self.plan;
         let batch = plan.groups_per_step as usize * plan.samples_per_group as usize;
-        let eval = plan.eval_problems as usize * plan.eval_samples as usize;
+        let eval = plan.eval_examples as usize * plan.eval_samples as usize;
         match plan.max_staleness {
             0 => batch.max(eval),
             n => batch.saturating_mul(n as usize + 1).saturating_add(eval),

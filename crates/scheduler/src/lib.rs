@@ -274,7 +274,7 @@ impl Scheduler {
             let Some(version) = self.policy() else {
                 return;
             };
-            if self.workers.needs_dispatch && !self.next_learns_from_answers() {
+            if self.workers.needs_dispatch && !self.next_step_is_offline_sft() {
                 self.request_loads(version);
             }
             self.note_sync();

@@ -49,7 +49,7 @@ impl Done {
                 && done > 0
                 && done < plan.steps
                 && done.is_multiple_of(plan.eval_every));
-        plan.eval_problems > 0 && due && !self.evals.contains(&done)
+        plan.eval_examples > 0 && due && !self.evals.contains(&done)
     }
 }
 
@@ -103,12 +103,13 @@ impl Scheduler {
 
     /// Whether no round is open and the next step is SFT on existing targets, in which case workers
     /// needn't load the policy.
-    pub(super) fn next_learns_from_answers(&self) -> bool {
+    pub(super) fn next_step_is_offline_sft(&self) -> bool {
         if !self.rounds.open.is_empty() {
             return false;
         }
-        self.next_round()
-            .is_some_and(|id| id.purpose() == Purpose::Train && id.step() <= self.plan.warmup_steps)
+        self.next_round().is_some_and(|id| {
+            id.purpose() == Purpose::Train && id.step() <= self.plan.offline_sft_steps
+        })
     }
 
     /// Whether a round may be opened. A step may be sampled if the current policy is recent enough.
@@ -122,7 +123,7 @@ impl Scheduler {
             (Purpose::Eval, _) => self.is_synced(),
             (Purpose::Train, 0) => {
                 // SFT steps on existing targets need no worker.
-                let is_sft = id.step() <= self.plan.warmup_steps;
+                let is_sft = id.step() <= self.plan.offline_sft_steps;
                 (is_sft || self.is_synced()) && !self.done.eval_is_due(&self.plan)
             }
             (Purpose::Train, _) => true,
@@ -154,7 +155,7 @@ impl Scheduler {
         let (admits, shape) = match id.purpose() {
             Purpose::Eval => {
                 let shape = Shape {
-                    groups: plan.eval_problems,
+                    groups: plan.eval_examples,
                     per_group: plan.eval_samples,
                     max_resamples: 0,
                     comparison: Comparison::Sum,

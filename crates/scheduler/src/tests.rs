@@ -18,11 +18,11 @@ pub(super) fn version(step: u64) -> Version {
 
 pub(super) fn plan() -> Plan {
     Plan {
-        warmup_steps: 0,
+        offline_sft_steps: 0,
         steps: 2,
         groups_per_step: 2,
         samples_per_group: 4,
-        eval_problems: 0,
+        eval_examples: 0,
         eval_samples: 1,
         eval_before: false,
         eval_after: false,
@@ -428,7 +428,7 @@ fn one_differing_bit_of_a_probe_refuses_a_worker_of_the_same_arithmetic() {
 fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
     let mut bench = Bench::new(Plan {
         steps: 1,
-        eval_problems: 2,
+        eval_examples: 2,
         eval_samples: 3,
         eval_before: true,
         eval_after: true,
@@ -492,7 +492,7 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
 fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
     for is_last in [false, true] {
         let mut bench = Bench::new(Plan {
-            eval_problems: 1,
+            eval_examples: 1,
             eval_before: true,
             eval_after: true,
             may_end_after_eval: true,

@@ -167,7 +167,7 @@ fn a_worker_that_is_behind_samples_what_its_version_may_and_a_draining_one_nothi
 #[test]
 fn an_evaluation_comes_first_and_holds_the_learner_but_not_the_sampling_ahead() {
     let mut bench = Bench::one_worker(Plan {
-        eval_problems: 1,
+        eval_examples: 1,
         eval_samples: 2,
         eval_every: 1,
         ..ahead(1)

@@ -138,7 +138,7 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
 #[test]
 fn steps_that_learn_from_given_answers_need_no_worker() {
     let mut bench = Bench::new(Plan {
-        warmup_steps: 1,
+        offline_sft_steps: 1,
         eval_after: false,
         ..plan()
     });

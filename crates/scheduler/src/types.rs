@@ -12,11 +12,11 @@ use crate::address::{Address, StreamId};
 pub struct Plan {
     pub steps: u64,
     /// The number of initial SFT steps on existing targets. Nothing is sampled for them.
-    pub warmup_steps: u64,
+    pub offline_sft_steps: u64,
     pub groups_per_step: u32,
     pub samples_per_group: u32,
     /// The number of held-out examples to evaluate on. 0 disables evaluation.
-    pub eval_problems: u32,
+    pub eval_examples: u32,
     pub eval_samples: u32,
     pub eval_before: bool,
     pub eval_after: bool,
@@ -66,7 +66,7 @@ pub struct Plan {
 
 impl Plan {
     pub fn groups_of(&self, step: u64) -> u32 {
-        if step <= self.warmup_steps {
+        if step <= self.offline_sft_steps {
             0
         } else {
             self.groups_per_step

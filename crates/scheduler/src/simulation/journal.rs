@@ -48,7 +48,7 @@ impl Journal {
                     journal.versions.push(version);
                 }
                 Write::Eval(version, groups) => {
-                    let shape = (plan.eval_problems, plan.eval_samples);
+                    let shape = (plan.eval_examples, plan.eval_samples);
                     journal.check_round(RoundId::eval(version.step), &groups, shape);
                     assert!(!journal.evals.contains(&version.step), "evaluated twice");
                     journal.evals.push(version.step);

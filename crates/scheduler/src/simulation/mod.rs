@@ -214,7 +214,7 @@ impl Simulation {
         // The journal also holds the groups that dynamic sampling replaced.
         let groups = plan.groups_per_step * (1 + plan.max_resamples);
         let samples = groups * plan.samples_per_group;
-        let evaluation = plan.eval_problems * plan.eval_samples;
+        let evaluation = plan.eval_examples * plan.eval_samples;
         let bound = match plan.max_staleness {
             0 => 2 * samples.max(evaluation) as usize,
             // The bound covers the open rounds and the batch in training, and as many again that
@@ -451,7 +451,7 @@ fn check(seed: u64) {
         assert!(sim.journal.evals.iter().copied().eq(0..=plan.steps));
         assert!(sim.learner.stream.is_none());
     }
-    if plan.eval_problems > 0 {
+    if plan.eval_examples > 0 {
         let due = (1..plan.steps).filter(|step| plan.eval_every > 0 && step % plan.eval_every == 0);
         for step in due.chain([0, plan.steps]) {
             assert!(

@@ -38,7 +38,7 @@ fn plan(rng: &mut ChaCha8Rng) -> Plan {
         steps: rng.random_range(2..6),
         groups_per_step: rng.random_range(1..9),
         samples_per_group: rng.random_range(1..9),
-        eval_problems: rng.random_range(0..20),
+        eval_examples: rng.random_range(0..20),
         eval_samples: rng.random_range(1..4),
         eval_before: true,
         eval_after: true,
@@ -58,7 +58,7 @@ fn plan(rng: &mut ChaCha8Rng) -> Plan {
         fixed_policies: Vec::new(),
         episodes: false,
         probe_tolerance: 0.1,
-        warmup_steps: rng.random_range(0..3),
+        offline_sft_steps: rng.random_range(0..3),
     }
 }
 
@@ -69,10 +69,10 @@ fn evaluation(plan: Plan) -> Plan {
         digest: [step as u8 + 40; 32],
     };
     Plan {
-        eval_problems: plan.eval_problems + 1,
+        eval_examples: plan.eval_examples + 1,
         eval_every: 1,
         max_staleness: 0,
-        warmup_steps: 0,
+        offline_sft_steps: 0,
         fixed_policies: (0..=plan.steps).map(version).collect(),
         ..plan
     }
