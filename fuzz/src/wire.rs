@@ -13,7 +13,7 @@ use tina_proto::v1::{
 };
 use tina_rollout_worker::check;
 use tina_run_state::{RoundId, journal::Restored};
-use tina_scheduler::{Address, Command, Event, Plan, Scheduler};
+use tina_scheduler::{Address, Command, Event, Scheduler, SchedulerPlan};
 use tina_trainer::SequenceLimits;
 
 use crate::generate::{DATA, MAX_TOKENS, message, stream};
@@ -77,7 +77,7 @@ pub(crate) const BATCH_LIMITS: SequenceLimits = SequenceLimits {
 impl SchedulerHarness {
     fn new(max_staleness: u64) -> Self {
         let seconds = Duration::from_secs;
-        let plan = Plan {
+        let plan = SchedulerPlan {
             offline_sft_steps: 0,
             steps: 3,
             groups_per_step: 2,

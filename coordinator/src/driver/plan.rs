@@ -6,7 +6,7 @@ use std::time::Duration;
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_model::ModelConfig;
 use tina_run_state::{Comparison, journal::Resumed};
-use tina_scheduler::Plan;
+use tina_scheduler::SchedulerPlan;
 
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
 use crate::services::Limits;
@@ -95,12 +95,12 @@ pub(super) fn probe(prepared: &PreparedRun) -> Vec<u32> {
     probe
 }
 
-pub(super) fn plan(prepared: &PreparedRun) -> Plan {
+pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
     let config = &prepared.config;
     let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
     let cluster = &config.cluster;
     let fixed = prepared.fixed_policies.iter();
-    Plan {
+    SchedulerPlan {
         steps: config.run.steps,
         offline_sft_steps: prepared.examples.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,

@@ -5,8 +5,8 @@
 //!    (`Command::Record`).
 //! 3. It is in the journal (`Event::Recorded`). Now the worker gets an acknowledgement (`Command::Ack`).
 //!
-//! With an environment (`Plan::episodes`), workers only send responses to an episode's model calls.
-//! A response is acknowledged at once and passed to the episode (`Command::Answer`). The whole
+//! With an environment (`SchedulerPlan::episodes`), workers only send responses to an episode's model calls.
+//! A response is acknowledged at once and passed to the episode (`Command::RespondToEpisode`). The whole
 //! episode arrives with its reward when it ends, and goes through steps 2 and 3.
 //!
 //! A completion that is no longer needed is cancelled, so that the worker drops it.
@@ -36,23 +36,28 @@ impl Scheduler {
         completion.worker = worker.id.clone();
         self.workers.free.insert(stream);
         let cancel = Command::cancel(stream, id);
-        let Some(round) = self.rounds.of(id.group) else {
+        let Some(round) = self.rounds.for_group(id.group) else {
             return self.completion_of_no_round(stream, completion);
         };
         if let Some(asked) = asked_at {
             round.slowest = round.slowest.max(now - asked);
         }
-        let admitted = round.admits.admits(&completion, &self.done.versions);
+        let admitted = round
+            .allowed_versions
+            .admits(&completion, &self.done.versions);
         match round.state(id) {
             Some(SampleState::Done(_)) => self.out.push(Command::Ack(stream, id)),
-            None if round.gave_way(id) => self.out.push(Command::Ack(stream, id)),
+            None if round.was_replaced(id) => self.out.push(Command::Ack(stream, id)),
             Some(SampleState::Arrived) if admitted => round.wait_for(id, stream),
             None | Some(SampleState::Arrived | SampleState::Playing) => self.out.push(cancel),
             Some(SampleState::Pending | SampleState::InFlight(_)) if !admitted => {
                 self.out.push(cancel);
                 if asked_at.is_some() {
                     let versions = completion.versions();
-                    let error = format!("sampled under {versions:?} instead of {}", round.admits);
+                    let error = format!(
+                        "sampled under {versions:?} instead of {}",
+                        round.allowed_versions
+                    );
                     self.note_failure(stream, id, &error);
                 }
             }
@@ -102,7 +107,7 @@ impl Scheduler {
     /// Accepts a completion, and cancels the same sample on any other worker.
     fn take(&mut self, stream: StreamId, completion: Completion) {
         let id = completion.id();
-        let Some(round) = self.rounds.of(id.group) else {
+        let Some(round) = self.rounds.for_group(id.group) else {
             return;
         };
         let samplers = if self.plan.episodes {
@@ -120,7 +125,7 @@ impl Scheduler {
         }
         if self.plan.episodes {
             self.out.push(Command::Ack(stream, id));
-            self.out.push(Command::Answer(completion));
+            self.out.push(Command::RespondToEpisode(completion));
         } else {
             self.out.push(Command::Score(completion));
         }
@@ -130,8 +135,8 @@ impl Scheduler {
         if self.plan.episodes {
             self.end_episode(scored.id());
         }
-        if let Some(round) = self.rounds.of(scored.id().group)
-            && round.admits.admits(&scored, &self.done.versions)
+        if let Some(round) = self.rounds.for_group(scored.id().group)
+            && round.allowed_versions.admits(&scored, &self.done.versions)
             && round.scored(&scored)
         {
             self.out.push(Command::Record(scored));
@@ -141,7 +146,7 @@ impl Scheduler {
     pub(super) fn recorded(&mut self, all: &[Arc<Completion>]) {
         for scored in all {
             let id = scored.id();
-            let Some(round) = self.rounds.of(id.group) else {
+            let Some(round) = self.rounds.for_group(id.group) else {
                 continue;
             };
             let waiting = round.recorded(scored, self.now).into_iter();

@@ -25,9 +25,9 @@ impl Scheduler {
             if !worker.is_due_to_load(version, self.plan.sync_deadline, self.now) {
                 continue;
             }
-            worker.asked = Some(self.now);
+            worker.load_requested_at = Some(self.now);
             let by_gpu_link = !worker.gpu_link.is_empty()
-                && sender.is_some_and(|learner| are_beside(worker, learner));
+                && sender.is_some_and(|learner| are_on_peer_gpus(worker, learner));
             if by_gpu_link {
                 gpu_links.push(worker.gpu_link.clone());
             }
@@ -48,7 +48,7 @@ impl Scheduler {
 }
 
 /// Whether the worker and the learner use different GPUs of the same machine.
-fn are_beside(worker: &Worker, learner: &Learner) -> bool {
+fn are_on_peer_gpus(worker: &Worker, learner: &Learner) -> bool {
     let [own, other] = [&worker.device, &learner.device].map(|device| {
         let device = device.as_ref().map_or("", |device| &device.device);
         if device == "cuda" { "cuda:0" } else { device }

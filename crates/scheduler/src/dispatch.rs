@@ -7,13 +7,13 @@ use tina_run_state::{GroupId, SampleId, Version};
 
 use crate::{
     Assignment, Command, Scheduler, StreamId, episode_of,
-    round::{Admits, Round},
+    round::{AllowedVersions, Round},
     workers::Worker,
 };
 
 /// A sample is a straggler if it takes this many times as long as the slowest completed sample of
 /// its round.
-const LATE: u32 = 4;
+const STRAGGLER_FACTOR: u32 = 4;
 
 /// Workers that may sample for a round. Those with the most free slots come first, and among equals
 /// the one that connected first.
@@ -45,11 +45,11 @@ impl Scheduler {
         }
         let mut rounds = std::mem::take(&mut self.rounds.open);
         for round in rounds.values_mut() {
-            self.hand_out(round);
+            self.assign_pending(round);
         }
         self.rounds.open = rounds;
         let workers = &self.workers.open;
-        let has_free = |stream: &StreamId| workers.get(stream).is_some_and(|w| w.free() > 0);
+        let has_free = |stream: &StreamId| workers.get(stream).is_some_and(|w| w.free_slots() > 0);
         self.workers.free.retain(has_free);
         if check_all && !self.workers.free.is_empty() && !self.rounds.has_pending() {
             self.hedge();
@@ -58,25 +58,26 @@ impl Scheduler {
 
     /// The policy version with which a worker may sample for a round, or `None` if it may not. A
     /// worker that is draining before it loads a new adapter gets no more samples.
-    fn fits(&self, worker: &Worker, round: &Round) -> Option<Version> {
+    fn eligible_version(&self, worker: &Worker, round: &Round) -> Option<Version> {
         let version = worker.loaded?;
         let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
         let is_draining = self.plan.drain && worker.loaded != self.policy();
-        let fits = is_ready && !is_draining && round.admits.allows(version, &self.done.versions);
+        let fits =
+            is_ready && !is_draining && round.allowed_versions.allows(version, &self.done.versions);
         fits.then_some(version)
     }
 
     /// Assigns the groups in order. A group goes to a worker that has already prefilled its prompt,
     /// or else to the one with the most free slots. Samples that don't fit there go to the next
     /// worker.
-    fn hand_out(&mut self, round: &mut Round) {
+    fn assign_pending(&mut self, round: &mut Round) {
         if !round.has_pending() {
             return;
         }
         let workers = self.workers.with_free_slots();
         let mut free: FreeWorkers = workers
-            .filter(|worker| self.fits(worker, round).is_some())
-            .map(|worker| (Reverse(worker.free()), worker.stream))
+            .filter(|worker| self.eligible_version(worker, round).is_some())
+            .map(|worker| (Reverse(worker.free_slots()), worker.stream))
             .collect();
         let mut skipped = None;
         while !free.is_empty()
@@ -91,11 +92,11 @@ impl Scheduler {
             let Some(worker) = self.workers.open.get_mut(&stream) else {
                 return;
             };
-            free.remove(&(Reverse(worker.free()), stream));
+            free.remove(&(Reverse(worker.free_slots()), stream));
             self.out
                 .push(assign(worker, round, group, choice, self.now));
-            if worker.free() > 0 {
-                free.insert((Reverse(worker.free()), stream));
+            if worker.free_slots() > 0 {
+                free.insert((Reverse(worker.free_slots()), stream));
             }
         }
     }
@@ -138,7 +139,7 @@ impl Scheduler {
     /// A worker's entry in `free`, or `None` if it has no free slot for this round.
     fn free_entry(&self, stream: StreamId, free: &FreeWorkers) -> Option<(Reverse<u32>, StreamId)> {
         let worker = self.workers.open.get(&stream)?;
-        free.get(&(Reverse(worker.free()), stream)).copied()
+        free.get(&(Reverse(worker.free_slots()), stream)).copied()
     }
 
     /// Selects the pending samples that this worker can take. Returns `None` if it can take none.
@@ -150,14 +151,14 @@ impl Scheduler {
         free: &FreeWorkers,
     ) -> Option<Choice> {
         let worker = self.workers.open.get(&stream)?;
-        let version = self.fits(worker, round)?;
+        let version = self.eligible_version(worker, round)?;
         let group = pending.group;
         let indices: Vec<u32> = pending
             .indices
             .iter()
             .copied()
             .filter(|&index| self.may_try(worker, round, SampleId { group, index }, free))
-            .take(worker.free() as usize)
+            .take(worker.free_slots() as usize)
             .collect();
         if indices.is_empty() {
             return None;
@@ -189,7 +190,7 @@ impl Scheduler {
                 continue;
             };
             if let Some(worker) = self.workers.open.get_mut(&choice.stream)
-                && let Some(round) = self.rounds.of(id.group)
+                && let Some(round) = self.rounds.for_group(id.group)
             {
                 self.out
                     .push(assign(worker, round, id.group, choice, self.now));
@@ -225,7 +226,7 @@ impl Scheduler {
         let timeout = if slowest.is_zero() {
             self.plan.progress_timeout
         } else {
-            slowest * LATE
+            slowest * STRAGGLER_FACTOR
         };
         timeout.max(self.plan.stall_timeout)
     }
@@ -240,7 +241,7 @@ impl Scheduler {
             if worker.in_flight.contains_key(&id) || self.is_stalled(worker) {
                 continue;
             }
-            if let Some(version) = self.fits(worker, round) {
+            if let Some(version) = self.eligible_version(worker, round) {
                 return Some(Choice {
                     stream: worker.stream,
                     version,
@@ -283,7 +284,7 @@ fn assign(
         group,
         indices: choice.indices,
         version: choice.version,
-        exact: matches!(round.admits, Admits::Exactly(_)),
+        exact: matches!(round.allowed_versions, AllowedVersions::Exactly(_)),
     };
     Command::Sample(worker.stream, assignment)
 }

@@ -33,12 +33,12 @@ impl Scheduler {
         if self.plan.episodes {
             let rounds = self.rounds.open.values_mut();
             let begun = rounds.flat_map(|round| round.begin_episodes());
-            self.out.extend(begun.map(Command::Play));
+            self.out.extend(begun.map(Command::StartEpisode));
         }
     }
 
     pub(super) fn called(&mut self, call: SampleId, prompt: PromptKey) {
-        if let Some(round) = self.rounds.of(call.group) {
+        if let Some(round) = self.rounds.for_group(call.group) {
             round.begin_call(call, prompt);
         }
     }
@@ -63,7 +63,7 @@ impl Scheduler {
 
     /// Ends an episode, and cancels any of its calls that workers are still sampling.
     pub(super) fn end_episode(&mut self, episode: SampleId) {
-        let Some(round) = self.rounds.of(episode.group) else {
+        let Some(round) = self.rounds.for_group(episode.group) else {
             return;
         };
         round.end_sampling(episode, self.now);

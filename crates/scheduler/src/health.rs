@@ -98,14 +98,17 @@ impl Scheduler {
     /// Records a worker's failure on a sample, and frees the sample for another worker. If none is
     /// left to try it, the run fails.
     pub(super) fn note_failure(&mut self, stream: StreamId, id: SampleId, error: &str) {
-        let (worker, round) = (self.workers.open.get_mut(&stream), self.rounds.of(id.group));
+        let (worker, round) = (
+            self.workers.open.get_mut(&stream),
+            self.rounds.for_group(id.group),
+        );
         let Some(worker) = worker else { return };
         worker.health.record_failure(error, self.now);
         let Some(round) = round else { return };
         let worker = worker.id.clone();
         round.fail(id, &worker, error);
         round.take_from(id, stream);
-        if let Some(reasons) = self.hopeless(id) {
+        if let Some(reasons) = self.fatal_failures(id) {
             return self.fail(format!("{id:?} failed {reasons}"));
         }
         self.out.push(Command::Warn(format!(
@@ -115,7 +118,7 @@ impl Scheduler {
 
     /// Describes a sample's failures if no worker is left to try it: several workers have failed on
     /// it, or every worker that is connected or may soon reconnect has failed repeatedly.
-    fn hopeless(&self, id: SampleId) -> Option<String> {
+    fn fatal_failures(&self, id: SampleId) -> Option<String> {
         let round = self.rounds.open.get(&id.group.round())?;
         let sample = round.sample(id)?;
         if !matches!(sample.state, SampleState::Pending) {

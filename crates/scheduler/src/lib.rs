@@ -58,36 +58,36 @@ pub use self::{
     address::{Address, StreamId},
     episodes::{call_ids, episode_of},
     membership::STATE_LEFT,
-    types::{Assignment, Command, EvalDone, Event, Group, Plan, PromptKey, StepDone},
+    types::{Assignment, Command, EvalDone, Event, Group, PromptKey, SchedulerPlan, StepDone},
 };
 use self::{
     learner::{Batch, Learner},
     membership::Departure,
     policy::Policy,
     round::Round,
-    rounds::{Done, Rounds},
+    rounds::{History, Rounds},
     workers::{Worker, Workers},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Over {
+enum RunOutcome {
     Done,
     Failed(String),
 }
 
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    plan: Plan,
+    plan: SchedulerPlan,
     now: Duration,
     workers: Workers,
     rounds: Rounds,
     learner: Option<Learner>,
     batch: Option<Batch>,
     policy: Option<Policy>,
-    done: Done,
+    done: History,
     model_digest: Option<String>,
     /// Whether the scheduler is waiting for the early-stopping decision on the last evaluation.
-    verdict_is_due: bool,
+    awaits_early_stopping: bool,
     /// Whether this process has opened a round.
     begun: bool,
     /// When the last step or evaluation ended, including steps that the learner replays.
@@ -97,7 +97,7 @@ pub struct Scheduler {
     paused: bool,
     /// Set after a request to stop. The run ends when this many steps are done.
     stop_after: Option<u64>,
-    over: Option<Over>,
+    over: Option<RunOutcome>,
     learner_wait: Duration,
     rollout_wait: Duration,
     /// The time up to which `learner_wait` and `rollout_wait` have been accumulated.
@@ -108,7 +108,7 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Starts a run, or resumes it from the state that was restored from the journal.
-    pub fn new(plan: Plan, restored: Restored) -> Self {
+    pub fn new(plan: SchedulerPlan, restored: Restored) -> Self {
         Self {
             plan,
             rounds: Rounds {
@@ -116,7 +116,7 @@ impl Scheduler {
                 ..Rounds::default()
             },
             model_digest: restored.model_digest,
-            done: Done {
+            done: History {
                 versions: restored.versions,
                 evals: restored.evals.into_iter().collect(),
             },
@@ -148,7 +148,7 @@ impl Scheduler {
             Event::Scored(scored) => self.scored(scored),
             Event::Recorded(samples) => self.recorded(&samples),
             Event::Evaluated { is_last } => {
-                self.verdict_is_due = false;
+                self.awaits_early_stopping = false;
                 if is_last {
                     self.end_here();
                 }
@@ -178,7 +178,7 @@ impl Scheduler {
             Event::Resume => self.paused = false,
             Event::Stop => self.stop(),
         }
-        self.pump();
+        self.advance();
         out.append(&mut self.out);
     }
 
@@ -205,7 +205,7 @@ impl Scheduler {
 
     fn fail(&mut self, reason: String) {
         if self.over.is_none() {
-            self.over = Some(Over::Failed(reason.clone()));
+            self.over = Some(RunOutcome::Failed(reason.clone()));
             self.out.push(Command::Fail(reason));
         }
     }
@@ -257,12 +257,12 @@ impl Scheduler {
     }
 
     /// Advances the run as far as possible without further events.
-    fn pump(&mut self) {
+    fn advance(&mut self) {
         while self.over.is_none() {
             if self.has_stopped() {
                 return self.finish();
             }
-            if self.verdict_is_due {
+            if self.awaits_early_stopping {
                 return;
             }
             if self.adopt_fixed_policy() {
@@ -294,7 +294,7 @@ impl Scheduler {
     }
 
     fn finish(&mut self) {
-        self.over = Some(Over::Done);
+        self.over = Some(RunOutcome::Done);
         self.out.push(Command::Finish {
             stopped_early: !self.rounds.open.is_empty() || self.next_round().is_some(),
         });

@@ -82,7 +82,7 @@ impl Policy {
 
     /// Returns a warning if this worker's CPU uses different arithmetic than the one that computed
     /// the probe.
-    pub(super) fn rounds_otherwise(&self, worker: &Worker) -> Option<String> {
+    pub(super) fn numerics_warning(&self, worker: &Worker) -> Option<String> {
         let (numerics, probe) = (worker.numerics(), self.probe.as_ref()?);
         let cpus = numerics.starts_with("cpu") && probe.numerics.starts_with("cpu");
         (cpus && numerics != probe.numerics).then(|| {

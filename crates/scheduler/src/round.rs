@@ -18,14 +18,14 @@ use crate::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Admits {
+pub(super) enum AllowedVersions {
     /// Only this version may sample, as in evaluations and synchronous, on-policy training.
     Exactly(Version),
     /// The versions of this step and later steps may sample.
     Since(u64),
 }
 
-impl Admits {
+impl AllowedVersions {
     /// Whether every version that sampled the completion is allowed. `history` holds the version of
     /// each finished step.
     pub(super) fn admits(self, completion: &Completion, history: &[Version]) -> bool {
@@ -43,7 +43,7 @@ impl Admits {
     }
 }
 
-impl fmt::Display for Admits {
+impl fmt::Display for AllowedVersions {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exactly(version) => write!(out, "{version}"),
@@ -53,7 +53,7 @@ impl fmt::Display for Admits {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Shape {
+pub(super) struct RoundShape {
     pub(super) groups: u32,
     pub(super) per_group: u32,
     /// How many times dynamic sampling may replace a group whose rewards are all equal.
@@ -61,7 +61,7 @@ pub(super) struct Shape {
     pub(super) comparison: Comparison,
 }
 
-impl Shape {
+impl RoundShape {
     fn samples(&self, group: GroupId) -> impl Iterator<Item = SampleId> + use<> {
         (0..self.per_group).map(move |index| SampleId { group, index })
     }
@@ -74,7 +74,7 @@ impl Shape {
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) id: RoundId,
-    pub(super) admits: Admits,
+    pub(super) allowed_versions: AllowedVersions,
     pub(super) opened: Duration,
     pub(super) last_arrival: Duration,
     /// The longest time that a sample took so far, from the request to a worker until the
@@ -86,7 +86,7 @@ pub(super) struct Round {
     pub(super) resampled: u32,
     /// The places of groups with completions that were discarded as too stale.
     outdated: BTreeSet<u32>,
-    shape: Shape,
+    shape: RoundShape,
     /// How often the group at each place was replaced. A missing place means 0.
     resamples: BTreeMap<u32, u32>,
     samples: Vec<SampleRecord>,
@@ -98,13 +98,18 @@ pub(super) struct Round {
 }
 
 impl Round {
-    pub(super) fn new(id: RoundId, admits: Admits, shape: Shape, now: Duration) -> Self {
+    pub(super) fn new(
+        id: RoundId,
+        admits: AllowedVersions,
+        shape: RoundShape,
+        now: Duration,
+    ) -> Self {
         let count = shape.groups as usize * shape.per_group as usize;
         let groups = (0..shape.groups).map(|place| id.group(place));
         let pending = groups.flat_map(|group| shape.samples(group)).collect();
         Self {
             id,
-            admits,
+            allowed_versions: admits,
             opened: now,
             last_arrival: now,
             slowest: Duration::ZERO,
@@ -147,7 +152,7 @@ impl Round {
 
     /// Whether a sample belongs to a group that dynamic sampling replaced. Such samples are in the
     /// journal.
-    pub(super) fn gave_way(&self, id: SampleId) -> bool {
+    pub(super) fn was_replaced(&self, id: SampleId) -> bool {
         self.place_of(id.group)
             .is_some_and(|(place, resamples)| resamples < self.resamples(place))
     }
@@ -322,7 +327,7 @@ impl Round {
         let Some(place) = self.place(id) else {
             return false;
         };
-        if self.admits.admits(scored, history) {
+        if self.allowed_versions.admits(scored, history) {
             self.finish(id, scored.clone(), now);
         } else {
             self.outdated.insert(place);
@@ -337,7 +342,7 @@ impl Round {
         self.set(id, SampleState::Done(scored));
         if let Some(place) = self.place(id)
             && self.resamples(place) < self.shape.max_resamples
-            && self.lacks_spread(place)
+            && self.has_zero_advantage(place)
         {
             *self.resamples.entry(place).or_default() += 1;
             self.resampled += 1;
@@ -360,7 +365,7 @@ impl Round {
 
     /// Whether the group at this place is complete and all its advantages would be zero.
     /// Group-relative rewards are not considered.
-    fn lacks_spread(&self, place: u32) -> bool {
+    fn has_zero_advantage(&self, place: u32) -> bool {
         let group: Option<Group> = self.completions(place).map(|one| one.cloned()).collect();
         group.is_some_and(|group| !self.shape.comparison.differ(&group))
     }

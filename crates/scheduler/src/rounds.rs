@@ -17,20 +17,20 @@ use tina_proto::v1;
 use tina_run_state::{Comparison, Completion, GroupId, Purpose, RoundId, Version};
 
 use crate::{
-    Command, EvalDone, Plan, Scheduler, StreamId,
+    Command, EvalDone, Scheduler, SchedulerPlan, StreamId,
     learner::Batch,
-    round::{Admits, Round, Shape},
+    round::{AllowedVersions, Round, RoundShape},
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Done {
+pub(super) struct History {
     /// The versions of the steps done, starting with step 0.
     pub(super) versions: Vec<Version>,
     /// The steps whose evaluation is finished.
     pub(super) evals: BTreeSet<u64>,
 }
 
-impl Done {
+impl History {
     pub(super) fn steps(&self) -> u64 {
         self.versions.len().saturating_sub(1) as u64
     }
@@ -41,7 +41,7 @@ impl Done {
     }
 
     /// Whether a held-out evaluation of the newest version has to come before the next step.
-    pub(super) fn eval_is_due(&self, plan: &Plan) -> bool {
+    pub(super) fn eval_is_due(&self, plan: &SchedulerPlan) -> bool {
         let done = self.steps();
         let due = (done == 0 && plan.eval_before)
             || (done == plan.steps && plan.eval_after)
@@ -66,7 +66,7 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    pub(super) fn of(&mut self, group: GroupId) -> Option<&mut Round> {
+    pub(super) fn for_group(&mut self, group: GroupId) -> Option<&mut Round> {
         self.open.get_mut(&group.round())
     }
 
@@ -154,24 +154,24 @@ impl Scheduler {
         let (plan, version) = (&self.plan, self.policy.as_ref()?.version);
         let (admits, shape) = match id.purpose() {
             Purpose::Eval => {
-                let shape = Shape {
+                let shape = RoundShape {
                     groups: plan.eval_examples,
                     per_group: plan.eval_samples,
                     max_resamples: 0,
                     comparison: Comparison::Sum,
                 };
-                (Admits::Exactly(version), shape)
+                (AllowedVersions::Exactly(version), shape)
             }
             Purpose::Train => {
-                let shape = Shape {
+                let shape = RoundShape {
                     groups: plan.groups_of(id.step()),
                     per_group: plan.samples_per_group,
                     max_resamples: plan.max_resamples,
                     comparison: plan.comparison.clone(),
                 };
                 let admits = match plan.max_staleness {
-                    0 => Admits::Exactly(self.done.base_version(id)?),
-                    n => Admits::Since(id.base_step().saturating_sub(n)),
+                    0 => AllowedVersions::Exactly(self.done.base_version(id)?),
+                    n => AllowedVersions::Since(id.base_step().saturating_sub(n)),
                 };
                 (admits, shape)
             }
@@ -196,7 +196,9 @@ impl Scheduler {
         if !round.slowest.is_zero() {
             self.rounds.slowest = round.slowest;
         }
-        if let (Purpose::Eval, Admits::Exactly(version)) = (round.id.purpose(), round.admits) {
+        if let (Purpose::Eval, AllowedVersions::Exactly(version)) =
+            (round.id.purpose(), round.allowed_versions)
+        {
             self.close_evaluation(&round, version);
             return true;
         }
@@ -234,7 +236,7 @@ impl Scheduler {
 
     pub(super) fn close_evaluation(&mut self, round: &Round, version: Version) {
         self.done.evals.insert(round.id.step());
-        self.verdict_is_due = self.plan.may_end_after_eval;
+        self.awaits_early_stopping = self.plan.may_end_after_eval;
         self.step_since = self.now;
         self.out.push(Command::RecordEval(Box::new(EvalDone {
             version,

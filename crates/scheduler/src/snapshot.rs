@@ -3,13 +3,13 @@
 use tina_proto::v1;
 use tina_run_state::{Purpose, Version};
 
-use crate::{Over, Scheduler, round::Round, workers::Worker};
+use crate::{RunOutcome, Scheduler, round::Round, workers::Worker};
 
 impl Scheduler {
     pub fn phase(&self) -> v1::Phase {
         match &self.over {
-            Some(Over::Done) => return v1::Phase::Done,
-            Some(Over::Failed(_)) => return v1::Phase::Failed,
+            Some(RunOutcome::Done) => return v1::Phase::Done,
+            Some(RunOutcome::Failed(_)) => return v1::Phase::Failed,
             None => {}
         }
         if self.stop_after.is_some() {
@@ -68,7 +68,7 @@ impl Scheduler {
             phase_done,
             phase_total,
             error: match &self.over {
-                Some(Over::Failed(reason)) => reason.clone(),
+                Some(RunOutcome::Failed(reason)) => reason.clone(),
                 _ => String::new(),
             },
             message: self.message(),

@@ -16,8 +16,8 @@ pub(super) fn version(step: u64) -> Version {
     }
 }
 
-pub(super) fn plan() -> Plan {
-    Plan {
+pub(super) fn plan() -> SchedulerPlan {
+    SchedulerPlan {
         offline_sft_steps: 0,
         steps: 2,
         groups_per_step: 2,
@@ -55,7 +55,7 @@ pub(super) struct Bench {
 pub(super) const LEARNER: StreamId = 1000;
 
 impl Bench {
-    pub(super) fn new(plan: Plan) -> Self {
+    pub(super) fn new(plan: SchedulerPlan) -> Self {
         let scheduler = Scheduler::new(plan, Restored::default());
         Self {
             scheduler,
@@ -426,7 +426,7 @@ fn one_differing_bit_of_a_probe_refuses_a_worker_of_the_same_arithmetic() {
 
 #[test]
 fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
-    let mut bench = Bench::new(Plan {
+    let mut bench = Bench::new(SchedulerPlan {
         steps: 1,
         eval_examples: 2,
         eval_samples: 3,
@@ -491,7 +491,7 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
 #[test]
 fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
     for is_last in [false, true] {
-        let mut bench = Bench::new(Plan {
+        let mut bench = Bench::new(SchedulerPlan {
             eval_examples: 1,
             eval_before: true,
             eval_after: true,
@@ -600,7 +600,7 @@ fn a_pause_lets_a_run_wait_for_its_workers() {
 #[test]
 fn when_all_launched_workers_are_refused_the_run_ends_at_once_with_the_reasons() {
     for (launched, ends) in [(0, false), (1, true), (2, false)] {
-        let mut bench = Bench::new(Plan {
+        let mut bench = Bench::new(SchedulerPlan {
             launched_workers: launched,
             ..plan()
         });

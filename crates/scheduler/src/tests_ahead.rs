@@ -9,8 +9,8 @@ use super::{tests::*, types::*, *};
 
 /// A plan with one prompt and two completions per step, in which workers load adapters while they
 /// sample.
-fn ahead(max_staleness: u64) -> Plan {
-    Plan {
+fn ahead(max_staleness: u64) -> SchedulerPlan {
+    SchedulerPlan {
         steps: 6,
         groups_per_step: 1,
         samples_per_group: 2,
@@ -65,7 +65,7 @@ impl Bench {
         self.commands.iter().filter_map(step).collect()
     }
 
-    fn one_worker(plan: Plan) -> Self {
+    fn one_worker(plan: SchedulerPlan) -> Self {
         let mut bench = Self::new(plan);
         bench.worker_joins(0, 16, "cpu-x");
         bench.learner_joins();
@@ -140,7 +140,7 @@ fn a_completion_over_several_versions_counts_when_all_are_recent_enough() {
 #[test]
 fn a_worker_that_is_behind_samples_what_its_version_may_and_a_draining_one_nothing() {
     for (drain, steps) in [(false, vec![3]), (true, vec![])] {
-        let mut bench = Bench::one_worker(Plan { drain, ..ahead(1) });
+        let mut bench = Bench::one_worker(SchedulerPlan { drain, ..ahead(1) });
         bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
         bench.step_is_learned(1);
         let asked =
@@ -166,7 +166,7 @@ fn a_worker_that_is_behind_samples_what_its_version_may_and_a_draining_one_nothi
 
 #[test]
 fn an_evaluation_comes_first_and_holds_the_learner_but_not_the_sampling_ahead() {
-    let mut bench = Bench::one_worker(Plan {
+    let mut bench = Bench::one_worker(SchedulerPlan {
         eval_examples: 1,
         eval_samples: 2,
         eval_every: 1,
@@ -263,7 +263,7 @@ fn samples_of_a_stalled_worker_are_given_to_an_idle_one_and_the_first_result_cou
 /// A worker may still hold such a completion from before a rollback.
 #[test]
 fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
-    let mut bench = Bench::one_worker(Plan {
+    let mut bench = Bench::one_worker(SchedulerPlan {
         max_resamples: 2,
         ..ahead(0)
     });
@@ -277,7 +277,7 @@ fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
 
 #[test]
 fn a_group_without_spread_gives_way_so_often_and_no_more() {
-    let mut bench = Bench::one_worker(Plan {
+    let mut bench = Bench::one_worker(SchedulerPlan {
         max_resamples: 2,
         ..ahead(0)
     });
@@ -307,7 +307,7 @@ fn a_group_without_spread_gives_way_so_often_and_no_more() {
 
 #[test]
 fn groups_give_way_by_what_the_learner_compares() {
-    let mut bench = Bench::one_worker(Plan {
+    let mut bench = Bench::one_worker(SchedulerPlan {
         max_resamples: 1,
         comparison: Comparison::EachReward([0.0].into()),
         ..ahead(0)

@@ -110,7 +110,7 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
         model_digest: Some(MODEL.into()),
         ..Restored::default()
     };
-    let plan = Plan { steps: 5, ..plan() };
+    let plan = SchedulerPlan { steps: 5, ..plan() };
     bench.scheduler = Scheduler::new(plan, restored);
     bench.worker_joins(0, 8, "cpu-x");
     bench.learner_joins();
@@ -137,7 +137,7 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
 
 #[test]
 fn steps_that_learn_from_given_answers_need_no_worker() {
-    let mut bench = Bench::new(Plan {
+    let mut bench = Bench::new(SchedulerPlan {
         offline_sft_steps: 1,
         eval_after: false,
         ..plan()

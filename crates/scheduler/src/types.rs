@@ -9,7 +9,7 @@ use crate::address::{Address, StreamId};
 
 /// The work of a run, and its timeouts.
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
+pub struct SchedulerPlan {
     pub steps: u64,
     /// The number of initial SFT steps on existing targets. Nothing is sampled for them.
     pub offline_sft_steps: u64,
@@ -64,7 +64,7 @@ pub struct Plan {
     pub probe_tolerance: f32,
 }
 
-impl Plan {
+impl SchedulerPlan {
     pub fn groups_of(&self, step: u64) -> u32 {
         if step <= self.offline_sft_steps {
             0
@@ -195,9 +195,9 @@ pub enum Command {
     /// Acknowledge a completion, because it is in the journal or has been passed to its episode.
     Ack(StreamId, SampleId),
     /// Start the episode of this sample.
-    Play(SampleId),
+    StartEpisode(SampleId),
     /// Give an episode the response to one of its model calls. The completion has the call's id.
-    Answer(Completion),
+    RespondToEpisode(Completion),
     /// Close the stream of a worker or a learner, for this reason.
     Close(StreamId, String),
     /// End the process of a worker or a learner, because it is stuck or not needed.

@@ -57,7 +57,7 @@ pub(super) struct Worker {
     /// The policy version that the worker last reported as loaded.
     pub(super) loaded: Option<Version>,
     /// When the worker was told to load the current policy version.
-    pub(super) asked: Option<Duration>,
+    pub(super) load_requested_at: Option<Duration>,
     load_failures: u32,
     pub(super) load_error: Option<String>,
     /// The samples assigned to the worker, each with the time of its assignment.
@@ -90,20 +90,23 @@ impl Worker {
         let retries = self.load_error.is_some() && !self.gave_up_loading();
         let patience = if retries { LOAD_RETRY } else { deadline };
         let lacks_it = self.is_usable() && self.loaded != Some(policy);
-        lacks_it && self.asked.is_none_or(|asked| now >= asked + patience)
+        lacks_it
+            && self
+                .load_requested_at
+                .is_none_or(|asked| now >= asked + patience)
     }
 
     /// Whether the worker has samples in flight, or is loading this version.
     pub(super) fn has_work(&self, policy: Option<Version>) -> bool {
         let owes_load = self.is_usable()
-            && self.asked.is_some()
+            && self.load_requested_at.is_some()
             && self.loaded != policy
             && self.load_error.is_none();
         owes_load || !self.in_flight.is_empty()
     }
 
     /// How many more samples may be assigned to the worker.
-    pub(super) fn free(&self) -> u32 {
+    pub(super) fn free_slots(&self) -> u32 {
         let slots = if self.health.on_probation() {
             self.slots.min(1)
         } else {
@@ -140,7 +143,7 @@ impl Workers {
 
     pub(super) fn with_free_slots(&self) -> impl Iterator<Item = &Worker> {
         let workers = self.free.iter().filter_map(|at| self.open.get(at));
-        workers.filter(|worker| worker.free() > 0)
+        workers.filter(|worker| worker.free_slots() > 0)
     }
 
     /// Takes this sample from a worker, which then has a free slot.
@@ -185,7 +188,7 @@ impl Workers {
     pub(super) fn new_policy(&mut self) {
         self.needs_dispatch = true;
         for worker in self.open.values_mut() {
-            worker.asked = None;
+            worker.load_requested_at = None;
             worker.load_failures = 0;
             worker.load_error = None;
         }
@@ -302,7 +305,7 @@ impl Scheduler {
             Ok(difference) => {
                 if worker.loaded.is_none() {
                     self.out
-                        .extend(policy.rounds_otherwise(worker).map(Command::Warn));
+                        .extend(policy.numerics_warning(worker).map(Command::Warn));
                 }
                 worker.probe_diff = difference;
                 worker.loaded = version;
@@ -323,7 +326,7 @@ impl Scheduler {
             return;
         };
         for id in std::mem::take(&mut worker.in_flight).into_keys() {
-            if let Some(round) = self.rounds.of(id.group) {
+            if let Some(round) = self.rounds.for_group(id.group) {
                 round.take_from(id, stream);
             }
         }

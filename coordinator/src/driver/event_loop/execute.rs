@@ -54,8 +54,8 @@ impl EventLoop {
             Command::SendBatch(stream, version, groups) => self.train(stream, version, groups),
             Command::ReplayBatch(stream, version) => self.replay_batch(stream, version),
             Command::Score(completion) => self.unscored.push(completion),
-            Command::Play(id) => self.play(id),
-            Command::Answer(completion) => {
+            Command::StartEpisode(id) => self.play(id),
+            Command::RespondToEpisode(completion) => {
                 if let Some(episodes) = &mut self.episodes {
                     episodes.answer(completion);
                 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tina_run_state::{Completion, Purpose, RoundId, SampleId, Version, journal::Restored};
 
-use crate::types::Plan;
+use crate::types::SchedulerPlan;
 
 pub(super) enum Write {
     Start(Version, String),
@@ -24,7 +24,11 @@ pub(super) struct Journal {
 
 impl Journal {
     /// Makes the waiting writes durable, and returns the completions among them.
-    pub(super) fn commit(&mut self, writes: Vec<Write>, plan: &Plan) -> Vec<Arc<Completion>> {
+    pub(super) fn commit(
+        &mut self,
+        writes: Vec<Write>,
+        plan: &SchedulerPlan,
+    ) -> Vec<Arc<Completion>> {
         let journal = self;
         let mut recorded = Vec::new();
         for write in writes {

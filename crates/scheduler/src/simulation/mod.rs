@@ -266,8 +266,8 @@ impl Simulation {
                 );
                 self.send(stream, Happening::ToWorker(stream, command, Vec::new()));
             }
-            Command::Play(id) => self.begin_episode(id),
-            Command::Answer(completion) => self.answer_episode(completion),
+            Command::StartEpisode(id) => self.begin_episode(id),
+            Command::RespondToEpisode(completion) => self.answer_episode(completion),
             Command::Close(stream, ..) | Command::Stop(stream, ..) => self.hang_up(stream),
             Command::SendAdapter(..) => unreachable!("no worker has a link"),
             Command::WelcomeLearner(stream, ..)
