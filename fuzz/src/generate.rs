@@ -116,7 +116,7 @@ fn encoded(field: &FieldDescriptorProto, path: &str) -> Vec<u8> {
                 "data" | "thousandths" => DATA.to_vec(),
                 "gpu_link" => Vec::new(),
                 // The remaining byte fields are keys or digests of the adapter data.
-                _ => PolicyVersion::of_bytes(0, &DATA).digest,
+                _ => PolicyVersion::from_bytes(0, &DATA).digest,
             };
             (WireType::LengthDelimited, value)
         }

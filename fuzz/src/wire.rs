@@ -246,7 +246,7 @@ fn model() -> ModelConfig {
 pub fn worker_commands(bytes: &[u8]) -> Option<()> {
     use v1::worker_command::Command as C;
     let model = model();
-    let plan_of = |spec| check::run_plan(&check::Run::parse(spec)?, &model);
+    let plan_of = |spec| check::run_plan(&check::ParsedRunSpec::parse(spec)?, &model);
     let mut plan = plan_of(VALID.spec.clone()).expect("a plan");
     let mut accepted = false;
     for message in messages::<v1::WorkerCommand>(bytes) {
@@ -278,7 +278,7 @@ pub fn worker_commands_seeds() -> Vec<Vec<u8>> {
 /// and batches.
 pub fn learner_commands(bytes: &[u8]) -> Option<()> {
     use v1::learner_command::Command as C;
-    let held = v1::PolicyVersion::of_bytes(0, &DATA);
+    let held = v1::PolicyVersion::from_bytes(0, &DATA);
     let mut assembly: Option<Assembly> = None;
     let mut accepted = false;
     for message in messages::<v1::LearnerCommand>(bytes) {

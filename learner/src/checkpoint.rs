@@ -285,7 +285,7 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     let parent = state.parent_step.zip(parent_digest);
     Ok(Checkpoint {
         model_digest: state.model_digest,
-        version: PolicyVersion::of_bytes(state.step, &adapter),
+        version: PolicyVersion::from_bytes(state.step, &adapter),
         parent: parent.map(|(step, digest)| PolicyVersion { step, digest }),
         updates: state.updates,
         optimizer: read_verified(folder, OPTIMIZER, &sums)?,

@@ -70,7 +70,7 @@ impl LearnerRun {
             self.grpo_step(batch, before)?
         };
         let bytes = self.trainer.adapter_file()?;
-        let version = PolicyVersion::of_bytes(self.version.step + 1, &bytes);
+        let version = PolicyVersion::from_bytes(self.version.step + 1, &bytes);
         self.share_adapter(&version);
         self.probe_logprobs = self.probe()?;
         let metrics = StepMetrics {

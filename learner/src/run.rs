@@ -99,7 +99,7 @@ impl LearnerRun {
                 })?,
         };
         let trainer = Trainer::new(decoder.clone(), adapter, model.trainer_options())?;
-        let version = PolicyVersion::of_bytes(0, &trainer.adapter_file()?);
+        let version = PolicyVersion::from_bytes(0, &trainer.adapter_file()?);
         let mut run = Self::new(model, checkpoints, trainer, version)?;
         run.save()?;
         Ok(run)

@@ -79,7 +79,7 @@ impl PolicyVersion {
     }
 
     /// The version of `step` whose adapter file has this content.
-    pub fn of_bytes(step: u64, bytes: &[u8]) -> Self {
+    pub fn from_bytes(step: u64, bytes: &[u8]) -> Self {
         Self::new(step, sha256(bytes))
     }
 
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_version_is_named_by_step_and_content() {
-        let version = PolicyVersion::of_bytes(12, b"abc");
+        let version = PolicyVersion::from_bytes(12, b"abc");
         // FIPS 180-2, appendix B.1.
         assert_eq!(
             version.digest_hex(),
@@ -131,8 +131,8 @@ mod tests {
         assert_eq!(version.short().to_string(), "12:ba7816bf");
         assert_eq!(version.checked_digest(), Ok(sha256(b"abc")));
         assert_eq!(version, PolicyVersion::new(12, sha256(b"abc")));
-        assert_ne!(version, PolicyVersion::of_bytes(12, b"abd"));
-        assert_ne!(version, PolicyVersion::of_bytes(13, b"abc"));
+        assert_ne!(version, PolicyVersion::from_bytes(12, b"abd"));
+        assert_ne!(version, PolicyVersion::from_bytes(13, b"abc"));
     }
 
     #[test]

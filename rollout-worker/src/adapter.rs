@@ -85,7 +85,7 @@ mod tests {
     fn bytes_that_are_no_adapter_are_refused_and_each_adapter_has_its_own_probe() {
         let (decoder, plan) = (decoder(), plan());
         let loader = AdapterLoader { decoder, plan };
-        let named = PolicyVersion::of_bytes(1, b"nonsense");
+        let named = PolicyVersion::from_bytes(1, b"nonsense");
         let error = loader.load(named.clone(), b"nonsense").unwrap_err();
         assert!(error.contains("safetensors"), "{error}");
         assert!(error.contains(&named.short().to_string()), "{error}");

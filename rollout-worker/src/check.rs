@@ -12,19 +12,19 @@ const MAX_INDICES: usize = 4096;
 
 /// A run as the Welcome describes it, with its config parsed.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct ParsedRunSpec {
     pub spec: RunSpec,
     pub config: RunConfig,
 }
 
-impl Run {
+impl ParsedRunSpec {
     pub fn parse(spec: RunSpec) -> Result<Self, String> {
         let config = RunConfig::from_toml(&spec.config).map_err(|error| error.to_string())?;
         Ok(Self { spec, config })
     }
 
     /// Whether a model and an engine that were loaded for this run can be reused for `other`.
-    pub(crate) fn serves(&self, other: &Self) -> bool {
+    pub(crate) fn is_compatible_with(&self, other: &Self) -> bool {
         let (a, b) = (&self.spec, &other.spec);
         a.run_id == b.run_id
             && a.probe_tokens == b.probe_tokens
@@ -48,8 +48,8 @@ pub struct RunPlan {
 
 /// Checks the coordinator's specification against the model. The error names the part that is
 /// wrong.
-pub fn run_plan(run: &Run, model: &ModelConfig) -> Result<RunPlan, String> {
-    let Run { spec, config } = run;
+pub fn run_plan(run: &ParsedRunSpec, model: &ModelConfig) -> Result<RunPlan, String> {
+    let ParsedRunSpec { spec, config } = run;
     let longest = spec.max_sequence_tokens as usize;
     if longest < 2 || longest > model.max_positions {
         return Err(format!(
@@ -196,7 +196,7 @@ pub(crate) mod tests {
                 max_tokens: 10,
                 ..SamplingParams::default()
             }),
-            version: Some(PolicyVersion::of_bytes(0, b"adapter")),
+            version: Some(PolicyVersion::from_bytes(0, b"adapter")),
             exact: false,
         }
     }

@@ -16,10 +16,10 @@ const MAX_TOKENS: usize = 32 << 20;
 
 /// The samples by group and index.
 #[derive(Debug, Default)]
-pub(crate) struct Samples(BTreeMap<(u64, u32), Asked>);
+pub(crate) struct Samples(BTreeMap<(u64, u32), RequestedSample>);
 
 #[derive(Debug)]
-struct Asked {
+struct RequestedSample {
     request: Arc<Request>,
     /// The number of the connection on which the sample was last requested.
     epoch: u64,
@@ -29,7 +29,7 @@ struct Asked {
 
 /// What the worker must do in response to a sampling request.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Needed {
+pub(crate) struct SampleActions {
     /// Finished completions to send again.
     pub(crate) completions: Vec<Completion>,
     /// Running samples of an older request with the same id, which must be cancelled.
@@ -40,8 +40,13 @@ pub(crate) struct Needed {
 
 impl Samples {
     /// Records that these samples were requested on connection number `epoch`.
-    pub(crate) fn ask(&mut self, request: &Arc<Request>, indices: &[u32], epoch: u64) -> Needed {
-        let mut needed = Needed::default();
+    pub(crate) fn ask(
+        &mut self,
+        request: &Arc<Request>,
+        indices: &[u32],
+        epoch: u64,
+    ) -> SampleActions {
+        let mut needed = SampleActions::default();
         for &index in indices {
             let name = (request.id, index);
             let known = self.0.get_mut(&name);
@@ -50,7 +55,7 @@ impl Samples {
                 needed.completions.extend(known.completion.clone());
                 continue;
             }
-            let asked = Asked {
+            let asked = RequestedSample {
                 request: Arc::clone(request),
                 epoch,
                 completion: None,
@@ -68,7 +73,7 @@ impl Samples {
     /// groups are dropped, and the coordinator asks for them again. Returns how many were dropped.
     pub(crate) fn complete(&mut self, request: &Arc<Request>, completion: Completion) -> usize {
         let name = (request.id, completion.sample_index);
-        let asked = self.0.entry(name).or_insert_with(|| Asked {
+        let asked = self.0.entry(name).or_insert_with(|| RequestedSample {
             request: Arc::clone(request),
             epoch: 0,
             completion: None,

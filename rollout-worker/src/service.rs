@@ -1,6 +1,6 @@
-//! A worker's service loop: carries messages between the coordinator, [`State`] and the engine.
+//! A worker's service loop: carries messages between the coordinator, [`WorkerState`] and the engine.
 //!
-//! [`State`] makes all decisions; this module carries them out. Whatever takes long (loading the model,
+//! [`WorkerState`] makes all decisions; this module carries them out. Whatever takes long (loading the model,
 //! fetching an adapter, sampling) runs in a task of its own, which outlives a lost connection.
 
 use std::{
@@ -40,9 +40,9 @@ use tracing::info;
 
 use crate::{
     adapter::{AdapterLoader, ReadyAdapter},
-    check::{self, Run},
+    check::{self, ParsedRunSpec},
     fetch::AdapterFetch,
-    state::{Action, LoadedModel, State},
+    state::{Action, LoadedModel, WorkerState},
     stored::StoredAdapters,
 };
 
@@ -113,7 +113,7 @@ pub async fn run(
     let mut worker = Worker {
         links: NcclTransport::on_device(&options.device),
         options,
-        state: State::new(hello),
+        state: WorkerState::new(hello),
         engine: None,
         model_task: None,
         fetches: JoinSet::new(),
@@ -129,7 +129,7 @@ type Loaded = Result<(LoadedModel, EngineThread, AdapterLoader), WorkerError>;
 
 struct Worker {
     options: WorkerOptions,
-    state: State,
+    state: WorkerState,
     engine: Option<(EngineThread, AdapterLoader)>,
     model_task: Option<JoinHandle<Loaded>>,
     /// The adapter that is being fetched, if there is one.
@@ -160,7 +160,7 @@ impl Worker {
                 self.fetches = JoinSet::new();
                 let options = self.options.clone();
                 self.stored =
-                    StoredAdapters::of(&run.config.run, &options.coordinator.url).map(Arc::new);
+                    StoredAdapters::open(&run.config.run, &options.coordinator.url).map(Arc::new);
                 let links = self.links.clone();
                 self.model_task = Some(platform::run_blocking(move || {
                     load(run, &offer, &options, &links)
@@ -329,7 +329,7 @@ fn engine_gone(why: &str) -> WorkerError {
 
 /// Opens and loads the run's model, and builds the engine. This blocks for seconds.
 fn load(
-    run: Arc<Run>,
+    run: Arc<ParsedRunSpec>,
     offer: &WorkerWelcome,
     options: &WorkerOptions,
     links: &NcclTransport,

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 use crate::{
     adapter::ReadyAdapter,
-    check::{self, Run, RunPlan},
+    check::{self, ParsedRunSpec, RunPlan},
     samples::Samples,
 };
 
@@ -23,13 +23,13 @@ const MAX_PENDING: usize = 4096;
 /// What the service loop has to do.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Load this run's model, then call [`State::model_loaded`].
+    /// Load this run's model, then call [`WorkerState::model_loaded`].
     LoadModel {
-        run: Arc<Run>,
+        run: Arc<ParsedRunSpec>,
         /// The coordinator's settings for slots and KV cache memory.
         offer: WorkerWelcome,
     },
-    /// Fetch this adapter and prepare it for the engine, then call [`State::fetched`].
+    /// Fetch this adapter and prepare it for the engine, then call [`WorkerState::fetched`].
     Fetch {
         version: PolicyVersion,
         /// The size that was announced, or 0 if it isn't known.
@@ -49,7 +49,7 @@ pub(crate) enum Action {
 /// A model that is ready to sample.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedModel {
-    pub(crate) run: Arc<Run>,
+    pub(crate) run: Arc<ParsedRunSpec>,
     /// The message that announces the model to each coordinator.
     pub(crate) ready: WorkerReady,
     pub(crate) plan: RunPlan,
@@ -60,7 +60,7 @@ enum ModelState {
     #[default]
     None,
     Loading {
-        run: Arc<Run>,
+        run: Arc<ParsedRunSpec>,
         offer: WorkerWelcome,
     },
     Ready(Box<LoadedModel>),
@@ -68,7 +68,7 @@ enum ModelState {
 
 /// The state of a worker. It survives reconnects.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct WorkerState {
     hello: WorkerHello,
     /// The number of connections so far.
     epoch: u64,
@@ -86,7 +86,7 @@ pub(crate) struct State {
     samples: Samples,
 }
 
-impl State {
+impl WorkerState {
     pub(crate) fn new(hello: WorkerHello) -> Self {
         Self {
             hello,
@@ -159,7 +159,7 @@ impl State {
             let problem = "its Welcome has no run specification";
             return actions.push(Action::Fail(problem.to_owned()));
         };
-        let run = match Run::parse(spec) {
+        let run = match ParsedRunSpec::parse(spec) {
             Ok(run) => Arc::new(run),
             Err(problem) => return actions.push(Action::BadConfig(problem)),
         };
@@ -169,7 +169,7 @@ impl State {
             ModelState::Loading { run, .. } => Some(run),
             ModelState::Ready(model) => Some(&model.run),
         };
-        if known.is_some_and(|known| known.serves(&run)) {
+        if known.is_some_and(|known| known.is_compatible_with(&run)) {
             self.announce();
             return;
         }
@@ -191,7 +191,7 @@ impl State {
     /// Handles a model that has finished loading, together with its engine.
     pub(crate) fn model_loaded(&mut self, model: LoadedModel) -> Vec<Action> {
         if let ModelState::Loading { run, offer } = &self.model
-            && !model.run.serves(run)
+            && !model.run.is_compatible_with(run)
         {
             return vec![Action::LoadModel {
                 run: run.clone(),

@@ -31,7 +31,7 @@ pub(crate) struct StoredAdapters {
 impl StoredAdapters {
     /// The store that the run's config names. Returns `None` if it names none, or if the
     /// coordinator at `url` is on this machine.
-    pub(crate) fn of(run: &RunSection, url: &str) -> Option<Self> {
+    pub(crate) fn open(run: &RunSection, url: &str) -> Option<Self> {
         if is_loopback_url(url) {
             return None;
         }

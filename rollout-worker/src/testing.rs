@@ -86,5 +86,5 @@ pub(crate) fn adapter(shift: f64) -> (PolicyVersion, Vec<u8>) {
         .unwrap()
         .to_safetensors()
         .unwrap();
-    (PolicyVersion::of_bytes(1, &bytes), bytes)
+    (PolicyVersion::from_bytes(1, &bytes), bytes)
 }

@@ -115,7 +115,7 @@ impl PolicyAdapter {
     /// The model without an adapter. Its digest is that of an empty file.
     pub fn base() -> Self {
         Self {
-            version: PolicyVersion::of_bytes(0, b""),
+            version: PolicyVersion::from_bytes(0, b""),
             digest: sha256(b""),
             weights: None,
         }
@@ -151,15 +151,15 @@ mod tests {
     #[test]
     fn a_newer_version_will_do_unless_the_request_is_exact() {
         let wanted = |step, exact| Request {
-            version: Some(PolicyVersion::of_bytes(step, b"asked")),
+            version: Some(PolicyVersion::from_bytes(step, b"asked")),
             exact,
             ..Request::default()
         };
-        let other = PolicyVersion::of_bytes(5, b"other");
+        let other = PolicyVersion::from_bytes(5, b"other");
         assert!(wanted(4, false).accepts(&other) && !wanted(4, true).accepts(&other));
         assert!(!wanted(5, false).accepts(&other) && !wanted(6, false).accepts(&other));
         // A version with the same digest is accepted even if its step differs.
-        let same = PolicyVersion::of_bytes(2, b"asked");
+        let same = PolicyVersion::from_bytes(2, b"asked");
         assert!(wanted(4, true).accepts(&same));
         assert!(
             Request::default().accepts(&other),

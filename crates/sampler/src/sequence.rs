@@ -235,7 +235,7 @@ mod tests {
             prompt: vec![0; prompt],
             prompt_key: [0; 32],
             params,
-            version: Some(PolicyVersion::of_bytes(2, b"adapter")),
+            version: Some(PolicyVersion::from_bytes(2, b"adapter")),
             exact: false,
         });
         let version = request.version.clone().unwrap();
@@ -277,7 +277,7 @@ mod tests {
         assert_eq!(span.len(), 1);
         assert_eq!(
             span[0].version,
-            Some(PolicyVersion::of_bytes(2, b"adapter"))
+            Some(PolicyVersion::from_bytes(2, b"adapter"))
         );
         assert_eq!((completion.group_id, completion.sample_index), (5, 1));
     }
@@ -323,7 +323,7 @@ mod tests {
                 temperature: 1.0,
                 ..greedy(3)
             },
-            version: Some(PolicyVersion::of_bytes(2, b"adapter")),
+            version: Some(PolicyVersion::from_bytes(2, b"adapter")),
             exact: false,
         });
         let version = request.version.clone().unwrap();

@@ -193,7 +193,7 @@ fn load(
         Some(folder) => {
             let folder = AdapterFolder::open(&folder)?;
             let weights = folder.load(decoder.config(), decoder.device())?;
-            PolicyAdapter::new(PolicyVersion::of_bytes(0, &folder.weights), weights)?
+            PolicyAdapter::new(PolicyVersion::from_bytes(0, &folder.weights), weights)?
         }
     };
     let tokenizer = Arc::new(served.format.text.tokenizer.clone());

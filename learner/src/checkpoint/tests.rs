@@ -5,10 +5,10 @@ use super::*;
 /// The checkpoint of step `step`. Each step's adapter follows from its number.
 fn checkpoint(step: u64) -> Checkpoint {
     let adapter = |step: u64| format!("adapter {step}").into_bytes();
-    let version = PolicyVersion::of_bytes(step, &adapter(step));
+    let version = PolicyVersion::from_bytes(step, &adapter(step));
     let parent = step
         .checked_sub(1)
-        .map(|s| PolicyVersion::of_bytes(s, &adapter(s)));
+        .map(|s| PolicyVersion::from_bytes(s, &adapter(s)));
     let metrics = StepMetrics {
         loss: 0.1 + 0.2,
         ..Default::default()
@@ -75,12 +75,12 @@ fn the_step_made_from_the_recorded_version_is_the_one_to_go_on_from() {
 #[test]
 fn a_checkpoint_that_does_not_agree_with_the_record_is_passed_over() {
     let (_folder, store) = store_with(4..=5);
-    let other = PolicyVersion::of_bytes(5, b"another adapter");
+    let other = PolicyVersion::from_bytes(5, b"another adapter");
     assert_eq!(
         store.newest(&other, &mut Vec::new()).unwrap(),
         Some(checkpoint(4))
     );
-    let other = PolicyVersion::of_bytes(4, b"another adapter");
+    let other = PolicyVersion::from_bytes(4, b"another adapter");
     assert_eq!(store.newest(&other, &mut Vec::new()).unwrap(), None);
 }
 

@@ -461,7 +461,7 @@ async fn a_run_begins_with_the_adapter_that_it_is_given_and_needs_its_folder_no_
     let mut stage = Stage::new().await;
     let (bytes, config) = given(&stage);
     let spec = testing::run_spec(stage.folder.path(), config);
-    let start = PolicyVersion::of_bytes(0, &bytes);
+    let start = PolicyVersion::from_bytes(0, &bytes);
     for resume in [None, Some(start.clone())] {
         let running = stage.start();
         let mut peer = stage.peer().await;

@@ -399,7 +399,7 @@ async fn a_version_that_cannot_be_fetched_is_answered_with_the_reason() {
     peer.hello().await;
     peer.send(Command::Welcome(stage.welcome())).await;
     peer.ready().await;
-    let version = Some(PolicyVersion::of_bytes(3, b"unheard of"));
+    let version = Some(PolicyVersion::from_bytes(3, b"unheard of"));
     let load = LoadAdapter {
         version,
         ..LoadAdapter::default()

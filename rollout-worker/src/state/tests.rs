@@ -32,7 +32,7 @@ fn welcome(run_id: &str) -> Command {
 
 fn model(run_id: &str) -> LoadedModel {
     LoadedModel {
-        run: Arc::new(Run::parse(spec(run_id)).unwrap()),
+        run: Arc::new(ParsedRunSpec::parse(spec(run_id)).unwrap()),
         ready: WorkerReady {
             model_digest: "model".to_owned(),
             slots: 4,
@@ -47,7 +47,7 @@ fn model(run_id: &str) -> LoadedModel {
 }
 
 fn version(step: u64, content: &str) -> PolicyVersion {
-    PolicyVersion::of_bytes(step, content.as_bytes())
+    PolicyVersion::from_bytes(step, content.as_bytes())
 }
 
 fn load(step: u64, content: &str) -> Command {
@@ -110,7 +110,7 @@ fn fetched(version: PolicyVersion) -> ReadyAdapter {
 }
 
 /// The worker's messages in short form.
-fn said(state: &mut State) -> Vec<String> {
+fn said(state: &mut WorkerState) -> Vec<String> {
     std::iter::from_fn(|| state.next_message())
         .map(|message| match message {
             Message::Hello(hello) => format!("hello {}", hello.worker_id),
@@ -153,8 +153,8 @@ fn done(actions: Vec<Action>) -> Vec<String> {
 
 /// A worker that is connected and welcomed, with its model loaded and the adapter "adapter" of step
 /// 0 in place.
-fn ready() -> State {
-    let mut state = State::new(WorkerHello {
+fn ready() -> WorkerState {
+    let mut state = WorkerState::new(WorkerHello {
         worker_id: "w".to_owned(),
         ..WorkerHello::default()
     });
@@ -181,7 +181,7 @@ fn a_welcomed_worker_loads_the_model_then_adapters_then_samples() {
 
 #[test]
 fn a_command_before_the_welcome_breaks_the_protocol() {
-    let mut state = State::new(WorkerHello::default());
+    let mut state = WorkerState::new(WorkerHello::default());
     state.connected();
     assert!(matches!(
         state.command(sample(1, &[0]))[..],

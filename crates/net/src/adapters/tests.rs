@@ -131,7 +131,7 @@ async fn serve() -> (Arc<Store>, GrpcTransport) {
 
 fn adapter(bytes: usize) -> (PolicyVersion, Vec<u8>) {
     let bytes: Vec<u8> = (0..bytes).map(|i| ((i * 31) >> 3) as u8).collect();
-    (PolicyVersion::of_bytes(4, &bytes), bytes)
+    (PolicyVersion::from_bytes(4, &bytes), bytes)
 }
 
 #[tokio::test]
@@ -278,7 +278,7 @@ fn chunk(version: &PolicyVersion, offset: u64, total: u64, data: &[u8]) -> Adapt
 #[test]
 fn chunks_that_do_not_fit_are_refused() {
     let (version, bytes) = adapter(100);
-    let other = PolicyVersion::of_bytes(4, b"other");
+    let other = PolicyVersion::from_bytes(4, b"other");
     let cases = [
         (chunk(&version, 0, 0, b""), "size"),
         (chunk(&version, 0, u64::MAX, &bytes[..10]), "size"),

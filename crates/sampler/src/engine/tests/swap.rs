@@ -275,7 +275,7 @@ pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_i
         bench.step();
         bench.submit_request(1, &old, false, 5);
         bench.submit_request(2, &old, true, 5);
-        bench.submit_request(3, &PolicyVersion::of_bytes(6, b"to come"), false, 5);
+        bench.submit_request(3, &PolicyVersion::from_bytes(6, b"to come"), false, 5);
         bench.submit_request(4, &new, true, 5);
         bench.finish();
         let outcomes = bench.outcomes();
@@ -304,7 +304,7 @@ pub(super) fn an_adapter_under_another_name_changes_nothing_but_the_name() {
     bench.submit_request(1, &old, false, 5);
     bench.step();
     bench.engine.rename_adapter(renamed.clone());
-    let earlier = PolicyVersion::of_bytes(2, b"gone by");
+    let earlier = PolicyVersion::from_bytes(2, b"gone by");
     bench.submit_request(2, &earlier, false, 5);
     bench.finish();
     let outcomes = bench.outcomes();
