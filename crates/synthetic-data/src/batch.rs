@@ -6,7 +6,10 @@
 use serde_json::{Map, Value, json};
 use tina_reward::strip_reasoning;
 
-use crate::task::{ExampleKind, GeneratedExample, NO_FUNCTION, SHOWN, Task, calling};
+use crate::task::{
+    ExampleKind, GeneratedExample, GenerationTask, MAX_FEW_SHOT_EXAMPLES, NO_FUNCTION,
+    tool_call_message,
+};
 
 /// Number of examples requested per batch.
 pub(crate) const EXAMPLES: usize = 8;
@@ -38,38 +41,43 @@ const PLACES: [&str; 11] = [
 
 /// The reason why a generated example is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Flaw {
+pub(crate) enum RejectionReason {
     Unreadable,
-    Misfit,
-    Repeated,
-    Disputed,
+    Invalid,
+    Duplicate,
+    Inconsistent,
 }
 
-impl Flaw {
+impl RejectionReason {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Unreadable => "replies had no examples that could be read",
-            Self::Misfit => "didn't match the schema or the label",
-            Self::Repeated => "were duplicates",
-            Self::Disputed => "got a different answer when the generator was prompted again",
+            Self::Invalid => "didn't match the schema or the label",
+            Self::Duplicate => "were duplicates",
+            Self::Inconsistent => "got a different answer when the generator was prompted again",
         }
     }
 }
 
 /// One request for examples.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Batch<'a> {
-    pub(crate) task: &'a Task,
+pub(crate) struct GenerationBatch<'a> {
+    pub(crate) task: &'a GenerationTask,
     pub(crate) kind: &'a ExampleKind,
     /// The zero-based index among the batches of this kind.
     pub(crate) number: usize,
 }
 
-impl Batch<'_> {
+impl GenerationBatch<'_> {
     pub(crate) fn request(&self, max_tokens: u32) -> Value {
         let (mut prompt, mut fields) = self.subject();
-        let shown = self.task.given.iter().cycle().skip(self.number * SHOWN);
-        for example in shown.take(SHOWN.min(self.task.given.len())) {
+        let shown = self
+            .task
+            .seed_examples
+            .iter()
+            .cycle()
+            .skip(self.number * MAX_FEW_SHOT_EXAMPLES);
+        for example in shown.take(MAX_FEW_SHOT_EXAMPLES.min(self.task.seed_examples.len())) {
             let example = json!({"request": example.request(), "answer": example.answer});
             prompt += &format!("\nA real example: {example}");
         }
@@ -194,7 +202,7 @@ impl Batch<'_> {
     }
 
     /// Extracts the examples from a reply. This tolerates surrounding text and truncated output.
-    pub(crate) fn read(&self, reply: &str) -> Vec<Result<GeneratedExample, Flaw>> {
+    pub(crate) fn read(&self, reply: &str) -> Vec<Result<GeneratedExample, RejectionReason>> {
         let reply = strip_reasoning(reply);
         let objects = reply.match_indices('{').filter_map(|(at, _)| {
             let mut values = serde_json::Deserializer::from_str(&reply[at..]).into_iter::<Value>();
@@ -204,12 +212,12 @@ impl Batch<'_> {
         for object in objects.filter(|object| object["request"].is_string()) {
             // Skip the previous example's arguments, which may include one called `request`.
             if object != inner {
-                examples.push(self.example(&object).ok_or(Flaw::Misfit));
+                examples.push(self.example(&object).ok_or(RejectionReason::Invalid));
                 inner = object["arguments"].clone();
             }
         }
         if examples.is_empty() {
-            examples.push(Err(Flaw::Unreadable));
+            examples.push(Err(RejectionReason::Unreadable));
         }
         examples
     }
@@ -229,7 +237,7 @@ impl Batch<'_> {
         let answer = match self.kind {
             ExampleKind::Call(_) => {
                 if let Some(earlier) = user("earlier_request") {
-                    let called = calling(vec![call("earlier_arguments")?]);
+                    let called = tool_call_message(vec![call("earlier_arguments")?]);
                     let result = json!({"role": "tool", "tool_call_id": called["tool_calls"][0]["id"], "content": "ok"});
                     let done = json!({"role": "assistant", "content": "Done."});
                     messages = vec![earlier, called, result, done];
@@ -260,21 +268,21 @@ mod tests {
 
     use super::*;
 
-    fn task() -> Task {
+    fn task() -> GenerationTask {
         let tools = json!([{"name": "set_light", "parameters": {"type": "object", "required": ["room", "on"], "properties": {
             "room": {"enum": ["hall", "bath"]}, "on": {"type": "boolean"}, "level": {"type": "integer"},
             "tone": {"enum": ["warm", "cold"]}}}}]);
-        Task::of_tools(ToolList::parse(&tools.to_string()).unwrap())
+        GenerationTask::from_tools(ToolList::parse(&tools.to_string()).unwrap())
     }
 
     #[test]
     fn batches_go_through_all_values_and_optional_arguments() {
         let task = task();
-        let (kind, _) = &task.shares(10)[0];
+        let (kind, _) = &task.quotas(10)[0];
         let schema = &task.tools.functions()[0]["function"]["parameters"];
         let (mut pairs, mut optional) = (BTreeSet::new(), BTreeSet::new());
         for number in 0..4 {
-            let focus = Batch {
+            let focus = GenerationBatch {
                 task: &task,
                 kind,
                 number,
@@ -296,8 +304,8 @@ mod tests {
     #[test]
     fn examples_are_found_in_any_reply_and_checked_against_the_schema() {
         let task = task();
-        let (kind, _) = &task.shares(10)[0];
-        let batch = Batch {
+        let (kind, _) = &task.quotas(10)[0];
+        let batch = GenerationBatch {
             task: &task,
             kind,
             number: 0,
@@ -309,7 +317,12 @@ mod tests {
             {"earlier_request": "Hall off", "earlier_arguments": {"room": "hall", "on": false},
              "request": "bath too", "arguments": {"room": "bath", "on": false}},
             {"request": "Cut o"#;
-        let [Ok(first), Err(Flaw::Misfit), Err(Flaw::Misfit), Ok(last)] = &batch.read(reply)[..]
+        let [
+            Ok(first),
+            Err(RejectionReason::Invalid),
+            Err(RejectionReason::Invalid),
+            Ok(last),
+        ] = &batch.read(reply)[..]
         else {
             panic!("{:?}", batch.read(reply));
         };
@@ -321,6 +334,9 @@ mod tests {
             (last.messages.len(), last.key()),
             (5, "halloffbathtoo".to_owned())
         );
-        assert_eq!(batch.read("I would rather not."), [Err(Flaw::Unreadable)]);
+        assert_eq!(
+            batch.read("I would rather not."),
+            [Err(RejectionReason::Unreadable)]
+        );
     }
 }

@@ -16,16 +16,16 @@ use serde_json::Value;
 use tina_hub::OpenAiServer;
 
 use crate::{
-    RemoteModel, Reply, Task,
-    batch::{Batch, EXAMPLES, Flaw},
+    GenerationTask, RemoteModel, RemoteReply,
+    batch::{EXAMPLES, GenerationBatch, RejectionReason},
     lines::LineFile,
     task::{ExampleKind, GeneratedExample},
 };
 
 /// A kind is abandoned after this many consecutive batches without a valid example.
-const VAIN_BATCHES: usize = 4;
+const MAX_FAILED_BATCHES: usize = 4;
 /// Generation stops if this many initial batches produce no valid example.
-const FIRST_BATCHES: usize = 8;
+const MAX_INITIAL_FAILED_BATCHES: usize = 8;
 /// Rough sizes for the cost estimate: bytes per token, tokens per example and tokens per answer.
 const TOKEN_BYTES: usize = 4;
 const EXAMPLE_TOKENS: usize = 60;
@@ -33,28 +33,28 @@ const ANSWER_TOKENS: usize = 40;
 
 /// The quota and the progress for one kind of example.
 #[derive(Debug)]
-struct Share {
+struct Quota {
     kind: ExampleKind,
     wanted: usize,
     kept: usize,
     batches: usize,
     /// The value of `batches` when the most recent example was kept.
-    fruitful: usize,
+    batches_at_last_success: usize,
 }
 
-impl Share {
-    fn lacking(&self) -> usize {
+impl Quota {
+    fn remaining(&self) -> usize {
         self.wanted - self.kept
     }
 
     fn is_open(&self) -> bool {
-        self.lacking() > 0 && self.batches < self.fruitful + VAIN_BATCHES
+        self.remaining() > 0 && self.batches < self.batches_at_last_success + MAX_FAILED_BATCHES
     }
 }
 
 /// Generation statistics, including the work before any restarts.
 #[derive(Clone, Debug, Default)]
-pub struct WriterReport {
+pub struct GenerationReport {
     pub kept: usize,
     pub input_tokens: u64,
     pub output_tokens: u64,
@@ -62,21 +62,21 @@ pub struct WriterReport {
     pub failure: Option<String>,
     /// A description of each kind that missed its quota, with the count that it reached.
     pub short: Vec<String>,
-    left_out: BTreeMap<Flaw, usize>,
+    left_out: BTreeMap<RejectionReason, usize>,
 }
 
-impl WriterReport {
+impl GenerationReport {
     /// Returns a count and a description for each reason that examples were rejected.
     pub fn left_out(&self) -> Vec<String> {
-        let line = |(flaw, count): (&Flaw, _)| format!("{count} {}", flaw.as_str());
+        let line = |(flaw, count): (&RejectionReason, _)| format!("{count} {}", flaw.as_str());
         self.left_out.iter().map(line).collect()
     }
 
-    fn leave_out(&mut self, flaw: Flaw) {
+    fn leave_out(&mut self, flaw: RejectionReason) {
         *self.left_out.entry(flaw).or_default() += 1;
     }
 
-    fn count(&mut self, replies: &[Reply]) {
+    fn count(&mut self, replies: &[RemoteReply]) {
         for reply in replies {
             self.input_tokens += reply.input_tokens;
             self.output_tokens += reply.output_tokens;
@@ -85,12 +85,12 @@ impl WriterReport {
 }
 
 #[derive(Debug)]
-pub struct Writer {
-    task: Task,
+pub struct SyntheticDataGenerator {
+    task: GenerationTask,
     model: RemoteModel,
     slots: usize,
     max_tokens: u32,
-    shares: Vec<Share>,
+    quotas: Vec<Quota>,
     /// The deduplication keys of all examples so far, including rejected ones.
     seen: HashSet<String>,
     output_file: LineFile,
@@ -98,10 +98,10 @@ pub struct Writer {
     /// rows that the user has edited or deleted.
     added_file: LineFile,
     added: HashSet<String>,
-    report: WriterReport,
+    report: GenerationReport,
 }
 
-impl Writer {
+impl SyntheticDataGenerator {
     /// Returns the directory next to the output file that holds the state for resuming.
     pub fn state_dir(file: &Path) -> PathBuf {
         file.with_extension("writer")
@@ -110,7 +110,7 @@ impl Writer {
     /// Creates or resumes a generator that writes `rows` examples to `file`. It sends up to `slots`
     /// concurrent requests, and limits each reply to `max_tokens`.
     pub fn open(
-        task: Task,
+        task: GenerationTask,
         server: OpenAiServer,
         file: &Path,
         rows: usize,
@@ -130,19 +130,23 @@ impl Writer {
             let _ = fs::remove_file(state.join("added.jsonl"));
         }
         let (added_file, added) = LineFile::open(&state.join("added.jsonl"))?;
-        let share = |(kind, wanted)| Share {
+        let share = |(kind, wanted)| Quota {
             kind,
             wanted,
             kept: 0,
             batches: 0,
-            fruitful: 0,
+            batches_at_last_success: 0,
         };
         Ok(Self {
-            shares: task.shares(rows).into_iter().map(share).collect(),
-            seen: task.given.iter().map(GeneratedExample::key).collect(),
+            quotas: task.quotas(rows).into_iter().map(share).collect(),
+            seen: task
+                .seed_examples
+                .iter()
+                .map(GeneratedExample::key)
+                .collect(),
             output_file: LineFile::open::<Value>(file)?.0,
             added: added.into_iter().collect(),
-            report: WriterReport::default(),
+            report: GenerationReport::default(),
             task,
             model,
             slots,
@@ -157,9 +161,9 @@ impl Writer {
         let check =
             tokens(&self.task.question(&GeneratedExample::default()).request(0)) + EXAMPLE_TOKENS;
         let (mut input, mut output) = (0, 0);
-        for Share { kind, wanted, .. } in &self.shares {
+        for Quota { kind, wanted, .. } in &self.quotas {
             let examples = wanted * 5 / 4;
-            let batch = Batch {
+            let batch = GenerationBatch {
                 task: &self.task,
                 kind,
                 number: 0,
@@ -173,15 +177,15 @@ impl Writer {
 
     /// Generates examples until each kind has met its quota or is abandoned. `progress` receives
     /// the number of kept examples after each round.
-    pub fn run(mut self, progress: impl Fn(usize)) -> WriterReport {
+    pub fn run(mut self, progress: impl Fn(usize)) -> GenerationReport {
         let ended = self.rounds(progress);
-        let wanted: usize = self.shares.iter().map(|share| share.wanted).sum();
+        let wanted: usize = self.quotas.iter().map(|share| share.wanted).sum();
         let is_poor = 2 * self.report.kept < wanted;
         let poor = is_poor.then(|| "too few of the generated examples are usable".to_owned());
-        let short = self.shares.iter().filter(|share| share.kept < share.wanted);
+        let short = self.quotas.iter().filter(|share| share.kept < share.wanted);
         let short =
             short.map(|share| format!("{} {} of {}", share.kind.name(), share.kept, share.wanted));
-        WriterReport {
+        GenerationReport {
             failure: ended.err().or(poor),
             short: short.collect(),
             ..self.report
@@ -189,13 +193,13 @@ impl Writer {
     }
 
     fn rounds(&mut self, progress: impl Fn(usize)) -> Result<(), String> {
-        for example in self.task.given.clone() {
+        for example in self.task.seed_examples.clone() {
             self.add(&example)?;
         }
         loop {
             let batches = self.next_batches();
-            let asked: usize = self.shares.iter().map(|share| share.batches).sum();
-            if batches.is_empty() || self.report.kept == 0 && asked >= FIRST_BATCHES {
+            let asked: usize = self.quotas.iter().map(|share| share.batches).sum();
+            if batches.is_empty() || self.report.kept == 0 && asked >= MAX_INITIAL_FAILED_BATCHES {
                 return Ok(());
             }
             let examples = self.write(&batches)?;
@@ -207,12 +211,12 @@ impl Writer {
     /// Plans the next round as pairs of quota index and batch number, with enough batches to use
     /// all request slots.
     fn next_batches(&self) -> Vec<(usize, usize)> {
-        let open_shares = self.shares.iter().filter(|share| share.is_open()).count();
+        let open_shares = self.quotas.iter().filter(|share| share.is_open()).count();
         let each = self.slots.div_ceil(open_shares.max(1));
         let mut batches = Vec::new();
-        for (at, share) in self.shares.iter().enumerate() {
+        for (at, share) in self.quotas.iter().enumerate() {
             if share.is_open() {
-                let count = share.lacking().div_ceil(EXAMPLES).min(each);
+                let count = share.remaining().div_ceil(EXAMPLES).min(each);
                 batches.extend((share.batches..share.batches + count).map(|number| (at, number)));
             }
         }
@@ -225,26 +229,27 @@ impl Writer {
         &mut self,
         numbers: &[(usize, usize)],
     ) -> Result<Vec<(usize, GeneratedExample)>, String> {
-        let batch = |&(at, number): &(usize, usize)| Batch {
+        let batch = |&(at, number): &(usize, usize)| GenerationBatch {
             task: &self.task,
-            kind: &self.shares[at].kind,
+            kind: &self.quotas[at].kind,
             number,
         };
         let requests = numbers
             .iter()
             .map(|one| batch(one).request(self.max_tokens));
-        let (replies, error) = self.model.ask_all(requests);
+        let (replies, error) = self.model.complete_all(requests);
         self.report.count(&replies);
         error.map_or(Ok(()), Err)?;
-        let read = |(one, reply): (&(usize, usize), Reply)| (one.0, batch(one).read(&reply.text));
+        let read =
+            |(one, reply): (&(usize, usize), RemoteReply)| (one.0, batch(one).read(&reply.text));
         let read: Vec<_> = numbers.iter().zip(replies).map(read).collect();
         let mut new = Vec::new();
         for (at, examples) in read {
-            self.shares[at].batches += 1;
+            self.quotas[at].batches += 1;
             for example in examples {
                 match example {
                     Ok(example) if self.seen.insert(example.key()) => new.push((at, example)),
-                    Ok(_) => self.report.leave_out(Flaw::Repeated),
+                    Ok(_) => self.report.leave_out(RejectionReason::Duplicate),
                     Err(flaw) => self.report.leave_out(flaw),
                 }
             }
@@ -256,8 +261,8 @@ impl Writer {
     /// requests, this verifies no more examples than the quotas still need.
     fn check(&mut self, mut waiting: Vec<(usize, GeneratedExample)>) -> Result<(), String> {
         while !waiting.is_empty() {
-            waiting.retain(|(at, _)| self.shares[*at].lacking() > 0);
-            let mut lacking: Vec<usize> = self.shares.iter().map(Share::lacking).collect();
+            waiting.retain(|(at, _)| self.quotas[*at].remaining() > 0);
+            let mut lacking: Vec<usize> = self.quotas.iter().map(Quota::remaining).collect();
             let asked = waiting.extract_if(.., |(at, _)| {
                 let is_needed = lacking[*at] > 0;
                 lacking[*at] -= usize::from(is_needed);
@@ -267,16 +272,16 @@ impl Writer {
             let request = |(_, example): &(usize, GeneratedExample)| {
                 self.task.question(example).request(self.max_tokens)
             };
-            let (replies, error) = self.model.ask_all(asked.iter().map(request));
+            let (replies, error) = self.model.complete_all(asked.iter().map(request));
             self.report.count(&replies);
             for ((at, example), reply) in asked.iter().zip(&replies) {
                 if !self.task.agrees(example, &reply.text) {
-                    self.report.leave_out(Flaw::Disputed);
+                    self.report.leave_out(RejectionReason::Inconsistent);
                     continue;
                 }
                 self.add(example)?;
-                let share = &mut self.shares[*at];
-                (share.kept, share.fruitful) = (share.kept + 1, share.batches);
+                let share = &mut self.quotas[*at];
+                (share.kept, share.batches_at_last_success) = (share.kept + 1, share.batches);
                 self.report.kept += 1;
             }
             error.map_or(Ok(()), Err)?;

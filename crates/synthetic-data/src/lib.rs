@@ -15,6 +15,6 @@ mod lines;
 mod remote;
 mod task;
 
-pub use generator::{Writer, WriterReport};
-pub use remote::{Price, Question, RemoteModel, Reply};
-pub use task::Task;
+pub use generator::{GenerationReport, SyntheticDataGenerator};
+pub use remote::{Price, RemoteModel, RemotePrompt, RemoteReply};
+pub use task::GenerationTask;

@@ -47,15 +47,15 @@ impl Price {
 
 /// The messages and tools of a chat completion request.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Question {
+pub struct RemotePrompt {
     pub messages: Vec<Value>,
     pub tools: Vec<Value>,
 }
 
-impl Question {
+impl RemotePrompt {
     /// Builds the same conversation that training uses for this example. `system` is added if the
     /// example has no system message.
-    pub fn of(example: &Example, system: Option<&str>) -> Self {
+    pub fn from_example(example: &Example, system: Option<&str>) -> Self {
         let turn = |role: &str, content: &str| json!({"role": role, "content": content});
         let (mut messages, mut tools) = (Vec::new(), Vec::new());
         if let Some(chat) = &example.tool_chat {
@@ -98,7 +98,7 @@ impl Question {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Reply {
+pub struct RemoteReply {
     /// The response text. Tool calls are appended in `<tool_call>` tags, so that rewards can parse
     /// them.
     pub text: String,
@@ -115,7 +115,7 @@ pub struct RemoteModel {
     slots: usize,
     file: LineFile,
     /// The cached replies, keyed by a hash of the server and the request.
-    replies: Mutex<HashMap<String, Reply>>,
+    replies: Mutex<HashMap<String, RemoteReply>>,
 }
 
 impl RemoteModel {
@@ -132,9 +132,13 @@ impl RemoteModel {
 
     /// Sends the requests concurrently and returns the replies in order. After an error, no new
     /// requests are sent, and only the replies before the first missing one are returned.
-    pub fn ask_all(&self, requests: impl Iterator<Item = Value>) -> (Vec<Reply>, Option<String>) {
+    pub fn complete_all(
+        &self,
+        requests: impl Iterator<Item = Value>,
+    ) -> (Vec<RemoteReply>, Option<String>) {
         let requests: Vec<Value> = requests.collect();
-        let replies: Vec<OnceLock<Reply>> = requests.iter().map(|_| OnceLock::new()).collect();
+        let replies: Vec<OnceLock<RemoteReply>> =
+            requests.iter().map(|_| OnceLock::new()).collect();
         let (waiting, error) = (Mutex::new(requests.iter().zip(&replies)), OnceLock::new());
         let next = || {
             waiting
@@ -146,7 +150,7 @@ impl RemoteModel {
             while let Some((request, reply)) = next()
                 && error.get().is_none()
             {
-                match self.ask(request) {
+                match self.complete(request) {
                     Ok(new) => drop(reply.set(new)),
                     Err(new) => drop(error.set(new)),
                 }
@@ -157,7 +161,7 @@ impl RemoteModel {
         (replies.collect(), error.into_inner())
     }
 
-    fn ask(&self, request: &Value) -> Result<Reply, String> {
+    fn complete(&self, request: &Value) -> Result<RemoteReply, String> {
         let key = hex(&sha256(format!("{} {request}", self.server).as_bytes())[..16]);
         let replies = || self.replies.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(reply) = replies().get(&key) {
@@ -174,7 +178,7 @@ impl RemoteModel {
             ));
         }
         let tokens = |name: &str| answer["usage"][name].as_u64().unwrap_or(0);
-        let reply = Reply {
+        let reply = RemoteReply {
             text: text_with_calls(message),
             input_tokens: tokens("prompt_tokens"),
             output_tokens: tokens("completion_tokens"),

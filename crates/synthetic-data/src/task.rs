@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tina_data::{Example, ToolList};
 use tina_reward::{ReferenceAnswer, Verifier};
 
-use crate::Question;
+use crate::RemotePrompt;
 
 /// The target response if no function fits a request. A fixed sentence is easier to learn than
 /// varied ones.
@@ -14,17 +14,17 @@ pub(crate) const NO_FUNCTION: &str = "I have no function for that.";
 /// One in this many function-calling examples is a request that no function can serve.
 const WITHOUT_CALL: usize = 10;
 /// Maximum number of seed examples that are included in a prompt as few-shot examples.
-pub(crate) const SHOWN: usize = 12;
+pub(crate) const MAX_FEW_SHOT_EXAMPLES: usize = 12;
 /// Longer answers aren't treated as class labels.
 const LABEL_WORDS: usize = 4;
 
 /// The specification of the synthetic data to generate.
 #[derive(Clone, Debug)]
-pub struct Task {
+pub struct GenerationTask {
     /// The tools that generated requests should call. Without tools, examples imitate the seed
     /// rows.
     pub(crate) tools: ToolList,
-    pub(crate) given: Vec<GeneratedExample>,
+    pub(crate) seed_examples: Vec<GeneratedExample>,
     /// The names of the question field and the answer field, for datasets without tools.
     fields: [String; 2],
     /// Whether each output row must include the tool definitions, because there is no separate
@@ -84,12 +84,12 @@ impl GeneratedExample {
     }
 }
 
-impl Task {
+impl GenerationTask {
     /// Creates a task that generates requests for these tools.
-    pub fn of_tools(tools: ToolList) -> Self {
+    pub fn from_tools(tools: ToolList) -> Self {
         Self {
             tools,
-            given: Vec::new(),
+            seed_examples: Vec::new(),
             fields: ["question", "answer"].map(str::to_owned),
             rows_have_tools: false,
         }
@@ -97,16 +97,16 @@ impl Task {
 
     /// Creates a task that generates more examples like these seed examples. `fields` names their
     /// question and answer fields. `has_tools_file` is true if a separate file defines their tools.
-    pub fn of_rows(examples: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
+    pub fn from_examples(examples: &[Example], fields: [&str; 2], has_tools_file: bool) -> Self {
         let chat = examples.iter().find_map(|one| one.tool_chat.as_ref());
         let to_generated = |example: &Example| GeneratedExample {
-            messages: Question::of(example, None).messages,
+            messages: RemotePrompt::from_example(example, None).messages,
             answer: example.answer.text().to_owned(),
         };
         let mut task = Self {
-            given: examples.iter().map(to_generated).collect(),
+            seed_examples: examples.iter().map(to_generated).collect(),
             rows_have_tools: !has_tools_file,
-            ..Self::of_tools(chat.map(|chat| (*chat.tools).clone()).unwrap_or_default())
+            ..Self::from_tools(chat.map(|chat| (*chat.tools).clone()).unwrap_or_default())
         };
         if fields[0] != fields[1] {
             task.fields = fields.map(str::to_owned);
@@ -130,11 +130,16 @@ impl Task {
     /// Returns the distinct seed answers if they look like class labels, which are short and
     /// repeated. Otherwise the list is empty.
     pub(crate) fn labels(&self) -> Vec<&str> {
-        let labels: BTreeSet<&str> = self.given.iter().map(|one| one.answer.trim()).collect();
+        let labels: BTreeSet<&str> = self
+            .seed_examples
+            .iter()
+            .map(|one| one.answer.trim())
+            .collect();
         let are_short = labels
             .iter()
             .all(|one| one.split_whitespace().count() <= LABEL_WORDS);
-        let are_labels = are_short && labels.len() > 1 && 3 * labels.len() <= 2 * self.given.len();
+        let are_labels =
+            are_short && labels.len() > 1 && 3 * labels.len() <= 2 * self.seed_examples.len();
         if !are_labels {
             return Vec::new();
         }
@@ -142,7 +147,7 @@ impl Task {
     }
 
     /// Divides `rows` among the kinds of examples.
-    pub(crate) fn shares(&self, rows: usize) -> Vec<(ExampleKind, usize)> {
+    pub(crate) fn quotas(&self, rows: usize) -> Vec<(ExampleKind, usize)> {
         let call = |tool: &Value| ExampleKind::Call(tool["function"].clone());
         let label = |label: &str| ExampleKind::Label(label.to_owned());
         let (kinds, without_call): (Vec<ExampleKind>, _) = if self.has_tools() {
@@ -163,7 +168,7 @@ impl Task {
 
     /// Builds the verification prompt, which is the example without its answer. For tasks without
     /// tools, the seed rows are included as few-shot examples.
-    pub(crate) fn question(&self, example: &GeneratedExample) -> Question {
+    pub(crate) fn question(&self, example: &GeneratedExample) -> RemotePrompt {
         let mut messages = Vec::new();
         if !self.has_tools() {
             let mut rule = "Answer as in the examples, with the answer only.".to_owned();
@@ -171,15 +176,19 @@ impl Task {
                 rule += &format!(" It is one of: {}.", self.labels().join(", "));
             }
             messages.push(json!({"role": "system", "content": rule}));
-            let every = self.given.len().div_ceil(SHOWN).max(1);
-            for shown in self.given.iter().step_by(every) {
+            let every = self
+                .seed_examples
+                .len()
+                .div_ceil(MAX_FEW_SHOT_EXAMPLES)
+                .max(1);
+            for shown in self.seed_examples.iter().step_by(every) {
                 messages.push(json!({"role": "user", "content": shown.request()}));
                 messages.push(json!({"role": "assistant", "content": shown.answer}));
             }
         }
         messages.extend_from_slice(&example.messages);
         let tools = self.tools.functions().to_vec();
-        Question { messages, tools }
+        RemotePrompt { messages, tools }
     }
 
     /// Returns whether a reply to [`GenerationTask::question`] matches the example's answer, using
@@ -207,7 +216,7 @@ impl Task {
             return json!({question: prompt, answer: example.answer});
         }
         let answer = match serde_json::from_str::<Vec<Value>>(&example.answer) {
-            Ok(calls) if !calls.is_empty() => calling(calls),
+            Ok(calls) if !calls.is_empty() => tool_call_message(calls),
             _ => json!({"role": "assistant", "content": example.answer}),
         };
         let mut row = json!({"messages": ([&example.messages[..], &[answer]].concat())});
@@ -219,7 +228,7 @@ impl Task {
 }
 
 /// Builds an assistant message with these tool calls.
-pub(crate) fn calling(calls: Vec<Value>) -> Value {
+pub(crate) fn tool_call_message(calls: Vec<Value>) -> Value {
     let call = |(function, id)| json!({"id": format!("{id:09}"), "type": "function", "function": function});
     let calls: Value = calls.into_iter().zip(1..).map(call).collect();
     json!({"role": "assistant", "content": null, "tool_calls": calls})

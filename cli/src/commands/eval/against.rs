@@ -9,7 +9,7 @@ use tina_data::answer_kinds::AnswerKind;
 use tina_hub::OpenAiServer;
 use tina_reward::Verifier;
 use tina_run_state::statistics::{Estimate, mean_share};
-use tina_synthetic_data::{Price, Question, RemoteModel, Reply};
+use tina_synthetic_data::{Price, RemoteModel, RemotePrompt, RemoteReply};
 
 use crate::{Failure, words};
 
@@ -95,7 +95,7 @@ impl Baseline {
         let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
         let results = |suite: &SuiteExamples| {
             let requests = questions(suite).map(|one| one.request(max_tokens));
-            let (replies, error) = model.ask_all(requests);
+            let (replies, error) = model.complete_all(requests);
             if let Some(error) = error {
                 return Err(format!(
                     "--against: {error}. Run the same command again to resume"
@@ -107,7 +107,7 @@ impl Baseline {
                 let judged = self.judge.verify(reference, &reply.text, prompt);
                 correct.push(f64::from(judged.outcome.is_correct() == Some(true)));
             }
-            let mean = |of: &dyn Fn(&Reply) -> f64| {
+            let mean = |of: &dyn Fn(&RemoteReply) -> f64| {
                 replies.iter().map(of).sum::<f64>() / replies.len().max(1) as f64
             };
             let usd =
@@ -126,7 +126,7 @@ impl Baseline {
 
 /// Builds the remote model's prompts for a suite. Labels that a prompt doesn't list are appended,
 /// because only the fine-tuned model knows them from training.
-fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
+fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
     let examples = suite.problems.iter().map(|(example, _)| example);
     let references: Vec<_> = examples.map(|one| (&*one.prompt, &one.answer)).collect();
     let known = suite.answers.iter().map(|reference| ("", reference));
@@ -140,7 +140,7 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = Question> {
             let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
             example.prompt += &format!("\nAnswer with one of: {}.", labels.join(", "));
         }
-        Question::of(&example, system.as_deref())
+        RemotePrompt::from_example(&example, system.as_deref())
     })
 }
 

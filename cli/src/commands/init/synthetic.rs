@@ -10,7 +10,7 @@ use std::{
 
 use tina_data::{Source, ToolList};
 use tina_hub::OpenAiServer;
-use tina_synthetic_data::{Price, Task, Writer};
+use tina_synthetic_data::{GenerationTask, Price, SyntheticDataGenerator};
 
 use super::{Args, columns::Columns, draft};
 use crate::{Failure, run::same_command, words};
@@ -79,7 +79,10 @@ pub(super) fn tools_in(file: &str) -> Option<ToolList> {
 pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     let own = &args.writer;
     let (task, tools) = match tools_in(&args.problems) {
-        Some(tools) => (Task::of_tools(tools), Some(args.problems.clone())),
+        Some(tools) => (
+            GenerationTask::from_tools(tools),
+            Some(args.problems.clone()),
+        ),
         None => (task_of_rows(args)?, args.tools.clone()),
     };
     let [question, answer] = task.fields().map(|field| Some(field.to_owned()));
@@ -89,7 +92,8 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
         .with_timeout(Duration::from_secs(own.writer_timeout.into()));
     let file = &own.writer_out;
     let (rows, slots) = (own.writer_rows.get(), own.writer_slots.get());
-    let writer = Writer::open(task, server, file, rows, slots, own.writer_max_tokens)?;
+    let writer =
+        SyntheticDataGenerator::open(task, server, file, rows, slots, own.writer_max_tokens)?;
     let cost = |input: u64, output: u64| {
         let usd = own.writer_price.map(|price| price.usd(input, output));
         let usd = words::cost(", ", usd.unwrap_or(0.0));
@@ -128,7 +132,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     })
 }
 
-fn task_of_rows(args: &Args) -> Result<Task, Failure> {
+fn task_of_rows(args: &Args) -> Result<GenerationTask, Failure> {
     let source: Source = args.problems.parse()?;
     let columns = Columns::of(args, &source)?;
     let problems = draft::read(args, &source, &columns)?.problems;
@@ -137,14 +141,18 @@ fn task_of_rows(args: &Args) -> Result<Task, Failure> {
         return Err(format!("{file}: the file contains neither tools nor examples").into());
     }
     let fields = [columns.question.as_str(), &columns.answer];
-    Ok(Task::of_rows(&problems, fields, args.tools.is_some()))
+    Ok(GenerationTask::from_examples(
+        &problems,
+        fields,
+        args.tools.is_some(),
+    ))
 }
 
 fn stopped(failure: &str, file: &Path) -> String {
     format!(
         "data generation stopped: {failure}. The examples so far are kept, and the responses are cached in {}. \
              To resume, run the same command (the --writer options may change):\n  {}",
-        Writer::state_dir(file).display(),
+        SyntheticDataGenerator::state_dir(file).display(),
         same_command()
     )
 }
