@@ -234,7 +234,7 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     let again = |begun_with| {
         let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
         // `tina eval --against` asks another model these problems.
-        let problems = data.held_out_problems(&config, &renderer, 1).unwrap();
+        let problems = data.held_out_examples(&config, &renderer, 1).unwrap();
         let has_context = data.held_out(1)[0].text.contains("birds");
         assert_eq!(problems[0].0.prompt.contains("birds"), has_context);
         (data.digest(), has_context)

@@ -10,7 +10,7 @@ use ::parquet::{
 };
 use tina_config::{BadRows, RunConfig};
 use tina_coordinator::parse_config;
-use tina_data::{Filter, PromptTemplate, RowFormat, Source, read_problems};
+use tina_data::{Filter, PromptTemplate, RowFormat, Source, read_examples};
 use tina_model::{ChatMessage, ChatTemplate};
 use tina_remote_store::Manifest;
 use tina_reward::{MathConfig, ReferenceAnswer};
@@ -85,7 +85,7 @@ fn try_row_formats(path: &Path) -> Option<()> {
         },
         RowFormat::new("question", "answer", template("{question}")),
     ];
-    let read = formats.map(|format| read_problems(&source, &format, BadRows::Skip).is_ok());
+    let read = formats.map(|format| read_examples(&source, &format, BadRows::Skip).is_ok());
     read.contains(&true).then_some(())
 }
 

@@ -350,7 +350,7 @@ fn read_suite(
     let data = Dataset::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
     let problems = options
         .keeps_problems
-        .then(|| data.held_out_problems(run, renderer, limit));
+        .then(|| data.held_out_examples(run, renderer, limit));
     let kept = problems.transpose()?.map(|problems| SuiteExamples {
         name,
         problems,

@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_data::{
     DataError, Example, Fields, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
-    read_problem,
+    read_example,
     rows::{Row, field, text},
     scores_by_program,
 };
@@ -215,7 +215,7 @@ impl<'a> SuiteReader<'a> {
 
     fn example(&self, mut row: Row, line: usize) -> Result<Example, String> {
         if self.has_calls {
-            return read_problem(&row, None, line, &self.format);
+            return read_example(&row, None, line, &self.format);
         }
         let [question, answer] = field_names(&row, self.config, &self.fields)?;
         let mut format = self.format_of(question, answer);
@@ -231,7 +231,7 @@ impl<'a> SuiteReader<'a> {
             // The question now includes its choices, so they must not be added again.
             (has_choices, format.choice_answer) = (true, None);
         }
-        let mut example = read_problem(&row, None, line, &format)?;
+        let mut example = read_example(&row, None, line, &format)?;
         if let Some(id) = IDS.iter().find_map(|name| value(&row, name)) {
             example.id = id;
         }

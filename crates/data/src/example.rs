@@ -40,7 +40,7 @@ pub struct Example {
 }
 
 /// Converts a row to an example. `prefix` is prepended to the example's id.
-pub fn read_problem(
+pub fn read_example(
     row: &Row,
     prefix: Option<&str>,
     line: usize,
@@ -75,7 +75,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     } = format.parts.add_to(base, row, format.version)?;
     let by = format.choice_answer;
     let choices = by.and_then(|by| Some((by, Choices::of(row, format.version)?)));
-    let answers = gold_answers(row, format, choices.as_ref())?;
+    let answers = reference_answers(row, format, choices.as_ref())?;
     if let Some((_, choices)) = &choices {
         question += &choices.below(&question, format.template.fields());
     }
@@ -181,7 +181,7 @@ fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation
 
 /// Returns the reference answers of a row, any of which counts as correct. The list is empty if the
 /// row has no answer and no reward needs one.
-fn gold_answers(
+fn reference_answers(
     row: &Row,
     format: &RowFormat,
     choices: Option<&(ChoiceAnswer, Choices)>,

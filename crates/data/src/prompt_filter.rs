@@ -15,7 +15,7 @@ use super::{
     DataError, Example, Prompt, PromptRenderer, SourceReport, cache,
     packed::Packed,
     spec::{SourceSpec, Sources},
-    stream::stream_problems,
+    stream::stream_examples,
 };
 use tina_config::{BadRows, RunConfig};
 
@@ -159,7 +159,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             }
             Ok(())
         };
-        let read = stream_problems(&spec.source, &spec.format, bad_rows, &mut take)?;
+        let read = stream_examples(&spec.source, &spec.format, bad_rows, &mut take)?;
         Ok(Usable {
             prompts,
             report: read.report,

@@ -23,7 +23,7 @@ use super::{
     mixture::Mixture,
     packed::Packed,
     prompt_filter::{Note, Prepared},
-    read_problems,
+    read_examples,
     spec::{SourceSpec, Sources},
 };
 use tina_config::{BadRows, RunConfig, Shares};
@@ -295,7 +295,7 @@ impl Dataset {
 
     /// Returns the examples and system messages of the first `count` held-out prompts. This reads
     /// the sources again, because the dataset stores only rendered prompts.
-    pub fn held_out_problems(
+    pub fn held_out_examples(
         &self,
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
@@ -309,7 +309,7 @@ impl Dataset {
                 .prefix
                 .as_ref()
                 .map_or(String::new(), |name| format!("{name}/"));
-            for example in read_problems(&spec.source, &spec.format, BadRows::Skip)?.problems {
+            for example in read_examples(&spec.source, &spec.format, BadRows::Skip)?.examples {
                 if ids.contains(&*format!("{prefix}{}", example.id)) {
                     let text = renderer.render_as(&example, spec.system.as_deref())?.text;
                     by_text

@@ -10,7 +10,7 @@ use super::{
     SourceReport, arithmetic,
     choices::{are_shown, is_letter},
     error::list_bad_rows,
-    example::read_problem,
+    example::read_example,
     fields::first_rows_as,
     rows::{RawRow, Row, field, numbered},
     source::FileReading,
@@ -27,7 +27,7 @@ const BATCH: usize = 8192;
 #[derive(Clone, Debug, Default)]
 pub struct SourceExamples {
     /// The examples, in source order.
-    pub problems: Vec<Example>,
+    pub examples: Vec<Example>,
     /// Other fields that are included in the prompt.
     pub parts: Parts,
     /// Whether the prompts include the rows' multiple-choice options.
@@ -41,27 +41,24 @@ pub struct SourceExamples {
 ///
 /// With [`BadRows::Fail`], bad rows cause an error that lists the first five by file and line. A
 /// source without any valid row is always an error.
-pub fn read_problems(
+pub fn read_examples(
     source: &Source,
     format: &RowFormat,
     bad_rows: BadRows,
 ) -> Result<SourceExamples, DataError> {
     let mut examples = Vec::new();
-    let read = stream_problems(source, format, bad_rows, &mut |some, _| {
+    let read = stream_examples(source, format, bad_rows, &mut |some, _| {
         examples.extend(some);
         Ok(())
     })?;
-    Ok(SourceExamples {
-        problems: examples,
-        ..read
-    })
+    Ok(SourceExamples { examples, ..read })
 }
 
 /// A callback that receives batches of examples in order and updates the report.
 type Take<'a> = dyn FnMut(Vec<Example>, &mut SourceReport) -> Result<(), DataError> + 'a;
 
 /// Like [`read_examples`], but passes the examples to `take` in batches instead of returning them.
-pub(super) fn stream_problems(
+pub(super) fn stream_examples(
     source: &Source,
     format: &RowFormat,
     bad_rows: BadRows,
@@ -116,7 +113,7 @@ pub(super) fn stream_problems(
         tell_fields(&mut report, &format, &sample, &fields);
     }
     Ok(SourceExamples {
-        problems: Vec::new(),
+        examples: Vec::new(),
         parts: format.parts,
         has_choices: format.choice_answer.is_some(),
         report,
@@ -278,7 +275,7 @@ impl RowReader<'_> {
         let made = row.and_then(|row| {
             let keeps = self.keeps(&row);
             keeps
-                .then(|| read_problem(&row, prefix, line, self.format))
+                .then(|| read_example(&row, prefix, line, self.format))
                 .transpose()
         });
         match made {

@@ -125,7 +125,7 @@ impl ToolList {
                 "it isn't a valid call to an available tool; write name(argument=\"value\")"
                     .to_owned(),
             ),
-            Some(answer) => answer.check(self).map(|()| answer.into_gold(self)),
+            Some(answer) => answer.check(self).map(|()| answer.into_reference(self)),
             None if answer.is_string() => Ok(String::new()),
             None => Err(
                 "it must be text, or a list of tool calls with `name` and `arguments`".to_owned(),
@@ -247,7 +247,7 @@ impl ToolReader {
         }
         Ok(ToolRow {
             has_calls: matches!(answer, Some(Answer::Calls(_))) || messages.iter().any(has_calls),
-            answer: answer.map(|answer| answer.into_gold(&tools)),
+            answer: answer.map(|answer| answer.into_reference(&tools)),
             chat: ToolChat { tools, messages },
         })
     }

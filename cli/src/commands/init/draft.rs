@@ -11,7 +11,7 @@ use tina_data::{
     Example, PromptTemplate, RowFormat, Source, SourceExamples, ToolChat, ToolList, ToolReader,
     answer_kinds::AnswerKind,
     instruction::{asks_itself, instruction, subject},
-    read_problems,
+    read_examples,
 };
 use tina_model::TextModel;
 use tina_reward::ReferenceAnswer;
@@ -98,9 +98,9 @@ impl Draft {
         model: &TextModel,
     ) -> Result<Self, Failure> {
         let read = read(args, source, &columns)?;
-        let asks = asks_itself(read.problems.iter().map(|one| one.question.as_str()));
+        let asks = asks_itself(read.examples.iter().map(|one| one.question.as_str()));
         let subject = if asks { None } else { subject(&columns.answer) };
-        let references = read.problems.iter();
+        let references = read.examples.iter();
         let references: Vec<_> = references.map(|one| (&*one.prompt, &one.answer)).collect();
         let answers = if columns.has_tests {
             AnswerKind::Code
@@ -118,10 +118,10 @@ impl Draft {
         let thinks = template.contains("</think>") && !skips_thinking;
         let texts = references.iter().map(|(_, reference)| reference.text());
         let max_tokens = max_tokens(&answers, texts.clone(), thinks, model)?;
-        let prompt_tokens = longest_prompt(&read.problems, model)? + TEMPLATE_TOKENS;
+        let prompt_tokens = longest_prompt(&read.examples, model)? + TEMPLATE_TOKENS;
         let prompt_tokens = prompt_tokens.min(model.config.max_positions / 2);
         // Duplicate examples count once.
-        let examples: HashSet<&str> = read.problems.iter().map(|one| &*one.prompt).collect();
+        let examples: HashSet<&str> = read.examples.iter().map(|one| &*one.prompt).collect();
         let facts = DatasetStats {
             answers: &answers,
             count: examples.len(),
@@ -148,7 +148,7 @@ impl Draft {
             tools: (args.tools.as_deref())
                 .map(|file| from_folder_of(out, file))
                 .transpose()?,
-            has_one_tool_list: has_one_tool_list(&read.problems),
+            has_one_tool_list: has_one_tool_list(&read.examples),
             max_prompt_tokens: (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens),
             template,
             max_tokens,
@@ -340,7 +340,7 @@ pub(super) fn read(
         tools: Some(tool_reader(args)?),
         ..RowFormat::new(&columns.question, &columns.answer, template)
     };
-    Ok(read_problems(source, &format, BadRows::Skip)?)
+    Ok(read_examples(source, &format, BadRows::Skip)?)
 }
 
 /// Creates the reader for the rows' tool calls, with the tool list of `--tools` if there is one.

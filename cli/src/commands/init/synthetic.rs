@@ -135,7 +135,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
 fn task_of_rows(args: &Args) -> Result<GenerationTask, Failure> {
     let source: Source = args.problems.parse()?;
     let columns = Columns::of(args, &source)?;
-    let problems = draft::read(args, &source, &columns)?.problems;
+    let problems = draft::read(args, &source, &columns)?.examples;
     if problems.is_empty() {
         let file = &args.problems;
         return Err(format!("{file}: the file contains neither tools nor examples").into());

@@ -14,7 +14,7 @@ use parquet::{
 use super::*;
 use tina_config::BadRows;
 
-use crate::{PromptTemplate, RowFormat, read_problems, rows::field};
+use crate::{PromptTemplate, RowFormat, read_examples, rows::field};
 
 /// A typical pyarrow schema with nullable strings, numbers, a struct and a list.
 const SCHEMA: &str = "message schema {
@@ -152,9 +152,9 @@ fn problems_are_made_of_a_parquet_file() {
     let source = path.display().to_string().parse().expect("a source");
     let template = PromptTemplate::parse("{question} ({choices.0})").expect("a template");
     let mut format = RowFormat::new("problem", "extra.answer", template);
-    let read = read_problems(&source, &format, BadRows::Skip).expect("problems");
+    let read = read_examples(&source, &format, BadRows::Skip).expect("problems");
     assert_eq!(
-        (read.report.rows, read.report.bad, read.problems.len()),
+        (read.report.rows, read.report.bad, read.examples.len()),
         (9, 3, 6)
     );
     let row = &read.report.first_bad[0];
@@ -163,14 +163,14 @@ fn problems_are_made_of_a_parquet_file() {
         (2, true),
         "{row}"
     );
-    let second = &read.problems[2];
+    let second = &read.examples[2];
     assert_eq!(
         (&*second.id, &*second.prompt, second.answer.text()),
         ("4", "1 + 1? (a)", "2")
     );
 
     format.answer_field = "answer".to_owned();
-    let error = read_problems(&source, &format, BadRows::Fail).expect_err("no field");
+    let error = read_examples(&source, &format, BadRows::Fail).expect_err("no field");
     let error = error.to_string();
     assert!(
         error.contains("train.parquet:1: no field \"answer\"; the row has problem, level, share"),
@@ -213,8 +213,8 @@ fn labels_are_answered_by_their_names() {
     let references = |template: &str| {
         let template = PromptTemplate::parse(template).expect("a template");
         let format = RowFormat::new("problem", "level", template);
-        let read = read_problems(&source, &format, BadRows::Skip).expect("problems");
-        let references = read.problems.iter().map(|one| one.answer.text().to_owned());
+        let read = read_examples(&source, &format, BadRows::Skip).expect("problems");
+        let references = read.examples.iter().map(|one| one.answer.text().to_owned());
         references.collect::<Vec<_>>()
     };
     assert_eq!(references("{question}"), ["World", "Science"]);

@@ -14,7 +14,7 @@ fn read(name: &str, text: &str, fields: [&str; 2], version: ReaderVersion) -> So
         version,
         ..RowFormat::new(question, answer, PromptTemplate::field("question"))
     };
-    read_problems(&source, &format, BadRows::Fail).expect(text)
+    read_examples(&source, &format, BadRows::Fail).expect(text)
 }
 
 fn rows(row: &dyn Fn(usize) -> String) -> String {
@@ -57,7 +57,7 @@ fn question_and_answer_are_found_in_each_form() {
         ),
     ] {
         let read = read(name, &text, default, ReaderVersion::Current);
-        let first = &read.problems[0];
+        let first = &read.examples[0];
         assert_eq!((&*first.prompt, first.answer.text()), ("Soup 0", "good"), "{name}");
         let has_system = first.earlier.first().is_some_and(|turn| turn.content == "Be brief.");
         assert_eq!(has_system, name == "gemini.jsonl");
@@ -85,8 +85,8 @@ fn question_and_answer_are_found_in_each_form() {
         ),
     ] {
         let read = read(name, &text, unnamed, ReaderVersion::Current);
-        assert_eq!(read.problems[0].prompt, "Soup 0, or not", "{name}");
-        assert!(read.problems.len() >= 20, "{name}");
+        assert_eq!(read.examples[0].prompt, "Soup 0, or not", "{name}");
+        assert!(read.examples.len() >= 20, "{name}");
     }
 }
 
@@ -106,8 +106,8 @@ fn a_config_may_name_what_earlier_releases_called_the_columns() {
         ["Soup 0", "good"],
         ReaderVersion::WithParts,
     );
-    assert_eq!((today.problems.len(), named.problems.len()), (20, 19));
-    assert_eq!(named.problems, earlier.problems);
+    assert_eq!((today.examples.len(), named.examples.len()), (20, 19));
+    assert_eq!(named.examples, earlier.examples);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
     let science = r#"{"question": "What?", "support": "Soup is hot.", "correct_answer": "hot"}"#;
     let prompt = |version| {
         let read = read("p.jsonl", science, ["question", "answer"], version);
-        read.problems[0].prompt.clone()
+        read.examples[0].prompt.clone()
     };
     assert_eq!(prompt(ReaderVersion::Current), "Soup is hot.\n\nWhat?");
     assert_eq!(prompt(ReaderVersion::WithParts), "What?");
@@ -128,7 +128,7 @@ fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
     });
     let count = |version| {
         let read = read("p.jsonl", &marked, ["text", "label"], version);
-        (read.problems.len(), read.report.filtered)
+        (read.examples.len(), read.report.filtered)
     };
     assert_eq!(count(ReaderVersion::Current), (16, 4));
     assert_eq!(count(ReaderVersion::WithParts), (20, 0));
@@ -141,7 +141,7 @@ fn runs_of_earlier_releases_read_conversations_as_they_did() {
     let roles = |version| {
         let text = turns.replace('\n', "");
         let read = read("p.jsonl", &text, ["question", "answer"], version);
-        let turns = read.problems[0].earlier.iter();
+        let turns = read.examples[0].earlier.iter();
         turns.map(|turn| turn.role.clone()).collect::<Vec<_>>()
     };
     assert_eq!(
@@ -193,7 +193,7 @@ fn what_looks_wrong_is_named_with_a_command() {
         let read = read("p.csv", &table, ["said", "team"], ReaderVersion::Current);
         let all = read.report.warnings;
         let expected = (2, usize::from(!words.is_empty()));
-        assert_eq!((read.problems.len(), all.len()), expected, "{all:?}");
+        assert_eq!((read.examples.len(), all.len()), expected, "{all:?}");
         assert!(all.iter().all(|one| one.contains(words)), "{all:?}");
     }
 }

@@ -6,7 +6,7 @@ fn read_text(text: &str, format: &RowFormat, bad_rows: BadRows) -> Result<Source
     let path = folder.path().join("p.jsonl");
     std::fs::write(&path, text).expect("written");
     let source: Source = path.display().to_string().parse().expect("a source");
-    read_problems(&source, format, bad_rows).map_err(|error| error.to_string())
+    read_examples(&source, format, bad_rows).map_err(|error| error.to_string())
 }
 
 fn format(template: &str) -> RowFormat {
@@ -15,7 +15,7 @@ fn format(template: &str) -> RowFormat {
 }
 
 fn read(text: &str, template: &str) -> Result<Vec<Example>, String> {
-    read_text(text, &format(template), BadRows::Fail).map(|read| read.problems)
+    read_text(text, &format(template), BadRows::Fail).map(|read| read.examples)
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn nested_fields_are_found() {
     format.question_field = "q.text".to_owned();
     format.answer_field = "a.0".to_owned();
     let read = read_text(text, &format, BadRows::Fail).expect("rows");
-    let example = &read.problems[0];
+    let example = &read.examples[0];
     assert_eq!(example.prompt, "1 + 1? 1 or 2");
     assert_eq!(example.answer.text(), "2");
 }
@@ -55,8 +55,8 @@ fn the_gold_answer_has_a_template_and_is_found_inside_json_text() {
     format.answer_template = template;
     let text = text.replace('\n', " ");
     let read = read_text(&text, &format, BadRows::Fail).expect("rows");
-    assert_eq!(read.problems[0].prompt, "1/2 of 1?");
-    assert_eq!(read.problems[0].answer.text(), r"$\frac{1}{2}$ m");
+    assert_eq!(read.examples[0].prompt, "1/2 of 1?");
+    assert_eq!(read.examples[0].answer.text(), r"$\frac{1}{2}$ m");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn bad_rows_are_counted_shown_and_skipped_on_request() {
 
     let read = read_text(&text, &format("{question}"), BadRows::Skip).expect("good rows");
     assert_eq!(
-        (read.report.rows, read.report.bad, read.problems.len()),
+        (read.report.rows, read.report.bad, read.examples.len()),
         (15, 13, 2)
     );
     let lines: Vec<usize> = read.report.first_bad.iter().map(|row| row.line).collect();
@@ -144,7 +144,7 @@ fn filters_and_kinds_of_answers_leave_rows_out() {
     format.filter = vec![Filter::parse("level <= 5").expect("a filter")];
     format.answers = Answers::Number;
     let read = read_text(&text, &format, BadRows::Fail).expect("rows");
-    let questions: Vec<&str> = read.problems.iter().map(|p| p.question.as_str()).collect();
+    let questions: Vec<&str> = read.examples.iter().map(|p| p.question.as_str()).collect();
     assert_eq!(questions, ["2?", "4?"]);
     assert_eq!((read.report.filtered, read.report.unfit_answer), (1, 3));
 
@@ -165,23 +165,23 @@ fn files_of_a_range_are_read_in_order_and_their_rows_told_apart() {
     }
     let pattern = folder.path().join("p-{08..10}.jsonl");
     let source: Source = pattern.display().to_string().parse().expect("a source");
-    let read = read_problems(&source, &format("{question}"), BadRows::Fail).expect("rows");
+    let read = read_examples(&source, &format("{question}"), BadRows::Fail).expect("rows");
     let ids: Vec<&str> = read
-        .problems
+        .examples
         .iter()
         .map(|example| example.id.as_str())
         .collect();
     assert_eq!(ids, ["p-08:1", "p-09:1", "p-10:1"]);
-    assert_eq!(read.problems[2].question, "10?");
+    assert_eq!(read.examples[2].question, "10?");
 }
 
 #[test]
 fn a_file_that_is_not_there_is_named() {
     let source: Source = "/nowhere/p.jsonl".parse().expect("a source");
-    let error = read_problems(&source, &format("{question}"), BadRows::Skip).expect_err("no file");
+    let error = read_examples(&source, &format("{question}"), BadRows::Skip).expect_err("no file");
     assert!(error.to_string().starts_with("/nowhere/p.jsonl"), "{error}");
     let source: Source = "nobody/nothing".parse().expect("a source");
-    let error = read_problems(&source, &format("{question}"), BadRows::Skip).expect_err("no file");
+    let error = read_examples(&source, &format("{question}"), BadRows::Skip).expect_err("no file");
     assert!(error.to_string().contains("hf:ORG/NAME:PATH"), "{error}");
 }
 
@@ -200,7 +200,7 @@ fn a_gold_answer_may_be_made_of_the_row() {
     let template = |text: &str| PromptTemplate::parse(text).expect("a template");
     format.answer_template = template("${answer}$ {unit}");
     let read = read_text(text, &format, BadRows::Fail).expect("rows");
-    let example = &read.problems[0];
+    let example = &read.examples[0];
     assert_eq!(example.answer.text(), "$\\pi$ cm");
     assert_eq!(example.prompt, "x? (answer: \\pi)");
     format.answer_template = template("{nothing}");
@@ -236,10 +236,10 @@ fn pairs(files: &[(&str, &str)], source: &str) -> Result<Vec<(String, String)>, 
     let source: Source = source
         .parse()
         .map_err(|error: DataError| error.to_string())?;
-    let read = read_problems(&source, &RowFormat::default(), BadRows::Fail);
+    let read = read_examples(&source, &RowFormat::default(), BadRows::Fail);
     let examples = read
         .map_err(|error| error.to_string())?
-        .problems
+        .examples
         .into_iter();
     Ok(examples
         .map(|example| (example.question, example.answer.text().to_owned()))
@@ -324,7 +324,7 @@ fn conversations_are_prompts_with_what_was_said_before() {
         format!("{{\"conversations\": [{shared}], \"answer\": 5}}"),
     ] {
         let read = read_text(&row, &RowFormat::default(), BadRows::Fail).expect(&row);
-        let example = &read.problems[0];
+        let example = &read.examples[0];
         assert_eq!(
             (&*example.prompt, example.answer.text()),
             ("And 3 more?", "5"),
@@ -339,7 +339,7 @@ fn conversations_are_prompts_with_what_was_said_before() {
 fn any_of_several_answers_is_right() {
     let row = r#"{"question": "Largest city of the USA?", "answer": ["New York", "NYC"]}"#;
     let read = read_text(row, &RowFormat::default(), BadRows::Fail).expect("a row");
-    let answers: Vec<&str> = read.problems[0]
+    let answers: Vec<&str> = read.examples[0]
         .answer
         .each()
         .iter()
@@ -353,7 +353,7 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
     let rows = "{\"question\": \"Capital of France?\", \"choices\": [\"Rome\", \"Paris\"], \"answer\": 1}\n\
                 {\"question\": \"Capital of Italy?\", \"choices\": [\"Rome\", \"Paris\"], \"answer\": 0}\n";
     let read = read_text(rows, &RowFormat::default(), BadRows::Fail).expect("rows");
-    let example = &read.problems[0];
+    let example = &read.examples[0];
     assert_eq!(example.prompt, "Capital of France?\n\nA) Rome\nB) Paris");
     let judged = |text: &str| {
         let prompt = format!("user\n{}\nassistant\n", example.prompt);
@@ -381,16 +381,16 @@ fn commas_before_decimals_are_told_by_the_files_answers() {
         .expect("a file");
     std::fs::write(&file, table).expect("written");
     let source: Source = file.path().display().to_string().parse().expect("a source");
-    let read = read_problems(&source, &RowFormat::default(), BadRows::Fail).expect("rows");
+    let read = read_examples(&source, &RowFormat::default(), BadRows::Fail).expect("rows");
     assert!(read.report.decimal_comma);
-    let judgement = read.problems[1].answer.verify("It is 0.25.", None);
+    let judgement = read.examples[1].answer.verify("It is 0.25.", None);
     assert_eq!(judgement.outcome.is_correct(), Some(true));
 }
 
 /// Reads a single row with the default format.
 fn one(row: &str) -> (Example, SourceExamples) {
     let mut read = read_text(row, &RowFormat::default(), BadRows::Fail).expect(row);
-    (read.problems.remove(0), read)
+    (read.examples.remove(0), read)
 }
 
 #[test]
@@ -441,7 +441,7 @@ fn the_config_says_which_texts_stand_before_a_question() {
             template: PromptTemplate::parse(template).expect("a template"),
             ..RowFormat::default()
         };
-        read_text(row, &format, BadRows::Fail).map(|read| read.problems[0].prompt.clone())
+        read_text(row, &format, BadRows::Fail).map(|read| read.examples[0].prompt.clone())
     };
     assert_eq!(
         read(&["note"], "{question}").unwrap(),
@@ -455,11 +455,11 @@ fn the_config_says_which_texts_stand_before_a_question() {
         ..RowFormat::default()
     };
     let read = read_text(row, &named, BadRows::Fail).expect("a row");
-    assert_eq!(read.problems[0].prompt, "Is it? (Ice is cold.)");
+    assert_eq!(read.examples[0].prompt, "Is it? (Ice is cold.)");
     // A template without `{question}` gets no automatic context fields.
     let bare = row.replace("question", "problem");
     let read = read_text(&bare, &format("{problem}"), BadRows::Fail).expect("a row");
-    assert_eq!(read.problems[0].prompt, "Is it?");
+    assert_eq!(read.examples[0].prompt, "Is it?");
     assert_eq!(read.report.not_asked, ["context", "note"]);
 }
 
@@ -495,7 +495,7 @@ fn a_prompt_in_a_templates_marks_is_asked_through_the_models_own() {
         ..RowFormat::default()
     };
     let read = read_text(row, &plain, BadRows::Fail).expect("a row");
-    assert!(read.problems[0].prompt.starts_with("<|im_start|>user"));
+    assert!(read.examples[0].prompt.starts_with("<|im_start|>user"));
 }
 
 #[test]
@@ -528,12 +528,12 @@ fn a_gold_answer_is_needed_only_where_something_compares_with_it() {
         r#"{"prompt": "Write a sentence about the number 5.", "answer": null}"#,
     ] {
         let read = read_text(row, &format, BadRows::Fail).expect(row);
-        assert_eq!(read.problems[0].answer.text(), "");
+        assert_eq!(read.examples[0].answer.text(), "");
         read_text(row, &RowFormat::default(), BadRows::Fail).expect_err(row);
     }
     let row = r#"{"prompt": "1 + 1?", "answer": 2}"#;
     let read = read_text(row, &format, BadRows::Fail).expect(row);
-    assert_eq!(read.problems[0].answer.text(), "2");
+    assert_eq!(read.examples[0].answer.text(), "2");
 }
 
 #[test]
@@ -608,7 +608,7 @@ fn earlier_releases_asked_less() {
             ..RowFormat::default()
         };
         let read = read_text(&row, &format, BadRows::Fail).expect("a row");
-        let example = &read.problems[0];
+        let example = &read.examples[0];
         (example.prompt.clone(), example.earlier.len())
     };
     assert_eq!(
@@ -626,5 +626,5 @@ fn earlier_releases_asked_less() {
         ..RowFormat::default()
     };
     let read = read_text(&old, &format, BadRows::Fail).expect("a row");
-    assert_eq!(read.problems[0].prompt, "Which is 5?\n\nA) A)6\nB) B)5");
+    assert_eq!(read.examples[0].prompt, "Which is 5?\n\nA) A)6\nB) B)5");
 }

@@ -398,7 +398,7 @@ impl Answer {
     }
 
     /// Serializes the target as a reference answer, with arguments in schema order.
-    pub(super) fn into_gold(self, tools: &ToolList) -> String {
+    pub(super) fn into_reference(self, tools: &ToolList) -> String {
         let mut calls = match self {
             Self::Calls(calls) => calls,
             Self::Text(text) => return text,
