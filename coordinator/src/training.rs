@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tina_config::RunConfig;
-use tina_data::{Dataset, PromptRenderer, ReferenceReport, examples};
+use tina_data::{Dataset, PromptRenderer, ReferenceReport, sft_schedule};
 use tina_model::{ModelSource, TextModel};
 use tina_run_state::{
     folder::RunFolder,
@@ -106,7 +106,7 @@ pub fn run(
             let steps = config.run.steps;
             note(format!("data.epochs = {epochs}: run.steps = {steps}"));
         }
-        let examples = examples(&config, &text, &data, &measured.answers)?;
+        let examples = sft_schedule(&config, &text, &data, &measured.answers)?;
         let prepared = PreparedRun {
             fingerprint: journal::fingerprint(&config),
             config: Arc::new(config),

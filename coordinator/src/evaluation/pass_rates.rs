@@ -87,7 +87,13 @@ pub(crate) async fn measure(
             let best = journal.best_answers(ROUND, SAMPLES)?.into_iter();
             answers.extend(best.map(|best| {
                 let (tokens, is_right) = (best.tokens, best.correct);
-                (best.prompt, SftExample { tokens, is_right })
+                (
+                    best.prompt,
+                    SftExample {
+                        tokens,
+                        is_correct: is_right,
+                    },
+                )
             }));
         }
     }

@@ -85,7 +85,7 @@ pub use references::{ReferenceKind, ReferenceReport, UnverifiableReference};
 pub use render::PromptRenderer;
 pub use report::{DataReport, SourceReport, first_names};
 pub use set::{Dataset, Prompt};
-pub use sft::{SftExample, SftSchedule, answer_tokens, examples};
+pub use sft::{SftExample, SftSchedule, answer_tokens, sft_schedule};
 pub use source::{Source, SourceFile};
 pub use spec::scores_by_program;
 pub use stream::{SourceExamples, read_examples};

@@ -20,7 +20,7 @@ pub struct SftExample {
     pub tokens: Vec<u32>,
     /// False if rejection sampling found no correct completion for the prompt. Such an example
     /// doesn't contribute to the loss.
-    pub is_right: bool,
+    pub is_correct: bool,
 }
 
 /// The targets for each SFT step, in prompt order. This is empty if the steps train on their own
@@ -30,7 +30,7 @@ pub type SftSchedule = Vec<Vec<SftExample>>;
 /// Builds the targets for a run's SFT steps. `own` maps prompt tokens to completions that the model
 /// generated itself. Other prompts use the answer from the dataset. Fails if an example has no
 /// target, or if its target is longer than the completion limit.
-pub fn examples(
+pub fn sft_schedule(
     config: &RunConfig,
     model: &TextModel,
     data: &Dataset,
@@ -39,7 +39,9 @@ pub fn examples(
     let steps = 1..=config.sft.steps;
     let steps = steps.take_while(|step| config.is_offline_sft_step(*step));
     let chat = model.chat.as_ref();
-    let turn = chat.and_then(Turn::of_template).unwrap_or_default();
+    let turn = chat
+        .and_then(ResponseDelimiters::from_template)
+        .unwrap_or_default();
     let example = |prompt: &Prompt| {
         if let Some(own) = own.get(&prompt.tokens) {
             return Ok(own.clone());
@@ -60,7 +62,7 @@ pub fn examples(
             ))),
             _ => Ok(SftExample {
                 tokens,
-                is_right: true,
+                is_correct: true,
             }),
         }
     };
@@ -78,7 +80,10 @@ pub fn answer_tokens(
     answer: &str,
     prompt: &str,
 ) -> tina_model_files::Result<Vec<u32>> {
-    let turn = model.chat.as_ref().and_then(Turn::of_template);
+    let turn = model
+        .chat
+        .as_ref()
+        .and_then(ResponseDelimiters::from_template);
     turn.unwrap_or_default().tokens(model, answer, prompt)
 }
 
@@ -94,7 +99,7 @@ fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, Strin
     };
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
-    let solution = solution.map(|text| without_marks(&text));
+    let solution = solution.map(|text| strip_gsm8k_markup(&text));
     solution
         .filter(|text| !text.is_empty())
         .ok_or_else(|| format!("its row has no text in the field {field:?} (sft.solution_field)"))
@@ -123,7 +128,7 @@ fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
 
 /// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are
 /// dropped, and the final `####` line is rewritten as a sentence.
-fn without_marks(solution: &str) -> String {
+fn strip_gsm8k_markup(solution: &str) -> String {
     let mut text = String::new();
     let mut rest = solution.trim();
     while let Some((before, remainder)) = rest.split_once("<<") {
@@ -148,16 +153,16 @@ fn without_marks(solution: &str) -> String {
 /// The text that the chat template puts around an assistant response. It is empty without a chat
 /// template.
 #[derive(Debug, Default, PartialEq)]
-struct Turn {
+struct ResponseDelimiters {
     /// The text between the generation prompt and the response, such as a reasoning model's empty
     /// think block.
     before: String,
     after: String,
 }
 
-impl Turn {
+impl ResponseDelimiters {
     /// Finds the surrounding text by rendering a placeholder response.
-    fn of_template(template: &ChatTemplate) -> Option<Self> {
+    fn from_template(template: &ChatTemplate) -> Option<Self> {
         let unanswered = [turn("user", "?")];
         let answered = [turn("user", "?"), turn("assistant", ANSWER)];
         let prompt = template.render(&unanswered, true).ok()?;
@@ -226,7 +231,7 @@ mod tests {
     #[test]
     fn only_marks_of_a_calculator_are_left_out() {
         for text in ["1 << 4 is 16", "a <<b>> c", "#### 5\nand more", "plain"] {
-            assert_eq!(without_marks(text), text);
+            assert_eq!(strip_gsm8k_markup(text), text);
         }
     }
 
@@ -234,7 +239,7 @@ mod tests {
     fn a_turn_is_what_the_template_puts_around_an_answer() {
         let of = |template: &str| {
             let template = ChatTemplate::new(template, &[]).unwrap();
-            Turn::of_template(&template).unwrap()
+            ResponseDelimiters::from_template(&template).unwrap()
         };
         let turns = "{% for m in messages %}<{{ m.role }}>{{ m.content }}<end>\n{% endfor %}";
         let plain = of(&format!(

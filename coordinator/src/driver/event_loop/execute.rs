@@ -381,6 +381,6 @@ fn sft_completion(
     v1::TrainingCompletion {
         completion: Some(completion),
         reward: 1.0,
-        judged: example.is_right,
+        judged: example.is_correct,
     }
 }
