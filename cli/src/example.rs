@@ -27,7 +27,7 @@ impl UsageExample {
         config: &RunConfig,
         text: Option<&TextModel>,
     ) -> Self {
-        let template = QuestionTemplate::of(config).ok();
+        let template = QuestionTemplate::from_config(config).ok();
         let recorded = match (journal, text) {
             (Some(journal), Some(text)) if !config.has_environment() => {
                 recorded_message(journal, config, text)

@@ -95,7 +95,7 @@ pub fn run(
             data.keep_pass_rates(&measured.rates, range)?;
         }
         note(data.summary());
-        let references = ReferenceReport::of(&config, &data, false);
+        let references = ReferenceReport::new(&config, &data, false);
         if let Some(message) = references.complaint() {
             return Err(CoordinatorError::of_key("reward", &message));
         }

@@ -103,7 +103,7 @@ fn page(config: &RunConfig, data: &Dataset, tokenizer: &Tokenizer) -> Result<Pag
     let answers = if config.has_environment() {
         ReferenceReport::default()
     } else {
-        ReferenceReport::of(config, data, true)
+        ReferenceReport::new(config, data, true)
     };
     let per_step = f64::from(config.algorithm.prompts_per_step);
     Ok(Page {

@@ -135,7 +135,7 @@ impl Talk {
         if let Some(adapter) = policy.adapter {
             engine.load_adapter(PolicyAdapter::from_weights(0, adapter)?);
         }
-        let template = run.as_ref().map(QuestionTemplate::of).transpose();
+        let template = run.as_ref().map(QuestionTemplate::from_config).transpose();
         if let Err(reason) = &template {
             eprintln!(
                 "A question alone is not enough for this run: {reason}. Type the whole prompt, as `tina data` shows it."

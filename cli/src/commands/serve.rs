@@ -116,7 +116,10 @@ impl Usage {
                 body: json!({"model": model, "prompt": message, "max_tokens": config.max_completion_tokens()}),
             };
         }
-        let (rule, content) = match (&served.ask_as_trained, QuestionTemplate::of(config)) {
+        let (rule, content) = match (
+            &served.ask_as_trained,
+            QuestionTemplate::from_config(config),
+        ) {
             (_, Err(reason)) => (
                 format!(
                     "A question alone is not enough for this run: {reason}. Send the whole message, as in training:"
@@ -195,7 +198,7 @@ pub(super) fn load_run(
     let as_in_run = compute.as_in_run(&config);
     let (mut text, decoder, _) = as_in_run.load(&config.model.source, None, false)?;
     PromptRenderer::new(&config, &mut text)?;
-    let template = QuestionTemplate::of(&config).ok();
+    let template = QuestionTemplate::from_config(&config).ok();
     let mut improve = vec!["improve".into(), std::path::absolute(run)?.into()];
     improve.extend(compute.arguments().map(Into::into));
     improve.extend(model.map(|model| format!("--model={model}").into()));

@@ -81,7 +81,7 @@ impl GivenAnswers {
         let are_asked_for = asks_itself(questions.iter().map(|text| &**text));
         Self {
             are_asked_for,
-            kind: match AnswerKind::of(&references, are_asked_for) {
+            kind: match AnswerKind::detect(&references, are_asked_for) {
                 // Without reference answers, a reward program scores the completions.
                 _ if mostly(prompts, is_missing) => AnswerKind::Code,
                 kind => kind,

@@ -182,8 +182,8 @@ impl<'a> SuiteReader<'a> {
         template: PromptTemplate,
     ) -> Result<Self, DataError> {
         let sample = first_rows(files)?;
-        let fields = Fields::of_rows(&sample).with_labels(files);
-        let of_calls = RowFormat::of_calls(config, &sample, &fields)?;
+        let fields = Fields::from_rows(&sample).with_labels(files);
+        let of_calls = RowFormat::for_tool_calls(config, &sample, &fields)?;
         let has_calls = of_calls.is_some();
         let first = sample.first();
         let first = first.and_then(|row| field_names(row, config, &fields).ok());

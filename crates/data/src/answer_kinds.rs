@@ -46,7 +46,7 @@ impl AnswerKind {
     /// Detects the kind from pairs of a question and its reference answer, for rows without tests
     /// or a choices field. `asks` is true if the inputs are actual questions, and false if they are
     /// documents to classify or extract from.
-    pub fn of(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
+    pub fn detect(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
         let has_calls = |(_, reference): &(&str, &ReferenceAnswer)| {
             reference_function_names(reference.text()).is_some()
         };
@@ -210,7 +210,7 @@ mod tests {
             let examples = examples
                 .iter()
                 .map(|(question, reference)| (&**question, reference));
-            AnswerKind::of(&examples.collect::<Vec<_>>(), asks)
+            AnswerKind::detect(&examples.collect::<Vec<_>>(), asks)
         };
         let stars = |number: usize| ["10", "2", "5", "1"][number % 4].to_owned();
         let labels = ["1", "2", "5", "10"].map(str::to_owned).to_vec();
@@ -219,7 +219,7 @@ mod tests {
         let letters = |number: usize| ["A", "B", "C", "D"][number % 4].to_owned();
         let reference = ReferenceAnswer::read("B");
         let asked = [("Which is 5? (A) 4 (B) 5", &reference)];
-        assert_eq!(AnswerKind::of(&asked, true), AnswerKind::Choice);
+        assert_eq!(AnswerKind::detect(&asked, true), AnswerKind::Choice);
         // Letters are plain labels if the prompt doesn't list any choices.
         assert!(matches!(kind(&letters, true), AnswerKind::Labels(_)));
         assert!(matches!(kind(&letters, false), AnswerKind::Labels(_)));
@@ -241,7 +241,7 @@ mod tests {
             let examples = examples
                 .iter()
                 .map(|(question, reference)| (&**question, reference));
-            AnswerKind::of(&examples.collect::<Vec<_>>(), true)
+            AnswerKind::detect(&examples.collect::<Vec<_>>(), true)
         };
         let places = ["Yugoslavia", "Rome", "the Nile", "Dublin in 1916"];
         let classes = ["0", "1", "2", "3", "4", "5"].map(str::to_owned).to_vec();

@@ -32,7 +32,7 @@ impl File {
     ///
     /// The cache key includes the `Debug` output of [`RowFormat`](crate::RowFormat) and
     /// [`Source`](crate::Source), so renaming their fields invalidates the cache.
-    pub(super) fn of(
+    pub(super) fn for_sources(
         config: &RunConfig,
         sources: &Sources,
         renderer: &PromptRenderer<'_>,

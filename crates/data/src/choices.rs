@@ -69,7 +69,7 @@ impl Choices {
     /// Finds the choices of a row. The supported layouts are a list of strings, ARC's parallel
     /// lists of texts and labels, an object keyed by letter, a single string, one field per choice,
     /// a correct answer with separate distractors, and objects with ids.
-    pub(super) fn of(row: &Row, version: ReaderVersion) -> Option<Self> {
+    pub(super) fn from_row(row: &Row, version: ReaderVersion) -> Option<Self> {
         let (is_current, names) = match version {
             ReaderVersion::QuestionOnly | ReaderVersion::WithChoices => return Self::listed(row),
             ReaderVersion::WithParts => (false, &COLUMNS[..7]),
@@ -184,7 +184,7 @@ impl Choices {
     ) -> Option<ChoiceAnswer> {
         let pairs = rows.iter().filter_map(|row| {
             let answer = field(row, answer_field)?.into_owned();
-            Some((Self::of(row, version)?, answer))
+            Some((Self::from_row(row, version)?, answer))
         });
         let pairs: Vec<(Self, Value)> = pairs.collect();
         let (first, answer) = pairs.first()?;
@@ -211,7 +211,7 @@ impl Choices {
     /// Returns whether the template field `name` refers to the choices of these rows.
     pub(super) fn are_in(rows: &[Row], name: &str, version: ReaderVersion) -> bool {
         let own = name.split('.').next().unwrap_or(name);
-        let mut all = rows.iter().filter_map(|row| Self::of(row, version));
+        let mut all = rows.iter().filter_map(|row| Self::from_row(row, version));
         all.any(|choices| choices.fields[0] == own)
     }
 
@@ -407,7 +407,7 @@ mod tests {
         assert_eq!(by, Some(ChoiceAnswer::Index(1)));
         let row = rows(&[json!({"A": "Rome", "B": "Paris", "C": "", "right": "B"})]);
         assert_eq!(Choices::named_by(&row, "right"), Some(ChoiceAnswer::Label));
-        let correct = Choices::of(&row[0], ReaderVersion::Current)
+        let correct = Choices::from_row(&row[0], ReaderVersion::Current)
             .unwrap()
             .correct(&json!("B"), ChoiceAnswer::Label);
         assert_eq!(correct.unwrap(), ["B", "Paris"]);
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn choices_are_shown_once() {
         let row = json!({"choices": ["Rome", "Paris"]});
-        let choices = Choices::of(row.as_object().unwrap(), ReaderVersion::Current).unwrap();
+        let choices = Choices::from_row(row.as_object().unwrap(), ReaderVersion::Current).unwrap();
         let below = |question, template: &[&str]| choices.below(question, template.iter().copied());
         assert_eq!(
             below("Capital of France?", &["question"]),

@@ -150,7 +150,7 @@ pub(super) fn history(value: &Value, version: ReaderVersion) -> Option<Vec<ChatM
 
 impl Conversation {
     /// Creates a single-turn conversation.
-    pub(super) fn of(question: String) -> Self {
+    pub(super) fn from_question(question: String) -> Self {
         let earlier = Vec::new();
         Self { earlier, question }
     }

@@ -45,7 +45,7 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         }
         None => (SEPARATORS.to_vec(), 0),
     };
-    let layout = Layout::of(&start[skipped..], &separators);
+    let layout = Layout::detect(&start[skipped..], &separators);
     input.consume(skipped);
     let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
     let records = records.enumerate().skip(layout.first_data);

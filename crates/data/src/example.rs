@@ -66,7 +66,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
         key,
         |value| match conversation(value, format) {
             Some(conversation) => conversation.map(Some),
-            None => Ok(question(value).map(Conversation::of)),
+            None => Ok(question(value).map(Conversation::from_question)),
         },
     )?;
     let Conversation {
@@ -74,7 +74,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
         mut question,
     } = format.parts.add_to(base, row, format.version)?;
     let by = format.choice_answer;
-    let choices = by.and_then(|by| Some((by, Choices::of(row, format.version)?)));
+    let choices = by.and_then(|by| Some((by, Choices::from_row(row, format.version)?)));
     let answers = reference_answers(row, format, choices.as_ref())?;
     if let Some((_, choices)) = &choices {
         question += &choices.below(&question, format.template.fields());

@@ -125,12 +125,12 @@ pub(super) fn plain(name: &str) -> String {
 
 impl Fields {
     /// Detects the fields from a sample of rows.
-    pub fn of_rows(rows: &[Row]) -> Self {
-        Self::of_rows_as(rows, ReaderVersion::Current)
+    pub fn from_rows(rows: &[Row]) -> Self {
+        Self::from_rows_as(rows, ReaderVersion::Current)
     }
 
     /// Like [`Fields::from_rows`], for a specific reader version.
-    pub(super) fn of_rows_as(rows: &[Row], version: ReaderVersion) -> Self {
+    pub(super) fn from_rows_as(rows: &[Row], version: ReaderVersion) -> Self {
         let mut names: Vec<String> = Vec::new();
         for name in rows.iter().flat_map(Row::keys) {
             if !names.contains(name) {
@@ -255,7 +255,7 @@ mod tests {
 
     fn found(row: &str) -> (Option<String>, Option<String>) {
         let row = serde_json::from_str(row).unwrap();
-        let fields = Fields::of_rows(&[Row::new(), row]);
+        let fields = Fields::from_rows(&[Row::new(), row]);
         (fields.question, fields.answer)
     }
 

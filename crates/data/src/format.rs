@@ -103,13 +103,13 @@ impl RowFormat {
         if !sample.is_empty() {
             fields.complete(&mut format);
         }
-        format.tools = ToolReader::of_rows(sample, &format);
+        format.tools = ToolReader::detect(sample, &format);
         if format.tools.is_some() {
             return format;
         }
         let mut are_labels = false;
         if format.version >= ReaderVersion::WithParts {
-            format.parts = Parts::of(sample, &fields.names, &format);
+            format.parts = Parts::detect(sample, &fields.names, &format);
             let names = fields.labels.get(&format.answer_field).cloned();
             let names = names.unwrap_or_default();
             // Single-character class names are choice letters, not labels.
@@ -140,12 +140,12 @@ impl RowFormat {
 
     /// Returns the format for function-calling rows, or `None` if the run has no tools or the rows
     /// contain no tool calls.
-    pub fn of_calls(
+    pub fn for_tool_calls(
         config: &RunConfig,
         sample: &[Row],
         fields: &Fields,
     ) -> Result<Option<Self>, DataError> {
-        let Some(tools) = ToolReader::of_config(config)? else {
+        let Some(tools) = ToolReader::from_config(config)? else {
             return Ok(None);
         };
         let (data, template) = (&config.data, PromptTemplate::field("question"));
@@ -192,7 +192,9 @@ impl RowFormat {
         }
         let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
         let choices = if are_in_prompt {
-            sample.iter().find_map(|row| Choices::of(row, self.version))
+            sample
+                .iter()
+                .find_map(|row| Choices::from_row(row, self.version))
         } else {
             None
         };

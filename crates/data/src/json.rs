@@ -15,7 +15,7 @@ use super::{
     fields::is_question,
     nested,
     object::{exact, object_of_line},
-    rows::{RawRow, Rows, are_cells, of_lines},
+    rows::{RawRow, Rows, are_cells, from_lines},
     source::FileReading,
     tables,
     text::{Text, checked, is_blank},
@@ -92,7 +92,7 @@ fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, Da
     }
     let input = BufReader::new(Box::new(Cursor::new(start).chain(input)) as Box<_>);
     let version = how.version;
-    Ok(of_lines(input, name, move |number, line| {
+    Ok(from_lines(input, name, move |number, line| {
         RawRow::json(number, line, version)
     }))
 }
@@ -111,7 +111,7 @@ fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, D
         [one] if !is_list(one) => match wrapped(&text, inside(&text, one), name, version)? {
             Some(list) => {
                 let rows = inside(&text, &list).into_iter();
-                rows.map(|row| of_viewer(&text, &row).unwrap_or(row))
+                rows.map(|row| unwrap_viewer_row(&text, &row).unwrap_or(row))
                     .collect()
             }
             None => {
@@ -203,7 +203,7 @@ fn wrapped(
 }
 
 /// Unwraps a row in the format of the Hugging Face dataset viewer: `{"row_idx": …, "row": …}`.
-fn of_viewer(text: &[u8], row: &Range<usize>) -> Option<Range<usize>> {
+fn unwrap_viewer_row(text: &[u8], row: &Range<usize>) -> Option<Range<usize>> {
     let members = inside(text, row);
     let named = |name: &[u8]| {
         let mut pairs = members.chunks_exact(2);

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use serde_json::Value;
 
 use super::{
-    rows::{RawRow, Row, Rows, of_lines, place_name},
+    rows::{RawRow, Row, Rows, from_lines, place_name},
     text::{Text, checked},
 };
 
@@ -40,7 +40,7 @@ pub(super) fn are_in(start: &[u8]) -> bool {
 
 /// Reads each line as a row with the label in `column_1` and the text in `column_2`.
 pub(super) fn rows(input: Text, name: &str) -> Rows {
-    of_lines(input, name, |number, line| {
+    from_lines(input, name, |number, line| {
         RawRow::ready(number, row(&line))
     })
 }

@@ -17,7 +17,7 @@ const INSTANCES: &str = "instances";
 /// Splits a row into one row per question, each with a copy of the shared fields. Returns `None` if
 /// the row has only one question.
 pub(super) fn rows(row: &Row) -> Option<Vec<Row>> {
-    if Fields::of_rows(std::slice::from_ref(row))
+    if Fields::from_rows(std::slice::from_ref(row))
         .question
         .is_some()
     {

@@ -52,7 +52,7 @@ pub struct Parts {
 
 impl Parts {
     /// Detects these fields from a sample of rows, ignoring fields that `format` already uses.
-    pub fn of(sample: &[Row], names: &[String], format: &RowFormat) -> Self {
+    pub fn detect(sample: &[Row], names: &[String], format: &RowFormat) -> Self {
         let is_used = |name: &str| {
             let mut template = format.template.fields();
             format.question_field == name

@@ -50,7 +50,7 @@ impl Prepared {
         renderer: &PromptRenderer<'_>,
         note: &Note<'_>,
     ) -> Result<Self, DataError> {
-        let file = cache::File::of(config, sources, renderer)?;
+        let file = cache::File::for_sources(config, sources, renderer)?;
         if let Some(prepared) = file.as_ref().and_then(cache::File::read) {
             return Ok(prepared);
         }
@@ -174,7 +174,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         examples: &[Example],
         report: &mut SourceReport,
     ) -> Result<Vec<u32>, DataError> {
-        let keys: Vec<DedupKeys> = examples.par_iter().map(DedupKeys::of).collect();
+        let keys: Vec<DedupKeys> = examples.par_iter().map(DedupKeys::new).collect();
         let mut distinct: Vec<&Example> = Vec::with_capacity(examples.len());
         for (example, keys) in examples.iter().zip(&keys) {
             if self.held_out.contains(&keys.prompt) || self.held_out.contains(&keys.question) {
@@ -242,7 +242,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
 }
 
 impl DedupKeys {
-    fn of(example: &Example) -> Self {
+    fn new(example: &Example) -> Self {
         let key = |text: &str| {
             [0_u8, 1].map(|salt| {
                 let mut hasher = DefaultHasher::new();

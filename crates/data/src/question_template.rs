@@ -13,7 +13,7 @@ pub struct QuestionTemplate(PromptTemplate);
 impl QuestionTemplate {
     /// Returns the config's prompt template. Fails if a question alone isn't enough to build the
     /// run's prompt.
-    pub fn of(config: &RunConfig) -> Result<Self, String> {
+    pub fn from_config(config: &RunConfig) -> Result<Self, String> {
         if config.has_environment() {
             return Ok(Self(PromptTemplate::field("question")));
         }
@@ -94,7 +94,7 @@ mod tests {
         let text = format!(
             "[run]\nname = \"a\"\n[model]\nsource = \"b.gguf\"\n[data]\n{data}\n[[reward]]\nkind = \"numeric\""
         );
-        QuestionTemplate::of(
+        QuestionTemplate::from_config(
             &RunConfig::parse(&text, "test", Path::new("/"), &[], |_, _| ()).unwrap(),
         )
     }

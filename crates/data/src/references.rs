@@ -43,13 +43,13 @@ pub struct UnverifiableReference {
 impl ReferenceReport {
     /// Analyzes the reference answers of the training set, and of the held-out set if
     /// `with_held_out` is true.
-    pub fn of(config: &RunConfig, data: &Dataset, with_held_out: bool) -> Self {
-        Self::of_texts(&config.reward, data.references(with_held_out))
+    pub fn new(config: &RunConfig, data: &Dataset, with_held_out: bool) -> Self {
+        Self::from_texts(&config.reward, data.references(with_held_out))
     }
 
     /// Analyzes tuples of example id, reference answer and comma convention. Each distinct answer
     /// is parsed only once, because large datasets often have few distinct answers.
-    fn of_texts<'a>(
+    fn from_texts<'a>(
         rewards: &[Reward],
         references: impl Iterator<Item = (&'a str, &'a str, CommaStyle)>,
     ) -> Self {
@@ -175,7 +175,7 @@ mod tests {
         let references = numbers.iter().zip(answers);
         let references = references
             .map(|(number, reference)| (number.as_str(), *reference, CommaStyle::Unknown));
-        ReferenceReport::of_texts(&config.reward, references)
+        ReferenceReport::from_texts(&config.reward, references)
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub(super) fn numbered(rows: Vec<Row>) -> impl Iterator<Item = RawRow> {
 }
 
 /// Reads one row per line, numbered from 1. Blank lines and comments are skipped.
-pub(super) fn of_lines(
+pub(super) fn from_lines(
     input: Text,
     name: &str,
     read: impl Fn(usize, Vec<u8>) -> RawRow + 'static,

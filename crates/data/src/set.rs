@@ -77,7 +77,7 @@ impl Dataset {
         version: ReaderVersion,
         note: &Note<'_>,
     ) -> Result<Self, DataError> {
-        let sources = Sources::of(config, version)?;
+        let sources = Sources::from_config(config, version)?;
         let prepared = Prepared::read(config, &sources, renderer, note)?;
         let data = Self::split(config, &sources.train, prepared)?;
         Ok(Self { version, ..data })
@@ -304,7 +304,7 @@ impl Dataset {
         let prompts = self.held_out(count);
         let ids: HashSet<&str> = prompts.iter().map(|prompt| &*prompt.id).collect();
         let mut by_text = HashMap::new();
-        for spec in Sources::of(config, self.version)?.all() {
+        for spec in Sources::from_config(config, self.version)?.all() {
             let prefix = spec
                 .prefix
                 .as_ref()

@@ -97,7 +97,7 @@ impl FromStr for Source {
             ));
         }
         let file = |name: String| {
-            Format::of(&name).map_err(&bad)?;
+            Format::from_extension(&name).map_err(&bad)?;
             Ok(if name.starts_with("hf:") {
                 SourceFile::Hub(name.parse()?)
             } else {
@@ -184,7 +184,7 @@ impl SourceFile {
     /// Returns the class names of integer label columns, if the file's metadata has them.
     pub(super) fn labels(&self) -> Option<BTreeMap<String, Vec<String>>> {
         let path = self.path().ok()?;
-        if Format::of(&self.to_string()) != Ok(Format::Parquet) {
+        if Format::from_extension(&self.to_string()) != Ok(Format::Parquet) {
             return None;
         }
         parquet::labels(&path)
@@ -202,7 +202,8 @@ impl SourceFile {
     pub(super) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
         let path = self.path()?;
         let name = self.to_string();
-        let format = Format::of(&name).map_err(|message| DataError::source(&name, message))?;
+        let format =
+            Format::from_extension(&name).map_err(|message| DataError::source(&name, message))?;
         if format == Format::Parquet {
             return parquet::rows(&path, &name, wanted, how);
         }
@@ -245,7 +246,7 @@ pub(super) fn extension(path: &Path) -> String {
 impl Format {
     /// Chooses the format by file extension. Unknown extensions give `Json`, and the content is
     /// then checked for other text formats.
-    fn of(name: &str) -> Result<Self, String> {
+    fn from_extension(name: &str) -> Result<Self, String> {
         let extension = extension(Path::new(name));
         match extension.as_str() {
             "parquet" => Ok(Self::Parquet),

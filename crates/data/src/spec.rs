@@ -27,7 +27,10 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    pub(super) fn of(config: &RunConfig, version: ReaderVersion) -> Result<Self, DataError> {
+    pub(super) fn from_config(
+        config: &RunConfig,
+        version: ReaderVersion,
+    ) -> Result<Self, DataError> {
         let data = &config.data;
         let one = data.source.iter().map(|source| bare(source));
         let named = one.chain(data.sources.iter().cloned());
@@ -75,7 +78,7 @@ impl SourceSpec {
                 answer_field: or(&own.answer_field, &data.answer_field).clone(),
                 context_fields: context_fields.cloned(),
                 form_field: data.form_field.clone(),
-                tools: ToolReader::of_config(config)?,
+                tools: ToolReader::from_config(config)?,
                 version,
                 is_chat: data.chat,
                 // Older releases always rejected rows without a reference answer.

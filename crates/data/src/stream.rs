@@ -107,9 +107,12 @@ pub(super) fn stream_examples(
     report.decimal_comma = format.comma == CommaStyle::Decimal;
     report.asked_with = format.parts.asked();
     if !files.is_empty() && !format.is_task {
-        report
-            .warnings
-            .extend(warnings::of(&report.source, &format, &sample, &labels));
+        report.warnings.extend(warnings::for_source(
+            &report.source,
+            &format,
+            &sample,
+            &labels,
+        ));
         tell_fields(&mut report, &format, &sample, &fields);
     }
     Ok(SourceExamples {
@@ -135,7 +138,7 @@ fn sample(
 ) -> Result<(ReaderVersion, Vec<Row>, Fields), DataError> {
     let read = |version| {
         let rows = first_rows_as(files, version)?;
-        let fields = Fields::of_rows_as(&rows, version).with_labels(files);
+        let fields = Fields::from_rows_as(&rows, version).with_labels(files);
         let has_all = format.named().all(|name| fields.has(name));
         Ok::<_, DataError>((has_all, (version, rows, fields)))
     };

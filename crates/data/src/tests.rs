@@ -43,7 +43,7 @@ fn build_config(config: &RunConfig) -> Result<Dataset, DataError> {
 }
 
 fn prepare(config: &RunConfig, note: &(dyn Fn(String) + Sync)) -> Prepared {
-    let sources = Sources::of(config, ReaderVersion::Current).expect("sources");
+    let sources = Sources::from_config(config, ReaderVersion::Current).expect("sources");
     let mut model = model();
     let renderer = PromptRenderer::new(config, &mut model).expect("a renderer");
     Prepared::read(config, &sources, &renderer, note).expect("prompts")

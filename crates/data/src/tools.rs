@@ -136,8 +136,8 @@ impl ToolList {
 
 impl ToolReader {
     /// Returns a reader if the config defines tools or has a tool call reward.
-    pub(super) fn of_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
-        let given = ToolList::of_config(config)?;
+    pub(super) fn from_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
+        let given = ToolList::from_config(config)?;
         let wanted = config.has_tool_call_reward() || given.is_some();
         Ok(wanted.then(|| Self {
             rewards_calls: Some(config.has_tool_call_reward()),
@@ -156,7 +156,7 @@ impl ToolReader {
     /// Returns a reader if the sampled rows are function-calling data. Without tools or a tool call
     /// reward in the config, only conversations that contain tool calls are detected. Older
     /// releases skipped those rows, so the prompts of other datasets are unaffected.
-    pub(super) fn of_rows(rows: &[Row], format: &RowFormat) -> Option<Self> {
+    pub(super) fn detect(rows: &[Row], format: &RowFormat) -> Option<Self> {
         if !format.version.is_current() || !format.is_chat {
             return None;
         }

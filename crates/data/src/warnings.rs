@@ -65,8 +65,15 @@ impl Labels {
 }
 
 /// Returns the warnings for a source. `labels` holds the counts of its answers.
-pub(super) fn of(source: &str, format: &RowFormat, sample: &[Row], labels: &Labels) -> Vec<String> {
-    let mut warnings: Vec<String> = of_questions(source, format, sample).into_iter().collect();
+pub(super) fn for_source(
+    source: &str,
+    format: &RowFormat,
+    sample: &[Row],
+    labels: &Labels,
+) -> Vec<String> {
+    let mut warnings: Vec<String> = question_column_warning(source, format, sample)
+        .into_iter()
+        .collect();
     if format.answer_field == DECISION && decisions::are_in(sample) {
         warnings.push(format!(
             "the answers are an annotator's accept/reject decisions; to tell the model what to decide: tina init {source:?} --instruction \
@@ -95,7 +102,7 @@ pub(super) fn of(source: &str, format: &RowFormat, sample: &[Row], labels: &Labe
 }
 
 /// Returns a warning if the question column doesn't seem to contain questions.
-fn of_questions(source: &str, format: &RowFormat, sample: &[Row]) -> Option<String> {
+fn question_column_warning(source: &str, format: &RowFormat, sample: &[Row]) -> Option<String> {
     let texts = |name: &str| -> Vec<String> {
         let texts = sample.iter().map(|row| text(&*field(row, name)?));
         texts.flatten().collect()

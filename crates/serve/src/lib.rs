@@ -108,7 +108,7 @@ impl ChatFormat {
 
     /// Returns the format that a run uses for its prompts during training.
     pub fn of_run(config: &RunConfig, text: TextModel) -> Self {
-        let tools = ToolList::of_config(config).ok().flatten();
+        let tools = ToolList::from_config(config).ok().flatten();
         Self {
             sampling: SamplingParams {
                 // Decoding is constrained only if the request specifies a grammar.

@@ -130,7 +130,7 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
     let examples = suite.problems.iter().map(|(example, _)| example);
     let references: Vec<_> = examples.map(|one| (&*one.prompt, &one.answer)).collect();
     let known = suite.answers.iter().map(|reference| ("", reference));
-    let labels = match AnswerKind::of(&known.chain(references).collect::<Vec<_>>(), false) {
+    let labels = match AnswerKind::detect(&known.chain(references).collect::<Vec<_>>(), false) {
         AnswerKind::Labels(labels) => BTreeSet::from_iter(labels),
         _ => BTreeSet::new(),
     };

@@ -21,13 +21,14 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
         Some(chat) if config.data.chat => Turns::of(chat, &first_token(model)),
         _ => None,
     };
-    let question = QuestionTemplate::of(config).map_or(PROMPT.to_owned(), |own| own.ask(PROMPT));
+    let question =
+        QuestionTemplate::from_config(config).map_or(PROMPT.to_owned(), |own| own.ask(PROMPT));
     let prompt: Vec<String> = question.split(PROMPT).map(literal).collect();
     let prompt = prompt.join("{{ .Prompt }}");
     let template = turns
         .as_ref()
         .map_or_else(|| prompt.clone(), |turns| turns.template(&prompt));
-    let functions = ToolList::of_config(config).ok().flatten();
+    let functions = ToolList::from_config(config).ok().flatten();
     let with_tools = functions.and_then(|list| tools::template(model, list.functions()));
     // With tools, the chat template either omits its default system message or includes it in the
     // tool list.

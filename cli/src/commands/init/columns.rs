@@ -56,7 +56,7 @@ impl Columns {
             answer,
             chosen,
             ..
-        } = Fields::of_rows(&rows);
+        } = Fields::from_rows(&rows);
         let names: Vec<String> = names.iter().flat_map(|name| paths(&rows, name)).collect();
         let asserts = |name: &&&str| {
             let mut tests = rows.iter().filter_map(|row| row.get(**name));

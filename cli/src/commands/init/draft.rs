@@ -107,7 +107,7 @@ impl Draft {
         } else if read.has_choices {
             AnswerKind::Choice
         } else {
-            AnswerKind::of(&references, subject.is_none())
+            AnswerKind::detect(&references, subject.is_none())
         };
         let is_small = model.config.is_small();
         let own = || instruction(&answers, subject.as_deref(), !is_small);

@@ -60,7 +60,7 @@ impl Layout {
     }
 
     /// Detects the layout. If several separators fit equally well, the first one wins.
-    pub(super) fn of(start: &[u8], separators: &[u8]) -> Self {
+    pub(super) fn detect(start: &[u8], separators: &[u8]) -> Self {
         let splits = separators.iter().rev().map(|one| Split::by(start, *one));
         let best = splits.max_by_key(|split| {
             let first = split.first.map(Reverse);
@@ -90,7 +90,7 @@ impl Layout {
 
 impl Split {
     fn by(start: &[u8], separator: u8) -> Self {
-        let dialect = Dialect::of(start, separator);
+        let dialect = Dialect::detect(start, separator);
         let records = Records::new(start, dialect, Default::default());
         let records = records.take(ABOVE + SAMPLE).filter_map(Result::ok);
         let records: Vec<(usize, ByteRecord)> = records.collect();

@@ -41,7 +41,7 @@ struct Marks {
 
 impl Dialect {
     /// Detects the dialect from the start of the file.
-    pub(super) fn of(start: &[u8], separator: u8) -> Self {
+    pub(super) fn detect(start: &[u8], separator: u8) -> Self {
         let is_escaped =
             |three: &[u8]| three.starts_with(b"\\\"") && three[2].is_ascii_alphanumeric();
         // Classic Mac OS ends lines with a lone carriage return.

@@ -151,7 +151,7 @@ fn runs_of_earlier_releases_read_conversations_as_they_did() {
     assert_eq!(roles(ReaderVersion::WithParts), ["developer", "User", "ai"]);
     let preference = r#"{"prompt": "Soup?", "chosen": "good", "rejected": "bad"}"#;
     let row = serde_json::from_str(preference).expect("a row");
-    let answer = |version| Fields::of_rows_as(std::slice::from_ref(&row), version).answer;
+    let answer = |version| Fields::from_rows_as(std::slice::from_ref(&row), version).answer;
     assert_eq!(answer(ReaderVersion::Current).as_deref(), Some("chosen"));
     assert_eq!(answer(ReaderVersion::WithParts), None);
 }

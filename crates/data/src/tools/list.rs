@@ -25,7 +25,7 @@ pub struct ToolList {
 
 impl ToolList {
     /// Returns the tools in `data.tools`, which apply to all rows.
-    pub fn of_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
+    pub fn from_config(config: &RunConfig) -> Result<Option<Self>, DataError> {
         let Some(text) = &config.data.tools else {
             return Ok(None);
         };

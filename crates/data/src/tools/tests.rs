@@ -189,7 +189,7 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
         answer_field: "messages".to_owned(),
         ..RowFormat::default()
     };
-    let reader = ToolReader::of_rows(&[whole], &format).unwrap();
+    let reader = ToolReader::detect(&[whole], &format).unwrap();
     assert_eq!(reader.rewards_calls, Some(true));
 }
 
@@ -235,7 +235,7 @@ fn rows_with_calls_that_can_t_be_read_say_why() {
         question_field: "messages".to_owned(),
         ..RowFormat::default()
     };
-    let reader = ToolReader::of_rows(&[row.as_object().unwrap().clone()], &format).unwrap();
+    let reader = ToolReader::detect(&[row.as_object().unwrap().clone()], &format).unwrap();
     let error = reader
         .read(row.as_object().unwrap(), ["messages"; 2])
         .unwrap_err();

@@ -54,7 +54,7 @@ fn a_question_by_itself_is_asked_as_in_training_and_a_conversation_is_not_change
     let run = RunConfig::parse(run, "test", Path::new("/"), &[], |_, _| ()).unwrap();
     let mut served = served();
     served.ask_as_trained = Some(AskAsTrained {
-        template: QuestionTemplate::of(&run).unwrap(),
+        template: QuestionTemplate::from_config(&run).unwrap(),
         every_turn: false,
     });
     let user = |content: &str| json!({"role": "user", "content": content});
