@@ -11,7 +11,7 @@ use std::{
 
 use tina_proto::version::{Sha256, hex, sha256};
 
-use super::{DataError, PromptRenderer, prompt_filter::Prepared, spec::Sources};
+use super::{DataError, PromptRenderer, prompt_filter::PreparedPrompts, spec::Sources};
 use tina_config::RunConfig;
 
 /// Part of the cache key. Bump it when the conversion from rows to prompts or the file format
@@ -24,9 +24,9 @@ const LARGE: u64 = 1 << 20;
 
 /// A cache file, which holds a SHA-256 checksum followed by the prompts in MessagePack.
 #[derive(Debug)]
-pub(super) struct File(PathBuf);
+pub(super) struct CacheFile(PathBuf);
 
-impl File {
+impl CacheFile {
     /// Returns the cache file for these sources, or `None` if they are small or there is no cache
     /// directory.
     ///
@@ -85,7 +85,7 @@ impl File {
     }
 
     /// Returns the cached prompts, or `None` if the file is missing or corrupt.
-    pub(super) fn read(&self) -> Option<Prepared> {
+    pub(super) fn read(&self) -> Option<PreparedPrompts> {
         let content = fs::read(&self.0).ok()?;
         let (digest, prepared) = content.split_first_chunk()?;
         let is_whole = sha256(prepared) == *digest;
@@ -93,13 +93,13 @@ impl File {
     }
 
     /// Stores the prompts. A failure is only logged, because it merely slows down the next command.
-    pub(super) fn write(&self, prepared: &Prepared) {
+    pub(super) fn write(&self, prepared: &PreparedPrompts) {
         if let Err(error) = self.try_write(prepared) {
             tracing::info!(file = %self.0.display(), "the prompts are not cached: {error}");
         }
     }
 
-    fn try_write(&self, prepared: &Prepared) -> io::Result<()> {
+    fn try_write(&self, prepared: &PreparedPrompts) -> io::Result<()> {
         let prepared = rmp_serde::to_vec(prepared).map_err(io::Error::other)?;
         // MessagePack stores string lengths in 32 bits and would silently truncate longer ones.
         u32::try_from(prepared.len()).map_err(io::Error::other)?;

@@ -31,7 +31,7 @@ const WRONG: [&str; 4] = [
     "distractor",
     "incorrectchoice",
 ];
-/// Name prefixes of fields that hold one choice each, as in `A`, `option_a`, `Answer 1` or
+/// Name prefixes of fields that hold one choice each, as in `A`, `option_a`, `TargetResponse 1` or
 /// `ending0`.
 const COLUMNS: [&str; 8] = [
     "", "option", "op", "choice", "answer", "ending", "sol", "ans",
@@ -257,11 +257,11 @@ impl Choices {
 }
 
 /// The names of the fields that hold the choices, and the texts and labels of the choices.
-type Found = (Vec<String>, (Vec<String>, Vec<String>));
+type ChoiceFields = (Vec<String>, (Vec<String>, Vec<String>));
 
 /// Finds choices that are stored one per field. Each field name is a prefix from `before` followed
 /// by successive characters of one string in `marks`.
-fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<Found> {
+fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
     let named = |wanted: &str| row.iter().find(|(name, _)| plain(name) == wanted);
     before.iter().find_map(|before| {
         // Fields whose name is only a number aren't choices.
@@ -283,7 +283,7 @@ fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<Found> {
 
 /// Combines the correct choice with its distractors. They are sorted by text, so that the position
 /// doesn't leak the answer.
-fn with_wrong(row: &Row) -> Option<Found> {
+fn with_wrong(row: &Row) -> Option<ChoiceFields> {
     let named = |known: &[&str], name: &str| {
         let name = plain(name);
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == 's');

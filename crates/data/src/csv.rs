@@ -9,7 +9,7 @@ use csv::{ByteRecord, StringRecord};
 use serde_json::Value;
 use std::io::BufRead as _;
 
-use self::{layout::Layout, records::Records};
+use self::{layout::TableLayout, records::Records};
 use super::{
     DataError,
     rows::{RawRow, Row, Rows},
@@ -45,7 +45,7 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         }
         None => (SEPARATORS.to_vec(), 0),
     };
-    let layout = Layout::detect(&start[skipped..], &separators);
+    let layout = TableLayout::detect(&start[skipped..], &separators);
     input.consume(skipped);
     let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
     let records = records.enumerate().skip(layout.first_data);
@@ -66,7 +66,7 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
 pub(super) fn is_table(start: &[u8]) -> bool {
     let mut lines = start.split(|byte| *byte == b'\n').take(ABOVE);
     let is_json = |line: &[u8]| matches!(line.trim_ascii().first(), Some(b'{' | b'['));
-    !lines.any(is_json) && (is_tabbed(start) || Layout::is_even(start))
+    !lines.any(is_json) && (is_tabbed(start) || TableLayout::is_even(start))
 }
 
 /// Returns whether every non-empty line contains a tab.

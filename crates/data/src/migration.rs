@@ -4,7 +4,7 @@
 
 use tina_config::RunConfig;
 
-use super::{DataError, Dataset, PromptRenderer, prompt_filter::Note};
+use super::{DataError, Dataset, PromptRenderer, prompt_filter::ProgressCallback};
 
 /// A version of the conversion from rows to prompts. Add a version whenever a release produces
 /// different prompts from the same rows.
@@ -35,7 +35,7 @@ impl Dataset {
     pub fn read_again(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
-        note: &Note<'_>,
+        note: &ProgressCallback<'_>,
         begun_with: Option<&str>,
     ) -> Result<Self, DataError> {
         use ReaderVersion::{Current, QuestionOnly, WithChoices, WithParts};

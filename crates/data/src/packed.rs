@@ -9,7 +9,7 @@ use super::Prompt;
 
 /// Prompts stored column by column and accessed by index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Packed {
+pub(super) struct PackedPrompts {
     ids: Texts,
     texts: Texts,
     #[serde(rename = "golds")]
@@ -25,13 +25,13 @@ pub(super) struct Packed {
     /// The end offset of each prompt in `tokens`.
     ends: Vec<usize>,
     /// The token prefix that each prompt shares with an earlier prompt.
-    heads: Heads,
+    heads: SharedPrefixes,
 }
 
 /// Tracks shared prefixes so that they are stored only once. This matters for prompts that start
 /// with long tool definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Heads {
+struct SharedPrefixes {
     /// The start and end offsets of each item's shared prefix.
     heads: Vec<(usize, usize)>,
     /// The range of the most recent item that was stored in full.
@@ -41,7 +41,7 @@ struct Heads {
 /// Shorter prefixes aren't worth sharing.
 const SHARED: usize = 128;
 
-impl Heads {
+impl SharedPrefixes {
     /// Records an item that will be stored at `begin`, and whose first `same` elements match the
     /// most recent item stored in full. Returns the length of the prefix that the caller can omit.
     fn push(&mut self, begin: usize, length: usize, same: usize) -> usize {
@@ -64,7 +64,7 @@ fn same<T: PartialEq>(a: &[T], b: &[T]) -> usize {
 struct Texts {
     joined: String,
     ends: Vec<usize>,
-    heads: Heads,
+    heads: SharedPrefixes,
 }
 
 impl Texts {
@@ -99,7 +99,7 @@ fn start(ends: &[usize], at: usize) -> usize {
     at.checked_sub(1).map_or(0, |before| ends[before])
 }
 
-impl Packed {
+impl PackedPrompts {
     /// Appends a prompt and returns its index.
     pub(super) fn push(&mut self, prompt: &Prompt) -> u32 {
         self.ids.push(&prompt.id);
@@ -176,7 +176,7 @@ mod tests {
             .into_iter()
             .chain(["short".to_owned(), tools.clone()])
             .collect();
-        let mut packed = Packed::default();
+        let mut packed = PackedPrompts::default();
         for text in &texts {
             packed.push(&prompt(text.clone()));
         }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     DataError, Example, Prompt, PromptRenderer, SourceReport, cache,
-    packed::Packed,
+    packed::PackedPrompts,
     spec::{SourceSpec, Sources},
     stream::stream_examples,
 };
@@ -27,31 +27,31 @@ const NAMED: usize = 5;
 const MANY: usize = 50_000;
 
 /// A callback for messages about loading progress and skipped examples.
-pub(super) type Note<'a> = dyn Fn(String) + Sync + 'a;
+pub(super) type ProgressCallback<'a> = dyn Fn(String) + Sync + 'a;
 
 /// The tokenized prompts and the report of each source.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Prepared {
-    pub(super) packed: Packed,
+pub(super) struct PreparedPrompts {
+    pub(super) packed: PackedPrompts,
     /// The sources to train on.
-    pub(super) sources: Vec<Usable>,
+    pub(super) sources: Vec<SourcePrompts>,
     /// The separate held-out source, if there is one.
-    pub(super) held_out: Option<Usable>,
+    pub(super) held_out: Option<SourcePrompts>,
     /// The token length of every prompt that was rendered from the training sources.
     pub(super) lengths: Vec<u32>,
 }
 
-impl Prepared {
+impl PreparedPrompts {
     /// Loads all sources, or reuses the cached prompts of an earlier command with the same files,
     /// config and model. Progress is reported through `note`.
     pub(super) fn read(
         config: &RunConfig,
         sources: &Sources,
         renderer: &PromptRenderer<'_>,
-        note: &Note<'_>,
+        note: &ProgressCallback<'_>,
     ) -> Result<Self, DataError> {
-        let file = cache::File::for_sources(config, sources, renderer)?;
-        if let Some(prepared) = file.as_ref().and_then(cache::File::read) {
+        let file = cache::CacheFile::for_sources(config, sources, renderer)?;
+        if let Some(prepared) = file.as_ref().and_then(cache::CacheFile::read) {
             return Ok(prepared);
         }
         let mut prompt_filter = PromptFilter::new(config, renderer, note);
@@ -78,42 +78,46 @@ impl Prepared {
 }
 
 /// A 128-bit hash of a text. It is only compared within one load and never stored.
-type Key = [u64; 2];
+type TextHash = [u64; 2];
 
 /// The hashes of an example that deduplication compares.
 struct DedupKeys {
-    prompt: Key,
-    question: Key,
+    prompt: TextHash,
+    question: TextHash,
     answer: u64,
 }
 
 /// Deduplicates, renders and length-filters examples, one source at a time.
 struct PromptFilter<'a, 'm> {
     renderer: &'a PromptRenderer<'m>,
-    note: &'a Note<'a>,
+    note: &'a ProgressCallback<'a>,
     bad_rows: BadRows,
     /// The allowed prompt length in tokens.
     bounds: RangeInclusive<usize>,
     /// Hashes of the prompts and questions in the held-out source.
-    held_out: HashSet<Key>,
+    held_out: HashSet<TextHash>,
     /// Maps each prompt to the answer hash of its first example.
-    prompts: HashMap<Key, u64>,
+    prompts: HashMap<TextHash, u64>,
     /// Maps each question to the source index and answer hash of its first example.
-    questions: HashMap<Key, (usize, u64)>,
+    questions: HashMap<TextHash, (usize, u64)>,
     /// The token length of every rendered prompt.
     lengths: Vec<u32>,
-    packed: Packed,
+    packed: PackedPrompts,
 }
 
 /// The indices of a source's usable prompts, and its report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Usable {
+pub(super) struct SourcePrompts {
     pub(super) prompts: Vec<u32>,
     pub(super) report: SourceReport,
 }
 
 impl<'a, 'm> PromptFilter<'a, 'm> {
-    fn new(config: &RunConfig, renderer: &'a PromptRenderer<'m>, note: &'a Note<'a>) -> Self {
+    fn new(
+        config: &RunConfig,
+        renderer: &'a PromptRenderer<'m>,
+        note: &'a ProgressCallback<'a>,
+    ) -> Self {
         let longest = match config.data.max_prompt_tokens {
             // Environment tasks are never sent to the model directly, so they have no length limit.
             _ if config.has_environment() => usize::MAX,
@@ -129,7 +133,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             prompts: HashMap::new(),
             questions: HashMap::new(),
             lengths: Vec::new(),
-            packed: Packed::default(),
+            packed: PackedPrompts::default(),
         }
     }
 
@@ -147,7 +151,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
 
     /// Reads the source with index `number`. Usable prompts are kept in order, and the others are
     /// counted in the report.
-    fn read(&mut self, spec: &SourceSpec, number: usize) -> Result<Usable, DataError> {
+    fn read(&mut self, spec: &SourceSpec, number: usize) -> Result<SourcePrompts, DataError> {
         let bad_rows = self.bad_rows;
         let (mut prompts, mut seen, mut noted) = (Vec::new(), 0, Instant::now());
         let mut take = |examples: Vec<Example>, report: &mut SourceReport| {
@@ -160,7 +164,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
             Ok(())
         };
         let read = stream_examples(&spec.source, &spec.format, bad_rows, &mut take)?;
-        Ok(Usable {
+        Ok(SourcePrompts {
             prompts,
             report: read.report,
         })

@@ -21,8 +21,8 @@ use tina_reward::{CommaStyle, ReferenceAnswer};
 use super::{
     DataError, DataReport, Example, PromptRenderer, ReaderVersion, SourceReport,
     mixture::Mixture,
-    packed::Packed,
-    prompt_filter::{Note, Prepared},
+    packed::PackedPrompts,
+    prompt_filter::{PreparedPrompts, ProgressCallback},
     read_examples,
     spec::{SourceSpec, Sources},
 };
@@ -47,7 +47,7 @@ pub struct Prompt {
 /// The training and held-out prompts of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Dataset {
-    prompts: Arc<Packed>,
+    prompts: Arc<PackedPrompts>,
     /// Pools of training prompt indices. There is a single pool by default, one per source if
     /// sources have weights, and one per label with `data.balance_labels`.
     train: Vec<Vec<u32>>,
@@ -75,10 +75,10 @@ impl Dataset {
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
         version: ReaderVersion,
-        note: &Note<'_>,
+        note: &ProgressCallback<'_>,
     ) -> Result<Self, DataError> {
         let sources = Sources::from_config(config, version)?;
-        let prepared = Prepared::read(config, &sources, renderer, note)?;
+        let prepared = PreparedPrompts::read(config, &sources, renderer, note)?;
         let data = Self::split(config, &sources.train, prepared)?;
         Ok(Self { version, ..data })
     }
@@ -87,7 +87,7 @@ impl Dataset {
     fn split(
         config: &RunConfig,
         specs: &[SourceSpec],
-        prepared: Prepared,
+        prepared: PreparedPrompts,
     ) -> Result<Self, DataError> {
         let (seed, wanted) = (config.run.seed, config.data.held_out);
         let sources = prepared.sources.into_iter();
@@ -183,7 +183,7 @@ impl Dataset {
 
     /// Creates an evaluation-only dataset from these prompts.
     pub fn to_evaluate(prompts: &[Prompt]) -> Self {
-        let mut packed = Packed::default();
+        let mut packed = PackedPrompts::default();
         let held_out = prompts.iter().map(|prompt| packed.push(prompt)).collect();
         Self::over(Arc::new(packed), held_out)
     }
@@ -224,7 +224,7 @@ impl Dataset {
         (part(first), part(others))
     }
 
-    fn over(prompts: Arc<Packed>, held_out: Vec<u32>) -> Self {
+    fn over(prompts: Arc<PackedPrompts>, held_out: Vec<u32>) -> Self {
         Self {
             prompts,
             held_out,
@@ -455,7 +455,7 @@ fn key(tokens: &[u32]) -> u64 {
 }
 
 /// Groups prompts by their reference answer, ignoring case.
-fn by_label(prompts: &[u32], packed: &Packed) -> Vec<Vec<u32>> {
+fn by_label(prompts: &[u32], packed: &PackedPrompts) -> Vec<Vec<u32>> {
     let mut lists = BTreeMap::<String, Vec<u32>>::new();
     for prompt in prompts {
         let label = packed.reference(*prompt).trim().to_lowercase();

@@ -67,7 +67,7 @@ impl FileReading {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Format {
+enum DatasetFormat {
     Json,
     Table,
     Parquet,
@@ -97,7 +97,7 @@ impl FromStr for Source {
             ));
         }
         let file = |name: String| {
-            Format::from_extension(&name).map_err(&bad)?;
+            DatasetFormat::from_extension(&name).map_err(&bad)?;
             Ok(if name.starts_with("hf:") {
                 SourceFile::Hub(name.parse()?)
             } else {
@@ -184,7 +184,7 @@ impl SourceFile {
     /// Returns the class names of integer label columns, if the file's metadata has them.
     pub(super) fn labels(&self) -> Option<BTreeMap<String, Vec<String>>> {
         let path = self.path().ok()?;
-        if Format::from_extension(&self.to_string()) != Ok(Format::Parquet) {
+        if DatasetFormat::from_extension(&self.to_string()) != Ok(DatasetFormat::Parquet) {
             return None;
         }
         parquet::labels(&path)
@@ -202,9 +202,9 @@ impl SourceFile {
     pub(super) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
         let path = self.path()?;
         let name = self.to_string();
-        let format =
-            Format::from_extension(&name).map_err(|message| DataError::source(&name, message))?;
-        if format == Format::Parquet {
+        let format = DatasetFormat::from_extension(&name)
+            .map_err(|message| DataError::source(&name, message))?;
+        if format == DatasetFormat::Parquet {
             return parquet::rows(&path, &name, wanted, how);
         }
         let input = File::open(&path).and_then(|file| {
@@ -226,8 +226,10 @@ impl SourceFile {
         let start = input.fill_buf();
         let start = start.map_err(|error| DataError::unreadable(&name, error))?;
         match format {
-            Format::Json if labelled_lines::are_in(start) => Ok(labelled_lines::rows(input, &name)),
-            Format::Json if !csv::is_table(start) => json::rows(input, &name, how),
+            DatasetFormat::Json if labelled_lines::are_in(start) => {
+                Ok(labelled_lines::rows(input, &name))
+            }
+            DatasetFormat::Json if !csv::is_table(start) => json::rows(input, &name, how),
             _ => csv::rows(input, &name, how),
         }
     }
@@ -243,7 +245,7 @@ pub(super) fn extension(path: &Path) -> String {
     extension.to_string_lossy().to_lowercase()
 }
 
-impl Format {
+impl DatasetFormat {
     /// Chooses the format by file extension. Unknown extensions give `Json`, and the content is
     /// then checked for other text formats.
     fn from_extension(name: &str) -> Result<Self, String> {

@@ -14,7 +14,7 @@ use super::{
     fields::first_rows_as,
     rows::{RawRow, Row, field, numbered},
     source::FileReading,
-    warnings::{self, Labels},
+    warnings::{self, LabelCounts},
 };
 use tina_config::{Answers, BadRows};
 
@@ -55,14 +55,14 @@ pub fn read_examples(
 }
 
 /// A callback that receives batches of examples in order and updates the report.
-type Take<'a> = dyn FnMut(Vec<Example>, &mut SourceReport) -> Result<(), DataError> + 'a;
+type ExampleSink<'a> = dyn FnMut(Vec<Example>, &mut SourceReport) -> Result<(), DataError> + 'a;
 
 /// Like [`read_examples`], but passes the examples to `take` in batches instead of returning them.
 pub(super) fn stream_examples(
     source: &Source,
     format: &RowFormat,
     bad_rows: BadRows,
-    take: &mut Take<'_>,
+    take: &mut ExampleSink<'_>,
 ) -> Result<SourceExamples, DataError> {
     let files = source.files()?;
     let (version, sample, fields) = sample(&files, format)?;
@@ -83,7 +83,7 @@ pub(super) fn stream_examples(
     let filter_fields = format.filter.iter().map(|_| AtomicBool::default());
     let mut reader = RowReader {
         filter_fields: filter_fields.collect(),
-        labels: Labels::default(),
+        labels: LabelCounts::default(),
         format: &format,
         report: SourceReport {
             source: source.to_string(),
@@ -172,13 +172,13 @@ fn check_context_fields(
 struct RowReader<'a> {
     format: &'a RowFormat,
     report: SourceReport,
-    labels: Labels,
+    labels: LabelCounts,
     /// For each filter, whether any row so far had the filter's field.
     filter_fields: Vec<AtomicBool>,
 }
 
 /// The result of converting one row.
-enum Outcome {
+enum RowOutcome {
     Example(Example),
     Filtered,
     UnfitAnswer,
@@ -220,7 +220,7 @@ impl RowReader<'_> {
         prefix: Option<&str>,
         how: &FileReading,
         bad_rows: BadRows,
-        take: &mut Take<'_>,
+        take: &mut ExampleSink<'_>,
     ) -> Result<(), DataError> {
         let name = file.to_string();
         let mut rows = file.rows_as(&self.format.wanted(), how)?;
@@ -244,21 +244,21 @@ impl RowReader<'_> {
     /// Converts a batch of rows to examples in parallel, preserving their order.
     fn batch(&mut self, file: &str, prefix: Option<&str>, rows: Vec<RawRow>) -> Vec<Example> {
         let outcome = |row| self.outcome(file, prefix, row);
-        let outcomes: Vec<Outcome> = rows.into_par_iter().map(outcome).collect();
+        let outcomes: Vec<RowOutcome> = rows.into_par_iter().map(outcome).collect();
         let report = &mut self.report;
         report.rows += outcomes.len();
         let mut examples = Vec::with_capacity(outcomes.len());
         for outcome in outcomes {
             match outcome {
-                Outcome::Example(example) => {
+                RowOutcome::Example(example) => {
                     let is_bare = is_letter(example.answer.text()) && !are_shown(&example.prompt);
                     report.without_choices += usize::from(is_bare);
                     self.labels.add(&example);
                     examples.push(example);
                 }
-                Outcome::Filtered => report.filtered += 1,
-                Outcome::UnfitAnswer => report.unfit_answer += 1,
-                Outcome::Bad(row) => {
+                RowOutcome::Filtered => report.filtered += 1,
+                RowOutcome::UnfitAnswer => report.unfit_answer += 1,
+                RowOutcome::Bad(row) => {
                     report.bad += 1;
                     let shown = &mut report.first_bad;
                     let same = shown.iter().position(|other| other.message == row.message);
@@ -273,7 +273,7 @@ impl RowReader<'_> {
         examples
     }
 
-    fn outcome(&self, file: &str, prefix: Option<&str>, row: RawRow) -> Outcome {
+    fn outcome(&self, file: &str, prefix: Option<&str>, row: RawRow) -> RowOutcome {
         let (line, row) = row.parse();
         let made = row.and_then(|row| {
             let keeps = self.keeps(&row);
@@ -283,11 +283,11 @@ impl RowReader<'_> {
         });
         match made {
             Ok(Some(example)) if fits(&example.answer, self.format.answers) => {
-                Outcome::Example(example)
+                RowOutcome::Example(example)
             }
-            Ok(Some(_)) => Outcome::UnfitAnswer,
-            Ok(None) => Outcome::Filtered,
-            Err(message) => Outcome::Bad(BadRow {
+            Ok(Some(_)) => RowOutcome::UnfitAnswer,
+            Ok(None) => RowOutcome::Filtered,
+            Err(message) => RowOutcome::Bad(BadRow {
                 file: file.to_owned(),
                 line,
                 message,

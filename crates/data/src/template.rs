@@ -2,11 +2,11 @@
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PromptTemplate {
-    parts: Vec<Part>,
+    parts: Vec<TemplateSegment>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Part {
+enum TemplateSegment {
     Text(String),
     Field(String),
 }
@@ -36,18 +36,21 @@ impl PromptTemplate {
                         return Err("`{}` names no field; write `{{}}` for braces".to_owned());
                     }
                     if !text.is_empty() {
-                        parts.push(Part::Text(std::mem::take(&mut text)));
+                        parts.push(TemplateSegment::Text(std::mem::take(&mut text)));
                     }
-                    parts.push(Part::Field(field.trim().to_owned()));
+                    parts.push(TemplateSegment::Field(field.trim().to_owned()));
                 }
                 '}' => return Err("`}` without `{`; write `}}` for a brace".to_owned()),
                 _ => text.push(c),
             }
         }
         if !text.is_empty() {
-            parts.push(Part::Text(text));
+            parts.push(TemplateSegment::Text(text));
         }
-        if !parts.iter().any(|part| matches!(part, Part::Field(_))) {
+        if !parts
+            .iter()
+            .any(|part| matches!(part, TemplateSegment::Field(_)))
+        {
             return Err("it has no {field}: every prompt would be the same".to_owned());
         }
         Ok(Self { parts })
@@ -61,14 +64,14 @@ impl PromptTemplate {
     /// Creates a template that consists of a single placeholder.
     pub fn field(name: &str) -> Self {
         Self {
-            parts: vec![Part::Field(name.to_owned())],
+            parts: vec![TemplateSegment::Field(name.to_owned())],
         }
     }
 
     pub fn fields(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Text(_) => None,
-            Part::Field(name) => Some(name.as_str()),
+            TemplateSegment::Text(_) => None,
+            TemplateSegment::Field(name) => Some(name.as_str()),
         })
     }
 
@@ -80,19 +83,19 @@ impl PromptTemplate {
     /// Returns whether the template's literal text contains this word.
     pub(super) fn says(&self, word: &str) -> bool {
         self.parts.iter().any(|part| match part {
-            Part::Text(text) => text
+            TemplateSegment::Text(text) => text
                 .split(|c: char| !c.is_alphanumeric())
                 .any(|own| own == word),
-            Part::Field(_) => false,
+            TemplateSegment::Field(_) => false,
         })
     }
 
     /// Fills in the template, calling `field` for the text of each placeholder. The error is the
     /// name of the first missing field.
     pub fn fill(&self, field: impl Fn(&str) -> Option<String>) -> Result<String, String> {
-        let part = |part: &Part| match part {
-            Part::Text(text) => Ok(text.clone()),
-            Part::Field(name) => field(name).ok_or_else(|| name.clone()),
+        let part = |part: &TemplateSegment| match part {
+            TemplateSegment::Text(text) => Ok(text.clone()),
+            TemplateSegment::Field(name) => field(name).ok_or_else(|| name.clone()),
         };
         self.parts.iter().map(part).collect()
     }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use tina_config::{RunConfig, Shares};
 use tina_model_files::{ChatTemplate, ModelConfig, TextModel, Tokenizer};
 
-use super::{prompt_filter::Prepared, spec::Sources, *};
+use super::{prompt_filter::PreparedPrompts, spec::Sources, *};
 
 fn config(sets: &[&str]) -> RunConfig {
     let text = "[run]\nname = \"t\"\n[model]\nsource = \"hf:a/b\"\n\
@@ -42,11 +42,11 @@ fn build_config(config: &RunConfig) -> Result<Dataset, DataError> {
     Dataset::load(config, &PromptRenderer::new(config, &mut model())?)
 }
 
-fn prepare(config: &RunConfig, note: &(dyn Fn(String) + Sync)) -> Prepared {
+fn prepare(config: &RunConfig, note: &(dyn Fn(String) + Sync)) -> PreparedPrompts {
     let sources = Sources::from_config(config, ReaderVersion::Current).expect("sources");
     let mut model = model();
     let renderer = PromptRenderer::new(config, &mut model).expect("a renderer");
-    Prepared::read(config, &sources, &renderer, note).expect("prompts")
+    PreparedPrompts::read(config, &sources, &renderer, note).expect("prompts")
 }
 
 fn build(sets: &[&str]) -> Result<Dataset, DataError> {
@@ -504,7 +504,7 @@ fn prompts_come_out_of_the_cache_as_they_were_and_damage_is_noticed() {
     let folder = folder(&[("a", 30), ("b", 50)]);
     let config = several(folder.path(), TWO, &[]);
     let prepared = prepare(&config, &|_| {});
-    let file = cache::File::at(folder.path().join("cache/one"));
+    let file = cache::CacheFile::at(folder.path().join("cache/one"));
     assert!(file.read().is_none());
     file.write(&prepared);
     assert_eq!(file.read().expect("kept"), prepared);

@@ -27,7 +27,7 @@ use super::{
     rows::{Row, field, text},
 };
 pub use list::ToolList;
-use messages::{Answer, Dialogue, are_calls, message_text, up_to_call};
+use messages::{Dialogue, TargetResponse, are_calls, message_text, up_to_call};
 
 /// Names of the field with a row's tool definitions.
 const TOOLS: [&str; 3] = ["tools", "functions", "function"];
@@ -120,8 +120,8 @@ impl ToolList {
         let is_typed =
             text.ends_with(')') && text.split_once('(').is_some_and(|(name, _)| is_name(name));
         let listed = Value::from(format!("[{}]", text.replace(")\n", "), ")));
-        match Answer::read(if is_typed { &listed } else { answer }, self)? {
-            Some(Answer::Text(_)) if is_typed => Err(
+        match TargetResponse::read(if is_typed { &listed } else { answer }, self)? {
+            Some(TargetResponse::Text(_)) if is_typed => Err(
                 "it isn't a valid call to an available tool; write name(argument=\"value\")"
                     .to_owned(),
             ),
@@ -231,12 +231,12 @@ impl ToolReader {
         let tools = self.tools_for_row(row, dialogue.take_tools())?;
         let (mut messages, mut last) = dialogue.finish(&tools)?;
         let explicit_answer = match find(answer, &ANSWERS) {
-            Some((name, value)) if name != question => Answer::read(&value, &tools)?,
+            Some((name, value)) if name != question => TargetResponse::read(&value, &tools)?,
             _ => None,
         };
         let needs_call = self.rewards_calls == Some(true) && explicit_answer.is_none();
         if needs_call
-            && !matches!(last, Some(Answer::Calls(_)))
+            && !matches!(last, Some(TargetResponse::Calls(_)))
             && let Some((before, call)) = up_to_call(&messages)
         {
             (messages, last) = (before, Some(call));
@@ -246,7 +246,8 @@ impl ToolReader {
             answer.check(&tools)?;
         }
         Ok(ToolRow {
-            has_calls: matches!(answer, Some(Answer::Calls(_))) || messages.iter().any(has_calls),
+            has_calls: matches!(answer, Some(TargetResponse::Calls(_)))
+                || messages.iter().any(has_calls),
             answer: answer.map(|answer| answer.into_reference(&tools)),
             chat: ToolChat { tools, messages },
         })

@@ -22,13 +22,13 @@ const MAX_LONE: usize = 2;
 
 /// Counts each distinct answer, until there are too many for the answers to be labels.
 #[derive(Debug, Default)]
-pub(super) struct Labels {
+pub(super) struct LabelCounts {
     /// Maps each answer to its count and the id of its first example.
     counts: BTreeMap<String, (usize, String)>,
     examples: usize,
 }
 
-impl Labels {
+impl LabelCounts {
     pub(super) fn add(&mut self, example: &Example) {
         self.examples += 1;
         if self.counts.len() <= MAX_LABELS {
@@ -69,7 +69,7 @@ pub(super) fn for_source(
     source: &str,
     format: &RowFormat,
     sample: &[Row],
-    labels: &Labels,
+    labels: &LabelCounts,
 ) -> Vec<String> {
     let mut warnings: Vec<String> = question_column_warning(source, format, sample)
         .into_iter()

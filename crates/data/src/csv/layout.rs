@@ -28,7 +28,7 @@ const ROWS_PER_LABEL: usize = 3;
 const SENTENCE: usize = 6;
 
 /// The layout of a table, detected from the start of the file.
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     pub(super) dialect: Dialect,
     pub(super) names: StringRecord,
     /// Index of the table's first row, after any title.
@@ -40,7 +40,7 @@ pub(super) struct Layout {
 }
 
 /// The start of a table, parsed with one candidate separator.
-struct Split {
+struct CandidateSplit {
     dialect: Dialect,
     records: Vec<(usize, ByteRecord)>,
     /// Index of the first row that has several cells or a known question column name. This skips
@@ -52,21 +52,24 @@ struct Split {
     is_even: bool,
 }
 
-impl Layout {
+impl TableLayout {
     /// Returns whether some separator splits most lines into the same number of cells.
     pub(super) fn is_even(start: &[u8]) -> bool {
-        let mut splits = SEPARATORS.iter().map(|one| Split::by(start, *one));
+        let mut splits = SEPARATORS.iter().map(|one| CandidateSplit::by(start, *one));
         splits.any(|split| split.is_even && split.records.len() >= FEWEST_ALIKE)
     }
 
     /// Detects the layout. If several separators fit equally well, the first one wins.
     pub(super) fn detect(start: &[u8], separators: &[u8]) -> Self {
-        let splits = separators.iter().rev().map(|one| Split::by(start, *one));
+        let splits = separators
+            .iter()
+            .rev()
+            .map(|one| CandidateSplit::by(start, *one));
         let best = splits.max_by_key(|split| {
             let first = split.first.map(Reverse);
             (split.is_even, first, split.cells)
         });
-        let split = best.unwrap_or_else(|| Split::by(start, SEPARATORS[0]));
+        let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0]));
         let first = split.first.unwrap_or(0);
         let mut rows = split.records.into_iter().skip(first);
         let (above, names) = rows.next().unwrap_or_default();
@@ -88,7 +91,7 @@ impl Layout {
     }
 }
 
-impl Split {
+impl CandidateSplit {
     fn by(start: &[u8], separator: u8) -> Self {
         let dialect = Dialect::detect(start, separator);
         let records = Records::new(start, dialect, Default::default());

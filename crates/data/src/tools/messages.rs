@@ -43,7 +43,7 @@ pub(super) struct Dialogue {
 
 /// The expected response of the model.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Answer {
+pub(super) enum TargetResponse {
     Calls(Vec<Value>),
     Text(String),
 }
@@ -131,7 +131,10 @@ impl Dialogue {
 
     /// Splits the conversation into the prompt messages and the final assistant response. The
     /// response is `None` if the last message isn't from the assistant.
-    pub(super) fn finish(self, tools: &ToolList) -> Result<(Vec<Value>, Option<Answer>), String> {
+    pub(super) fn finish(
+        self,
+        tools: &ToolList,
+    ) -> Result<(Vec<Value>, Option<TargetResponse>), String> {
         let mut messages = Vec::with_capacity(self.turns.len());
         let mut last = None;
         let (mut ids, mut results) = (1.., 1..);
@@ -156,9 +159,9 @@ impl Dialogue {
             let (text, calls) = answer(role, &turn, &content, tools)?;
             if at + 1 == count {
                 last = Some(if calls.is_empty() {
-                    Answer::Text(text)
+                    TargetResponse::Text(text)
                 } else {
-                    Answer::Calls(calls)
+                    TargetResponse::Calls(calls)
                 });
                 continue;
             }
@@ -277,7 +280,7 @@ pub(super) fn are_calls(value: &Value) -> bool {
 
 /// If the messages end with tool results, returns the messages before the call that produced them,
 /// and that call as the target.
-pub(super) fn up_to_call(messages: &[Value]) -> Option<(Vec<Value>, Answer)> {
+pub(super) fn up_to_call(messages: &[Value]) -> Option<(Vec<Value>, TargetResponse)> {
     let results = messages
         .iter()
         .rev()
@@ -290,7 +293,7 @@ pub(super) fn up_to_call(messages: &[Value]) -> Option<(Vec<Value>, Answer)> {
     }
     let calls = call["tool_calls"].as_array()?;
     let calls = calls.iter().map(|call| call["function"].clone());
-    Some((before.to_vec(), Answer::Calls(calls.collect())))
+    Some((before.to_vec(), TargetResponse::Calls(calls.collect())))
 }
 
 /// Normalizes a tool call to `{"name": …, "arguments": {…}}`.
@@ -329,7 +332,7 @@ fn without_missing(mut truth: Value, tools: &ToolList) -> Value {
     truth
 }
 
-impl Answer {
+impl TargetResponse {
     /// Parses a separate answer field, which holds JSON tool calls, BFCL ground truth, or text that
     /// may contain tool calls. Returns `None` if the field is empty.
     pub(super) fn read(value: &Value, tools: &ToolList) -> Result<Option<Self>, String> {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{messages::message_text, opened};
 
-enum Part {
+enum ContentPart {
     Text(String),
     /// Reasoning is dropped, because chat templates omit it from earlier turns and rewards don't
     /// score it.
@@ -18,17 +18,22 @@ enum Part {
 /// the remaining content. A message with an unknown part, such as an image, is returned unchanged.
 pub(super) fn plain(turn: &Value) -> Vec<Value> {
     let parts = turn.get("parts").or_else(|| turn.get("content"));
-    let read = |parts: &Vec<Value>| parts.iter().map(Part::read).collect::<Option<Vec<_>>>();
+    let read = |parts: &Vec<Value>| {
+        parts
+            .iter()
+            .map(ContentPart::read)
+            .collect::<Option<Vec<_>>>()
+    };
     let Some(parts) = parts.and_then(Value::as_array).and_then(read) else {
         return vec![turn.clone()];
     };
     let (mut texts, mut calls, mut turns) = (Vec::new(), Vec::new(), Vec::new());
     for part in parts {
         match part {
-            Part::Text(text) => texts.push(text),
-            Part::Thought => {}
-            Part::Call(call) => calls.push(call),
-            Part::Result(text) => turns.push(json!({"role": "tool", "content": text})),
+            ContentPart::Text(text) => texts.push(text),
+            ContentPart::Thought => {}
+            ContentPart::Call(call) => calls.push(call),
+            ContentPart::Result(text) => turns.push(json!({"role": "tool", "content": text})),
         }
     }
     if turns.is_empty() || !texts.is_empty() {
@@ -42,7 +47,7 @@ pub(super) fn plain(turn: &Value) -> Vec<Value> {
     turns
 }
 
-impl Part {
+impl ContentPart {
     fn read(part: &Value) -> Option<Self> {
         let either = |names: [&str; 2]| names.into_iter().find_map(|name| part.get(name));
         if let Some(call) = either(["functionCall", "function_call"]) {
