@@ -36,7 +36,7 @@ impl UsageExample {
         };
         let Some(message) = recorded else {
             let question = "Your question".to_owned();
-            let message = template.map_or_else(|| question.clone(), |own| own.ask(&question));
+            let message = template.map_or_else(|| question.clone(), |own| own.apply(&question));
             return Self { message, question };
         };
         let question = template.as_ref().and_then(|own| own.question_in(&message));

@@ -96,7 +96,7 @@ pub fn run(
         }
         note(data.summary());
         let references = ReferenceReport::new(&config, &data, false);
-        if let Some(message) = references.complaint() {
+        if let Some(message) = references.error_message() {
             return Err(CoordinatorError::of_key("reward", &message));
         }
         let bad_rows = data.report().first_bad();

@@ -122,7 +122,7 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
         "\nWrote {name}. Derived from the model: {}",
         derived.join(", ")
     );
-    match ReferenceReport::new(&config, &dataset, false).complaint() {
+    match ReferenceReport::new(&config, &dataset, false).error_message() {
         Some(complaint) => {
             println!(
                 "The run can't start yet: {complaint}\nAfter that, start it with: tina up {name}"

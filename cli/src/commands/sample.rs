@@ -162,7 +162,7 @@ impl Talk {
     fn ask(&mut self, question: &str) -> Result<(), Failure> {
         let text = &self.format.text;
         let template = self.template.as_ref();
-        let question = template.map_or_else(|| question.to_owned(), |own| own.ask(question));
+        let question = template.map_or_else(|| question.to_owned(), |own| own.apply(question));
         let prompt = match &text.chat {
             Some(template) => {
                 self.messages.push(turn("user", &question));

@@ -136,7 +136,7 @@ impl Usage {
                 } else {
                     "A single-turn question"
                 };
-                let rule = match template.ask("{question}") {
+                let rule = match template.apply("{question}") {
                     words if words == "{question}" => "For example:".to_owned(),
                     words => {
                         format!(

@@ -8,7 +8,7 @@ use tina_config::RunConfig;
 use tina_data::{
     Prompt, PromptTemplate,
     answer_kinds::{AnswerKind, mostly},
-    instruction::{self, asks_itself, subject},
+    instruction::{self, are_questions, subject},
 };
 use tina_reward::Verifier;
 use tina_run_state::{
@@ -78,7 +78,7 @@ impl GivenAnswers {
         let references: Vec<_> = references
             .map(|(text, prompt)| (&**text, &prompt.reference))
             .collect();
-        let are_asked_for = asks_itself(questions.iter().map(|text| &**text));
+        let are_asked_for = are_questions(questions.iter().map(|text| &**text));
         Self {
             are_asked_for,
             kind: match AnswerKind::detect(&references, are_asked_for) {

@@ -102,7 +102,7 @@ pub async fn try_out(
     let load = move || training::load(&loading, None, &notes);
     let (text, data) = run_unless_stopped(&mut shutdown, load).await?;
     fill_unset(&mut config, &text, &data);
-    if let Some(message) = ReferenceReport::new(&config, &data, false).complaint() {
+    if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
         return Err(CoordinatorError::of_key("reward", &message));
     }
     let (measurement, _) = measurement(&config, &data);

@@ -71,7 +71,7 @@ impl AnswerKind {
             return Self::Labels(labels.clone());
         }
         if mostly(examples, |(question, reference)| {
-            stands_in(reference.text(), question)
+            occurs_in(reference.text(), question)
         }) {
             return Self::Extract;
         }
@@ -141,7 +141,7 @@ fn has_number(text: &str) -> bool {
 }
 
 /// Returns whether the answer occurs in the text, either as whole words or as an equal number.
-pub fn stands_in(answer: &str, text: &str) -> bool {
+pub fn occurs_in(answer: &str, text: &str) -> bool {
     if let Some(number) = number(answer) {
         let mut words = text.split(|c: char| !c.is_ascii_digit() && !".,".contains(c));
         return words.any(|word| self::number(word).as_ref() == Some(&number));
@@ -195,7 +195,7 @@ mod tests {
             ("2024-03-25", "On 2024-03-25, at noon", true),
             ("", "anything", false),
         ] {
-            assert_eq!(stands_in(answer, text), occurs, "{answer} in {text}");
+            assert_eq!(occurs_in(answer, text), occurs, "{answer} in {text}");
         }
     }
 

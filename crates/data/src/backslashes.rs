@@ -12,7 +12,7 @@ const COMMANDS: &str = "\
 /// Escapes the literal backslashes in a JSON text. A backslash is literal if it doesn't start a
 /// valid JSON escape, if it starts a known LaTeX command, or if `\b` or `\f` is followed by a
 /// letter.
-pub(super) fn doubled(text: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn escape_backslashes(text: &[u8]) -> Cow<'_, [u8]> {
     let (mut out, mut copied, mut at) = (Vec::new(), 0, 0);
     while let Some(next) = text[at..].iter().position(|byte| *byte == b'\\') {
         let mark = at + next;
@@ -24,7 +24,7 @@ pub(super) fn doubled(text: &[u8]) -> Cow<'_, [u8]> {
             // `\'` is valid in Python and JavaScript but not in JSON, so drop the backslash.
             out.extend_from_slice(&text[copied..mark]);
             copied = mark + 1;
-        } else if stands_for_itself(*letter, rest) {
+        } else if is_literal_backslash(*letter, rest) {
             out.extend_from_slice(&text[copied..=mark]);
             copied = mark;
         }
@@ -39,7 +39,7 @@ pub(super) fn doubled(text: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Returns whether the backslash before `letter` is literal. `rest` is the text after `letter`.
-fn stands_for_itself(letter: u8, rest: &[u8]) -> bool {
+fn is_literal_backslash(letter: u8, rest: &[u8]) -> bool {
     match letter {
         b'"' | b'\\' | b'/' => false,
         b'u' => rest.len() < 4 || !rest[..4].iter().all(u8::is_ascii_hexdigit),
@@ -71,7 +71,11 @@ mod tests {
             ),
             (r#""don\'t""#, r#""don't""#),
         ] {
-            assert_eq!(doubled(text.as_bytes()), fixed.as_bytes(), "{text}");
+            assert_eq!(
+                escape_backslashes(text.as_bytes()),
+                fixed.as_bytes(),
+                "{text}"
+            );
         }
         for correct in [
             r#""a\tb \"c\" \\frac \u00e9 \n- one\r\ntext\f""#,
@@ -79,7 +83,7 @@ mod tests {
             r"\",
         ] {
             assert!(
-                matches!(doubled(correct.as_bytes()), Cow::Borrowed(_)),
+                matches!(escape_backslashes(correct.as_bytes()), Cow::Borrowed(_)),
                 "{correct}"
             );
         }

@@ -18,9 +18,9 @@ use tina_config::RunConfig;
 /// changes.
 const VERSION: &str = "tina prompts 9\n";
 /// Maximum number of cache files. The oldest are deleted first.
-const KEPT: usize = 4;
+const MAX_CACHE_FILES: usize = 4;
 /// Smaller datasets are not cached.
-const LARGE: u64 = 1 << 20;
+const MIN_CACHED_BYTES: u64 = 1 << 20;
 
 /// A cache file, which holds a SHA-256 checksum followed by the prompts in MessagePack.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl CacheFile {
             }
         }
         let size: u64 = files.iter().map(|(.., size)| size).sum();
-        if size < LARGE {
+        if size < MIN_CACHED_BYTES {
             return Ok(None);
         }
         let Ok(cache_dir) = tina_model_files::cache_folder() else {
@@ -123,7 +123,7 @@ impl CacheFile {
             })
             .collect();
         all.sort();
-        let old = all.len().saturating_sub(KEPT);
+        let old = all.len().saturating_sub(MAX_CACHE_FILES);
         all.drain(..old)
             .try_for_each(|(_, path)| fs::remove_file(path))
     }

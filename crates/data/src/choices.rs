@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     ReaderVersion,
-    fields::plain,
+    fields::normalize_name,
     object::cell,
     rows::{Row, answers_as, field, text},
 };
@@ -23,9 +23,9 @@ const LISTS: [&str; 7] = [
     "answers",
 ];
 /// Names of the field with the correct choice, in datasets that store the distractors separately.
-const RIGHT: [&str; 4] = ["correctanswer", "rightanswer", "correctchoice", "answer"];
+const CORRECT_FIELDS: [&str; 4] = ["correctanswer", "rightanswer", "correctchoice", "answer"];
 /// Names of fields that hold distractors, either as a list or one per field.
-const WRONG: [&str; 4] = [
+const DISTRACTOR_FIELDS: [&str; 4] = [
     "incorrectanswer",
     "wronganswer",
     "distractor",
@@ -37,7 +37,7 @@ const COLUMNS: [&str; 8] = [
     "", "option", "op", "choice", "answer", "ending", "sol", "ans",
 ];
 /// Each choice needs a letter from A to Z.
-const MOST: usize = 26;
+const MAX_CHOICES: usize = 26;
 
 /// The choices of a multiple-choice row.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +77,9 @@ impl Choices {
         };
         let listed = |row: &Row| {
             LISTS.iter().find_map(|name| {
-                let (field, value) = row.iter().find(|(own, _)| plain(own) == plain(name))?;
+                let (field, value) = row
+                    .iter()
+                    .find(|(own, _)| normalize_name(own) == normalize_name(name))?;
                 let found = match value {
                     Value::String(list) => match cell(list) {
                         Some(value) => labelled(&value, is_current),
@@ -95,7 +97,7 @@ impl Choices {
         let by_letter = || {
             let first = row
                 .keys()
-                .filter_map(|name| Some(plain(name).strip_suffix('a')?.to_owned()));
+                .filter_map(|name| Some(normalize_name(name).strip_suffix('a')?.to_owned()));
             let before: Vec<String> = first.collect();
             let before: Vec<&str> = before.iter().map(String::as_str).collect();
             columns(row, &before, &["abcdefghij"]).filter(|(fields, _)| fields.len() > 2)
@@ -104,7 +106,7 @@ impl Choices {
             .or_else(by_field)
             .or_else(by_letter)
             .or_else(nested);
-        let (fields, (texts, labels)) = found.or_else(|| with_wrong(row))?;
+        let (fields, (texts, labels)) = found.or_else(|| with_distractors(row))?;
         let first = usize::from(fields.len() > 1 && fields[0].ends_with('1'));
         let plain = written::without_letters(&texts);
         let choices = Self::new(fields, plain.unwrap_or_else(|| texts.clone()), labels)?;
@@ -133,7 +135,7 @@ impl Choices {
         if labels.len() != texts.len() {
             labels = (0..texts.len()).map(|at| letter(at).to_string()).collect();
         }
-        (2..=MOST).contains(&texts.len()).then(|| Self {
+        (2..=MAX_CHOICES).contains(&texts.len()).then(|| Self {
             fields,
             written: texts.clone(),
             texts,
@@ -216,7 +218,11 @@ impl Choices {
     }
 
     /// Returns the letter and the text of the correct choice.
-    pub(super) fn correct(&self, answer: &Value, by: ChoiceAnswer) -> Result<[String; 2], String> {
+    pub(super) fn correct_choice(
+        &self,
+        answer: &Value,
+        by: ChoiceAnswer,
+    ) -> Result<[String; 2], String> {
         let place = self.place(answer, by).ok_or_else(|| {
             format!(
                 "the answer {answer} doesn't match any of the {} choices",
@@ -231,7 +237,7 @@ impl Choices {
 
     /// Formats the choices as a lettered list to append to the question. Returns an empty string if
     /// the question already lists them or `template` refers to their field.
-    pub(super) fn below<'a>(
+    pub(super) fn format_for_prompt<'a>(
         &self,
         question: &str,
         mut template: impl Iterator<Item = &'a str>,
@@ -262,7 +268,7 @@ type ChoiceFields = (Vec<String>, (Vec<String>, Vec<String>));
 /// Finds choices that are stored one per field. Each field name is a prefix from `before` followed
 /// by successive characters of one string in `marks`.
 fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
-    let named = |wanted: &str| row.iter().find(|(name, _)| plain(name) == wanted);
+    let named = |wanted: &str| row.iter().find(|(name, _)| normalize_name(name) == wanted);
     before.iter().find_map(|before| {
         // Fields whose name is only a number aren't choices.
         let marks = if before.is_empty() {
@@ -283,14 +289,16 @@ fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
 
 /// Combines the correct choice with its distractors. They are sorted by text, so that the position
 /// doesn't leak the answer.
-fn with_wrong(row: &Row) -> Option<ChoiceFields> {
+fn with_distractors(row: &Row) -> Option<ChoiceFields> {
     let named = |known: &[&str], name: &str| {
-        let name = plain(name);
+        let name = normalize_name(name);
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == 's');
         known.contains(&name)
     };
-    let correct = row.iter().find(|(name, _)| named(&RIGHT, name))?;
-    let wrong = row.iter().filter(|(name, _)| named(&WRONG, name));
+    let correct = row.iter().find(|(name, _)| named(&CORRECT_FIELDS, name))?;
+    let wrong = row
+        .iter()
+        .filter(|(name, _)| named(&DISTRACTOR_FIELDS, name));
     let fields: Vec<(&String, &Value)> = wrong.chain([correct]).collect();
     // Pin the reader version, so that only strings and lists of strings count as choices.
     let texts = fields.iter();
@@ -409,7 +417,7 @@ mod tests {
         assert_eq!(Choices::named_by(&row, "right"), Some(ChoiceAnswer::Label));
         let correct = Choices::from_row(&row[0], ReaderVersion::Current)
             .unwrap()
-            .correct(&json!("B"), ChoiceAnswer::Label);
+            .correct_choice(&json!("B"), ChoiceAnswer::Label);
         assert_eq!(correct.unwrap(), ["B", "Paris"]);
         assert_eq!(
             Choices::named_by(&rows(&[json!({"choices": names, "a": "Oslo"})]), "a"),
@@ -421,7 +429,9 @@ mod tests {
     fn choices_are_shown_once() {
         let row = json!({"choices": ["Rome", "Paris"]});
         let choices = Choices::from_row(row.as_object().unwrap(), ReaderVersion::Current).unwrap();
-        let below = |question, template: &[&str]| choices.below(question, template.iter().copied());
+        let below = |question, template: &[&str]| {
+            choices.format_for_prompt(question, template.iter().copied())
+        };
         assert_eq!(
             below("Capital of France?", &["question"]),
             "\n\nA) Rome\nB) Paris"

@@ -22,7 +22,7 @@ use super::{
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// Number of leading rows that are searched for the header.
-const ABOVE: usize = 10;
+const HEADER_SEARCH_ROWS: usize = 10;
 
 /// Markers that spreadsheets and pandas write for missing values.
 const NO_VALUES: [&[u8]; 8] = [
@@ -64,7 +64,7 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
 /// Detects a table in a file without a table extension. The text must not be JSON, and its lines
 /// must all contain a tab or mostly have the same number of cells.
 pub(super) fn is_table(start: &[u8]) -> bool {
-    let mut lines = start.split(|byte| *byte == b'\n').take(ABOVE);
+    let mut lines = start.split(|byte| *byte == b'\n').take(HEADER_SEARCH_ROWS);
     let is_json = |line: &[u8]| matches!(line.trim_ascii().first(), Some(b'{' | b'['));
     !lines.any(is_json) && (is_tabbed(start) || TableLayout::is_even(start))
 }

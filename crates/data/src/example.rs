@@ -77,7 +77,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     let choices = by.and_then(|by| Some((by, Choices::from_row(row, format.version)?)));
     let answers = reference_answers(row, format, choices.as_ref())?;
     if let Some((_, choices)) = &choices {
-        question += &choices.below(&question, format.template.fields());
+        question += &choices.format_for_prompt(&question, format.template.fields());
     }
     let fill = |template: &PromptTemplate, answer: Option<&String>, key: &str| {
         let filled = template.fill(|name| match name {
@@ -195,7 +195,7 @@ fn reference_answers(
         };
         match (choices, value.as_i64()) {
             (Some((by, choices)), _) => choices
-                .correct(value, *by)
+                .correct_choice(value, *by)
                 .map(|correct| Some(correct.to_vec())),
             (None, Some(number)) if !format.label_names.is_empty() => {
                 let place = usize::try_from(number).ok();

@@ -98,27 +98,27 @@ pub(super) fn first_rows_as(
 pub(super) fn is_question(name: &str) -> bool {
     QUESTIONS
         .split(' ')
-        .any(|known| plain(known) == plain(name))
+        .any(|known| normalize_name(known) == normalize_name(name))
 }
 
 /// Returns whether this is a common name of a question, answer or id field.
 pub(super) fn is_known(name: &str) -> bool {
-    let name = plain(name);
+    let name = normalize_name(name);
     let lists = [QUESTIONS, TEXTS, ANSWERS, VAGUE_ANSWERS, "id"];
     lists
         .iter()
-        .any(|list| list.split(' ').any(|known| plain(known) == name))
+        .any(|list| list.split(' ').any(|known| normalize_name(known) == name))
 }
 
 /// Returns whether this is a common name of a field with an input document.
 pub(super) fn is_text(name: &str) -> bool {
-    let name = plain(name);
-    name == "text" || TEXTS.split(' ').any(|known| plain(known) == name)
+    let name = normalize_name(name);
+    name == "text" || TEXTS.split(' ').any(|known| normalize_name(known) == name)
 }
 
 /// Normalizes a field name by lowercasing it and removing everything except letters, digits and
 /// dots.
-pub(super) fn plain(name: &str) -> String {
+pub(super) fn normalize_name(name: &str) -> String {
     let letters = name.chars().filter(|c| c.is_alphanumeric() || *c == '.');
     letters.flat_map(char::to_lowercase).collect()
 }
@@ -139,7 +139,9 @@ impl Fields {
         }
         let find = |known: &str, holds: &dyn Fn(&Row, &str) -> bool| {
             known.split(' ').find_map(|known| {
-                let same = names.iter().find(|name| plain(name) == plain(known));
+                let same = names
+                    .iter()
+                    .find(|name| normalize_name(name) == normalize_name(known));
                 let name = same.map_or(known, String::as_str);
                 let is_there = rows.iter().any(|row| holds(row, name));
                 is_there.then(|| name.to_owned())
@@ -179,7 +181,9 @@ impl Fields {
             .or_else(in_conversation)
             .or_else(label);
         // An `answers` list holds choices if another field selects one of them.
-        let several = answer.as_ref().filter(|name| plain(name) == "answers");
+        let several = answer
+            .as_ref()
+            .filter(|name| normalize_name(name) == "answers");
         let chosen = several.and_then(|_| find(VAGUE_ANSWERS, &holds_answer));
         let by = |name: &String| Choices::named_by_as(rows, name, version);
         let chosen = chosen.filter(|name| by(name).is_some());
@@ -231,7 +235,10 @@ impl Fields {
             let found = self.question.clone();
             format.question_field = found.unwrap_or(default.question_field);
             format.parts.input = if is_instruction(&format.question_field) {
-                self.names.iter().find(|name| plain(name) == INPUT).cloned()
+                self.names
+                    .iter()
+                    .find(|name| normalize_name(name) == INPUT)
+                    .cloned()
             } else {
                 None
             };

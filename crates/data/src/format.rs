@@ -116,7 +116,7 @@ impl RowFormat {
             are_labels = names.iter().any(|name| name.len() > 1);
             // If the template lists the class numbers, the model should answer with a number.
             let are_in_prompt =
-                (0..names.len()).all(|number| self.template.says(&number.to_string()));
+                (0..names.len()).all(|number| self.template.contains_word(&number.to_string()));
             format.label_names = if are_in_prompt { Vec::new() } else { names };
         }
         if format.version.is_current() {
@@ -186,7 +186,7 @@ impl RowFormat {
     }
 
     /// Returns the fields that are used in neither the prompt nor the reference answer.
-    pub(super) fn not_asked(&self, sample: &[Row], names: &[String]) -> Vec<String> {
+    pub(super) fn unused_fields(&self, sample: &[Row], names: &[String]) -> Vec<String> {
         if self.tools.is_some() {
             return Vec::new();
         }

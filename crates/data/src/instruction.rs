@@ -13,7 +13,7 @@ const YES_NO: &str = "0 1,no yes,n y,false true,f t,ja nein,non oui,no sí,no si
 
 /// Returns whether most inputs are actual questions, rather than documents to classify or extract
 /// from.
-pub fn asks_itself<'a>(questions: impl Iterator<Item = &'a str>) -> bool {
+pub fn are_questions<'a>(questions: impl Iterator<Item = &'a str>) -> bool {
     let asks = |text: &&str| {
         let end = text.trim_end_matches(|c: char| c.is_whitespace() || "\"')]_.".contains(c));
         end.ends_with(['?', '=', '？', '؟'])

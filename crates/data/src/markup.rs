@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 /// The markers before the role, between role and content, and after the content, for ChatML (Qwen
 /// and others), Llama 3, Gemma and Granite.
-const FORMS: [[&str; 3]; 4] = [
+const CHAT_MARKERS: [[&str; 3]; 4] = [
     ["<|im_start|>", "\n", "<|im_end|>"],
     ["<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"],
     ["<start_of_turn>", "\n", "<end_of_turn>"],
@@ -42,11 +42,14 @@ pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
     let text = text.trim_start();
     let begun = BEGINNINGS.iter().find_map(|mark| text.strip_prefix(mark));
     let text = begun.unwrap_or(text).trim_start();
-    if let Some([open, middle, close]) = FORMS.iter().find(|[open, ..]| text.starts_with(open)) {
+    if let Some([open, middle, close]) = CHAT_MARKERS
+        .iter()
+        .find(|[open, ..]| text.starts_with(open))
+    {
         let turns = text.split(open).skip(1);
         let turns: Option<Vec<_>> = turns.map(|turn| turn.split_once(middle)).collect();
         let Some(mut turns) = turns.filter(|turns| !turns.is_empty()) else {
-            return Some(Err(stays(open)));
+            return Some(Err(unparseable_markup_error(open)));
         };
         // Drop the generation prompt, which is an empty final message.
         let next = turns.pop_if(|(_, message_text)| message_text.trim().is_empty());
@@ -55,7 +58,7 @@ pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
                 .last()
                 .is_some_and(|(_, message_text)| !message_text.contains(close))
         {
-            return Some(Err(stays(open)));
+            return Some(Err(unparseable_markup_error(open)));
         }
         let turns = turns.into_iter().map(|(role, message_text)| {
             let message_text = message_text.split(close).next().unwrap_or(message_text);
@@ -64,10 +67,10 @@ pub(super) fn turns(text: &str) -> Option<Result<Value, String>> {
         return Some(Ok(turns.collect()));
     }
     let other = OTHERS.iter().find(|mark| text.starts_with(**mark))?;
-    Some(Err(stays(other)))
+    Some(Err(unparseable_markup_error(other)))
 }
 
-fn stays(mark: &str) -> String {
+fn unparseable_markup_error(mark: &str) -> String {
     format!(
         "the prompt begins with {mark}: it is already rendered with a chat template and can't be converted \
          to another one; set data.chat = false to use it unchanged"

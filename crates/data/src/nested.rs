@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{Fields, ReaderVersion, conversation::is_turn, fields::plain, rows::Row};
+use super::{Fields, ReaderVersion, conversation::is_turn, fields::normalize_name, rows::Row};
 
 /// Maximum nesting depth at which questions are found.
 const DEPTH: usize = 3;
@@ -65,7 +65,8 @@ fn below(row: &Row, depth: usize) -> Option<Vec<Row>> {
 }
 
 fn has_question(row: &Row) -> bool {
-    row.keys().any(|name| NAMES.contains(&plain(name).as_str()))
+    row.keys()
+        .any(|name| NAMES.contains(&normalize_name(name).as_str()))
 }
 
 /// Merges each object in a list with the other fields of the parent row.

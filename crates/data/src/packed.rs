@@ -39,13 +39,13 @@ struct SharedPrefixes {
 }
 
 /// Shorter prefixes aren't worth sharing.
-const SHARED: usize = 128;
+const MIN_SHARED_PREFIX: usize = 128;
 
 impl SharedPrefixes {
     /// Records an item that will be stored at `begin`, and whose first `same` elements match the
     /// most recent item stored in full. Returns the length of the prefix that the caller can omit.
     fn push(&mut self, begin: usize, length: usize, same: usize) -> usize {
-        let shared = if same < SHARED { 0 } else { same };
+        let shared = if same < MIN_SHARED_PREFIX { 0 } else { same };
         if shared == 0 {
             self.whole = (begin, begin + length);
         }
@@ -55,7 +55,7 @@ impl SharedPrefixes {
 }
 
 /// Returns the length of the common prefix of two slices.
-fn same<T: PartialEq>(a: &[T], b: &[T]) -> usize {
+fn common_prefix_len<T: PartialEq>(a: &[T], b: &[T]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
@@ -80,7 +80,7 @@ impl Texts {
     /// Appends a string, omitting a prefix that it shares with an earlier string.
     fn push_shared(&mut self, text: &str) {
         let (begin, end) = self.heads.whole;
-        let mut same = same(&self.joined.as_bytes()[begin..end], text.as_bytes());
+        let mut same = common_prefix_len(&self.joined.as_bytes()[begin..end], text.as_bytes());
         while !text.is_char_boundary(same) {
             same -= 1;
         }
@@ -109,7 +109,7 @@ impl PackedPrompts {
         self.grammars.push(&prompt.grammar);
         self.rows.push(prompt.row.as_deref().unwrap_or_default());
         let (begin, end) = self.heads.whole;
-        let same = same(&self.tokens[begin..end], &prompt.tokens);
+        let same = common_prefix_len(&self.tokens[begin..end], &prompt.tokens);
         let shared = (self.heads).push(self.tokens.len(), prompt.tokens.len(), same);
         self.tokens.extend(&prompt.tokens[shared..]);
         self.ends.push(self.tokens.len());

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{
     ReaderVersion, RowFormat,
     conversation::{Conversation, history, turn},
-    fields::{is_text, plain},
+    fields::{is_text, normalize_name},
     rows::{Row, field, text},
 };
 
@@ -35,7 +35,7 @@ const IMAGE_MARK: &str = "<image>";
 
 /// Minimum number of words in a context or system message, because the same field names are also
 /// used for numbers and labels.
-const FEWEST_WORDS: usize = 2;
+const MIN_WORDS: usize = 2;
 
 /// The fields of a source that are included in the prompt along with the question.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,13 +62,13 @@ impl Parts {
         let has_words = |name: &String| {
             let texts = sample.iter().filter_map(|row| context(&*field(row, name)?));
             let mut lengths = texts.map(|text| text.split_whitespace().count());
-            lengths.any(|words| words >= FEWEST_WORDS)
+            lengths.any(|words| words >= MIN_WORDS)
         };
         let free = || names.iter().filter(|name| !is_used(name));
         let has_question = format.template.has_question();
         let named = |known: &'static str| {
             free().filter(move |name| {
-                let name = plain(name);
+                let name = normalize_name(name);
                 let one = name.trim_end_matches('s');
                 known.split(' ').any(|known| known == name || known == one)
             })
@@ -119,7 +119,7 @@ impl Parts {
     }
 
     /// Returns the fields that are included in the prompt.
-    pub(super) fn asked(&self) -> Vec<String> {
+    pub(super) fn prompt_fields(&self) -> Vec<String> {
         let asked = self.fields().filter(|name| !self.media.contains(name));
         asked.cloned().collect()
     }
@@ -166,7 +166,7 @@ impl Parts {
 
 /// Returns whether this is an Alpaca-style `instruction` field, which may come with an `input`.
 pub(super) fn is_instruction(name: &str) -> bool {
-    plain(name) == "instruction"
+    normalize_name(name) == "instruction"
 }
 
 /// Converts a context value to text, or returns `None` if it is empty. List items go on separate
@@ -195,7 +195,7 @@ fn context(value: &Value) -> Option<String> {
 }
 
 fn is_media(name: &str) -> bool {
-    let name = plain(name);
+    let name = normalize_name(name);
     let name = name.trim_end_matches(|c: char| c.is_ascii_digit());
     MEDIA.contains(&name.strip_suffix('s').unwrap_or(name))
 }

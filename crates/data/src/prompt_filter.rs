@@ -20,11 +20,11 @@ use super::{
 use tina_config::{BadRows, RunConfig};
 
 /// Interval between progress messages.
-const NOTE_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of oversized prompts that are reported individually. All of them are counted.
-const NAMED: usize = 5;
+const MAX_REPORTED: usize = 5;
 /// Datasets with fewer prompts aren't cached, because they load quickly anyway.
-const MANY: usize = 50_000;
+const MIN_CACHED_PROMPTS: usize = 50_000;
 
 /// A callback for messages about loading progress and skipped examples.
 pub(super) type ProgressCallback<'a> = dyn Fn(String) + Sync + 'a;
@@ -68,7 +68,7 @@ impl PreparedPrompts {
             packed: prompt_filter.packed,
             lengths: prompt_filter.lengths,
         };
-        if prepared.lengths.len() >= MANY
+        if prepared.lengths.len() >= MIN_CACHED_PROMPTS
             && let Some(file) = file
         {
             file.write(&prepared);
@@ -157,7 +157,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let mut take = |examples: Vec<Example>, report: &mut SourceReport| {
             seen += examples.len();
             prompts.extend(self.take(spec, number, &examples, report)?);
-            if noted.elapsed() >= NOTE_EVERY {
+            if noted.elapsed() >= PROGRESS_INTERVAL {
                 (self.note)(format!("reading {}: {seen} examples so far", spec.source));
                 noted = Instant::now();
             }
@@ -183,7 +183,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         for (example, keys) in examples.iter().zip(&keys) {
             if self.held_out.contains(&keys.prompt) || self.held_out.contains(&keys.question) {
                 report.in_held_out += 1;
-            } else if let Some(answer) = self.before(keys, number) {
+            } else if let Some(answer) = self.earlier_duplicate(keys, number) {
                 report.repeated += 1;
                 report.conflicting += usize::from(answer != keys.answer);
             } else {
@@ -196,7 +196,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let longest = *self.bounds.end();
         let (renderer, system) = (self.renderer, spec.system.as_deref());
         let render = |example: &&Example| {
-            if renderer.is_beyond(&example.prompt, longest) {
+            if renderer.exceeds_tokens(&example.prompt, longest) {
                 return Ok(None);
             }
             renderer.render_as(example, system).map(Some)
@@ -207,7 +207,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         for (prompt, example) in rendered?.into_iter().zip(distinct) {
             let Some(mut prompt) = prompt else {
                 report.too_long += 1;
-                if report.too_long <= NAMED {
+                if report.too_long <= MAX_REPORTED {
                     (self.note)(format!(
                         "skipped: example {} of {} has {} bytes, far more than the prompt limit of {longest} tokens",
                         example.id,
@@ -237,7 +237,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
     /// because they could leak into the held-out set. Within a source, whole prompts are compared,
     /// since the template may add other fields. Across sources, only questions are compared, since
     /// templates differ.
-    fn before(&self, keys: &DedupKeys, number: usize) -> Option<u64> {
+    fn earlier_duplicate(&self, keys: &DedupKeys, number: usize) -> Option<u64> {
         let same = self.questions.get(&keys.question);
         let elsewhere = same.filter(|(source, _)| *source != number);
         let here = self.prompts.get(&keys.prompt).copied();

@@ -48,7 +48,7 @@ impl QuestionTemplate {
 
     /// Builds the user message for a question. Text that already matches the template, ignoring
     /// whitespace differences, is returned unchanged.
-    pub fn ask(&self, question: &str) -> String {
+    pub fn apply(&self, question: &str) -> String {
         let has_words = !without_blanks(&self.fill("")).is_empty()
             && self
                 .cut(&without_blanks(question), without_blanks)
@@ -119,12 +119,12 @@ mod tests {
         ] {
             let data = format!("source = \"a.csv\"\nprompt_template = \"{text}\"");
             let template = template(&data).unwrap();
-            assert_eq!(template.ask(question), prompt);
-            assert_eq!(template.ask(prompt), prompt, "a whole prompt");
+            assert_eq!(template.apply(question), prompt);
+            assert_eq!(template.apply(prompt), prompt, "a whole prompt");
             assert_eq!(template.question_in(prompt), Some(question));
             if prompt.trim() != question.trim() {
                 let other = prompt.trim().replace('\n', "\r\n");
-                assert_eq!(template.ask(&other), other, "with other line breaks");
+                assert_eq!(template.apply(&other), other, "with other line breaks");
             }
         }
     }
@@ -144,7 +144,7 @@ mod tests {
                 "{source}\"Say {{question}}\"\n{source}\"{second} {{question}}\""
             ))
         };
-        assert_eq!(two("Say").unwrap().ask("1"), "Say 1");
+        assert_eq!(two("Say").unwrap().apply("1"), "Say 1");
         assert!(two("Do").unwrap_err().contains("different"));
     }
 }

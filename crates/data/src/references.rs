@@ -74,7 +74,7 @@ impl ReferenceReport {
                     Some(_) => "call".to_owned(),
                     None => reference.kind().to_string(),
                 };
-                (kind, unjudged(&reference, rewards))
+                (kind, unverifiable_by(&reference, rewards))
             })
             .collect();
         let mut references = Self::default();
@@ -106,7 +106,7 @@ impl ReferenceReport {
 
     /// Returns an error message if more than 10% of the reference answers can't be verified,
     /// because the run would get too little reward signal.
-    pub fn complaint(&self) -> Option<String> {
+    pub fn error_message(&self) -> Option<String> {
         let all: usize = self.kinds.values().map(|kind| kind.count).sum();
         let first = self.first_unjudged.as_ref()?;
         (10 * self.unjudged > all).then(|| {
@@ -121,7 +121,10 @@ impl ReferenceReport {
 
 /// Finds the first reward with non-zero weight that can't score against this answer. Returns the
 /// reward's name, its verifier and the reason.
-fn unjudged(reference: &ReferenceAnswer, rewards: &[Reward]) -> Option<(String, Verifier, String)> {
+fn unverifiable_by(
+    reference: &ReferenceAnswer,
+    rewards: &[Reward],
+) -> Option<(String, Verifier, String)> {
     let mut counting = rewards.iter().filter(|reward| reward.weight != 0.0);
     counting.find_map(|reward| {
         let judge = reward.kind.rule().judge()?;
@@ -184,25 +187,25 @@ mod tests {
         let all = references("kind = \"accuracy\"", &answers);
         assert_eq!(all.kinds["number"].count, 2);
         assert_eq!(all.kinds["expression"].example, "3\\sqrt{13}");
-        assert!(all.complaint().is_none());
+        assert!(all.error_message().is_none());
         let numeric = references("kind = \"numeric\"", &answers);
         assert_eq!(numeric.unjudged, 4);
-        let complaint = numeric.complaint().expect("refused");
+        let complaint = numeric.error_message().expect("refused");
         for words in ["\"numeric\"", "4 of 6", "example 1", "\"accuracy\""] {
             assert!(complaint.contains(words), "{complaint}");
         }
         let solution =
             "First we add the ones, and then we add the tens, and so we have the sum at last.";
-        let complaint = references("kind = \"accuracy\"", &[solution]).complaint();
+        let complaint = references("kind = \"accuracy\"", &[solution]).error_message();
         assert!(complaint.expect("refused").contains("data.answer_field"));
         let paper = references("kind = \"accuracy\"\ncompat = \"tina\"", &["\\text{none}"]);
         assert!(
             paper
-                .complaint()
+                .error_message()
                 .is_none_or(|text| text.contains("answer_template"))
         );
         // A reward with weight 0 doesn't have to support the reference answers.
         let both = "kind = \"accuracy\"\n[[reward]]\nkind = \"numeric\"\nweight = 0";
-        assert!(references(both, &answers).complaint().is_none());
+        assert!(references(both, &answers).error_message().is_none());
     }
 }

@@ -177,7 +177,7 @@ impl<'a> PromptRenderer<'a> {
     }
 
     /// Returns whether a very long text exceeds `tokens` tokens, without tokenizing all of it.
-    pub(super) fn is_beyond(&self, text: &str, tokens: usize) -> bool {
+    pub(super) fn exceeds_tokens(&self, text: &str, tokens: usize) -> bool {
         text.len() / BYTES_PER_TOKEN > tokens
             && self.model.tokenizer.tokens_beyond(text, tokens).is_some()
     }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::{
     DataError, ReaderVersion,
-    backslashes::doubled,
+    backslashes::escape_backslashes,
     conversation::last_answer,
     object::{cell, exact, object_of_line},
     text::{Text, checked, is_blank},
@@ -56,7 +56,7 @@ impl RawRow {
             Content::Ready(row) => row,
             Content::Json(text) => object_of_line(&text),
             Content::Typed(text) => {
-                let text = doubled(&text);
+                let text = escape_backslashes(&text);
                 list_of_line(&text).map_or_else(|| object_of_line(&text), Ok)
             }
         };

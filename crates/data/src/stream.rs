@@ -105,7 +105,7 @@ pub(super) fn stream_examples(
     let mut report = reader.finish(bad_rows, &fields)?;
     report.is_windows = how.is_windows.load(Ordering::Relaxed);
     report.decimal_comma = format.comma == CommaStyle::Decimal;
-    report.asked_with = format.parts.asked();
+    report.asked_with = format.parts.prompt_fields();
     if !files.is_empty() && !format.is_task {
         report.warnings.extend(warnings::for_source(
             &report.source,
@@ -113,7 +113,7 @@ pub(super) fn stream_examples(
             &sample,
             &labels,
         ));
-        tell_fields(&mut report, &format, &sample, &fields);
+        record_fields(&mut report, &format, &sample, &fields);
     }
     Ok(SourceExamples {
         examples: Vec::new(),
@@ -124,8 +124,8 @@ pub(super) fn stream_examples(
 }
 
 /// Records in the report which fields hold the question and the answer, and which are unused.
-fn tell_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], fields: &Fields) {
-    report.not_asked = format.not_asked(sample, &fields.names);
+fn record_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], fields: &Fields) {
+    report.not_asked = format.unused_fields(sample, &fields.names);
     report.answer_field = Some(format.answer_field.clone()).filter(|name| fields.has(name));
     report.question_field = Some(format.question_field.clone());
 }

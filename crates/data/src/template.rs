@@ -81,7 +81,7 @@ impl PromptTemplate {
     }
 
     /// Returns whether the template's literal text contains this word.
-    pub(super) fn says(&self, word: &str) -> bool {
+    pub(super) fn contains_word(&self, word: &str) -> bool {
         self.parts.iter().any(|part| match part {
             TemplateSegment::Text(text) => text
                 .split(|c: char| !c.is_alphanumeric())

@@ -323,7 +323,7 @@ fn is_dialogue(value: &Value) -> bool {
 }
 
 /// Parses a string that contains a serialized list or object. Other values are returned unchanged.
-fn opened(value: &Value) -> Value {
+fn parse_if_string(value: &Value) -> Value {
     let inner = value.as_str().and_then(cell);
     inner.unwrap_or_else(|| value.clone())
 }

@@ -116,7 +116,7 @@ fn question_column_warning(source: &str, format: &RowFormat, sample: &[Row]) -> 
     let first = questions.first()?;
     let what = if mostly(&questions, is_no_text) {
         "dates or addresses"
-    } else if are_few(&questions) && format.parts.asked().is_empty() {
+    } else if are_few(&questions) && format.parts.prompt_fields().is_empty() {
         "a few repeated values"
     } else {
         return None;

@@ -161,7 +161,7 @@ impl CorrectionFormat<'_> {
             every_turn: false,
         });
         if let (None, Some(question)) = (&self.format.text.chat, &row.question) {
-            return Ok(ask.map_or_else(|| question.clone(), |ask| ask.template.ask(question)));
+            return Ok(ask.map_or_else(|| question.clone(), |ask| ask.template.apply(question)));
         }
         let body = Map::from_iter([("messages".to_owned(), messages)]);
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);

@@ -67,7 +67,7 @@ pub(crate) fn text(
             .filter(|message| message["role"] == "user");
         for content in asked.map(|message| &mut message["content"]) {
             if let Value::String(question) = content {
-                *question = ask.template.ask(question);
+                *question = ask.template.apply(question);
             }
         }
     }

@@ -230,7 +230,7 @@ impl GenerationBatch<'_> {
             // Models write null or an empty string for arguments that the request doesn't mention.
             arguments.retain(|_, value| !value.is_null() && value != "");
             let name = self.kind.name();
-            let fits = self.task.tools.refusal(name, &arguments).is_none();
+            let fits = self.task.tools.validation_error(name, &arguments).is_none();
             fits.then(|| json!({"name": name, "arguments": arguments}))
         };
         let mut messages = Vec::new();

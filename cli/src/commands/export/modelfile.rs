@@ -22,7 +22,7 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
         _ => None,
     };
     let question =
-        QuestionTemplate::from_config(config).map_or(PROMPT.to_owned(), |own| own.ask(PROMPT));
+        QuestionTemplate::from_config(config).map_or(PROMPT.to_owned(), |own| own.apply(PROMPT));
     let prompt: Vec<String> = question.split(PROMPT).map(literal).collect();
     let prompt = prompt.join("{{ .Prompt }}");
     let template = turns

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use serde_json::Value;
 use tina_data::{
     Choices, Fields, Source,
-    answer_kinds::{MAX_LABELS, mostly, stands_in},
+    answer_kinds::{MAX_LABELS, mostly, occurs_in},
     first_names, first_rows,
-    instruction::asks_itself,
+    instruction::are_questions,
     looks::{is_address, is_date},
     rows::{self, Row, answers, field},
 };
@@ -185,7 +185,7 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
         return Fit::Same;
     }
     let pairs: Vec<(&String, &String)> = answers.iter().zip(&questions).collect();
-    let is_extract = mostly(&pairs, |(answer, question)| stands_in(answer, question));
+    let is_extract = mostly(&pairs, |(answer, question)| occurs_in(answer, question));
     if is_extract {
         return Fit::Good;
     }
@@ -204,7 +204,7 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
     if are_numbers && numbers.is_sorted() || is_id {
         return Fit::None;
     }
-    if asks_itself(questions.iter().map(String::as_str)) {
+    if are_questions(questions.iter().map(String::as_str)) {
         Fit::Good
     } else {
         Fit::Possible

@@ -10,7 +10,7 @@ use tina_config::{BadRows, scheme};
 use tina_data::{
     Example, PromptTemplate, RowFormat, Source, SourceExamples, ToolChat, ToolList, ToolReader,
     answer_kinds::AnswerKind,
-    instruction::{asks_itself, instruction, subject},
+    instruction::{are_questions, instruction, subject},
     read_examples,
 };
 use tina_model::TextModel;
@@ -98,7 +98,7 @@ impl Draft {
         model: &TextModel,
     ) -> Result<Self, Failure> {
         let read = read(args, source, &columns)?;
-        let asks = asks_itself(read.examples.iter().map(|one| one.question.as_str()));
+        let asks = are_questions(read.examples.iter().map(|one| one.question.as_str()));
         let subject = if asks { None } else { subject(&columns.answer) };
         let references = read.examples.iter();
         let references: Vec<_> = references.map(|one| (&*one.prompt, &one.answer)).collect();

@@ -1,7 +1,7 @@
 //! Parses choices that are given as a single string: lettered (`a ) 38 , b ) 27`), one per line, or
 //! delimited.
 
-use super::{MOST, letter};
+use super::{MAX_CHOICES, letter};
 
 /// Delimiters between choices. The first one in this list that occurs in the text is used.
 const SEPARATORS: [char; 4] = ['\n', '|', ';', ','];
@@ -21,20 +21,20 @@ pub(super) fn split(text: &str) -> Option<Vec<String>> {
 /// Strips the letter prefixes. Returns `None` unless every choice starts with its own letter.
 pub(super) fn without_letters(texts: &[String]) -> Option<Vec<String>> {
     let all = texts.iter().enumerate();
-    all.map(|(place, text)| behind_letter(text, place).map(str::to_owned))
+    all.map(|(place, text)| strip_letter(text, place).map(str::to_owned))
         .collect()
 }
 
 /// Splits a string in which each choice is preceded by its letter.
 fn lettered(text: &str) -> Option<Vec<String>> {
-    let mut rest = behind_letter(text, 0)?;
+    let mut rest = strip_letter(text, 0)?;
     let mut choices = Vec::new();
-    for place in 1..MOST {
+    for place in 1..MAX_CHOICES {
         let next = rest.match_indices(ENDS).find_map(|(at, end)| {
             let next = &rest[at + end.len()..];
             // Only check the last of consecutive delimiters, which avoids quadratic time on long
             // runs of spaces.
-            let remainder = (!next.starts_with(ENDS)).then(|| behind_letter(next, place))??;
+            let remainder = (!next.starts_with(ENDS)).then(|| strip_letter(next, place))??;
             Some((&rest[..at], remainder))
         });
         let Some((choice, remainder)) = next else {
@@ -48,7 +48,7 @@ fn lettered(text: &str) -> Option<Vec<String>> {
 }
 
 /// Returns the text after a choice's letter: `24` in `A)24`, `(a) 24`, `A. 24` or `a ) 24`.
-fn behind_letter(text: &str, place: usize) -> Option<&str> {
+fn strip_letter(text: &str, place: usize) -> Option<&str> {
     let text = text.trim_start().trim_start_matches(['(', '[']);
     let mut chars = text.chars();
     let own = chars.next()?.eq_ignore_ascii_case(&letter(place));

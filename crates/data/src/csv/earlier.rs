@@ -5,7 +5,7 @@
 use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 use std::{cmp::Reverse, io::BufRead as _};
 
-use super::{ABOVE, SEPARATORS, is_nothing, named_separator, row};
+use super::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row};
 use crate::{
     DataError,
     fields::is_question,
@@ -57,7 +57,7 @@ fn header(start: &[u8]) -> (u8, usize, usize) {
             .trim(Trim::All)
             .from_reader(start);
         let mut record = ByteRecord::new();
-        for number in 0..ABOVE {
+        for number in 0..HEADER_SEARCH_ROWS {
             if !reader.read_byte_record(&mut record).unwrap_or(false) {
                 break;
             }

@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::HashSet};
 use csv::{ByteRecord, StringRecord};
 
 use super::{
-    ABOVE, SEPARATORS,
+    HEADER_SEARCH_ROWS, SEPARATORS,
     records::{Dialect, Records},
 };
 use crate::{
@@ -19,9 +19,9 @@ use crate::{
 /// Number of rows that are sampled for detection.
 const SAMPLE: usize = 100;
 /// Minimum number of other rows needed to decide whether the first row is a header.
-const FEWEST: usize = 3;
+const MIN_ROWS: usize = 3;
 /// Minimum number of rows for which a consistent cell count is unlikely to be a coincidence.
-const FEWEST_ALIKE: usize = 10;
+const MIN_CONSISTENT_ROWS: usize = 10;
 /// A column holds labels only if it has at least this many rows per distinct value.
 const ROWS_PER_LABEL: usize = 3;
 /// Minimum number of words for a cell to count as a sentence.
@@ -56,7 +56,7 @@ impl TableLayout {
     /// Returns whether some separator splits most lines into the same number of cells.
     pub(super) fn is_even(start: &[u8]) -> bool {
         let mut splits = SEPARATORS.iter().map(|one| CandidateSplit::by(start, *one));
-        splits.any(|split| split.is_even && split.records.len() >= FEWEST_ALIKE)
+        splits.any(|split| split.is_even && split.records.len() >= MIN_CONSISTENT_ROWS)
     }
 
     /// Detects the layout. If several separators fit equally well, the first one wins.
@@ -95,11 +95,13 @@ impl CandidateSplit {
     fn by(start: &[u8], separator: u8) -> Self {
         let dialect = Dialect::detect(start, separator);
         let records = Records::new(start, dialect, Default::default());
-        let records = records.take(ABOVE + SAMPLE).filter_map(Result::ok);
+        let records = records
+            .take(HEADER_SEARCH_ROWS + SAMPLE)
+            .filter_map(Result::ok);
         let records: Vec<(usize, ByteRecord)> = records.collect();
         let filled = |record: &ByteRecord| record.iter().filter(|cell| !cell.is_empty()).count();
         let is_name = |cell: &[u8]| std::str::from_utf8(cell).is_ok_and(is_question);
-        let mut firsts = records.iter().take(ABOVE);
+        let mut firsts = records.iter().take(HEADER_SEARCH_ROWS);
         let first = firsts.position(|(_, row)| filled(row) > 1 || row.iter().any(is_name));
         let none = ByteRecord::new();
         let names = first.map_or(&none, |first| &records[first].1);
@@ -122,7 +124,7 @@ impl CandidateSplit {
 fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
     // Concatenated files repeat the header.
     let rest: Vec<&StringRecord> = rest.iter().filter(|row| *row != first).collect();
-    if rest.len() < FEWEST {
+    if rest.len() < MIN_ROWS {
         return false;
     }
     let columns: Vec<(&str, Vec<&str>)> = first

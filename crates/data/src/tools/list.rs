@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use tina_config::RunConfig;
 
-use super::{DataError, opened};
+use super::{DataError, parse_if_string};
 
 /// Maps Python type names to JSON Schema types. Gemini uses the JSON Schema names in upper case.
 const TYPES: [(&str, &str); 7] = [
@@ -59,7 +59,7 @@ impl ToolList {
     /// Reads an OpenAI or Gemini tool list, an MCP `tools/list` response, or a list of bare
     /// function definitions. The value may also be a string that contains JSON.
     pub(super) fn read(value: &Value) -> Result<Self, String> {
-        let value = opened(value);
+        let value = parse_if_string(value);
         let inner = value.pointer("/result/tools").or(value.get("tools"));
         let one = std::slice::from_ref(&value);
         let items = match inner.unwrap_or(&value) {
@@ -93,8 +93,8 @@ impl ToolList {
 
     /// Validates the arguments of a call. Returns the error message, or `None` if they are valid or
     /// the function is unknown.
-    pub fn refusal(&self, name: &str, arguments: &Map<String, Value>) -> Option<String> {
-        super::schema::refusal(&self.get(name)?["parameters"], arguments)
+    pub fn validation_error(&self, name: &str, arguments: &Map<String, Value>) -> Option<String> {
+        super::schema::validation_error(&self.get(name)?["parameters"], arguments)
     }
 
     /// Looks up a function definition by name.
@@ -112,7 +112,7 @@ impl ToolList {
 
 /// Converts one function definition to OpenAI's format.
 fn function(given: &Value) -> Result<Value, String> {
-    let given = opened(given);
+    let given = parse_if_string(given);
     let inner = Some(&given["function"]).filter(|inner| inner.is_object());
     let own = inner.unwrap_or(&given);
     let find = |keys: &[&str]| keys.iter().find_map(|key| own.get(*key));
@@ -129,7 +129,8 @@ fn function(given: &Value) -> Result<Value, String> {
         "schema",
         "arguments",
     ];
-    let schema = find(&schemas).map(|schema| parameters(&opened(schema), own.get("required")));
+    let schema =
+        find(&schemas).map(|schema| parameters(&parse_if_string(schema), own.get("required")));
     if inner.is_some() && schema.as_ref() == own.get("parameters") {
         return Ok(given);
     }

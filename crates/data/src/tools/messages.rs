@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 use tina_reward::calls::{ParsedToolCall, calls};
 
-use super::{ToolList, opened, parts, schema};
+use super::{ToolList, parse_if_string, parts, schema};
 
 /// Keys of a message's role and, below, of its content.
 const WHO: [&str; 2] = ["role", "from"];
@@ -51,7 +51,7 @@ pub(super) enum TargetResponse {
 impl Dialogue {
     /// Parses a list of messages, a string that contains such a list, or a plain question.
     pub(super) fn read(value: &Value) -> Result<Self, String> {
-        let opened = opened(value);
+        let opened = parse_if_string(value);
         let turns = match &opened {
             // BFCL has one list of messages per user turn.
             Value::Array(lists) if lists.iter().all(Value::is_array) && !lists.is_empty() => {
@@ -220,8 +220,8 @@ fn answer(
     tools: &ToolList,
 ) -> Result<(String, Vec<Value>), String> {
     let list = match role {
-        "call" => opened(&content.into()),
-        _ => opened(&turn["tool_calls"]),
+        "call" => parse_if_string(&content.into()),
+        _ => parse_if_string(&turn["tool_calls"]),
     };
     let old = Some(&turn["function_call"]).filter(|call| call.is_object());
     let list = match (list, old) {
@@ -265,7 +265,7 @@ fn is_call(item: &Value) -> bool {
 
 /// Returns whether a field holds tool calls rather than tool definitions.
 pub(super) fn are_calls(value: &Value) -> bool {
-    let opened = opened(value);
+    let opened = parse_if_string(value);
     let items = opened
         .as_array()
         .map_or(std::slice::from_ref(&opened), Vec::as_slice);
@@ -336,7 +336,7 @@ impl TargetResponse {
     /// Parses a separate answer field, which holds JSON tool calls, BFCL ground truth, or text that
     /// may contain tool calls. Returns `None` if the field is empty.
     pub(super) fn read(value: &Value, tools: &ToolList) -> Result<Option<Self>, String> {
-        let opened = opened(value);
+        let opened = parse_if_string(value);
         let items = match &opened {
             Value::Array(items) => items.clone(),
             Value::Object(_) => vec![opened.clone()],
@@ -391,7 +391,7 @@ impl TargetResponse {
             let function = tools.get(name).ok_or_else(|| {
                 format!("the row calls {name}, but its tools are {}: add {name} to them, or remove the row", tools.names())
             })?;
-            if let Some(reason) = schema::refusal(&function["parameters"], arguments) {
+            if let Some(reason) = schema::validation_error(&function["parameters"], arguments) {
                 return Err(format!(
                     "a call to {name} doesn't match its schema: {reason}; correct the call or the schema"
                 ));

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::{messages::message_text, opened};
+use super::{messages::message_text, parse_if_string};
 
 enum ContentPart {
     Text(String),
@@ -59,7 +59,7 @@ impl ContentPart {
         match part["type"].as_str() {
             Some("reasoning" | "thinking" | "redacted_thinking") => Some(Self::Thought),
             _ if part["thought"] == true => Some(Self::Thought),
-            Some("tool_call") => Some(Self::Call(opened(part.get("value")?))),
+            Some("tool_call") => Some(Self::Call(parse_if_string(part.get("value")?))),
             Some("tool_use") => {
                 let call = json!({"name": part["name"], "arguments": part["input"]});
                 Some(Self::Call(call))

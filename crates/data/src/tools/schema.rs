@@ -6,7 +6,7 @@ use super::super::rows::shown;
 
 /// Returns an error message if the arguments violate the schema. Only types, enums, and required or
 /// unknown properties are checked.
-pub(super) fn refusal(schema: &Value, arguments: &Map<String, Value>) -> Option<String> {
+pub(super) fn validation_error(schema: &Value, arguments: &Map<String, Value>) -> Option<String> {
     object(schema, arguments).or_else(|| {
         let mut arguments = arguments.iter();
         arguments.find_map(|(name, given)| {
