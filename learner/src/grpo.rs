@@ -22,9 +22,7 @@ use crate::{
     error::LearnerError,
     grammars::without_forced_tokens,
     host,
-    objective::{
-        Rewards, count_computed, example_sequences, logprob_mismatches, weighted_sequences,
-    },
+    objective::{Rewards, count_computed, logprob_mismatches, sft_sequences, weighted_sequences},
     run::LearnerRun,
     seed,
 };
@@ -64,7 +62,7 @@ impl LearnerRun {
 
     fn try_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepResult, LearnerError> {
         let started = Instant::now();
-        let outcome = if self.version.step < self.model.settings.train.warmup_steps {
+        let outcome = if self.version.step < self.model.settings.train.sft_steps {
             self.sft_step(batch, before)?
         } else {
             self.grpo_step(batch, before)?
@@ -100,7 +98,7 @@ impl LearnerRun {
     /// Runs a supervised fine-tuning (SFT) step, which minimises the cross-entropy of the examples.
     /// Their grammars are ignored, so tokens that a grammar would force are trained on too.
     fn sft_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
-        let sequences = example_sequences(batch);
+        let sequences = sft_sequences(batch);
         let mut metrics = StepMetrics::default();
         self.optimize(sequences, &Loss::CROSS_ENTROPY, before, &mut metrics)?;
         Ok(StepOutcome {

@@ -101,7 +101,7 @@ fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
 
 /// Returns the sequences for an SFT step. The weights make the cross-entropy a mean over all
 /// tokens. Sampling parameters such as the temperature are not applied.
-pub(crate) fn example_sequences(batch: &Batch) -> Vec<TrainingSequence> {
+pub(crate) fn sft_sequences(batch: &Batch) -> Vec<TrainingSequence> {
     let examples = batch.samples().filter(|sample| sample.reward.is_some());
     let tokens: usize = examples.map(ScoredSample::token_count).sum();
     let mut sequences = judged_sequences(batch, 1.0 / tokens as f64);

@@ -16,7 +16,7 @@ use crate::{error::LearnerError, schedule, teacher::TeacherSettings};
 
 /// The minimum number of SFT steps between checkpoints. Repeating these steps after a crash costs
 /// less than saving each of them.
-const WARMUP_CHECKPOINTS: u64 = 10;
+const SFT_CHECKPOINT_INTERVAL: u64 = 10;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrainSettings {
@@ -36,12 +36,12 @@ pub struct TrainSettings {
     /// The longest completion that is sampled, in tokens.
     pub max_completion_tokens: usize,
     /// The number of supervised fine-tuning (SFT) steps at the start of the run.
-    pub warmup_steps: u64,
+    pub sft_steps: u64,
     /// The SFT learning rate. It decays linearly to `sft_min_lr_ratio` times this value.
-    pub warmup_lr: f64,
-    pub warmup_min_lr_ratio: f64,
+    pub sft_lr: f64,
+    pub sft_min_lr_ratio: f64,
     /// The number of learning rate warm-up steps at the start of SFT.
-    pub warmup_ramp_steps: u64,
+    pub sft_ramp_steps: u64,
     /// The teacher for on-policy distillation, if the run has one.
     pub teacher: Option<TeacherSettings>,
     /// The memory limit of the process in bytes, which is met by activation checkpointing. `None`
@@ -137,10 +137,10 @@ impl TrainSettings {
             advantage: algorithm.advantage.unwrap_or(usual_advantage),
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,
-            warmup_steps: config.sft.steps,
-            warmup_lr: sft_peak_lr,
-            warmup_ramp_steps: config.sft.ramp_steps,
-            warmup_min_lr_ratio: config.sft.min_lr_ratio,
+            sft_steps: config.sft.steps,
+            sft_lr: sft_peak_lr,
+            sft_ramp_steps: config.sft.ramp_steps,
+            sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
                 policy_beginning: Vec::new(),
@@ -156,8 +156,8 @@ impl TrainSettings {
     /// Returns the checkpoint interval, in steps, that applies at `step`.
     pub(crate) fn checkpoint_every(&self, step: u64) -> u64 {
         let every = self.learner.checkpoint_every;
-        if step < self.warmup_steps {
-            every.max(WARMUP_CHECKPOINTS)
+        if step < self.sft_steps {
+            every.max(SFT_CHECKPOINT_INTERVAL)
         } else {
             every
         }
@@ -168,7 +168,7 @@ impl TrainSettings {
     pub(crate) fn adamw(&self, version: u64) -> AdamW {
         let learner = &self.learner;
         AdamW {
-            lr: match version.checked_sub(self.warmup_steps) {
+            lr: match version.checked_sub(self.sft_steps) {
                 Some(step) => schedule::lr(learner, step),
                 None => self.sft_lr_at(version),
             },
@@ -182,9 +182,9 @@ impl TrainSettings {
 
     /// Returns the learning rate of an SFT step: a linear warm-up multiplied by a linear decay.
     fn sft_lr_at(&self, step: u64) -> f64 {
-        let progress = step as f64 / (self.warmup_steps - 1).max(1) as f64;
-        let ramp = (step + 1) as f64 / (self.warmup_ramp_steps + 1) as f64;
-        ramp.min(1.0) * self.warmup_lr * (1.0 - (1.0 - self.warmup_min_lr_ratio) * progress)
+        let progress = step as f64 / (self.sft_steps - 1).max(1) as f64;
+        let ramp = (step + 1) as f64 / (self.sft_ramp_steps + 1) as f64;
+        ramp.min(1.0) * self.sft_lr * (1.0 - (1.0 - self.sft_min_lr_ratio) * progress)
     }
 }
 
@@ -302,8 +302,8 @@ memory_mb = 5
     #[test]
     fn the_sft_learning_rate_rises_during_its_ramp() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
-        (train.warmup_steps, train.warmup_ramp_steps) = (12, 3);
-        (train.warmup_lr, train.warmup_min_lr_ratio) = (1.0, 1.0);
+        (train.sft_steps, train.sft_ramp_steps) = (12, 3);
+        (train.sft_lr, train.sft_min_lr_ratio) = (1.0, 1.0);
         let rates = [0, 1, 2, 3, 11].map(|version| train.adamw(version).lr);
         assert_eq!(rates, [0.25, 0.5, 0.75, 1.0, 1.0]);
     }
@@ -311,7 +311,7 @@ memory_mb = 5
     #[test]
     fn sft_has_fewer_checkpoints() {
         let mut train = Settings::from_spec(&spec()).unwrap().train;
-        train.warmup_steps = 12;
+        train.sft_steps = 12;
         let mut saved = |every| {
             train.learner.checkpoint_every = every;
             let is_saved = |step: &u64| step.is_multiple_of(train.checkpoint_every(*step));

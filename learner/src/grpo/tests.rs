@@ -265,7 +265,7 @@ fn a_run_that_was_cut_and_restored_ends_in_the_same_bytes() {
 #[test]
 fn sft_minimises_the_cross_entropy_of_its_examples() {
     let mut settings = settings();
-    settings.warmup_steps = 1;
+    settings.sft_steps = 1;
     // SFT runs either on the model's own correct completions, or on one reference answer per
     // prompt.
     for given in [false, true] {
