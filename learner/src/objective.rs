@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The size limit for the log-prob mismatches in a step's result. Samples beyond it are omitted.
-const MAX_APART: usize = 1 << 20;
+const MAX_LOGPROB_MISMATCH_BYTES: usize = 1 << 20;
 
 /// The rewards of a batch, minus the KL penalty if that is applied to the reward.
 pub(crate) struct Rewards {
@@ -216,7 +216,7 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<
             .iter()
             .any(|sequence| !sequence.grammars.is_empty());
         let differs = !has_grammar && thousandths.iter().any(|byte| *byte != 0);
-        if differs && bytes + thousandths.len() <= MAX_APART {
+        if differs && bytes + thousandths.len() <= MAX_LOGPROB_MISMATCH_BYTES {
             bytes += thousandths.len();
             found.push(LogprobsApart {
                 group_id,
