@@ -24,7 +24,7 @@ pub(crate) fn without_forced_tokens<'a>(
         .flat_map(|group| &mut group.samples)
     {
         for sequence in &mut sample.sequences {
-            leave_out_forced(sequence, trainer)?;
+            mask_forced_tokens(sequence, trainer)?;
         }
         sample
             .sequences
@@ -33,7 +33,10 @@ pub(crate) fn without_forced_tokens<'a>(
     Ok(Cow::Owned(trained))
 }
 
-fn leave_out_forced(sequence: &mut TrainingSequence, trainer: &Trainer) -> Result<(), TrainError> {
+fn mask_forced_tokens(
+    sequence: &mut TrainingSequence,
+    trainer: &Trainer,
+) -> Result<(), TrainError> {
     if sequence.grammars.is_empty() {
         return Ok(());
     }
@@ -44,11 +47,11 @@ fn leave_out_forced(sequence: &mut TrainingSequence, trainer: &Trainer) -> Resul
         .ok_or(TrainError::NoGrammarCompiler)?;
     let allowed = sequence.allowed(grammars)?;
     let places = 0..sequence.tokens.len();
-    let sampled = places.clone().filter(|at| sequence.is_learnt(*at));
+    let sampled = places.clone().filter(|at| sequence.is_trained(*at));
     let logprobs = sampled.zip(sequence.logprobs.iter());
     let chosen = logprobs.filter(|(at, _)| !allowed[*at].is_single_token());
     sequence.logprobs = chosen.map(|(_, logprob)| *logprob).collect();
-    let is_target = places.map(|at| sequence.is_learnt(at) && !allowed[at].is_single_token());
+    let is_target = places.map(|at| sequence.is_trained(at) && !allowed[at].is_single_token());
     sequence.is_target = Some(is_target.collect());
     Ok(())
 }

@@ -241,7 +241,7 @@ impl LearnerRun {
 /// policy at the start of the step, and don't need to run the reference model again.
 fn remember_log_probs(sequences: &mut [TrainingSequence], output: &Output) {
     for (index, sequence) in sequences.iter_mut().enumerate() {
-        if !sequence.is_left_out() {
+        if !sequence.has_zero_weight() {
             sequence.start_logprobs = Some(output.logprobs[index].clone());
             let base = output.base_logprobs.as_ref();
             sequence.base_logprobs = base.map(|base| base[index].clone());

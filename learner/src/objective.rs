@@ -41,9 +41,11 @@ impl Rewards {
         if kl.beta == 0.0 || !kl.in_reward {
             return Ok(rewards);
         }
-        let sequences = judged_sequences(batch, 1.0);
+        let sequences = scored_sequences(batch, 1.0);
         trainer.options.progress.begin(count_computed(&sequences));
-        let scored = sequences.iter().filter(|sequence| !sequence.is_left_out());
+        let scored = sequences
+            .iter()
+            .filter(|sequence| !sequence.has_zero_weight());
         let tokens: usize = scored.map(TrainingSequence::target_count).sum();
         rewards.cost = trainer.forward_base(&sequences)?;
         let mut base_logprobs = rewards.cost.logprobs.iter();
@@ -71,7 +73,7 @@ fn group_rewards(group: &Group) -> Vec<Option<f64>> {
 pub(crate) fn count_computed(sequences: &[TrainingSequence]) -> usize {
     sequences
         .iter()
-        .filter(|sequence| !sequence.is_left_out())
+        .filter(|sequence| !sequence.has_zero_weight())
         .count()
 }
 
@@ -90,7 +92,7 @@ fn weigh(
 }
 
 /// Returns all sequences of a batch. Scored samples get `weight`, and unscored ones get weight 0.
-fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
+fn scored_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
     let mut sequences = Vec::new();
     for sample in batch.samples() {
         let sample_weight = if sample.reward.is_some() { weight } else { 0.0 };
@@ -104,7 +106,7 @@ fn judged_sequences(batch: &Batch, weight: f64) -> Vec<TrainingSequence> {
 pub(crate) fn sft_sequences(batch: &Batch) -> Vec<TrainingSequence> {
     let examples = batch.samples().filter(|sample| sample.reward.is_some());
     let tokens: usize = examples.map(ScoredSample::token_count).sum();
-    let mut sequences = judged_sequences(batch, 1.0 / tokens as f64);
+    let mut sequences = scored_sequences(batch, 1.0 / tokens as f64);
     for sequence in &mut sequences {
         sequence.distribution = Distribution::FULL;
         sequence.logprobs = Arc::default();
@@ -142,7 +144,7 @@ fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence>
 fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSequence {
     let rest = &sequence.prompt[prefix.len()..];
     let mut is_target = vec![false; rest.len()];
-    is_target.extend((0..sequence.tokens.len()).map(|at| sequence.is_learnt(at)));
+    is_target.extend((0..sequence.tokens.len()).map(|at| sequence.is_trained(at)));
     TrainingSequence {
         prompt: prefix.clone(),
         tokens: [rest, &sequence.tokens].concat().into(),

@@ -172,7 +172,7 @@ impl Teacher {
         let mut tokens = 0;
         let logprobs = teacher_logprobs.iter().zip(&policy_logprobs);
         for (sequence, (teacher, policy)) in sequences.iter_mut().zip(logprobs) {
-            if sequence.is_left_out() {
+            if sequence.has_zero_weight() {
                 continue;
             }
             let group_advantage = sequence.advantage.same().unwrap_or_default();
@@ -223,7 +223,7 @@ fn ask(
     begin(trainer, sequences);
     let mut logprobs = vec![Arc::default(); sequences.len()];
     let computed: Vec<usize> = (0..sequences.len())
-        .filter(|index| !sequences[*index].is_left_out())
+        .filter(|index| !sequences[*index].has_zero_weight())
         .collect();
     for indices in computed.chunks(TEXTS_PER_REQUEST) {
         if trainer.options.progress.is_cancelled() {
@@ -240,7 +240,7 @@ fn ask(
             logprobs[*index] = completion
                 .take(sequence.tokens.len())
                 .enumerate()
-                .filter(|(position, _)| sequence.is_learnt(*position))
+                .filter(|(position, _)| sequence.is_trained(*position))
                 .filter_map(|(_, logprob)| logprob)
                 .collect();
         }

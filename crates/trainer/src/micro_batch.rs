@@ -76,7 +76,7 @@ pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> 
     while first < sequences.len() {
         let (count, shared) = alike(&sequences[first..]);
         let rows: Vec<(usize, usize)> = (first..first + count)
-            .filter(|index| !sequences[*index].is_left_out())
+            .filter(|index| !sequences[*index].has_zero_weight())
             .map(|index| (index, sequences[index].rows_after(shared)))
             .collect();
         let prefix: Vec<u32> = sequences[first].text().take(shared).collect();

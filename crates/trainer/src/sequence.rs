@@ -174,7 +174,7 @@ impl TrainingSequence {
     }
 
     /// Returns whether the token at index `at` is trained on, as opposed to masked.
-    pub fn is_learnt(&self, at: usize) -> bool {
+    pub fn is_trained(&self, at: usize) -> bool {
         self.is_target.as_ref().is_none_or(|mask| mask[at])
     }
 
@@ -230,7 +230,7 @@ impl TrainingSequence {
             Some(_) => self.prompt.len(),
             None => self.prompt.len().saturating_sub(1),
         };
-        let trained = (0..targets.len()).filter(|at| self.is_learnt(*at));
+        let trained = (0..targets.len()).filter(|at| self.is_trained(*at));
         trained.map(move |at| Target {
             row: (first + at / columns) as u32,
             token: targets[at],
@@ -238,7 +238,7 @@ impl TrainingSequence {
     }
 
     /// Returns whether the sequence has weight 0, in which case it isn't computed.
-    pub fn is_left_out(&self) -> bool {
+    pub fn has_zero_weight(&self) -> bool {
         self.weight.same() == Some(0.0)
     }
 }

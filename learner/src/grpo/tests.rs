@@ -424,7 +424,10 @@ fn masked_and_unscored_completions_are_as_if_they_were_not_there() {
     assert_eq!(of(&settings, &truncated).1, of(&settings, &full).1);
     let computed = |batch: &Batch, settings: &TrainSettings| {
         let sequences = sequences(batch, settings);
-        sequences.iter().filter(|one| !one.is_left_out()).count()
+        sequences
+            .iter()
+            .filter(|one| !one.has_zero_weight())
+            .count()
     };
     assert_eq!(
         computed(&truncated, &masked),
