@@ -116,12 +116,12 @@ pub(crate) fn sft_sequences(batch: &Batch) -> Vec<TrainingSequence> {
     if batch.groups.iter().any(|group| group.samples.len() > 1) {
         return sequences;
     }
-    with_common_prompt(sequences)
+    with_shared_prefix(sequences)
 }
 
 /// Shortens every prompt to the prefix that all prompts share, such as the system message, so that
 /// the trainer computes it once. The rest of each prompt is masked out of the loss.
-fn with_common_prompt(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence> {
+fn with_shared_prefix(sequences: Vec<TrainingSequence>) -> Vec<TrainingSequence> {
     let Some(first) = sequences.first().map(|sequence| sequence.prompt.clone()) else {
         return sequences;
     };

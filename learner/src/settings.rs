@@ -96,8 +96,8 @@ impl Settings {
         };
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
-            teacher.policy_beginning = spec.policy_beginning.clone();
-            teacher.teacher_beginning = spec.teacher_beginning.clone();
+            teacher.policy_prefix = spec.policy_beginning.clone();
+            teacher.teacher_prefix = spec.teacher_beginning.clone();
         }
         Ok(Self {
             run_id: spec.run_id.clone(),
@@ -143,8 +143,8 @@ impl TrainSettings {
             sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
-                policy_beginning: Vec::new(),
-                teacher_beginning: Vec::new(),
+                policy_prefix: Vec::new(),
+                teacher_prefix: Vec::new(),
             }),
             memory: learner.memory_mb.map(|mb| mb as usize * 1_000_000),
             probe,

@@ -23,17 +23,17 @@ pub struct TeacherSettings {
     pub section: TeacherSection,
     /// The prefix of the policy's prompts that is replaced for the teacher, such as a system
     /// prompt.
-    pub policy_beginning: Vec<u32>,
+    pub policy_prefix: Vec<u32>,
     /// The tokens that replace `policy_prefix` in the teacher's prompts.
-    pub teacher_beginning: Vec<u32>,
+    pub teacher_prefix: Vec<u32>,
 }
 
 impl TeacherSettings {
     /// Converts a policy prompt to the teacher's prompt.
     fn prompt(&self, prompt: &Arc<[u32]>) -> Arc<[u32]> {
-        match prompt.strip_prefix(&*self.policy_beginning) {
-            Some(rest) if !self.teacher_beginning.is_empty() => {
-                [&self.teacher_beginning, rest].concat().into()
+        match prompt.strip_prefix(&*self.policy_prefix) {
+            Some(rest) if !self.teacher_prefix.is_empty() => {
+                [&self.teacher_prefix, rest].concat().into()
             }
             _ => prompt.clone(),
         }
@@ -119,7 +119,7 @@ impl Teacher {
                 Arc::new(Decoder::load(config, &*files.weights, &options)?)
             }
         };
-        let longest = model.settings.max_sequence_tokens + settings.teacher_beginning.len();
+        let longest = model.settings.max_sequence_tokens + settings.teacher_prefix.len();
         let context_length = decoder.config().max_positions;
         if longest > context_length {
             return Err(LearnerError::Misfit(format!(
@@ -264,8 +264,8 @@ mod tests {
                 weight,
                 ..config().teacher
             },
-            policy_beginning: Vec::new(),
-            teacher_beginning: Vec::new(),
+            policy_prefix: Vec::new(),
+            teacher_prefix: Vec::new(),
         };
         let mut train = settings();
         train.learner.weight_decay = 0.0;
@@ -340,8 +340,8 @@ mod tests {
     fn the_teacher_reads_its_own_system_message_in_place_of_the_policy_s() {
         let (run, _) = taught(None, 1.0);
         let mut settings = run.model.settings.train.teacher.unwrap();
-        settings.policy_beginning = vec![1, 2];
-        settings.teacher_beginning = vec![1, 7, 8, 9];
+        settings.policy_prefix = vec![1, 2];
+        settings.teacher_prefix = vec![1, 7, 8, 9];
         let shared: Arc<[u32]> = vec![1, 2, 3].into();
         let prompts = [shared.clone(), shared, vec![5, 2, 3].into()];
         let given = prompts.map(|prompt| TrainingSequence::new(prompt, vec![4]));

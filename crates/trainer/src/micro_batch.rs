@@ -13,7 +13,7 @@ use tina_model::Distribution;
 use crate::TrainingSequence;
 
 /// The minimum shared prefix, in tokens, for grouping sequences that have no common prompt.
-const SHARED_TOKENS: usize = 8;
+const MIN_SHARED_PREFIX: usize = 8;
 
 /// The sequences of one group that are in one micro-batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(crate) struct Part {
 
 /// A micro-batch may exceed the budget, up to this multiple of its shared prefix. Every additional
 /// micro-batch would recompute that prefix, which can be long, such as a list of tool definitions.
-const COMMON_BEGINNINGS: usize = 4;
+const MAX_PREFIX_MULTIPLE: usize = 4;
 
 /// The layout of one forward and backward pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> 
     let mut previous_prefix: Vec<u32> = Vec::new();
     let mut first = 0;
     while first < sequences.len() {
-        let (count, shared) = alike(&sequences[first..]);
+        let (count, shared) = first_group(&sequences[first..]);
         let rows: Vec<(usize, usize)> = (first..first + count)
             .filter(|index| !sequences[*index].has_zero_weight())
             .map(|index| (index, sequences[index].rows_after(shared)))
@@ -107,7 +107,7 @@ pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> 
 }
 
 /// Returns the number of sequences in the first group, and the length of their shared prefix.
-fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
+fn first_group(sequences: &[TrainingSequence]) -> (usize, usize) {
     let first = &sequences[0];
     let candidates = sequences[1..]
         .iter()
@@ -126,7 +126,7 @@ fn alike(sequences: &[TrainingSequence]) -> (usize, usize) {
         // The second sequence sets the prefix length. Each later one may shorten it by at most a
         // quarter.
         let least = match count {
-            1 => SHARED_TOKENS,
+            1 => MIN_SHARED_PREFIX,
             _ => shared * 3 / 4,
         };
         if common < least.max(1) {
@@ -153,7 +153,7 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
     for (group, shape) in computed.filter(|(_, shape)| !shape.sequences.is_empty()) {
         let suffix_rows: usize = shape.sequences.iter().map(|(_, rows)| rows).sum();
         let whole = shape.shared - shape.known + suffix_rows;
-        let limit = budget.max(COMMON_BEGINNINGS * shape.repeated);
+        let limit = budget.max(MAX_PREFIX_MULTIPLE * shape.repeated);
         let fits = open.rows + whole <= limit && sampled_from == shape.distribution;
         if !open.parts.is_empty() && !fits {
             passes.push(std::mem::take(&mut open));

@@ -75,7 +75,7 @@ impl Prompts {
     pub(super) fn rows_to_compute(&mut self, cache: &mut KvCache) -> Vec<usize> {
         let mut rows = vec![0; self.open.len()];
         for which in 0..rows.len() {
-            if self.reuse_beginning(which, cache) {
+            if self.reuse_prefix(which, cache) {
                 rows[which] = self.open[which].rows.remaining();
             }
         }
@@ -84,7 +84,7 @@ impl Prompts {
 
     /// Reuses the cached prefix of another prompt, if that saves at least a page. Returns false if
     /// the other prompt has not computed the prefix yet.
-    fn reuse_beginning(&mut self, which: usize, cache: &mut KvCache) -> bool {
+    fn reuse_prefix(&mut self, which: usize, cache: &mut KvCache) -> bool {
         if !cache.supports_prefix_caching() {
             return true;
         }
