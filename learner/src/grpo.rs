@@ -124,7 +124,7 @@ impl LearnerRun {
 
         // On-policy distillation adds a per-token term to the advantages.
         if let Some(teacher) = &self.model.teacher {
-            let (kl, cost) = teacher.advise(&self.trainer, &mut sequences)?;
+            let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
             metrics.teacher_kl = kl;
             add_cost(&mut metrics, &cost);
         }

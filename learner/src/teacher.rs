@@ -85,7 +85,7 @@ impl Teacher {
     ) -> Result<Self, LearnerError> {
         let section = &settings.section;
         let backend = match &section.url {
-            None => Self::load_here(settings, model, device)?,
+            None => Self::load_local(settings, model, device)?,
             Some(url) => {
                 let name = section.model.as_deref();
                 let key = section.key_env.as_deref();
@@ -100,7 +100,7 @@ impl Teacher {
         })
     }
 
-    fn load_here(
+    fn load_local(
         settings: &TeacherSettings,
         model: &Model,
         device: &str,
@@ -139,7 +139,7 @@ impl Teacher {
     ///
     /// Also returns the mean of `log p_policy - log p_teacher`, which estimates the KL divergence
     /// from the teacher, and the cost of the passes for it.
-    pub(crate) fn advise(
+    pub(crate) fn add_distillation_advantages(
         &self,
         trainer: &Trainer,
         sequences: &mut [TrainingSequence],
@@ -152,7 +152,7 @@ impl Teacher {
         let mut cost = Output::default();
         let teacher_logprobs = match &self.backend {
             Backend::Learner { decoder, adapter } => {
-                begin(trainer, sequences);
+                begin_progress(trainer, sequences);
                 cost = trainer.forward_as(decoder, adapter.as_ref(), &inputs)?;
                 cost.logprobs.clone()
             }
@@ -165,7 +165,7 @@ impl Teacher {
                     cost = forward_full(trainer, sequences)?;
                     policy_logprobs = cost.logprobs.clone();
                 }
-                ask(server, trainer, &inputs)?
+                server_logprobs(server, trainer, &inputs)?
             }
         };
         let mut sum = 0.0;
@@ -200,13 +200,13 @@ fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError>
 }
 
 /// Resets the progress counter for a forward pass over these sequences.
-fn begin(trainer: &Trainer, sequences: &[TrainingSequence]) {
+fn begin_progress(trainer: &Trainer, sequences: &[TrainingSequence]) {
     trainer.options.progress.begin(count_computed(sequences));
 }
 
 /// Computes the policy's log-probs at temperature 1 and over the whole vocabulary.
 fn forward_full(trainer: &Trainer, sequences: &[TrainingSequence]) -> Result<Output, TrainError> {
-    begin(trainer, sequences);
+    begin_progress(trainer, sequences);
     let mut full = sequences.to_vec();
     for sequence in &mut full {
         sequence.distribution = Distribution::FULL;
@@ -215,12 +215,12 @@ fn forward_full(trainer: &Trainer, sequences: &[TrainingSequence]) -> Result<Out
 }
 
 /// Requests the teacher's log-probs for the trained tokens of each sequence from a server.
-fn ask(
+fn server_logprobs(
     server: &OpenAiServer,
     trainer: &Trainer,
     sequences: &[TrainingSequence],
 ) -> Result<Vec<Arc<[f32]>>, LearnerError> {
-    begin(trainer, sequences);
+    begin_progress(trainer, sequences);
     let mut logprobs = vec![Arc::default(); sequences.len()];
     let computed: Vec<usize> = (0..sequences.len())
         .filter(|index| !sequences[*index].has_zero_weight())
@@ -322,7 +322,8 @@ mod tests {
         }
         let given = sequences.clone();
         let own = run.model.teacher.clone().unwrap();
-        own.advise(&run.trainer, &mut sequences).unwrap();
+        own.add_distillation_advantages(&run.trainer, &mut sequences)
+            .unwrap();
         assert_eq!(sequences[0], given[0], "left out");
         for (sequence, given) in sequences.iter().zip(&given).skip(1) {
             let (prompt, tokens) = (&given.prompt, &given.tokens);
