@@ -49,7 +49,7 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
         train: TrainSettings::new(config, model.probe()),
         loaded_with: Default::default(),
     };
-    let loaded = tina_learner::Model {
+    let loaded = tina_learner::LearnerModel {
         settings,
         decoder: model.decoder.clone(),
         digest: String::new(),

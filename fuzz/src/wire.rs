@@ -5,7 +5,7 @@ use std::{sync::LazyLock, time::Duration};
 
 use prost::Message;
 use tina_coordinator::services::Limits;
-use tina_learner::{batch::Assembly, settings::Settings};
+use tina_learner::{batch::BatchAssembler, settings::Settings};
 use tina_model::ModelConfig;
 use tina_net::adapters::AdapterStore;
 use tina_proto::v1::{
@@ -279,7 +279,7 @@ pub fn worker_commands_seeds() -> Vec<Vec<u8>> {
 pub fn learner_commands(bytes: &[u8]) -> Option<()> {
     use v1::learner_command::Command as C;
     let held = v1::PolicyVersion::from_bytes(0, &DATA);
-    let mut assembly: Option<Assembly> = None;
+    let mut assembly: Option<BatchAssembler> = None;
     let mut accepted = false;
     for message in messages::<v1::LearnerCommand>(bytes) {
         match message.command {
@@ -287,7 +287,7 @@ pub fn learner_commands(bytes: &[u8]) -> Option<()> {
                 let _ = Settings::from_spec(&welcome.spec.unwrap_or_default());
             }
             Some(C::BeginStep(begin)) => {
-                assembly = Some(Assembly::begin(begin, &held, &[], BATCH_LIMITS));
+                assembly = Some(BatchAssembler::begin(begin, &held, &[], BATCH_LIMITS));
             }
             Some(C::Group(group)) => {
                 if let Some(assembly) = &mut assembly {

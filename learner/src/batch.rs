@@ -79,7 +79,7 @@ struct SampledTokens<'a> {
 /// Assembles a batch from the messages of a stream. It keeps the first error and ignores all later
 /// groups.
 #[derive(Debug)]
-pub struct Assembly {
+pub struct BatchAssembler {
     limits: SequenceLimits,
     /// The version from which the step starts.
     current: PolicyVersion,
@@ -91,7 +91,7 @@ pub struct Assembly {
     error: Option<String>,
 }
 
-impl Assembly {
+impl BatchAssembler {
     /// Starts a batch. `current` is the learner's policy version, and `history` lists the earlier
     /// versions that it remembers.
     pub fn begin(

@@ -23,7 +23,7 @@ use tina_proto::{
 use tracing::warn;
 
 const FORMAT: u32 = 1;
-const KEPT: usize = 2;
+const CHECKPOINTS_KEPT: usize = 2;
 const TEMPORARY: &str = ".writing-";
 const ADAPTER: &str = "adapter.safetensors";
 const OPTIMIZER: &str = "optimizer.safetensors";
@@ -75,7 +75,7 @@ pub struct Checkpoint {
 }
 
 #[derive(Serialize, Deserialize)]
-struct State {
+struct CheckpointState {
     format: u32,
     run_id: String,
     model_digest: String,
@@ -218,7 +218,7 @@ impl CheckpointStore {
     fn prune(&self, step: u64) -> Result<(), CheckpointError> {
         let (mut old, undone): (Vec<_>, Vec<_>) =
             self.list()?.into_iter().partition(|(own, _)| *own <= step);
-        old.truncate(old.len().saturating_sub(KEPT));
+        old.truncate(old.len().saturating_sub(CHECKPOINTS_KEPT));
         for (_, path) in old.iter().chain(&undone) {
             fs::remove_dir_all(path).map_err(io_error(path))?;
         }
@@ -226,7 +226,7 @@ impl CheckpointStore {
     }
 
     fn write_files(&self, folder: &Path, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
-        let state = State {
+        let state = CheckpointState {
             format: FORMAT,
             run_id: self.run_id.clone(),
             model_digest: checkpoint.model_digest.clone(),
@@ -267,7 +267,7 @@ fn sum(name: &str, bytes: &[u8]) -> String {
 fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     let sums = read_file(folder, SUMS)?;
     let state_json = read_verified(folder, STATE, &sums)?;
-    let state: State = serde_json::from_slice(&state_json)
+    let state: CheckpointState = serde_json::from_slice(&state_json)
         .map_err(|error| damaged(folder, STATE, error.to_string()))?;
     if state.format != FORMAT {
         let reason = format!("format {} is not supported", state.format);

@@ -40,7 +40,7 @@ pub enum LearnerError {
     #[error("teacher.source: {0}")]
     TeacherSource(ModelError),
     #[error("the run is incompatible with the model: {0}")]
-    Misfit(String),
+    Incompatible(String),
     #[error(transparent)]
     Model(#[from] ModelError),
     #[error(transparent)]

@@ -31,7 +31,7 @@ use crate::{
 const MAX_SKIPPED: u32 = 3;
 
 /// The number of past policy versions to remember. It exceeds the staleness that a run may allow.
-const REMEMBERED: usize = 256;
+const MAX_HISTORY: usize = 256;
 
 /// The outcome of an SFT or GRPO step.
 struct StepOutcome {
@@ -87,9 +87,9 @@ impl LearnerRun {
             apart: outcome.logprob_mismatch,
         };
         let previous = std::mem::replace(&mut self.version, version);
-        self.made.push(previous);
-        if self.made.len() > REMEMBERED {
-            self.made.remove(0);
+        self.history.push(previous);
+        if self.history.len() > MAX_HISTORY {
+            self.history.remove(0);
         }
         self.result = Some(result.clone());
         Ok(result)

@@ -37,6 +37,6 @@ mod teacher;
 mod testing;
 
 pub use error::LearnerError;
-pub use model::Model;
+pub use model::LearnerModel;
 pub use run::LearnerRun;
 pub use service::{LearnerOptions, run};

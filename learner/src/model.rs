@@ -19,7 +19,7 @@ use crate::{
 
 /// The loaded model of a run. Every rank of its learner needs it.
 #[derive(Clone, Debug)]
-pub struct Model {
+pub struct LearnerModel {
     /// The run's settings. If the config sets no memory limit, an estimate is filled in.
     pub settings: Settings,
     pub decoder: Arc<Decoder>,
@@ -33,7 +33,7 @@ pub struct Model {
     pub teacher: Option<Arc<Teacher>>,
 }
 
-impl Model {
+impl LearnerModel {
     /// Opens and loads the run's model. This takes seconds.
     pub(crate) fn load(mut settings: Settings, device: &str) -> Result<Self, LearnerError> {
         info!(source = %settings.source, device, "loading the model");
@@ -41,7 +41,7 @@ impl Model {
         let model = tina_model::open(&settings.source)?;
         let config = &model.text.config;
         if settings.max_sequence_tokens > config.max_positions {
-            return Err(LearnerError::Misfit(format!(
+            return Err(LearnerError::Incompatible(format!(
                 "sequences can have {} tokens, but the model's context length is {}; lower \
                  sampling.max_tokens",
                 settings.max_sequence_tokens, config.max_positions

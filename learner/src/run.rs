@@ -15,18 +15,18 @@ use crate::{
     checkpoint::{Checkpoint, CheckpointStore},
     error::LearnerError,
     host,
-    model::Model,
+    model::LearnerModel,
     seed,
 };
 
 /// The training state of a run. It survives reconnects to the coordinator.
 #[derive(Debug)]
 pub struct LearnerRun {
-    pub model: Model,
+    pub model: LearnerModel,
     pub trainer: Trainer,
     pub version: PolicyVersion,
     /// Earlier policy versions, oldest first. The last entry is the parent of the current version.
-    pub(crate) made: Vec<PolicyVersion>,
+    pub(crate) history: Vec<PolicyVersion>,
     /// The result of the step that produced the current version. Version 0 has none.
     pub(crate) result: Option<StepResult>,
     /// How many of the last steps were skipped because their gradient wasn't finite.
@@ -46,7 +46,7 @@ impl LearnerRun {
     /// Resumes from the newest checkpoint that is consistent with `resume`, the last version that
     /// the coordinator recorded. Without `resume`, starts a new run.
     pub fn open(
-        model: Model,
+        model: LearnerModel,
         checkpoints: CheckpointStore,
         resume: Option<&PolicyVersion>,
     ) -> Result<Self, LearnerError> {
@@ -87,7 +87,7 @@ impl LearnerRun {
 
     /// Starts at version 0, with the adapter from `lora.init_from` or one initialised from the
     /// seed.
-    fn begin(model: Model, checkpoints: CheckpointStore) -> Result<Self, LearnerError> {
+    fn begin(model: LearnerModel, checkpoints: CheckpointStore) -> Result<Self, LearnerError> {
         let train = &model.settings.train;
         let decoder = &model.decoder;
         let adapter = match &train.init_from {
@@ -106,14 +106,14 @@ impl LearnerRun {
     }
 
     fn restore(
-        model: Model,
+        model: LearnerModel,
         checkpoints: CheckpointStore,
         checkpoint: Checkpoint,
     ) -> Result<Self, LearnerError> {
         let version = checkpoint.version;
         let step = version.step;
         if checkpoint.model_digest != model.digest {
-            return Err(LearnerError::Misfit(format!(
+            return Err(LearnerError::Incompatible(format!(
                 "the checkpoint of step {step} was made with model {}, but the loaded model is {}",
                 checkpoint.model_digest, model.digest
             )));
@@ -126,7 +126,7 @@ impl LearnerRun {
         let trainer = match Trainer::load(model.decoder.clone(), &saved, model.trainer_options()) {
             Ok(trainer) => trainer,
             Err(TrainError::Saved(reason)) => {
-                return Err(LearnerError::Misfit(format!(
+                return Err(LearnerError::Incompatible(format!(
                     "the checkpoint of step {step} has different parameters: {reason}"
                 )));
             }
@@ -134,7 +134,7 @@ impl LearnerRun {
         };
         info!(version = %version.short(), "restored from a checkpoint");
         Ok(Self {
-            made: Vec::from_iter(checkpoint.parent),
+            history: Vec::from_iter(checkpoint.parent),
             result: checkpoint.result,
             saved: Some(version.clone()),
             ..Self::new(model, checkpoints, trainer, version)?
@@ -142,7 +142,7 @@ impl LearnerRun {
     }
 
     fn new(
-        model: Model,
+        model: LearnerModel,
         checkpoints: CheckpointStore,
         trainer: Trainer,
         version: PolicyVersion,
@@ -151,7 +151,7 @@ impl LearnerRun {
             model,
             trainer,
             version,
-            made: Vec::new(),
+            history: Vec::new(),
             result: None,
             skipped: 0,
             probe_logprobs: Vec::new(),
@@ -198,7 +198,7 @@ impl LearnerRun {
     pub(crate) fn resume(self, resume: Option<&PolicyVersion>) -> Result<Self, LearnerError> {
         let holds = match resume {
             None => self.version.step == 0,
-            Some(resume) => self.version == *resume || self.made.last() == Some(resume),
+            Some(resume) => self.version == *resume || self.history.last() == Some(resume),
         };
         if holds {
             return Ok(self);
@@ -270,7 +270,7 @@ impl LearnerRun {
         self.checkpoints.save(&Checkpoint {
             model_digest: self.model.digest.clone(),
             version: self.version.clone(),
-            parent: self.made.last().cloned(),
+            parent: self.history.last().cloned(),
             updates,
             adapter: saved.adapter,
             optimizer,

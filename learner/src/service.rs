@@ -42,11 +42,11 @@ use tonic::{Code, Status, transport::Channel};
 use tracing::{info, warn};
 
 use crate::{
-    batch::{Assembly, Batch},
+    batch::{Batch, BatchAssembler},
     checkpoint::CheckpointStore,
     error::{End, LearnerError},
     host,
-    model::Model,
+    model::LearnerModel,
     ranks::{ConnectedRanks, RankListener},
     run::LearnerRun,
     settings::Settings,
@@ -128,10 +128,10 @@ pub async fn run(
 
 /// The result of the compute thread: the run, if it could be opened, and the message to send after
 /// its adapter is published.
-type Computed = (Option<LearnerRun>, Result<Message, LearnerError>);
+type ComputeResult = (Option<LearnerRun>, Result<Message, LearnerError>);
 
 /// The result of the thread that writes a checkpoint.
-type Saved = (LearnerRun, Result<(), LearnerError>);
+type SaveResult = (LearnerRun, Result<(), LearnerError>);
 
 struct Learner {
     options: LearnerOptions,
@@ -141,14 +141,14 @@ struct Learner {
     /// The run. It is `None` while `task` or `saving` owns it.
     run: Option<LearnerRun>,
     /// The running load or training step. It continues if the connection is lost.
-    task: Option<JoinHandle<Computed>>,
+    task: Option<JoinHandle<ComputeResult>>,
     /// The checkpoint that is being written, if there is one.
-    saving: Option<JoinHandle<Saved>>,
+    saving: Option<JoinHandle<SaveResult>>,
     progress: Progress,
     /// The content of heartbeats, except for the progress.
     activity: LearnerHeartbeat,
     /// The batch that is arriving.
-    batch: Option<Assembly>,
+    batch: Option<BatchAssembler>,
 }
 
 const LOADING: &str = "loading";
@@ -202,7 +202,7 @@ impl Learner {
         let reusable = self
             .run
             .take()
-            .filter(|run| run.model.settings.serve(&settings));
+            .filter(|run| run.model.settings.is_reusable_for(&settings));
         let mut ranks = None;
         if reusable.is_none() {
             self.set_activity(LOADING, 0);
@@ -251,7 +251,12 @@ impl Learner {
         match command {
             Command::BeginStep(begin) => {
                 let limits = run.model.limits();
-                self.batch = Some(Assembly::begin(begin, &run.version, &run.made, limits));
+                self.batch = Some(BatchAssembler::begin(
+                    begin,
+                    &run.version,
+                    &run.history,
+                    limits,
+                ));
             }
             Command::Group(group) => {
                 if let Some(batch) = &mut self.batch {
@@ -321,7 +326,7 @@ fn load_run(
         None => Path::new(&settings.run_dir).join("checkpoints"),
     };
     let checkpoints = CheckpointStore::new(folder, &settings.run_id);
-    let mut model = Model::load(settings, &options.device)?;
+    let mut model = LearnerModel::load(settings, &options.device)?;
     if let Some(ranks) = ranks {
         model.share_with(ranks);
     }
@@ -333,7 +338,7 @@ fn load_run(
 }
 
 /// Pairs a run that was just opened with its Ready message.
-fn with_ready_message(opened: Result<LearnerRun, LearnerError>, device: &str) -> Computed {
+fn with_ready_message(opened: Result<LearnerRun, LearnerError>, device: &str) -> ComputeResult {
     let run = match opened {
         Ok(run) => run,
         Err(error) => return (None, Err(error)),

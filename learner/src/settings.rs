@@ -111,7 +111,7 @@ impl Settings {
     }
 
     /// Returns whether a model and trainer loaded with these settings can be reused for `others`.
-    pub fn serve(&self, others: &Self) -> bool {
+    pub fn is_reusable_for(&self, others: &Self) -> bool {
         self.loaded_with == others.loaded_with
     }
 }
@@ -339,7 +339,7 @@ memory_mb = 5
             ("iterations = 2", "iterations = 3", false),
             ("lr = 1e-6", "lr = 1e-5", false),
         ] {
-            assert_eq!(first.serve(&settings(from, to)), serves, "{to}");
+            assert_eq!(first.is_reusable_for(&settings(from, to)), serves, "{to}");
         }
     }
 }

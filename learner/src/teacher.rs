@@ -8,7 +8,7 @@ use tina_hub::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Distribution, LoadOptions, parse_device};
 use tina_trainer::{Output, TrainError, Trainer, TrainingSequence};
 
-use crate::{error::LearnerError, model::Model, objective::count_computed};
+use crate::{error::LearnerError, model::LearnerModel, objective::count_computed};
 
 /// Log-prob differences are clamped to this many nats. Otherwise a token that the teacher finds
 /// nearly impossible would dominate the gradient.
@@ -80,7 +80,7 @@ impl Teacher {
     /// Without `teacher.source` it shares the weights of the base model.
     pub(crate) fn load(
         settings: &TeacherSettings,
-        model: &Model,
+        model: &LearnerModel,
         device: &str,
     ) -> Result<Self, LearnerError> {
         let section = &settings.section;
@@ -102,7 +102,7 @@ impl Teacher {
 
     fn load_local(
         settings: &TeacherSettings,
-        model: &Model,
+        model: &LearnerModel,
         device: &str,
     ) -> Result<Backend, LearnerError> {
         let section = &settings.section;
@@ -122,7 +122,7 @@ impl Teacher {
         let longest = model.settings.max_sequence_tokens + settings.teacher_prefix.len();
         let context_length = decoder.config().max_positions;
         if longest > context_length {
-            return Err(LearnerError::Misfit(format!(
+            return Err(LearnerError::Incompatible(format!(
                 "sequences can have {longest} tokens, but the teacher's context length is \
                  {context_length}; lower sampling.max_tokens, or shorten teacher.system_prompt"
             )));
@@ -254,7 +254,7 @@ mod tests {
     use tina_trainer::Progress;
 
     use super::*;
-    use crate::testing::{batch, config, decoder, lively, log_probs, settings, trainer};
+    use crate::testing::{batch, config, decoder, log_probs, nonzero_adapter, settings, trainer};
 
     /// Builds a run whose teacher is the base model with `adapter`. All rewards in the batch are
     /// equal, so the only learning signal comes from the teacher.
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_policy_comes_closer_to_its_teacher() {
-        let teacher = lively(trainer(settings()).trainer.adapter());
+        let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
         let (mut run, batch) = taught(Some(teacher), 1.0);
         let mut step = || {
             let result = run.step(&batch, &Progress::default()).unwrap();
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn an_advantage_grows_by_the_weighted_difference_of_the_log_probs() {
-        let teacher = lively(trainer(settings()).trainer.adapter());
+        let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
         let (run, batch) = taught(Some(teacher.clone()), 0.5);
         let mut sequences: Vec<TrainingSequence> = batch
             .samples()

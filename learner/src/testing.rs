@@ -9,7 +9,7 @@ use tina_proto::v1::{PolicyVersion, RunSpec};
 use tina_trainer::TrainingSequence;
 
 use crate::{
-    LearnerRun, Model,
+    LearnerModel, LearnerRun,
     batch::{Batch, Group, ScoredSample},
     checkpoint::CheckpointStore,
     settings::{Settings, TrainSettings},
@@ -81,9 +81,9 @@ pub(crate) fn settings() -> TrainSettings {
 }
 
 /// The model of [`decoder`] in a run with these settings.
-pub(crate) fn model(train: TrainSettings) -> Model {
+pub(crate) fn model(train: TrainSettings) -> LearnerModel {
     let spec = run_spec(Path::new("unused"), config());
-    Model {
+    LearnerModel {
         settings: Settings {
             train,
             ..Settings::from_spec(&spec).unwrap()
@@ -102,7 +102,7 @@ pub(crate) fn trainer(train: TrainSettings) -> LearnerRun {
 }
 
 /// Returns an adapter with non-zero weights. In a fresh adapter B is 0, which would hide bugs.
-pub(crate) fn lively(adapter: &Adapter) -> Adapter {
+pub(crate) fn nonzero_adapter(adapter: &Adapter) -> Adapter {
     let wave = |i: usize, t: &Tensor| {
         let values = (0..t.elem_count())
             .map(|j| ((i * 31 + j) as f32).sin() * 0.1)
@@ -134,7 +134,7 @@ pub(crate) fn log_probs(
 }
 
 /// Makes a sample's gradient infinite, by making its importance ratio overflow f32.
-pub(crate) fn spoil(sample: &mut ScoredSample) {
+pub(crate) fn make_gradient_infinite(sample: &mut ScoredSample) {
     Arc::make_mut(&mut sample.sequences[0].logprobs).fill(-1e30);
     sample.reward = Some(-9.0);
 }

@@ -48,8 +48,8 @@ fn group(id: u64) -> TrainingGroup {
     }
 }
 
-fn begin(groups: u32) -> Assembly {
-    Assembly::begin(
+fn begin(groups: u32) -> BatchAssembler {
+    BatchAssembler::begin(
         BeginStep {
             version: Some(version()),
             groups,
@@ -108,7 +108,7 @@ fn a_step_from_another_version_is_refused() {
             groups: 1,
             known: Vec::new(),
         };
-        let mut assembly = Assembly::begin(begin, &version(), &[], LIMITS);
+        let mut assembly = BatchAssembler::begin(begin, &version(), &[], LIMITS);
         assembly.push(group(1));
         let error = assembly.finish(&EndStep { step: 5 }).unwrap_err();
         let error = error.to_string();
@@ -140,7 +140,7 @@ fn older_versions_count_when_they_are_announced_and_none_that_the_learner_did_no
             groups: 1,
             known: vec![known],
         };
-        let mut assembly = Assembly::begin(begin, &version(), history, LIMITS);
+        let mut assembly = BatchAssembler::begin(begin, &version(), history, LIMITS);
         let mut group = group(2);
         let completion = group.completions[0].completion.as_mut().unwrap();
         let (start, version) = (0, Some(older.clone()));

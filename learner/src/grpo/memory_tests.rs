@@ -6,7 +6,7 @@ use tina_model::{Dtype, LoadOptions, LoraModule, MapWeights, ModelConfig, PassSh
 use tina_trainer::{Progress, TrainingSequence, memory::StepMemory};
 
 use crate::{
-    LearnerRun, Model,
+    LearnerModel, LearnerRun,
     batch::{Batch, Group, ScoredSample},
     checkpoint::CheckpointStore,
     host::peak_rss_bytes,
@@ -54,7 +54,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     settings.lora.target_modules = LoraModule::ALL.to_vec();
     settings.loss.kl.beta = kl_beta;
     settings.learner.micro_batch_tokens = Some(1024);
-    let model = Model {
+    let model = LearnerModel {
         decoder: decoder.clone(),
         ..testing::model(settings.clone())
     };

@@ -11,7 +11,10 @@ use crate::{
     batch::{Group, ScoredSample},
     checkpoint::CheckpointStore,
     settings::TrainSettings,
-    testing::{batch, decoder, lively, log_probs, model, settings, spoil, trainer},
+    testing::{
+        batch, decoder, log_probs, make_gradient_infinite, model, nonzero_adapter, settings,
+        trainer,
+    },
 };
 
 /// A batch as if `trainer`'s adapter had sampled it.
@@ -92,7 +95,7 @@ fn the_gradient_is_the_finite_difference_of_the_steps_loss() {
         settings.loss.kl.beta = 0.1;
         settings.learner.micro_batch_tokens = Some(20);
         let fresh = trainer(settings.clone());
-        let sampler = lively(fresh.trainer.adapter());
+        let sampler = nonzero_adapter(fresh.trainer.adapter());
         let batch = batch(&decoder, &sampler, &fresh.version);
         // Move slightly off-policy, so that the ratios differ from 1 but none is at a clip
         // boundary.
@@ -143,7 +146,7 @@ fn micro_batches_of_any_budget_give_the_gradient_of_one_big_batch() {
     let mut settings = settings();
     settings.loss.kl.beta = 0.05;
     let fresh = trainer(settings.clone());
-    let adapter = lively(fresh.trainer.adapter());
+    let adapter = nonzero_adapter(fresh.trainer.adapter());
     let batch = batch(&decoder, fresh.trainer.adapter(), &fresh.version);
     let (loss, gradient, rows) = evaluate(&decoder, &settings, &adapter, &batch, None);
     for budget in [1, 9, 16, 25, 40] {
@@ -258,7 +261,7 @@ fn a_run_that_was_cut_and_restored_ends_in_the_same_bytes() {
         straight.trainer.adapter_file().unwrap()
     );
     assert_eq!(cut.version, *versions.last().unwrap());
-    assert_eq!(cut.made, [versions[2].clone()]);
+    assert_eq!(cut.history, [versions[2].clone()]);
     assert_eq!(cut.trainer.updates(), 8);
 }
 
@@ -346,7 +349,7 @@ fn a_group_without_signal_costs_no_pass_but_counts() {
     let decoder = decoder();
     let mut with = settings();
     let fresh = trainer(with.clone());
-    let adapter = lively(fresh.trainer.adapter());
+    let adapter = nonzero_adapter(fresh.trainer.adapter());
     let mut batch = batch(&decoder, &adapter, &fresh.version);
     batch.groups.truncate(2);
     let (_, _, rows_of_both) = evaluate(&decoder, &with, &adapter, &batch, None);
@@ -396,7 +399,7 @@ fn the_base_is_computed_only_where_kl_has_a_weight_and_once_a_batch() {
 fn masked_and_unscored_completions_are_as_if_they_were_not_there() {
     let decoder = decoder();
     let fresh = trainer(settings());
-    let adapter = lively(fresh.trainer.adapter());
+    let adapter = nonzero_adapter(fresh.trainer.adapter());
     let full = batch(&decoder, &adapter, &fresh.version);
 
     let mut unjudged = full.clone();
@@ -480,7 +483,7 @@ fn dropout_changes_the_gradient_but_not_with_the_cut() {
     let decoder = decoder();
     let settings = settings();
     let fresh = trainer(settings.clone());
-    let adapter = lively(fresh.trainer.adapter());
+    let adapter = nonzero_adapter(fresh.trainer.adapter());
     let batch = batch(&decoder, &adapter, &fresh.version);
     let dropout = Some(Dropout { p: 0.3, seed: 9 });
     let (_, plain, _) = evaluate(&decoder, &settings, &adapter, &batch, None);
@@ -499,7 +502,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
     let mut with = settings();
     (with.loss.kl.beta, with.loss.kl.in_reward) = (0.3, true);
     let fresh = trainer(with.clone());
-    let adapter = lively(fresh.trainer.adapter());
+    let adapter = nonzero_adapter(fresh.trainer.adapter());
     let batch = batch(&decoder, &adapter, &fresh.version);
     let rewards = Rewards::new(&fresh.trainer, &batch, &with.loss.kl).unwrap();
     assert!(rewards.cost.rows > 0);
@@ -568,7 +571,7 @@ fn corrected_steps_weigh_by_the_distance_from_the_sampler_at_their_start() {
     });
     corrected.algorithm.iterations = 2;
     let mut trainer = trainer(corrected);
-    let sampler = lively(trainer.trainer.adapter());
+    let sampler = nonzero_adapter(trainer.trainer.adapter());
     let batch = batch(&decoder, &sampler, &trainer.version);
     // The batch is off-policy, so some importance weights are truncated to 1 and others are below
     // it.
@@ -591,7 +594,7 @@ fn a_step_without_a_finite_gradient_leaves_the_adapter_and_the_third_in_a_row_en
     let broken = |trainer: &LearnerRun| {
         let mut batch = sound.clone();
         batch.version = trainer.version.clone();
-        spoil(&mut batch.groups[0].samples[0]);
+        make_gradient_infinite(&mut batch.groups[0].samples[0]);
         batch
     };
     let before = trainer.version.clone();

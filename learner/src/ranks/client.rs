@@ -38,7 +38,7 @@ use super::messages::{FrameReader, SentJob, decode, encode, frames};
 use crate::{
     error::{End, LearnerError},
     host,
-    model::Model,
+    model::LearnerModel,
     settings::Settings,
 };
 
@@ -109,7 +109,7 @@ pub async fn run(
 struct Rank {
     options: RankOptions,
     /// The model of the run, which survives reconnects. A thread that loads it holds the lock.
-    model: Arc<Mutex<Option<Arc<Model>>>>,
+    model: Arc<Mutex<Option<Arc<LearnerModel>>>>,
 }
 
 impl Role for Rank {
@@ -205,17 +205,17 @@ impl Role for Rank {
 
 /// Loads the run's model unless it is cached, and reports Ready. This blocks.
 fn load(
-    cached: &Mutex<Option<Arc<Model>>>,
+    cached: &Mutex<Option<Arc<LearnerModel>>>,
     settings: Settings,
     device: &str,
     outgoing: &Sender<Message>,
 ) -> Result<(), End> {
     let mut loaded = cached.lock().unwrap_or_else(PoisonError::into_inner);
     // Drop the model of an earlier run first, to free its memory.
-    loaded.take_if(|model| !model.settings.serve(&settings));
+    loaded.take_if(|model| !model.settings.is_reusable_for(&settings));
     let model = match &*loaded {
         Some(model) => model,
-        None => loaded.insert(Arc::new(Model::load(settings, device)?)),
+        None => loaded.insert(Arc::new(LearnerModel::load(settings, device)?)),
     };
     let ready = RankReady {
         model_digest: model.digest.clone(),
@@ -231,7 +231,7 @@ fn load(
 /// Computes a job and sends the replies. This blocks. `cached_adapter` is the previous job's
 /// adapter.
 fn work(
-    cached_model: &Mutex<Option<Arc<Model>>>,
+    cached_model: &Mutex<Option<Arc<LearnerModel>>>,
     encoded_job: &[u8],
     cached_adapter: &Mutex<Option<Adapter>>,
     outgoing: &Sender<Message>,

@@ -31,7 +31,8 @@ use tonic::{Code, Streaming};
 
 use super::*;
 use crate::{
-    LearnerError, LearnerRun, Model, checkpoint::CheckpointStore, settings::Settings, testing,
+    LearnerError, LearnerModel, LearnerRun, checkpoint::CheckpointStore, settings::Settings,
+    testing,
 };
 
 /// Returns a config with many micro-batches, and every feature that affects their gradients.
@@ -49,7 +50,7 @@ struct Stage {
     folder: tempfile::TempDir,
     spec: RunSpec,
     ranks: u32,
-    loaded: Model,
+    loaded: LearnerModel,
     listener: Option<RankListener>,
 }
 
@@ -62,7 +63,7 @@ impl Stage {
         testing::write_model(&folder.path().join("model"));
         std::fs::create_dir(folder.path().join("run")).unwrap();
         let spec = testing::run_spec(folder.path(), config());
-        let loaded = Model::load(Settings::from_spec(&spec).unwrap(), "cpu").unwrap();
+        let loaded = LearnerModel::load(Settings::from_spec(&spec).unwrap(), "cpu").unwrap();
         Self {
             folder,
             spec,
@@ -251,7 +252,7 @@ fn train(mut trainer: LearnerRun) -> Made {
     for step in 0..STEPS {
         let mut batch = testing::batch(&decoder, trainer.trainer.adapter(), &trainer.version);
         if step == SKIPPED {
-            testing::spoil(&mut batch.groups[0].samples[0]);
+            testing::make_gradient_infinite(&mut batch.groups[0].samples[0]);
         }
         let progress = Progress::default();
         let result = trainer.step(&batch, &progress).unwrap();

@@ -444,7 +444,7 @@ async fn a_run_that_is_further_than_any_checkpoint_is_not_begun_anew() {
 /// run that starts from it.
 fn given(stage: &Stage) -> (Vec<u8>, RunConfig) {
     let (decoder, lora) = (testing::decoder(), testing::settings().lora);
-    let adapter = testing::lively(&Adapter::init(&lora, decoder.config(), 1).unwrap());
+    let adapter = testing::nonzero_adapter(&Adapter::init(&lora, decoder.config(), 1).unwrap());
     let bytes = adapter.to_safetensors().unwrap();
     let folder = stage.folder.path().join("given");
     fs::create_dir(&folder).unwrap();
