@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::{
     error::LearnerError,
-    ranks::{ConnectedRanks, Identity},
+    ranks::{ConnectedRanks, RankIdentity},
     settings::Settings,
     teacher::Teacher,
 };
@@ -96,8 +96,8 @@ impl LearnerModel {
         self.ranks = Some(Arc::new(Mutex::new(ranks)));
     }
 
-    pub(crate) fn identity(&self) -> Identity {
-        Identity {
+    pub(crate) fn identity(&self) -> RankIdentity {
+        RankIdentity {
             model_digest: self.digest.clone(),
             numerics: self.decoder.numerics(),
         }

@@ -24,7 +24,7 @@ pub mod trial;
 
 pub use client::{Rank0, RankOptions, run};
 pub(crate) use listener::RankListener;
-pub(crate) use server::{ConnectedRanks, Identity};
+pub(crate) use server::{ConnectedRanks, RankIdentity};
 
 /// While a learner listens for ranks, this file in the run's folder contains its address.
 pub const ADDRESS_FILE: &str = "learner.addr";

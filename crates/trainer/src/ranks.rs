@@ -36,7 +36,7 @@ pub use crate::{
 
 mod job;
 
-pub use job::{NodeSum, RankAnswer, RankJob};
+pub use job::{NodeSum, RankJob, RankReply};
 
 /// How often a step that waits for ranks checks whether it was cancelled.
 const CANCEL_CHECK: Duration = Duration::from_millis(100);
@@ -48,7 +48,7 @@ pub struct RankId(pub u64);
 /// What happens to a rank during a step.
 #[derive(Debug)]
 pub enum RankEvent {
-    Answered(RankId, RankAnswer),
+    Answered(RankId, RankReply),
     /// The rank is gone for this reason, and its unfinished work is lost.
     Lost(RankId, String),
 }
@@ -93,7 +93,7 @@ struct Assignment {
 }
 
 /// The state of a gradient reduction: which rank has which nodes, and which sums have arrived.
-struct Gathering<'a> {
+struct GradientReduction<'a> {
     computer: &'a PassComputer<'a>,
     passes: &'a [Pass],
     /// The other ranks, with the file of the adapter, which they need.
@@ -122,13 +122,13 @@ pub(crate) fn gradient(
         Some(Peers {
             ranks,
             adapter_file,
-        }) if passes.iter().all(Pass::is_of_completions) => {
+        }) if passes.iter().all(Pass::has_only_completions) => {
             let locked = ranks.lock().unwrap_or_else(PoisonError::into_inner);
             Some((locked, adapter_file))
         }
         _ => None,
     };
-    let mut gathering = Gathering {
+    let mut gathering = GradientReduction {
         computer,
         passes,
         ranks,
@@ -167,7 +167,7 @@ fn count_sequences(passes: &[Pass]) -> usize {
 
 impl Pass {
     /// Whether all sequences are completions with one advantage and one weight each.
-    fn is_of_completions(&self) -> bool {
+    fn has_only_completions(&self) -> bool {
         self.sequences().all(|sequence| {
             sequence.targets.is_none()
                 && sequence.ratio_mask.is_none()
@@ -183,7 +183,7 @@ fn join(mut a: Gradients, b: Gradients) -> Result<Gradients, TrainError> {
     Ok(a)
 }
 
-impl Gathering<'_> {
+impl GradientReduction<'_> {
     /// Assigns work and waits for it, in rounds, until all sums under `root` are available.
     fn gather(&mut self, root: Node) -> Result<(), TrainError> {
         let costs: Vec<usize> = self.passes.iter().map(Pass::rows).collect();
@@ -277,7 +277,7 @@ impl Gathering<'_> {
             }
             match ranks.next_event(left.min(CANCEL_CHECK)) {
                 None => {}
-                Some(RankEvent::Answered(rank, answer)) => self.take(rank, answer)?,
+                Some(RankEvent::Answered(rank, answer)) => self.handle_reply(rank, answer)?,
                 Some(RankEvent::Lost(rank, why)) => {
                     let had_work = self.forget(rank);
                     if had_work {
@@ -298,19 +298,19 @@ impl Gathering<'_> {
     }
 
     /// Handles a reply. A rank whose reply doesn't match its job is disconnected.
-    fn take(&mut self, rank: RankId, answer: RankAnswer) -> Result<(), TrainError> {
+    fn handle_reply(&mut self, rank: RankId, answer: RankReply) -> Result<(), TrainError> {
         let Some(Assignment { nodes, counted }) = self.assigned.get_mut(&rank) else {
             return Ok(());
         };
 
         let sum = match answer {
-            RankAnswer::Passed(pass) => {
+            RankReply::Passed(pass) => {
                 let done = self.passes.get(pass..=pass).map_or(0, count_sequences);
                 *counted += done;
                 self.progress.add(done);
                 return Ok(());
             }
-            RankAnswer::Sum(sum) => sum,
+            RankReply::Sum(sum) => sum,
         };
         let passes = sum.node.passes();
         let found = if nodes.remove(&sum.node) {

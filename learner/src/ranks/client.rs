@@ -29,7 +29,7 @@ use tina_net::{
 use tina_proto::v1::{
     RankFailed, RankHello, RankMessage, RankReady, rank_command::Command, rank_message::Message,
 };
-use tina_trainer::{TrainError, ranks::RankAnswer};
+use tina_trainer::{TrainError, ranks::RankReply};
 use tokio::{sync::mpsc::Sender, task::JoinHandle};
 use tonic::{Status, transport::Channel};
 use tracing::info;
@@ -273,7 +273,7 @@ fn work(
 }
 
 /// Sends a reply to rank 0, frame by frame. A closed stream cancels the job.
-fn send_reply(outgoing: &Sender<Message>, reply: &RankAnswer) -> Result<(), TrainError> {
+fn send_reply(outgoing: &Sender<Message>, reply: &RankReply) -> Result<(), TrainError> {
     for frame in frames(&encode(reply)) {
         let sent = outgoing.blocking_send(Message::Frame(frame));
         sent.map_err(|_| TrainError::Cancelled)?;

@@ -16,7 +16,7 @@ use tina_proto::v1::{RunSpec, ranks_server::RanksServer};
 use tokio::{task::JoinHandle, time::sleep};
 use tracing::{info, warn};
 
-use super::{ADDRESS_FILE, ConnectedRanks, Identity, server::RankServer};
+use super::{ADDRESS_FILE, ConnectedRanks, RankIdentity, server::RankServer};
 
 /// The size limit for a message from a rank: a micro-batch's log-probs, or a chunk of a gradient.
 const MESSAGE_BYTES: usize = 16 << 20;
@@ -70,7 +70,7 @@ impl RankListener {
             server: ranks.clone(),
             events,
             rank_timeout: Duration::from_secs_f64(config.rank_timeout_s),
-            own: Identity::default(),
+            own: RankIdentity::default(),
         };
         let mut open = Self {
             ranks,

@@ -14,7 +14,7 @@ use tina_proto::v1::{
     RankCommand, RankHello, RankMessage, RankReady, RankStop, RankWelcome, RunSpec,
     rank_command::Command, rank_message::Message, ranks_server::Ranks,
 };
-use tina_trainer::ranks::{RankAnswer, RankEvent, RankId};
+use tina_trainer::ranks::{RankEvent, RankId, RankReply};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -30,14 +30,14 @@ const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The model and numerics of a rank. All ranks must agree on them for bit-identical gradients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct RankIdentity {
     pub(crate) model_digest: String,
     pub(crate) numerics: String,
 }
 
-impl Identity {
+impl RankIdentity {
     /// Returns why rank 0 (`self`) can't work with a rank whose identity is `theirs`, if it can't.
-    fn refusal_of(&self, theirs: &Self) -> Option<String> {
+    fn incompatibility(&self, theirs: &Self) -> Option<String> {
         if self.model_digest != theirs.model_digest {
             return Some(format!(
                 "rank 0 has model {}, but this rank has {}",
@@ -79,7 +79,7 @@ struct Member {
     /// The queue of outgoing frames. It needs no bound, because a rank has one job at a time.
     commands: mpsc::UnboundedSender<Result<RankCommand, Status>>,
     /// The rank's model and numerics, which are known once it has sent Ready.
-    ready: Option<Identity>,
+    ready: Option<RankIdentity>,
     /// The file of the adapter that the rank has.
     adapter: Option<Arc<[u8]>>,
     /// The number of gradient sums that the rank still has to send for its job.
@@ -193,7 +193,7 @@ impl RankServer {
                 Some(Message::Ready(ready)) => self.ready(rank, ready),
                 Some(Message::Failed(failed)) => Err(failed.error),
                 Some(Message::Frame(frame)) => frames.push(&frame).and_then(|whole| match whole {
-                    Some(answer) => self.take(rank, decode(&answer)?),
+                    Some(answer) => self.forward_reply(rank, decode(&answer)?),
                     None => Ok(()),
                 }),
                 _ => Err("it sent an unexpected message".to_owned()),
@@ -206,7 +206,7 @@ impl RankServer {
     }
 
     fn ready(&self, rank: RankId, ready: RankReady) -> Result<(), String> {
-        let identity = Identity {
+        let identity = RankIdentity {
             model_digest: ready.model_digest,
             numerics: ready.device.unwrap_or_default().numerics,
         };
@@ -225,7 +225,7 @@ impl RankServer {
     }
 
     /// Forwards a reply to the running step, which validates it.
-    fn take(&self, rank: RankId, answer: RankAnswer) -> Result<(), String> {
+    fn forward_reply(&self, rank: RankId, answer: RankReply) -> Result<(), String> {
         let mut members = self.members();
         let member = members
             .by_id
@@ -235,7 +235,7 @@ impl RankServer {
         if member.sums_due == 0 {
             return Err("it sent a reply without having a job".to_owned());
         }
-        member.sums_due -= usize::from(matches!(answer, RankAnswer::Sum(_)));
+        member.sums_due -= usize::from(matches!(answer, RankReply::Sum(_)));
         let _ = self.events.send(RankEvent::Answered(rank, answer));
         Ok(())
     }

@@ -108,7 +108,7 @@ impl Stage {
     }
 
     /// Connects a mock rank that the test controls, and sends `ready` for it.
-    async fn by_hand(&self, name: &str, ready: RankReady) -> ByHand {
+    async fn by_hand(&self, name: &str, ready: RankReady) -> MockRank {
         let address = std::fs::read_to_string(self.address_file()).unwrap();
         let options = ClientOptions {
             url: address,
@@ -122,7 +122,7 @@ impl Stage {
             version: tina_config::release(),
             ..RankHello::default()
         });
-        let mut rank = ByHand {
+        let mut rank = MockRank {
             messages,
             commands: None,
         };
@@ -147,12 +147,12 @@ impl Stage {
     }
 }
 
-struct ByHand {
+struct MockRank {
     messages: mpsc::Sender<RankMessage>,
     commands: Option<Streaming<RankCommand>>,
 }
 
-impl ByHand {
+impl MockRank {
     async fn send(&self, message: Message) {
         let message = RankMessage {
             message: Some(message),
@@ -239,14 +239,14 @@ impl RankPool for Watched {
 }
 
 /// The adapter and metrics of each step, without timings and memory use.
-type Made = Vec<(Arc<[u8]>, StepMetrics)>;
+type StepResults = Vec<(Arc<[u8]>, StepMetrics)>;
 
 const STEPS: usize = 4;
 /// This step has a non-finite gradient, so it leaves the adapter unchanged.
 const SKIPPED: usize = 1;
 
 /// Trains on batches that look as if the current adapter had sampled them. This blocks.
-fn train(mut trainer: LearnerRun) -> Made {
+fn train(mut trainer: LearnerRun) -> StepResults {
     let decoder = testing::decoder();
     let mut made = Vec::new();
     for step in 0..STEPS {
@@ -280,7 +280,7 @@ fn train(mut trainer: LearnerRun) -> Made {
 }
 
 /// Runs [`train`] with the connected ranks.
-async fn train_with(stage: &Stage, ranks: ConnectedRanks, watch: &Watch) -> Made {
+async fn train_with(stage: &Stage, ranks: ConnectedRanks, watch: &Watch) -> StepResults {
     let (mut trainer, watch) = (stage.trainer(), watch.clone());
     trainer.trainer.options.ranks = Some(Arc::new(Mutex::new(Watched { ranks, watch })));
     let all = spawn_blocking(move || train(trainer));

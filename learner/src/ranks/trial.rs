@@ -4,7 +4,7 @@ use serde_bytes::Bytes;
 use tina_trainer::{
     Loss, SequenceLimits, TrainingSequence,
     loss::LossStats,
-    ranks::{Node, NodeSum, Pass, PassGroup, PassOutcome, RankAnswer, RankJob},
+    ranks::{Node, NodeSum, Pass, PassGroup, PassOutcome, RankJob, RankReply},
 };
 
 use super::messages::{SentJob, decode, encode};
@@ -56,14 +56,14 @@ pub fn answer() -> Vec<u8> {
         outcomes: vec![outcome],
         gradient: vec![0; 16],
     };
-    encode(&RankAnswer::Sum(sum))
+    encode(&RankReply::Sum(sum))
 }
 
 /// Returns whether rank 0 would accept these bytes as a reply to [`job`].
 pub fn try_answer(bytes: &[u8]) -> bool {
     match decode(bytes) {
-        Ok(RankAnswer::Passed(_)) => true,
-        Ok(RankAnswer::Sum(sum)) => {
+        Ok(RankReply::Passed(_)) => true,
+        Ok(RankReply::Sum(sum)) => {
             let job = two_passes();
             let passes = job.passes.get(&sum.node.start).cloned();
             job.nodes.contains(&sum.node) && sum.values(passes.as_slice(), 4, &Loss::PPO).is_ok()

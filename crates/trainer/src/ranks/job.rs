@@ -30,7 +30,7 @@ pub struct RankJob {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum RankAnswer {
+pub enum RankReply {
     /// The rank has finished the micro-batch with this index.
     Passed(usize),
     /// The sum at one of the job's nodes.
@@ -77,7 +77,7 @@ impl RankJob {
         loss: &Loss,
         memory: Option<usize>,
         grammars: Option<&GrammarCompiler>,
-        mut send_reply: impl FnMut(RankAnswer) -> Result<(), TrainError>,
+        mut send_reply: impl FnMut(RankReply) -> Result<(), TrainError>,
     ) -> Result<(), TrainError> {
         let _buffers = LearningBuffers(decoder);
         let p = adapter.config().dropout;
@@ -98,14 +98,14 @@ impl RankJob {
                 &mut |pass| {
                     let (gradients, outcome) = computer.run(&self.passes[&pass])?;
                     outcomes.push(outcome.without_timings());
-                    send_reply(RankAnswer::Passed(pass))?;
+                    send_reply(RankReply::Passed(pass))?;
                     Ok(gradients)
                 },
                 &mut join,
             )?;
             let values = sum.to_values()?;
             let bytes: Vec<[u8; 4]> = values.into_iter().map(f32::to_le_bytes).collect();
-            send_reply(RankAnswer::Sum(NodeSum {
+            send_reply(RankReply::Sum(NodeSum {
                 node,
                 outcomes,
                 gradient: bytes.into_flattened(),
@@ -118,7 +118,7 @@ impl RankJob {
 impl Pass {
     /// Validates a micro-batch that was received from another process.
     fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
-        if self.groups.is_empty() || !self.is_of_completions() {
+        if self.groups.is_empty() || !self.has_only_completions() {
             return Err("it is empty, or has sequences that are not plain completions".to_owned());
         }
         let distribution = self.distribution().check();
@@ -155,7 +155,7 @@ impl NodeSum {
     ) -> Result<Vec<f32>, String> {
         let mut pairs = self.outcomes.iter().zip(passes);
         if self.outcomes.len() != passes.len()
-            || !pairs.all(|(outcome, pass)| outcome.is_of(pass, loss))
+            || !pairs.all(|(outcome, pass)| outcome.matches_pass(pass, loss))
         {
             return Err("the results don't match the assigned micro-batches".to_owned());
         }
@@ -182,7 +182,7 @@ impl PassOutcome {
 
     /// Returns whether this outcome has the log-probs that computing `pass` with `loss` would
     /// produce.
-    fn is_of(&self, pass: &Pass, loss: &Loss) -> bool {
+    fn matches_pass(&self, pass: &Pass, loss: &Loss) -> bool {
         let targets = pass.target_count();
         let is_whole = |values: &[f32]| values.len() == targets && are_log_probs(values);
         let has_base = loss.kl.in_loss()

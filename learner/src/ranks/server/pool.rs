@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::{
     super::messages::{encode, frames},
-    Identity, RankServer,
+    RankIdentity, RankServer,
 };
 
 pub(crate) struct ConnectedRanks {
@@ -22,7 +22,7 @@ pub(crate) struct ConnectedRanks {
     pub(in crate::ranks) events: Receiver<RankEvent>,
     pub(in crate::ranks) rank_timeout: Duration,
     /// The model and numerics of rank 0. Ranks that differ are rejected.
-    pub(crate) own: Identity,
+    pub(crate) own: RankIdentity,
 }
 
 impl fmt::Debug for ConnectedRanks {
@@ -38,7 +38,7 @@ impl RankPool for ConnectedRanks {
         let mut members = self.server.members();
         members.by_id.retain(|_, member| {
             let ready = member.ready.as_ref();
-            let Some(why) = ready.and_then(|theirs| self.own.refusal_of(theirs)) else {
+            let Some(why) = ready.and_then(|theirs| self.own.incompatibility(theirs)) else {
                 return true;
             };
             warn!(rank = member.name, why, "rejecting a rank");
