@@ -16,7 +16,7 @@ use crate::checkpoint::CheckpointError;
 impl From<TrainError> for LearnerError {
     fn from(error: TrainError) -> Self {
         match error {
-            TrainError::NoRoom { .. } => Self::Other(format!(
+            TrainError::OutOfMemory { .. } => Self::Other(format!(
                 "{error}; lower sampling.max_tokens or lora.rank, or use a smaller model \
                  (`tina check CONFIG --gpu` shows what fits)"
             )),

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Instant};
 use tina_model::Dropout;
 use tina_proto::v1::{LogprobsApart, PolicyVersion, StepMetrics, StepResult};
 use tina_trainer::{
-    AdamW, Loss, Output, Progress, Snapshot, TrainError, TrainingSequence, loss::LossStats,
+    AdamW, ForwardOutput, Loss, Progress, Snapshot, TrainError, TrainingSequence, loss::LossStats,
 };
 use tracing::warn;
 
@@ -42,7 +42,7 @@ struct StepOutcome {
 
 /// One optimizer update on the whole batch.
 struct Update {
-    output: Output,
+    output: ForwardOutput,
     /// The gradient norm before clipping. If it isn't finite, the adapter was not updated.
     grad_norm: f64,
 }
@@ -239,7 +239,7 @@ impl LearnerRun {
 
 /// Stores the first iteration's log-probs in the sequences. Later iterations compare against the
 /// policy at the start of the step, and don't need to run the reference model again.
-fn remember_log_probs(sequences: &mut [TrainingSequence], output: &Output) {
+fn remember_log_probs(sequences: &mut [TrainingSequence], output: &ForwardOutput) {
     for (index, sequence) in sequences.iter_mut().enumerate() {
         if !sequence.has_zero_weight() {
             sequence.start_logprobs = Some(output.logprobs[index].clone());
@@ -249,7 +249,7 @@ fn remember_log_probs(sequences: &mut [TrainingSequence], output: &Output) {
     }
 }
 
-fn add_cost(metrics: &mut StepMetrics, output: &Output) {
+fn add_cost(metrics: &mut StepMetrics, output: &ForwardOutput) {
     metrics.tokens_forwarded += output.rows;
     metrics.seconds_forward += output.seconds_forward;
     metrics.seconds_backward += output.seconds_backward;

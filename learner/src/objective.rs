@@ -6,9 +6,9 @@ use std::sync::Arc;
 use tina_model::Distribution;
 use tina_proto::v1::LogprobsApart;
 use tina_trainer::{
-    Output, TrainError, Trainer, TrainingSequence,
+    ForwardOutput, TrainError, Trainer, TrainingSequence,
     advantage::advantages,
-    loss::{Kl, Normaliser, kl::of_completion},
+    loss::{Kl, Normaliser, kl::completion_estimate},
 };
 
 use crate::{
@@ -26,7 +26,7 @@ pub(crate) struct Rewards {
     /// The mean KL estimate per token. It is 0 if the KL penalty isn't applied to the reward.
     pub(crate) mean_kl: f64,
     /// The cost of the reference model's forward passes.
-    pub(crate) cost: Output,
+    pub(crate) cost: ForwardOutput,
 }
 
 impl Rewards {
@@ -36,7 +36,7 @@ impl Rewards {
         let mut rewards = Self {
             each: batch.groups.iter().map(group_rewards).collect(),
             mean_kl: 0.0,
-            cost: Output::default(),
+            cost: ForwardOutput::default(),
         };
         if kl.beta == 0.0 || !kl.in_reward {
             return Ok(rewards);
@@ -54,7 +54,7 @@ impl Rewards {
             let pairs = sample.sequences.iter().zip(&mut base_logprobs);
             let penalty: f64 = pairs
                 .map(|(sequence, base)| {
-                    kl.beta * of_completion(kl.estimator, base, &sequence.logprobs)
+                    kl.beta * completion_estimate(kl.estimator, base, &sequence.logprobs)
                 })
                 .sum();
             *reward = reward.map(|reward| reward - penalty);

@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc};
 use tina_config::TeacherSection;
 use tina_hub::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Distribution, LoadOptions, parse_device};
-use tina_trainer::{Output, TrainError, Trainer, TrainingSequence};
+use tina_trainer::{ForwardOutput, TrainError, Trainer, TrainingSequence};
 
 use crate::{error::LearnerError, model::LearnerModel, objective::count_computed};
 
@@ -143,13 +143,13 @@ impl Teacher {
         &self,
         trainer: &Trainer,
         sequences: &mut [TrainingSequence],
-    ) -> Result<(f64, Output), LearnerError> {
+    ) -> Result<(f64, ForwardOutput), LearnerError> {
         let inputs = self.settings.sequences(sequences);
         let mut policy_logprobs: Vec<_> = sequences
             .iter()
             .map(|sequence| sequence.logprobs.clone())
             .collect();
-        let mut cost = Output::default();
+        let mut cost = ForwardOutput::default();
         let teacher_logprobs = match &self.backend {
             Backend::Learner { decoder, adapter } => {
                 begin_progress(trainer, sequences);
@@ -205,7 +205,10 @@ fn begin_progress(trainer: &Trainer, sequences: &[TrainingSequence]) {
 }
 
 /// Computes the policy's log-probs at temperature 1 and over the whole vocabulary.
-fn forward_full(trainer: &Trainer, sequences: &[TrainingSequence]) -> Result<Output, TrainError> {
+fn forward_full(
+    trainer: &Trainer,
+    sequences: &[TrainingSequence],
+) -> Result<ForwardOutput, TrainError> {
     begin_progress(trainer, sequences);
     let mut full = sequences.to_vec();
     for sequence in &mut full {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tina_http::HttpError;
 use tina_net::platform;
 use tina_proto::version::{hex, sha256};
-use tina_trainer::{Output, TrainingSequence};
+use tina_trainer::{ForwardOutput, TrainingSequence};
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
@@ -196,7 +196,7 @@ impl Operation {
 
 /// Encodes the log-probs as the SDK expects them: concatenated over all sequences, with each
 /// sequence's byte offset.
-fn reply(data: &[TrainingSequence], output: &Output) -> wire::ForwardBackwardOutput {
+fn reply(data: &[TrainingSequence], output: &ForwardOutput) -> wire::ForwardBackwardOutput {
     let (mut bytes, mut offsets) = (Vec::new(), 0i64.to_le_bytes().to_vec());
     for logprobs in &output.logprobs {
         bytes.extend(wire::f32_bytes(logprobs));

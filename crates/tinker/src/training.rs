@@ -6,8 +6,8 @@ use tina_http::HttpError;
 use tina_model::{Adapter, Decoder, LoraConfig, ModelError};
 use tina_proto::v1::StepMetrics;
 use tina_trainer::{
-    AdamW, Loss, Output, SavedTrainer, TrainError, Trainer, TrainerOptions, TrainingSequence,
-    loss::LossStats,
+    AdamW, ForwardOutput, Loss, SavedTrainer, TrainError, Trainer, TrainerOptions,
+    TrainingSequence, loss::LossStats,
 };
 
 /// The memory that training needs, in copies of the adapter: two packed layouts, the gradients, and
@@ -59,7 +59,7 @@ fn explain(error: TrainError) -> HttpError {
         }
         TrainError::InfiniteLoss(_)
         | TrainError::InfiniteGradient { .. }
-        | TrainError::NoRoom { .. }
+        | TrainError::OutOfMemory { .. }
         | TrainError::Model(ModelError::OutOfRange(_) | ModelError::Adapter(_)) => {
             HttpError::refused(error.to_string())
         }
@@ -136,7 +136,7 @@ impl TrainingRun {
         data: &[TrainingSequence],
         loss: &Loss,
         forward_only: bool,
-    ) -> Result<Output, HttpError> {
+    ) -> Result<ForwardOutput, HttpError> {
         if forward_only {
             return self.trainer.forward(data, loss).map_err(explain);
         }

@@ -60,5 +60,5 @@ pub use self::{
     loss::Loss,
     progress::Progress,
     sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
-    trainer::{Output, SavedTrainer, Snapshot, TrainError, Trainer, TrainerOptions},
+    trainer::{ForwardOutput, SavedTrainer, Snapshot, TrainError, Trainer, TrainerOptions},
 };

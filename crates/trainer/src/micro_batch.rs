@@ -17,7 +17,7 @@ const MIN_SHARED_PREFIX: usize = 8;
 
 /// The sequences of one group that are in one micro-batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct GroupSlice {
     pub(crate) group: usize,
     /// The length of the shared prefix in rows.
     pub(crate) shared: usize,
@@ -33,7 +33,7 @@ const MAX_PREFIX_MULTIPLE: usize = 4;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MicroBatch {
     /// The groups, or slices of groups, in this micro-batch.
-    pub(crate) parts: Vec<Part>,
+    pub(crate) parts: Vec<GroupSlice>,
     /// The number of rows to compute.
     pub(crate) rows: usize,
 }
@@ -145,7 +145,7 @@ fn can_share_group(a: &TrainingSequence, b: &TrainingSequence) -> bool {
 /// Packs `groups` into micro-batches of at most `budget` rows. A longer sequence gets its own
 /// micro-batch, and groups with a long shared prefix may [exceed the budget](MAX_PREFIX_MULTIPLE).
 /// Groups with nothing to compute are skipped.
-pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
+pub(crate) fn pack_sequences(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
     let mut passes = Vec::new();
     let mut open = MicroBatch::default();
     let mut sampled_from = Distribution::FULL;
@@ -167,7 +167,7 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
 
         // A group that fits becomes one slice. A larger one is split whenever the budget is
         // reached.
-        let mut part = Part {
+        let mut part = GroupSlice {
             group,
             shared: shape.shared,
             sequences: Vec::new(),
@@ -175,7 +175,7 @@ pub(crate) fn cut(groups: &[GroupShape], budget: usize) -> Vec<MicroBatch> {
         open.rows += shape.shared - known;
         for &(sequence, rows) in &shape.sequences {
             if !part.sequences.is_empty() && open.rows + rows > limit {
-                open.parts.push(Part {
+                open.parts.push(GroupSlice {
                     sequences: std::mem::take(&mut part.sequences),
                     ..part
                 });
@@ -210,8 +210,8 @@ mod tests {
     }
 
     /// In these tests every sequence is computed, and its index is its position in its group.
-    fn part(group: usize, prompt: usize, sequences: &[usize]) -> Part {
-        Part {
+    fn part(group: usize, prompt: usize, sequences: &[usize]) -> GroupSlice {
+        GroupSlice {
             group,
             shared: prompt,
             sequences: sequences.to_vec(),
@@ -223,7 +223,7 @@ mod tests {
         // Each group has 4 + 2 + 2 = 8 rows, so two fit into 16 and the third starts a new
         // micro-batch.
         let groups = [shape(4, &[3, 3]), shape(4, &[3, 3]), shape(4, &[3, 3])];
-        let passes = cut(&groups, 16);
+        let passes = pack_sequences(&groups, 16);
         assert_eq!(
             passes,
             [
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_group_over_the_budget_is_split_and_its_prompt_repeated() {
-        let passes = cut(&[shape(1, &[2]), shape(4, &[4, 4, 4]), shape(1, &[2])], 10);
+        let passes = pack_sequences(&[shape(1, &[2]), shape(4, &[4, 4, 4]), shape(1, &[2])], 10);
         assert_eq!(
             passes,
             [
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_sequence_over_the_budget_goes_alone() {
-        let passes = cut(&[shape(5, &[9, 2, 9])], 6);
+        let passes = pack_sequences(&[shape(5, &[9, 2, 9])], 6);
         let samples: Vec<_> = passes
             .iter()
             .map(|p| p.parts[0].sequences.clone())
@@ -280,7 +280,7 @@ mod tests {
             })
             .collect();
         for budget in [1, 8, 21, 22, 64, 1000] {
-            let passes = cut(&groups, budget);
+            let passes = pack_sequences(&groups, budget);
             let mut seen = Vec::new();
             for pass in &passes {
                 let mut rows = 0;
@@ -310,7 +310,7 @@ mod tests {
         let prompt = |own| -> Arc<[u32]> { [1, 2, 3, own].into() };
         let sequences = [4, 5, 6].map(|own| TrainingSequence::new(prompt(own), [7, 8]));
         let rows = |sharing| -> Vec<usize> {
-            let passes = cut(&groups(&sequences, sharing), 9);
+            let passes = pack_sequences(&groups(&sequences, sharing), 9);
             passes.iter().map(|pass| pass.rows).collect()
         };
         assert_eq!(rows(PrefixSharing::WithinGroups), [5, 5, 5]);
@@ -332,7 +332,7 @@ mod tests {
                 }
             };
             let sequences: Vec<TrainingSequence> = (0..60).map(sequence).collect();
-            let passes = cut(&groups(&sequences, sharing), 100);
+            let passes = pack_sequences(&groups(&sequences, sharing), 100);
             passes.iter().map(|pass| pass.rows).collect()
         };
         for is_text in [false, true] {
@@ -365,8 +365,8 @@ mod tests {
                 ..shape(1, &[2])
             },
         ];
-        assert_eq!(cut(&groups, 100).len(), 2);
-        assert!(cut(&[shape(3, &[])], 100).is_empty());
+        assert_eq!(pack_sequences(&groups, 100).len(), 2);
+        assert!(pack_sequences(&[shape(3, &[])], 100).is_empty());
     }
 
     #[test]

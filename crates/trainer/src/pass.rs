@@ -199,18 +199,18 @@ impl PassComputer<'_> {
         };
         let done = minimal.run_whole(pass);
         if is_out_of_memory(&done) {
-            return Err(self.no_room(pass)?);
+            return Err(self.out_of_memory_error(pass)?);
         }
         done
     }
 
     /// Builds the out-of-memory error, with the minimum memory needed and the memory available.
-    fn no_room(&self, pass: &Pass) -> Result<TrainError, TrainError> {
+    fn out_of_memory_error(&self, pass: &Pass) -> Result<TrainError, TrainError> {
         self.decoder.free_training_memory();
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let shape = PassShape::for_rows(&packed.rows, packed.targets.len());
         let memory = StepMemory::new(self.decoder, self.adapter, self.loss, &shape);
-        Ok(TrainError::NoRoom {
+        Ok(TrainError::OutOfMemory {
             tokens: packed.rows.len(),
             needed: (memory.peak(0) - memory.pass.weights) as f64 / 1e9,
             free: self.decoder.available_bytes().unwrap_or(0) as f64 / 1e9,

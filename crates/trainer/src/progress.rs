@@ -8,10 +8,10 @@ use std::sync::{
 /// Counts the finished sequences of a gradient computation, and can cancel it. Clones share the
 /// state.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<State>);
+pub struct Progress(Arc<ProgressState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ProgressState {
     done: AtomicU32,
     total: AtomicU32,
     cancelled: AtomicBool,
@@ -20,7 +20,7 @@ struct State {
 impl Progress {
     /// Returns the number of finished sequences and the total.
     pub fn done_of_total(&self) -> (u32, u32) {
-        let State { done, total, .. } = &*self.0;
+        let ProgressState { done, total, .. } = &*self.0;
         (done.load(Ordering::Relaxed), total.load(Ordering::Relaxed))
     }
 

@@ -10,7 +10,7 @@ use crate::{
     adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
     memory::{LearningBuffers, step_limit},
-    micro_batch::{MicroBatch, PrefixSharing, cut, groups},
+    micro_batch::{MicroBatch, PrefixSharing, groups, pack_sequences},
     pass::{Pass, PassComputer, PassOutcome, log_probs},
     ranks::{self, Peers, SharedRanks},
 };
@@ -30,7 +30,7 @@ pub enum TrainError {
         "the loss of {} tokens has no finite derivative; check their logprobs, advantages and weights",
         .0.stats.infinite
     )]
-    InfiniteLoss(Box<Output>),
+    InfiniteLoss(Box<ForwardOutput>),
     /// The gradient is infinite or NaN. It is discarded, and the adapter is unchanged.
     #[error(
         "the gradient norm is {norm}: the gradient was discarded, and the weights are unchanged"
@@ -41,7 +41,7 @@ pub enum TrainError {
     #[error(
         "the GPU has {free:.2} GB free, but training on a sequence of {tokens} tokens needs {needed:.2} GB"
     )]
-    NoRoom {
+    OutOfMemory {
         tokens: usize,
         needed: f64,
         free: f64,
@@ -140,7 +140,7 @@ pub struct SavedTrainer {
 
 /// The log-probs, loss statistics and timings of a call to the trainer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Output {
+pub struct ForwardOutput {
     /// The log-probs of each sequence under the adapter. They are empty for a sequence with weight
     /// 0.
     pub logprobs: Vec<Arc<[f32]>>,
@@ -226,7 +226,7 @@ impl Trainer {
         &mut self,
         sequences: &[TrainingSequence],
         loss: &Loss,
-    ) -> Result<Output, TrainError> {
+    ) -> Result<ForwardOutput, TrainError> {
         let decoder = Arc::clone(&self.decoder);
         let _buffers = LearningBuffers(&decoder);
         let (cuts, passes) = self.divide(sequences)?;
@@ -240,7 +240,7 @@ impl Trainer {
         let computer = self.computer(loss, &passes);
         let (gradients, outcomes) =
             ranks::gradient(&computer, &passes, peers, &self.options.progress)?;
-        let output = Output::new(sequences, &cuts, outcomes);
+        let output = ForwardOutput::new(sequences, &cuts, outcomes);
         if output.stats.infinite > 0 {
             return Err(TrainError::InfiniteLoss(Box::new(output)));
         }
@@ -256,17 +256,20 @@ impl Trainer {
         &self,
         sequences: &[TrainingSequence],
         loss: &Loss,
-    ) -> Result<Output, TrainError> {
+    ) -> Result<ForwardOutput, TrainError> {
         let _buffers = LearningBuffers(&self.decoder);
         let (cuts, passes) = self.divide(sequences)?;
         let computer = self.computer(loss, &passes);
         let outcomes = self.each_pass(&passes, |pass| computer.evaluate(pass))?;
-        Ok(Output::new(sequences, &cuts, outcomes))
+        Ok(ForwardOutput::new(sequences, &cuts, outcomes))
     }
 
     /// Computes the log-probs of `sequences` under the reference model, which is the base model
     /// without the adapter.
-    pub fn forward_base(&self, sequences: &[TrainingSequence]) -> Result<Output, TrainError> {
+    pub fn forward_base(
+        &self,
+        sequences: &[TrainingSequence],
+    ) -> Result<ForwardOutput, TrainError> {
         self.forward_as(&self.decoder, None, sequences)
     }
 
@@ -276,13 +279,13 @@ impl Trainer {
         decoder: &Decoder,
         adapter: Option<&Adapter>,
         sequences: &[TrainingSequence],
-    ) -> Result<Output, TrainError> {
+    ) -> Result<ForwardOutput, TrainError> {
         let _buffers = LearningBuffers(decoder);
         let (cuts, passes) = self.divide(sequences)?;
         let grammars = self.options.grammars.as_deref();
         let outcomes =
             self.each_pass(&passes, |pass| log_probs(decoder, adapter, pass, grammars))?;
-        Ok(Output::new(sequences, &cuts, outcomes))
+        Ok(ForwardOutput::new(sequences, &cuts, outcomes))
     }
 
     /// Applies gradient clipping and an AdamW update, and returns the gradient norm before
@@ -363,7 +366,7 @@ impl Trainer {
             PrefixSharing::WithinGroups
         };
         let groups = groups(sequences, sharing);
-        let cuts = cut(&groups, self.options.pass_tokens);
+        let cuts = pack_sequences(&groups, self.options.pass_tokens);
         let passes = cuts
             .iter()
             .map(|micro_batch| Pass::new(sequences, micro_batch))
@@ -403,7 +406,7 @@ impl Trainer {
     }
 }
 
-impl Output {
+impl ForwardOutput {
     /// Merges the outcomes of the micro-batches, and puts the log-probs in the order of
     /// `sequences`.
     fn new(

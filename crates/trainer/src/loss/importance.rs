@@ -32,7 +32,7 @@ const LOG_CEILING: f64 = 50.0;
 
 impl Importance {
     /// Returns the configured correction, or `None` if importance sampling is off.
-    pub(super) fn of(config: &AlgorithmSection) -> Option<Self> {
+    pub(super) fn from_config(config: &AlgorithmSection) -> Option<Self> {
         let sequence = match config.importance {
             tina_config::Importance::None => return None,
             tina_config::Importance::Token => false,

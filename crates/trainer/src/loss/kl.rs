@@ -29,7 +29,7 @@ pub(crate) fn estimate(estimator: KlEstimator, base: f64, new: f64) -> Term {
 
 /// Returns a completion's KL estimate from the log-probs recorded at sampling. It is used when the
 /// KL penalty is subtracted from the reward, as in PPO for RLHF (arXiv 2009.01325, section 3.4).
-pub fn of_completion(estimator: KlEstimator, base: &[f32], sampled: &[f32]) -> f64 {
+pub fn completion_estimate(estimator: KlEstimator, base: &[f32], sampled: &[f32]) -> f64 {
     let pairs = base.iter().zip(sampled);
     pairs
         .map(|(base, sampled)| estimate(estimator, f64::from(*base), f64::from(*sampled)).value)
@@ -56,7 +56,7 @@ mod tests {
             assert_eq!(estimate(estimator, -0.5, f64::NEG_INFINITY).grad, 0.0);
         }
         assert_eq!(
-            of_completion(KlEstimator::K1, &[-0.5, -2.0], &[-1.0, -1.0]),
+            completion_estimate(KlEstimator::K1, &[-0.5, -2.0], &[-1.0, -1.0]),
             0.5
         );
     }

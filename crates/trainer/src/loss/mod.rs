@@ -243,7 +243,7 @@ impl From<&AlgorithmSection> for Loss {
                 estimator: config.kl_estimator,
                 in_reward: config.kl_in == KlIn::Reward,
             },
-            importance: Importance::of(config),
+            importance: Importance::from_config(config),
             ..Self::new(recipe.objective, clip)
         }
     }

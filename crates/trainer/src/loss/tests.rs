@@ -41,7 +41,7 @@ impl Loss {
         self.logprob_grads(&sequence, terms.new, terms.base, stats)
     }
 
-    fn of(recipe: &Recipe) -> Self {
+    fn from_recipe(recipe: &Recipe) -> Self {
         Self::new(recipe.objective, recipe.clip)
     }
 }
@@ -62,7 +62,8 @@ pub(super) fn single(recipe: &Recipe, advantage: f64, ratio: f64) -> (f64, f64, 
     let mut stats = LossStats::default();
     let new = [ratio.ln() as f32];
     let weight = weight(recipe.aggregation, &[1], 1);
-    let gradient = Loss::of(recipe).completion(&terms(advantage, weight, &[0.0], &new), &mut stats);
+    let gradient =
+        Loss::from_recipe(recipe).completion(&terms(advantage, weight, &[0.0], &new), &mut stats);
     (stats.loss, f64::from(gradient[0]), stats.clipped)
 }
 
@@ -73,7 +74,7 @@ pub(super) fn completion(recipe: &Recipe, advantage: f64, diffs: &[f32]) -> (f64
     let sampled = vec![0.0; diffs.len()];
     let weight = weight(recipe.aggregation, &[diffs.len()], diffs.len());
     let terms = terms(advantage, weight, &sampled, diffs);
-    let gradient = Loss::of(recipe).completion(&terms, &mut stats);
+    let gradient = Loss::from_recipe(recipe).completion(&terms, &mut stats);
     (
         stats.loss,
         gradient.into_iter().map(f64::from).collect(),
@@ -92,7 +93,7 @@ pub(super) fn batch(recipe: &Recipe, completions: &[(f64, usize, f64)]) -> (f64,
         let new = vec![(-1.0 + moved) as f32; length];
         let weight = weight(recipe.aggregation, &lengths, length);
         let terms = terms(advantage, weight, &sampled, &new);
-        let gradient = Loss::of(recipe).completion(&terms, &mut stats);
+        let gradient = Loss::from_recipe(recipe).completion(&terms, &mut stats);
         assert!(gradient.iter().all(|grad| *grad == gradient[0]));
         f64::from(gradient[0])
     });
@@ -125,7 +126,7 @@ fn the_gradient_is_the_finite_difference_of_the_loss() {
     for name in LossName::ALL {
         for (importance, advantage) in corrections.into_iter().zip([0.8, -1.3, 0.8]) {
             for estimator in [KlEstimator::K1, KlEstimator::K2, KlEstimator::K3] {
-                let mut loss = Loss::of(&recipe(name));
+                let mut loss = Loss::from_recipe(&recipe(name));
                 loss.importance = importance;
                 (loss.kl.beta, loss.kl.estimator) = (0.1, estimator);
                 let mut normaliser = Normaliser::new(3, 10);
@@ -192,7 +193,7 @@ fn check_weighted(loss: &Loss, old: &[f32; 5], gradient: &[f32], advantage: f64,
 #[test]
 fn the_decoupled_objective_in_closed_form() {
     let recipe = recipe(LossName::Grpo);
-    let mut loss = Loss::of(&recipe);
+    let mut loss = Loss::from_recipe(&recipe);
     loss.importance = Some(Importance {
         sequence: false,
         cap: 5.0,
@@ -233,7 +234,7 @@ fn statistics_are_taken_before_clipping() {
     let (sampled, new) = ([-1.0f32, -1.0, -1.0], [-1.0f32, -0.5, -2.0]);
     let recipe = recipe(LossName::Grpo);
     let weight = weight(recipe.aggregation, &[3], 3);
-    Loss::of(&recipe).completion(&terms(1.0, weight, &sampled, &new), &mut stats);
+    Loss::from_recipe(&recipe).completion(&terms(1.0, weight, &sampled, &new), &mut stats);
     assert_eq!((stats.tokens, stats.clipped), (3, 1));
     let ratios = [1.0, 0.5f64.exp(), (-1f64).exp()];
     let sum: f64 = ratios.iter().sum();
@@ -248,7 +249,7 @@ fn statistics_are_taken_before_clipping() {
 #[test]
 fn a_token_that_can_no_longer_be_drawn_gives_no_gradient() {
     for name in LossName::ALL {
-        let mut loss = Loss::of(&recipe(name));
+        let mut loss = Loss::from_recipe(&recipe(name));
         loss.kl.beta = 0.1;
         for (advantage, corrected) in [(1.0, false), (-1.0, false), (1.0, true)] {
             loss.importance = corrected.then_some(Importance {
@@ -276,7 +277,7 @@ fn a_token_that_can_no_longer_be_drawn_gives_no_gradient() {
 #[test]
 fn the_term_of_a_completion_takes_the_mean_weight_of_its_tokens() {
     let recipe = recipe(LossName::Gspo);
-    let mut loss = Loss::of(&recipe);
+    let mut loss = Loss::from_recipe(&recipe);
     loss.importance = Some(Importance {
         sequence: false,
         cap: 2.0,
@@ -312,7 +313,7 @@ fn a_token_that_came_back_within_the_step_has_no_infinite_ratio() {
     for name in LossName::ALL {
         for advantage in [1.0, -1.0] {
             for mode in [ImportanceMode::Truncate, ImportanceMode::Mask] {
-                let mut loss = Loss::of(&recipe(name));
+                let mut loss = Loss::from_recipe(&recipe(name));
                 loss.importance = Some(Importance {
                     sequence: false,
                     cap: 2.0,

@@ -35,7 +35,7 @@ fn text(length: u32, columns: u32) -> TrainingSequence {
     }
 }
 
-fn learn(trainer: &mut Trainer, sequences: &[TrainingSequence]) -> Output {
+fn learn(trainer: &mut Trainer, sequences: &[TrainingSequence]) -> ForwardOutput {
     let output = trainer.forward_backward(sequences, &Loss::CROSS_ENTROPY);
     let output = output.unwrap();
     let adamw = AdamW {
