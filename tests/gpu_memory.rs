@@ -33,7 +33,7 @@ fn least(bench: &Bench) -> usize {
     let longest = PROMPT + config.max_tokens() as usize;
     let mut plan = GpuPlan::new(&config, &model.config, "cuda:0", longest).unwrap();
     plan.fixed -= CONTEXT;
-    plan.least()
+    plan.min_gpu_bytes()
 }
 
 /// Trains with long completions on a GPU of the given size, and returns the result and the
@@ -97,7 +97,7 @@ fn weights_get_fewer_bits_beside_another_program() {
     config.model.dtype = Dtype::Blocks(BlockFormat::Q4_0);
     let needed = GpuPlan::new(&config, &model.config, "cuda:0", longest)
         .unwrap()
-        .least();
+        .min_gpu_bytes();
     let card = bench.path("card");
     let environment = [
         ("TINA_GPU_EMULATOR_MB", "2048"),

@@ -66,7 +66,8 @@ pub fn widest_that_fits(
         config.model.dtype = dtype;
         gpus.iter().all(|(device, bytes)| {
             GpuPlan::new(&config, model, device, longest).is_ok_and(|plan| {
-                plan.least() <= *bytes && plan.sequences(*bytes) >= sequences.min(plan.slots)
+                plan.min_gpu_bytes() <= *bytes
+                    && plan.sequences(*bytes) >= sequences.min(plan.slots)
             })
         })
     };

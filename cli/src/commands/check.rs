@@ -153,7 +153,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     let mut fits = true;
     for device in gpus(&run.config) {
         println!("{device}   {}", run.verdict(device, kind.memory)?);
-        fits &= run.plan(device)?.least() <= kind.memory as usize;
+        fits &= run.plan(device)?.min_gpu_bytes() <= kind.memory as usize;
     }
     if !fits {
         return Ok(());

@@ -36,7 +36,7 @@ pub struct GpuPlan {
     /// The memory of the learner's largest micro-batch, if the learner is on this GPU.
     learning: Option<StepMemory>,
     /// Whether sampling pauses while the learner trains.
-    takes_turns: bool,
+    is_synchronous: bool,
 }
 
 impl GpuPlan {
@@ -72,7 +72,7 @@ impl GpuPlan {
         let learning = learns.then(|| StepMemory {
             // The model's weights are already counted in `fixed`.
             pass: PassMemory { weights: 0, ..pass },
-            beside: gpu_gradient_bytes(parameters, passes),
+            overhead: gpu_gradient_bytes(parameters, passes),
             base: algorithm.kl_beta > 0.0,
         });
 
@@ -90,7 +90,7 @@ impl GpuPlan {
             workers: workers.len(),
             slots,
             learning,
-            takes_turns: algorithm.max_staleness == 0,
+            is_synchronous: algorithm.max_staleness == 0,
         })
     }
 
@@ -106,10 +106,10 @@ impl GpuPlan {
 
     /// Returns the smallest GPU memory on which the run fits, with one sequence sampled at a time
     /// and activation checkpointing in every layer.
-    pub fn least(&self) -> usize {
+    pub fn min_gpu_bytes(&self) -> usize {
         let sampling = self.workers * self.sequence;
         let learning = self.learning(0);
-        let more = if self.takes_turns {
+        let more = if self.is_synchronous {
             sampling.max(learning)
         } else {
             sampling + learning
@@ -123,7 +123,7 @@ impl GpuPlan {
         let room = self.room(total);
         let all = match self.learning {
             // The other half is for activations, so that the learner recomputes fewer of them.
-            Some(_) if !self.takes_turns => {
+            Some(_) if !self.is_synchronous => {
                 let spare = room.saturating_sub(self.learning(0));
                 (spare / 2).max(spare.min(self.workers * self.sequence))
             }
@@ -140,7 +140,7 @@ impl GpuPlan {
     /// Returns the fraction of layers that need no activation checkpointing in the largest
     /// micro-batch, on a GPU of `total` bytes. Returns `None` if the learner is on another device.
     pub fn layers_kept(&self, total: usize) -> Option<f64> {
-        let others = if self.takes_turns {
+        let others = if self.is_synchronous {
             0
         } else {
             self.workers * self.kv_bytes(total)
@@ -204,7 +204,7 @@ mod tests {
         // Each token has a key and a value for 28 layers and 2 heads, with 128 16-bit elements
         // each.
         assert_eq!(one.sequence, LONGEST * 28 * 2 * 2 * 128 * 2);
-        let gb = |plan: &GpuPlan| plan.least() as f64 / 1e9;
+        let gb = |plan: &GpuPlan| plan.min_gpu_bytes() as f64 / 1e9;
         assert!(gb(&one) < 8.0 && gb(&two) > 8.0 && gb(&two) < 12.0);
         assert!(one.sequences(8_000_000_000) > 32);
         assert_eq!(one.layers_kept(12_000_000_000), Some(1.0));
@@ -214,12 +214,12 @@ mod tests {
     fn what_is_planned_never_exceeds_the_gpu() {
         for sets in [ONE_PROCESS, TWO_PROCESSES, ""] {
             let plan = plan(sets);
-            let least = plan.least();
+            let least = plan.min_gpu_bytes();
             for total in (least..4 * least).step_by(least / 7) {
                 let kept = plan.layers_kept(total).unwrap() * 28.0;
                 let learning = plan.learning(kept.round() as usize);
                 let sampling = plan.workers * plan.kv_bytes(total);
-                let beside = if plan.takes_turns {
+                let beside = if plan.is_synchronous {
                     learning.max(sampling)
                 } else {
                     learning + sampling

@@ -34,7 +34,7 @@ pub struct StepMemory {
     pub pass: PassMemory,
     /// The memory outside the micro-batches. On a CPU this is the process, the adapter, the
     /// optimizer state and the gradients. On a GPU it is only the gradients.
-    pub beside: usize,
+    pub overhead: usize,
     /// Whether the reference model is also run, for the KL term.
     pub base: bool,
 }
@@ -44,7 +44,7 @@ impl StepMemory {
     pub fn new(decoder: &Decoder, adapter: &Adapter, loss: &Loss, shape: &PassShape) -> Self {
         Self {
             pass: decoder.pass_memory(shape, Some(adapter.config())),
-            beside: 0,
+            overhead: 0,
             base: loss.kl.in_loss(),
         }
         .with_passes(decoder, adapter, 1)
@@ -61,11 +61,14 @@ impl StepMemory {
             }
             Device::Cuda(_) => gpu_gradient_bytes(parameters, passes),
         };
-        Self { beside, ..self }
+        Self {
+            overhead: beside,
+            ..self
+        }
     }
 
     fn rest(&self) -> usize {
-        self.beside + self.pass.without_activations()
+        self.overhead + self.pass.without_activations()
     }
 
     /// Returns the peak memory of the process if the last `kept` layers keep their activations.
@@ -155,7 +158,7 @@ pub fn load_kernels(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelErr
     if matches!(decoder.device(), Device::Cpu) {
         return Ok(());
     }
-    let _buffers = LearningBuffers(decoder);
+    let _buffers = TrainingBuffers(decoder);
     match run_tiny_pass(decoder, adapter) {
         Err(error) if error.is_out_of_memory() => Ok(()),
         result => result,
@@ -180,9 +183,9 @@ fn weights(decoder: &Decoder) -> usize {
 }
 
 /// A guard that frees the GPU buffers for training when it is dropped.
-pub(crate) struct LearningBuffers<'a>(pub(crate) &'a Decoder);
+pub(crate) struct TrainingBuffers<'a>(pub(crate) &'a Decoder);
 
-impl Drop for LearningBuffers<'_> {
+impl Drop for TrainingBuffers<'_> {
     fn drop(&mut self) {
         self.0.free_training_memory();
     }
@@ -202,7 +205,7 @@ mod tests {
                 working: 20,
                 vocabulary: 30,
             },
-            beside: 50,
+            overhead: 50,
             base,
         }
     }

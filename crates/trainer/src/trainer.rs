@@ -9,7 +9,7 @@ use crate::{
     AdamW, Loss, Progress, TrainingSequence,
     adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
-    memory::{LearningBuffers, step_limit},
+    memory::{TrainingBuffers, step_limit},
     micro_batch::{MicroBatch, PrefixSharing, groups, pack_sequences},
     pass::{Pass, PassComputer, PassOutcome, log_probs},
     ranks::{self, Peers, SharedRanks},
@@ -228,7 +228,7 @@ impl Trainer {
         loss: &Loss,
     ) -> Result<ForwardOutput, TrainError> {
         let decoder = Arc::clone(&self.decoder);
-        let _buffers = LearningBuffers(&decoder);
+        let _buffers = TrainingBuffers(&decoder);
         let (cuts, passes) = self.divide(sequences)?;
         let peers = match &self.options.ranks {
             Some(ranks) => Some(Peers {
@@ -257,7 +257,7 @@ impl Trainer {
         sequences: &[TrainingSequence],
         loss: &Loss,
     ) -> Result<ForwardOutput, TrainError> {
-        let _buffers = LearningBuffers(&self.decoder);
+        let _buffers = TrainingBuffers(&self.decoder);
         let (cuts, passes) = self.divide(sequences)?;
         let computer = self.computer(loss, &passes);
         let outcomes = self.each_pass(&passes, |pass| computer.evaluate(pass))?;
@@ -280,7 +280,7 @@ impl Trainer {
         adapter: Option<&Adapter>,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, TrainError> {
-        let _buffers = LearningBuffers(decoder);
+        let _buffers = TrainingBuffers(decoder);
         let (cuts, passes) = self.divide(sequences)?;
         let grammars = self.options.grammars.as_deref();
         let outcomes =

@@ -91,14 +91,14 @@ impl GpuRun {
         let bytes = total as usize;
         let run = self.on_gpus_of(bytes);
         let plan = run.plan(device)?;
-        if plan.least() <= bytes {
+        if plan.min_gpu_bytes() <= bytes {
             return Ok(format!("fits: {}", run.fits(&plan, bytes)));
         }
         let help = match run.remedy(device, bytes)? {
             Some(keys) => format!("fits with {keys}"),
             None => "use a smaller model".to_owned(),
         };
-        let (least_gb, total_gb) = (plan.least() as f64 / 1e9, total / 1e9);
+        let (least_gb, total_gb) = (plan.min_gpu_bytes() as f64 / 1e9, total / 1e9);
         Ok(format!(
             "doesn't fit: it needs at least {least_gb:.1} GB and has {total_gb:.1}; {help}"
         ))
@@ -128,7 +128,7 @@ impl GpuRun {
                 run.lengths.completion = tokens;
                 for save in savings {
                     save(&mut run);
-                    if run.plan(device)?.least() <= total {
+                    if run.plan(device)?.min_gpu_bytes() <= total {
                         return Ok(Some(self.changes_to(&run)));
                     }
                 }
@@ -162,7 +162,7 @@ impl GpuRun {
     /// Describes how a device's roles fit on common GPU sizes, one line per size. The list ends at
     /// the first size without any memory constraint.
     pub(super) fn table(&self, device: &str) -> Result<String, ModelError> {
-        let least = self.on_gpus_of(0).plan(device)?.least() as f64;
+        let least = self.on_gpus_of(0).plan(device)?.min_gpu_bytes() as f64;
         let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);
         for gb in SIZES.into_iter().filter(|gb| gb * 1e9 >= least) {
             let bytes = (gb * 1e9) as usize;

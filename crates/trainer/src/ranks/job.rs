@@ -10,7 +10,7 @@ use tina_model::{Adapter, Decoder, Dropout};
 use super::join;
 use crate::{
     Loss, SequenceLimits, TrainError,
-    memory::{LearningBuffers, step_limit},
+    memory::{TrainingBuffers, step_limit},
     pass::{Pass, PassComputer, PassOutcome},
     sequence::are_log_probs,
     tree::{Node, fold},
@@ -79,7 +79,7 @@ impl RankJob {
         grammars: Option<&GrammarCompiler>,
         mut send_reply: impl FnMut(RankReply) -> Result<(), TrainError>,
     ) -> Result<(), TrainError> {
-        let _buffers = LearningBuffers(decoder);
+        let _buffers = TrainingBuffers(decoder);
         let p = adapter.config().dropout;
         let computer = PassComputer {
             decoder,
