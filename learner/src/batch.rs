@@ -6,7 +6,7 @@ use tina_grammar::Grammar;
 use tina_proto::v1::{
     BeginStep, Completion, Conversation, EndStep, FinishReason, PolicyVersion, TrainingGroup, Turn,
 };
-use tina_sampler::distribution_of;
+use tina_sampler::sampling_distribution;
 use tina_trainer::{ConstrainedSpan, SequenceLimits, TrainingSequence};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -153,7 +153,7 @@ impl BatchAssembler {
     fn check(&self, group: TrainingGroup, place: &mut String) -> Result<Group, String> {
         let id = group.group_id;
         let params = group.params.ok_or("its sampling parameters are missing")?;
-        let distribution = distribution_of(&params);
+        let distribution = sampling_distribution(&params);
         distribution.check().map_err(|error| error.to_string())?;
         let mut prompt = TrainingSequence {
             distribution,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tina_config::{AdapterSwap, MAX_STOP_BYTES, MAX_STOPS, Reload, RunConfig};
 use tina_model::{LoraConfig, ModelConfig};
 use tina_proto::v1::{RunSpec, Sample, SampleFailed, SamplingParams};
-use tina_sampler::{Request, distribution_of};
+use tina_sampler::{Request, sampling_distribution};
 
 /// The most samples that one message may ask for.
 const MAX_INDICES: usize = 4096;
@@ -129,7 +129,7 @@ fn request(sample: Sample, plan: &RunPlan) -> Result<Request, String> {
 }
 
 fn check_params(params: &SamplingParams, plan: &RunPlan) -> Result<(), String> {
-    let distribution = distribution_of(params);
+    let distribution = sampling_distribution(params);
     distribution.check().map_err(|error| error.to_string())?;
     let (max_tokens, longest) = (params.max_tokens as usize, plan.max_sequence_tokens);
     if !(1..=longest).contains(&max_tokens) {

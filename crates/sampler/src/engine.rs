@@ -23,7 +23,7 @@ use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::{Decoder, KvCache, ModelError, PromptKv};
 use tina_proto::v1::PolicyVersion;
 
-use self::{pass::StartedSequence, prompts::Prompts};
+use self::{pass::StartedSequence, prompts::PromptCache};
 use crate::{
     request::{Event, PolicyAdapter, Request},
     scheduler::{BatchScheduler, SchedulingMode, SlotLimit},
@@ -114,7 +114,7 @@ pub struct Engine {
     cache: KvCache,
     /// The running completion in each slot, from its first token on.
     sequences: Vec<Option<Sequence>>,
-    prompts: Prompts,
+    prompts: PromptCache,
     adapter: PolicyAdapter,
     /// The adapter that replaces `adapter` as soon as `options.swap` allows it.
     next_adapter: Option<PolicyAdapter>,
@@ -156,7 +156,7 @@ impl Engine {
             decoder,
             scheduler: BatchScheduler::new(limit, mode),
             options,
-            prompts: Prompts::default(),
+            prompts: PromptCache::default(),
             adapter: PolicyAdapter::base(),
             next_adapter: None,
             logits: Vec::new(),
@@ -298,7 +298,7 @@ impl Engine {
         let start = Instant::now();
         if next.digest() != self.adapter.digest() {
             // Cached prompts are stale now, so new completions must prefill with the new adapter.
-            self.prompts = Prompts::default();
+            self.prompts = PromptCache::default();
             self.cache.change_adapter();
             if swap == AdapterSwap::Recompute {
                 (0..self.sequences.len()).for_each(|slot| self.cache.release(slot));
@@ -324,7 +324,7 @@ impl Engine {
         // as one batch.
         let prompts_first = !self.options.low_latency
             && self.sequences.iter().all(Option::is_none)
-            && !self.prompts.open.is_empty();
+            && !self.prompts.pending.is_empty();
         let mut kv = self.kv_usage();
         let mut started = Vec::new();
         for slot in waiting {
@@ -357,7 +357,7 @@ impl Engine {
         };
         let request = &sample.request;
         self.prompts
-            .find(request, &self.decoder, &mut self.cache)
+            .get_or_queue(request, &self.decoder, &mut self.cache)
             .map_err(|error| prompt_error(request, &error))?;
         Ok(())
     }
@@ -372,7 +372,7 @@ impl Engine {
         let index = sample.index;
         let computed = self
             .prompts
-            .find(request, &self.decoder, &mut self.cache)
+            .get_or_queue(request, &self.decoder, &mut self.cache)
             .map_err(|error| prompt_error(request, &error))?;
         let Some(prompt) = computed else {
             return Ok(None);

@@ -27,5 +27,5 @@ mod testing;
 mod thread;
 
 pub use engine::{Engine, EngineOptions, Gauges};
-pub use request::{Event, PolicyAdapter, Request, distribution_of};
+pub use request::{Event, PolicyAdapter, Request, sampling_distribution};
 pub use thread::{EngineCommand, EngineThread};

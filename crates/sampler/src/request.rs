@@ -38,7 +38,7 @@ impl Request {
 }
 
 /// The distribution from which tokens are sampled with these parameters.
-pub fn distribution_of(params: &SamplingParams) -> Distribution {
+pub fn sampling_distribution(params: &SamplingParams) -> Distribution {
     Distribution {
         temperature: params.temperature,
         top_p: params.top_p,

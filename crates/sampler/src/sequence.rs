@@ -7,7 +7,7 @@ use tina_model::{AllowedTokens, NextToken, SampleSpec, SamplingScratch};
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
 
 use crate::{
-    request::{Request, distribution_of},
+    request::{Request, sampling_distribution},
     seed::Uniforms,
     stop::{StopScan, TokenText},
 };
@@ -24,7 +24,7 @@ pub(crate) struct Sequence {
     /// The policy version that sampled each span of tokens.
     versions: Vec<VersionSpan>,
     /// The distribution, token mask and random number for sampling the next token.
-    draw: SampleSpec,
+    sampling_input: SampleSpec,
     uniforms: Uniforms,
     stop_scan: StopScan,
     /// The grammar state, if the completion uses constrained decoding.
@@ -52,8 +52,8 @@ impl Sequence {
             reported: 0,
             logprobs: Vec::new(),
             versions: Vec::new(),
-            draw: SampleSpec {
-                distribution: distribution_of(params),
+            sampling_input: SampleSpec {
+                distribution: sampling_distribution(params),
                 allowed: AllowedTokens::ALL,
                 uniform: uniforms.next_uniform(),
             },
@@ -69,7 +69,7 @@ impl Sequence {
 
     /// Constrains the completion to `grammar`.
     pub(crate) fn with_grammar(mut self, mut grammar: GrammarState) -> Result<Self, GrammarError> {
-        self.draw.allowed = grammar.allowed()?;
+        self.sampling_input.allowed = grammar.allowed()?;
         self.grammar = Some(grammar);
         Ok(self)
     }
@@ -82,7 +82,7 @@ impl Sequence {
         };
         grammar.push(token)?;
         if !grammar.is_complete() {
-            self.draw.allowed = grammar.allowed()?;
+            self.sampling_input.allowed = grammar.allowed()?;
         }
         Ok(grammar.is_complete())
     }
@@ -123,8 +123,8 @@ impl Sequence {
     }
 
     /// Returns the inputs for sampling the next token.
-    pub(crate) fn draw(&self) -> SampleSpec {
-        self.draw.clone()
+    pub(crate) fn sampling_input(&self) -> SampleSpec {
+        self.sampling_input.clone()
     }
 
     /// Adds the next token, which `version` has sampled.
@@ -135,8 +135,8 @@ impl Sequence {
         decode: &dyn TokenText,
         scratch: &mut SamplingScratch,
     ) {
-        let sampled = next.token(&self.draw, scratch);
-        self.draw.uniform = self.uniforms.next_uniform();
+        let sampled = next.token(&self.sampling_input, scratch);
+        self.sampling_input.uniform = self.uniforms.next_uniform();
         if !sampled.logprob.is_finite() {
             let at = self.tokens.len();
             self.fail(format!(

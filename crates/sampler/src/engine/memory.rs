@@ -104,7 +104,7 @@ impl Engine {
         let Some(sample) = &self.scheduler.slots()[slot] else {
             return false;
         };
-        if kv.sequences.is_empty() && self.prompts.open.is_empty() {
+        if kv.sequences.is_empty() && self.prompts.pending.is_empty() {
             return true;
         }
         let state = self.cache.state_pages();

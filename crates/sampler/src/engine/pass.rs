@@ -50,7 +50,7 @@ fn extend<'a>(
 }
 
 /// The rows that a pass computes for sequences.
-struct Rows<'a> {
+struct BatchRows<'a> {
     /// The slots to compute, each with its input tokens.
     slots: Vec<(usize, &'a [u32])>,
     /// Maps each sequence of the batch to its index in `slots`.
@@ -60,12 +60,12 @@ struct Rows<'a> {
 /// Assigns rows to the sequences of a batch. If the decoder supports branches, decoding sequences
 /// with identical tokens share a row. Completions in a group often start the same way, and then
 /// have the same next-token distribution.
-fn rows_of<'a>(
+fn assign_rows<'a>(
     batch: &PassPlan,
     sequences: &'a [Option<Sequence>],
     cache: &KvCache,
     decoder: &Decoder,
-) -> Rows<'a> {
+) -> BatchRows<'a> {
     let mut slots = Vec::new();
     let mut row_of = Vec::new();
     let mut row_by_text = HashMap::new();
@@ -83,7 +83,7 @@ fn rows_of<'a>(
         }
         row_of.push(row);
     }
-    Rows { slots, row_of }
+    BatchRows { slots, row_of }
 }
 
 impl Engine {
@@ -115,10 +115,11 @@ impl Engine {
     /// prompts become available to their completions, and fully cached sequences get their next
     /// token. An error changes nothing.
     fn run(&mut self, batch: &PassPlan) -> Result<u64, ModelError> {
-        let Rows { slots, row_of } = rows_of(batch, &self.sequences, &self.cache, &self.decoder);
+        let BatchRows { slots, row_of } =
+            assign_rows(batch, &self.sequences, &self.cache, &self.decoder);
         let mut wanted = batch.prompts.iter().peekable();
         let mut prompts = Vec::with_capacity(batch.prompts.len());
-        for (which, prompt) in self.prompts.open.iter_mut().enumerate() {
+        for (which, prompt) in self.prompts.pending.iter_mut().enumerate() {
             if let Some((_, rows)) = wanted.next_if(|(wanted, _)| *wanted == which) {
                 prompts.push((&mut prompt.rows, *rows));
             }
@@ -126,7 +127,7 @@ impl Engine {
         let draws: Vec<SampleSpec> = slots
             .iter()
             .filter_map(|(slot, _)| self.sequences[*slot].as_ref())
-            .map(Sequence::draw)
+            .map(Sequence::sampling_input)
             .collect();
         let next = self.decoder.next_tokens(
             &mut self.cache,
@@ -142,7 +143,7 @@ impl Engine {
 
         // The last prompt is removed first, so that the others keep their indices.
         for (which, _) in batch.prompts.iter().rev() {
-            if self.prompts.open[*which].rows.remaining() == 0 {
+            if self.prompts.pending[*which].rows.remaining() == 0 {
                 self.prompts.finish(*which)?;
             }
         }
@@ -178,7 +179,7 @@ impl Engine {
         let mut inputs = Vec::with_capacity(started.len());
         for StartedSequence { slot, prompt } in started {
             if let Some(sequence) = &self.sequences[*slot] {
-                inputs.push((prompt, sequence.draw()));
+                inputs.push((prompt, sequence.sampling_input()));
             }
         }
         let tokens = match self.decoder.first_tokens(&inputs) {
@@ -226,7 +227,7 @@ impl Engine {
             let Err(error) = self.run(&alone) else {
                 continue;
             };
-            let request = self.prompts.open.remove(which).request;
+            let request = self.prompts.pending.remove(which).request;
             for slot in 0..self.sequences.len() {
                 let sample = self.scheduler.slots()[slot].as_ref();
                 let affected = sample.is_some_and(|s| same_prompt(&s.request, &request));

@@ -13,23 +13,23 @@ use tina_model::{
 use crate::request::Request;
 
 /// A prompt that is fully prefilled.
-struct Computed {
+struct PrefilledPrompt {
     request: Arc<Request>,
     kv: PromptKv,
 }
 
 /// A prompt whose prefill has not finished.
-pub(super) struct Open {
+pub(super) struct PendingPrompt {
     pub(super) request: Arc<Request>,
     pub(super) rows: PendingPrefill,
 }
 
 /// The prompts of all requests that have samples in slots.
 #[derive(Default)]
-pub(super) struct Prompts {
-    computed: Vec<Computed>,
+pub(super) struct PromptCache {
+    prefilled: Vec<PrefilledPrompt>,
     /// The prompts that still need prefill, in the order in which they are computed.
-    pub(super) open: Vec<Open>,
+    pub(super) pending: Vec<PendingPrompt>,
 }
 
 /// Whether two requests have the same prompt. Ids may be used again, so the content is compared,
@@ -38,10 +38,10 @@ pub(super) fn same_prompt(a: &Request, b: &Request) -> bool {
     a.id == b.id && a.prompt == b.prompt
 }
 
-impl Prompts {
+impl PromptCache {
     /// Returns the KV cache of the request's prompt if it is prefilled. Otherwise queues the prompt
     /// for prefill, unless it is already queued.
-    pub(super) fn find(
+    pub(super) fn get_or_queue(
         &mut self,
         request: &Arc<Request>,
         decoder: &Decoder,
@@ -51,20 +51,20 @@ impl Prompts {
             let prompt = decoder.open_prompt(cache, &request.prompt)?;
             // Greedy requests are evaluations, which are never trained on.
             let rows = prompt.for_training(request.params.temperature > 0.0);
-            self.open.push(Open {
+            self.pending.push(PendingPrompt {
                 request: Arc::clone(request),
                 rows,
             });
         }
-        let mut computed = self.computed.iter();
+        let mut computed = self.prefilled.iter();
         let found = computed.find(|prompt| same_prompt(&prompt.request, request));
         Ok(found.map(|prompt| &prompt.kv))
     }
 
     /// Returns whether the request's prompt is prefilled or queued for prefill.
     pub(super) fn has(&self, request: &Request) -> bool {
-        let computed = self.computed.iter().map(|prompt| &prompt.request);
-        let open = self.open.iter().map(|prompt| &prompt.request);
+        let computed = self.prefilled.iter().map(|prompt| &prompt.request);
+        let open = self.pending.iter().map(|prompt| &prompt.request);
         computed
             .chain(open)
             .any(|other| same_prompt(other, request))
@@ -73,10 +73,10 @@ impl Prompts {
     /// Returns how many rows of each pending prompt the next forward pass may prefill. It is 0 for
     /// a prompt that waits for another one to compute their shared prefix.
     pub(super) fn rows_to_compute(&mut self, cache: &mut KvCache) -> Vec<usize> {
-        let mut rows = vec![0; self.open.len()];
+        let mut rows = vec![0; self.pending.len()];
         for which in 0..rows.len() {
             if self.reuse_prefix(which, cache) {
-                rows[which] = self.open[which].rows.remaining();
+                rows[which] = self.pending[which].rows.remaining();
             }
         }
         rows
@@ -88,14 +88,14 @@ impl Prompts {
         if !cache.supports_prefix_caching() {
             return true;
         }
-        let (before, rest) = self.open.split_at_mut(which);
-        let Some(Open { request, rows }) = rest.first_mut() else {
+        let (before, rest) = self.pending.split_at_mut(which);
+        let Some(PendingPrompt { request, rows }) = rest.first_mut() else {
             return true;
         };
         // The prompt may already have some rows from a finished sequence.
         let least = rows.computed() + PAGE;
         let shared = |other: &Request| shared_prefix_len(&request.prompt, &other.prompt);
-        let computed = self.computed.iter();
+        let computed = self.prefilled.iter();
         let longest = computed.max_by_key(|prompt| shared(&prompt.request));
         if let Some(prompt) = longest.filter(|prompt| shared(&prompt.request) >= least) {
             cache.reuse_prefix(rows, &prompt.kv);
@@ -114,20 +114,20 @@ impl Prompts {
 
     /// Marks a pending prompt as prefilled after its last row.
     pub(super) fn finish(&mut self, which: usize) -> Result<(), ModelError> {
-        let Open { request, rows } = self.open.remove(which);
+        let PendingPrompt { request, rows } = self.pending.remove(which);
         let kv = rows.finish()?;
-        self.computed.push(Computed { request, kv });
+        self.prefilled.push(PrefilledPrompt { request, kv });
         Ok(())
     }
 
     /// Keeps only the prompts whose request id satisfies `wanted`.
     pub(super) fn retain(&mut self, wanted: impl Fn(u64) -> bool) {
-        self.computed.retain(|prompt| wanted(prompt.request.id));
-        self.open.retain(|prompt| wanted(prompt.request.id));
+        self.prefilled.retain(|prompt| wanted(prompt.request.id));
+        self.pending.retain(|prompt| wanted(prompt.request.id));
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.computed.is_empty() && self.open.is_empty()
+        self.prefilled.is_empty() && self.pending.is_empty()
     }
 }

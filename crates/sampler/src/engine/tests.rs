@@ -261,12 +261,12 @@ pub(super) fn a_prompt_can_be_cancelled_half_way_and_asked_for_again() {
     bench.step();
     // Cancel one of the samples that wait for a prompt, then all samples that wait for another.
     bench.engine.cancel(1, &[2]);
-    assert_eq!(bench.engine.prompts.open.len(), 2);
+    assert_eq!(bench.engine.prompts.pending.len(), 2);
     bench.engine.cancel(3, &[]);
-    assert_eq!(bench.engine.prompts.open.len(), 1);
-    assert!(bench.engine.prompts.open[0].rows.remaining() < 700);
+    assert_eq!(bench.engine.prompts.pending.len(), 1);
+    assert!(bench.engine.prompts.pending[0].rows.remaining() < 700);
     bench.engine.cancel(1, &[]);
-    assert!(bench.engine.prompts.open.is_empty());
+    assert!(bench.engine.prompts.pending.is_empty());
     bench.sample_of(1, 700, &[0, 1]);
     assert_eq!(bench.completions(), expected);
     assert!(bench.engine.prompts.is_empty());
