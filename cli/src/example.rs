@@ -3,7 +3,7 @@
 use tina_config::RunConfig;
 use tina_data::{QuestionTemplate, turn};
 use tina_model::TextModel;
-use tina_run_state::{RoundId, journal::Reader};
+use tina_run_state::{RoundId, journal::JournalReader};
 
 /// This placeholder is rendered through the chat template to find the text around the user's
 /// message.
@@ -23,7 +23,7 @@ impl UsageExample {
     /// Uses the shortest prompt of the latest evaluation or of the first step, or a placeholder if
     /// there is none yet. `text` supplies the run's chat template.
     pub(crate) fn of(
-        journal: Option<&Reader>,
+        journal: Option<&JournalReader>,
         config: &RunConfig,
         text: Option<&TextModel>,
     ) -> Self {
@@ -45,7 +45,11 @@ impl UsageExample {
     }
 }
 
-fn recorded_message(journal: &Reader, config: &RunConfig, text: &TextModel) -> Option<String> {
+fn recorded_message(
+    journal: &JournalReader,
+    config: &RunConfig,
+    text: &TextModel,
+) -> Option<String> {
     let evals = journal.evals().unwrap_or_default();
     let held_out = evals.last().map(|eval| RoundId::eval(eval.step));
     let rounds = held_out.into_iter().chain([RoundId::train(1)]);

@@ -14,7 +14,7 @@ use tina_coordinator::{
 };
 use tina_proto::v1::Phase;
 use tina_run_state::{
-    answers::labels_text, folder::JOURNAL_FILE, journal::Reader, statistics::Estimate,
+    answers::labels_text, folder::JOURNAL_FILE, journal::JournalReader, statistics::Estimate,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -92,7 +92,7 @@ async fn find_stored(
     let say = |text: &str| progress.say(text);
     tina_coordinator::restore(config, say).await?;
     let run_dir = config.run_dir();
-    if !args.resume && Reader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
+    if !args.resume && JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
         return Ok(None);
     }
     let config = load_resumed_config(&args.config, &args.sets(), &run_dir, say)?;

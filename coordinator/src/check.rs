@@ -7,7 +7,7 @@ use tina_config::{ConfigError, ConfigReader, RunConfig, without_retired_keys};
 use tina_run_state::{
     RoundId,
     folder::{CONFIG_FILE, JOURNAL_FILE},
-    journal::Reader as JournalReader,
+    journal::JournalReader,
 };
 use toml::{Table, Value};
 

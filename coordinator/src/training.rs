@@ -13,7 +13,7 @@ use tina_data::{Dataset, PromptRenderer, ReferenceReport, sft_schedule};
 use tina_model::{ModelSource, TextModel};
 use tina_run_state::{
     folder::RunFolder,
-    journal::{self, Reader},
+    journal::{self, JournalReader},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -76,10 +76,17 @@ pub fn run(
         note(opening);
         let (loading, notes) = (config.clone(), events.clone());
         // A resumed run must use the same dataset as before.
-        let journal = options.resume.then(|| Reader::open(&folder.journal()));
+        let journal = options
+            .resume
+            .then(|| JournalReader::open(&folder.journal()));
         let journal = journal.transpose()?.flatten();
-        let begun_as = journal.as_ref().map(Reader::weight_type).transpose()?;
-        let begun_with = journal.map(|journal| journal.problems()).transpose()?;
+        let begun_as = journal
+            .as_ref()
+            .map(JournalReader::weight_type)
+            .transpose()?;
+        let begun_with = journal
+            .map(|journal| journal.dataset_digest())
+            .transpose()?;
         let load = move || load(&loading, begun_with, &notes);
         let (text, mut data) = run_unless_stopped(&mut shutdown, load).await?;
         let derived = fill_unset(&mut config, &text, &data);

@@ -12,7 +12,7 @@ use tina_proto::v1::{
     self, learner_message::Message as FromLearner, worker_message::Message as FromWorker,
 };
 use tina_rollout_worker::check;
-use tina_run_state::{RoundId, journal::Restored};
+use tina_run_state::{RoundId, journal::RestoredState};
 use tina_scheduler::{Address, Command, Event, Scheduler, SchedulerPlan};
 use tina_trainer::SequenceLimits;
 
@@ -104,7 +104,7 @@ impl SchedulerHarness {
             probe_tolerance: 0.1,
         };
         Self {
-            scheduler: Scheduler::new(plan, Restored::default()),
+            scheduler: Scheduler::new(plan, RestoredState::default()),
             now: Duration::ZERO,
         }
     }

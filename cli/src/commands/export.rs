@@ -24,7 +24,7 @@ use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, ChatTemplate, Export, ExportDtype, ModelSource,
     TextModel,
 };
-use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
+use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use self::{card::Card, target::Target};
 use super::report;
@@ -120,7 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 /// The run and the adapter to export.
 struct Run {
     config: RunConfig,
-    journal: Option<Reader>,
+    journal: Option<JournalReader>,
     /// The adapter's folder, or `None` to export the base model.
     adapter: Option<PathBuf>,
 }
@@ -142,7 +142,7 @@ impl Run {
         };
         Ok(Self {
             config,
-            journal: Reader::open(&folder.join(JOURNAL_FILE))?,
+            journal: JournalReader::open(&folder.join(JOURNAL_FILE))?,
             adapter,
         })
     }

@@ -9,7 +9,7 @@ use tina_dashboard::{ModelApi, Runs};
 use tina_data::{PromptRenderer, QuestionTemplate};
 use tina_run_state::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
-    journal::Reader,
+    journal::JournalReader,
 };
 use tina_serve::{AskAsTrained, ChatFormat, Feedback, Served};
 
@@ -102,7 +102,7 @@ struct Usage {
 
 impl Usage {
     fn new(run: &Path, config: &RunConfig, served: &Served) -> Self {
-        let journal = Reader::open(&run.join(JOURNAL_FILE)).ok().flatten();
+        let journal = JournalReader::open(&run.join(JOURNAL_FILE)).ok().flatten();
         let UsageExample { message, question } =
             UsageExample::of(journal.as_ref(), config, Some(&served.format.text));
         let mut adapters = ["best", "latest"].into_iter();

@@ -19,7 +19,7 @@ use tina_proto::v1::{self, worker_command};
 use tina_run_state::{
     Completion, Version,
     folder::RunFolder,
-    journal::{Resumed, Write},
+    journal::{JournalWrite, ResumeState},
     summary::best_step,
 };
 use tina_scheduler::{Event, Group, Scheduler, StreamId};
@@ -109,7 +109,7 @@ impl EventLoop {
     pub(super) async fn new(
         prepared: PreparedRun,
         folder: &RunFolder,
-        mut resumed: Resumed,
+        mut resumed: ResumeState,
         shared: Arc<Shared>,
         status: watch::Sender<Arc<v1::RunStatus>>,
         events: UnboundedSender<RunEvent>,
@@ -140,7 +140,7 @@ impl EventLoop {
         });
         let config = prepared.config;
         let journal = shared.journal.clone();
-        let write = move |prompts| journal.write(Write::Prompts(prompts));
+        let write = move |prompts| journal.write(JournalWrite::Prompts(prompts));
         let scorer = Scorer::start(&config, Some(&folder.logs()));
         Ok(Self {
             scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
@@ -309,7 +309,9 @@ impl EventLoop {
                 self.train(stream, version, self.trained_on(batch));
             }
             TaskResult::Ranked(stream, version, groups) => {
-                self.write(Write::Rewards(groups.iter().flatten().cloned().collect()));
+                self.write(JournalWrite::Rewards(
+                    groups.iter().flatten().cloned().collect(),
+                ));
                 self.train(stream, version, groups);
             }
             TaskResult::Failed(reason) => self.fail(reason),
@@ -374,7 +376,7 @@ impl EventLoop {
             self.stop_roles(&outcome);
         }
         let counters = self.reporter.counters(&self.scheduler);
-        self.shared.journal.write(Write::Counters(counters));
+        self.shared.journal.write(JournalWrite::Counters(counters));
         let flushed = self.shared.journal.flush().await;
         self.policies.close().await;
         self.reporter.close().await;

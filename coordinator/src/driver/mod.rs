@@ -39,7 +39,7 @@ use tina_remote_store::SnapshotWriter;
 use tina_run_state::{
     adapters::{AdapterDir, Keep},
     folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
-    journal::{Journal, Resumed},
+    journal::{Journal, ResumeState},
     messages,
     statistics::Estimate,
 };
@@ -322,7 +322,7 @@ fn open_journal(
     prepared: &PreparedRun,
     folder: &RunFolder,
     results: mpsc::UnboundedSender<TaskResult>,
-) -> Result<(Journal, Resumed), CoordinatorError> {
+) -> Result<(Journal, ResumeState), CoordinatorError> {
     let opened = Journal::open(
         &folder.journal(),
         &prepared.fingerprint,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_model::ModelConfig;
-use tina_run_state::{Comparison, journal::Resumed};
+use tina_run_state::{Comparison, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
 
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
@@ -64,7 +64,10 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
 }
 
 /// Refuses to resume a run that has already reached its time or cost limit.
-pub(super) fn check_time(config: &RunConfig, resumed: &Resumed) -> Result<(), CoordinatorError> {
+pub(super) fn check_time(
+    config: &RunConfig,
+    resumed: &ResumeState,
+) -> Result<(), CoordinatorError> {
     let done = resumed.tail.last().map_or(0, |record| record.step);
     let gone = resumed.counters.elapsed_seconds;
     match resumed.counters.time_limit(config) {

@@ -130,7 +130,7 @@ impl Prompts {
 fn row(group: GroupId, prompt: &Prompt) -> PromptRow {
     PromptRow {
         group,
-        problem: prompt.id.clone(),
+        example_id: prompt.id.clone(),
         text: prompt.text.clone(),
         reference: prompt.reference.text().to_owned(),
         tokens: prompt.tokens.clone(),

@@ -8,7 +8,7 @@ use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
 use tina_run_state::{
     folder::RunFolder,
-    journal::{Counters, Resumed, Write},
+    journal::{Counters, JournalWrite, ResumeState},
     messages,
     notes::nothing_to_learn,
     summary::{TAIL, accuracy_of, best_step, complete_report, has_stopped_improving, reward_of},
@@ -70,7 +70,7 @@ impl Reporter {
         status: watch::Sender<Arc<v1::RunStatus>>,
         events: UnboundedSender<RunEvent>,
         curves: Option<EventFile>,
-        resumed: Resumed,
+        resumed: ResumeState,
         started: Instant,
         scorer: Scorer,
     ) -> Self {
@@ -165,7 +165,9 @@ impl Reporter {
         }
         let record = Box::new(record);
         self.send(RunEvent::Step(record.clone()));
-        self.shared.journal.write(Write::Step(record, counters));
+        self.shared
+            .journal
+            .write(JournalWrite::Step(record, counters));
     }
 
     pub(super) fn record_eval(
@@ -188,7 +190,7 @@ impl Reporter {
         if let Some(curves) = &self.curves {
             curves.eval(&record);
         }
-        let write = Write::Eval(Box::new(record.clone()), counters);
+        let write = JournalWrite::Eval(Box::new(record.clone()), counters);
         self.shared.journal.write(write);
         self.send(RunEvent::Eval(record));
     }
@@ -276,7 +278,7 @@ impl Reporter {
         let mut counters = self.counters(scheduler);
         if self.counted.elapsed() > COUNT {
             self.counted = Instant::now();
-            self.shared.journal.write(Write::Counters(counters));
+            self.shared.journal.write(JournalWrite::Counters(counters));
         }
         counters.tokens_sampled += scheduler.unrecorded_tokens();
         let elapsed = counters.elapsed_seconds;

@@ -16,7 +16,7 @@ use tina_run_state::{
         CONFIG_FILE, FolderError, JOURNAL_FILE, LOCK, PASS_RATES, PROBLEMS_FILE, RunFolder,
         STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
-    journal::{self, Journal, Reader},
+    journal::{self, Journal, JournalReader},
 };
 use tokio::{
     sync::{Notify, mpsc::UnboundedSender},
@@ -57,7 +57,7 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
         Err(error) => return Err(error.into()),
     };
     let _lock = folder.is_dir().then(|| lock(&folder)).transpose()?;
-    if let Some(here) = Reader::open(&folder.join(JOURNAL_FILE))? {
+    if let Some(here) = JournalReader::open(&folder.join(JOURNAL_FILE))? {
         if here.run_id()? != state.run_id {
             let message = format!(
                 "{} and {} have different runs with this name. Use --overwrite to replace both \

@@ -20,7 +20,7 @@ use tina_reward::Reward;
 use tina_run_state::{
     Version,
     folder::{FolderError, JOURNAL_FILE, PASS_RATES, RunFolder},
-    journal::{self, Reader},
+    journal::{self, JournalReader},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -90,9 +90,9 @@ impl Measurement {
     }
 
     /// Returns the journal if the measurement is complete.
-    pub(super) fn done(&self) -> Result<Option<Reader>, CoordinatorError> {
+    pub(super) fn done(&self) -> Result<Option<JournalReader>, CoordinatorError> {
         copy_if_missing(&self.copy, &self.journal())?;
-        let Some(reader) = Reader::open(&self.journal())? else {
+        let Some(reader) = JournalReader::open(&self.journal())? else {
             return Ok(None);
         };
         Ok((!reader.evals()?.is_empty()).then_some(reader))
@@ -106,7 +106,7 @@ impl Measurement {
         workers: &WorkerSettings,
         notify: impl Fn(RunEvent),
         shutdown: &mut watch::Receiver<u32>,
-    ) -> Result<Reader, CoordinatorError> {
+    ) -> Result<JournalReader, CoordinatorError> {
         if let Some(done) = self.done()? {
             return Ok(done);
         }

@@ -34,7 +34,7 @@ use tina_proto::version::{hex, sha256};
 use tina_reward::{Accuracy, ReferenceAnswer, Reward, RewardKind};
 use tina_run_state::{
     folder::{EVALUATIONS, JOURNAL_FILE, RunFolder},
-    journal::Reader,
+    journal::JournalReader,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -194,7 +194,7 @@ pub async fn evaluate(
 /// Counts the adapters that an earlier attempt has finished. Fails if the directory contains a
 /// different evaluation.
 fn adapters_done(folder: &Path, prepared: &PreparedRun) -> Result<usize, CoordinatorError> {
-    let Some(reader) = Reader::open(&folder.join(JOURNAL_FILE))? else {
+    let Some(reader) = JournalReader::open(&folder.join(JOURNAL_FILE))? else {
         return Ok(0);
     };
     let differences = reader.differences(&prepared.fingerprint, &prepared.data.digest())?;
@@ -345,8 +345,10 @@ fn read_suite(
     }
     // Load the held-out set through the run's own dataset, because its template may need other
     // fields. The stored digest selects the parsing rules of the release that started the run.
-    let journal = Reader::open(&run.run_dir().join(JOURNAL_FILE))?;
-    let begun_with = journal.map(|journal| journal.problems()).transpose()?;
+    let journal = JournalReader::open(&run.run_dir().join(JOURNAL_FILE))?;
+    let begun_with = journal
+        .map(|journal| journal.dataset_digest())
+        .transpose()?;
     let data = Dataset::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
     let problems = options
         .keeps_problems

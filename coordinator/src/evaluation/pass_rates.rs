@@ -72,7 +72,7 @@ pub(crate) async fn measure(
             let seconds = started.elapsed().as_secs_f64();
             note(format!("measured in {seconds:.0} s"));
         }
-        for answer in journal.answers(ROUND)? {
+        for answer in journal.eval_completions(ROUND)? {
             let place = part.data.place(answer.sample.group.number());
             // `tina try` samples more completions per example. The first ones are identical to
             // those that would be sampled here.
@@ -84,7 +84,7 @@ pub(crate) async fn measure(
             }
         }
         if run.sft.steps > 0 && run.sft.from == ExampleSource::Own {
-            let best = journal.best_answers(ROUND, SAMPLES)?.into_iter();
+            let best = journal.best_completions(ROUND, SAMPLES)?.into_iter();
             answers.extend(best.map(|best| {
                 let (tokens, is_right) = (best.tokens, best.correct);
                 (

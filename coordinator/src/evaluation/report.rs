@@ -14,7 +14,7 @@ use tina_run_state::{
     answers::labels,
     atomic::replace_file,
     folder::FolderError,
-    journal::{Answer, JournalError, Reader},
+    journal::{EvalCompletion, JournalError, JournalReader},
     statistics::{self, Estimate, Tally},
 };
 
@@ -105,7 +105,7 @@ struct Suite {
 #[derive(Clone, Default)]
 struct Example {
     reference: ReferenceAnswer,
-    answers: Vec<Answer>,
+    answers: Vec<EvalCompletion>,
 }
 
 pub(super) fn read(journal: &Path, asked: &Asked) -> Result<EvaluationReport, JournalError> {
@@ -121,7 +121,7 @@ pub(super) fn read(journal: &Path, asked: &Asked) -> Result<EvaluationReport, Jo
         adapters: Vec::new(),
         changes: Vec::new(),
     };
-    let Some(reader) = Reader::open(journal)? else {
+    let Some(reader) = JournalReader::open(journal)? else {
         return Ok(report);
     };
     let usd_per_second = asked.config.cost.usd_per_hour / 3600.0;
@@ -159,7 +159,7 @@ pub(super) fn read(journal: &Path, asked: &Asked) -> Result<EvaluationReport, Jo
 /// Reads the results of one evaluation round. `sizes` has the name and the number of examples of
 /// each suite.
 fn suites(
-    reader: &Reader,
+    reader: &JournalReader,
     step: u64,
     sizes: &[(String, usize)],
 ) -> Result<Vec<Suite>, JournalError> {
@@ -170,7 +170,7 @@ fn suites(
             problem.reference = ReferenceAnswer::read(&prompt.reference);
         }
     }
-    for answer in reader.answers(step)? {
+    for answer in reader.eval_completions(step)? {
         if let Some(problem) = problems.get_mut(answer.sample.group.number() as usize) {
             problem.answers.push(answer);
         }
@@ -204,7 +204,7 @@ fn changes(adapter: &str, than: &str, after: &[Suite], before: &[Suite]) -> Vec<
 }
 
 impl Suite {
-    fn answers(&self) -> impl Iterator<Item = &Answer> {
+    fn answers(&self) -> impl Iterator<Item = &EvalCompletion> {
         self.problems.iter().flat_map(|problem| &problem.answers)
     }
 

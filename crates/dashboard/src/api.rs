@@ -20,7 +20,7 @@ use tina_run_state::{
         ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, PROBLEMS_FILE, TOKENIZER_FILE, count_corrections,
         end_of_log,
     },
-    journal::{PromptRow, Reader},
+    journal::{JournalReader, PromptRow},
     messages,
     notes::LOOK_BACK,
     questions,
@@ -88,7 +88,7 @@ struct Listed {
 pub(crate) struct Run {
     pub(crate) folder: PathBuf,
     pub(crate) name: String,
-    pub(crate) reader: Reader,
+    pub(crate) reader: JournalReader,
     /// The run's config, or `None` if its file is gone or comes from another version of this
     /// program.
     pub(crate) config: Option<RunConfig>,
@@ -313,7 +313,7 @@ impl Runs {
 
 impl Run {
     fn open(name: String, folder: PathBuf) -> Result<Self, DashboardError> {
-        let reader = Reader::open(&folder.join(JOURNAL_FILE))?;
+        let reader = JournalReader::open(&folder.join(JOURNAL_FILE))?;
         let config = fs::read_to_string(folder.join(CONFIG_FILE)).ok();
         Ok(Self {
             name,

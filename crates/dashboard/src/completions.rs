@@ -92,7 +92,7 @@ pub(crate) fn batch(
         });
         groups.push(Group {
             number: prompt.group.number(),
-            problem: prompt.problem,
+            problem: prompt.example_id,
             question,
             samples: samples.collect::<Result<_, ModelError>>()?,
             prompt: prompt.text,

@@ -39,7 +39,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
     for record in run.reader.evals()? {
         let prompts = run.prompts(RoundId::eval(record.step))?;
         let mut counts = HashMap::<GroupId, Tally>::new();
-        for answer in run.reader.answers(record.step)? {
+        for answer in run.reader.eval_completions(record.step)? {
             let tally = counts.entry(answer.sample.group).or_default();
             tally.samples += 1;
             tally.correct += u32::from(answer.correct);
@@ -49,9 +49,9 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
             let Some(tally) = counts.get(&prompt.group) else {
                 continue;
             };
-            let at = *places.entry(prompt.problem.clone()).or_insert_with(|| {
+            let at = *places.entry(prompt.example_id.clone()).or_insert_with(|| {
                 all.problems.push(Problem {
-                    name: prompt.problem,
+                    name: prompt.example_id,
                     question,
                     reference: display_reference(&prompt.reference).into_owned(),
                     right: vec![None; all.steps.len()],

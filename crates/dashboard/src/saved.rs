@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use itertools::Itertools as _;
-use tina_run_state::{folder::JOURNAL_FILE, journal::Reader};
+use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::{DashboardError, Runs, document};
 
@@ -14,7 +14,7 @@ const MAX_EMBEDDED_BYTES: usize = 8_000_000;
 /// Completions are included for the first and last evaluation, and for evenly spaced steps from the
 /// first to the last.
 pub fn save(folder: &Path) -> Result<String, DashboardError> {
-    let reader = Reader::open(&folder.join(JOURNAL_FILE))?;
+    let reader = JournalReader::open(&folder.join(JOURNAL_FILE))?;
     let reader = reader.ok_or_else(|| DashboardError::NoRun(folder.to_owned()))?;
     let (done, evals) = (reader.steps_done()?, reader.evals()?);
     drop(reader);

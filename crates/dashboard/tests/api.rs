@@ -8,7 +8,7 @@ use tina_proto::v1;
 use tina_run_state::{
     RoundId,
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
-    journal::Write,
+    journal::JournalWrite,
 };
 
 use crate::fake_run::FakeRun;
@@ -81,7 +81,7 @@ async fn a_run_is_reported_with_its_metrics() {
 async fn completions_come_with_what_was_understood_and_their_tokens() {
     let run = FakeRun::begin((2, 3));
     run.step(1);
-    run.write(Write::LogprobMismatch(vec![v1::LogprobsApart {
+    run.write(JournalWrite::LogprobMismatch(vec![v1::LogprobsApart {
         group_id: RoundId::train(1).group(1).to_wire(),
         sample_index: 2,
         thousandths: [-250i16, 2].map(i16::to_le_bytes).concat(),
@@ -305,7 +305,7 @@ async fn mode_collapse_is_reported_with_per_label_accuracy() {
         completions: 9,
         correct,
     };
-    run.write(Write::Eval(
+    run.write(JournalWrite::Eval(
         Box::new(v1::EvalRecord {
             labels: vec![label("Billing", 9), label("Sales", 0)],
             ..Default::default()

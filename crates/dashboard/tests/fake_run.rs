@@ -10,7 +10,7 @@ use tina_proto::v1;
 use tina_run_state::{
     Completion, RewardValue, RoundId, Version,
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, TOKENIZER_FILE},
-    journal::{Counters, Journal, PromptRow, Write, fingerprint},
+    journal::{Counters, Journal, JournalWrite, PromptRow, fingerprint},
 };
 
 const CONFIG: &str = "[run]\nname = \"made-up\"\nsteps = 100\n[model]\nsource = \"/home/me/model.gguf\"\n[data]\n\
@@ -84,7 +84,7 @@ impl FakeRun {
         let path = folder.path().join(JOURNAL_FILE);
         let journal = Journal::open(&path, &fingerprint(&config), "problems", "run-1", |_| {});
         let journal = journal.unwrap().0;
-        journal.write(Write::Start(version(0), "model".into()));
+        journal.write(JournalWrite::Start(version(0), "model".into()));
         let tokenizer = Tokenizer::from_json(tokenizer().as_bytes()).unwrap();
         Self {
             folder,
@@ -94,7 +94,7 @@ impl FakeRun {
         }
     }
 
-    pub(crate) fn write(&self, write: Write) {
+    pub(crate) fn write(&self, write: JournalWrite) {
         self.journal.write(write);
     }
 
@@ -140,7 +140,7 @@ impl FakeRun {
         completion.rewards = vec![value("numeric", Some(reward)), value("format", None)];
         completion.reward = 2.0 * reward;
         (completion.judged, completion.correct) = (true, correct);
-        self.write(Write::Completion(Arc::new(completion)));
+        self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 
     /// Writes an episode whose task is to find out a colour. Each turn is a pair of the model's
@@ -149,12 +149,12 @@ impl FakeRun {
         let round = RoundId::train(step);
         let row = PromptRow {
             group: round.group(0),
-            problem: "t0".to_owned(),
+            example_id: "t0".to_owned(),
             text: r#"{"thing":"door","colours":["blue","red"]}"#.to_owned(),
             reference: String::new(),
             tokens: vec![1, 2],
         };
-        self.write(Write::Prompts(vec![row]));
+        self.write(JournalWrite::Prompts(vec![row]));
         let (mut tokens, mut texts) = (Vec::new(), Vec::new());
         let encode = |text: &str| self.tokenizer.encode(text).unwrap();
         let mut turn = |(read, said): &(&str, &str)| {
@@ -197,18 +197,18 @@ impl FakeRun {
         };
         completion.rewards = vec![value("environment", 0.5), value("guesses", 2.0)];
         (completion.reward, completion.judged) = (0.5, true);
-        self.write(Write::Completion(Arc::new(completion)));
+        self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 
     fn prompts(&self, round: RoundId, groups: u32) {
         let row = |group| PromptRow {
             group: round.group(group),
-            problem: format!("p{group}"),
+            example_id: format!("p{group}"),
             text: format!("<|user|>\nWhat is {group} + 5?<|end|>\n"),
             reference: (group + 5).to_string(),
             tokens: vec![1, 2],
         };
-        self.write(Write::Prompts((0..groups).map(row).collect()));
+        self.write(JournalWrite::Prompts((0..groups).map(row).collect()));
     }
 
     /// Writes a 10-second step with its completions. Later steps have more correct completions.
@@ -266,7 +266,7 @@ impl FakeRun {
         };
         change(&mut record);
         let counters = self.counters(step);
-        self.write(Write::Step(Box::new(record), counters));
+        self.write(JournalWrite::Step(Box::new(record), counters));
     }
 
     fn counters(&self, step: u64) -> Counters {
@@ -293,6 +293,6 @@ impl FakeRun {
             accuracy_high: (accuracy + 0.2).min(1.0),
             ..Default::default()
         };
-        self.write(Write::Eval(Box::new(record), self.counters(step)));
+        self.write(JournalWrite::Eval(Box::new(record), self.counters(step)));
     }
 }

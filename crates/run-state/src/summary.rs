@@ -8,7 +8,7 @@ use tina_proto::v1;
 
 use crate::{
     folder::JOURNAL_FILE,
-    journal::{Counters, JournalError, Reader},
+    journal::{Counters, JournalError, JournalReader},
     messages,
     notes::notes,
     statistics::Estimate,
@@ -96,7 +96,7 @@ pub fn of_ended_run(
     run_dir: &Path,
     config: &RunConfig,
 ) -> Result<Option<v1::RunStatus>, JournalError> {
-    let Some(journal) = Reader::open(&run_dir.join(JOURNAL_FILE))? else {
+    let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
         return Ok(None);
     };
     let step = journal.steps_done()?;

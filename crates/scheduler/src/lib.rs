@@ -52,7 +52,7 @@ mod workers;
 
 use std::time::Duration;
 
-use tina_run_state::{Version, journal::Restored};
+use tina_run_state::{Version, journal::RestoredState};
 
 pub use self::{
     address::{Address, StreamId},
@@ -108,7 +108,7 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Starts a run, or resumes it from the state that was restored from the journal.
-    pub fn new(plan: SchedulerPlan, restored: Restored) -> Self {
+    pub fn new(plan: SchedulerPlan, restored: RestoredState) -> Self {
         Self {
             plan,
             rounds: Rounds {

@@ -56,7 +56,7 @@ pub(super) const LEARNER: StreamId = 1000;
 
 impl Bench {
     pub(super) fn new(plan: SchedulerPlan) -> Self {
-        let scheduler = Scheduler::new(plan, Restored::default());
+        let scheduler = Scheduler::new(plan, RestoredState::default());
         Self {
             scheduler,
             now: Duration::ZERO,

@@ -196,7 +196,7 @@ fn what_the_journal_holds_of_steps_ahead_is_taken_and_what_is_too_old_is_sampled
         completion.group_id = RoundId::train(step).group(0).to_wire();
         scored(completion)
     };
-    let restored = Restored {
+    let restored = RestoredState {
         versions: (0..4).map(version).collect(),
         completions: vec![
             of(4, 0, version(1)),

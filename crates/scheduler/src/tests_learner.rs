@@ -9,7 +9,7 @@ use super::{tests::*, types::*, *};
 fn a_result_that_was_missed_is_adopted_with_the_probe_of_now() {
     let mut plan = plan();
     (plan.groups_per_step, plan.samples_per_group) = (1, 1);
-    let restored = Restored {
+    let restored = RestoredState {
         versions: vec![version(0)],
         completions: vec![scored(completion(0, 0, version(0)))],
         model_digest: Some(MODEL.into()),
@@ -105,10 +105,10 @@ fn a_second_learner_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew
 #[test]
 fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
     let mut bench = Bench::new(plan());
-    let restored = Restored {
+    let restored = RestoredState {
         versions: (0..=3).map(version).collect(),
         model_digest: Some(MODEL.into()),
-        ..Restored::default()
+        ..RestoredState::default()
     };
     let plan = SchedulerPlan { steps: 5, ..plan() };
     bench.scheduler = Scheduler::new(plan, restored);

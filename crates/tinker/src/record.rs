@@ -9,7 +9,7 @@ use std::{
 use tina_proto::v1::{StepMetrics, StepRecord};
 use tina_run_state::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
-    journal::{Counters, Journal, JournalError, Write},
+    journal::{Counters, Journal, JournalError, JournalWrite},
 };
 use tokio::time::Instant;
 
@@ -68,7 +68,7 @@ impl StepJournal {
             ..StepRecord::default()
         });
         self.last = Instant::now();
-        journal.write(Write::Step(record, counters));
+        journal.write(JournalWrite::Step(record, counters));
     }
 }
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_model::{ExportDtype, ModelSource};
 use tina_run_state::{
-    journal::Reader,
+    journal::JournalReader,
     summary::{accuracy_of, reward_of},
 };
 
@@ -21,7 +21,7 @@ pub(super) enum Form {
 pub(super) struct Card<'a> {
     pub(super) config: &'a RunConfig,
     /// The run's journal, or `None` if it is missing.
-    pub(super) journal: Option<&'a Reader>,
+    pub(super) journal: Option<&'a JournalReader>,
     /// The adapter's training step: 0 for the base model, and `None` if no step of the run produced
     /// it.
     pub(super) step: Option<u64>,

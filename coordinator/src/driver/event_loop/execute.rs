@@ -12,8 +12,8 @@ use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
 use tina_run_state::{
-    Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::Change, journal::Write,
-    summary::NO_GAIN,
+    Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::Change,
+    journal::JournalWrite, summary::NO_GAIN,
 };
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
@@ -61,9 +61,9 @@ impl EventLoop {
                 }
             }
             Command::RecordStart(version, model_digest) => {
-                self.write(Write::Start(version, model_digest));
+                self.write(JournalWrite::Start(version, model_digest));
             }
-            Command::Record(scored) => self.write(Write::Completion(scored)),
+            Command::Record(scored) => self.write(JournalWrite::Completion(scored)),
             Command::RecordStep(done) => self.record_step(*done),
             Command::RecordEval(done) => self.record_eval(*done),
             Command::Rollback(version) => self.roll_back(version),
@@ -86,7 +86,7 @@ impl EventLoop {
         self.pending.extend(lost);
     }
 
-    pub(super) fn write(&self, write: Write) {
+    pub(super) fn write(&self, write: JournalWrite) {
         self.shared.journal.write(write);
     }
 
@@ -147,7 +147,9 @@ impl EventLoop {
     }
 
     fn record_step(&mut self, mut done: StepDone) {
-        self.write(Write::LogprobMismatch(take(&mut done.logprob_mismatch)));
+        self.write(JournalWrite::LogprobMismatch(take(
+            &mut done.logprob_mismatch,
+        )));
         done.groups = match take(&mut self.in_training) {
             (step, groups) if step == done.record.step => groups,
             _ => self.finish(done.groups),
@@ -204,7 +206,7 @@ impl EventLoop {
         if let Some(episodes) = &mut self.episodes {
             episodes.give_up();
         }
-        self.write(Write::Rollback(version));
+        self.write(JournalWrite::Rollback(version));
         self.reporter.roll_back(version.step);
         self.prompts.roll_back(version.step);
         let best = self.reporter.best_step();
@@ -251,7 +253,7 @@ impl EventLoop {
     fn finish(&self, groups: Vec<Group>) -> Vec<Group> {
         let (groups, finished) = self.scorer.finish_round(groups);
         if !finished.is_empty() {
-            self.write(Write::Rewards(finished));
+            self.write(JournalWrite::Rewards(finished));
         }
         groups
     }

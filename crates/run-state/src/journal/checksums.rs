@@ -35,7 +35,7 @@ fn add(sum: &mut Hasher, value: ValueRef<'_>) {
     sum.update(bytes);
 }
 
-pub(super) fn of(values: &[&dyn ToSql]) -> rusqlite::Result<i64> {
+pub(super) fn compute(values: &[&dyn ToSql]) -> rusqlite::Result<i64> {
     let mut sum = Hasher::new();
     for value in values {
         match value.to_sql()? {
@@ -48,7 +48,7 @@ pub(super) fn of(values: &[&dyn ToSql]) -> rusqlite::Result<i64> {
 }
 
 /// Verifies the checksum of a complete row from one of [`TABLES`].
-pub(super) fn holds(row: &Row<'_>) -> rusqlite::Result<bool> {
+pub(super) fn is_valid(row: &Row<'_>) -> rusqlite::Result<bool> {
     let last = row.as_ref().column_count().saturating_sub(1);
     let mut sum = Hasher::new();
     for column in 0..last {

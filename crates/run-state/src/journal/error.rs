@@ -42,7 +42,7 @@ impl JournalError {
     }
 
     /// Creates the error for a journal whose schema version this release doesn't support.
-    pub(super) fn other_schema(path: &Path, found: &str) -> Self {
+    pub(super) fn unsupported_schema(path: &Path, found: &str) -> Self {
         Self::Other(format!(
             "journal {} has schema {found}, which this program can't read (it writes schema {SCHEMA_VERSION}): use the \
              version of tina that wrote it, or a newer one",
@@ -51,7 +51,7 @@ impl JournalError {
     }
 
     /// Each of `differences` has the form `key: was A, is B`.
-    pub(super) fn other_config(path: &Path, differences: &[String]) -> Self {
+    pub(super) fn config_mismatch(path: &Path, differences: &[String]) -> Self {
         let adapter = path.with_file_name("adapters").join("latest");
         // The adapter can't be reused if the LoRA shape or the model changed.
         let fits = |line: &String| {
@@ -75,7 +75,7 @@ impl JournalError {
         ))
     }
 
-    pub(super) fn other_problems(path: &Path) -> Self {
+    pub(super) fn dataset_mismatch(path: &Path) -> Self {
         Self::Other(format!(
             "journal {} was created with a different dataset: data.source, the tokenizer or the \
              chat template has changed, so the stored completions no longer match the prompts. \

@@ -9,13 +9,13 @@ use tina_config::{RunConfig, with_documented_section, without_retired_keys};
 const FREE_SECTIONS: [&str; 3] = ["rollout", "cluster", "cost"];
 
 /// Returns the config's fingerprint as TOML.
-pub fn of(config: &RunConfig) -> String {
+pub fn from_config(config: &RunConfig) -> String {
     without_free_keys(&config.to_toml())
 }
 
 /// Normalizes a stored fingerprint. Earlier releases stored keys that have since been retired or
 /// may now change on resume.
-pub(super) fn of_stored(text: &str) -> String {
+pub(super) fn from_stored(text: &str) -> String {
     without_free_keys(&without_retired_keys(text))
 }
 
@@ -117,7 +117,7 @@ pub(super) fn missing(was: &str, is: &str) -> Vec<String> {
 /// started.
 pub(super) fn additions(was: &str, config: &RunConfig) -> Vec<String> {
     let parse = |text: &str| text.parse::<Table>().map(Value::Table);
-    let (Ok(was), Ok(is)) = (parse(was), parse(&of(config))) else {
+    let (Ok(was), Ok(is)) = (parse(was), parse(&from_config(config))) else {
         return Vec::new();
     };
     let has = |config: &Value, key: &str| {

@@ -15,7 +15,7 @@ struct Migration {
     from: u32,
     /// SQL that creates temporary substitutes for the tables that the journal lacks. Read-only
     /// commands can run it, because it doesn't change the file.
-    stand_in: &'static str,
+    temp_tables: &'static str,
     /// SQL that runs when the run is resumed. Any tables that are still missing are created
     /// afterwards.
     upgrade: &'static str,
@@ -25,7 +25,7 @@ struct Migration {
 const MIGRATIONS: [Migration; 2] = [
     Migration {
         from: 3,
-        stand_in: "CREATE TEMP TABLE apart (
+        temp_tables: "CREATE TEMP TABLE apart (
                        group_id INTEGER, sample_index INTEGER, thousandths BLOB, sum INTEGER
                    )",
         // The `metrics` table is redundant, because each step record contains its metrics.
@@ -33,7 +33,7 @@ const MIGRATIONS: [Migration; 2] = [
     },
     Migration {
         from: 5,
-        stand_in: "CREATE TEMP TABLE episodes (
+        temp_tables: "CREATE TEMP TABLE episodes (
                        group_id INTEGER, sample_index INTEGER, episode BLOB, sum INTEGER
                    )",
         upgrade: "DROP TABLE temp.episodes",
@@ -52,13 +52,13 @@ fn path_from(schema: u32) -> Option<&'static [Migration]> {
 
 /// Makes an older journal readable with the current schema, without changing the file. Returns
 /// false if its schema is unsupported.
-pub(super) fn stand_in(db: &Connection, schema: u32) -> rusqlite::Result<bool> {
+pub(super) fn make_readable(db: &Connection, schema: u32) -> rusqlite::Result<bool> {
     let Some(steps) = path_from(schema) else {
         return Ok(false);
     };
     steps
         .iter()
-        .try_for_each(|step| db.execute_batch(step.stand_in))?;
+        .try_for_each(|step| db.execute_batch(step.temp_tables))?;
     Ok(true)
 }
 

@@ -39,11 +39,11 @@ use tina_net::platform::{self, BlockingWorker};
 use tina_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 
-use self::store::Writer;
+use self::store::JournalWriter;
 pub use self::{
     error::JournalError,
-    fingerprint::of as fingerprint,
-    reader::{Answer, BestAnswer, Reader},
+    fingerprint::from_config as fingerprint,
+    reader::{BestCompletion, EvalCompletion, JournalReader},
 };
 use crate::{Completion, GroupId, Version};
 
@@ -56,7 +56,7 @@ pub const SCHEMA_VERSION: u32 = 6;
 #[derive(Clone, Debug)]
 pub struct PromptRow {
     pub group: GroupId,
-    pub problem: String,
+    pub example_id: String,
     /// The prompt as the model sees it, chat template included.
     pub text: String,
     pub reference: String,
@@ -98,7 +98,7 @@ impl Counters {
 }
 
 #[derive(Debug)]
-pub enum Write {
+pub enum JournalWrite {
     /// The initial policy version or a fixed policy to evaluate, with the base model's digest.
     Start(Version, String),
     Prompts(Vec<PromptRow>),
@@ -117,11 +117,11 @@ pub enum Write {
 
 /// The result of a journal transaction: the newly committed completions and the time taken. An
 /// error is fatal to the run, because nothing more is written after it.
-pub type Written = Result<(Vec<Arc<Completion>>, Duration), JournalError>;
+pub type CommitResult = Result<(Vec<Arc<Completion>>, Duration), JournalError>;
 
 /// The state from which the scheduler of a resumed run starts.
 #[derive(Clone, Debug, Default)]
-pub struct Restored {
+pub struct RestoredState {
     /// The policy versions of all completed steps, starting with step 0. This is empty for a new
     /// run.
     pub versions: Vec<Version>,
@@ -134,8 +134,8 @@ pub struct Restored {
 
 /// Everything that a resumed run starts from.
 #[derive(Debug, Default)]
-pub struct Resumed {
-    pub restored: Restored,
+pub struct ResumeState {
+    pub restored: RestoredState,
     pub counters: Counters,
     /// The most recent steps, oldest first.
     pub tail: Vec<v1::StepRecord>,
@@ -144,8 +144,8 @@ pub struct Resumed {
     pub run_id: String,
 }
 
-enum Request {
-    Write(Write),
+enum WriterRequest {
+    Write(JournalWrite),
     /// Requests a notification once all earlier writes are committed.
     Flush(oneshot::Sender<()>),
 }
@@ -155,13 +155,13 @@ enum Request {
 #[derive(Clone, Debug)]
 pub struct Journal {
     path: Arc<Path>,
-    requests: mpsc::UnboundedSender<Request>,
+    requests: mpsc::UnboundedSender<WriterRequest>,
     thread: Arc<BlockingWorker>,
 }
 
 /// The number of steps in the journal at `path`, or 0 if there is no journal.
 pub fn steps_done(path: &Path) -> Result<u64, JournalError> {
-    Reader::open(path)?.map_or(Ok(0), |reader| reader.steps_done())
+    JournalReader::open(path)?.map_or(Ok(0), |reader| reader.steps_done())
 }
 
 /// Copies the journal at `from`, even while it is being written, and returns the number of steps in
@@ -184,22 +184,22 @@ impl Journal {
         fingerprint: &str,
         problems: &str,
         run_id: &str,
-        report: impl Fn(Written) + Send + 'static,
-    ) -> Result<(Self, Resumed), JournalError> {
-        let mut store = match Writer::open(path)? {
+        report: impl Fn(CommitResult) + Send + 'static,
+    ) -> Result<(Self, ResumeState), JournalError> {
+        let mut store = match JournalWriter::open(path)? {
             Some(mut store) => {
                 store.check()?;
                 let differences = fingerprint::differences(&store.config()?, fingerprint);
                 if !differences.is_empty() {
-                    return Err(JournalError::other_config(path, &differences));
+                    return Err(JournalError::config_mismatch(path, &differences));
                 }
-                if store.problems()? != problems {
-                    return Err(JournalError::other_problems(path));
+                if store.dataset_digest()? != problems {
+                    return Err(JournalError::dataset_mismatch(path));
                 }
                 store.upgrade()?;
                 store
             }
-            None => Writer::create(path, run_id, fingerprint, problems)?,
+            None => JournalWriter::create(path, run_id, fingerprint, problems)?,
         };
         let resumed = store.resume()?;
         let work = move |requests| serve(&mut store, requests, &report);
@@ -218,28 +218,28 @@ impl Journal {
         Ok((journal, resumed))
     }
 
-    pub fn write(&self, write: Write) {
+    pub fn write(&self, write: JournalWrite) {
         // If the thread has ended, it has reported why.
-        let _ = self.requests.send(Request::Write(write));
+        let _ = self.requests.send(WriterRequest::Write(write));
     }
 
     /// Returns when all earlier writes are on disk.
     pub async fn flush(&self) -> Result<(), JournalError> {
         let (done, wait) = oneshot::channel();
         // If the thread has ended, `done` is dropped here, and waiting fails.
-        let _ = self.requests.send(Request::Flush(done));
+        let _ = self.requests.send(WriterRequest::Flush(done));
         wait.await.map_err(|_| JournalError::thread_ended())
     }
 
     /// Flushes pending writes, then runs `read` on a separate thread and connection.
     pub async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Reader) -> Result<T, JournalError> + Send + 'static,
+        read: impl FnOnce(&JournalReader) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, JournalError> {
         self.flush().await?;
         let path = self.path.clone();
         let reading = platform::run_blocking(move || {
-            let reader = Reader::open(&path)?.ok_or_else(JournalError::thread_ended)?;
+            let reader = JournalReader::open(&path)?.ok_or_else(JournalError::thread_ended)?;
             read(&reader)
         });
         reading.await.map_err(|_| JournalError::thread_ended())?
@@ -256,13 +256,17 @@ impl Journal {
 }
 
 /// Commits all pending writes in one transaction, then acknowledges the flush requests.
-fn serve(store: &mut Writer, requests: Vec<Request>, report: &dyn Fn(Written)) -> ControlFlow<()> {
+fn serve(
+    store: &mut JournalWriter,
+    requests: Vec<WriterRequest>,
+    report: &dyn Fn(CommitResult),
+) -> ControlFlow<()> {
     let began = Instant::now();
     let (mut writes, mut flushes) = (Vec::new(), Vec::new());
     for request in requests {
         match request {
-            Request::Write(write) => writes.push(write),
-            Request::Flush(done) => flushes.push(done),
+            WriterRequest::Write(write) => writes.push(write),
+            WriterRequest::Flush(done) => flushes.push(done),
         }
     }
     if !writes.is_empty() {
@@ -271,7 +275,7 @@ fn serve(store: &mut Writer, requests: Vec<Request>, report: &dyn Fn(Written)) -
             return ControlFlow::Break(());
         }
         let completions = writes.into_iter().filter_map(|write| match write {
-            Write::Completion(scored) => Some(scored),
+            JournalWrite::Completion(scored) => Some(scored),
             _ => None,
         });
         report(Ok((completions.collect(), began.elapsed())));

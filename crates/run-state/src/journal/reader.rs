@@ -27,7 +27,7 @@ type Result<T> = std::result::Result<T, JournalError>;
 
 /// An open journal. A reader from [`JournalReader::open`] sees a snapshot from that moment, and
 /// neither changes the file nor blocks the writer.
-pub struct Reader {
+pub struct JournalReader {
     path: PathBuf,
     pub(super) db: Connection,
     pub(super) schema: u32,
@@ -35,7 +35,7 @@ pub struct Reader {
 
 /// A completion of an evaluation, without its text.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Answer {
+pub struct EvalCompletion {
     pub sample: SampleId,
     /// Whether `eval.reward` gave the completion at least 1.
     pub correct: bool,
@@ -47,20 +47,20 @@ pub struct Answer {
 
 /// An evaluation completion that is selected as an SFT example (rejection sampling).
 #[derive(Clone, Debug, PartialEq)]
-pub struct BestAnswer {
+pub struct BestCompletion {
     pub prompt: Vec<u32>,
     pub tokens: Vec<u32>,
     pub correct: bool,
 }
 
-impl Reader {
+impl JournalReader {
     /// Opens the journal at `path`. Returns `None` if it is missing or uninitialized.
     pub fn open(path: &Path) -> Result<Option<Self>> {
         if !path.exists() {
             return Ok(None);
         }
         let db = connect(path).map_err(|source| JournalError::sqlite(path, &source))?;
-        Self::new(path, db).begun()
+        Self::new(path, db).if_initialized()
     }
 
     /// Uses a connection that the caller has opened to the journal at `path`.
@@ -74,7 +74,7 @@ impl Reader {
 
     /// Returns the journal if it is initialized. A journal from an earlier release is readable as
     /// is, but needs `JournalWriter::upgrade` before it can be written.
-    pub(super) fn begun(mut self) -> Result<Option<Self>> {
+    pub(super) fn if_initialized(mut self) -> Result<Option<Self>> {
         let tables: i64 = self.value("SELECT count(*) FROM sqlite_schema WHERE type = 'table'")?;
         if tables == 0 {
             return Ok(None);
@@ -84,13 +84,13 @@ impl Reader {
             found => found.ok().flatten(),
         };
         if let Some(schema) = found.as_deref().and_then(|found| found.parse().ok())
-            && self.wrap(migrations::stand_in(&self.db, schema))?
+            && self.wrap(migrations::make_readable(&self.db, schema))?
         {
             self.schema = schema;
             return Ok(Some(self));
         }
         let found = found.unwrap_or_else(|| "unknown".into());
-        Err(JournalError::other_schema(&self.path, &found))
+        Err(JournalError::unsupported_schema(&self.path, &found))
     }
 
     pub(super) fn wrap<T>(&self, result: rusqlite::Result<T>) -> Result<T> {
@@ -114,7 +114,7 @@ impl Reader {
     /// Returns the [`fingerprint`](super::fingerprint) that the run started with.
     pub fn config(&self) -> Result<String> {
         let stored = self.meta("config")?.unwrap_or_default();
-        Ok(fingerprint::of_stored(&stored))
+        Ok(fingerprint::from_stored(&stored))
     }
 
     /// Returns the dtype of the base weights that the run started with.
@@ -131,7 +131,7 @@ impl Reader {
         Ok(fingerprint::additions(&self.config()?, config))
     }
 
-    pub fn problems(&self) -> Result<String> {
+    pub fn dataset_digest(&self) -> Result<String> {
         Ok(self.meta("problems")?.unwrap_or_default())
     }
 
@@ -142,7 +142,7 @@ impl Reader {
         let mut all = fingerprint::differences(&stored, fingerprint);
         // If the stored evaluation lacks a key, it is a different evaluation.
         all.extend(fingerprint::missing(&stored, fingerprint));
-        if all.is_empty() && self.problems()? != problems {
+        if all.is_empty() && self.dataset_digest()? != problems {
             all.push("  the examples or their prompts".to_owned());
         }
         Ok(all)
@@ -214,7 +214,7 @@ impl Reader {
         let rows = self.rows(&select, params, |row| {
             let id = (row.get("group_id")?, row.get("sample_index")?);
             let completion = completion(row, episodes.get(&id).cloned())?;
-            Ok((checksums::holds(row)?, Arc::new(completion)))
+            Ok((checksums::is_valid(row)?, Arc::new(completion)))
         })?;
         if let Some((_, completion)) = rows.iter().find(|(sound, _)| !sound) {
             let message = format!("{:?} has an invalid checksum", completion.id());
@@ -232,7 +232,7 @@ impl Reader {
         let select = format!("SELECT * FROM episodes WHERE {condition}");
         let rows = self.rows(&select, params, |row| {
             let bytes: Vec<u8> = row.get("episode")?;
-            let episode = if checksums::holds(row) == Ok(true) {
+            let episode = if checksums::is_valid(row) == Ok(true) {
                 v1::Episode::decode(&*bytes).ok()
             } else {
                 None
@@ -253,7 +253,7 @@ impl Reader {
         self.rows(select, round.groups(), |row| {
             Ok(PromptRow {
                 group: GroupId::from_wire(row.get::<_, i64>(0)? as u64),
-                problem: row.get(1)?,
+                example_id: row.get(1)?,
                 text: row.get(2)?,
                 reference: row.get(3)?,
                 tokens: numbers(row.get(4)?, u32::from_le_bytes),
@@ -274,14 +274,14 @@ impl Reader {
 
     /// For each example of an evaluation, returns the first correct completion among its first
     /// `samples`, or the first completion if none is correct.
-    pub fn best_answers(&self, step: u64, samples: u32) -> Result<Vec<BestAnswer>> {
+    pub fn best_completions(&self, step: u64, samples: u32) -> Result<Vec<BestCompletion>> {
         // With min(), SQLite takes the other values from the row that has the minimum.
         let select = "SELECT prompts.tokens, completions.tokens, correct, min(sample_index - 1000000 * correct)
                       FROM completions JOIN prompts USING (group_id)
                       WHERE group_id BETWEEN ?1 AND ?2 AND sample_index < ?3 GROUP BY group_id";
         let [first, last] = RoundId::eval(step).groups();
         self.rows(select, (first, last, samples), |row| {
-            Ok(BestAnswer {
+            Ok(BestCompletion {
                 prompt: numbers(row.get(0)?, u32::from_le_bytes),
                 tokens: numbers(row.get(1)?, u32::from_le_bytes),
                 correct: row.get(2)?,
@@ -290,13 +290,13 @@ impl Reader {
     }
 
     /// The completions of the evaluation after `step` steps, in order.
-    pub fn answers(&self, step: u64) -> Result<Vec<Answer>> {
+    pub fn eval_completions(&self, step: u64) -> Result<Vec<EvalCompletion>> {
         let select =
             "SELECT group_id, sample_index, correct, length(tokens) / 4, finish_reason, judged
                       FROM completions
                       WHERE group_id BETWEEN ?1 AND ?2 ORDER BY group_id, sample_index";
         self.rows(select, RoundId::eval(step).groups(), |row| {
-            Ok(Answer {
+            Ok(EvalCompletion {
                 sample: SampleId {
                     group: GroupId::from_wire(row.get::<_, i64>(0)? as u64),
                     index: row.get(1)?,

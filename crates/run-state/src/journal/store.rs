@@ -6,18 +6,19 @@ use std::{ops::Deref, path::Path, time::Duration};
 use rusqlite::{Connection, OpenFlags, Transaction, backup::Backup};
 
 use super::{
-    JournalError, Reader, Restored, Resumed, SCHEMA_VERSION, Write, checksums, migrations,
+    JournalError, JournalReader, JournalWrite, RestoredState, ResumeState, SCHEMA_VERSION,
+    checksums, migrations,
     write::{apply, set_meta},
 };
 use crate::{RoundId, Version, summary::TAIL};
 
 /// A journal that is open for writing.
-pub(super) struct Writer(Reader);
+pub(super) struct JournalWriter(JournalReader);
 
-impl Deref for Writer {
-    type Target = Reader;
+impl Deref for JournalWriter {
+    type Target = JournalReader;
 
-    fn deref(&self) -> &Reader {
+    fn deref(&self) -> &JournalReader {
         &self.0
     }
 }
@@ -58,13 +59,16 @@ pub(super) fn copy(from: &Path, to: &Path) -> rusqlite::Result<()> {
 
 type Result<T> = std::result::Result<T, JournalError>;
 
-impl Writer {
+impl JournalWriter {
     /// Opens the journal at `path` for writing. Returns `None` if it is missing or uninitialized.
     pub(super) fn open(path: &Path) -> Result<Option<Self>> {
         if !path.exists() {
             return Ok(None);
         }
-        Ok(Self::connect(path, is_shared(path))?.0.begun()?.map(Self))
+        Ok(Self::connect(path, is_shared(path))?
+            .0
+            .if_initialized()?
+            .map(Self))
     }
 
     pub(super) fn create(path: &Path, run_id: &str, config: &str, problems: &str) -> Result<Self> {
@@ -95,7 +99,7 @@ impl Writer {
         db.pragma_update(None, "journal_mode", log).map_err(fail)?;
         db.pragma_update(None, "synchronous", synchronous)
             .map_err(fail)?;
-        Ok(Self(Reader::new(path, db)))
+        Ok(Self(JournalReader::new(path, db)))
     }
 
     /// Runs `write` in a transaction.
@@ -126,7 +130,7 @@ impl Writer {
         Ok(())
     }
 
-    pub(super) fn commit(&mut self, writes: &[Write]) -> Result<()> {
+    pub(super) fn commit(&mut self, writes: &[JournalWrite]) -> Result<()> {
         self.transaction(|db| writes.iter().try_for_each(|write| apply(db, write)))
     }
 
@@ -137,7 +141,7 @@ impl Writer {
             return Err(self.damaged(found.replace('\n', " ")));
         }
         for table in checksums::TABLES {
-            let sound = self.rows(&format!("SELECT * FROM {table}"), [], checksums::holds)?;
+            let sound = self.rows(&format!("SELECT * FROM {table}"), [], checksums::is_valid)?;
             if let Some(at) = sound.iter().position(|sound| !sound) {
                 let message = format!("row {} of {table} has an invalid checksum", at + 1);
                 return Err(self.damaged(message));
@@ -154,7 +158,7 @@ impl Writer {
         assert!(self.db.query_row(&limited, [], |_| Ok(())).is_ok());
     }
 
-    pub(super) fn resume(&self) -> Result<Resumed> {
+    pub(super) fn resume(&self) -> Result<ResumeState> {
         let select = "SELECT step, digest FROM steps ORDER BY step";
         let steps: Vec<(i64, Vec<u8>)> = self.rows(select, [], |row| row.try_into())?;
         let mut versions = Vec::new();
@@ -181,8 +185,8 @@ impl Writer {
         } else {
             self.completions("group_id >= ?1", [first.groups()[0]])?
         };
-        Ok(Resumed {
-            restored: Restored {
+        Ok(ResumeState {
+            restored: RestoredState {
                 versions,
                 evals: evals.iter().map(|record| record.step).collect(),
                 completions,

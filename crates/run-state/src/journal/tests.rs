@@ -46,7 +46,7 @@ pub(super) fn scored(round: RoundId, group: u32, index: u32) -> Arc<Completion> 
     Arc::new(completion)
 }
 
-pub(super) fn step(step: u64) -> Write {
+pub(super) fn step(step: u64) -> JournalWrite {
     let version = Some(version(step).to_wire());
     let record = v1::StepRecord {
         step,
@@ -58,11 +58,11 @@ pub(super) fn step(step: u64) -> Write {
         tokens_sampled: step * 10,
         ..Counters::default()
     };
-    Write::Step(Box::new(record), counters)
+    JournalWrite::Step(Box::new(record), counters)
 }
 
-pub(super) fn start() -> Write {
-    Write::Start(version(0), "model".into())
+pub(super) fn start() -> JournalWrite {
+    JournalWrite::Start(version(0), "model".into())
 }
 
 pub(super) async fn batch(
@@ -72,7 +72,10 @@ pub(super) async fn batch(
     journal.read(move |reader| reader.batch(round)).await
 }
 
-pub(super) fn open(path: &Path, config: &RunConfig) -> Result<(Journal, Resumed), JournalError> {
+pub(super) fn open(
+    path: &Path,
+    config: &RunConfig,
+) -> Result<(Journal, ResumeState), JournalError> {
     Journal::open(path, &fingerprint(config), "problems", "run-1", |_| {})
 }
 
@@ -83,14 +86,14 @@ async fn a_run_is_restored_as_it_was_left() {
     let (journal, fresh) = open(&path, &config(&[])).unwrap();
     assert!(fresh.restored.versions.is_empty());
     journal.write(start());
-    journal.write(Write::Completion(scored(RoundId::train(1), 0, 0)));
+    journal.write(JournalWrite::Completion(scored(RoundId::train(1), 0, 0)));
     journal.write(step(1));
     let open_round = [
         scored(RoundId::train(2), 0, 1),
         scored(RoundId::train(2), 3, 0),
     ];
     for scored in &open_round {
-        journal.write(Write::Completion(scored.clone()));
+        journal.write(JournalWrite::Completion(scored.clone()));
     }
     let record = v1::EvalRecord {
         step: 0,
@@ -98,14 +101,17 @@ async fn a_run_is_restored_as_it_was_left() {
         problems: 4,
         ..Default::default()
     };
-    journal.write(Write::Eval(Box::new(record.clone()), Counters::default()));
+    journal.write(JournalWrite::Eval(
+        Box::new(record.clone()),
+        Counters::default(),
+    ));
     let record_1 = v1::EvalRecord { step: 1, ..record };
     let counters = Counters {
         elapsed_seconds: 1.5,
         tokens_sampled: 12,
         ..Counters::default()
     };
-    journal.write(Write::Eval(Box::new(record_1), counters));
+    journal.write(JournalWrite::Eval(Box::new(record_1), counters));
     journal.flush().await.unwrap();
     journal.close().await;
 
@@ -130,12 +136,12 @@ async fn the_best_completion_is_the_first_correct_one() {
     let round = RoundId::eval(0);
     let prompt = |number| PromptRow {
         group: round.group(number),
-        problem: number.to_string(),
+        example_id: number.to_string(),
         text: "?".to_owned(),
         reference: "12".to_owned(),
         tokens: vec![number, 9],
     };
-    journal.write(Write::Prompts((0..3).map(prompt).collect()));
+    journal.write(JournalWrite::Prompts((0..3).map(prompt).collect()));
     // Each inner array says which completions of one example are correct.
     let all = [[false, true, true], [false, false, true], [false; 3]];
     for (group, answers) in (0..).zip(all) {
@@ -144,13 +150,13 @@ async fn the_best_completion_is_the_first_correct_one() {
             wire.tokens = vec![from; 3];
             let mut completion = Completion::new(wire).unwrap();
             completion.correct = correct;
-            journal.write(Write::Completion(Arc::new(completion)));
+            journal.write(JournalWrite::Completion(Arc::new(completion)));
         }
     }
     journal.close().await;
-    let reader = Reader::open(&path).unwrap().unwrap();
+    let reader = JournalReader::open(&path).unwrap().unwrap();
     let best = |samples| -> Vec<(Vec<u32>, u32, bool)> {
-        let best = reader.best_answers(0, samples).unwrap().into_iter();
+        let best = reader.best_completions(0, samples).unwrap().into_iter();
         best.map(|best| (best.prompt, best.tokens[0], best.correct))
             .collect()
     };
@@ -187,7 +193,11 @@ async fn a_completion_is_acknowledged_only_after_its_commit() {
     })
     .unwrap();
     for index in 0..50 {
-        journal.write(Write::Completion(scored(RoundId::train(1), 0, index)));
+        journal.write(JournalWrite::Completion(scored(
+            RoundId::train(1),
+            0,
+            index,
+        )));
     }
     journal.flush().await.unwrap();
     assert_eq!(*seen.lock().unwrap(), vec![1; 50]);
@@ -200,14 +210,14 @@ async fn a_rollback_forgets_all_that_followed() {
     let (journal, _) = open(&path, &config(&[])).unwrap();
     journal.write(start());
     for s in 1..=3 {
-        journal.write(Write::Completion(scored(RoundId::train(s), 0, 0)));
+        journal.write(JournalWrite::Completion(scored(RoundId::train(s), 0, 0)));
         journal.write(step(s));
     }
     let other = Version {
         step: 1,
         digest: [99; 32],
     };
-    journal.write(Write::Rollback(other));
+    journal.write(JournalWrite::Rollback(other));
     journal.flush().await.unwrap();
     assert_eq!(batch(&journal, RoundId::train(1)).await.unwrap().len(), 1);
     assert!(batch(&journal, RoundId::train(2)).await.unwrap().is_empty());
@@ -283,13 +293,13 @@ async fn pending_group_rewards_are_stored_and_then_updated() {
         length: 9,
         value: 0.1,
     });
-    journal.write(Write::Completion(Arc::new(waiting.clone())));
+    journal.write(JournalWrite::Completion(Arc::new(waiting.clone())));
     let kept = batch(&journal, round).await.unwrap();
     assert_eq!(*kept[0], waiting);
 
     let mut given = waiting;
     (given.rewards[1].share, given.rewards[1].value) = (None, Some(-0.5));
     (given.reward, given.judged) = (0.25, true);
-    journal.write(Write::Rewards(vec![Arc::new(given.clone())]));
+    journal.write(JournalWrite::Rewards(vec![Arc::new(given.clone())]));
     assert_eq!(*batch(&journal, round).await.unwrap()[0], given);
 }

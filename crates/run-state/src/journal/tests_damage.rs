@@ -15,18 +15,18 @@ async fn journal(folder: &Path) -> (PathBuf, String) {
         let round = RoundId::train(step);
         let prompts = (0..4).map(|group| PromptRow {
             group: round.group(group),
-            problem: format!("p{group}"),
+            example_id: format!("p{group}"),
             text: "what?".repeat(20),
             reference: "1".into(),
             tokens: vec![1, 2, 3],
         });
-        journal.write(Write::Prompts(prompts.collect()));
+        journal.write(JournalWrite::Prompts(prompts.collect()));
         for (group, index) in [(0, 0), (0, 1), (1, 0), (2, 0), (3, 1)] {
             let mut long = scored(round, group, index).wire().clone();
             long.tokens = (0..600).collect();
             long.logprobs = (0..600).map(|at| -0.001 * at as f32).collect();
             let long = Arc::new(Completion::new(long).unwrap());
-            journal.write(Write::Completion(long));
+            journal.write(JournalWrite::Completion(long));
         }
         if step < 3 {
             journal.write(self::step(step));
@@ -148,12 +148,12 @@ fn on_a_full_disk_nothing_is_half_written() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("run.db");
     let config = fingerprint(&config(&[]));
-    let mut store = Writer::create(&path, "run", &config, "problems").unwrap();
+    let mut store = JournalWriter::create(&path, "run", &config, "problems").unwrap();
     store.commit(&[start()]).unwrap();
     store.limit(2);
     let round = RoundId::train(1);
-    let many: Vec<Write> = (0..80)
-        .map(|group| Write::Completion(scored(round, group, 0)))
+    let many: Vec<JournalWrite> = (0..80)
+        .map(|group| JournalWrite::Completion(scored(round, group, 0)))
         .collect();
     let error = store.commit(&many).unwrap_err();
     assert!(error.to_string().contains("the disk is full"), "{error}");

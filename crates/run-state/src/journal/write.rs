@@ -5,46 +5,46 @@ use rusqlite::{OptionalExtension as _, ToSql, Transaction, params, params_from_i
 use serde_json::json;
 use tina_proto::v1;
 
-use super::{Counters, PromptRow, Write, checksums, rewards_json, spans};
+use super::{Counters, JournalWrite, PromptRow, checksums, rewards_json, spans};
 use crate::{Completion, Purpose, RoundId, Version};
 
 type Result<T> = rusqlite::Result<T>;
 
-pub(super) fn apply(db: &Transaction<'_>, write: &Write) -> Result<()> {
+pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
     match write {
-        Write::Start(version, model_digest) => {
+        JournalWrite::Start(version, model_digest) => {
             set_meta(db, "model_digest", model_digest)?;
             let (step, digest) = (version.step as i64, &version.digest[..]);
             insert(db, "INSERT INTO steps", &[&step, &digest, &Null])
         }
-        Write::Prompts(rows) => rows.iter().try_for_each(|row| write_prompt(db, row)),
-        Write::Completion(completion) => write_completion(db, completion, false),
-        Write::Rewards(all) => all
+        JournalWrite::Prompts(rows) => rows.iter().try_for_each(|row| write_prompt(db, row)),
+        JournalWrite::Completion(completion) => write_completion(db, completion, false),
+        JournalWrite::Rewards(all) => all
             .iter()
             .try_for_each(|completion| write_completion(db, completion, true)),
-        Write::LogprobMismatch(all) => all.iter().try_for_each(|one| {
+        JournalWrite::LogprobMismatch(all) => all.iter().try_for_each(|one| {
             let group = one.group_id as i64;
             let into = "INSERT OR REPLACE INTO apart";
             insert(db, into, &[&group, &one.sample_index, &one.thousandths])
         }),
-        Write::Step(record, counters) => {
+        JournalWrite::Step(record, counters) => {
             write_step(db, record)?;
             set_counters(db, counters)
         }
-        Write::Eval(record, counters) => {
+        JournalWrite::Eval(record, counters) => {
             let (step, bytes) = (record.step as i64, record.encode_to_vec());
             let into = "INSERT OR REPLACE INTO evals";
             insert(db, into, &[&step, &record.accuracy, &bytes])?;
             set_counters(db, counters)
         }
-        Write::Rollback(version) => roll_back(db, version),
-        Write::Counters(counters) => set_counters(db, counters),
+        JournalWrite::Rollback(version) => roll_back(db, version),
+        JournalWrite::Counters(counters) => set_counters(db, counters),
     }
 }
 
 /// Writes a row with its checksum. The values are in the table's order.
 fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ToSql]) -> Result<()> {
-    let sum = checksums::of(values)?;
+    let sum = checksums::compute(values)?;
     let marks = "?, ".repeat(values.len());
     let all = values.iter().copied().chain([&sum as &dyn ToSql]);
     db.prepare(&format!("{into} VALUES ({marks}?)"))?
@@ -64,7 +64,7 @@ fn write_prompt(db: &Transaction<'_>, row: &PromptRow) -> Result<()> {
     };
     let (group, step) = (row.group.to_wire() as i64, round.step() as i64);
     let tokens = le_bytes(&row.tokens, |token| token.to_le_bytes());
-    let (problem, text, reference) = (&row.problem, &row.text, &row.reference);
+    let (problem, text, reference) = (&row.example_id, &row.text, &row.reference);
     let row = params![group, purpose, step, problem, text, reference, tokens];
     insert(db, "INSERT OR REPLACE INTO prompts", row)
 }
@@ -146,7 +146,7 @@ fn write_completion(db: &Transaction<'_>, completion: &Completion, known: bool) 
         completion.judged,
         completion.correct,
         rewards,
-        checksums::of(&row)?
+        checksums::compute(&row)?
     ])?;
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tina_run_state::{Completion, Purpose, RoundId, SampleId, Version, journal::Restored};
+use tina_run_state::{Completion, Purpose, RoundId, SampleId, Version, journal::RestoredState};
 
 use crate::types::SchedulerPlan;
 
@@ -88,13 +88,13 @@ impl Journal {
     }
 
     /// The state from which a restarted coordinator resumes.
-    pub(super) fn restored(&self) -> Restored {
+    pub(super) fn restored(&self) -> RestoredState {
         let done = self.versions.len().saturating_sub(1) as u64;
         let open = |id: RoundId| match id.purpose() {
             Purpose::Train => id.step() > done,
             Purpose::Eval => !self.evals.contains(&id.step()),
         };
-        Restored {
+        RestoredState {
             versions: self.versions.clone(),
             evals: self.evals.clone(),
             completions: self

@@ -26,7 +26,7 @@ use std::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::v1;
-use tina_run_state::{Completion, SampleId, Version, journal::Restored};
+use tina_run_state::{Completion, SampleId, Version, journal::RestoredState};
 
 use self::{
     actors::{Kind, SimLearner, SimWorker},
@@ -107,7 +107,7 @@ impl Simulation {
                 unacked: BTreeMap::new(),
             })
             .collect();
-        let scheduler = Scheduler::new(world.plan.clone(), Restored::default());
+        let scheduler = Scheduler::new(world.plan.clone(), RestoredState::default());
         let mut sim = Self {
             world,
             rng,
