@@ -37,7 +37,7 @@ use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run_state::{
-    adapters::{AdapterDir, Keep},
+    adapters::{AdapterDir, RetentionPolicy},
     folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
     journal::{Journal, ResumeState},
     messages,
@@ -347,7 +347,7 @@ fn open_adapters(
 ) -> Result<AdapterDir, CoordinatorError> {
     let config = &prepared.config;
     let source: ModelSource = config.model.source.parse().map_err(unopened(config))?;
-    let keep = Keep {
+    let keep = RetentionPolicy {
         every: config.run.keep_every,
         last: config.run.keep_last,
     };

@@ -6,7 +6,7 @@ use tina_net::adapters::AdapterStore;
 use tina_proto::version::sha256;
 use tina_run_state::{
     Version,
-    adapters::{AdapterDir, Change},
+    adapters::{AdapterChange, AdapterDir},
 };
 
 /// An adapter in a standalone evaluation. It is only read from disk when it is evaluated.
@@ -89,12 +89,12 @@ impl Policies {
             && let Some(folder) = &self.folder
             && let Some(bytes) = self.memory.get(&version.digest)
         {
-            folder.change(Change::Save(version.step, bytes));
+            folder.change(AdapterChange::Save(version.step, bytes));
         }
     }
 
     /// Applies a change to the adapter directory. Does nothing in an evaluation.
-    pub(super) fn change(&self, change: Change) {
+    pub(super) fn change(&self, change: AdapterChange) {
         if let Some(folder) = &self.folder {
             folder.change(change);
         }

@@ -17,14 +17,14 @@ use crate::atomic::{recover_folders, replace_folder};
 
 /// The retention policy for saved adapters. The best adapter is always kept.
 #[derive(Clone, Copy, Debug)]
-pub struct Keep {
+pub struct RetentionPolicy {
     /// The adapter of every n-th step is kept. 0 disables this rule.
     pub every: u64,
     /// The number of most recent adapters to keep.
     pub last: u64,
 }
 
-impl Keep {
+impl RetentionPolicy {
     fn stale(&self, saved: &BTreeSet<u64>, best: Option<u64>) -> Vec<u64> {
         let older = saved.iter().rev().skip(self.last.max(1) as usize);
         let is_milestone = |step: u64| self.every > 0 && step.is_multiple_of(self.every);
@@ -33,7 +33,7 @@ impl Keep {
     }
 }
 
-pub enum Change {
+pub enum AdapterChange {
     /// Saves the adapter of a step, and makes `latest` point to it.
     Save(u64, Arc<[u8]>),
     /// Makes `best` point to the adapter of a step.
@@ -45,7 +45,7 @@ pub enum Change {
 /// Writes adapters on a background thread.
 #[derive(Debug)]
 pub struct AdapterDir {
-    changes: UnboundedSender<Change>,
+    changes: UnboundedSender<AdapterChange>,
     thread: BlockingWorker,
 }
 
@@ -56,19 +56,19 @@ impl AdapterDir {
     pub fn open(
         folder: PathBuf,
         peft_config: String,
-        keep: Keep,
+        keep: RetentionPolicy,
         best: Option<u64>,
         failed: impl Fn(String) + Send + 'static,
     ) -> io::Result<Self> {
         fs::create_dir_all(&folder)?;
         recover_folders(&folder)?;
-        let mut writer = Writer {
+        let mut writer = AdapterWriter {
             folder,
             peft_config,
             keep,
             best,
         };
-        let write = move |changes: Vec<Change>| {
+        let write = move |changes: Vec<AdapterChange>| {
             let Err(error) = changes.into_iter().try_for_each(|one| writer.apply(one)) else {
                 return ControlFlow::Continue(());
             };
@@ -89,7 +89,7 @@ impl AdapterDir {
     }
 
     /// Applies a change in the background.
-    pub fn change(&self, change: Change) {
+    pub fn change(&self, change: AdapterChange) {
         let _ = self.changes.send(change); // A writer that has exited has reported why.
     }
 
@@ -99,10 +99,10 @@ impl AdapterDir {
     }
 }
 
-struct Writer {
+struct AdapterWriter {
     folder: PathBuf,
     peft_config: String,
-    keep: Keep,
+    keep: RetentionPolicy,
     best: Option<u64>,
 }
 
@@ -110,10 +110,10 @@ fn name(step: u64) -> String {
     format!("{step:06}")
 }
 
-impl Writer {
-    fn apply(&mut self, change: Change) -> io::Result<()> {
+impl AdapterWriter {
+    fn apply(&mut self, change: AdapterChange) -> io::Result<()> {
         match change {
-            Change::Save(step, bytes) => {
+            AdapterChange::Save(step, bytes) => {
                 let config = self.peft_config.as_bytes();
                 let files = [(ADAPTER_WEIGHTS, &*bytes), (ADAPTER_CONFIG, config)];
                 replace_folder(&self.folder.join(name(step)), &files)?;
@@ -122,13 +122,13 @@ impl Writer {
                     point(&self.folder, "best", &name(step))?;
                 }
             }
-            Change::SetBest(step) => {
+            AdapterChange::SetBest(step) => {
                 if self.folder.join(name(step)).is_dir() {
                     self.best = Some(step);
                     point(&self.folder, "best", &name(step))?;
                 }
             }
-            Change::RollBack(step, best) => {
+            AdapterChange::RollBack(step, best) => {
                 let mut saved = self.saved_steps()?;
                 for undone in saved.split_off(&(step + 1)) {
                     fs::remove_dir_all(self.folder.join(name(undone)))?;
@@ -238,15 +238,15 @@ mod tests {
     #[tokio::test]
     async fn milestones_the_newest_and_the_best_stay() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = Keep { every: 4, last: 2 };
+        let keep = RetentionPolicy { every: 4, last: 2 };
         let adapter_dir = AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
             panic!("{e}")
         })
         .unwrap();
         for step in 1..=7u64 {
-            adapter_dir.change(Change::Save(step, vec![step as u8; 3].into()));
+            adapter_dir.change(AdapterChange::Save(step, vec![step as u8; 3].into()));
             if step == 2 {
-                adapter_dir.change(Change::SetBest(2));
+                adapter_dir.change(AdapterChange::SetBest(2));
             }
         }
         adapter_dir.close().await;
@@ -263,13 +263,13 @@ mod tests {
     #[tokio::test]
     async fn without_an_evaluation_the_best_is_the_latest() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = Keep { every: 0, last: 1 };
+        let keep = RetentionPolicy { every: 0, last: 1 };
         let adapter_dir = AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
             panic!("{e}")
         })
         .unwrap();
-        adapter_dir.change(Change::Save(1, vec![1].into()));
-        adapter_dir.change(Change::Save(2, vec![2].into()));
+        adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
+        adapter_dir.change(AdapterChange::Save(2, vec![2].into()));
         adapter_dir.close().await;
         assert_eq!(steps(folder.path()), ["000002"]);
         assert_eq!(
@@ -281,15 +281,17 @@ mod tests {
     #[tokio::test]
     async fn a_rollback_keeps_the_best_of_what_stays() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = Keep { every: 0, last: 5 };
+        let keep = RetentionPolicy { every: 0, last: 5 };
         let adapter_dir = AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
             panic!("{e}")
         })
         .unwrap();
-        (1..=4).for_each(|step| adapter_dir.change(Change::Save(step, vec![step as u8].into())));
-        adapter_dir.change(Change::SetBest(4));
-        adapter_dir.change(Change::RollBack(3, Some(2)));
-        adapter_dir.change(Change::Save(3, vec![33].into()));
+        (1..=4).for_each(|step| {
+            adapter_dir.change(AdapterChange::Save(step, vec![step as u8].into()))
+        });
+        adapter_dir.change(AdapterChange::SetBest(4));
+        adapter_dir.change(AdapterChange::RollBack(3, Some(2)));
+        adapter_dir.change(AdapterChange::Save(3, vec![33].into()));
         adapter_dir.close().await;
         assert_eq!(steps(folder.path()), ["000001", "000002", "000003"]);
         let read = |link: &str| {
@@ -302,14 +304,14 @@ mod tests {
     async fn an_adapter_that_was_moved_aside_is_recovered_after_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let open = || {
-            let keep = Keep { every: 0, last: 5 };
+            let keep = RetentionPolicy { every: 0, last: 5 };
             AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
                 panic!("{e}")
             })
             .unwrap()
         };
         let adapter_dir = open();
-        adapter_dir.change(Change::Save(1, vec![1].into()));
+        adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
         adapter_dir.close().await;
         fs::rename(
             folder.path().join("000001"),

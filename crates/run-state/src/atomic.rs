@@ -8,7 +8,7 @@ use std::{
 
 /// Writes a file atomically, so that readers see either the old or the new content.
 pub fn replace_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
-    let new = beside(path, ".new");
+    let new = hidden_sibling(path, ".new");
     fs::write(&new, content)?;
     fs::rename(&new, path)
 }
@@ -17,7 +17,7 @@ pub fn replace_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
 /// another, so the old one is moved aside first. If the process crashes at that point,
 /// [`recover_folders`] restores it.
 pub fn replace_folder(path: &Path, files: &[(&str, &[u8])]) -> io::Result<()> {
-    let (new, old) = (beside(path, ".new"), beside(path, OLD));
+    let (new, old) = (hidden_sibling(path, ".new"), hidden_sibling(path, OLD));
     let write = || {
         remove_folder(&new)?;
         fs::create_dir_all(&new)?;
@@ -60,7 +60,7 @@ pub fn recover_folders(parent: &Path) -> io::Result<()> {
 const OLD: &str = ".old";
 
 /// Returns the hidden sibling path `.NAME` with this suffix.
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn hidden_sibling(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}{suffix}"))
 }

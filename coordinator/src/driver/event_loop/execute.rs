@@ -12,7 +12,7 @@ use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
 use tina_run_state::{
-    Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::Change,
+    Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::AdapterChange,
     journal::JournalWrite, summary::NO_GAIN,
 };
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
@@ -177,7 +177,7 @@ impl EventLoop {
         let prompts = self.prompts.of_groups(&done.groups);
         self.reporter.record_eval(&done, &prompts, &self.scheduler);
         if let Some(step) = self.reporter.best_step() {
-            self.policies.change(Change::SetBest(step));
+            self.policies.change(AdapterChange::SetBest(step));
         }
         self.save_run();
         let is_last = self.has_stopped_improving();
@@ -210,7 +210,8 @@ impl EventLoop {
         self.reporter.roll_back(version.step);
         self.prompts.roll_back(version.step);
         let best = self.reporter.best_step();
-        self.policies.change(Change::RollBack(version.step, best));
+        self.policies
+            .change(AdapterChange::RollBack(version.step, best));
     }
 
     /// Sends the learner the groups of the step after `version`. If LLM judges have to rank the
