@@ -45,7 +45,7 @@ pub(crate) fn step_record(
         .map(|scored| scored.wire().decode_seconds);
     let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
     let comparison = Comparison::new(config);
-    let is_alike = |group: &Group| !comparison.differ(group);
+    let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
     v1::StepRecord {
         seconds_sample,
         reward_mean,
@@ -91,7 +91,11 @@ fn worker_shares<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::
 fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) -> NoSignal {
     let all = || groups.iter().flatten();
     let judged = |group: &[Arc<Completion>]| group.iter().filter(|scored| scored.judged).count();
-    let with_spread = || groups.iter().filter(|group| comparison.differ(group));
+    let with_spread = || {
+        groups
+            .iter()
+            .filter(|group| comparison.has_nonzero_advantage(group))
+    };
     let teaches =
         |scored: &Arc<Completion>| scored.judged && !(mask_truncated && scored.is_truncated());
     if groups.is_empty() || with_spread().flatten().any(teaches) {
@@ -145,7 +149,7 @@ pub(crate) fn eval_record(
         found.map(|found| found.value)
     };
     let all = || done.groups.iter().flatten();
-    let tally = |group: &Group| Tally::of(group.iter().map(|one| one.correct));
+    let tally = |group: &Group| Tally::from_outcomes(group.iter().map(|one| one.correct));
     let tallies: Vec<Tally> = done.groups.iter().map(tally).collect();
     let samples = tallies.iter().map(|tally| tally.samples).min().unwrap_or(0);
     let accuracy = statistics::pass_at_1(&tallies);

@@ -8,7 +8,7 @@ use tina_net::{
     client::{ClientOptions, STREAM_OPEN_DEADLINE, call, connect, reason, status_client},
 };
 use tina_proto::v1;
-use tina_run_state::{folder::ADDRESS_FILE, summary::of_ended_run};
+use tina_run_state::{folder::ADDRESS_FILE, summary::status_of_ended_run};
 use tokio::time::timeout;
 use tonic::{Request, transport::Channel};
 
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 fn ended_run(run: &Path) -> Result<v1::RunStatus, Failure> {
     let config = load_run_config(run, &[])
         .map_err(|error| format!("{}: can't be read as a run folder: {error}", run.display()))?;
-    let status = of_ended_run(run, &config)?;
+    let status = status_of_ended_run(run, &config)?;
     status.ok_or_else(|| format!("{}: the run hasn't started", run.display()).into())
 }
 

@@ -38,7 +38,7 @@ use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run_state::{
     adapters::{AdapterDir, RetentionPolicy},
-    folder::{FolderError, PROBLEMS_FILE, RunFolder, TOKENIZER_FILE},
+    folder::{DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
     journal::{Journal, ResumeState},
     messages,
     statistics::Estimate,
@@ -294,7 +294,7 @@ fn keep_for_the_page(prepared: &PreparedRun, folder: &RunFolder) -> Result<(), C
         .to_json()
         .map_err(unopened(&prepared.config))?;
     folder.replace(TOKENIZER_FILE, &json)?;
-    folder.replace(PROBLEMS_FILE, &prepared.data.summary())?;
+    folder.replace(DATASET_SUMMARY_FILE, &prepared.data.summary())?;
     Ok(())
 }
 

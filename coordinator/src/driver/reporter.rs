@@ -10,7 +10,7 @@ use tina_run_state::{
     folder::RunFolder,
     journal::{Counters, JournalWrite, ResumeState},
     messages,
-    notes::nothing_to_learn,
+    notes::no_signal_reason,
     summary::{TAIL, accuracy_of, best_step, complete_report, has_stopped_improving, reward_of},
 };
 use tina_scheduler::{EvalDone, Scheduler, StepDone};
@@ -217,7 +217,7 @@ impl Reporter {
     pub(super) fn without_signal(&mut self) -> Option<(NoSignal, String)> {
         let in_a_row = self.tail.len().min(self.without_signal as usize + 1);
         let steps = &self.tail[self.tail.len() - in_a_row..];
-        let Some((reason, cause)) = nothing_to_learn(steps, &self.evals, &self.config) else {
+        let Some((reason, cause)) = no_signal_reason(steps, &self.evals, &self.config) else {
             self.without_signal = 0;
             return None;
         };

@@ -13,7 +13,7 @@ use tina_remote_store::{PreviousSnapshot, SnapshotWriter, Store, StoreError};
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
-        CONFIG_FILE, FolderError, JOURNAL_FILE, LOCK, PASS_RATES, PROBLEMS_FILE, RunFolder,
+        CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, PASS_RATES, RunFolder,
         STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     journal::{self, Journal, JournalReader},
@@ -257,7 +257,7 @@ fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
     for part in ["checkpoints", "adapters", TENSORBOARD, PASS_RATES] {
         link_all(&folder.join(part), &stage.join(part))?;
     }
-    for file in [CONFIG_FILE, TOKENIZER_FILE, PROBLEMS_FILE] {
+    for file in [CONFIG_FILE, TOKENIZER_FILE, DATASET_SUMMARY_FILE] {
         link(&folder.join(file), &stage.join(file))?;
     }
     Ok(())

@@ -98,7 +98,7 @@ pub(crate) async fn measure(
         }
     }
     Ok(PassRates {
-        rates: tallies.into_iter().map(Tally::share).collect(),
+        rates: tallies.into_iter().map(Tally::accuracy).collect(),
         answers,
     })
 }

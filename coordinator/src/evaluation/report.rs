@@ -213,8 +213,9 @@ impl Suite {
     }
 
     fn tallies(&self) -> Vec<Tally> {
-        let tally =
-            |problem: &Example| Tally::of(problem.answers.iter().map(|answer| answer.correct));
+        let tally = |problem: &Example| {
+            Tally::from_outcomes(problem.answers.iter().map(|answer| answer.correct))
+        };
         self.problems.iter().map(tally).collect()
     }
 

@@ -203,7 +203,7 @@ impl Trial {
 }
 
 fn tally(answers: &[TriedAnswer]) -> Tally {
-    Tally::of(answers.iter().map(|one| one.completion.correct))
+    Tally::from_outcomes(answers.iter().map(|one| one.completion.correct))
 }
 
 /// Fits the signal forecast to the examples that `data.pass_rate` would keep, or returns `None` if
@@ -217,7 +217,7 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
         // selection bias.
         Some(Shares([from, to])) => all
             .map(|answers| answers.split_at(answers.len().min(pass_rates::SAMPLES as usize)))
-            .filter(|(first, _)| (from..=to).contains(&tally(first).share()))
+            .filter(|(first, _)| (from..=to).contains(&tally(first).accuracy()))
             .map(|(_, others)| others)
             .collect(),
     };

@@ -17,8 +17,8 @@ use tina_run_state::{
     RoundId,
     answers::labels_text,
     folder::{
-        ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, PROBLEMS_FILE, TOKENIZER_FILE, count_corrections,
-        end_of_log,
+        ADDRESS_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, TOKENIZER_FILE,
+        count_corrections, end_of_log,
     },
     journal::{JournalReader, PromptRow},
     messages,
@@ -256,7 +256,7 @@ impl Runs {
         notes.extend(warnings.map(|warning| format!("Warning {warning}")));
         // Filtering the training set by pass rate shifts every curve, so a note points it out.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
-            let problems = fs::read_to_string(run.folder.join(PROBLEMS_FILE));
+            let problems = fs::read_to_string(run.folder.join(DATASET_SUMMARY_FILE));
             notes.extend(problems.map(|text| format!("Dataset: {text}.")));
         }
         let turn = notes::transition(&steps, config);

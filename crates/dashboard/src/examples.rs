@@ -58,7 +58,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
                 });
                 all.problems.len() - 1
             });
-            all.problems[at].right.push(Some(tally.share()));
+            all.problems[at].right.push(Some(tally.accuracy()));
             evaluated.insert(at, *tally);
         }
         all.steps.push(record.step);

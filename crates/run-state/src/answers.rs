@@ -16,7 +16,7 @@ pub(crate) const NEARLY_ALL: f64 = 0.9;
 /// The maximum number of answers in a collapsed set, small enough to list in a message.
 const MAX_COMMON: usize = 4;
 /// Reference answers count as class labels only if each has at least this many examples on average.
-const PROBLEMS_PER_LABEL: usize = 2;
+const MIN_EXAMPLES_PER_LABEL: usize = 2;
 /// Numbers count as class labels only if there are at most this many distinct ones, as with star
 /// ratings.
 const MAX_NUMBERS: usize = 5;
@@ -58,7 +58,7 @@ pub fn common_answer<'a>(
     let mut common = answers.iter().take(count).map(|(text, _)| *text);
     let right = prompts.values().filter(|(reference, completions)| {
         let mut common = common.clone();
-        common.any(|answer| may_be_right(answer, reference, completions))
+        common.any(|answer| may_be_correct(answer, reference, completions))
     });
     let right = right.count() as f64 / prompts.len() as f64;
     Some(v1::CommonAnswer {
@@ -72,7 +72,7 @@ pub fn common_answer<'a>(
 
 /// Whether an answer may be correct for a prompt. This uses the scores of the completions that gave
 /// the answer or, if none did, the reference answer.
-fn may_be_right(answer: &str, reference: &ReferenceAnswer, completions: &[&Completion]) -> bool {
+fn may_be_correct(answer: &str, reference: &ReferenceAnswer, completions: &[&Completion]) -> bool {
     let mut same = completions
         .iter()
         .filter(|one| answer_of(one).eq_ignore_ascii_case(answer))
@@ -115,7 +115,7 @@ pub fn labels(
     }
     let has_letter = |label: &String| label.chars().any(char::is_alphabetic);
     let are_names = labels.len() <= MAX_NUMBERS || labels.keys().all(has_letter);
-    let are_shared = labels.len() >= 2 && labels.len() * PROBLEMS_PER_LABEL <= count;
+    let are_shared = labels.len() >= 2 && labels.len() * MIN_EXAMPLES_PER_LABEL <= count;
     if are_names && are_shared {
         labels.into_values().collect()
     } else {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     /// Creates a completion with this text and extracted answer.
-    fn said(text: &str, answer: Option<&str>, correct: bool) -> Arc<Completion> {
+    fn completion_with(text: &str, answer: Option<&str>, correct: bool) -> Arc<Completion> {
         let wire = v1::Completion {
             finish_reason: v1::FinishReason::Stop.into(),
             versions: vec![v1::VersionSpan {
@@ -180,24 +180,37 @@ mod tests {
     #[test]
     fn the_common_answer_is_counted_over_different_prompts() {
         let found = common(&[
-            ("a", "12", vec![said("So 6 + 6 = 12.", Some("12"), true); 2]),
+            (
+                "a",
+                "12",
+                vec![completion_with("So 6 + 6 = 12.", Some("12"), true); 2],
+            ),
             (
                 "b",
                 "7",
-                vec![said("12!", Some("12"), false), said("7", Some("7"), true)],
+                vec![
+                    completion_with("12!", Some("12"), false),
+                    completion_with("7", Some("7"), true),
+                ],
             ),
-            ("c", "9", vec![said("\"12\".", None, false); 2]),
+            ("c", "9", vec![completion_with("\"12\".", None, false); 2]),
             // The same prompt again doesn't count as more evidence.
-            ("c", "9", vec![said("9", Some("9"), false); 2]),
+            ("c", "9", vec![completion_with("9", Some("9"), false); 2]),
             (
                 "d",
                 "1",
-                vec![said("3", None, false), said("4", None, false)],
+                vec![
+                    completion_with("3", None, false),
+                    completion_with("4", None, false),
+                ],
             ),
             (
                 "e",
                 "1",
-                vec![said("5", None, false), said("6", None, false)],
+                vec![
+                    completion_with("5", None, false),
+                    completion_with("6", None, false),
+                ],
             ),
         ]);
         let found = found.unwrap();
@@ -210,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_few_answers_that_nearly_all_completions_give_are_common_together() {
-        let says = |text: &str, correct| vec![said(text, Some(text), correct); 4];
+        let says = |text: &str, correct| vec![completion_with(text, Some(text), correct); 4];
         let asked = |references: [&'static str; 4]| {
             let found = common(&[
                 (

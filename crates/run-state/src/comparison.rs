@@ -13,7 +13,7 @@ const STD_EPSILON: f64 = 1e-4;
 
 /// A sum below this fraction of its terms' magnitude is treated as 0. Rewards that cancel out leave
 /// such a residue from rounding and [`STD_EPSILON`].
-const LEFT_OVER: f64 = 1e-3;
+const CANCELLATION_TOLERANCE: f64 = 1e-3;
 
 /// How a completion's rewards are aggregated for comparison within its group
 /// (`algorithm.multi_objective_aggregation`).
@@ -54,7 +54,8 @@ impl Comparison {
                 let sum = |at| {
                     let parts = rewards.iter().map(|reward| reward[at]);
                     let sum: f64 = parts.clone().sum();
-                    let is_left_over = sum.abs() <= LEFT_OVER * parts.map(f64::abs).sum::<f64>();
+                    let is_left_over =
+                        sum.abs() <= CANCELLATION_TOLERANCE * parts.map(f64::abs).sum::<f64>();
                     if is_left_over { 0.0 } else { sum }
                 };
                 (0..group.len()).map(sum).collect()
@@ -68,7 +69,7 @@ impl Comparison {
 
     /// Whether any two scored completions of a group differ in reward. If none do, the group has
     /// zero advantage.
-    pub fn differ(&self, group: &[Arc<Completion>]) -> bool {
+    pub fn has_nonzero_advantage(&self, group: &[Arc<Completion>]) -> bool {
         let values: Vec<f64> = self.values(group).into_iter().flatten().collect();
         values.windows(2).any(|pair| pair[0] != pair[1])
     }
@@ -166,16 +167,16 @@ mod tests {
             [Some(0.0), Some(2.0), Some(0.0)],
             [Some(1.0), Some(1.0), Some(0.0)],
         ]);
-        assert!(!Comparison::Sum.differ(&three));
-        assert!(each(&[1.0, 1.0, 1.0]).differ(&three));
+        assert!(!Comparison::Sum.has_nonzero_advantage(&three));
+        assert!(each(&[1.0, 1.0, 1.0]).has_nonzero_advantage(&three));
         // Two perfectly anticorrelated rewards cancel out, unless one has more weight.
         let two = group(&[
             [Some(0.1), Some(0.9)],
             [Some(0.7), Some(0.3)],
             [Some(0.2), Some(0.8)],
         ]);
-        assert!(!each(&[1.0, 1.0]).differ(&two));
-        assert!(each(&[1.0, 2.0]).differ(&two));
+        assert!(!each(&[1.0, 1.0]).has_nonzero_advantage(&two));
+        assert!(each(&[1.0, 2.0]).has_nonzero_advantage(&two));
     }
 
     #[test]
@@ -183,13 +184,13 @@ mod tests {
         let equal = group(&[[Some(0.1), Some(5.0)]; 3]);
         assert_eq!(each(&[1.0, 1.0]).values(&equal), [Some(0.0); 3]);
         let logged = group(&[[Some(0.1), Some(5.0)], [Some(0.1), Some(6.0)]]);
-        assert!(!each(&[1.0, 0.0]).differ(&logged));
-        assert!(each(&[0.0, 1.0]).differ(&logged));
+        assert!(!each(&[1.0, 0.0]).has_nonzero_advantage(&logged));
+        assert!(each(&[0.0, 1.0]).has_nonzero_advantage(&logged));
         // With `not_judged = "zero"`, the missing second reward counts as 0.
         let zero = group(&[[Some(0.1), None], [Some(0.1), Some(6.0)]]);
-        assert!(each(&[1.0, 1.0]).differ(&zero));
+        assert!(each(&[1.0, 1.0]).has_nonzero_advantage(&zero));
         let alone = group(&[[Some(0.1)], [None]]);
         assert_eq!(each(&[1.0]).values(&alone), [Some(0.0), None]);
-        assert!(!each(&[1.0]).differ(&alone));
+        assert!(!each(&[1.0]).has_nonzero_advantage(&alone));
     }
 }

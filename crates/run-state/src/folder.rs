@@ -39,7 +39,7 @@ pub const STAGING: &str = ".saving";
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
 
 /// The file with the dataset summary: the number of examples and which rows were skipped.
-pub const PROBLEMS_FILE: &str = "problems.txt";
+pub const DATASET_SUMMARY_FILE: &str = "problems.txt";
 
 /// The file with user feedback on the model's responses. It is user data, so `--overwrite` keeps
 /// it.
@@ -49,7 +49,7 @@ pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
 /// The files and directories that are deleted when a run is overwritten.
-const PARTS: [&str; 17] = [
+const RUN_FILES: [&str; 17] = [
     ERROR_FILE,
     WARNINGS_FILE,
     JOURNAL_FILE,
@@ -57,7 +57,7 @@ const PARTS: [&str; 17] = [
     "run.db-shm",
     CONFIG_FILE,
     TOKENIZER_FILE,
-    PROBLEMS_FILE,
+    DATASET_SUMMARY_FILE,
     ADDRESS_FILE,
     "learner.addr",
     ADAPTERS,
@@ -187,7 +187,7 @@ impl RunFolder {
     }
 
     pub fn clear(&self) -> Result<(), FolderError> {
-        for part in PARTS {
+        for part in RUN_FILES {
             let path = self.path.join(part);
             let removed = if path.is_dir() {
                 fs::remove_dir_all(&path)

@@ -11,7 +11,7 @@ use crate::{answers::NEARLY_ALL, summary::best_step};
 /// The maximum number of recent steps that the notes consider.
 pub const LOOK_BACK: usize = 20;
 /// Averages over fewer steps than this are too noisy to report.
-const FEWEST: usize = 3;
+const MIN_STEPS: usize = 3;
 /// At this accuracy or above, the task counts as solved.
 pub const SOLVED: f64 = 0.9;
 /// At this accuracy or below, the examples count as too hard.
@@ -23,7 +23,7 @@ const TOO_HARD: f64 = 0.2;
 const USUAL_CHANGE: RangeInclusive<f64> = 0.003..=1.5;
 /// Mode collapse is only reported after at least this many prompts needed a different answer, and
 /// this many prompts were seen per collapsed answer.
-const ENOUGH: f64 = 4.0;
+const MIN_COLLAPSE_PROMPTS: f64 = 4.0;
 /// The maximum number of characters of a common answer that a note quotes.
 const SHOWN: usize = 60;
 
@@ -45,7 +45,7 @@ pub fn notes(
         return Vec::new();
     };
     // Only the last fifth of the run counts, because earlier problems have already been reported.
-    let lately = (newest.step as usize / 5).clamp(FEWEST, LOOK_BACK);
+    let lately = (newest.step as usize / 5).clamp(MIN_STEPS, LOOK_BACK);
     let steps = &steps[steps.len().saturating_sub(lately)..];
     let sampled = steps.iter().rposition(|step| !has_completions(step));
     let history = &RecentHistory {
@@ -55,10 +55,10 @@ pub fn notes(
     };
     let notes = [
         skipped_steps(steps),
-        collapse(history).or_else(|| no_signal(history)),
+        mode_collapse(history).or_else(|| no_signal(history)),
         policy_change_note(history),
         truncation(history),
-        not_judged(history),
+        unscored(history),
         accuracy_drop(history),
         logprob_mismatch(history),
         idle(history),
@@ -86,7 +86,7 @@ pub fn percent(share: f64) -> String {
 /// Averages a metric over the recent steps. Returns `None` if there are too few.
 fn mean(history: &RecentHistory<'_>, of: impl Fn(&StepRecord) -> f64) -> Option<f64> {
     let count = history.steps.len();
-    (count >= FEWEST).then(|| history.steps.iter().map(of).sum::<f64>() / count as f64)
+    (count >= MIN_STEPS).then(|| history.steps.iter().map(of).sum::<f64>() / count as f64)
 }
 
 fn lately(history: &RecentHistory<'_>) -> String {
@@ -110,7 +110,7 @@ fn skipped_steps(steps: &[StepRecord]) -> Option<String> {
 }
 
 /// Reports mode collapse, where the model gives the same few answers to all prompts.
-fn collapse(history: &RecentHistory<'_>) -> Option<String> {
+fn mode_collapse(history: &RecentHistory<'_>) -> Option<String> {
     let (answers, share) = few_answers(history.steps)?;
     let has_labels = history.evals.iter().any(|eval| !eval.labels.is_empty());
     let without_sft = history.config.filter(|config| config.sft.steps == 0);
@@ -176,7 +176,8 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
         said += weight * common.share;
         right += weight * common.right;
         let others = prompts - right;
-        if others >= ENOUGH && prompts >= ENOUGH * answers.len() as f64 {
+        if others >= MIN_COLLAPSE_PROMPTS && prompts >= MIN_COLLAPSE_PROMPTS * answers.len() as f64
+        {
             // It is a collapse if nearly all prompts that need a different answer get one of these
             // anyway.
             let is_collapsed = said - right >= NEARLY_ALL * others && right < NEARLY_ALL * prompts;
@@ -189,7 +190,7 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
 /// Returns why the latest step had no learning signal and a message with the remedy, or `None` if
 /// it had a signal. `steps` are the consecutive steps without a signal, whose accuracy determines
 /// whether the task is solved.
-pub fn nothing_to_learn(
+pub fn no_signal_reason(
     steps: &[StepRecord],
     evals: &[EvalRecord],
     config: &RunConfig,
@@ -202,12 +203,17 @@ pub fn nothing_to_learn(
     let reason = match steps.last()?.no_signal() {
         // Distillation provides a signal even if all rewards are equal.
         NoSignal::Alike | NoSignal::Solved if config.has_teacher() => return None,
-        NoSignal::Alike | NoSignal::Solved if right(history) >= Some(SOLVED) => NoSignal::Solved,
+        NoSignal::Alike | NoSignal::Solved if recent_accuracy(history) >= Some(SOLVED) => {
+            NoSignal::Solved
+        }
         NoSignal::Solved => NoSignal::Alike,
         reason => reason,
     };
     let text = reason_text(reason)?;
-    Some((reason, collapse(history).unwrap_or_else(|| text.to_owned())))
+    Some((
+        reason,
+        mode_collapse(history).unwrap_or_else(|| text.to_owned()),
+    ))
 }
 
 fn reason_text(reason: NoSignal) -> Option<&'static str> {
@@ -234,7 +240,7 @@ fn reason_text(reason: NoSignal) -> Option<&'static str> {
 }
 
 /// Returns the recent training accuracy, or `None` if the rewards don't measure correctness.
-fn right(history: &RecentHistory<'_>) -> Option<f64> {
+fn recent_accuracy(history: &RecentHistory<'_>) -> Option<f64> {
     let mut steps = history.steps.iter();
     if steps.all(|step| step.no_signal() == NoSignal::Solved) {
         return Some(1.0);
@@ -267,7 +273,7 @@ fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     } else {
         "completions of a prompt"
     };
-    let help = match right(history) {
+    let help = match recent_accuracy(history) {
         Some(right) if right >= SOLVED => format!(
             "Accuracy is {}, so there is little left to learn: use harder examples, or end the \
              run here.",
@@ -301,7 +307,7 @@ fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
     let changes = history.steps.iter().filter(was_trained);
     let changes: Vec<f64> = changes.filter_map(|step| step.policy_change).collect();
     let change = changes.iter().sum::<f64>() / changes.len().max(1) as f64;
-    if changes.len() < FEWEST || USUAL_CHANGE.contains(&change) {
+    if changes.len() < MIN_STEPS || USUAL_CHANGE.contains(&change) {
         return None;
     }
     let (how, what, other, factor) = if change < *USUAL_CHANGE.start() {
@@ -352,7 +358,7 @@ fn truncation(history: &RecentHistory<'_>) -> Option<String> {
     ))
 }
 
-fn not_judged(history: &RecentHistory<'_>) -> Option<String> {
+fn unscored(history: &RecentHistory<'_>) -> Option<String> {
     let share = |step: &StepRecord| {
         let completions: u32 = step.workers.iter().map(|worker| worker.completions).sum();
         let most = step.rewards.iter().map(|reward| reward.not_judged).max();
@@ -591,7 +597,7 @@ mod tests {
             "{some}"
         );
 
-        let reason = |steps: &[StepRecord]| nothing_to_learn(steps, &[], &config).unwrap().0;
+        let reason = |steps: &[StepRecord]| no_signal_reason(steps, &[], &config).unwrap().0;
         let alike = step(NoSignal::Alike, 0.95);
         assert_eq!(
             reason(&[solved.clone(), solved.clone(), alike]),

@@ -25,7 +25,7 @@ pub struct Tally {
 
 impl Tally {
     /// Counts completions from their correctness flags.
-    pub fn of(are_correct: impl Iterator<Item = bool>) -> Self {
+    pub fn from_outcomes(are_correct: impl Iterator<Item = bool>) -> Self {
         are_correct.fold(Self::default(), |tally, is_correct| Self {
             samples: tally.samples + 1,
             correct: tally.correct + u32::from(is_correct),
@@ -33,7 +33,7 @@ impl Tally {
     }
 
     /// Returns the fraction of correct completions, or 0 if there are no completions.
-    pub fn share(self) -> f64 {
+    pub fn accuracy(self) -> f64 {
         f64::from(self.correct) / f64::from(self.samples.max(1))
     }
 }
@@ -57,19 +57,22 @@ pub struct Estimate {
 ///
 /// Without examples, the mean is 0 and the interval is 0 to 1.
 pub fn pass_at_1(examples: &[Tally]) -> Estimate {
-    let shares: Vec<f64> = examples.iter().map(|tally| tally.share()).collect();
-    estimate(&shares, fewest(examples))
+    let shares: Vec<f64> = examples.iter().map(|tally| tally.accuracy()).collect();
+    estimate(&shares, min_samples(examples))
 }
 
 /// Computes pass@k, the probability that at least one of k completions is correct, averaged over
 /// examples. The interval is computed as in [`pass_at_1`]. Returns `None` if k is 0 or an example
 /// has fewer than k completions.
 pub fn pass_at_k(examples: &[Tally], k: u32) -> Option<Estimate> {
-    let fewest = fewest(examples);
+    let fewest = min_samples(examples);
     if k == 0 || k > fewest {
         return None;
     }
-    let chances: Vec<f64> = examples.iter().map(|tally| chance(*tally, k)).collect();
+    let chances: Vec<f64> = examples
+        .iter()
+        .map(|tally| unbiased_pass_at_k(*tally, k))
+        .collect();
     Some(estimate(&chances, fewest / k))
 }
 
@@ -86,7 +89,7 @@ pub fn pass_at_powers(examples: &[Tally]) -> Vec<v1::PassAtK> {
             high,
         })
     };
-    powers(fewest(examples)).filter_map(pass).collect()
+    powers(min_samples(examples)).filter_map(pass).collect()
 }
 
 /// Averages per-example rewards, with a percentile bootstrap interval over examples.
@@ -120,12 +123,12 @@ pub fn difference(new: &[Tally], old: &[Tally]) -> Option<Estimate> {
         return None;
     }
     let pairs = new.iter().zip(old);
-    let values: Vec<f64> = pairs.map(|(a, b)| a.share() - b.share()).collect();
+    let values: Vec<f64> = pairs.map(|(a, b)| a.accuracy() - b.accuracy()).collect();
     let count = values.len() as f64;
     let mean = values.iter().sum::<f64>() / count;
     let (low, high) = bootstrap(&values);
 
-    let half = 0.5 / f64::from(fewest(new).min(fewest(old)).max(1));
+    let half = 0.5 / f64::from(min_samples(new).min(min_samples(old)).max(1));
     let padded = count + 4.0 * half;
     let center = mean * count / padded;
     let squares = values.iter().map(|x| x * x).sum::<f64>() + 2.0 * half;
@@ -138,7 +141,7 @@ pub fn difference(new: &[Tally], old: &[Tally]) -> Option<Estimate> {
 }
 
 /// Returns the smallest number of completions of any example.
-fn fewest(examples: &[Tally]) -> u32 {
+fn min_samples(examples: &[Tally]) -> u32 {
     let samples = examples.iter().map(|tally| tally.samples);
     samples.min().unwrap_or(0)
 }
@@ -147,7 +150,7 @@ fn fewest(examples: &[Tally]) -> u32 {
 /// completions out of n (Chen et al., "Evaluating Large Language Models Trained on Code", arXiv
 /// 2107.03374, equation 1). It uses their product over i of `1 - k / i`, in log space to keep small
 /// probabilities precise.
-fn chance(Tally { samples, correct }: Tally, k: u32) -> f64 {
+fn unbiased_pass_at_k(Tally { samples, correct }: Tally, k: u32) -> f64 {
     let wrong = samples.saturating_sub(correct);
     if wrong < k {
         return 1.0;
@@ -170,7 +173,7 @@ fn estimate(values: &[f64], draws: u32) -> Estimate {
     }
     let mean = values.iter().sum::<f64>() / values.len() as f64;
     let (low, high) = bootstrap(values);
-    let (floor, ceiling) = wilson(mean, effective(values, mean, draws));
+    let (floor, ceiling) = wilson(mean, effective_sample_size(values, mean, draws));
     Estimate {
         mean,
         low: low.min(floor),
@@ -182,7 +185,7 @@ fn estimate(values: &[f64], draws: u32) -> Estimate {
 /// mean (Korn and Graubard, "Confidence intervals for proportions with small expected number of
 /// positive counts estimated from survey data", Survey Methodology 24, 1998). It is clamped between
 /// the number of examples and the number of completions.
-fn effective(values: &[f64], mean: f64, draws: u32) -> f64 {
+fn effective_sample_size(values: &[f64], mean: f64, draws: u32) -> f64 {
     let count = values.len() as f64;
     let spread = values.iter().map(|x| (x - mean).powi(2)).sum::<f64>() / (count - 1.0);
     let verdict = mean * (1.0 - mean);
@@ -271,7 +274,7 @@ mod tests {
                         wrong => binomial(wrong.into(), k.into()),
                     };
                     let exact = (all - none) as f64 / all as f64;
-                    let found = chance(Tally { samples, correct }, k);
+                    let found = unbiased_pass_at_k(Tally { samples, correct }, k);
                     assert!(
                         (found - exact).abs() <= 1e-13 * exact,
                         "{samples} {correct} {k}"
@@ -285,12 +288,12 @@ mod tests {
             samples: 1_000_000,
             correct: 1,
         };
-        assert!((chance(rare, 1) / 1e-6 - 1.0).abs() < 1e-15);
+        assert!((unbiased_pass_at_k(rare, 1) / 1e-6 - 1.0).abs() < 1e-15);
         let one = Tally {
             samples: 7,
             correct: 3,
         };
-        close(chance(one, 1), one.share());
+        close(unbiased_pass_at_k(one, 1), one.accuracy());
     }
 
     #[test]

@@ -18,7 +18,8 @@ use crate::{
 pub const TAIL: usize = 32;
 
 /// The message for a run that ended by early stopping. See [`has_stopped_improving`].
-pub const NO_GAIN: &str = "early stopping: the held-out results stopped improving (eval.patience)";
+pub const EARLY_STOPPING_MESSAGE: &str =
+    "early stopping: the held-out results stopped improving (eval.patience)";
 
 /// The accuracy of an evaluation, with its interval.
 pub fn accuracy_of(record: &v1::EvalRecord) -> Estimate {
@@ -37,7 +38,7 @@ pub fn reward_of(record: &v1::EvalRecord) -> Option<Estimate> {
 
 /// Returns each evaluation's lower confidence bound, which is a conservative basis for comparing
 /// them. The bound is on the mean reward if the reward is not binary, and on accuracy otherwise.
-fn lowest_values(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
+fn lower_bounds(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
     let is_graded = evals.iter().any(|record| record.reward.is_some());
     evals.iter().map(move |record| match record.reward {
         Some(reward) if is_graded => (record.step, reward.low),
@@ -48,7 +49,7 @@ fn lowest_values(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
 
 /// Returns the trained step with the best evaluation. Ties go to the later step.
 pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
-    let trained = lowest_values(evals).filter(|(step, _)| *step > 0);
+    let trained = lower_bounds(evals).filter(|(step, _)| *step > 0);
     let best = trained.max_by(|(a, low), (b, other)| low.total_cmp(other).then(a.cmp(b)));
     best.map(|(step, _)| step)
 }
@@ -57,7 +58,7 @@ pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
 /// no better than an earlier one. A patience of 0 disables early stopping.
 pub fn has_stopped_improving(evals: &[v1::EvalRecord], patience: u32) -> bool {
     let (mut best, mut without_gain) = (f64::NEG_INFINITY, 0);
-    for (_, value) in lowest_values(evals) {
+    for (_, value) in lower_bounds(evals) {
         without_gain = if value > best { 0 } else { without_gain + 1 };
         best = best.max(value);
     }
@@ -92,7 +93,7 @@ pub fn complete_report(
 
 /// Builds the status of a run that has no active coordinator from its directory and config. Returns
 /// `None` if the run never started.
-pub fn of_ended_run(
+pub fn status_of_ended_run(
     run_dir: &Path,
     config: &RunConfig,
 ) -> Result<Option<v1::RunStatus>, JournalError> {
@@ -108,7 +109,7 @@ pub fn of_ended_run(
     } else if step >= config.run.steps {
         (v1::Phase::Done, "all steps are done")
     } else if has_stopped_improving(&evals, config.eval.patience) {
-        (v1::Phase::Done, NO_GAIN)
+        (v1::Phase::Done, EARLY_STOPPING_MESSAGE)
     } else {
         let message = "the run ended before its last step; --resume continues it";
         (v1::Phase::Stopped, message)

@@ -367,7 +367,7 @@ impl Round {
     /// Group-relative rewards are not considered.
     fn has_zero_advantage(&self, place: u32) -> bool {
         let group: Option<Group> = self.completions(place).map(|one| one.cloned()).collect();
-        group.is_some_and(|group| !self.shape.comparison.differ(&group))
+        group.is_some_and(|group| !self.shape.comparison.has_nonzero_advantage(&group))
     }
 
     pub(super) fn fail(&mut self, id: SampleId, worker: &Arc<str>, error: &str) {

@@ -13,7 +13,7 @@ use tina_proto::v1::{
 };
 use tina_run_state::{
     Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::AdapterChange,
-    journal::JournalWrite, summary::NO_GAIN,
+    journal::JournalWrite, summary::EARLY_STOPPING_MESSAGE,
 };
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
@@ -191,7 +191,8 @@ impl EventLoop {
             && self.scheduler.steps_done() < self.config.run.steps
             && self.reporter.has_stopped_improving();
         if has_stopped {
-            self.reporter.send(RunEvent::Note(NO_GAIN.to_owned()));
+            self.reporter
+                .send(RunEvent::Note(EARLY_STOPPING_MESSAGE.to_owned()));
         }
         has_stopped
     }
