@@ -73,7 +73,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         completions.push(input);
     }
     let views: Vec<_> = completions.iter().map(InputCompletion::view).collect();
-    let mut judged = scorer.judge_all(&views).await?;
+    let mut judged = scorer.score_all(&views).await?;
     let mut members = BTreeMap::<usize, Vec<_>>::new();
     for ((group, input), rewards) in group_of.into_iter().zip(&completions).zip(&mut judged) {
         members.entry(group).or_default().push((input, rewards));

@@ -25,7 +25,7 @@ use crate::programs::ProgramFailed;
 /// The number of failed requests that ends the run if the judge has never responded.
 const MAX_FAILED_STARTS: u32 = 3;
 /// The maximum number of cached replies.
-const MAX_REMEMBERED: usize = 100_000;
+const MAX_CACHED_REPLIES: usize = 100_000;
 
 /// An LLM judge's score for one completion, and its cost.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,23 +36,23 @@ pub(super) struct JudgeScore {
 }
 
 /// The text of a judge's reply, or the reason why there is none.
-type Reply = Result<String, String>;
+type JudgeReply = Result<String, String>;
 
 /// The reason why a request to the judge failed.
-enum Failure {
+enum JudgeFailure {
     /// A later request may succeed.
-    Passing(String),
+    Transient(String),
     /// Later requests will fail too, because the URL, model or API key is wrong.
     Config(String),
     NoCredit(String),
 }
 
-impl From<ServerError> for Failure {
+impl From<ServerError> for JudgeFailure {
     fn from(error: ServerError) -> Self {
         match error.status() {
             _ if error.lacks_credit() => Self::NoCredit(error.to_string()),
             Some(401 | 403 | 404) => Self::Config(error.to_string()),
-            _ => Self::Passing(error.to_string()),
+            _ => Self::Transient(error.to_string()),
         }
     }
 }
@@ -101,14 +101,16 @@ impl JudgeClient {
     ///
     /// # Errors
     /// Fails if the judge is misconfigured or out of credit.
-    pub(super) async fn judge(
+    pub(super) async fn score(
         &self,
         task: JudgeTask<'_>,
         completion: &str,
     ) -> Result<JudgeScore, ProgramFailed> {
         let criteria = &self.config.criteria;
         let requests = criteria.iter().map(async |criterion| {
-            let (reply, usd) = self.ask(task.question(completion, criterion)).await?;
+            let (reply, usd) = self
+                .cached_reply(task.question(completion, criterion))
+                .await?;
             Ok((reply.and_then(|reply| read_verdict(&reply)), usd))
         });
         let mut met = 0.0;
@@ -146,7 +148,7 @@ impl JudgeClient {
         let ranking = Ranking::new(completions);
         let (read, usd) = match ranking.question(task, &self.config.criteria) {
             Some(question) => {
-                let (reply, usd) = self.ask(question).await?;
+                let (reply, usd) = self.cached_reply(question).await?;
                 (reply.and_then(|reply| ranking.read(&reply)), usd)
             }
             None => {
@@ -169,9 +171,9 @@ impl JudgeClient {
     }
 
     /// Returns the judge's reply and its cost. A cached reply costs nothing.
-    async fn ask(&self, question: String) -> Result<(Reply, f64), ProgramFailed> {
+    async fn cached_reply(&self, question: String) -> Result<(JudgeReply, f64), ProgramFailed> {
         let mut replies = self.replies.lock().await;
-        if replies.len() >= MAX_REMEMBERED {
+        if replies.len() >= MAX_CACHED_REPLIES {
             replies.clear();
         }
         let remembered = replies.entry(question.clone()).or_default().clone();
@@ -190,11 +192,11 @@ impl JudgeClient {
 
     /// Converts a failed request to the reason why its completion is unscored, or to a fatal error
     /// if the judge is out of credit or appears to be misconfigured.
-    fn failed(&self, failure: Failure) -> Result<String, ProgramFailed> {
-        let is_config = matches!(failure, Failure::Config(_));
+    fn failed(&self, failure: JudgeFailure) -> Result<String, ProgramFailed> {
+        let is_config = matches!(failure, JudgeFailure::Config(_));
         let reason = match failure {
-            Failure::Passing(reason) | Failure::Config(reason) => reason,
-            Failure::NoCredit(reason) => {
+            JudgeFailure::Transient(reason) | JudgeFailure::Config(reason) => reason,
+            JudgeFailure::NoCredit(reason) => {
                 return Err(ProgramFailed(format!(
                     "reward {:?}: {reason}. The judge has no credit left; add credit, then \
                      continue with --resume",
@@ -217,9 +219,9 @@ impl JudgeClient {
     }
 
     /// Sends one request and returns the reply and its cost.
-    async fn post(&self, question: &str) -> Result<(String, f64), Failure> {
+    async fn post(&self, question: &str) -> Result<(String, f64), JudgeFailure> {
         let _slot = self.slots.acquire().await;
-        let server = self.server.clone().map_err(Failure::Config)?;
+        let server = self.server.clone().map_err(JudgeFailure::Config)?;
         let messages = json!([
             {"role": "system", "content": INSTRUCTIONS},
             {"role": "user", "content": question},
@@ -228,10 +230,12 @@ impl JudgeClient {
             json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
         let response = platform::run_blocking(move || server.chat(body))
             .await
-            .map_err(|error| Failure::Passing(error.to_string()))??;
+            .map_err(|error| JudgeFailure::Transient(error.to_string()))??;
         self.has_answered.store(true, Relaxed);
         let Some(content) = response["choices"][0]["message"]["content"].as_str() else {
-            return Err(Failure::Passing("the judge's response has no text".into()));
+            return Err(JudgeFailure::Transient(
+                "the judge's response has no text".into(),
+            ));
         };
         let usd = self.price(&response["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);

@@ -40,7 +40,7 @@ const MAX_PENDING_REQUESTS: usize = 512;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Total {
+pub struct RewardTotal {
     pub reward: f64,
     /// Whether all weighted rewards scored the completion. An unscored completion is excluded from
     /// its group's advantages and from the loss.
@@ -119,8 +119,8 @@ impl ConfiguredReward {
                 *value = self.value(response.verdict.into());
             }
             Some(ExternalScorer::Judge(judge)) if value.share.is_none() => {
-                let score = judge.judge(input.task(), &input.completion).await?;
-                *value = self.judged(score);
+                let score = judge.score(input.task(), &input.completion).await?;
+                *value = self.value_from_judge(score);
             }
             _ => {}
         }
@@ -149,7 +149,7 @@ impl ConfiguredReward {
         }
     }
 
-    fn judged(&self, JudgeScore { verdict, usd }: JudgeScore) -> RewardValue {
+    fn value_from_judge(&self, JudgeScore { verdict, usd }: JudgeScore) -> RewardValue {
         let (value, reason) = match verdict {
             Ok((value, reason)) => (Some(value), reason),
             Err(reason) => (None, reason),
@@ -230,7 +230,7 @@ impl Scorer {
 
     /// Applies the built-in rewards to one completion. External rewards have no value until
     /// [`Scorer::score_externally`] has run.
-    fn judge(&self, completion: &CompletionView<'_>) -> Vec<RewardValue> {
+    fn score_builtin(&self, completion: &CompletionView<'_>) -> Vec<RewardValue> {
         let rules = self.rules.iter();
         rules
             .map(|rule| rule.value(rule.reward.kind.rule().score(completion)))
@@ -255,7 +255,7 @@ impl Scorer {
     ///
     /// # Errors
     /// Fails if a reward program or LLM judge is unusable, or if this process is shutting down.
-    pub async fn judge_all(
+    pub async fn score_all(
         &self,
         completions: &[(CompletionView<'_>, Option<&str>)],
     ) -> Result<Vec<Vec<RewardValue>>, ProgramFailed> {
@@ -263,7 +263,7 @@ impl Scorer {
             let input = self
                 .has_external_scorers()
                 .then(|| ScoringInput::new(completion, *row, completion.prompt.to_owned()));
-            (self.judge(completion), input)
+            (self.score_builtin(completion), input)
         });
         let requests = stream::iter(judged).map(async |(mut rewards, input)| {
             if let Some(input) = input {
@@ -276,10 +276,10 @@ impl Scorer {
 
     /// Computes the weighted sum of the rewards. A reward with weight 0 can't make the completion
     /// unscored, and a pending group-level reward counts as 0.
-    pub fn total(&self, rewards: &[RewardValue]) -> Total {
-        let mut total = Total {
+    pub fn total(&self, rewards: &[RewardValue]) -> RewardTotal {
+        let mut total = RewardTotal {
             judged: true,
-            ..Total::default()
+            ..RewardTotal::default()
         };
         for (at, (rule, reward)) in self.rules.iter().zip(rewards).enumerate() {
             match reward.value {
@@ -336,7 +336,7 @@ impl Scorer {
             if !pending_texts.is_empty() {
                 let scores = judge.rank(task, &pending_texts).await?;
                 for (reward, score) in waiting.into_iter().zip(scores) {
-                    *reward = rule.judged(score);
+                    *reward = rule.value_from_judge(score);
                 }
             }
         }
@@ -369,7 +369,7 @@ impl Scorer {
         let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();
         let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
         let task = JudgeTask {
-            prompt: &plain(tokenizer, prompt.as_deref()),
+            prompt: &plain_prompt(tokenizer, prompt.as_deref()),
             reference: prompt.as_ref().map_or("", |prompt| prompt.reference.text()),
         };
         self.rank(task, &texts, &mut rewards).await?;
@@ -502,12 +502,12 @@ impl Scorer {
         let row = prompt.and_then(|prompt| prompt.row.as_deref());
         let input = self
             .has_external_scorers()
-            .then(|| ScoringInput::new(&view, row, plain(tokenizer, prompt)));
+            .then(|| ScoringInput::new(&view, row, plain_prompt(tokenizer, prompt)));
         let verifier = self
             .rules
             .get(self.eval)
             .and_then(|rule| rule.reward.kind.rule().judge());
-        let rewards = self.judge(&view);
+        let rewards = self.score_builtin(&view);
         let answer = verifier.and_then(|verifier| view.answer(verifier));
         completion.rewards = rewards;
         completion.answer = answer;
@@ -541,7 +541,7 @@ fn log_unscored(completion: &Completion) {
 }
 
 /// Decodes a prompt without special tokens.
-fn plain(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
+fn plain_prompt(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
     let text = |prompt: &Prompt| tokenizer.decode(&prompt.tokens, true).ok();
     prompt.and_then(text).unwrap_or_default()
 }

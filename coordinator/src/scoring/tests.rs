@@ -62,7 +62,7 @@ fn completion(group: GroupId, index: u32) -> tina_run_state::Completion {
 fn a_group_is_finished_when_it_is_complete_and_only_once() {
     let scorer = scorer(LENGTH);
     let judge = |text, reference, tokens| {
-        scorer.judge(&view(text, &ReferenceAnswer::read(reference), tokens))
+        scorer.score_builtin(&view(text, &ReferenceAnswer::read(reference), tokens))
     };
     let judged = [
         judge("so 7", "7", 10),
@@ -106,11 +106,11 @@ fn unscored_rewards_are_skipped_or_zero_as_configured() {
         let scorer = scorer(&format!(
             "[[reward]]\nkind = \"regex\"\npattern = \"a\"\n{more}"
         ));
-        let rewards = scorer.judge(&view("a", &ReferenceAnswer::read("gold"), 1));
+        let rewards = scorer.score_builtin(&view("a", &ReferenceAnswer::read("gold"), 1));
         (scorer.total(&rewards), reasons(&rewards))
     };
     let numeric = "[[reward]]\nkind = \"numeric\"\n";
-    let total = |judged| Total {
+    let total = |judged| RewardTotal {
         reward: 1.0,
         judged,
         correct: false,
@@ -131,7 +131,7 @@ async fn a_program_and_the_rest_judge_the_same_completion() {
     );
     let reference = ReferenceAnswer::read("7");
     let completions = ["so 7", "so 8"].map(|text| (view(text, &reference, 3), None));
-    let judged = scorer.judge_all(&completions).await.expect("judged");
+    let judged = scorer.score_all(&completions).await.expect("judged");
     let values: Vec<Vec<_>> = judged
         .iter()
         .map(|rewards| rewards.iter().map(|reward| reward.value).collect())

@@ -249,7 +249,7 @@ impl<'a> Improver<'a> {
                 };
                 (view, example.row.as_deref())
             });
-        let rewards = self.scorer.judge_all(&views.collect::<Vec<_>>()).await?;
+        let rewards = self.scorer.score_all(&views.collect::<Vec<_>>()).await?;
         let mut correct = Vec::new();
         for ((example, answer), rewards) in examples.iter().zip(completions).zip(rewards) {
             if self.scorer.total(&rewards).correct {
