@@ -44,7 +44,7 @@ const MAX_SILENT_STARTS: u32 = 2;
 const MAX_METRICS: usize = 32;
 /// The pause before a program that failed to start is started again.
 const BACK_OFF: Duration = Duration::from_millis(200);
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// How long a process may take to exit once there are no more requests.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -71,7 +71,7 @@ pub(crate) struct ProgramSpec {
 pub struct ProgramFailed(pub String);
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct ProgramAnswer {
+pub struct ProgramResponse {
     pub verdict: RewardScore,
     pub reason: Option<String>,
     pub metrics: Vec<(String, f64)>,
@@ -83,16 +83,16 @@ pub(crate) type MakeRequest = Box<dyn Fn(usize) -> Value + Send + Sync>;
 
 struct Job {
     request: MakeRequest,
-    reply: oneshot::Sender<ProgramAnswer>,
+    reply: oneshot::Sender<ProgramResponse>,
 }
 
 /// The process pool of one program. Dropping it ends the processes.
-pub(crate) struct Programs {
+pub(crate) struct ProgramPool {
     jobs: mpsc::UnboundedSender<Job>,
     given_up: watch::Receiver<Option<ProgramFailed>>,
 }
 
-struct Pool {
+struct PoolState {
     spec: ProgramSpec,
     jobs: Mutex<mpsc::UnboundedReceiver<Job>>,
     /// Requeues jobs for another process.
@@ -106,13 +106,13 @@ struct Pool {
     given_up: watch::Sender<Option<ProgramFailed>>,
 }
 
-impl Programs {
+impl ProgramPool {
     /// Starts the processes. This must be called within a Tokio runtime.
     pub(crate) fn start(spec: ProgramSpec) -> Self {
         let (jobs, waiting) = mpsc::unbounded_channel();
         let (give_up, given_up) = watch::channel(None);
         let slots = spec.slots.max(1);
-        let pool = Arc::new(Pool {
+        let pool = Arc::new(PoolState {
             spec,
             jobs: Mutex::new(waiting),
             again: jobs.downgrade(),
@@ -131,7 +131,10 @@ impl Programs {
 
     /// Requests a reward. This waits for a free process, and then for at most the program's
     /// timeout. Dropping the future kills the process that is handling the request.
-    pub(crate) async fn ask(&self, request: MakeRequest) -> Result<ProgramAnswer, ProgramFailed> {
+    pub(crate) async fn request(
+        &self,
+        request: MakeRequest,
+    ) -> Result<ProgramResponse, ProgramFailed> {
         let (reply, answer) = oneshot::channel();
         let _ = self.jobs.send(Job { request, reply });
         let mut given_up = self.given_up.clone();
@@ -147,7 +150,7 @@ impl Programs {
 }
 
 /// Runs one slot, restarting its process whenever it exits.
-async fn serve(pool: Arc<Pool>) {
+async fn serve(pool: Arc<PoolState>) {
     while pool.given_up.borrow().is_none() {
         match Process::start(&pool) {
             Ok(process) => {
@@ -164,7 +167,7 @@ async fn serve(pool: Arc<Pool>) {
 }
 
 /// Feeds jobs to a process until it exits or fails. Returns `Break` once the job queue is closed.
-async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
+async fn work(mut process: Process, pool: &PoolState) -> ControlFlow<()> {
     while pool.given_up.borrow().is_none() {
         let next = async { pool.jobs.lock().await.recv().await };
         let job = tokio::select! {
@@ -192,7 +195,7 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
         let limit = process.time_left(&pool.spec);
         let line = request(process.number);
         let asked = tokio::select! {
-            asked = timeout(limit, process.ask(id, line)) => asked,
+            asked = timeout(limit, process.request(id, line)) => asked,
             () = reply.closed() => break,
         };
         let failure = match asked {
@@ -203,7 +206,7 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
                 continue;
             }
             // The process exited cleanly after its previous response and never started this job.
-            Ok(Err(_)) if process.answered && process.has_ended_well().await => None,
+            Ok(Err(_)) if process.answered && process.exited_cleanly().await => None,
             Ok(Err(reason)) => {
                 if !process.answered {
                     pool.failed_start(&reason);
@@ -211,7 +214,7 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
                 Some(reason)
             }
             Err(_) => {
-                pool.overran(&process);
+                pool.timed_out(&process);
                 let seconds = pool.spec.timeout.as_secs_f64();
                 Some(format!("took more than {seconds} s"))
             }
@@ -223,7 +226,7 @@ async fn work(mut process: Process, pool: &Pool) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-impl Pool {
+impl PoolState {
     /// Retries a job that a process didn't complete, or marks it unscored. `failure` is `None` if
     /// the process exited cleanly before starting the job.
     fn failed(&self, job: Job, failure: Option<String>) {
@@ -233,7 +236,7 @@ impl Pool {
             let _ = jobs.send(job);
         } else {
             let reason = format!("the program {}", failure.unwrap_or_default());
-            let _ = job.reply.send(ProgramAnswer {
+            let _ = job.reply.send(ProgramResponse {
                 verdict: RewardScore::Unscored(reason),
                 reason: None,
                 metrics: Vec::new(),
@@ -253,7 +256,7 @@ impl Pool {
 
     /// Counts a timeout as a failed start if no process has ever responded. Otherwise the request
     /// itself may be the cause.
-    fn overran(&self, process: &Process) {
+    fn timed_out(&self, process: &Process) {
         if process.answered || self.has_answered.load(Ordering::Relaxed) {
             return;
         }
@@ -301,7 +304,7 @@ struct Process {
 }
 
 impl Process {
-    fn start(pool: &Pool) -> std::io::Result<Self> {
+    fn start(pool: &PoolState) -> std::io::Result<Self> {
         let spec = &pool.spec;
         let number = pool.processes.fetch_add(1, Ordering::Relaxed);
         let variables = spec.variables.iter();
@@ -352,7 +355,7 @@ impl Process {
 
     /// Sends a request and reads the response. The error describes what the process did instead of
     /// responding.
-    async fn ask(&mut self, id: u64, mut request: Value) -> Result<ProgramAnswer, String> {
+    async fn request(&mut self, id: u64, mut request: Value) -> Result<ProgramResponse, String> {
         if let Value::Object(fields) = &mut request {
             fields.insert("id".to_owned(), id.into());
         }
@@ -363,7 +366,7 @@ impl Process {
         loop {
             let line = self.read_line().await?;
             // Duplicate responses to earlier requests are skipped.
-            if let Some(answer) = answer(&line, id)? {
+            if let Some(answer) = parse_response(&line, id)? {
                 self.answered = true;
                 return Ok(answer);
             }
@@ -371,20 +374,22 @@ impl Process {
     }
 
     /// Whether the process exits successfully within the grace period.
-    async fn has_ended_well(&mut self) -> bool {
+    async fn exited_cleanly(&mut self) -> bool {
         let ended = timeout(GRACE, self.child.wait()).await;
         matches!(ended, Ok(Ok(status)) if status.success())
     }
 
     async fn read_line(&mut self) -> Result<Vec<u8>, String> {
         let mut line = Vec::new();
-        let mut limited = (&mut self.stdout).take(MAX_ANSWER as u64 + 1);
+        let mut limited = (&mut self.stdout).take(MAX_RESPONSE_BYTES as u64 + 1);
         let read = limited.read_until(b'\n', &mut line).await;
         read.map_err(|error| format!("can't be read: {error}"))?;
         if line.pop_if(|last| *last == b'\n').is_some() {
             Ok(line)
-        } else if line.len() > MAX_ANSWER {
-            Err(format!("responded with more than {MAX_ANSWER} bytes"))
+        } else if line.len() > MAX_RESPONSE_BYTES {
+            Err(format!(
+                "responded with more than {MAX_RESPONSE_BYTES} bytes"
+            ))
         } else {
             Err("exited before responding".to_owned())
         }
@@ -408,7 +413,7 @@ impl Drop for Process {
 
 /// Parses a response. Returns `None` if it belongs to an earlier request, and an error that
 /// describes the defect if it is invalid.
-fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
+fn parse_response(line: &[u8], id: u64) -> Result<Option<ProgramResponse>, String> {
     let text = String::from_utf8_lossy(line);
     let start: String = text.chars().take(100).collect();
     let wrong = |what: &str| Err(format!("{what}: {start:?}"));
@@ -437,7 +442,7 @@ fn answer(line: &[u8], id: u64) -> Result<Option<ProgramAnswer>, String> {
     let metrics = answer.get("metrics").and_then(Value::as_object);
     let metrics = metrics.into_iter().flatten().take(MAX_METRICS);
     let metrics = metrics.filter_map(|(name, value)| Some((name.clone(), finite_number(value)?)));
-    Ok(Some(ProgramAnswer {
+    Ok(Some(ProgramResponse {
         verdict,
         reason,
         metrics: metrics.collect(),

@@ -24,7 +24,7 @@ use super::{
     Played,
     conversation::{Calls, Prompt},
 };
-use crate::programs::ProgramAnswer;
+use crate::programs::ProgramResponse;
 
 /// The position of an episode in the run, its task and its sampling parameters.
 #[derive(Clone, Debug, Default)]
@@ -373,7 +373,7 @@ impl Episode {
     }
 
     /// Ends the episode with the program's result.
-    pub(super) fn end(&self, mut answer: ProgramAnswer) -> Played {
+    pub(super) fn end(&self, mut answer: ProgramResponse) -> Played {
         let mut state = self.state();
         state.over = true;
         let mut completion = std::mem::take(&mut state.calls).into_completion();

@@ -30,21 +30,21 @@ use self::{
     episode::{Episode, Model},
     server::{Server, Session},
 };
-use crate::programs::{ProgramAnswer, ProgramFailed, ProgramSpec, Programs};
+use crate::programs::{ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec};
 
 const MODEL: &str = "tina";
 const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
 
 /// An environment's processes and the HTTP server through which they call the model.
 pub struct Environment {
-    programs: Programs,
+    programs: ProgramPool,
     server: Arc<Server>,
     model: Arc<Model>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Played {
-    pub answer: ProgramAnswer,
+    pub answer: ProgramResponse,
     /// All tokens that the model sampled, with the conversations that they belong to.
     pub completion: v1::Completion,
     /// The worker that sampled the last response.
@@ -106,7 +106,7 @@ impl Environment {
         let key = new_secret().map_err(|error| failed(&error))?;
         let server = Server::start(key).await.map_err(|error| failed(&error))?;
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
-        let programs = Programs::start(ProgramSpec {
+        let programs = ProgramPool::start(ProgramSpec {
             name: "environment".to_owned(),
             command: config.command.clone(),
             slots: config.processes,
@@ -148,7 +148,7 @@ impl Environment {
             *own.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
             request
         };
-        let answer = self.programs.ask(Box::new(request)).await?;
+        let answer = self.programs.request(Box::new(request)).await?;
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         let played = session.take().map(|session| session.episode.end(answer));
         played.ok_or_else(|| {

@@ -25,8 +25,8 @@ fn python() -> bool {
     found
 }
 
-fn start(command: &[&str], slots: u32, timeout_ms: u64) -> Programs {
-    Programs::start(ProgramSpec {
+fn start(command: &[&str], slots: u32, timeout_ms: u64) -> ProgramPool {
+    ProgramPool::start(ProgramSpec {
         name: "reward \"mine\"".to_owned(),
         command: command.iter().map(ToString::to_string).collect(),
         slots,
@@ -38,7 +38,7 @@ fn start(command: &[&str], slots: u32, timeout_ms: u64) -> Programs {
 }
 
 /// Starts a Python program whose `body` computes `reward` from the completion `text`.
-fn script(body: &str) -> Programs {
+fn script(body: &str) -> ProgramPool {
     let program = format!(
         "import json, os, sys, time, subprocess\n\
          for line in sys.stdin:\n    \
@@ -53,8 +53,8 @@ fn ask(text: &str) -> Value {
     json!({ "completion": text, "gold": "1" })
 }
 
-async fn ask_for(program: &Programs, request: Value) -> Result<RewardScore, ProgramFailed> {
-    let answer = program.ask(Box::new(move |_| request.clone())).await?;
+async fn ask_for(program: &ProgramPool, request: Value) -> Result<RewardScore, ProgramFailed> {
+    let answer = program.request(Box::new(move |_| request.clone())).await?;
     Ok(answer.verdict)
 }
 
@@ -165,7 +165,7 @@ async fn one_that_never_starts_is_given_up_with_a_reason() {
 
     let folder = tempfile::tempdir().expect("a folder");
     let log = folder.path().join("reward-0.log");
-    let program = Programs::start(ProgramSpec {
+    let program = ProgramPool::start(ProgramSpec {
         name: "broken".to_owned(),
         command: ["sh", "-c", "echo no such module >&2; exit 1"]
             .map(String::from)
@@ -208,12 +208,12 @@ async fn one_may_start_slowly_but_not_for_ever() {
         log: None,
         variables: Vec::new(),
     };
-    let slow = Programs::start(spec("sleep 1", 20_000));
+    let slow = ProgramPool::start(spec("sleep 1", 20_000));
     assert_eq!(
         ask_for(&slow, ask("abc")).await,
         Ok(RewardScore::Scored(1.0))
     );
-    let silent = Programs::start(spec("sleep 60", 100));
+    let silent = ProgramPool::start(spec("sleep 60", 100));
     let error = ask_for(&silent, ask("abc")).await.expect_err("given up");
     for words in ["reward \"mine\"", "failed to respond", "start_timeout_s"] {
         assert!(error.0.contains(words), "{error}");
@@ -266,7 +266,7 @@ async fn the_example_runs_the_unit_tests_of_the_row() {
 async fn one_may_end_after_each_answer_and_say_more_than_a_reward() {
     let answer = r#"read -r line; id=${line##*'"id":'}; id=${id%%[,\}]*}
         echo '{"reason":"'$WHICH'","metrics":{"guesses":2,"won":true,"x":"y"},"reward":1,"id":'$id'}'"#;
-    let program = Programs::start(ProgramSpec {
+    let program = ProgramPool::start(ProgramSpec {
         name: "environment".to_owned(),
         command: ["sh", "-c", answer].map(str::to_owned).to_vec(),
         slots: 1,
@@ -276,7 +276,10 @@ async fn one_may_end_after_each_answer_and_say_more_than_a_reward() {
         variables: vec![("WHICH", "process {process}".to_owned())],
     });
     for process in 0..5 {
-        let asked = program.ask(Box::new(|_| json!({"task": 1}))).await.unwrap();
+        let asked = program
+            .request(Box::new(|_| json!({"task": 1})))
+            .await
+            .unwrap();
         assert_eq!(asked.verdict, RewardScore::Scored(1.0));
         assert_eq!(asked.reason.unwrap(), format!("process {process}"));
         let metrics = asked

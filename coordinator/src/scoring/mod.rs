@@ -31,7 +31,7 @@ use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
 
 use self::judge::{JudgeClient, JudgeScore};
-use crate::programs::{ProgramFailed, ProgramSpec, Programs};
+use crate::programs::{ProgramFailed, ProgramPool, ProgramSpec};
 
 /// The maximum number of completions that [`Scorer::score_all`] scores concurrently.
 const MAX_PENDING_REQUESTS: usize = 512;
@@ -51,7 +51,7 @@ pub struct RewardTotal {
 
 /// The source of a reward that is computed outside this process.
 enum ExternalScorer {
-    Program(Programs),
+    Program(ProgramPool),
     Judge(Box<JudgeClient>),
 }
 
@@ -115,7 +115,7 @@ impl ConfiguredReward {
         match &self.external {
             Some(ExternalScorer::Program(program)) => {
                 let request = input.request.clone();
-                let response = program.ask(Box::new(move |_| request.clone())).await?;
+                let response = program.request(Box::new(move |_| request.clone())).await?;
                 *value = self.value(response.verdict.into());
             }
             Some(ExternalScorer::Judge(judge)) if value.share.is_none() => {
@@ -171,8 +171,8 @@ impl ConfiguredReward {
     }
 }
 
-fn start_program(name: &str, program: &External, log: Option<PathBuf>) -> Programs {
-    Programs::start(ProgramSpec {
+fn start_program(name: &str, program: &External, log: Option<PathBuf>) -> ProgramPool {
+    ProgramPool::start(ProgramSpec {
         name: format!("reward {name:?}"),
         command: program.command.clone(),
         slots: program.slots,
