@@ -4,7 +4,7 @@ use std::{path::Path, process::Command, sync::Arc};
 
 use serde_json::{Value, json};
 use tina_config::EnvironmentSection;
-use tina_coordinator::environment::{Environment, EpisodeSpec, ModelCall, Played};
+use tina_coordinator::environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_proto::v1::{self, FinishReason, SamplingParams};
 use tina_reward::RewardScore;
@@ -246,7 +246,7 @@ impl Bench {
         }
     }
 
-    async fn play(&self, task: Value) -> Played {
+    async fn play(&self, task: Value) -> FinishedEpisode {
         let spec = EpisodeSpec {
             task,
             seed: 7,
@@ -266,11 +266,11 @@ impl Bench {
     /// field.
     async fn verdict(&self, play: &str) -> (Result<f64, String>, String) {
         let played = self.play(json!({ "play": play })).await;
-        let verdict = match played.answer.verdict {
+        let verdict = match played.response.verdict {
             RewardScore::Scored(reward) => Ok(reward),
             RewardScore::Unscored(reason) => Err(reason),
         };
-        (verdict, played.answer.reason.unwrap_or_default())
+        (verdict, played.response.reason.unwrap_or_default())
     }
 
     /// Renders the conversations as text, with the responses in brackets.
@@ -297,9 +297,9 @@ async fn an_episode_is_what_the_model_read_and_sampled() {
     }
     let bench = Bench::new().await;
     let played = bench.play(json!({"play": "two_turns"})).await;
-    assert_eq!(played.answer.verdict, RewardScore::Scored(0.5));
-    assert_eq!(played.answer.metrics, [("seed".to_owned(), 7.0)]);
-    let second = played.answer.reason.unwrap();
+    assert_eq!(played.response.verdict, RewardScore::Scored(0.5));
+    assert_eq!(played.response.metrics, [("seed".to_owned(), 7.0)]);
+    let second = played.response.reason.unwrap();
     let found = bench.read(&played.completion);
     let first = &found[0]["user hi<e>assistant [".len()..][..2];
     assert_eq!(
@@ -310,10 +310,10 @@ async fn an_episode_is_what_the_model_read_and_sampled() {
     );
     // Repeat the request with the base URL from the environment variables, and then with streaming.
     let played = bench.play(json!({"play": "by_variables"})).await;
-    assert_eq!(played.answer.reason.as_deref(), Some(first));
+    assert_eq!(played.response.reason.as_deref(), Some(first));
     let stream = json!({"play": "one_turn", "fields": {"stream": true, "temperature": 0.1}});
     let played = bench.play(stream).await;
-    let events = played.answer.reason.unwrap();
+    let events = played.response.reason.unwrap();
     assert!(events.ends_with("data: [DONE]\n\n"), "{events}");
 }
 
@@ -324,13 +324,13 @@ async fn tool_calls_and_results_form_one_conversation_with_the_sampled_tokens() 
     }
     let bench = Bench::new().await;
     let first = bench.play(json!({"play": "with_a_tool"})).await;
-    assert_eq!(first.answer.reason.as_deref(), Some(r#"find{"a":1}"#));
+    assert_eq!(first.response.reason.as_deref(), Some(r#"find{"a":1}"#));
     let expected = format!("find<e>user W<e>assistant [{CALL}<e>]tool 1<e>assistant [{CALL}<e>]");
     assert_eq!(bench.read(&first.completion), [expected]);
     // The other APIs give the same training sequence.
     for play in ["by_responses", "by_messages"] {
         let played = bench.play(json!({ "play": play })).await;
-        assert_eq!(played.answer, first.answer, "{play}");
+        assert_eq!(played.response, first.response, "{play}");
         assert_eq!(played.completion, first.completion, "{play}");
     }
 }
@@ -343,7 +343,7 @@ async fn a_request_whose_client_hung_up_is_answered_once_when_it_comes_again() {
     // The model waits for two calls, so the first is still pending when its client disconnects.
     let bench = Bench::answering(2).await;
     let played = bench.play(json!({"play": "hangs_up"})).await;
-    assert_eq!(played.answer.verdict, RewardScore::Scored(1.0));
+    assert_eq!(played.response.verdict, RewardScore::Scored(1.0));
     assert_eq!(bench.read(&played.completion).len(), 2);
 }
 
@@ -357,8 +357,8 @@ async fn programs_don_t_ask_a_proxy_for_the_model() {
     proxy.set_nonblocking(true).unwrap();
     let url = format!("http://{}", proxy.local_addr().unwrap());
     let played = bench.play(json!({"play": "by_proxy", "proxy": url})).await;
-    assert_eq!(played.answer.verdict, RewardScore::Scored(1.0));
-    assert_eq!(played.answer.reason.map(|said| said.len()), Some(2));
+    assert_eq!(played.response.verdict, RewardScore::Scored(1.0));
+    assert_eq!(played.response.reason.map(|said| said.len()), Some(2));
     assert!(proxy.accept().is_err(), "the proxy was contacted");
 }
 
@@ -369,7 +369,7 @@ async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_i
     }
     let bench = Bench::new().await;
     let played = bench.play(json!({"play": "again"})).await;
-    let said = played.answer.reason.unwrap();
+    let said = played.response.reason.unwrap();
     assert_eq!(
         (&said[..2], bench.read(&played.completion).len()),
         (&said[2..4], 2)
@@ -385,8 +385,8 @@ async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_i
     for bench in [&bench, &other, &bench, &other] {
         let next = bench.play(json!({"play": "eight"})).await;
         assert_eq!(
-            (&next.completion, &next.answer),
-            (&first.completion, &first.answer)
+            (&next.completion, &next.response),
+            (&first.completion, &first.response)
         );
     }
 }
@@ -399,7 +399,7 @@ async fn what_is_beyond_the_limits_is_refused_and_the_program_still_gives_its_re
     let bench = Bench::new().await;
     for play in ["long", "many"] {
         let played = bench.play(json!({ "play": play })).await;
-        let refused = played.answer.reason.as_deref();
+        let refused = played.response.reason.as_deref();
         assert_eq!(refused, Some("400 episode_limit false"), "{play}");
         assert_eq!(played.completion.finish_reason(), FinishReason::Length);
     }

@@ -5,7 +5,7 @@ use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 use futures::{StreamExt as _, stream};
 use tina_config::RunConfig;
 use tina_coordinator::{
-    environment::{Environment, EpisodeSpec, ModelCall, Played},
+    environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall},
     fill_unset, load_config,
 };
 use tina_data::{Dataset, Prompt, PromptRenderer};
@@ -137,7 +137,7 @@ async fn answer(engine: EngineHandle, call: ModelCall) {
 }
 
 /// Formats an episode's transcript, with the model's turns highlighted, followed by its reward.
-fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
+fn describe(played: &FinishedEpisode, tokenizer: &Tokenizer) -> Result<String, Failure> {
     let (mark, end) = if std::io::stdout().is_terminal() {
         ("\x1b[1m", "\x1b[0m")
     } else {
@@ -158,12 +158,12 @@ fn describe(played: &Played, tokenizer: &Tokenizer) -> Result<String, Failure> {
             text += &format!("{}\n{mark}> {}{end}\n", read.trim(), response.trim());
         }
     }
-    text += &match (&played.answer.verdict, &played.answer.reason) {
+    text += &match (&played.response.verdict, &played.response.reason) {
         (RewardScore::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
         (RewardScore::Scored(reward), None) => format!("reward {reward}"),
         (RewardScore::Unscored(reason), _) => format!("unscored: {reason}"),
     };
-    for (name, value) in &played.answer.metrics {
+    for (name, value) in &played.response.metrics {
         text += &format!(", {name} {value}");
     }
     Ok(text)

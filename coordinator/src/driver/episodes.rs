@@ -20,7 +20,7 @@ use tokio::{
 use super::{
     CoordinatorError, PreparedRun, RunEvent, event_loop::TaskResult, prompts, reporter::Reporter,
 };
-use crate::environment::{Environment, EpisodeSpec, ModelCall, Played};
+use crate::environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 
 /// The environment and the episodes that are currently running in it.
 pub(super) struct Episodes {
@@ -74,14 +74,14 @@ impl Episodes {
         }))
     }
 
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn abort_all(&mut self) {
         self.generation += 1;
         self.calls.clear();
         let playing = std::mem::take(&mut self.playing);
         playing.into_values().for_each(|task| task.abort());
     }
 
-    pub(super) fn answer(&mut self, completion: Completion) {
+    pub(super) fn deliver(&mut self, completion: Completion) {
         if let Some(call) = self.calls.remove(&completion.id()) {
             let _ = call.answer.send(completion); // The episode may already have ended.
         }
@@ -198,7 +198,7 @@ fn seed_of(key: &[u8]) -> u64 {
 
 /// Converts a finished episode to a completion with decoded text. The program's score and metrics
 /// become the completion's rewards.
-fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, String> {
+fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Completion, String> {
     let mut texts = Vec::new();
     let mut rest = &played.completion.tokens[..];
     let episode = played.completion.episode.iter();
@@ -211,12 +211,12 @@ fn to_completion(played: Played, tokenizer: &Tokenizer) -> Result<Completion, St
     }
     let mut completion = Completion::new(played.completion)
         .map_err(|what| format!("an episode produced an invalid completion {what}"))?;
-    let (reward, reason) = match played.answer.verdict {
+    let (reward, reason) = match played.response.verdict {
         RewardScore::Scored(reward) => (Some(reward), None),
         RewardScore::Unscored(reason) => (None, Some(reason)),
     };
     let metrics = played
-        .answer
+        .response
         .metrics
         .iter()
         .map(|(name, value)| reward_value(name, Some(*value), None));

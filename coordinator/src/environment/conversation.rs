@@ -18,15 +18,15 @@ use tina_proto::v1::{self, Conversation, Turn};
 
 /// All model calls of an episode, in the order in which they completed.
 #[derive(Debug, Default)]
-pub(super) struct Calls(Vec<Call>);
+pub(super) struct CallTree(Vec<RecordedCall>);
 
 #[derive(Debug)]
-struct Call {
+struct RecordedCall {
     /// The call whose conversation this one continues.
     parent: Option<usize>,
     /// The prompt tokens that follow the parent call's response.
     context: Vec<u32>,
-    answer: v1::Completion,
+    response: v1::Completion,
     /// The grammar that constrained the response, or an empty string.
     grammar: String,
     /// The text of the whole conversation, including the response.
@@ -35,37 +35,37 @@ struct Call {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Prompt {
+pub(super) struct CallPrompt {
     parent: Option<usize>,
     context: Vec<u32>,
     text: String,
 }
 
-impl Calls {
+impl CallTree {
     /// Builds the prompt for a call, reusing the longest earlier call that is a prefix of it.
     /// `text` is the output of the chat template, and `encode` tokenizes text.
     pub(super) fn prompt<E>(
         &self,
         text: &str,
         encode: impl FnOnce(&str) -> Result<Vec<u32>, E>,
-    ) -> Result<Prompt, E> {
+    ) -> Result<CallPrompt, E> {
         let calls = self.0.iter().enumerate();
         let begin_it =
             calls.filter(|(_, call)| text.len() > call.text.len() && text.starts_with(&call.text));
         let parent = begin_it.max_by_key(|(_, call)| call.text.len());
         let known = parent.map_or(0, |(_, call)| call.text.len());
-        Ok(Prompt {
+        Ok(CallPrompt {
             parent: parent.map(|(index, _)| index),
             context: encode(&text[known..])?,
             text: text.to_owned(),
         })
     }
 
-    pub(super) fn tokens(&self, prompt: &Prompt) -> Vec<u32> {
+    pub(super) fn tokens(&self, prompt: &CallPrompt) -> Vec<u32> {
         let mut parts = vec![&prompt.context[..]];
         let mut next = prompt.parent;
         while let Some(call) = next.and_then(|index| self.0.get(index)) {
-            parts.extend([&call.answer.tokens[..], &call.context]);
+            parts.extend([&call.response.tokens[..], &call.context]);
             next = call.parent;
         }
         parts.reverse();
@@ -76,15 +76,15 @@ impl Calls {
     /// special tokens, and `grammar` is the constraint that it was sampled with.
     pub(super) fn add(
         &mut self,
-        prompt: Prompt,
+        prompt: CallPrompt,
         answer: v1::Completion,
         text: &str,
         grammar: &str,
     ) -> usize {
-        self.0.push(Call {
+        self.0.push(RecordedCall {
             parent: prompt.parent,
             context: prompt.context,
-            answer,
+            response: answer,
             grammar: grammar.to_owned(),
             text: prompt.text + text,
             delivered: false,
@@ -117,7 +117,7 @@ impl Calls {
     fn take_children(&self, children: &mut [Vec<usize>], of: usize) -> Vec<usize> {
         let key = |&index: &usize| {
             let call = &self.0[index];
-            let answer = (&call.answer.tokens, &call.grammar);
+            let answer = (&call.response.tokens, &call.grammar);
             (call.context.len(), &call.context, answer)
         };
         let mut own = std::mem::take(&mut children[of]);
@@ -153,11 +153,11 @@ impl Calls {
                 let read = if turns.is_empty() { &before[..] } else { &[] };
                 turns.push(Turn {
                     context_tokens: [read, &call.context].concat(),
-                    sampled_tokens: call.answer.tokens.len() as u32,
+                    sampled_tokens: call.response.tokens.len() as u32,
                     form: call.grammar.clone(),
                 });
-                said.extend(call.context.iter().chain(&call.answer.tokens));
-                append(&mut all, &call.answer);
+                said.extend(call.context.iter().chain(&call.response.tokens));
+                append(&mut all, &call.response);
                 let mut others = self.take_children(&mut children, index).into_iter();
                 next = others.next();
                 open.extend(others.map(|other| (other, said.clone())));
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     /// Records a call. Each byte is a token, and responses end with `.`.
-    fn ask(calls: &mut Calls, text: &str, answer: &str) -> usize {
+    fn ask(calls: &mut CallTree, text: &str, answer: &str) -> usize {
         let encode = |text: &str| Ok::<_, Infallible>(text.bytes().map(u32::from).collect());
         let Ok(prompt) = calls.prompt(text, encode);
         assert_eq!(
@@ -216,7 +216,7 @@ mod tests {
     }
 
     /// Renders the conversations as text, with the responses in brackets.
-    fn read(calls: Calls) -> Vec<String> {
+    fn read(calls: CallTree) -> Vec<String> {
         let all = calls.into_completion();
         let text = |tokens: &[u32]| {
             tokens
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn a_conversation_goes_on_with_the_tokens_that_were_sampled() {
-        let mut calls = Calls::default();
+        let mut calls = CallTree::default();
         ask(&mut calls, "u:hi a:", "hello.");
         ask(&mut calls, "u:hi a:hello. u:sum a:", "4.");
         ask(&mut calls, "u:hi a:hello. u:sum a:4. u:bye a:", "bye.");
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn what_is_left_out_or_forks_begins_a_conversation_and_no_answer_is_trained_twice() {
-        let mut calls = Calls::default();
+        let mut calls = CallTree::default();
         ask(&mut calls, "q a:", "think x.");
         // The template drops the reasoning.
         ask(&mut calls, "q a:x. r a:", "y.");
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn an_answer_that_the_program_never_got_is_left_out() {
-        let mut calls = Calls::default();
+        let mut calls = CallTree::default();
         let lost = ask(&mut calls, "q a:", "lost.");
         calls.0[lost].delivered = false;
         ask(&mut calls, "q a:", "got.");
@@ -279,13 +279,13 @@ mod tests {
         // The response must have arrived, because the program continues from it.
         ask(&mut calls, "p a:late. a:", "on.");
         assert_eq!(read(calls), ["p a:[late.] a:[on.]", "q a:[got.]"]);
-        assert_eq!(read(Calls::default()), Vec::<String>::new());
+        assert_eq!(read(CallTree::default()), Vec::<String>::new());
     }
 
     #[test]
     fn it_doesn_t_matter_which_of_several_answers_at_once_came_first() {
         let asked = |order: [(&str, &str); 4]| {
-            let mut calls = Calls::default();
+            let mut calls = CallTree::default();
             for (text, answer) in order {
                 ask(&mut calls, text, answer);
             }
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn versions_follow_the_answers() {
-        let mut calls = Calls::default();
+        let mut calls = CallTree::default();
         ask(&mut calls, "a:", "12");
         ask(&mut calls, "a:12 a:", "34");
         ask(&mut calls, "a:12 a:34 a:", "5");

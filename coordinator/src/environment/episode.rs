@@ -21,8 +21,8 @@ use tina_serve::{ApiError, ChatApi, ChatFormat, ChatRequest, ChatResponse};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::{
-    Played,
-    conversation::{Calls, Prompt},
+    FinishedEpisode,
+    conversation::{CallPrompt, CallTree},
 };
 use crate::programs::ProgramResponse;
 
@@ -59,7 +59,7 @@ pub struct ModelCall {
 }
 
 /// The connection to the model and the limits that all episodes of an environment share.
-pub(super) struct Model {
+pub(super) struct EpisodeModel {
     pub(super) format: ChatFormat,
     pub(super) calls: mpsc::UnboundedSender<ModelCall>,
     pub(super) max_calls: u32,
@@ -75,9 +75,9 @@ struct RequestKey {
 }
 
 /// A validated request whose response is being sampled.
-struct Question {
+struct AdmittedRequest {
     request: ChatRequest,
-    prompt: Prompt,
+    prompt: CallPrompt,
     /// Identifies the prompt and seeds the sampling of its response.
     prompt_key: Digest,
     /// The id that the response will have. It is unique in the episode.
@@ -96,18 +96,18 @@ type PendingReply = watch::Receiver<Option<Result<Reply, ApiError>>>;
 
 pub(super) struct Episode {
     spec: EpisodeSpec,
-    model: Arc<Model>,
+    model: Arc<EpisodeModel>,
     /// Limits the number of concurrent model calls.
-    room: Semaphore,
-    state: Mutex<State>,
+    call_permits: Semaphore,
+    state: Mutex<EpisodeState>,
 }
 
 #[derive(Default)]
-struct State {
-    calls: Calls,
+struct EpisodeState {
+    calls: CallTree,
     /// The response ids of all calls started so far.
     response_ids: HashSet<u64>,
-    times_asked: HashMap<Digest, u32>,
+    prompt_counts: HashMap<Digest, u32>,
     /// Maps the id of a tool call to the raw model output that it was parsed from.
     tool_calls: HashMap<String, String>,
     /// The latest reply to each request.
@@ -123,14 +123,14 @@ struct State {
 
 /// A client that is waiting for a reply. If it disconnects, the reply is kept for its next attempt,
 /// because Claude Code and Codex retry requests without marking them as retries.
-struct Waiting<'a> {
+struct WaitingClient<'a> {
     episode: &'a Episode,
     key: RequestKey,
     reply: PendingReply,
     is_answered: bool,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingClient<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
             let mut state = self.episode.state();
@@ -164,21 +164,21 @@ fn limit(message: String) -> ApiError {
 }
 
 impl Episode {
-    pub(super) fn new(spec: EpisodeSpec, model: Arc<Model>) -> Self {
+    pub(super) fn new(spec: EpisodeSpec, model: Arc<EpisodeModel>) -> Self {
         Self {
             spec,
             model,
-            room: Semaphore::new(usize::from(GroupId::MAX_CALLS)),
+            call_permits: Semaphore::new(usize::from(GroupId::MAX_CALLS)),
             state: Mutex::default(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, EpisodeState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the state, or fails if the episode is over.
-    fn open_state(&self) -> Result<MutexGuard<'_, State>, ApiError> {
+    fn open_state(&self) -> Result<MutexGuard<'_, EpisodeState>, ApiError> {
         let state = self.state();
         if state.over { Err(over()) } else { Ok(state) }
     }
@@ -210,7 +210,7 @@ impl Episode {
                 reply
             })
         };
-        let mut waiting = Waiting {
+        let mut waiting = WaitingClient {
             episode: self,
             key,
             reply,
@@ -226,7 +226,7 @@ impl Episode {
 
     /// Samples the model's next turn for a request.
     async fn call(self: Arc<Self>, api: ChatApi, body: Vec<u8>) -> Result<Reply, ApiError> {
-        let _room = self.room.acquire().await.map_err(|_| over())?;
+        let _room = self.call_permits.acquire().await.map_err(|_| over())?;
         let episode = Arc::clone(&self);
         let question = run_blocking(move || {
             let body = parse(&body)?;
@@ -269,7 +269,7 @@ impl Episode {
     }
 
     /// Validates a chat completions request and counts it toward `environment.max_calls`.
-    fn admit(&self, body: &Map<String, Value>) -> Result<Question, ApiError> {
+    fn admit(&self, body: &Map<String, Value>) -> Result<AdmittedRequest, ApiError> {
         let mut state = self.open_state()?;
         let most = self.model.max_calls;
         if state.response_ids.len() >= most as usize {
@@ -278,7 +278,7 @@ impl Episode {
                 "an episode is limited to {most} model calls (environment.max_calls)"
             )));
         }
-        let as_written = state.with_written_answers(body);
+        let as_written = state.with_raw_tool_calls(body);
         match self.read(&mut state, &as_written) {
             // Mistral's templates accept a turn that ends in tool calls only in structured form, so
             // fall back to the original request.
@@ -288,7 +288,11 @@ impl Episode {
     }
 
     /// Builds the prompt of a request, reusing the tokens of the earlier calls that it continues.
-    fn read(&self, state: &mut State, body: &Map<String, Value>) -> Result<Question, ApiError> {
+    fn read(
+        &self,
+        state: &mut EpisodeState,
+        body: &Map<String, Value>,
+    ) -> Result<AdmittedRequest, ApiError> {
         let (format, most) = (&self.model.format, self.model.max_tokens);
         let mut prompt = None;
         let request = ChatRequest::read(body, format, |text| {
@@ -314,7 +318,7 @@ impl Episode {
         })?;
         let prompt = prompt.ok_or_else(|| ApiError::internal("a request without a prompt"))?;
         let prompt_key = state.new_prompt_key(&self.spec.key, request.prompt());
-        Ok(Question {
+        Ok(AdmittedRequest {
             request,
             prompt,
             prompt_key,
@@ -352,7 +356,11 @@ impl Episode {
         }
     }
 
-    fn record(&self, mut question: Question, completion: &Completion) -> Result<Reply, ApiError> {
+    fn record(
+        &self,
+        mut question: AdmittedRequest,
+        completion: &Completion,
+    ) -> Result<Reply, ApiError> {
         let (answer, tokenizer) = (completion.wire(), &self.model.format.text.tokenizer);
         let text = tokenizer.decode(&answer.tokens, false)?;
         let mut state = self.open_state()?;
@@ -373,7 +381,7 @@ impl Episode {
     }
 
     /// Ends the episode with the program's result.
-    pub(super) fn end(&self, mut answer: ProgramResponse) -> Played {
+    pub(super) fn end(&self, mut answer: ProgramResponse) -> FinishedEpisode {
         let mut state = self.state();
         state.over = true;
         let mut completion = std::mem::take(&mut state.calls).into_completion();
@@ -394,15 +402,15 @@ impl Episode {
         if let (Some(episode), Some(reason)) = (&mut completion.episode, reason) {
             episode.reason.clone_from(reason);
         }
-        Played {
-            answer,
+        FinishedEpisode {
+            response: answer,
             completion,
             worker: state.last_worker.clone(),
         }
     }
 }
 
-impl State {
+impl EpisodeState {
     /// Derives the key that seeds a prompt's sampling. A repeated prompt gets a new key, so it is
     /// sampled independently.
     fn new_prompt_key(&mut self, group: &Digest, prompt: &[u32]) -> Digest {
@@ -413,7 +421,7 @@ impl State {
             hash.update(token.to_le_bytes());
         }
         let name = hash.finish();
-        let times = self.times_asked.entry(name).or_default();
+        let times = self.prompt_counts.entry(name).or_default();
         *times += 1;
         let mut hash = Sha256::default();
         hash.update(name);
@@ -436,7 +444,7 @@ impl State {
 
     /// Returns the request with parsed tool calls replaced by the model's raw output, because the
     /// chat template would render them differently than they were sampled.
-    fn with_written_answers(&self, body: &Map<String, Value>) -> Map<String, Value> {
+    fn with_raw_tool_calls(&self, body: &Map<String, Value>) -> Map<String, Value> {
         let mut body = body.clone();
         let messages = body.get_mut("messages").and_then(Value::as_array_mut);
         for message in messages.into_iter().flatten() {

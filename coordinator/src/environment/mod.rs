@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 
 pub use self::episode::{EpisodeSpec, ModelCall};
 use self::{
-    episode::{Episode, Model},
+    episode::{Episode, EpisodeModel},
     server::{Server, Session},
 };
 use crate::programs::{ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec};
@@ -39,12 +39,12 @@ const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
 pub struct Environment {
     programs: ProgramPool,
     server: Arc<Server>,
-    model: Arc<Model>,
+    model: Arc<EpisodeModel>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Played {
-    pub answer: ProgramResponse,
+pub struct FinishedEpisode {
+    pub response: ProgramResponse,
     /// All tokens that the model sampled, with the conversations that they belong to.
     pub completion: v1::Completion,
     /// The worker that sampled the last response.
@@ -118,7 +118,7 @@ impl Environment {
         Ok(Self {
             programs,
             server: Arc::new(server),
-            model: Arc::new(Model {
+            model: Arc::new(EpisodeModel {
                 format,
                 calls,
                 max_calls: config.max_calls,
@@ -132,7 +132,7 @@ impl Environment {
     }
 
     /// Runs one episode. Dropping the future cancels the episode.
-    pub async fn play(&self, spec: EpisodeSpec) -> Result<Played, ProgramFailed> {
+    pub async fn play(&self, spec: EpisodeSpec) -> Result<FinishedEpisode, ProgramFailed> {
         let session: Arc<Mutex<Option<Session>>> = Arc::default();
         let (own, server) = (Arc::clone(&session), Arc::clone(&self.server));
         let model = Arc::clone(&self.model);

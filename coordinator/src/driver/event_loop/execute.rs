@@ -57,7 +57,7 @@ impl EventLoop {
             Command::StartEpisode(id) => self.play(id),
             Command::RespondToEpisode(completion) => {
                 if let Some(episodes) = &mut self.episodes {
-                    episodes.answer(completion);
+                    episodes.deliver(completion);
                 }
             }
             Command::RecordStart(version, model_digest) => {
@@ -205,7 +205,7 @@ impl EventLoop {
 
     fn roll_back(&mut self, version: Version) {
         if let Some(episodes) = &mut self.episodes {
-            episodes.give_up();
+            episodes.abort_all();
         }
         self.write(JournalWrite::Rollback(version));
         self.reporter.roll_back(version.step);
