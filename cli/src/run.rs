@@ -353,7 +353,7 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
             summary.tokens,
             words::cost(", ", summary.cost_usd)
         );
-        if summary.problems > 0 {
+        if summary.eval_examples > 0 {
             print_results(summary);
         }
     }
@@ -381,7 +381,7 @@ fn tell(summary: &RunSummary, config: &RunConfig) {
 fn print_results(summary: &RunSummary) {
     let print = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
         let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
-        let problems = summary.problems;
+        let problems = summary.eval_examples;
         println!("{what} on {problems} held-out examples: {before} before training, {after} after");
     };
     let accuracies = [summary.accuracy_before, summary.accuracy_after];

@@ -17,17 +17,17 @@ const HIGHEST_LR: f64 = 1e-3;
 /// For a non-reasoning model, the default completion limit is this multiple of the longest prompt,
 /// clamped to the range below. Short questions have short answers, and a few rambling completions
 /// would otherwise dominate the step time.
-const TOKENS_FOR_EACH: usize = 2;
+const COMPLETION_TO_PROMPT_RATIO: usize = 2;
 const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
 /// The default completion limit for a reasoning model, in tokens.
-const THOUGHT_TOKENS: usize = 4096;
+const REASONING_TOKENS: usize = 4096;
 
 /// Fills in unset config keys and returns each as `key = value`. `model` must have the run's chat
 /// template. `eval.problems` is capped at the size of the held-out set.
 pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
     let lora = LoraConfig::from(&config.lora);
     let first = data.train().next();
-    let thinks = first.is_some_and(|prompt| thinks(model, &prompt.text));
+    let thinks = first.is_some_and(|prompt| is_reasoning_model(model, &prompt.text));
     config.eval.problems = Some(config.eval_examples().min(data.held_out_len()));
     config.fill_unset(Derived {
         lr: learning_rate(model.config.hidden_size, &lora),
@@ -52,16 +52,16 @@ fn rounded(value: f64) -> f64 {
 /// in tokens.
 fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
     let usual = if thinks {
-        THOUGHT_TOKENS
+        REASONING_TOKENS
     } else {
-        (TOKENS_FOR_EACH * prompt).clamp(*ANSWER_TOKENS.start(), *ANSWER_TOKENS.end())
+        (COMPLETION_TO_PROMPT_RATIO * prompt).clamp(*ANSWER_TOKENS.start(), *ANSWER_TOKENS.end())
     };
     usual.min(context.saturating_sub(prompt)).max(1) as u32
 }
 
 /// Detects a reasoning model with thinking enabled: the chat template contains `</think>` and the
 /// prompt doesn't end with it. Templates disable thinking by ending the prompt with that tag.
-fn thinks(model: &TextModel, prompt: &str) -> bool {
+fn is_reasoning_model(model: &TextModel, prompt: &str) -> bool {
     const END: &str = "</think>";
     let chat = model.chat.as_ref();
     let knows = chat.is_some_and(|chat| chat.text().contains(END));

@@ -33,12 +33,12 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// A crash within this time of the process's start counts as an early crash.
-const QUICK: Duration = Duration::from_secs(10);
+const EARLY_CRASH_WINDOW: Duration = Duration::from_secs(10);
 /// The run fails after this many consecutive early crashes.
-const QUICK_DEATHS: u32 = 3;
+const MAX_EARLY_CRASHES: u32 = 3;
 /// The run fails after this many crashes without a completed step or evaluation in between, however
 /// long the process ran each time.
-const VAIN_DEATHS: u32 = 5;
+const MAX_CRASHES_WITHOUT_PROGRESS: u32 = 5;
 /// The delay before the first restart. It doubles with every early crash.
 const BACK_OFF: Duration = Duration::from_millis(500);
 /// How long a process may take to stop before it gets SIGTERM, and again before it gets SIGKILL.
@@ -48,8 +48,8 @@ const LOG_LINES: usize = 15;
 /// Decides whether and when a process that died is started again.
 #[derive(Clone, Copy, Debug, Default)]
 struct RestartPolicy {
-    quick_deaths: u32,
-    vain_deaths: u32,
+    early_crashes: u32,
+    crashes_without_progress: u32,
     done: u64,
 }
 
@@ -58,19 +58,19 @@ impl RestartPolicy {
     /// evaluations. Returns the delay before the restart, or `None` to give up.
     fn died(&mut self, lived: Duration, done: u64) -> Option<Duration> {
         if done != self.done {
-            (self.done, self.vain_deaths) = (done, 0);
+            (self.done, self.crashes_without_progress) = (done, 0);
         }
-        self.vain_deaths += 1;
-        if self.vain_deaths >= VAIN_DEATHS {
+        self.crashes_without_progress += 1;
+        if self.crashes_without_progress >= MAX_CRASHES_WITHOUT_PROGRESS {
             return None;
         }
-        if lived >= QUICK {
-            self.quick_deaths = 0;
+        if lived >= EARLY_CRASH_WINDOW {
+            self.early_crashes = 0;
             return Some(BACK_OFF);
         }
-        self.quick_deaths += 1;
-        let pause = BACK_OFF * 2u32.pow(self.quick_deaths - 1);
-        (self.quick_deaths < QUICK_DEATHS).then_some(pause)
+        self.early_crashes += 1;
+        let pause = BACK_OFF * 2u32.pow(self.early_crashes - 1);
+        (self.early_crashes < MAX_EARLY_CRASHES).then_some(pause)
     }
 }
 
@@ -172,11 +172,11 @@ async fn keep_running(
         let _ = open_log(&role.log).and_then(|mut log| writeln!(log, "[supervisor] {note}"));
         let done = done(&status.borrow());
         let Some(pause) = policy.died(lived, done) else {
-            let how_often = if policy.vain_deaths >= VAIN_DEATHS {
-                format!("{VAIN_DEATHS} times without completing a step in between")
+            let how_often = if policy.crashes_without_progress >= MAX_CRASHES_WITHOUT_PROGRESS {
+                format!("{MAX_CRASHES_WITHOUT_PROGRESS} times without completing a step in between")
             } else {
-                let seconds = QUICK.as_secs();
-                format!("{QUICK_DEATHS} times in a row within {seconds} s of its start")
+                let seconds = EARLY_CRASH_WINDOW.as_secs();
+                format!("{MAX_EARLY_CRASHES} times in a row within {seconds} s of its start")
             };
             let (log, lines) = (role.log.display(), last_lines(&role.log));
             let text = format!("{name} died {how_often} ({end}); the end of {log}:\n{lines}");
@@ -292,7 +292,7 @@ mod tests {
         let quick = Duration::from_secs(1);
         assert_eq!(policy.died(quick, 0), Some(BACK_OFF));
         assert_eq!(policy.died(quick, 0), Some(2 * BACK_OFF));
-        assert_eq!(policy.died(QUICK, 0), Some(BACK_OFF));
+        assert_eq!(policy.died(EARLY_CRASH_WINDOW, 0), Some(BACK_OFF));
         // A completed step doesn't reset the count of early crashes.
         assert_eq!(policy.died(quick, 1), Some(BACK_OFF));
         assert_eq!(policy.died(quick, 1), Some(2 * BACK_OFF));
@@ -303,11 +303,11 @@ mod tests {
     fn slow_deaths_are_the_end_when_no_step_is_done_between_them() {
         let mut policy = RestartPolicy::default();
         for step in 0..10 {
-            for _ in 1..VAIN_DEATHS {
-                assert_eq!(policy.died(2 * QUICK, step), Some(BACK_OFF));
+            for _ in 1..MAX_CRASHES_WITHOUT_PROGRESS {
+                assert_eq!(policy.died(2 * EARLY_CRASH_WINDOW, step), Some(BACK_OFF));
             }
         }
-        assert_eq!(policy.died(2 * QUICK, 9), None);
+        assert_eq!(policy.died(2 * EARLY_CRASH_WINDOW, 9), None);
     }
 
     /// Returns the status of a run that makes no progress.
@@ -342,7 +342,7 @@ mod tests {
                 ProcessExit::GivenUp(text) => break text,
             }
         };
-        assert_eq!(restarts, QUICK_DEATHS - 1);
+        assert_eq!(restarts, MAX_EARLY_CRASHES - 1);
         assert!(
             text.contains("exit status: 7") && text.contains("token=secret"),
             "{text}"

@@ -26,7 +26,7 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), Coordina
     let Some(source) = &config.teacher.source else {
         return Ok(());
     };
-    let failed = |message: &str| CoordinatorError::of_key("teacher.source", message);
+    let failed = |message: &str| CoordinatorError::for_key("teacher.source", message);
     let unopened = |error: ModelError| failed(&error.to_string());
     let source: ModelSource = source.parse().map_err(unopened)?;
     let teacher = tina_model::open_text(&source).map_err(unopened)?;
@@ -51,9 +51,9 @@ fn check_server(
     teacher: &TeacherSection,
     text: &TextModel,
 ) -> Result<(), CoordinatorError> {
-    let failed = |message: &str| CoordinatorError::of_key("teacher.url", message);
+    let failed = |message: &str| CoordinatorError::for_key("teacher.url", message);
     let server = OpenAiServer::new(url, teacher.model.as_deref(), teacher.key_env.as_deref());
-    let server = server.map_err(|error| CoordinatorError::of_key("teacher.key_env", &error))?;
+    let server = server.map_err(|error| CoordinatorError::for_key("teacher.key_env", &error))?;
     let vocabulary = text.config.vocab_size;
     let tokens = (0..vocabulary as u32).step_by(vocabulary.div_ceil(COMPARED_TOKENS));
     // Skip partial UTF-8 sequences and blank tokens, because servers render them in different ways.
@@ -91,7 +91,7 @@ impl PromptPrefixes {
         let Some(system) = &config.teacher.system_prompt else {
             return Ok(Self::default());
         };
-        let failed = |message: &str| CoordinatorError::of_key("teacher.system_prompt", message);
+        let failed = |message: &str| CoordinatorError::for_key("teacher.system_prompt", message);
         let Some(template) = &text.chat else {
             return Err(failed(
                 "needs a chat template, but this run's prompts are plain text",

@@ -24,7 +24,7 @@ use crate::{
     derive::fill_unset,
     driver::{
         CoordinatorError, PreparedRun, RunEvent, RunSummary, check_training_gpus, claim_store,
-        drive, run_unless_stopped, unopened,
+        drive, model_error, run_unless_stopped,
     },
     evaluation::pass_rates::{self, PassRates},
     services::Services,
@@ -94,7 +94,7 @@ pub fn run(
             note(format!("derived from the model: {}", derived.join(", ")));
         }
         let longest = data.longest_prompt() + config.max_tokens() as usize;
-        weight_type::settle(&mut config, &text.config, longest, begun_as).map(&note);
+        weight_type::select_quantization(&mut config, &text.config, longest, begun_as).map(&note);
         let mut measured = PassRates::default();
         if let Some(range) = config.data.pass_rate {
             let run = (&config, &text, &data);
@@ -104,7 +104,7 @@ pub fn run(
         note(data.summary());
         let references = ReferenceReport::new(&config, &data, false);
         if let Some(message) = references.error_message() {
-            return Err(CoordinatorError::of_key("reward", &message));
+            return Err(CoordinatorError::for_key("reward", &message));
         }
         let bad_rows = data.report().first_bad();
         bad_rows.for_each(|row| note(format!("skipped: {row}")));
@@ -119,7 +119,7 @@ pub fn run(
             config: Arc::new(config),
             text,
             data,
-            examples,
+            sft_schedule: examples,
             fixed_policies: Vec::new(),
             discard_previous: !options.resume,
             keep_workers: false,
@@ -138,8 +138,8 @@ pub(crate) fn load(
     events: &mpsc::UnboundedSender<RunEvent>,
 ) -> Result<(TextModel, Dataset), CoordinatorError> {
     let note = |text| drop(events.send(RunEvent::Note(text)));
-    let source: ModelSource = config.model.source.parse().map_err(unopened(config))?;
-    let mut text = tina_model::open_text(&source).map_err(unopened(config))?;
+    let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
+    let mut text = tina_model::open_text(&source).map_err(model_error(config))?;
     teacher::check(config, &text)?;
     let renderer = PromptRenderer::new(config, &mut text)?;
     let data = Dataset::read_again(config, &renderer, &note, begun_with.as_deref())?;

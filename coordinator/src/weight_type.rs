@@ -20,7 +20,7 @@ const SEQUENCES: usize = 8;
 /// Quantizes the weights if the run uses local GPUs whose free memory is too small for bf16. A
 /// resumed run keeps its original dtype on any GPU. Returns a message for the user if a dtype was
 /// selected here.
-pub(crate) fn settle(
+pub(crate) fn select_quantization(
     config: &mut RunConfig,
     model: &ModelConfig,
     longest: usize,
@@ -114,7 +114,7 @@ mod tests {
         let chosen = [4, 8, 12, 24].map(on);
         assert_eq!(chosen, [None, q4_0, q8_0, Some(Dtype::Bf16)]);
         // A resumed run keeps its dtype.
-        assert_eq!(settle(&mut config, &model(), 600, q8_0), None);
+        assert_eq!(select_quantization(&mut config, &model(), 600, q8_0), None);
         assert_eq!(Some(config.model.dtype), q8_0);
     }
 }

@@ -23,7 +23,7 @@ pub enum CoordinatorError {
     Interrupted(u64),
     /// The user requested a stop while the model and the dataset were loading.
     #[error("stopped before the run began")]
-    NotBegun,
+    NotStarted,
     #[error(transparent)]
     Folder(#[from] FolderError),
     /// The config is incompatible with the run being resumed.
@@ -44,12 +44,12 @@ pub enum CoordinatorError {
 
 impl CoordinatorError {
     /// Creates an error for a config value that is invalid for this model or dataset.
-    pub(crate) fn of_key(key: &str, message: &str) -> Self {
+    pub(crate) fn for_key(key: &str, message: &str) -> Self {
         Self::Other(format!("{key}: {message}"))
     }
 
     /// Whether the run ended only because the user stopped it.
     pub fn is_stop(&self) -> bool {
-        matches!(self, Self::Interrupted(_) | Self::NotBegun)
+        matches!(self, Self::Interrupted(_) | Self::NotStarted)
     }
 }

@@ -67,7 +67,7 @@ pub(super) struct EventFile {
 
 impl EventFile {
     /// Creates a new event file for a run that has completed `steps` steps.
-    pub(super) fn of_run(folder: &RunFolder, steps: u64) -> Result<Self, FolderError> {
+    pub(super) fn for_run(folder: &RunFolder, steps: u64) -> Result<Self, FolderError> {
         let path = folder.tensorboard();
         Self::create(&path, steps).map_err(|source| FolderError::file(&path, &source))
     }

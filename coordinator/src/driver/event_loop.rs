@@ -89,7 +89,7 @@ pub(super) struct EventLoop {
     reporter: Reporter,
     policies: Policies,
     prompts: Prompts,
-    examples: SftSchedule,
+    sft_schedule: SftSchedule,
     episodes: Option<Episodes>,
     scorer: Scorer,
     tokenizer: Arc<Tokenizer>,
@@ -125,7 +125,7 @@ impl EventLoop {
             adapters = Some(open_adapters(&prepared, folder, best, results.clone())?);
             if prepared.config.run.trackers.contains(&Tracker::TensorBoard) {
                 let done = resumed.tail.last().map_or(0, |record| record.step);
-                curves = Some(EventFile::of_run(folder, done)?);
+                curves = Some(EventFile::for_run(folder, done)?);
             }
         }
         let uploader = prepared.saver.map(|saver| {
@@ -148,7 +148,7 @@ impl EventLoop {
             roles: Roles::new(prepared.keep_workers),
             policies: Policies::new(shared.adapters.clone(), adapters, prepared.fixed_policies),
             prompts: Prompts::new(&config, prepared.data, &prepared.text.stop_token_ids, write),
-            examples: prepared.examples,
+            sft_schedule: prepared.sft_schedule,
             episodes,
             scorer: scorer.clone(),
             in_training: (0, Vec::new()),
@@ -245,7 +245,7 @@ impl EventLoop {
                     hello,
                     max_slots: welcome.max_slots,
                 });
-                self.tell_worker(stream, worker_command::Command::Welcome(welcome));
+                self.send_to_worker(stream, worker_command::Command::Welcome(welcome));
                 self.handle_pending();
             }
             Inbound::Learner(stream, address, hello, outbox) => {

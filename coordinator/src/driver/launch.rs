@@ -181,7 +181,7 @@ fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), Coordinat
         let message = format!(
             "{device} is not available: {reason}.\nTo run without a GPU, use `{cpu_options}`."
         );
-        CoordinatorError::of_key(key, &message)
+        CoordinatorError::for_key(key, &message)
     })
 }
 

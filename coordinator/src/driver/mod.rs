@@ -82,7 +82,7 @@ pub enum RunEvent {
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunSummary {
     /// The number of held-out examples evaluated, or 0 if there was no evaluation.
-    pub problems: u32,
+    pub eval_examples: u32,
     /// pass@1 on the held-out set before the first step.
     pub accuracy_before: Option<Estimate>,
     /// pass@1 after the latest step.
@@ -117,7 +117,7 @@ pub(crate) async fn run_unless_stopped<T: Send + 'static>(
     let loading = platform::run_blocking(load);
     tokio::select! {
         biased;
-        Ok(_) = shutdown.wait_for(|count| *count > 0) => Err(CoordinatorError::NotBegun),
+        Ok(_) = shutdown.wait_for(|count| *count > 0) => Err(CoordinatorError::NotStarted),
         loaded = loading => {
             loaded.map_err(|error| CoordinatorError::Other(format!("loading: {error}")))?
         }
@@ -125,7 +125,7 @@ pub(crate) async fn run_unless_stopped<T: Send + 'static>(
 }
 
 /// Returns a function that prefixes a model error with `model.source`.
-pub(crate) fn unopened(config: &RunConfig) -> impl Fn(ModelError) -> CoordinatorError {
+pub(crate) fn model_error(config: &RunConfig) -> impl Fn(ModelError) -> CoordinatorError {
     |error| CoordinatorError::Other(format!("model {}: {error}", config.model.source))
 }
 
@@ -137,7 +137,7 @@ pub(crate) struct PreparedRun {
     pub(crate) fingerprint: String,
     pub(crate) text: TextModel,
     pub(crate) data: Dataset,
-    pub(crate) examples: SftSchedule,
+    pub(crate) sft_schedule: SftSchedule,
     /// The adapters to evaluate. This is empty for training, where the learner produces the
     /// policies.
     pub(crate) fixed_policies: Vec<FixedPolicy>,
@@ -178,7 +178,7 @@ pub(crate) fn drive(
         plan::check_time(&prepared.config, &resumed)?;
         folder.create_dirs(&prepared.config)?;
         messages::forget_failure(folder.path());
-        keep_for_the_page(&prepared, &folder)?;
+        write_dashboard_files(&prepared, &folder)?;
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
         let config = &prepared.config;
@@ -216,7 +216,7 @@ pub(crate) fn drive(
         supervisor.expect_end();
         let uploader = event_loop.uploader.take();
         let end = event_loop.end(outcome, &folder, &mut received);
-        let summary = while_unread(&mut arrivals, end).await;
+        let summary = drain_until(&mut arrivals, end).await;
         // If the channel were dropped earlier, a process that is still sending would get an error
         // instead of the stop command.
         drop(arrivals);
@@ -270,7 +270,7 @@ async fn close<T>(mut server: JoinHandle<T>) {
 }
 
 /// Awaits `end` while discarding incoming messages, which would otherwise block their senders.
-async fn while_unread<A, T>(arrivals: &mut mpsc::Receiver<A>, end: impl Future<Output = T>) -> T {
+async fn drain_until<A, T>(arrivals: &mut mpsc::Receiver<A>, end: impl Future<Output = T>) -> T {
     let unread = async {
         while arrivals.recv().await.is_some() {}
         pending().await
@@ -284,7 +284,10 @@ async fn while_unread<A, T>(arrivals: &mut mpsc::Receiver<A>, end: impl Future<O
 
 /// Writes the tokenizer and a dataset summary to the run directory, so that the dashboard can show
 /// the run on a machine that doesn't have the model.
-fn keep_for_the_page(prepared: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
+fn write_dashboard_files(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+) -> Result<(), CoordinatorError> {
     if !prepared.trains() {
         return Ok(());
     }
@@ -292,7 +295,7 @@ fn keep_for_the_page(prepared: &PreparedRun, folder: &RunFolder) -> Result<(), C
         .text
         .tokenizer
         .to_json()
-        .map_err(unopened(&prepared.config))?;
+        .map_err(model_error(&prepared.config))?;
     folder.replace(TOKENIZER_FILE, &json)?;
     folder.replace(DATASET_SUMMARY_FILE, &prepared.data.summary())?;
     Ok(())
@@ -346,7 +349,7 @@ fn open_adapters(
     results: mpsc::UnboundedSender<TaskResult>,
 ) -> Result<AdapterDir, CoordinatorError> {
     let config = &prepared.config;
-    let source: ModelSource = config.model.source.parse().map_err(unopened(config))?;
+    let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
     let keep = RetentionPolicy {
         every: config.run.keep_every,
         last: config.run.keep_last,

@@ -26,7 +26,7 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
     let text = &prepared.text;
     let vocabulary = text.config.vocab_size;
     let positions = text.config.max_positions;
-    let unfit = |key, message: String| Err(CoordinatorError::of_key(key, &message));
+    let unfit = |key, message: String| Err(CoordinatorError::for_key(key, &message));
     let stops = config.sampling_params(&text.stop_token_ids).stop_token_ids;
     if let Some(id) = stops.iter().find(|&&id| id as usize >= vocabulary) {
         let message = format!("{id} is outside the model's vocabulary of {vocabulary} tokens");
@@ -77,7 +77,7 @@ pub(super) fn check_time(
                  continue",
                 gone / 3600.0
             );
-            Err(CoordinatorError::of_key(key, &message))
+            Err(CoordinatorError::for_key(key, &message))
         }
         _ => Ok(()),
     }
@@ -105,7 +105,7 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
     let fixed = prepared.fixed_policies.iter();
     SchedulerPlan {
         steps: config.run.steps,
-        offline_sft_steps: prepared.examples.len() as u64,
+        offline_sft_steps: prepared.sft_schedule.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
         eval_examples: config.eval_examples() as u32,

@@ -98,7 +98,7 @@ impl Prompts {
         prompt
     }
 
-    pub(super) fn of_groups(&mut self, groups: &[Group]) -> Vec<Arc<Prompt>> {
+    pub(super) fn for_groups(&mut self, groups: &[Group]) -> Vec<Arc<Prompt>> {
         let prompts = groups
             .iter()
             .map(|group| self.get(group.first()?.id().group));

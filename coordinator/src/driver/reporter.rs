@@ -41,7 +41,7 @@ pub(super) struct Reporter {
     status: watch::Sender<Arc<v1::RunStatus>>,
     events: UnboundedSender<RunEvent>,
     /// This is `None` unless `run.trackers` includes TensorBoard.
-    curves: Option<EventFile>,
+    tensorboard: Option<EventFile>,
     /// The most recent steps, oldest first.
     tail: Vec<v1::StepRecord>,
     evals: Vec<v1::EvalRecord>,
@@ -81,7 +81,7 @@ impl Reporter {
             shared,
             status,
             events,
-            curves,
+            tensorboard: curves,
             tail: resumed.tail,
             evals: resumed.evals,
             started,
@@ -160,7 +160,7 @@ impl Reporter {
             self.tail.remove(0);
         }
         self.tail.push(record.clone());
-        if let Some(curves) = &self.curves {
+        if let Some(curves) = &self.tensorboard {
             curves.step(&record);
         }
         let record = Box::new(record);
@@ -187,7 +187,7 @@ impl Reporter {
             record.seconds = (counters.elapsed_seconds - before).max(0.0);
         }
         self.evals.push(record.clone());
-        if let Some(curves) = &self.curves {
+        if let Some(curves) = &self.tensorboard {
             curves.eval(&record);
         }
         let write = JournalWrite::Eval(Box::new(record.clone()), counters);
@@ -198,7 +198,7 @@ impl Reporter {
     pub(super) fn roll_back(&mut self, step: u64) {
         self.tail.retain(|record| record.step <= step);
         self.evals.retain(|record| record.step < step);
-        if let Some(curves) = &self.curves {
+        if let Some(curves) = &self.tensorboard {
             curves.roll_back(step);
         }
     }
@@ -319,7 +319,7 @@ impl Reporter {
         let before = evaluation(0);
         let after = if steps > 0 { evaluation(steps) } else { None };
         RunSummary {
-            problems: self.evals.last().map_or(0, |record| record.problems),
+            eval_examples: self.evals.last().map_or(0, |record| record.problems),
             accuracy_before: before.map(accuracy_of),
             accuracy_after: after.map(accuracy_of),
             reward_before: before.and_then(reward_of),
@@ -338,7 +338,7 @@ impl Reporter {
     }
 
     pub(super) async fn close(&mut self) {
-        if let Some(curves) = self.curves.take() {
+        if let Some(curves) = self.tensorboard.take() {
             curves.close().await;
         }
     }

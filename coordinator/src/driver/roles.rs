@@ -85,7 +85,7 @@ impl Roles {
             outbox.finish(to_worker(ToWorker::Stop(WorkerStop { reason, over })));
         } else if let Some(outbox) = self.learners.remove(&stream) {
             if self.keep_workers {
-                outbox.put_off("the run hasn't begun");
+                outbox.close_for_retry("the run hasn't begun");
             } else {
                 outbox.finish(to_learner(ToLearner::Stop(LearnerStop { reason, over })));
             }
@@ -97,7 +97,7 @@ impl Roles {
     pub(super) fn stop_all(&mut self, reason: &str, over: bool) {
         for outbox in take(&mut self.workers).into_values() {
             if self.keep_workers {
-                outbox.put_off("the training run is starting; reconnect to join it");
+                outbox.close_for_retry("the training run is starting; reconnect to join it");
             } else {
                 let reason = reason.to_owned();
                 outbox.finish(to_worker(ToWorker::Stop(WorkerStop { reason, over })));

@@ -66,7 +66,7 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
                 store.place(),
                 folder.display()
             );
-            return Err(CoordinatorError::of_key("run.store", &message));
+            return Err(CoordinatorError::for_key("run.store", &message));
         }
         if here.steps_done()? >= state.step {
             return Ok(());
@@ -233,7 +233,7 @@ impl UploadTask {
         let folder = self.folder.clone();
         let stage = self.folder.join(STAGING);
         let place = stage.clone();
-        let staged = platform::run_blocking(move || freeze(&folder, &place)).await;
+        let staged = platform::run_blocking(move || take_snapshot(&folder, &place)).await;
         let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
         let saved = self.saver.save(&stage, &self.run_id, steps).await;
         let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.
@@ -243,7 +243,7 @@ impl UploadTask {
 
 /// Takes an immutable snapshot of the run directory, made of hard links and a copy of the journal.
 /// Returns the number of steps in the snapshot.
-fn freeze(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
+fn take_snapshot(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
     // Link the files before copying the journal, because the learner can only resume from a
     // checkpoint that is at most one step ahead of the journal.
     link_run_files(folder, stage).map_err(|source| FolderError::file(stage, &source))?;

@@ -121,7 +121,7 @@ impl Measurement {
             fingerprint: self.fingerprint.clone(),
             text: text.clone(),
             data: self.data.clone(),
-            examples: Vec::new(),
+            sft_schedule: Vec::new(),
             discard_previous: !begun,
             keep_workers: workers.run_follows,
             saver: None,
@@ -146,10 +146,10 @@ impl Measurement {
         let outcome = tokio::select! {
             biased;
             outcome = drive(prepared, folder, Instant::now(), events, stops) => outcome,
-            () = meanwhile => Err(CoordinatorError::NotBegun),
+            () = meanwhile => Err(CoordinatorError::NotStarted),
         };
         outcome.map_err(|error| match error {
-            CoordinatorError::Interrupted(_) => CoordinatorError::NotBegun,
+            CoordinatorError::Interrupted(_) => CoordinatorError::NotStarted,
             error => error,
         })?;
         self.done()?.ok_or_else(|| {
@@ -213,7 +213,7 @@ fn config(
 /// Represents the base model as a policy with a no-op adapter.
 fn base(config: &RunConfig, text: &TextModel) -> Result<FixedPolicy, CoordinatorError> {
     let bytes = adapters::base(&LoraConfig::from(&config.lora), &text.config);
-    let bytes = bytes.map_err(crate::driver::unopened(config))?;
+    let bytes = bytes.map_err(crate::driver::model_error(config))?;
     let (step, digest) = (ROUND, sha256(&bytes));
     Ok(FixedPolicy {
         version: Version { step, digest },

@@ -44,7 +44,7 @@ use toml::{Table, Value};
 
 use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, check_evaluation_gpus, drive,
-    run_unless_stopped, unopened,
+    model_error, run_unless_stopped,
 };
 
 pub use self::{
@@ -250,8 +250,8 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
 fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     let run = &options.config;
     let found = find_suites(options)?;
-    let source: ModelSource = run.model.source.parse().map_err(unopened(run))?;
-    let mut text = tina_model::open_text(&source).map_err(unopened(run))?;
+    let source: ModelSource = run.model.source.parse().map_err(model_error(run))?;
+    let mut text = tina_model::open_text(&source).map_err(model_error(run))?;
     let lora = LoraConfig::from(&run.lora);
     let adapters = adapters::find(&options.adapters, &run.run_dir(), &lora, &text.config)?;
     let (names, fixed_policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
@@ -302,7 +302,7 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
         fingerprint,
         text,
         data,
-        examples: Vec::new(),
+        sft_schedule: Vec::new(),
         fixed_policies,
         discard_previous: false,
         keep_workers: false,

@@ -103,7 +103,7 @@ pub async fn try_out(
     let (text, data) = run_unless_stopped(&mut shutdown, load).await?;
     fill_unset(&mut config, &text, &data);
     if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
-        return Err(CoordinatorError::of_key("reward", &message));
+        return Err(CoordinatorError::for_key("reward", &message));
     }
     let (measurement, _) = measurement(&config, &data);
     if measurement.done()?.is_none() {

@@ -55,7 +55,7 @@ impl<C> Outbox<C> {
     }
 
     /// Closes the stream of a peer that connected too early. The peer will reconnect.
-    pub fn put_off(self, reason: &str) {
+    pub fn close_for_retry(self, reason: &str) {
         let _ = self.commands.try_send(Err(Status::unavailable(reason)));
         self.open.cancel();
     }

@@ -31,7 +31,7 @@ impl EventLoop {
             Command::SendAdapter(stream, version, gpu_links) => {
                 let version = Some(version.to_wire());
                 let send = v1::SendAdapter { version, gpu_links };
-                self.tell_learner(stream, ToLearner::SendAdapter(send));
+                self.send_to_learner(stream, ToLearner::SendAdapter(send));
             }
             Command::Sample(stream, assignment) => self.sample(stream, &assignment),
             Command::Cancel(stream, group, sample_indices) => {
@@ -39,14 +39,14 @@ impl EventLoop {
                     group_id: group.to_wire(),
                     sample_indices,
                 };
-                self.tell_worker(stream, ToWorker::Cancel(cancel));
+                self.send_to_worker(stream, ToWorker::Cancel(cancel));
             }
             Command::Ack(stream, id) => {
                 let ack = v1::CompletionAck {
                     group_id: id.group.to_wire(),
                     sample_index: id.index,
                 };
-                self.tell_worker(stream, ToWorker::CompletionAck(ack));
+                self.send_to_worker(stream, ToWorker::CompletionAck(ack));
             }
             Command::Close(stream, reason) => self.roles.close(stream, &reason),
             Command::Stop(stream, reason) => self.roles.stop(stream, reason),
@@ -76,12 +76,12 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn tell_worker(&mut self, stream: StreamId, command: ToWorker) {
+    pub(super) fn send_to_worker(&mut self, stream: StreamId, command: ToWorker) {
         let lost = self.roles.send_to_worker(stream, command);
         self.pending.extend(lost);
     }
 
-    fn tell_learner(&mut self, stream: StreamId, command: ToLearner) {
+    fn send_to_learner(&mut self, stream: StreamId, command: ToLearner) {
         let lost = self.roles.send_to_learner(stream, command);
         self.pending.extend(lost);
     }
@@ -97,7 +97,7 @@ impl EventLoop {
             bytes: held.map_or(0, |bytes| bytes.len() as u64),
             by_gpu_link,
         };
-        self.tell_worker(stream, ToWorker::LoadAdapter(load));
+        self.send_to_worker(stream, ToWorker::LoadAdapter(load));
     }
 
     fn welcome_learner(&mut self, stream: StreamId, resume: Option<Version>) {
@@ -106,17 +106,17 @@ impl EventLoop {
             resume: resume.map(Version::to_wire),
             heartbeat_ms: self.shared.heartbeat_ms,
         };
-        self.tell_learner(stream, ToLearner::Welcome(welcome));
+        self.send_to_learner(stream, ToLearner::Welcome(welcome));
     }
 
     /// Sends a sampling request to a worker. Episodes need one request per model call.
     fn sample(&mut self, stream: StreamId, assignment: &Assignment) {
         if let Some(episodes) = &self.episodes {
             for sample in episodes.samples(assignment) {
-                self.tell_worker(stream, ToWorker::Sample(sample));
+                self.send_to_worker(stream, ToWorker::Sample(sample));
             }
         } else if let Some(sample) = self.prompts.sample(assignment) {
-            self.tell_worker(stream, ToWorker::Sample(sample));
+            self.send_to_worker(stream, ToWorker::Sample(sample));
         } else {
             self.fail(format!("{:?} has no prompt", assignment.group));
         }
@@ -152,9 +152,9 @@ impl EventLoop {
         )));
         done.groups = match take(&mut self.in_training) {
             (step, groups) if step == done.record.step => groups,
-            _ => self.finish(done.groups),
+            _ => self.apply_group_rewards(done.groups),
         };
-        let prompts = self.prompts.of_groups(&done.groups);
+        let prompts = self.prompts.for_groups(&done.groups);
         self.reporter.record_step(done, &prompts, &self.scheduler);
         self.save_run();
         match self.reporter.without_signal() {
@@ -173,8 +173,8 @@ impl EventLoop {
     }
 
     fn record_eval(&mut self, mut done: EvalDone) {
-        done.groups = self.finish(done.groups);
-        let prompts = self.prompts.of_groups(&done.groups);
+        done.groups = self.apply_group_rewards(done.groups);
+        let prompts = self.prompts.for_groups(&done.groups);
         self.reporter.record_eval(&done, &prompts, &self.scheduler);
         if let Some(step) = self.reporter.best_step() {
             self.policies.change(AdapterChange::SetBest(step));
@@ -222,7 +222,7 @@ impl EventLoop {
             self.start_ranking(stream, version, groups);
             return;
         }
-        let finished = self.finish(groups);
+        let finished = self.apply_group_rewards(groups);
         self.send_batch(stream, version, &finished);
         self.in_training = (version.step + 1, finished);
     }
@@ -252,7 +252,7 @@ impl EventLoop {
 
     /// Computes the group-level rewards and writes them to the journal. The per-completion rewards
     /// are already journaled, so a resumed run gets the same result.
-    fn finish(&self, groups: Vec<Group>) -> Vec<Group> {
+    fn apply_group_rewards(&self, groups: Vec<Group>) -> Vec<Group> {
         let (groups, finished) = self.scorer.finish_round(groups);
         if !finished.is_empty() {
             self.write(JournalWrite::Rewards(finished));
@@ -277,13 +277,13 @@ impl EventLoop {
 
     /// Builds the training batch for the step after `version`. In an SFT step, each prompt has one
     /// SFT example instead of sampled completions.
-    fn to_train(
+    fn training_batch(
         &self,
         version: Version,
         groups: &[Group],
     ) -> Vec<(GroupId, Vec<v1::TrainingCompletion>)> {
         let round = RoundId::train(version.step + 1);
-        if let Some(examples) = self.examples.get(version.step as usize) {
+        if let Some(examples) = self.sft_schedule.get(version.step as usize) {
             let mut batch = Vec::new();
             for (number, example) in (0..).zip(examples) {
                 let group = round.group(number);
@@ -316,13 +316,13 @@ impl EventLoop {
     fn send_batch(&mut self, stream: StreamId, version: Version, groups: &[Group]) {
         let all = groups.iter().flatten();
         let known: BTreeSet<&Version> = all.flat_map(|scored| scored.versions()).collect();
-        let batch = self.to_train(version, groups);
+        let batch = self.training_batch(version, groups);
         let begin = v1::BeginStep {
             version: Some(version.to_wire()),
             groups: batch.len() as u32,
             known: known.into_iter().map(|version| version.to_wire()).collect(),
         };
-        self.tell_learner(stream, ToLearner::BeginStep(begin));
+        self.send_to_learner(stream, ToLearner::BeginStep(begin));
         for (group, completions) in batch {
             // Episodes carry their own prompts.
             let mut sampled = completions.iter().flat_map(|one| &one.completion);
@@ -337,10 +337,10 @@ impl EventLoop {
                 prompt_tokens: prompt.map_or_else(Vec::new, |prompt| prompt.tokens.clone()),
                 completions,
             };
-            self.tell_learner(stream, ToLearner::Group(message));
+            self.send_to_learner(stream, ToLearner::Group(message));
         }
         let step = version.step + 1;
-        self.tell_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
+        self.send_to_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
     }
 
     pub(super) fn score(&mut self) {
