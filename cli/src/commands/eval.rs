@@ -8,7 +8,7 @@ use std::{
 };
 
 use tina_coordinator::{
-    evaluation::{BASE, Evaluated, EvaluationOptions, HELD_OUT, PromptStyle, evaluate},
+    evaluation::{BASE, EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, evaluate},
     load_config, load_run_config,
 };
 use tina_run_state::folder::CONFIG_FILE;
@@ -153,12 +153,15 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         limit: args.limit,
         out: args.out.clone(),
         launch,
-        keeps_problems: false,
+        keeps_examples: false,
     })
 }
 
 /// Evaluates the remote model. A shutdown signal cancels the evaluation.
-async fn ask(baseline: Baseline, evaluated: Evaluated) -> Result<Vec<against::Results>, Failure> {
+async fn ask(
+    baseline: Baseline,
+    evaluated: EvaluationResult,
+) -> Result<Vec<against::Results>, Failure> {
     eprintln!("evaluating the remote model (--against)");
     tokio::select! {
         results = tokio::task::spawn_blocking(move || baseline.ask(&evaluated)) => Ok(results??),
@@ -169,7 +172,7 @@ async fn ask(baseline: Baseline, evaluated: Evaluated) -> Result<Vec<against::Re
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = options(args)?;
     let baseline = Baseline::of(&args.against, &options.config, options.own_rewards)?;
-    options.keeps_problems = baseline.is_some();
+    options.keeps_examples = baseline.is_some();
     let names = Arc::new(OnceLock::new());
     let view = run::View::of_evaluation(args.json, names.clone(), options.launch);
     let plan = |adapters: &[String]| drop(names.set(adapters.to_vec()));

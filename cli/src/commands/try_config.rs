@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use tina_coordinator::{
-    evaluation::{Advice, Trial, TrialOptions, TriedAnswer, try_out},
+    evaluation::{Advice, Trial, TrialCompletion, TrialOptions, try_out},
     load_config,
 };
 use tina_data::instruction::capitalized;
@@ -105,7 +105,7 @@ fn answers(trial: &Trial) -> Vec<Shown> {
     let questions = questions(&prompts.collect::<Vec<_>>());
     let mut left: Vec<_> = trial.problems.iter().zip(questions).collect();
     let mut shown = Vec::new();
-    let mut take = |count: usize, fits: &dyn Fn(&TriedAnswer) -> bool| {
+    let mut take = |count: usize, fits: &dyn Fn(&TrialCompletion) -> bool| {
         for _ in 0..count.min(SHOWN - shown.len()) {
             let found = left.iter().enumerate().find_map(|(at, (example, _))| {
                 let answer = example.answers.iter().find(|answer| fits(answer))?;

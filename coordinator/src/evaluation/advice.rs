@@ -37,7 +37,7 @@ pub struct Advice {
 
 /// Describes the dataset's reference answers, which determines whether SFT on them would help.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct GivenAnswers {
+pub(super) struct ReferenceProfile {
     pub(super) kind: AnswerKind,
     /// Whether the inputs are explicit questions, as opposed to bare texts that need an
     /// instruction.
@@ -48,25 +48,25 @@ pub(super) struct GivenAnswers {
 
 /// Measurements of the base model before training. Fractions are over all completions.
 #[derive(Clone, Debug)]
-pub(super) struct Findings {
-    pub(super) right: f64,
+pub(super) struct TrialMetrics {
+    pub(super) accuracy: f64,
     /// The fraction of completions that are both incorrect and truncated.
-    pub(super) cut_off: f64,
+    pub(super) truncated: f64,
     pub(super) unreadable: f64,
     /// The fraction of groups with a nonzero advantage. The next field is the same for twice the
     /// group size.
     pub(super) signal: f64,
     pub(super) signal_if_doubled: f64,
     /// The length of the longest reference answer, in tokens.
-    pub(super) longest_gold: u32,
-    pub(super) given: GivenAnswers,
-    pub(super) judge: Option<Verifier>,
+    pub(super) longest_reference: u32,
+    pub(super) references: ReferenceProfile,
+    pub(super) verifier: Option<Verifier>,
     /// Whether the model is too small to benefit from step-by-step reasoning.
     pub(super) is_small: bool,
 }
 
-impl GivenAnswers {
-    pub(super) fn of(prompts: &[Arc<Prompt>]) -> Self {
+impl ReferenceProfile {
+    pub(super) fn from_prompts(prompts: &[Arc<Prompt>]) -> Self {
         let has_solution = |prompt: &Arc<Prompt>| {
             let mut marks = ["####", "\\boxed"].into_iter();
             marks.any(|mark| prompt.reference.text().contains(mark))
@@ -92,7 +92,7 @@ impl GivenAnswers {
 
     /// Whether SFT on these answers teaches the task. Final answers that require reasoning only
     /// teach the model to guess.
-    fn teach(&self) -> bool {
+    fn suits_sft(&self) -> bool {
         let are_words = matches!(
             self.kind,
             AnswerKind::Labels(_) | AnswerKind::Extract | AnswerKind::Words | AnswerKind::Calls
@@ -120,16 +120,16 @@ impl Advice {
 }
 
 /// Returns the first advice that applies, checking the most helpful kinds first.
-pub(super) fn advise(config: &RunConfig, found: &Findings) -> Advice {
+pub(super) fn advise(config: &RunConfig, found: &TrialMetrics) -> Advice {
     if let Some(advice) = advise_on_answers(config, found) {
         return advice;
     }
     if found.signal >= MANY {
         return Advice::fine("enough groups have a nonzero advantage for RL to make progress");
     }
-    if found.cut_off >= MANY {
+    if found.truncated >= MANY {
         let value = (2 * config.max_tokens()).to_string();
-        let cut_off = percent(found.cut_off);
+        let cut_off = percent(found.truncated);
         let reason = format!(
             "{cut_off} of the completions are truncated before reaching a \
             correct answer"
@@ -154,18 +154,18 @@ pub(super) fn advise(config: &RunConfig, found: &Findings) -> Advice {
 
 /// Advises on a model that already solves the task, can't fit the reference answers into the token
 /// limit, or doesn't know the answer format.
-fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
-    let (right, longest) = (percent(found.right), found.longest_gold);
-    if found.right >= SOLVED {
+fn advise_on_answers(config: &RunConfig, found: &TrialMetrics) -> Option<Advice> {
+    let (right, longest) = (percent(found.accuracy), found.longest_reference);
+    if found.accuracy >= SOLVED {
         let reason = format!(
             "accuracy is already {right}, so there is little left to learn. Use harder examples"
         );
         return Some(Advice::change("data.source", None, reason));
     }
-    let is_rarely_right = found.right < 0.5;
-    let learns_from_them = is_rarely_right && found.given.teach();
+    let is_rarely_right = found.accuracy < 0.5;
+    let learns_from_them = is_rarely_right && found.references.suits_sft();
     // The comparison is `>=` because the stop token needs one more position.
-    if longest >= config.max_tokens() && (learns_from_them || !found.given.have_solutions) {
+    if longest >= config.max_tokens() && (learns_from_them || !found.references.have_solutions) {
         let reason = format!(
             "reference answers have up to {longest} tokens, so the longest would be \
                 truncated"
@@ -174,15 +174,15 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
         return Some(Advice::change("sampling.max_tokens", value, reason));
     }
     if learns_from_them {
-        return Some(advise_on_warmup(config, found));
+        return Some(advise_on_sft(config, found));
     }
     let is_unclear = found.unreadable >= MANY || is_rarely_right;
-    if !is_unclear || has_instruction(config, found.judge) {
+    if !is_unclear || has_instruction(config, found.verifier) {
         return None;
     }
     let reason = format!(
         "{}, and the prompt doesn't specify the answer format",
-        few_are_right(found)
+        low_accuracy_text(found)
     );
     let template = &config.data.prompt_template;
     // A JSON string is also a valid TOML string, including its escaped line breaks.
@@ -191,15 +191,15 @@ fn advise_on_answers(config: &RunConfig, found: &Findings) -> Option<Advice> {
     Some(Advice::change("data.prompt_template", value, reason))
 }
 
-fn few_are_right(found: &Findings) -> String {
-    match found.right {
+fn low_accuracy_text(found: &TrialMetrics) -> String {
+    match found.accuracy {
         0.0 => "no completion is correct".to_owned(),
         right => format!("accuracy is only {}", percent(right)),
     }
 }
 
 /// Advises on a model with low accuracy whose dataset has reference answers suitable for SFT.
-fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
+fn advise_on_sft(config: &RunConfig, found: &TrialMetrics) -> Advice {
     if config.sft.steps > 0 {
         return Advice::fine(
             "the run starts with SFT on the reference answers (sft.steps), which teaches the \
@@ -210,9 +210,9 @@ fn advise_on_warmup(config: &RunConfig, found: &Findings) -> Advice {
         "{}, and RL only reinforces what the model already samples. Start with SFT on the \
          dataset's reference answers, which teaches labels, extraction and wording, but not \
          reasoning",
-        few_are_right(found)
+        low_accuracy_text(found)
     );
-    let labels = match &found.given.kind {
+    let labels = match &found.references.kind {
         AnswerKind::Labels(labels) => labels.len() as u64,
         _ => 0,
     };
@@ -242,14 +242,14 @@ fn has_instruction(config: &RunConfig, judge: Option<Verifier>) -> bool {
     }
 }
 
-fn instruction(config: &RunConfig, found: &Findings) -> String {
-    let subject = if found.given.are_asked_for {
+fn instruction(config: &RunConfig, found: &TrialMetrics) -> String {
+    let subject = if found.references.are_asked_for {
         None
     } else {
         subject(&config.data.answer_field)
     };
-    match &found.given.kind {
-        _ if found.judge == Some(Verifier::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
+    match &found.references.kind {
+        _ if found.verifier == Some(Verifier::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
         // A reward program may score something other than code, so keep the instruction generic.
         AnswerKind::Code => "Give only the answer.".to_owned(),
         kind => instruction::instruction(kind, subject.as_deref(), !found.is_small),
@@ -280,23 +280,23 @@ mod tests {
         let all = |one: &dyn Fn(usize) -> (String, String)| {
             let examples = (0..40).map(one);
             let examples = examples.map(|(text, reference)| prompt(&text, &reference));
-            GivenAnswers::of(&examples.collect::<Vec<_>>())
+            ReferenceProfile::from_prompts(&examples.collect::<Vec<_>>())
         };
-        let labels = |given: &GivenAnswers| match &given.kind {
+        let labels = |given: &ReferenceProfile| match &given.kind {
             AnswerKind::Labels(labels) => labels.len(),
             _ => 0,
         };
         let colours = ["red", "green", "blue"];
         let colours = all(&|i| (format!("Which one, {i}?"), colours[i % 3].to_owned()));
-        assert!(labels(&colours) == 3 && colours.teach());
+        assert!(labels(&colours) == 3 && colours.suits_sft());
         let stars = all(&|i| (format!("Film {i} was good."), (1 + i % 4).to_string()));
         assert_eq!(labels(&stars), 4);
         let digits = all(&|i| (format!("What is {i} - {}?", i - i % 8), (i % 8).to_string()));
-        assert!(digits.kind == AnswerKind::Number && !digits.teach());
+        assert!(digits.kind == AnswerKind::Number && !digits.suits_sft());
         let totals = all(&|i| (format!("Tea 2.5\nTotal: 1{i}.5 EUR"), format!("€1{i}.5")));
-        assert!(totals.kind == AnswerKind::Extract && totals.teach());
+        assert!(totals.kind == AnswerKind::Extract && totals.suits_sft());
         let commands = all(&|i| (format!("Delete file {i}"), format!("rm -- file-{i}.txt")));
-        assert!(commands.kind == AnswerKind::Words && commands.teach());
+        assert!(commands.kind == AnswerKind::Words && commands.suits_sft());
         let queries = all(&|i| {
             (
                 format!("Rows above {i}"),
@@ -305,15 +305,15 @@ mod tests {
         });
         assert!(queries.kind == AnswerKind::Words);
         let roots = all(&|i| (format!("Solve x^2 = {i}."), format!("\\pm\\sqrt{{{i}}}")));
-        assert!(roots.kind == AnswerKind::Formula && !roots.teach());
+        assert!(roots.kind == AnswerKind::Formula && !roots.suits_sft());
         let solved = all(&|i| (format!("{i} and 1?"), format!("{i} + 1\n#### {}", i + 1)));
-        assert!(solved.have_solutions && solved.teach());
+        assert!(solved.have_solutions && solved.suits_sft());
         let unknown = all(&|i| (format!("Write poem {i}."), String::new()));
-        assert!(!unknown.teach());
+        assert!(!unknown.suits_sft());
     }
 
-    fn given(kind: AnswerKind) -> GivenAnswers {
-        GivenAnswers {
+    fn given(kind: AnswerKind) -> ReferenceProfile {
+        ReferenceProfile {
             kind,
             are_asked_for: true,
             have_solutions: false,
@@ -333,26 +333,26 @@ mod tests {
             config(""),
             config("prompt_template = \"{question} Be short.\""),
         );
-        let found = Findings {
-            right: 0.1,
-            cut_off: 0.6,
+        let found = TrialMetrics {
+            accuracy: 0.1,
+            truncated: 0.6,
             unreadable: 0.1,
             signal: 0.2,
             signal_if_doubled: 0.35,
-            longest_gold: 6,
-            given: given(AnswerKind::Number),
-            judge: Some(Verifier::General),
+            longest_reference: 6,
+            references: given(AnswerKind::Number),
+            verifier: Some(Verifier::General),
             is_small: true,
         };
-        let with = |change: &dyn Fn(&mut Findings)| {
+        let with = |change: &dyn Fn(&mut TrialMetrics)| {
             let mut found = found.clone();
             change(&mut found);
             found
         };
-        let of = |kind: AnswerKind| with(&|f| f.given = given(kind.clone()));
+        let of = |kind: AnswerKind| with(&|f| f.references = given(kind.clone()));
         let template = r#""{question}\nAnswer with a number only.""#;
         let labels = AnswerKind::Labels((0..77).map(|label| label.to_string()).collect());
-        let boxed = with(&|f| (f.unreadable, f.judge) = (0.9, Some(Verifier::Boxed)));
+        let boxed = with(&|f| (f.unreadable, f.verifier) = (0.9, Some(Verifier::Boxed)));
         let boxes = r#""{question} Be short.\nPut the answer into \\boxed{{}}.""#;
         for (config, found, key, value) in [
             (&told, boxed, "data.prompt_template", boxes),
@@ -363,21 +363,21 @@ mod tests {
             (&told, of(labels), "sft.steps", "97"),
             (
                 &told,
-                with(&|f| f.longest_gold = 30),
+                with(&|f| f.longest_reference = 30),
                 "sampling.max_tokens",
                 "60",
             ),
-            (&plain, with(&|f| f.right = 0.95), "data.source", ""),
+            (&plain, with(&|f| f.accuracy = 0.95), "data.source", ""),
             (&told, with(&|f| f.signal = 0.5), "", ""),
             (
                 &told,
-                with(&|f| f.cut_off = 0.0),
+                with(&|f| f.truncated = 0.0),
                 "algorithm.completions_per_prompt",
                 "16",
             ),
             (
                 &told,
-                with(&|f| (f.cut_off, f.signal_if_doubled) = (0.0, 0.25)),
+                with(&|f| (f.truncated, f.signal_if_doubled) = (0.0, 0.25)),
                 "model.source",
                 "",
             ),

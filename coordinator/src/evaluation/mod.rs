@@ -50,9 +50,9 @@ use crate::driver::{
 pub use self::{
     adapters::{BASE, folder as adapter_folder},
     advice::Advice,
-    report::{AdapterReport, Change, EvaluationReport, SuiteReport},
+    report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport},
     suites::{HELD_OUT, PromptStyle},
-    trial::{Trial, TrialExample, TrialOptions, TriedAnswer, try_out},
+    trial::{Trial, TrialCompletion, TrialExample, TrialOptions, try_out},
 };
 
 /// The file names of the report in the evaluation directory.
@@ -93,8 +93,8 @@ pub struct EvaluationOptions {
     pub out: Option<PathBuf>,
     /// Whether to start the local workers listed in the config.
     pub launch: bool,
-    /// Whether to fill in [`Evaluated::examples`].
-    pub keeps_problems: bool,
+    /// Whether to fill in [`EvaluationResult::examples`].
+    pub keeps_examples: bool,
 }
 
 /// The examples of a suite, kept for evaluating another model on them.
@@ -102,23 +102,23 @@ pub struct EvaluationOptions {
 pub struct SuiteExamples {
     pub name: String,
     /// Each example with its system message.
-    pub problems: Vec<(Example, Option<String>)>,
+    pub examples: Vec<(Example, Option<String>)>,
     /// The reference answers of the training set. This is only filled in for the run's held-out
     /// suite.
-    pub answers: Vec<ReferenceAnswer>,
+    pub references: Vec<ReferenceAnswer>,
 }
 
-fn of_suite(name: &str, message: &str) -> CoordinatorError {
+fn suite_error(name: &str, message: &str) -> CoordinatorError {
     CoordinatorError::Other(format!("suite {name}: {message}"))
 }
 
 /// Creates an error for an invalid command-line option.
-fn of_option(option: &str, message: &str) -> CoordinatorError {
+fn option_error(option: &str, message: &str) -> CoordinatorError {
     CoordinatorError::Other(format!("--{option}: {message}"))
 }
 
 #[derive(Clone, Debug)]
-pub struct Evaluated {
+pub struct EvaluationResult {
     /// The results of the adapters whose evaluation has finished.
     pub report: EvaluationReport,
     /// The evaluation directory, which also contains the report files.
@@ -126,15 +126,15 @@ pub struct Evaluated {
     /// Whether the evaluation was stopped early. Repeating the command resumes it.
     pub stopped_early: bool,
     /// This is empty unless [`EvaluationOptions::keeps_examples`] is set.
-    pub problems: Vec<SuiteExamples>,
+    pub examples: Vec<SuiteExamples>,
 }
 
 /// An evaluation whose inputs have been loaded and validated.
-struct Loaded {
+struct LoadedEvaluation {
     prepared: PreparedRun,
-    asked: report::Asked,
+    spec: report::EvaluationSpec,
     notes: Vec<String>,
-    problems: Vec<SuiteExamples>,
+    examples: Vec<SuiteExamples>,
 }
 
 /// Runs an evaluation until it finishes, is stopped or fails, reusing the results of earlier
@@ -148,7 +148,7 @@ pub async fn evaluate(
     plan: impl FnOnce(&[String]),
     events: mpsc::UnboundedSender<RunEvent>,
     mut shutdown: watch::Receiver<u32>,
-) -> Result<Evaluated, CoordinatorError> {
+) -> Result<EvaluationResult, CoordinatorError> {
     let started = Instant::now();
     check(&options)?;
     // A finished evaluation needs no workers to be reported again, so defer the GPU check if one
@@ -163,7 +163,7 @@ pub async fn evaluate(
         options.config.model.source
     )));
     let loaded = run_unless_stopped(&mut shutdown, move || load(&options)).await?;
-    let (mut prepared, asked) = (loaded.prepared, loaded.asked);
+    let (mut prepared, asked) = (loaded.prepared, loaded.spec);
     for note in loaded.notes {
         let _ = events.send(RunEvent::Note(note));
     }
@@ -183,11 +183,11 @@ pub async fn evaluate(
     }
     let report = report::read(&folder.join(JOURNAL_FILE), &asked)?;
     report::write(&folder, &report)?;
-    Ok(Evaluated {
+    Ok(EvaluationResult {
         report,
         folder,
         stopped_early,
-        problems: loaded.problems,
+        examples: loaded.examples,
     })
 }
 
@@ -231,7 +231,7 @@ fn check(options: &EvaluationOptions) -> Result<(), CoordinatorError> {
     } else {
         return Ok(());
     };
-    Err(of_option(option, message))
+    Err(option_error(option, message))
 }
 
 fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, CoordinatorError> {
@@ -239,7 +239,7 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
     for wanted in &options.suites {
         let suite = suites::find(wanted, options.suite_dir.as_deref(), options.download)?;
         if found.iter().any(|other| other.name == suite.name) {
-            return Err(of_suite(&suite.name, "it is listed twice"));
+            return Err(suite_error(&suite.name, "it is listed twice"));
         }
         found.push(suite);
     }
@@ -247,7 +247,7 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
 }
 
 /// Loads and validates everything that doesn't need a worker. This function blocks.
-fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
+fn load(options: &EvaluationOptions) -> Result<LoadedEvaluation, CoordinatorError> {
     let run = &options.config;
     let found = find_suites(options)?;
     let source: ModelSource = run.model.source.parse().map_err(model_error(run))?;
@@ -274,7 +274,7 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
             "a prompt of {longest} tokens leaves no room for a completion in \
             the model's context of {room} tokens"
         );
-        return Err(of_option("suite", &message));
+        return Err(option_error("suite", &message));
     }
     let max_tokens = options.max_tokens.min(left);
     if max_tokens < options.max_tokens {
@@ -290,7 +290,7 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
     config.run.steps = names.len().saturating_sub(1) as u64;
     let config = Arc::new(config);
     let digests = fixed_policies.iter().map(|policy| policy.version.digest);
-    let asked = report::Asked {
+    let asked = report::EvaluationSpec {
         config: config.clone(),
         prompt: options.prompt,
         names,
@@ -309,11 +309,11 @@ fn load(options: &EvaluationOptions) -> Result<Loaded, CoordinatorError> {
         saver: None,
         launch: options.launch,
     };
-    Ok(Loaded {
+    Ok(LoadedEvaluation {
         prepared,
-        asked,
+        spec: asked,
         notes,
-        problems,
+        examples: problems,
     })
 }
 
@@ -336,10 +336,10 @@ fn read_suite(
             .map(|one| renderer.render_as(one, system.as_deref()));
         let prompts = prompts.collect::<Result<_, _>>()?;
         let problems = problems.into_iter().map(|one| (one, system.clone()));
-        let kept = options.keeps_problems.then(|| SuiteExamples {
+        let kept = options.keeps_examples.then(|| SuiteExamples {
             name,
-            problems: problems.collect(),
-            answers: Vec::new(),
+            examples: problems.collect(),
+            references: Vec::new(),
         });
         return Ok((prompts, kept));
     }
@@ -351,12 +351,12 @@ fn read_suite(
         .transpose()?;
     let data = Dataset::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
     let problems = options
-        .keeps_problems
+        .keeps_examples
         .then(|| data.held_out_examples(run, renderer, limit));
     let kept = problems.transpose()?.map(|problems| SuiteExamples {
         name,
-        problems,
-        answers: data
+        examples: problems,
+        references: data
             .train()
             .map(|prompt| prompt.reference.clone())
             .collect(),
@@ -382,7 +382,7 @@ fn prompts(
         problems.extend(kept);
         if rendered.is_empty() {
             let message = "it has no examples (data.held_out)";
-            return Err(of_suite(&suite.name, message));
+            return Err(suite_error(&suite.name, message));
         }
         let mut add = |name: String, grammar: &dyn Fn(&Prompt) -> String| {
             all.extend(rendered.iter().map(|prompt| Prompt {

@@ -61,7 +61,7 @@ pub struct AdapterReport {
 
 /// The improvement of an adapter over the first adapter, on the same examples.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Change {
+pub struct AccuracyChange {
     pub adapter: String,
     pub than: String,
     /// The name of the suite, or `all` for all suites pooled.
@@ -83,10 +83,10 @@ pub struct EvaluationReport {
     pub seed: u64,
     /// The adapters whose evaluation has finished, in the order in which the user named them.
     pub adapters: Vec<AdapterReport>,
-    pub changes: Vec<Change>,
+    pub changes: Vec<AccuracyChange>,
 }
 
-pub(super) struct Asked {
+pub(super) struct EvaluationSpec {
     pub(super) config: Arc<RunConfig>,
     pub(super) prompt: PromptStyle,
     /// The names of the adapters, and the digests of their files.
@@ -97,18 +97,21 @@ pub(super) struct Asked {
 }
 
 /// The results of one adapter on a suite.
-struct Suite {
+struct SuiteResults {
     name: String,
-    problems: Vec<Example>,
+    examples: Vec<ScoredExample>,
 }
 
 #[derive(Clone, Default)]
-struct Example {
+struct ScoredExample {
     reference: ReferenceAnswer,
     answers: Vec<EvalCompletion>,
 }
 
-pub(super) fn read(journal: &Path, asked: &Asked) -> Result<EvaluationReport, JournalError> {
+pub(super) fn read(
+    journal: &Path,
+    asked: &EvaluationSpec,
+) -> Result<EvaluationReport, JournalError> {
     let eval = &asked.config.eval;
     let mut report = EvaluationReport {
         model: asked.config.model.source.clone(),
@@ -125,14 +128,14 @@ pub(super) fn read(journal: &Path, asked: &Asked) -> Result<EvaluationReport, Jo
         return Ok(report);
     };
     let usd_per_second = asked.config.cost.usd_per_hour / 3600.0;
-    let mut first: Option<(&String, Vec<Suite>)> = None;
+    let mut first: Option<(&String, Vec<SuiteResults>)> = None;
     for record in reader.evals()? {
         let place = record.step as usize;
         let (Some(name), Some(digest)) = (asked.names.get(place), asked.digests.get(place)) else {
             continue;
         };
         let suites = suites(&reader, record.step, &asked.suites)?;
-        let tokens: u64 = suites.iter().map(Suite::tokens).sum();
+        let tokens: u64 = suites.iter().map(SuiteResults::tokens).sum();
         let seconds_per_token = record.seconds / tokens.max(1) as f64;
         let reports = suites
             .iter()
@@ -162,9 +165,9 @@ fn suites(
     reader: &JournalReader,
     step: u64,
     sizes: &[(String, usize)],
-) -> Result<Vec<Suite>, JournalError> {
+) -> Result<Vec<SuiteResults>, JournalError> {
     let count = sizes.iter().map(|(_, count)| count).sum();
-    let mut problems = vec![Example::default(); count];
+    let mut problems = vec![ScoredExample::default(); count];
     for prompt in reader.prompts(RoundId::eval(step))? {
         if let Some(problem) = problems.get_mut(prompt.group.number() as usize) {
             problem.reference = ReferenceAnswer::read(&prompt.reference);
@@ -176,16 +179,21 @@ fn suites(
         }
     }
     let mut problems = problems.into_iter();
-    let suite = |(name, count): &(String, usize)| Suite {
+    let suite = |(name, count): &(String, usize)| SuiteResults {
         name: name.clone(),
-        problems: problems.by_ref().take(*count).collect(),
+        examples: problems.by_ref().take(*count).collect(),
     };
     Ok(sizes.iter().map(suite).collect())
 }
 
-fn changes(adapter: &str, than: &str, after: &[Suite], before: &[Suite]) -> Vec<Change> {
+fn changes(
+    adapter: &str,
+    than: &str,
+    after: &[SuiteResults],
+    before: &[SuiteResults],
+) -> Vec<AccuracyChange> {
     let change = |suite: &str, after: &[Tally], before: &[Tally]| {
-        Some(Change {
+        Some(AccuracyChange {
             adapter: adapter.to_owned(),
             than: than.to_owned(),
             suite: suite.to_owned(),
@@ -193,19 +201,24 @@ fn changes(adapter: &str, than: &str, after: &[Suite], before: &[Suite]) -> Vec<
         })
     };
     let pairs = after.iter().zip(before);
-    let mut all: Vec<Change> = pairs
+    let mut all: Vec<AccuracyChange> = pairs
         .filter_map(|(after, before)| change(&after.name, &after.tallies(), &before.tallies()))
         .collect();
     if after.len() > 1 {
-        let tallies = |suites: &[Suite]| suites.iter().flat_map(Suite::tallies).collect::<Vec<_>>();
+        let tallies = |suites: &[SuiteResults]| {
+            suites
+                .iter()
+                .flat_map(SuiteResults::tallies)
+                .collect::<Vec<_>>()
+        };
         all.extend(change("all", &tallies(after), &tallies(before)));
     }
     all
 }
 
-impl Suite {
+impl SuiteResults {
     fn answers(&self) -> impl Iterator<Item = &EvalCompletion> {
-        self.problems.iter().flat_map(|problem| &problem.answers)
+        self.examples.iter().flat_map(|problem| &problem.answers)
     }
 
     fn tokens(&self) -> u64 {
@@ -213,16 +226,16 @@ impl Suite {
     }
 
     fn tallies(&self) -> Vec<Tally> {
-        let tally = |problem: &Example| {
+        let tally = |problem: &ScoredExample| {
             Tally::from_outcomes(problem.answers.iter().map(|answer| answer.correct))
         };
-        self.problems.iter().map(tally).collect()
+        self.examples.iter().map(tally).collect()
     }
 
     fn report(&self, seconds_per_token: f64, usd_per_second: f64) -> SuiteReport {
         let (tallies, tokens) = (self.tallies(), self.tokens());
         let references = self
-            .problems
+            .examples
             .iter()
             .map(|problem| problem.reference.clone());
         let count = self.answers().count().max(1) as f64;
@@ -230,7 +243,7 @@ impl Suite {
         let seconds = seconds_per_token * tokens as f64;
         SuiteReport {
             suite: self.name.clone(),
-            problems: self.problems.len(),
+            problems: self.examples.len(),
             pass_at_1: statistics::pass_at_1(&tallies),
             pass_at_k: statistics::pass_at_powers(&tallies),
             length_mean: tokens as f64 / count,

@@ -11,14 +11,14 @@ use tina_run_state::statistics::{Estimate, mean_share};
 /// default learning rate. Adam's step size doesn't depend on the gradient's scale, so the increase
 /// is similar across many tasks. Where it is lower, as for sums of larger numbers, the forecast is
 /// too high, because the model soon solves each example either always or never.
-pub(super) const RISE_BY_REWARDS: f64 = 0.15;
-pub(super) const RISE_BY_EXAMPLES: f64 = 0.5;
+pub(super) const RL_STEP_GAIN: f64 = 0.15;
+pub(super) const SFT_STEP_GAIN: f64 = 0.5;
 
 /// The forecast caps the log-odds at this value, which corresponds to 99 % accuracy.
 const HIGHEST: f64 = 4.6;
 
 /// The scored completions of one example, as pairs of correctness and reward.
-pub(super) type JudgedAnswers = Vec<(bool, f64)>;
+pub(super) type ScoredCompletions = Vec<(bool, f64)>;
 
 /// A beta-binomial model of the examples' pass rates, used to forecast zero-advantage groups.
 pub(super) struct SignalForecast {
@@ -26,15 +26,15 @@ pub(super) struct SignalForecast {
     solved: Vec<[f64; 2]>,
     /// The fraction of examples whose correct completions all got the same reward. The next field
     /// is the same for incorrect completions.
-    right_alike: f64,
+    correct_alike: f64,
     wrong_alike: f64,
 }
 
 impl SignalForecast {
-    pub(super) fn of(examples: &[JudgedAnswers]) -> Self {
-        let right = |answers: &JudgedAnswers| answers.iter().filter(|one| one.0).count() as f64;
+    pub(super) fn fit(examples: &[ScoredCompletions]) -> Self {
+        let right = |answers: &ScoredCompletions| answers.iter().filter(|one| one.0).count() as f64;
         let count =
-            |answers: &JudgedAnswers| [right(answers), answers.len() as f64 - right(answers)];
+            |answers: &ScoredCompletions| [right(answers), answers.len() as f64 - right(answers)];
         let counts: Vec<[f64; 2]> = examples.iter().map(count).collect();
         let [alpha, beta] = beta_binomial(&counts);
         let alike = |is_right: bool| {
@@ -54,7 +54,7 @@ impl SignalForecast {
         let posterior = |[right, wrong]: [f64; 2]| [alpha + right, beta + wrong];
         Self {
             solved: counts.into_iter().map(posterior).collect(),
-            right_alike: alike(true),
+            correct_alike: alike(true),
             wrong_alike: alike(false),
         }
     }
@@ -79,7 +79,7 @@ impl SignalForecast {
             let log_odds = log_odds.max(HIGHEST.min(log_odds + learned));
             let right = sigmoid(log_odds).powf(size.into());
             let wrong = sigmoid(-log_odds).powf(size.into());
-            right * self.right_alike + wrong * self.wrong_alike
+            right * self.correct_alike + wrong * self.wrong_alike
         };
         // Integrate over a grid of log-odds, weighted by their unnormalized density.
         let grid = (-60..=60).map(|at| f64::from(at) / 5.0);
@@ -118,7 +118,7 @@ fn beta_binomial(counts: &[[f64; 2]]) -> [f64; 2] {
 mod tests {
     use super::*;
 
-    fn example(right: usize) -> JudgedAnswers {
+    fn example(right: usize) -> ScoredCompletions {
         (0..8)
             .map(|at| (at < right, f64::from(at < right)))
             .collect()
@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn where_every_likelihood_is_as_frequent_a_group_of_n_is_flat_twice_in_n_plus_1() {
-        let examples: Vec<JudgedAnswers> = (0..=8).map(example).collect();
-        let forecast = SignalForecast::of(&examples);
+        let examples: Vec<ScoredCompletions> = (0..=8).map(example).collect();
+        let forecast = SignalForecast::fit(&examples);
         for size in [2, 8, 16, 32] {
             let expected = 1.0 - 2.0 / f64::from(size + 1);
             assert!(
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn learning_brings_signal_where_little_is_solved_and_takes_it_where_much_is() {
-        let of = |right| SignalForecast::of(&vec![example(right); 50]);
+        let of = |right| SignalForecast::fit(&vec![example(right); 50]);
         let [hard, easy] = [of(0), of(7)];
         assert!(mean(&hard, 8, 0.0) < 0.05);
         assert!(mean(&hard, 8, 3.0) > mean(&hard, 8, 0.0));
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn varying_rewards_of_incorrect_completions_give_a_signal() {
-        let example: JudgedAnswers = (0..8).map(|at| (false, f64::from(at))).collect();
-        assert!(mean(&SignalForecast::of(&vec![example; 50]), 8, 0.0) > 0.95);
+        let example: ScoredCompletions = (0..8).map(|at| (false, f64::from(at))).collect();
+        assert!(mean(&SignalForecast::fit(&vec![example; 50]), 8, 0.0) > 0.95);
     }
 }

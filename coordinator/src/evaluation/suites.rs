@@ -13,7 +13,7 @@ use tina_data::{
 };
 use tina_proto::version::sha256;
 
-use super::of_suite;
+use super::suite_error;
 use crate::driver::CoordinatorError;
 
 /// The name of the suite that consists of the run's held-out examples.
@@ -110,7 +110,7 @@ pub(super) fn find(
     }
     let known = SUITES.iter().find(|(name, ..)| *name == wanted);
     let source = known.map(|(_, dataset, split)| on_hub(dataset, split));
-    let missing = |message: String| of_suite(wanted, &message);
+    let missing = |message: String| suite_error(wanted, &message);
     match source {
         Some(source) if download => Ok(suite(wanted, source)),
         Some(source) => Err(missing(format!(
@@ -139,7 +139,7 @@ pub(super) fn read(
     style: PromptStyle,
     limit: usize,
 ) -> Result<Vec<Example>, CoordinatorError> {
-    let bad = |message: String| of_suite(&suite.name, &message);
+    let bad = |message: String| suite_error(&suite.name, &message);
     let template = match style {
         PromptStyle::Paper => PromptTemplate::field("question"),
         PromptStyle::Config => PromptTemplate::parse(&config.data.prompt_template).map_err(&bad)?,

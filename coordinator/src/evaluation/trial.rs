@@ -14,10 +14,10 @@ use tina_run_state::{
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    advice::{Advice, Findings, GivenAnswers, advise},
+    advice::{Advice, ReferenceProfile, TrialMetrics, advise},
     measurement::{Measurement, ROUND, WorkerSettings},
     pass_rates,
-    signal::{JudgedAnswers, RISE_BY_EXAMPLES, RISE_BY_REWARDS, SignalForecast},
+    signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
 };
 use crate::{
     derive::{fill_unset, learning_rate},
@@ -27,8 +27,8 @@ use crate::{
 
 /// The number of examples and of completions per example. This is quick, and estimates fractions to
 /// within 15 percentage points.
-const PROBLEMS: usize = 50;
-const ANSWERS: u32 = 8;
+const EXAMPLES: usize = 50;
+const COMPLETIONS: u32 = 8;
 
 /// The number of reference answers, longest in bytes first, that are tokenized to find the longest.
 const LONGEST: usize = 50;
@@ -69,11 +69,11 @@ pub struct Trial {
 pub struct TrialExample {
     /// The rendered prompt that the model received.
     pub prompt: Arc<Prompt>,
-    pub answers: Vec<TriedAnswer>,
+    pub answers: Vec<TrialCompletion>,
 }
 
 #[derive(Clone, Debug)]
-pub struct TriedAnswer {
+pub struct TrialCompletion {
     pub completion: Arc<Completion>,
     /// Whether an answer could be extracted from the completion.
     pub readable: bool,
@@ -81,9 +81,9 @@ pub struct TriedAnswer {
 
 /// Returns the measurement of the first training examples of `run`, and the remaining examples.
 pub(super) fn measurement(run: &RunConfig, data: &Dataset) -> (Measurement, Dataset) {
-    let (first, others) = data.split_to_evaluate(PROBLEMS);
+    let (first, others) = data.split_to_evaluate(EXAMPLES);
     let rewards = run.reward.clone();
-    (Measurement::new(run, first, ANSWERS, rewards), others)
+    (Measurement::new(run, first, COMPLETIONS, rewards), others)
 }
 
 /// Samples the base model, unless the results are cached. Repeating a stopped command resumes it.
@@ -109,7 +109,7 @@ pub async fn try_out(
     if measurement.done()?.is_none() {
         let problems = measurement.data.held_out_len();
         let _ = events.send(RunEvent::Note(format!(
-            "sampling {} on {problems} examples, {ANSWERS} completions each",
+            "sampling {} on {problems} examples, {COMPLETIONS} completions each",
             config.model.source
         )));
     }
@@ -127,14 +127,14 @@ pub async fn try_out(
     let journal = measurement
         .complete(&text, &workers, notify, &mut shutdown)
         .await?;
-    let prompts = measurement.data.held_out(PROBLEMS);
+    let prompts = measurement.data.held_out(EXAMPLES);
     let completions = journal.batch(RoundId::eval(ROUND))?;
-    Ok(Trial::of(&config, &text, &data, &prompts, &completions))
+    Ok(Trial::new(&config, &text, &data, &prompts, &completions))
 }
 
 impl Trial {
     /// `prompts` is the subset of `data` that was sampled.
-    fn of(
+    fn new(
         config: &RunConfig,
         text: &TextModel,
         data: &Dataset,
@@ -142,7 +142,7 @@ impl Trial {
         completions: &[Arc<Completion>],
     ) -> Self {
         let all: Vec<Arc<Prompt>> = data.train().collect();
-        let given = GivenAnswers::of(&all);
+        let given = ReferenceProfile::from_prompts(&all);
         let labels: Vec<ReferenceAnswer> = match &given.kind {
             AnswerKind::Labels(labels) => labels
                 .iter()
@@ -151,7 +151,7 @@ impl Trial {
             _ => Vec::new(),
         };
         let judge = config.eval_verifier();
-        let answer = |prompt: &Prompt, completion: &Arc<Completion>| TriedAnswer {
+        let answer = |prompt: &Prompt, completion: &Arc<Completion>| TrialCompletion {
             readable: is_readable(completion, prompt, judge, &labels),
             completion: completion.clone(),
         };
@@ -164,7 +164,7 @@ impl Trial {
             }
         };
         let problems: Vec<TrialExample> = prompts.iter().zip(0..).map(problem).collect();
-        let share = |is: &dyn Fn(&TriedAnswer) -> bool| {
+        let share = |is: &dyn Fn(&TrialCompletion) -> bool| {
             let all = problems.iter().flat_map(|problem| &problem.answers);
             all.clone().filter(|answer| is(answer)).count() as f64 / all.count().max(1) as f64
         };
@@ -176,19 +176,19 @@ impl Trial {
             let chances = forecast.as_ref().map(|one| one.chances(size, 0.0));
             chances.map_or(0.0, |chances| mean_share(&chances).mean)
         };
-        let findings = Findings {
-            right: right.mean,
-            cut_off: share(&|one| one.completion.is_truncated() && !one.completion.correct),
+        let findings = TrialMetrics {
+            accuracy: right.mean,
+            truncated: share(&|one| one.completion.is_truncated() && !one.completion.correct),
             unreadable: share(&|one| !one.readable),
             signal: signal(size),
             signal_if_doubled: signal(2 * size),
-            longest_gold: longest_gold(text, &all),
-            given,
-            judge,
+            longest_reference: longest_reference(text, &all),
+            references: given,
+            verifier: judge,
             is_small: text.config.is_small(),
         };
         Self {
-            samples: ANSWERS,
+            samples: COMPLETIONS,
             right,
             max_tokens: config.max_tokens(),
             truncated_share: share(&|one| one.completion.is_truncated()),
@@ -202,7 +202,7 @@ impl Trial {
     }
 }
 
-fn tally(answers: &[TriedAnswer]) -> Tally {
+fn tally(answers: &[TrialCompletion]) -> Tally {
     Tally::from_outcomes(answers.iter().map(|one| one.completion.correct))
 }
 
@@ -211,7 +211,7 @@ fn tally(answers: &[TriedAnswer]) -> Tally {
 /// vary in every group without teaching the task.
 fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForecast> {
     let all = problems.iter().map(|problem| &*problem.answers);
-    let asked: Vec<&[TriedAnswer]> = match config.data.pass_rate {
+    let asked: Vec<&[TrialCompletion]> = match config.data.pass_rate {
         None => all.collect(),
         // The first completions select the examples, so use only the remaining ones to avoid
         // selection bias.
@@ -221,23 +221,23 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
             .map(|(_, others)| others)
             .collect(),
     };
-    let judged = |answers: &&[TriedAnswer]| {
-        let value = |one: &TriedAnswer| {
+    let judged = |answers: &&[TrialCompletion]| {
+        let value = |one: &TrialCompletion| {
             let reward = one.completion.rewards.get(config.eval_reward())?;
             Some((one.completion.correct, reward.value?))
         };
         answers.iter().filter_map(value).collect()
     };
-    let judged: Vec<JudgedAnswers> = asked.iter().map(judged).collect();
-    (!judged.is_empty()).then(|| SignalForecast::of(&judged))
+    let judged: Vec<ScoredCompletions> = asked.iter().map(judged).collect();
+    (!judged.is_empty()).then(|| SignalForecast::fit(&judged))
 }
 
 /// Estimates the cumulative increase in the log-odds of a correct answer before each of the first
 /// RL steps, including the effect of the preceding SFT steps.
 fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
     let usual = learning_rate(text.config.hidden_size, &LoraConfig::from(&config.lora));
-    let by_examples = RISE_BY_EXAMPLES * config.sft.steps as f64 * config.sft_lr() / usual;
-    let by_rewards = RISE_BY_REWARDS * config.learner.lr.unwrap_or(usual) / usual;
+    let by_examples = SFT_STEP_GAIN * config.sft.steps as f64 * config.sft_lr() / usual;
+    let by_rewards = RL_STEP_GAIN * config.learner.lr.unwrap_or(usual) / usual;
     let steps = config.run.steps.saturating_sub(config.sft.steps);
     (0..steps.clamp(1, FIRST_STEPS))
         .map(|step| by_examples + by_rewards * step as f64)
@@ -266,7 +266,7 @@ fn is_readable(
     labels.any(|label| explain(label).outcome.reason().is_none())
 }
 
-fn longest_gold(text: &TextModel, prompts: &[Arc<Prompt>]) -> u32 {
+fn longest_reference(text: &TextModel, prompts: &[Arc<Prompt>]) -> u32 {
     let mut references: Vec<&str> = prompts
         .iter()
         .map(|prompt| prompt.reference.text())

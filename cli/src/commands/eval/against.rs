@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
 use serde::Serialize;
 use tina_config::RunConfig;
-use tina_coordinator::evaluation::{Evaluated, EvaluationReport, SuiteExamples};
+use tina_coordinator::evaluation::{EvaluationReport, EvaluationResult, SuiteExamples};
 use tina_data::answer_kinds::AnswerKind;
 use tina_hub::OpenAiServer;
 use tina_reward::Verifier;
@@ -90,7 +90,7 @@ impl Baseline {
 
     /// Prompts the model with all examples of an evaluation, blocking until it is done. Responses
     /// are cached in the evaluation's folder.
-    pub(super) fn ask(self, evaluated: &Evaluated) -> Result<Vec<Results>, String> {
+    pub(super) fn ask(self, evaluated: &EvaluationResult) -> Result<Vec<Results>, String> {
         let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
         let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
         let results = |suite: &SuiteExamples| {
@@ -102,7 +102,7 @@ impl Baseline {
                 ));
             }
             let mut correct = Vec::new();
-            for ((example, _), reply) in suite.problems.iter().zip(&replies) {
+            for ((example, _), reply) in suite.examples.iter().zip(&replies) {
                 let (reference, prompt) = (&example.answer, &example.prompt);
                 let judged = self.judge.verify(reference, &reply.text, prompt);
                 correct.push(f64::from(judged.outcome.is_correct() == Some(true)));
@@ -120,21 +120,21 @@ impl Baseline {
                 usd_per_thousand: self.price.map(|price| 1000.0 * usd(price)),
             })
         };
-        evaluated.problems.iter().map(results).collect()
+        evaluated.examples.iter().map(results).collect()
     }
 }
 
 /// Builds the remote model's prompts for a suite. Labels that a prompt doesn't list are appended,
 /// because only the fine-tuned model knows them from training.
 fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
-    let examples = suite.problems.iter().map(|(example, _)| example);
+    let examples = suite.examples.iter().map(|(example, _)| example);
     let references: Vec<_> = examples.map(|one| (&*one.prompt, &one.answer)).collect();
-    let known = suite.answers.iter().map(|reference| ("", reference));
+    let known = suite.references.iter().map(|reference| ("", reference));
     let labels = match AnswerKind::detect(&known.chain(references).collect::<Vec<_>>(), false) {
         AnswerKind::Labels(labels) => BTreeSet::from_iter(labels),
         _ => BTreeSet::new(),
     };
-    suite.problems.iter().map(move |(example, system)| {
+    suite.examples.iter().map(move |(example, system)| {
         let mut example = example.clone();
         if !labels.iter().all(|label| example.prompt.contains(label)) {
             let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
