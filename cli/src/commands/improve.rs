@@ -204,7 +204,7 @@ fn normalize_label_case(corrections: &mut [Correction], data: &Dataset) {
     for correction in corrections {
         let typed = correction.answer.to_lowercase();
         let is_meant = |label: &&String| label.to_lowercase() == typed && !label.starts_with('[');
-        if correction.is_right()
+        if correction.is_correct()
             && !known.contains(&correction.answer)
             && let Some(label) = known.iter().find(is_meant)
         {

@@ -233,7 +233,7 @@ impl Episode {
             let admitted = episode.admit(&*api.to_chat(&body)?);
             let mut question = admitted.map_err(|error| api.error(error))?;
             let tokenizer = &episode.model.format.text.tokenizer;
-            question.request.answer_by(api, &body, tokenizer)?;
+            question.request.set_response_api(api, &body, tokenizer)?;
             Ok::<_, ApiError>(question)
         });
         let question = question.await.map_err(ApiError::internal)??;

@@ -14,8 +14,8 @@ use crate::{
     choice::Choice,
     engines::{Completions, EngineHandle, SampleEvent},
     logprobs,
-    reply::{AnswerWriter, Reply},
-    request::Plan,
+    reply::{Reply, ResponseWriter},
+    request::GenerationRequest,
 };
 
 /// A stream sends a keep-alive comment after this long without an event.
@@ -28,7 +28,7 @@ const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The server-sent events of one request.
 #[derive(Debug)]
 pub(crate) struct EventStream {
-    pub(crate) writer: Box<dyn AnswerWriter>,
+    pub(crate) writer: Box<dyn ResponseWriter>,
     pub(crate) client: mpsc::Sender<Result<String, std::convert::Infallible>>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn answer(
             SampleEvent::Completed(completion) => {
                 left -= 1;
                 choice.finish(completion.finish_reason(), reply, tokenizer)?;
-                if let Some(count) = plan.ranked {
+                if let Some(count) = plan.top_logprobs {
                     let prompt = plan.prompt_of(at);
                     let first = if plan.echo { 0 } else { prompt.len() - 1 };
                     let tokens = [prompt, &choice.tokens[..]].concat();
@@ -116,7 +116,10 @@ pub(crate) async fn answer(
     Ok(choices)
 }
 
-pub(crate) async fn sample(plan: &Plan, engine: &EngineHandle) -> Result<Completions, ApiError> {
+pub(crate) async fn sample(
+    plan: &GenerationRequest,
+    engine: &EngineHandle,
+) -> Result<Completions, ApiError> {
     engine.check_grammar(plan).await?;
     let seed = plan
         .seed
@@ -137,7 +140,7 @@ async fn stream_choice(
 
 /// Returns whether the request needs only one forward pass over the prompt. Evaluation harnesses
 /// that compute log-likelihoods send thousands of such requests.
-fn only_scores(plan: &Plan) -> bool {
+fn only_scores(plan: &GenerationRequest) -> bool {
     let params = &plan.params;
     plan.echo && (params.max_tokens == 0 || (params.max_tokens == 1 && params.temperature == 0.0))
 }
@@ -149,7 +152,7 @@ async fn score(
     tokenizer: &Tokenizer,
 ) -> Result<(), ApiError> {
     let plan = &reply.plan;
-    let count = plan.ranked.unwrap_or(0).max(1);
+    let count = plan.top_logprobs.unwrap_or(0).max(1);
     let prompt = plan.prompt_of(choice.index).to_vec();
     let mut ranked = engine.ranked(prompt, 0, count).await?;
     let mut reason = FinishReason::Length;
@@ -164,7 +167,7 @@ async fn score(
         }
     }
     choice.finish(reason, reply, tokenizer)?;
-    if plan.ranked.is_some() {
+    if plan.top_logprobs.is_some() {
         add_logprobs(choice, &ranked, plan, tokenizer)?;
     }
     Ok(())
@@ -175,7 +178,7 @@ async fn score(
 fn add_logprobs(
     choice: &mut Choice,
     ranked: &[PositionLogProbs],
-    plan: &Plan,
+    plan: &GenerationRequest,
     tokenizer: &Tokenizer,
 ) -> Result<(), ApiError> {
     let (echoed, unknown) = if plan.echo {

@@ -10,8 +10,8 @@ use crate::{
     ApiError, ChatApi, ChatFormat, Served,
     choice::Choice,
     logprobs,
-    reply::{AnswerWriter, CompletionWriter, Reply},
-    request::{self, Plan},
+    reply::{CompletionWriter, Reply, ResponseWriter},
+    request::{self, GenerationRequest},
 };
 
 /// Validates a request to `api`, and returns what to generate and the writer for the response.
@@ -19,7 +19,7 @@ pub(crate) fn plan(
     api: ChatApi,
     request: &Map<String, Value>,
     served: &Served,
-) -> Result<(Plan, Box<dyn AnswerWriter>), ApiError> {
+) -> Result<(GenerationRequest, Box<dyn ResponseWriter>), ApiError> {
     let plan = request::chat(&*api.to_chat(request)?, served);
     let plan = plan.map_err(|error| api.error(error))?;
     let writer = api.writer(request, &plan, &served.format.text.tokenizer)?;
@@ -30,8 +30,8 @@ pub(crate) fn plan(
 #[derive(Debug)]
 pub struct ChatRequest {
     model: String,
-    plan: Plan,
-    writer: Box<dyn AnswerWriter>,
+    plan: GenerationRequest,
+    writer: Box<dyn ResponseWriter>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -75,7 +75,7 @@ impl ChatRequest {
 
     /// Selects the response format of `api`. `request` is the client's original, untranslated
     /// request.
-    pub fn answer_by(
+    pub fn set_response_api(
         &mut self,
         api: ChatApi,
         request: &Map<String, Value>,
@@ -102,7 +102,7 @@ impl ChatRequest {
         let mut choice = Choice::new(0, &self.plan, tokenizer)?;
         choice.push(&completion.tokens, tokenizer)?;
         choice.finish(completion.finish_reason(), &reply, tokenizer)?;
-        if self.plan.ranked.is_some() {
+        if self.plan.top_logprobs.is_some() {
             let place = |logprob: &f32| PositionLogProbs {
                 logprob: Some(*logprob),
                 ..PositionLogProbs::default()

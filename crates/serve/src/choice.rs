@@ -6,7 +6,7 @@ use tina_model::{ModelError, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
 use tina_reward::calls::{self, ParsedToolCall, before};
 
-use crate::{reply::Reply, request::Plan};
+use crate::{reply::Reply, request::GenerationRequest};
 
 /// New output of a choice that hasn't been streamed yet. Each API serializes deltas in its own
 /// format.
@@ -14,13 +14,13 @@ use crate::{reply::Reply, request::Plan};
 pub(crate) enum Delta {
     Begin,
     /// The reasoning that precedes a structured output.
-    Thoughts(String),
+    Reasoning(String),
     Text {
         text: String,
         logprobs: Value,
     },
     /// Tool calls, each with its id.
-    Calls(Vec<(String, ParsedToolCall)>),
+    ToolCalls(Vec<(String, ParsedToolCall)>),
     End {
         ending: Ending,
         tokens: usize,
@@ -66,7 +66,7 @@ impl Choice {
     /// Creates an empty choice. Choices for the same prompt have consecutive indices.
     pub(crate) fn new(
         index: usize,
-        plan: &Plan,
+        plan: &GenerationRequest,
         tokenizer: &Tokenizer,
     ) -> Result<Self, ModelError> {
         let prompt = plan.prompt_of(index);
@@ -180,7 +180,7 @@ impl Choice {
         if !self.sent_reasoning
             && let Some(thoughts) = self.thoughts()
         {
-            deltas.push(Delta::Thoughts(thoughts.to_owned()));
+            deltas.push(Delta::Reasoning(thoughts.to_owned()));
             self.sent_reasoning = true;
         }
         let (text, logprobs) = (self.take_streamable_text(reply), self.logprobs.take());
@@ -188,7 +188,7 @@ impl Choice {
             deltas.push(Delta::Text { text, logprobs });
         }
         if !self.calls.is_empty() {
-            deltas.push(Delta::Calls(self.calls(reply)));
+            deltas.push(Delta::ToolCalls(self.calls(reply)));
         }
         let tokens = self.tokens.len();
         deltas.extend(self.end.clone().map(|ending| Delta::End { ending, tokens }));
@@ -202,7 +202,7 @@ impl Choice {
         let rest = self.text.get(self.sent_bytes..).unwrap_or_default();
         let ready = if self.end.is_some() {
             rest.len()
-        } else if plan.ranked.is_some() {
+        } else if plan.top_logprobs.is_some() {
             // Log-probs are sent at the end, together with their text.
             0
         } else {

@@ -16,7 +16,7 @@ use crate::{AskAsTrained, ChatFormat, messages, request::Fields};
 
 /// A line of the file. It has one of `question`, `messages` and `prompt`, and an `answer`, or else both `rated` and `reward`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Row {
+pub(crate) struct CorrectionRow {
     /// A user's message that is the whole conversation, without the run's prompt template.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) question: Option<String>,
@@ -59,7 +59,7 @@ pub struct CorrectionFormat<'a> {
 }
 
 impl Correction {
-    pub fn is_right(&self) -> bool {
+    pub fn is_correct(&self) -> bool {
         self.reward >= 1.0
     }
 }
@@ -80,7 +80,8 @@ impl CorrectionFormat<'_> {
             .zip(text.lines())
             .filter(|(_, text)| !text.trim().is_empty())
         {
-            let row = serde_json::from_str::<Row>(text).map_err(|error| error.to_string());
+            let row =
+                serde_json::from_str::<CorrectionRow>(text).map_err(|error| error.to_string());
             let new = row.and_then(|row| self.check(&row)).map_err(|message| {
                 format!(
                     "{}, line {line}: {message}; fix or delete this line",
@@ -89,14 +90,14 @@ impl CorrectionFormat<'_> {
             })?;
             all.retain(|old| {
                 old.prompt != new.prompt
-                    || !(old.answer == new.answer || old.is_right() && new.is_right())
+                    || !(old.answer == new.answer || old.is_correct() && new.is_correct())
             });
             all.push(new);
         }
         Ok(all)
     }
 
-    pub(crate) fn check(self, row: &Row) -> Result<Correction, String> {
+    pub(crate) fn check(self, row: &CorrectionRow) -> Result<Correction, String> {
         let (answer, reward) = match (&row.answer, &row.rated, row.reward) {
             (Some(answer), ..) => (self.reference_answer(row, answer)?, 1.0),
             (None, Some(rated), Some(reward)) if (0.0..=1.0).contains(&reward) => {
@@ -126,7 +127,7 @@ impl CorrectionFormat<'_> {
     }
 
     /// Returns the reference answer as text. Tool calls must match the tool definitions.
-    fn reference_answer(self, row: &Row, answer: &Value) -> Result<String, String> {
+    fn reference_answer(self, row: &CorrectionRow, answer: &Value) -> Result<String, String> {
         let tools = row.tools.as_ref().unwrap_or(&self.format.tools);
         let reference =
             |tools: &[Value]| ToolList::parse(&json!(tools).to_string())?.reference(answer);
@@ -144,7 +145,7 @@ impl CorrectionFormat<'_> {
         Ok(answer)
     }
 
-    fn prompt(self, row: &Row) -> Result<String, String> {
+    fn prompt(self, row: &CorrectionRow) -> Result<String, String> {
         let messages = match (&row.question, &row.messages, &row.prompt) {
             (Some(question), None, None) => json!([{"role": "user", "content": question}]),
             (None, Some(messages), None) => json!(messages),
@@ -176,13 +177,13 @@ impl CorrectionFormat<'_> {
         prompt: &str,
         messages: Option<Vec<Value>>,
         tools: Option<Vec<Value>>,
-    ) -> Row {
+    ) -> CorrectionRow {
         const MARK: &str = "@question@";
         let tools = tools.filter(|tools| *tools != self.format.tools);
-        let asking = |question: &str| Row {
+        let asking = |question: &str| CorrectionRow {
             question: Some(question.to_owned()),
             tools: tools.clone(),
-            ..Row::default()
+            ..CorrectionRow::default()
         };
         let frame = self.prompt(&asking(MARK)).unwrap_or_default();
         let question = frame.split_once(MARK).and_then(|(before, suffix)| {
@@ -190,17 +191,17 @@ impl CorrectionFormat<'_> {
             // If the template's suffix also occurs in the question, the prompt has several turns.
             (suffix.is_empty() || !question.contains(suffix)).then(|| asking(question))
         });
-        let conversation = Row {
+        let conversation = CorrectionRow {
             messages,
             tools: tools.clone(),
-            ..Row::default()
+            ..CorrectionRow::default()
         };
         let mut rows = question.into_iter().chain([conversation]);
         let row = rows.find(|row| self.prompt(row).is_ok_and(|own| own == prompt));
-        row.unwrap_or_else(|| Row {
+        row.unwrap_or_else(|| CorrectionRow {
             prompt: Some(prompt.to_owned()),
             tools,
-            ..Row::default()
+            ..CorrectionRow::default()
         })
     }
 }

@@ -24,7 +24,7 @@ use tina_sampler::{
 };
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::{ApiError, Served, request::Plan};
+use crate::{ApiError, Served, request::GenerationRequest};
 
 const MAX_ENGINES: usize = 4;
 /// An engine's initial limit on concurrent sequences.
@@ -290,7 +290,7 @@ impl EngineHandle {
 
     /// Compiles the request's grammar before sampling. This fills the engine's grammar cache, and
     /// reports an invalid grammar as a 400 error.
-    pub(crate) async fn check_grammar(&self, plan: &Plan) -> Result<(), ApiError> {
+    pub(crate) async fn check_grammar(&self, plan: &GenerationRequest) -> Result<(), ApiError> {
         let Some(grammar) = Grammar::from_wire(&plan.params.form) else {
             return Ok(());
         };
@@ -379,7 +379,7 @@ mod tests {
     use crate::{
         answer::EventStream,
         reply::{CompletionWriter, Reply},
-        request::Plan,
+        request::GenerationRequest,
         testing::served,
     };
 
@@ -438,7 +438,7 @@ mod tests {
             id: 0,
             created: 0,
             model: "base".to_owned(),
-            plan: Plan {
+            plan: GenerationRequest {
                 prompts: vec![vec![1, 2, 3]],
                 count: 1,
                 stream: true,
@@ -446,7 +446,7 @@ mod tests {
                     max_tokens: 5,
                     ..SamplingParams::default()
                 },
-                ..Plan::default()
+                ..GenerationRequest::default()
             },
         };
         (engine, inbox, reply)

@@ -20,7 +20,7 @@ use tina_run_state::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_correct
 use crate::{
     ApiError, Served,
     choice::Choice,
-    corrections::{CorrectionFormat, Row, append},
+    corrections::{CorrectionFormat, CorrectionRow, append},
     reply::Reply,
     request::Fields,
 };
@@ -200,13 +200,13 @@ pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, A
     let checked = rows
         .check(&row)
         .map_err(|message| ApiError::field(field, message))?;
-    if checked.is_right() && !ExpectedCall::from_reference(&checked.answer).is_empty() {
+    if checked.is_correct() && !ExpectedCall::from_reference(&checked.answer).is_empty() {
         row.answer = serde_json::from_str(&checked.answer).ok();
     }
     write(feedback, &row)
 }
 
-fn write(feedback: &Feedback, row: &Row) -> Result<Value, ApiError> {
+fn write(feedback: &Feedback, row: &CorrectionRow) -> Result<Value, ApiError> {
     let path = feedback.folder.join(CORRECTIONS_FILE);
     let written = append(&path, &json!(row).to_string());
     written.map_err(|error| {

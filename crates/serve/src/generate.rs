@@ -10,10 +10,13 @@ use crate::{
     engines::EngineHandle,
     grammar,
     reply::usage,
-    request::{self, Fields, Plan},
+    request::{self, Fields, GenerationRequest},
 };
 
-pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
+pub(crate) fn plan(
+    body: &Map<String, Value>,
+    served: &Served,
+) -> Result<GenerationRequest, ApiError> {
     let fields = Fields(body);
     fields.refuse("stream", |value| value == false)?;
     fields.refuse("features", |_| false)?;
@@ -32,9 +35,9 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
         let message = "must be 0 or 1; only the sampled token's log-prob is returned";
         return Err(ApiError::field("logprobs", message));
     }
-    let plan = Plan {
-        ranked,
-        ..Plan::default()
+    let plan = GenerationRequest {
+        top_logprobs: ranked,
+        ..GenerationRequest::default()
     };
     let prompts = ("token_ids", vec![prompt]);
     let mut plan = request::common(plan, params, &served.format, prompts, max_tokens)?;
@@ -42,7 +45,10 @@ pub(crate) fn plan(body: &Map<String, Value>, served: &Served) -> Result<Plan, A
     Ok(plan)
 }
 
-pub(crate) async fn answer(plan: &Plan, engine: &EngineHandle) -> Result<Value, ApiError> {
+pub(crate) async fn answer(
+    plan: &GenerationRequest,
+    engine: &EngineHandle,
+) -> Result<Value, ApiError> {
     let completions = answer::sample(plan, engine).await?.all().await?;
     let prompt = plan.prompts.iter().map(Vec::len).sum::<usize>();
     let sampled: usize = completions.iter().map(|one| one.tokens.len()).sum();
@@ -56,8 +62,8 @@ pub(crate) async fn answer(plan: &Plan, engine: &EngineHandle) -> Result<Value, 
 
 /// The log-probs are those of the distribution that was sampled from, with temperature and
 /// truncation.
-fn choice(completion: &Completion, plan: &Plan) -> Value {
-    let logprobs = plan.ranked.map(|_| {
+fn choice(completion: &Completion, plan: &GenerationRequest) -> Value {
+    let logprobs = plan.top_logprobs.map(|_| {
         let places = completion.tokens.iter().zip(&completion.logprobs);
         let places = places.map(|(token, logprob)| {
             json!({

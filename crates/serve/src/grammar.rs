@@ -8,23 +8,23 @@ use tina_grammar::Grammar;
 use crate::{ApiError, ChatFormat, messages, request::Fields};
 
 /// The keys of vLLM's `structured_outputs` and the kind of constraint that each selects.
-const KINDS: [(&str, Kind); 3] = [
-    ("json", Kind::Schema),
-    ("regex", Kind::Regex),
-    ("choice", Kind::Choices),
+const KINDS: [(&str, ConstraintKind); 3] = [
+    ("json", ConstraintKind::Schema),
+    ("regex", ConstraintKind::Regex),
+    ("choice", ConstraintKind::Choices),
 ];
 /// Top-level constraint fields used by other servers and by older vLLM releases.
-const FIELDS: [(&str, Kind); 5] = [
-    ("guided_json", Kind::Schema),
-    ("guided_regex", Kind::Regex),
-    ("guided_choice", Kind::Choices),
-    ("json_schema", Kind::Schema),
-    ("regex", Kind::Regex),
+const FIELDS: [(&str, ConstraintKind); 5] = [
+    ("guided_json", ConstraintKind::Schema),
+    ("guided_regex", ConstraintKind::Regex),
+    ("guided_choice", ConstraintKind::Choices),
+    ("json_schema", ConstraintKind::Schema),
+    ("regex", ConstraintKind::Regex),
 ];
 const GRAMMARS: [&str; 3] = ["guided_grammar", "grammar", "structural_tag"];
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum ConstraintKind {
     Schema,
     Regex,
     Choices,
@@ -93,7 +93,7 @@ fn any_object() -> Result<Grammar, ApiError> {
     Grammar::schema(&json!({"type": "object"})).map_err(ApiError::internal)
 }
 
-fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Grammar>, ApiError> {
+fn read(fields: Fields<'_>, name: &str, kind: ConstraintKind) -> Result<Option<Grammar>, ApiError> {
     let Some(value) = fields
         .value(name)
         .filter(|value| !is_empty_constraint(value))
@@ -102,12 +102,14 @@ fn read(fields: Fields<'_>, name: &str, kind: Kind) -> Result<Option<Grammar>, A
     };
     let grammar = match kind {
         // Clients send a schema either as an object or as a JSON string.
-        Kind::Schema => match value.as_str() {
+        ConstraintKind::Schema => match value.as_str() {
             Some(text) => Grammar::schema_text(text),
             None => Grammar::schema(value),
         },
-        Kind::Regex => Grammar::regex(&fields.get::<String>(name)?.unwrap_or_default()),
-        Kind::Choices => Grammar::choices(&fields.get::<Vec<String>>(name)?.unwrap_or_default()),
+        ConstraintKind::Regex => Grammar::regex(&fields.get::<String>(name)?.unwrap_or_default()),
+        ConstraintKind::Choices => {
+            Grammar::choices(&fields.get::<Vec<String>>(name)?.unwrap_or_default())
+        }
     };
     Ok(Some(grammar.map_err(|error| ApiError::field(name, error))?))
 }

@@ -6,12 +6,12 @@ use tina_reward::calls::ParsedToolCall;
 use crate::{
     ApiError,
     choice::{Choice, Delta},
-    request::Plan,
+    request::GenerationRequest,
 };
 
 /// Writes the response to one request in an API's format. The streaming methods return server-sent
 /// events as text.
-pub(crate) trait AnswerWriter: std::fmt::Debug + Send + Sync {
+pub(crate) trait ResponseWriter: std::fmt::Debug + Send + Sync {
     fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError>;
     /// Returns the events for a choice's new output.
     fn events(&mut self, reply: &Reply, choice: &mut Choice) -> Result<String, ApiError>;
@@ -29,7 +29,7 @@ fn event(data: impl std::fmt::Display) -> String {
     format!("data: {data}\n\n")
 }
 
-impl AnswerWriter for CompletionWriter {
+impl ResponseWriter for CompletionWriter {
     fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError> {
         Ok(reply.whole(choices))
     }
@@ -69,7 +69,7 @@ pub(crate) struct Reply {
     /// The Unix time in seconds.
     pub(crate) created: u64,
     pub(crate) model: String,
-    pub(crate) plan: Plan,
+    pub(crate) plan: GenerationRequest,
 }
 
 impl Reply {
@@ -149,9 +149,13 @@ impl Reply {
         let deltas = choice.take_deltas(self).into_iter();
         let chunks = deltas.map(|delta| match delta {
             Delta::Begin => chunk(json!({"role": "assistant", "content": ""}), Value::Null),
-            Delta::Thoughts(thoughts) => chunk(json!({"reasoning_content": thoughts}), Value::Null),
+            Delta::Reasoning(thoughts) => {
+                chunk(json!({"reasoning_content": thoughts}), Value::Null)
+            }
             Delta::Text { text, logprobs } => chunk(json!({"content": text}), logprobs),
-            Delta::Calls(calls) => chunk(json!({"tool_calls": tool_calls(&calls)}), Value::Null),
+            Delta::ToolCalls(calls) => {
+                chunk(json!({"tool_calls": tool_calls(&calls)}), Value::Null)
+            }
             Delta::End { .. } => {
                 let mut last = chunk(json!({}), Value::Null);
                 self.ending(&mut last, choice);

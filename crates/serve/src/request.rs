@@ -21,7 +21,7 @@ const PENALTIES: [&str; 2] = ["repetition_penalty", "repeat_penalty"];
 
 /// A validated and tokenized request.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct GenerationRequest {
     /// Whether this is a chat completion rather than a text completion.
     pub(crate) chat: bool,
     pub(crate) prompts: Vec<Vec<u32>>,
@@ -38,7 +38,7 @@ pub(crate) struct Plan {
     /// The request's stop strings, which are excluded from the output. `params` also contains them.
     pub(crate) stop: Vec<String>,
     /// If set, the response includes log-probs, with this many top log-probs per position.
-    pub(crate) ranked: Option<usize>,
+    pub(crate) top_logprobs: Option<usize>,
     /// Whether the output starts with the prompt.
     pub(crate) echo: bool,
     pub(crate) stream: bool,
@@ -49,7 +49,7 @@ pub(crate) struct Plan {
     pub(crate) tools: Vec<Value>,
 }
 
-impl Plan {
+impl GenerationRequest {
     /// Returns the prompt of the choice with this index.
     pub(crate) fn prompt_of(&self, answer: usize) -> &[u32] {
         &self.prompts[answer / self.count as usize]
@@ -113,7 +113,10 @@ fn in_json_terms(message: &str) -> String {
 }
 
 /// Validates a request to `/v1/chat/completions`.
-pub(crate) fn chat(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
+pub(crate) fn chat(
+    body: &Map<String, Value>,
+    served: &Served,
+) -> Result<GenerationRequest, ApiError> {
     let format = &served.format;
     let mut plan = chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
         check_length("messages", text, format)?;
@@ -132,7 +135,7 @@ pub(crate) fn chat_with(
     format: &ChatFormat,
     ask: Option<&AskAsTrained>,
     encode: impl FnOnce(&str) -> Result<Vec<u32>, ApiError>,
-) -> Result<Plan, ApiError> {
+) -> Result<GenerationRequest, ApiError> {
     // Each message needs at least one token. Checking the count first avoids spending seconds on
     // rendering 100,000 messages.
     let context = format.text.config.max_positions;
@@ -170,10 +173,10 @@ pub(crate) fn chat_with(
         return Err(ApiError::field("top_logprobs", "must be from 0 to 20"));
     }
     check_tools(&offered)?;
-    let plan = Plan {
+    let plan = GenerationRequest {
         chat: true,
-        ranked,
-        ..Plan::default()
+        top_logprobs: ranked,
+        ..GenerationRequest::default()
     };
     let prompts = ("messages", vec![prompt]);
     let mut plan = common(
@@ -224,7 +227,10 @@ fn token_limit(fields: Fields<'_>, name: &str) -> Result<Option<u32>, ApiError> 
 }
 
 /// Validates a request to `/v1/completions`.
-pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<Plan, ApiError> {
+pub(crate) fn completion(
+    body: &Map<String, Value>,
+    served: &Served,
+) -> Result<GenerationRequest, ApiError> {
     let format = &served.format;
     let fields = Fields(body);
     fields.refuse("suffix", |value| value == "")?;
@@ -243,10 +249,10 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
     if ranked > Some(5) {
         return Err(ApiError::field("logprobs", "must be from 0 to 5"));
     }
-    let plan = Plan {
-        ranked,
+    let plan = GenerationRequest {
+        top_logprobs: ranked,
         echo,
-        ..Plan::default()
+        ..GenerationRequest::default()
     };
     let prompts = ("prompt", prompts(fields, format)?);
     let mut plan = common(plan, fields, format, prompts, max_tokens)?;
@@ -256,7 +262,7 @@ pub(crate) fn completion(body: &Map<String, Value>, served: &Served) -> Result<P
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Prompt {
+enum PromptField {
     Text(String),
     Tokens(Vec<u32>),
     Texts(Vec<String>),
@@ -264,7 +270,7 @@ enum Prompt {
 }
 
 fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, ApiError> {
-    let prompt = fields.value("prompt").map(Prompt::deserialize);
+    let prompt = fields.value("prompt").map(PromptField::deserialize);
     let Some(Ok(prompt)) = prompt else {
         let shapes = "must be a string, a list of token ids, or a list of either";
         return Err(ApiError::field("prompt", shapes));
@@ -275,11 +281,13 @@ fn prompts(fields: Fields<'_>, format: &ChatFormat) -> Result<Vec<Vec<u32>>, Api
         tokens.map_err(|error| ApiError::field("prompt", error))
     };
     match prompt {
-        Prompt::Text(text) => Ok(vec![encode(&text)?]),
-        Prompt::Tokens(tokens) => Ok(vec![tokens]),
-        Prompt::Texts(texts) if texts.len() <= MAX_PROMPTS => texts.iter().map(encode).collect(),
-        Prompt::Texts(texts) => Err(too_many(texts.len())),
-        Prompt::ManyTokens(many) => Ok(many),
+        PromptField::Text(text) => Ok(vec![encode(&text)?]),
+        PromptField::Tokens(tokens) => Ok(vec![tokens]),
+        PromptField::Texts(texts) if texts.len() <= MAX_PROMPTS => {
+            texts.iter().map(encode).collect()
+        }
+        PromptField::Texts(texts) => Err(too_many(texts.len())),
+        PromptField::ManyTokens(many) => Ok(many),
     }
 }
 
@@ -293,12 +301,12 @@ fn too_many(prompts: usize) -> ApiError {
 /// Validates the fields that all endpoints share. `param` is the name of the field that contained
 /// the prompts.
 pub(crate) fn common(
-    mut plan: Plan,
+    mut plan: GenerationRequest,
     fields: Fields<'_>,
     format: &ChatFormat,
     (param, prompts): (&str, Vec<Vec<u32>>),
     max_tokens: u32,
-) -> Result<Plan, ApiError> {
+) -> Result<GenerationRequest, ApiError> {
     for name in ["frequency_penalty", "presence_penalty"] {
         fields.refuse(name, |value| value.as_f64() == Some(0.0))?;
     }

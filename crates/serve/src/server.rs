@@ -34,8 +34,8 @@ use crate::{
     chat, cors,
     engines::{EngineHandle, Engines},
     feedback, generate,
-    reply::{AnswerWriter, CompletionWriter, Reply},
-    request::{self, Plan},
+    reply::{CompletionWriter, Reply, ResponseWriter},
+    request::{self, GenerationRequest},
 };
 
 /// The maximum request size in bytes. It is large because agents send long conversations.
@@ -68,7 +68,7 @@ impl Api {
     }
 }
 
-type Answer = Result<Response, ApiError>;
+type HandlerResult = Result<Response, ApiError>;
 
 /// Serves the API until the process exits, and returns its URL. Callers must present `token` if it
 /// is set. `dashboard` builds the router for all other paths.
@@ -182,7 +182,7 @@ async fn models(State(api): State<Arc<Api>>) -> Response {
     json_response(200, &json!({"object": "list", "data": models}))
 }
 
-async fn model(State(api): State<Arc<Api>>, Path(name): Path<String>) -> Answer {
+async fn model(State(api): State<Arc<Api>>, Path(name): Path<String>) -> HandlerResult {
     let (name, _) = adapters::find(Some(&name), api.served.adapters.as_deref())?;
     Ok(json_response(200, &api.describe(&name)))
 }
@@ -212,12 +212,12 @@ fn count_tokens(body: &Map<String, Value>, served: &Served) -> Result<Value, Api
     Ok(json!({"input_tokens": count}))
 }
 
-async fn completions(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
+async fn completions(State(api): State<Arc<Api>>, body: Bytes) -> HandlerResult {
     let read = |body: &_, served: &_| request::completion(body, served).map(as_openai);
     complete(&api, body, read).await
 }
 
-async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> Answer {
+async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> HandlerResult {
     let read = |body: &_, served: &_| generate::plan(body, served).map(as_openai);
     let admitted = admit(&api, body, read).await?;
     let answer = generate::answer(&admitted.reply.plan, &admitted.engine).await?;
@@ -243,9 +243,9 @@ async fn parse<T: Send + 'static>(
     made.await.map_err(ApiError::internal)?
 }
 
-type Planned = Result<(Plan, Box<dyn AnswerWriter>), ApiError>;
+type Planned = Result<(GenerationRequest, Box<dyn ResponseWriter>), ApiError>;
 
-fn as_openai(plan: Plan) -> (Plan, Box<dyn AnswerWriter>) {
+fn as_openai(plan: GenerationRequest) -> (GenerationRequest, Box<dyn ResponseWriter>) {
     (plan, Box::new(CompletionWriter))
 }
 
@@ -253,7 +253,7 @@ fn as_openai(plan: Plan) -> (Plan, Box<dyn AnswerWriter>) {
 struct Admitted {
     reply: Reply,
     engine: EngineHandle,
-    writer: Box<dyn AnswerWriter>,
+    writer: Box<dyn ResponseWriter>,
     /// The request's share of the limit on running and queued completions.
     capacity: OwnedSemaphorePermit,
 }
@@ -296,7 +296,7 @@ async fn complete(
     api: &Api,
     body: Bytes,
     read: impl FnOnce(&Map<String, Value>, &Served) -> Planned + Send + 'static,
-) -> Answer {
+) -> HandlerResult {
     let Admitted {
         reply,
         engine,

@@ -11,7 +11,7 @@ use tina_model::{
 };
 use tina_proto::v1::SamplingParams;
 
-use crate::{ChatFormat, Served, request::Plan};
+use crate::{ChatFormat, Served, request::GenerationRequest};
 
 /// The token that ends a turn. The 256 bytes come first, and then the token that begins a turn.
 pub(crate) const END: u32 = 257;
@@ -100,7 +100,7 @@ pub(crate) fn served() -> Served {
 
 /// Returns a completion whose tokens are sampled uniformly from those that the request's grammar
 /// allows.
-pub(crate) fn random_answer(text: &TextModel, plan: &Plan, seed: u64) -> Vec<u32> {
+pub(crate) fn random_answer(text: &TextModel, plan: &GenerationRequest, seed: u64) -> Vec<u32> {
     let grammar = Grammar::from_wire(&plan.params.form).expect("the request has a grammar");
     let mut state = GrammarCompiler::new(text)
         .start(&grammar, &plan.prompts[0])

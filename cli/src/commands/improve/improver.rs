@@ -207,7 +207,7 @@ impl<'a> Improver<'a> {
     /// Returns the current log-prob of a rated response, or `None` if the correction gives a
     /// reference answer.
     fn rated_logprob(&self, one: &TokenizedCorrection) -> Result<Option<f32>, Failure> {
-        if one.correction.is_right() {
+        if one.correction.is_correct() {
             return Ok(None);
         }
         let sequence = TrainingSequence {
@@ -275,7 +275,7 @@ impl<'a> Improver<'a> {
     fn compare(&self, correction: &Correction, text: &str) -> Answer {
         let wanted = ExpectedCall::from_reference(&correction.answer);
         let calls = parse_completion_calls(text, &wanted, &correction.prompt);
-        let judge = if correction.is_right() {
+        let judge = if correction.is_correct() {
             self.config.eval_verifier()
         } else {
             None

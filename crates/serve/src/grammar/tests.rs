@@ -11,11 +11,11 @@ use crate::{
     choice::Choice,
     engines::Engines,
     reply::Reply,
-    request::{self, Plan},
+    request::{self, GenerationRequest},
     testing::{served, tokenizer_with},
 };
 
-fn plan(served: &crate::Served, asked: &Value) -> Result<Plan, ApiError> {
+fn plan(served: &crate::Served, asked: &Value) -> Result<GenerationRequest, ApiError> {
     let mut body = json!({
         "messages": [{"role": "user", "content": "?"}], "temperature": 2, "max_tokens": 400, "n": 8,
     });

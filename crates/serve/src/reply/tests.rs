@@ -3,12 +3,12 @@ use tina_proto::v1::FinishReason;
 use super::*;
 use crate::testing::{END, tokenizer};
 
-fn reply(plan: Plan) -> Reply {
+fn reply(plan: GenerationRequest) -> Reply {
     Reply {
         id: 7,
         created: 5,
         model: "best".to_owned(),
-        plan: Plan {
+        plan: GenerationRequest {
             chat: true,
             prompts: vec![vec![1, 2, 3]],
             count: 1,
@@ -49,7 +49,7 @@ fn joined(chunks: &[Value]) -> String {
 
 #[test]
 fn an_answer_is_the_text_without_its_end_whole_or_in_chunks() {
-    let reply = reply(Plan::default());
+    let reply = reply(GenerationRequest::default());
     let (whole, chunks) = written(&reply, " vier – 4\n", FinishReason::Stop);
     let choice = &whole["choices"][0];
     assert_eq!(
@@ -98,9 +98,9 @@ fn an_answer_is_the_text_without_its_end_whole_or_in_chunks() {
 
 #[test]
 fn an_answer_ends_before_the_stop_text_and_streams_never_tell_it() {
-    let plan = Plan {
+    let plan = GenerationRequest {
         stop: vec!["\n\nQ:".to_owned(), "END".to_owned()],
-        ..Plan::default()
+        ..GenerationRequest::default()
     };
     let reply = reply(plan);
     for (text, left, stop) in [
@@ -117,9 +117,9 @@ fn an_answer_ends_before_the_stop_text_and_streams_never_tell_it() {
 
 #[test]
 fn calls_are_told_as_such_and_their_text_is_not() {
-    let plan = Plan {
+    let plan = GenerationRequest {
         tools: vec![json!({"type": "function", "function": {"name": "add"}})],
-        ..Plan::default()
+        ..GenerationRequest::default()
     };
     let reply = reply(plan);
     let call = r#"{"name": "add", "arguments": {"a": 1}}"#;

@@ -6,7 +6,7 @@ use tina_data::QuestionTemplate;
 use super::*;
 use crate::testing::{END, served};
 
-fn planned(served: &Served, body: &Value) -> Result<Plan, ApiError> {
+fn planned(served: &Served, body: &Value) -> Result<GenerationRequest, ApiError> {
     let body = body.as_object().unwrap();
     if body.contains_key("messages") {
         chat(body, served)
@@ -15,7 +15,7 @@ fn planned(served: &Served, body: &Value) -> Result<Plan, ApiError> {
     }
 }
 
-fn prompt(served: &Served, plan: &Plan) -> String {
+fn prompt(served: &Served, plan: &GenerationRequest) -> String {
     served
         .format
         .text

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    Answer, Change, Format, Part,
+    Change, ContentBlock, ResponseFormat, ResponseState,
     conversation::{self, Conversation, set_thinking},
 };
 use crate::{ApiError, choice::Ending, messages::content_text, request::Fields};
@@ -175,7 +175,7 @@ pub(super) fn error_json(status: u16, message: &str) -> Value {
 #[derive(Debug)]
 pub(super) struct Messages;
 
-fn message(answer: &Answer, content: Value) -> Value {
+fn message(answer: &ResponseState, content: Value) -> Value {
     json!({
         "id": format!("msg_{}", answer.id), "type": "message", "role": "assistant",
         "model": answer.model, "content": content, "stop_reason": null, "stop_sequence": null,
@@ -183,14 +183,14 @@ fn message(answer: &Answer, content: Value) -> Value {
     })
 }
 
-fn usage(answer: &Answer) -> Value {
+fn usage(answer: &ResponseState) -> Value {
     json!({
         "input_tokens": answer.prompt_tokens, "output_tokens": answer.sampled_tokens,
         "output_tokens_details": {"thinking_tokens": answer.thought_tokens},
     })
 }
 
-fn ending(answer: &Answer) -> Value {
+fn ending(answer: &ResponseState) -> Value {
     let Ending { reason, stop } = &answer.ending;
     let reason = match *reason {
         "length" if answer.fills_context() => "model_context_window_exceeded",
@@ -202,13 +202,13 @@ fn ending(answer: &Answer) -> Value {
     json!({"stop_reason": reason, "stop_sequence": stop})
 }
 
-fn block(part: &Part) -> Value {
+fn block(part: &ContentBlock) -> Value {
     match part {
-        Part::Thought { text, close } => {
+        ContentBlock::Thought { text, close } => {
             json!({"type": "thinking", "thinking": text, "signature": close})
         }
-        Part::Text { text, .. } => json!({"type": "text", "text": text}),
-        Part::Call {
+        ContentBlock::Text { text, .. } => json!({"type": "text", "text": text}),
+        ContentBlock::Call {
             id,
             name,
             arguments,
@@ -220,25 +220,25 @@ fn block(part: &Part) -> Value {
 }
 
 /// A block that has no content yet.
-fn empty_block(part: &Part) -> Value {
+fn empty_block(part: &ContentBlock) -> Value {
     let mut block = block(part);
     match part {
-        Part::Thought { .. } => {
+        ContentBlock::Thought { .. } => {
             block["thinking"] = "".into();
             block["signature"] = "".into();
         }
-        Part::Text { .. } => block["text"] = "".into(),
-        Part::Call { .. } => block["input"] = json!({}),
+        ContentBlock::Text { .. } => block["text"] = "".into(),
+        ContentBlock::Call { .. } => block["input"] = json!({}),
     }
     block
 }
 
-impl Format for Messages {
+impl ResponseFormat for Messages {
     fn numbers_events(&self) -> bool {
         false
     }
 
-    fn whole(&self, answer: &Answer) -> Value {
+    fn whole(&self, answer: &ResponseState) -> Value {
         let mut message = message(answer, answer.parts.all.iter().map(block).collect());
         let ending = ending(answer);
         message["stop_reason"] = ending["stop_reason"].clone();
@@ -246,11 +246,11 @@ impl Format for Messages {
         message
     }
 
-    fn begin(&self, answer: &Answer) -> Vec<Value> {
+    fn begin(&self, answer: &ResponseState) -> Vec<Value> {
         vec![json!({"type": "message_start", "message": message(answer, json!([]))})]
     }
 
-    fn change(&self, answer: &Answer, at: usize, change: &Change) -> Vec<Value> {
+    fn change(&self, answer: &ResponseState, at: usize, change: &Change) -> Vec<Value> {
         let part = &answer.parts.all[at];
         let delta =
             |delta: Value| json!({"type": "content_block_delta", "index": at, "delta": delta});
@@ -260,13 +260,15 @@ impl Format for Messages {
                 vec![json!({"type": "content_block_start", "index": at, "content_block": block})]
             }
             Change::Grows(more) => vec![delta(match part {
-                Part::Thought { .. } => json!({"type": "thinking_delta", "thinking": more}),
-                Part::Text { .. } => json!({"type": "text_delta", "text": more}),
-                Part::Call { .. } => json!({"type": "input_json_delta", "partial_json": more}),
+                ContentBlock::Thought { .. } => json!({"type": "thinking_delta", "thinking": more}),
+                ContentBlock::Text { .. } => json!({"type": "text_delta", "text": more}),
+                ContentBlock::Call { .. } => {
+                    json!({"type": "input_json_delta", "partial_json": more})
+                }
             })],
             Change::Ends => {
                 let mut events = Vec::new();
-                if let Part::Thought { close, .. } = part {
+                if let ContentBlock::Thought { close, .. } = part {
                     events.push(delta(
                         json!({"type": "signature_delta", "signature": close}),
                     ));
@@ -277,13 +279,13 @@ impl Format for Messages {
         }
     }
 
-    fn end(&self, answer: &Answer) -> Vec<Value> {
+    fn end(&self, answer: &ResponseState) -> Vec<Value> {
         let last =
             json!({"type": "message_delta", "delta": ending(answer), "usage": usage(answer)});
         vec![last, json!({"type": "message_stop"})]
     }
 
-    fn fail(&self, _: &Answer, error: &ApiError) -> Vec<Value> {
+    fn fail(&self, _: &ResponseState, error: &ApiError) -> Vec<Value> {
         vec![error_json(500, &error.message)]
     }
 }

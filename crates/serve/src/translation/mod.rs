@@ -16,14 +16,14 @@ use tina_model::Tokenizer;
 
 use self::{
     anthropic::Messages,
-    parts::{Change, Part, Parts, Place},
+    parts::{Change, ContentBlock, ContentBlocks, ParserState},
     responses::Responses,
 };
 use crate::{
     ApiError,
     choice::{Choice, Delta, Ending},
-    reply::{AnswerWriter, CompletionWriter, Reply},
-    request::{Fields, Plan},
+    reply::{CompletionWriter, Reply, ResponseWriter},
+    request::{Fields, GenerationRequest},
 };
 
 /// The API that a chat request uses.
@@ -58,15 +58,15 @@ impl ChatApi {
     pub(crate) fn writer(
         self,
         request: &Map<String, Value>,
-        plan: &Plan,
+        plan: &GenerationRequest,
         tokenizer: &Tokenizer,
-    ) -> Result<Box<dyn AnswerWriter>, ApiError> {
-        let format: Box<dyn Format> = match self {
+    ) -> Result<Box<dyn ResponseWriter>, ApiError> {
+        let format: Box<dyn ResponseFormat> = match self {
             Self::Completions => return Ok(Box::new(CompletionWriter)),
             Self::Responses => Box::new(Responses::new(request)),
             Self::Messages => Box::new(Messages),
         };
-        Ok(Box::new(PartWriter::new(format, plan, tokenizer)?))
+        Ok(Box::new(BlockWriter::new(format, plan, tokenizer)?))
     }
 
     /// Rewrites a chat completions error to use the field names of the client's API.
@@ -101,12 +101,12 @@ impl ChatApi {
 
 /// The response that has been generated so far.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseState {
     id: String,
     /// The Unix time in seconds.
     created: u64,
     model: String,
-    parts: Parts,
+    parts: ContentBlocks,
     /// The context length, which limits prompt and completion together.
     context_tokens: usize,
     prompt_tokens: usize,
@@ -115,52 +115,56 @@ pub(crate) struct Answer {
     ending: Ending,
 }
 
-impl Answer {
+impl ResponseState {
     fn fills_context(&self) -> bool {
         self.prompt_tokens + self.sampled_tokens == self.context_tokens
     }
 }
 
 /// Serializes responses for one API. Events are JSON objects with a `type`.
-trait Format: std::fmt::Debug + Send + Sync {
+trait ResponseFormat: std::fmt::Debug + Send + Sync {
     fn numbers_events(&self) -> bool;
-    fn whole(&self, answer: &Answer) -> Value;
-    fn begin(&self, answer: &Answer) -> Vec<Value>;
+    fn whole(&self, answer: &ResponseState) -> Value;
+    fn begin(&self, answer: &ResponseState) -> Vec<Value>;
     /// Returns the events for a change to the content block with index `part`.
-    fn change(&self, answer: &Answer, part: usize, change: &Change) -> Vec<Value>;
-    fn end(&self, answer: &Answer) -> Vec<Value>;
-    fn fail(&self, answer: &Answer, error: &ApiError) -> Vec<Value>;
+    fn change(&self, answer: &ResponseState, part: usize, change: &Change) -> Vec<Value>;
+    fn end(&self, answer: &ResponseState) -> Vec<Value>;
+    fn fail(&self, answer: &ResponseState, error: &ApiError) -> Vec<Value>;
 }
 
 /// Writes a response for an API whose output is a list of content blocks.
 #[derive(Debug)]
-struct PartWriter {
-    format: Box<dyn Format>,
-    answer: Answer,
+struct BlockWriter {
+    format: Box<dyn ResponseFormat>,
+    answer: ResponseState,
     tokenizer: Tokenizer,
     /// The number of events streamed so far.
     events: u64,
 }
 
-impl PartWriter {
-    fn new(format: Box<dyn Format>, plan: &Plan, tokenizer: &Tokenizer) -> Result<Self, ApiError> {
+impl BlockWriter {
+    fn new(
+        format: Box<dyn ResponseFormat>,
+        plan: &GenerationRequest,
+        tokenizer: &Tokenizer,
+    ) -> Result<Self, ApiError> {
         let prompt = plan.prompts.first().map_or(&[][..], Vec::as_slice);
         let last = &prompt[prompt.len().saturating_sub(parts::OPEN.len() + 2)..];
         let last = tokenizer.decode(last, false)?;
         let place = if plan.has_grammar() {
-            Place::Text
+            ParserState::Text
         } else if last.trim_end().ends_with(parts::OPEN) {
-            Place::Thought
+            ParserState::Thought
         } else {
-            Place::Begin
+            ParserState::Begin
         };
         Ok(Self {
             format,
-            answer: Answer {
-                parts: Parts::new(place),
+            answer: ResponseState {
+                parts: ContentBlocks::new(place),
                 context_tokens: plan.context_tokens,
                 prompt_tokens: prompt.len(),
-                ..Answer::default()
+                ..ResponseState::default()
             },
             tokenizer: tokenizer.clone(),
             events: 0,
@@ -189,7 +193,9 @@ impl PartWriter {
         for (part, change) in self.answer.parts.add(delta) {
             events.extend(self.format.change(&self.answer, part, &change));
         }
-        if is_last && let Some(Part::Thought { text, close }) = self.answer.parts.all.first() {
+        if is_last
+            && let Some(ContentBlock::Thought { text, close }) = self.answer.parts.all.first()
+        {
             let thought = self.tokenizer.encode(&format!("{text}{close}"))?;
             self.answer.thought_tokens = thought.len();
         }
@@ -209,7 +215,7 @@ impl PartWriter {
     }
 }
 
-impl AnswerWriter for PartWriter {
+impl ResponseWriter for BlockWriter {
     fn whole(&mut self, reply: &Reply, choices: &mut [Choice]) -> Result<Value, ApiError> {
         for delta in choices
             .iter_mut()

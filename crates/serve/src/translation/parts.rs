@@ -12,7 +12,7 @@ pub(super) const CLOSE: &str = "</think>";
 pub(super) const USUAL_CLOSE: &str = "</think>\n\n";
 
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Part {
+pub(super) enum ContentBlock {
     Thought {
         text: String,
         /// `</think>` and the whitespace after it. Clients send this back as the signature of the
@@ -40,7 +40,7 @@ pub(super) enum Change {
 
 /// The parser's state, which determines the block that receives the next text.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) enum Place {
+pub(super) enum ParserState {
     /// The completion may still start with reasoning.
     #[default]
     Begin,
@@ -51,20 +51,20 @@ pub(super) enum Place {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Parts {
-    pub(super) all: Vec<Part>,
+pub(super) struct ContentBlocks {
+    pub(super) all: Vec<ContentBlock>,
     /// Whether the last block may still grow.
     is_open: bool,
-    place: Place,
+    place: ParserState,
     /// Buffered text that may be the start of `<think>` or `</think>`.
     held: String,
     /// The changes caused by the current delta, each with the index of its block.
     changes: Vec<(usize, Change)>,
 }
 
-impl Parts {
+impl ContentBlocks {
     /// Creates an empty list of blocks with the parser in state `place`.
-    pub(super) fn new(place: Place) -> Self {
+    pub(super) fn new(place: ParserState) -> Self {
         Self {
             place,
             ..Self::default()
@@ -75,7 +75,7 @@ impl Parts {
     pub(super) fn add(&mut self, delta: Delta) -> Vec<(usize, Change)> {
         match delta {
             Delta::Begin => self.read(),
-            Delta::Thoughts(thought) => {
+            Delta::Reasoning(thought) => {
                 self.think(&thought);
                 self.close_thought(USUAL_CLOSE);
             }
@@ -84,11 +84,11 @@ impl Parts {
                 self.read();
                 self.add_logprobs(&text, &logprobs);
             }
-            Delta::Calls(calls) => {
+            Delta::ToolCalls(calls) => {
                 self.flush();
                 for (id, call) in calls {
                     let (name, arguments) = (call.name, String::new());
-                    self.begin(Part::Call {
+                    self.begin(ContentBlock::Call {
                         id,
                         name,
                         arguments,
@@ -112,7 +112,7 @@ impl Parts {
     /// Attaches log-probs, which arrive once for the whole `content`. Log-probs of reasoning tokens
     /// are dropped.
     fn add_logprobs(&mut self, content: &str, of_content: &Value) {
-        if let Some(Part::Text { text, logprobs }) = self.all.last_mut()
+        if let Some(ContentBlock::Text { text, logprobs }) = self.all.last_mut()
             && let Some(tokens) = of_content["content"].as_array()
         {
             let mut thought = content.len().saturating_sub(text.len());
@@ -127,34 +127,34 @@ impl Parts {
 
     /// Moves buffered text to its block, except for text that may be the start of a tag.
     fn read(&mut self) {
-        if self.place == Place::Begin {
+        if self.place == ParserState::Begin {
             let said = self.held.trim_start();
             if let Some(rest) = said.strip_prefix(OPEN) {
                 self.held = rest.to_owned();
-                self.place = Place::Thought;
+                self.place = ParserState::Thought;
             } else if !OPEN.starts_with(said) {
-                self.place = Place::Text;
+                self.place = ParserState::Text;
             }
         }
-        if self.place == Place::Thought {
+        if self.place == ParserState::Thought {
             let thought: String = self.held.drain(..before(&self.held, CLOSE)).collect();
             self.think(&thought);
             if let Some(rest) = self.held.strip_prefix(CLOSE) {
                 self.held = rest.to_owned();
                 self.close_thought(CLOSE);
-                self.place = Place::Between;
+                self.place = ParserState::Between;
             }
         }
-        if self.place == Place::Between {
+        if self.place == ParserState::Between {
             let space = self.held.len() - self.held.trim_start().len();
             let space: String = self.held.drain(..space).collect();
             self.close_thought(&space);
             if !self.held.is_empty() {
-                self.place = Place::Text;
+                self.place = ParserState::Text;
             }
         }
-        if self.place == Place::Text && !self.held.is_empty() {
-            if !matches!(self.all.last(), Some(Part::Text { .. })) {
+        if self.place == ParserState::Text && !self.held.is_empty() {
+            if !matches!(self.all.last(), Some(ContentBlock::Text { .. })) {
                 self.begin(text_part());
             }
             let text = std::mem::take(&mut self.held);
@@ -165,7 +165,7 @@ impl Parts {
     fn think(&mut self, thought: &str) {
         if self.all.is_empty() {
             let (text, close) = Default::default();
-            self.begin(Part::Thought { text, close });
+            self.begin(ContentBlock::Thought { text, close });
         }
         self.grow(thought);
     }
@@ -174,7 +174,7 @@ impl Parts {
         if self.all.is_empty() {
             self.think("");
         }
-        if let Some(Part::Thought { close, .. }) = self.all.last_mut() {
+        if let Some(ContentBlock::Thought { close, .. }) = self.all.last_mut() {
             *close += more;
         }
     }
@@ -183,9 +183,9 @@ impl Parts {
     fn flush(&mut self) {
         let held = std::mem::take(&mut self.held);
         match self.place {
-            Place::Thought if !held.is_empty() => self.think(&held),
-            Place::Begin if !held.is_empty() => {
-                self.place = Place::Text;
+            ParserState::Thought if !held.is_empty() => self.think(&held),
+            ParserState::Begin if !held.is_empty() => {
+                self.place = ParserState::Text;
                 self.held = held;
                 self.read();
             }
@@ -193,7 +193,7 @@ impl Parts {
         }
     }
 
-    fn begin(&mut self, part: Part) {
+    fn begin(&mut self, part: ContentBlock) {
         self.end();
         self.is_open = true;
         self.all.push(part);
@@ -207,9 +207,9 @@ impl Parts {
         let Some(part) = self.all.last_mut() else {
             return;
         };
-        let (Part::Thought { text, .. }
-        | Part::Text { text, .. }
-        | Part::Call {
+        let (ContentBlock::Thought { text, .. }
+        | ContentBlock::Text { text, .. }
+        | ContentBlock::Call {
             arguments: text, ..
         }) = part;
         *text += more;
@@ -224,7 +224,7 @@ impl Parts {
     }
 }
 
-fn text_part() -> Part {
+fn text_part() -> ContentBlock {
     let (text, logprobs) = Default::default();
-    Part::Text { text, logprobs }
+    ContentBlock::Text { text, logprobs }
 }

@@ -11,18 +11,18 @@ fn map(value: &Value) -> &Map<String, Value> {
     value.as_object().unwrap()
 }
 
-fn writer(api: ChatApi, request: &Value, plan: &Plan) -> PartWriter {
-    let format: Box<dyn Format> = match api {
+fn writer(api: ChatApi, request: &Value, plan: &GenerationRequest) -> BlockWriter {
+    let format: Box<dyn ResponseFormat> = match api {
         ChatApi::Responses => Box::new(Responses::new(map(request))),
         _ => Box::new(Messages),
     };
-    PartWriter::new(format, plan, &tokenizer()).unwrap()
+    BlockWriter::new(format, plan, &tokenizer()).unwrap()
 }
 
-fn translation(api: ChatApi, prompt: &str) -> PartWriter {
-    let plan = Plan {
+fn translation(api: ChatApi, prompt: &str) -> BlockWriter {
+    let plan = GenerationRequest {
         prompts: vec![tokenizer().encode(prompt).unwrap()],
-        ..Plan::default()
+        ..GenerationRequest::default()
     };
     writer(api, &json!({}), &plan)
 }
@@ -32,7 +32,7 @@ fn reply() -> Reply {
         id: 7,
         created: 5,
         model: "best".to_owned(),
-        plan: Plan::default(),
+        plan: GenerationRequest::default(),
     }
 }
 
@@ -59,12 +59,12 @@ fn chat(content: &str, calls: &Value, reason: &'static str) -> Vec<Delta> {
     vec![
         Delta::Begin,
         text_delta(content),
-        Delta::Calls(calls),
+        Delta::ToolCalls(calls),
         Delta::End { ending, tokens: 40 },
     ]
 }
 
-impl PartWriter {
+impl BlockWriter {
     fn whole_of(mut self, deltas: Vec<Delta>) -> Value {
         for delta in deltas {
             self.add(&reply(), delta).unwrap();
@@ -74,7 +74,7 @@ impl PartWriter {
 }
 
 /// Streams the deltas one character at a time and returns the events.
-fn events(mut writer: PartWriter, deltas: &[Delta]) -> Vec<Value> {
+fn events(mut writer: BlockWriter, deltas: &[Delta]) -> Vec<Value> {
     let deltas = deltas.iter().flat_map(|delta| match delta {
         Delta::Text { text, .. } => text.chars().map(text_delta).collect(),
         other => vec![other.clone()],
@@ -189,7 +189,7 @@ fn log_probs_are_those_of_the_text_without_its_thoughts() {
 #[test]
 fn thoughts_before_an_answer_of_a_given_form_are_a_part_too() {
     let mut chat = chat("{\"sum\":5}", &json!([]), "stop");
-    chat.insert(1, Delta::Thoughts("2 + 3".to_owned()));
+    chat.insert(1, Delta::Reasoning("2 + 3".to_owned()));
     let message = translation(ChatApi::Messages, "Q").whole_of(chat);
     let expected = json!([
         {"type": "thinking", "thinking": "2 + 3", "signature": "</think>\n\n"},
@@ -258,7 +258,7 @@ fn a_tool_that_takes_a_text_is_a_function_to_the_model() {
 
     let call = json!({"id": "2", "type": "function", "function": call});
     let chat = chat("", &json!([call]), "tool_calls");
-    let plan = Plan::default();
+    let plan = GenerationRequest::default();
     let translation = || writer(ChatApi::Responses, &request, &plan);
     let whole = translation().whole_of(chat.clone());
     let call = &whole["output"][0];
@@ -292,7 +292,7 @@ fn functions_of_a_namespace_are_called_by_their_own_names() {
 
     let call = json!({"id": "2", "type": "function", "function": call});
     let chat = chat("", &json!([call]), "tool_calls");
-    let plan = Plan::default();
+    let plan = GenerationRequest::default();
     let translation = || writer(ChatApi::Responses, &request, &plan);
     let whole = translation().whole_of(chat.clone());
     let called = [
@@ -352,10 +352,10 @@ fn a_system_message_behind_a_result_does_not_take_its_place() {
 #[test]
 fn an_answer_that_fills_the_context_says_so() {
     for (context_tokens, reason) in [(42, "model_context_window_exceeded"), (43, "max_tokens")] {
-        let plan = Plan {
+        let plan = GenerationRequest {
             prompts: vec![vec![5, 6]],
             context_tokens,
-            ..Plan::default()
+            ..GenerationRequest::default()
         };
         let whole =
             writer(ChatApi::Messages, &json!({}), &plan).whole_of(chat("a", &json!([]), "length"));

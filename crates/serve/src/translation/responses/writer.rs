@@ -6,7 +6,7 @@ use super::{joined_name, tools_of_namespace};
 use crate::{
     ApiError,
     request::Fields,
-    translation::{Answer, Change, Format, Part},
+    translation::{Change, ContentBlock, ResponseFormat, ResponseState},
 };
 
 /// Serializes the response to one request.
@@ -65,7 +65,7 @@ impl Responses {
     }
 
     /// A response with this status, without its output.
-    fn envelope(&self, answer: &Answer, status: &str) -> Value {
+    fn envelope(&self, answer: &ResponseState, status: &str) -> Value {
         let mut response = json!({
             "id": format!("resp_{}", answer.id), "object": "response", "created_at": answer.created,
             "status": status, "model": answer.model, "output": [], "error": null,
@@ -78,17 +78,17 @@ impl Responses {
     }
 
     /// Returns the tool that a tool call block refers to.
-    fn tool(&self, part: &Part) -> Option<&Tool> {
-        let Part::Call { name, .. } = part else {
+    fn tool(&self, part: &ContentBlock) -> Option<&Tool> {
+        let ContentBlock::Call { name, .. } = part else {
             return None;
         };
         self.tools.iter().find(|tool| tool.shown == *name)
     }
 
     /// Returns the input text of a custom tool call, or `None` for any other block.
-    fn custom_input(&self, part: &Part) -> Option<Value> {
+    fn custom_input(&self, part: &ContentBlock) -> Option<Value> {
         match part {
-            Part::Call { arguments, .. } if self.tool(part)?.takes_text => {
+            ContentBlock::Call { arguments, .. } if self.tool(part)?.takes_text => {
                 let arguments: Value = serde_json::from_str(arguments).unwrap_or_default();
                 Some(arguments["input"].as_str().unwrap_or_default().into())
             }
@@ -98,7 +98,7 @@ impl Responses {
 
     /// Converts a content block to an output item. If `done` is false, the item has just started
     /// and has no content.
-    fn item(&self, answer: &Answer, at: usize, done: bool) -> Value {
+    fn item(&self, answer: &ResponseState, at: usize, done: bool) -> Value {
         let part = &answer.parts.all[at];
         let status = match (done, answer.ending.reason) {
             (false, _) => "in_progress",
@@ -111,14 +111,14 @@ impl Responses {
             json!([])
         };
         let mut item = match part {
-            Part::Thought { close, .. } => json!({
+            ContentBlock::Thought { close, .. } => json!({
                 "type": "reasoning", "summary": [], "content": content,
                 "encrypted_content": done.then_some(close),
             }),
-            Part::Text { .. } => {
+            ContentBlock::Text { .. } => {
                 json!({"type": "message", "role": "assistant", "content": content})
             }
-            Part::Call {
+            ContentBlock::Call {
                 id,
                 name,
                 arguments,
@@ -147,32 +147,32 @@ impl Responses {
     }
 }
 
-fn item_id(answer: &Answer, part: usize) -> String {
+fn item_id(answer: &ResponseState, part: usize) -> String {
     let prefix = match answer.parts.all[part] {
-        Part::Thought { .. } => "rs",
-        Part::Text { .. } => "msg",
-        Part::Call { .. } => "fc",
+        ContentBlock::Thought { .. } => "rs",
+        ContentBlock::Text { .. } => "msg",
+        ContentBlock::Call { .. } => "fc",
     };
     format!("{prefix}_{}_{part}", answer.id)
 }
 
 /// Returns the single content entry of a reasoning or text item.
-fn content(part: &Part) -> Value {
+fn content(part: &ContentBlock) -> Value {
     match part {
-        Part::Thought { text, .. } => json!({"type": "reasoning_text", "text": text}),
-        Part::Text { text, logprobs } => json!({
+        ContentBlock::Thought { text, .. } => json!({"type": "reasoning_text", "text": text}),
+        ContentBlock::Text { text, logprobs } => json!({
             "type": "output_text", "text": text, "annotations": [], "logprobs": logprobs,
         }),
-        Part::Call { .. } => Value::Null,
+        ContentBlock::Call { .. } => Value::Null,
     }
 }
 
-impl Format for Responses {
+impl ResponseFormat for Responses {
     fn numbers_events(&self) -> bool {
         true
     }
 
-    fn whole(&self, answer: &Answer) -> Value {
+    fn whole(&self, answer: &ResponseState) -> Value {
         let is_cut = answer.ending.reason == "length";
         let status = if is_cut { "incomplete" } else { "completed" };
         let mut response = self.envelope(answer, status);
@@ -190,7 +190,7 @@ impl Format for Responses {
         response
     }
 
-    fn begin(&self, answer: &Answer) -> Vec<Value> {
+    fn begin(&self, answer: &ResponseState) -> Vec<Value> {
         let response = self.envelope(answer, "in_progress");
         let kinds = ["response.created", "response.in_progress"];
         kinds
@@ -198,14 +198,14 @@ impl Format for Responses {
             .to_vec()
     }
 
-    fn change(&self, answer: &Answer, at: usize, change: &Change) -> Vec<Value> {
+    fn change(&self, answer: &ResponseState, at: usize, change: &Change) -> Vec<Value> {
         let part = &answer.parts.all[at];
         let event = |kind: &str, mut fields: Value| {
             fields["type"] = format!("response.{kind}").into();
             fields["output_index"] = at.into();
             if !kind.starts_with("output_item") {
                 fields["item_id"] = item_id(answer, at).into();
-                if !matches!(part, Part::Call { .. }) {
+                if !matches!(part, ContentBlock::Call { .. }) {
                     fields["content_index"] = 0.into();
                 }
             }
@@ -213,12 +213,12 @@ impl Format for Responses {
         };
         let input = self.custom_input(part);
         let name = match part {
-            Part::Thought { .. } => "reasoning_text",
-            Part::Text { .. } => "output_text",
-            Part::Call { .. } if input.is_some() => "custom_tool_call_input",
-            Part::Call { .. } => "function_call_arguments",
+            ContentBlock::Thought { .. } => "reasoning_text",
+            ContentBlock::Text { .. } => "output_text",
+            ContentBlock::Call { .. } if input.is_some() => "custom_tool_call_input",
+            ContentBlock::Call { .. } => "function_call_arguments",
         };
-        let has_content = !matches!(part, Part::Call { .. });
+        let has_content = !matches!(part, ContentBlock::Call { .. });
         let mut events = Vec::new();
         match change {
             Change::Begins => {
@@ -235,7 +235,7 @@ impl Format for Responses {
             Change::Grows(more) => {
                 // The arguments of a tool call arrive in a single delta.
                 let mut fields = json!({"delta": input.unwrap_or_else(|| more.as_str().into())});
-                if let Part::Text { logprobs, .. } = part {
+                if let ContentBlock::Text { logprobs, .. } = part {
                     // Log-probs arrive in a single delta, together with their text.
                     fields["logprobs"] = logprobs.clone().into();
                 }
@@ -243,9 +243,11 @@ impl Format for Responses {
             }
             Change::Ends => {
                 let whole = match part {
-                    Part::Thought { text, .. } => json!({ "text": text }),
-                    Part::Text { text, logprobs } => json!({"text": text, "logprobs": logprobs}),
-                    Part::Call {
+                    ContentBlock::Thought { text, .. } => json!({ "text": text }),
+                    ContentBlock::Text { text, logprobs } => {
+                        json!({"text": text, "logprobs": logprobs})
+                    }
+                    ContentBlock::Call {
                         name, arguments, ..
                     } => match input {
                         Some(input) => json!({ "input": input }),
@@ -268,13 +270,13 @@ impl Format for Responses {
         events
     }
 
-    fn end(&self, answer: &Answer) -> Vec<Value> {
+    fn end(&self, answer: &ResponseState) -> Vec<Value> {
         let response = self.whole(answer);
         let status = response["status"].as_str().unwrap_or_default();
         vec![Self::event(&format!("response.{status}"), response)]
     }
 
-    fn fail(&self, answer: &Answer, error: &ApiError) -> Vec<Value> {
+    fn fail(&self, answer: &ResponseState, error: &ApiError) -> Vec<Value> {
         let mut response = self.envelope(answer, "failed");
         response["error"] = json!({"code": "server_error", "message": error.message});
         vec![Self::event("response.failed", response)]
