@@ -14,7 +14,7 @@ use tina_proto::version::sha256;
 use tina_reward::RewardScore;
 use tina_run_state::{Completion, folder::CONFIG_FILE};
 use tina_serve::{
-    ChatFormat, Served,
+    ChatFormat, ServedModel,
     engines::{EngineHandle, Engines},
 };
 use tokio::sync::mpsc;
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let load_args = args.clone();
     let loaded = tokio::task::spawn_blocking(move || load(&load_args)).await??;
     let format = || ChatFormat::of_run(&loaded.config, loaded.text.clone());
-    let served = Served::new(format(), loaded.decoder);
+    let served = ServedModel::new(format(), loaded.decoder);
     let engine = Engines::new(Arc::new(served), false)
         .get(loaded.adapter)
         .await?;

@@ -11,7 +11,7 @@ use tina_run_state::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
     journal::JournalReader,
 };
-use tina_serve::{AskAsTrained, ChatFormat, Feedback, Served};
+use tina_serve::{ChatFormat, Feedback, ServedModel, UserPromptTemplate};
 
 use super::report;
 use crate::{Failure, connection::Port, example::UsageExample, policy, shutdown, words};
@@ -101,7 +101,7 @@ struct Usage {
 }
 
 impl Usage {
-    fn new(run: &Path, config: &RunConfig, served: &Served) -> Self {
+    fn new(run: &Path, config: &RunConfig, served: &ServedModel) -> Self {
         let journal = JournalReader::open(&run.join(JOURNAL_FILE)).ok().flatten();
         let UsageExample { message, question } =
             UsageExample::of(journal.as_ref(), config, Some(&served.format.text));
@@ -117,7 +117,7 @@ impl Usage {
             };
         }
         let (rule, content) = match (
-            &served.ask_as_trained,
+            &served.prompt_template,
             QuestionTemplate::from_config(config),
         ) {
             (_, Err(reason)) => (
@@ -161,7 +161,7 @@ impl Usage {
 }
 
 /// Loads the run or model to serve, with a usage hint if it is a run. This function blocks.
-fn load(args: &Args) -> Result<(Served, Option<Usage>), Failure> {
+fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     let (name, compute) = (args.served.as_str(), &args.compute);
     if !Path::new(name).join(CONFIG_FILE).exists() {
         let needs_run = |flag| format!("{flag} needs the folder of a run, and {name} isn't one");
@@ -172,10 +172,10 @@ fn load(args: &Args) -> Result<(Served, Option<Usage>), Failure> {
             return Err(needs_run("--model").into());
         }
         let (text, decoder, _) = compute.load(name, None, false)?;
-        return Ok((Served::new(ChatFormat::of_model(text), decoder), None));
+        return Ok((ServedModel::new(ChatFormat::of_model(text), decoder), None));
     }
     let (mut served, config) = load_run(Path::new(name), args.model.as_deref(), compute)?;
-    match (args.ask_as_trained, &mut served.ask_as_trained) {
+    match (args.ask_as_trained, &mut served.prompt_template) {
         (AskAs::Never, ask) => *ask = None,
         (which, Some(ask)) => ask.every_turn = which == AskAs::Every,
         (_, None) => {}
@@ -193,7 +193,7 @@ pub(super) fn load_run(
     run: &Path,
     model: Option<&str>,
     compute: &policy::Compute,
-) -> Result<(Served, RunConfig), Failure> {
+) -> Result<(ServedModel, RunConfig), Failure> {
     let config = policy::run_config(run, model)?;
     let as_in_run = compute.as_in_run(&config);
     let (mut text, decoder, _) = as_in_run.load(&config.model.source, None, false)?;
@@ -202,14 +202,14 @@ pub(super) fn load_run(
     let mut improve = vec!["improve".into(), std::path::absolute(run)?.into()];
     improve.extend(compute.arguments().map(Into::into));
     improve.extend(model.map(|model| format!("--model={model}").into()));
-    let served = Served {
+    let served = ServedModel {
         adapters: Some(run.join("adapters")),
-        ask_as_trained: template.clone().map(|template| AskAsTrained {
+        prompt_template: template.clone().map(|template| UserPromptTemplate {
             template,
             every_turn: false,
         }),
         feedback: Some(Feedback::new(run.to_owned(), template, improve)),
-        ..Served::new(ChatFormat::of_run(&config, text), decoder)
+        ..ServedModel::new(ChatFormat::of_run(&config, text), decoder)
     };
     Ok((served, config))
 }

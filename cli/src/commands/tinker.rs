@@ -5,7 +5,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use tina_serve::{ChatFormat, Served};
+use tina_serve::{ChatFormat, ServedModel};
 use tina_tinker::TinkerOptions;
 
 use crate::{Failure, connection::Port, policy::Compute, shutdown};
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         source: args.model.parse()?,
         names,
         folder: args.folder.clone(),
-        served: Served::new(ChatFormat::of_model(text), decoder),
+        served: ServedModel::new(ChatFormat::of_model(text), decoder),
     };
     for name in &args.names {
         write_tokenizer(Path::new(name), &host.served)?;
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
 /// Writes the tokenizer to a folder named after the model, where the Tinker SDK looks for it. An
 /// existing folder is left alone.
-fn write_tokenizer(folder: &Path, served: &Served) -> Result<(), Failure> {
+fn write_tokenizer(folder: &Path, served: &ServedModel) -> Result<(), Failure> {
     let is_part = |part| matches!(part, Component::Normal(_));
     if folder.components().count() != 2 || !folder.components().all(is_part) || folder.exists() {
         return Ok(());

@@ -27,7 +27,7 @@ pub async fn serve(
     runs: Runs,
     options: &ListenOptions,
     token: Option<&str>,
-) -> Result<tina_http::Served, ListenError> {
+) -> Result<tina_http::RunningServer, ListenError> {
     serve_with_routes(runs, options, token, |_| Router::new()).await
 }
 
@@ -37,7 +37,7 @@ pub async fn serve_with_routes(
     options: &ListenOptions,
     token: Option<&str>,
     more: impl FnOnce(AuthPolicy) -> Router,
-) -> Result<tina_http::Served, ListenError> {
+) -> Result<tina_http::RunningServer, ListenError> {
     let listener = Listener::bind_or_free_port(options, token).await?;
     Ok(tina_http::serve(listener, |admission| {
         more(admission.clone()).merge(router(runs, admission))

@@ -198,10 +198,10 @@ pub fn typed(status: u16, kind: &'static str, body: impl Into<Body>) -> Response
 }
 
 /// The URL of a served port, and the task that serves it.
-pub type Served = (String, JoinHandle<Result<(), transport::Error>>);
+pub type RunningServer = (String, JoinHandle<Result<(), transport::Error>>);
 
 /// Serves an API until the process exits. `router` builds the routes from the port's access policy.
-pub fn serve(listener: Listener, router: impl FnOnce(AuthPolicy) -> Router) -> Served {
+pub fn serve(listener: Listener, router: impl FnOnce(AuthPolicy) -> Router) -> RunningServer {
     let url = listener.local_url();
     let (server, admission) = listener.server();
     let routes = server

@@ -7,7 +7,7 @@ use tina_model::{PositionLogProbs, Tokenizer};
 use tina_proto::v1::{Completion, SamplingParams};
 
 use crate::{
-    ApiError, ChatApi, ChatFormat, Served,
+    ApiError, ChatApi, ChatFormat, ServedModel,
     choice::Choice,
     logprobs,
     reply::{CompletionWriter, Reply, ResponseWriter},
@@ -18,7 +18,7 @@ use crate::{
 pub(crate) fn plan(
     api: ChatApi,
     request: &Map<String, Value>,
-    served: &Served,
+    served: &ServedModel,
 ) -> Result<(GenerationRequest, Box<dyn ResponseWriter>), ApiError> {
     let plan = request::chat(&*api.to_chat(request)?, served);
     let plan = plan.map_err(|error| api.error(error))?;

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use tina_data::{QuestionTemplate, ToolList};
 use tina_reward::calls::ExpectedCall;
 
-use crate::{AskAsTrained, ChatFormat, messages, request::Fields};
+use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
 
 /// A line of the file. It has one of `question`, `messages` and `prompt`, and an `answer`, or else both `rated` and `reward`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -157,7 +157,7 @@ impl CorrectionFormat<'_> {
                 );
             }
         };
-        let ask = self.template.map(|template| AskAsTrained {
+        let ask = self.template.map(|template| UserPromptTemplate {
             template: template.clone(),
             every_turn: false,
         });

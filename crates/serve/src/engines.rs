@@ -24,7 +24,7 @@ use tina_sampler::{
 };
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::{ApiError, Served, request::GenerationRequest};
+use crate::{ApiError, ServedModel, request::GenerationRequest};
 
 const MAX_ENGINES: usize = 4;
 /// An engine's initial limit on concurrent sequences.
@@ -105,7 +105,7 @@ struct InFlight {
 pub struct EngineHandle {
     calls: EngineCalls,
     adapter: PolicyAdapter,
-    served: Arc<Served>,
+    served: Arc<ServedModel>,
     grammars: Arc<GrammarCompiler>,
     scoring: Arc<Semaphore>,
 }
@@ -114,7 +114,7 @@ pub struct EngineHandle {
 type Entry = (Option<PathBuf>, Arc<OnceCell<EngineHandle>>);
 
 pub struct Engines {
-    served: Arc<Served>,
+    served: Arc<ServedModel>,
     /// Compiles grammars for constrained decoding. All engines share it.
     grammars: Arc<GrammarCompiler>,
     /// The most recently used engine is the last.
@@ -129,7 +129,7 @@ pub struct Engines {
 impl Engines {
     /// Creates an empty pool; engines start on demand. `low_latency` is passed to
     /// [`EngineOptions`].
-    pub fn new(served: Arc<Served>, low_latency: bool) -> Self {
+    pub fn new(served: Arc<ServedModel>, low_latency: bool) -> Self {
         Self {
             grammars: Arc::new(GrammarCompiler::new(&served.format.text)),
             served,
@@ -182,7 +182,7 @@ impl Engines {
 
 /// Loads an engine with the adapter in this folder. This blocks.
 fn load(
-    served: &Served,
+    served: &ServedModel,
     grammars: Arc<GrammarCompiler>,
     folder: Option<PathBuf>,
     low_latency: bool,

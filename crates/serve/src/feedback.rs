@@ -18,7 +18,7 @@ use tina_reward::calls::ExpectedCall;
 use tina_run_state::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_corrections};
 
 use crate::{
-    ApiError, Served,
+    ApiError, ServedModel,
     choice::Choice,
     corrections::{CorrectionFormat, CorrectionRow, append},
     reply::Reply,
@@ -137,7 +137,7 @@ impl Feedback {
     }
 }
 
-fn of_run(served: &Served) -> Result<&Feedback, ApiError> {
+fn of_run(served: &ServedModel) -> Result<&Feedback, ApiError> {
     let message = "feedback requires serving a run; start `tina serve RUN`";
     served
         .feedback
@@ -147,7 +147,7 @@ fn of_run(served: &Served) -> Result<&Feedback, ApiError> {
 
 /// Appends a correction. The request either refers to a response by `id`, or gives a `prompt` and
 /// the `rated` answer.
-pub(crate) fn add(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let (feedback, fields) = (of_run(served)?, Fields(body));
     let rows = CorrectionFormat {
         format: &served.format,
@@ -217,7 +217,7 @@ fn write(feedback: &Feedback, row: &CorrectionRow) -> Result<Value, ApiError> {
 
 /// Runs `tina improve` and returns its report. It runs as a subprocess so that its memory is
 /// released afterwards and a failure doesn't stop the server.
-pub(crate) fn improve(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+pub(crate) fn improve(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let mut command = Command::new(std::env::current_exe().map_err(ApiError::internal)?);
     command.args(&of_run(served)?.improve).arg("--json");
     if Fields(body).flag("undo")? {

@@ -6,7 +6,7 @@ use tina_grammar::Grammar;
 use tina_proto::v1::{Completion, FinishReason};
 
 use crate::{
-    ApiError, Served, answer,
+    ApiError, ServedModel, answer,
     engines::EngineHandle,
     grammar,
     reply::usage,
@@ -15,7 +15,7 @@ use crate::{
 
 pub(crate) fn plan(
     body: &Map<String, Value>,
-    served: &Served,
+    served: &ServedModel,
 ) -> Result<GenerationRequest, ApiError> {
     let fields = Fields(body);
     fields.refuse("stream", |value| value == false)?;

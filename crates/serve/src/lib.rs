@@ -68,7 +68,7 @@ pub struct ChatFormat {
 
 /// The run's prompt template, and the user messages that it is applied to.
 #[derive(Clone, Debug)]
-pub struct AskAsTrained {
+pub struct UserPromptTemplate {
     /// The template that wraps a user message.
     pub template: QuestionTemplate,
     /// Applies the template to every user message. Otherwise it applies only to a message that is
@@ -77,14 +77,14 @@ pub struct AskAsTrained {
 }
 
 #[derive(Debug)]
-pub struct Served {
+pub struct ServedModel {
     /// The chat template and the default sampling parameters.
     pub format: ChatFormat,
     pub decoder: Arc<Decoder>,
     /// The run's `adapters` folder. The run may still be writing to it.
     pub adapters: Option<PathBuf>,
     /// The prompt template that chat requests apply to user messages. `None` leaves them unchanged.
-    pub ask_as_trained: Option<AskAsTrained>,
+    pub prompt_template: Option<UserPromptTemplate>,
     /// Collects corrections. It is set only when a run is served.
     pub feedback: Option<Feedback>,
 }
@@ -122,14 +122,14 @@ impl ChatFormat {
     }
 }
 
-impl Served {
+impl ServedModel {
     /// Serves a base model, without adapters or a prompt template.
     pub fn new(format: ChatFormat, decoder: Decoder) -> Self {
         Self {
             format,
             decoder: Arc::new(decoder),
             adapters: None,
-            ask_as_trained: None,
+            prompt_template: None,
             feedback: None,
         }
     }

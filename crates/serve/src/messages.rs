@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use tina_chat::{Renderer, parse_tool_arguments};
 
-use crate::{ApiError, AskAsTrained, ChatFormat, request::Fields};
+use crate::{ApiError, ChatFormat, UserPromptTemplate, request::Fields};
 
 /// The roles of messages. `developer` is OpenAI's new name for `system`.
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
@@ -46,7 +46,7 @@ pub(crate) fn text(
     fields: Fields<'_>,
     tools: &[Value],
     format: &ChatFormat,
-    ask: Option<&AskAsTrained>,
+    ask: Option<&UserPromptTemplate>,
 ) -> Result<String, ApiError> {
     let renderer = renderer(fields, tools, format)?;
     let given: Vec<Map<String, Value>> = fields.get("messages")?.unwrap_or_default();

@@ -14,11 +14,11 @@ use tina_net::{auth::AuthPolicy, platform};
 use tokio::sync::Mutex;
 use tower_service::Service as _;
 
-use crate::{ApiError, Served, server};
+use crate::{ApiError, ServedModel, server};
 
 /// Returns the routes for all runs. `load` opens a run by name and may block.
 pub fn on_demand(
-    load: impl Fn(&str) -> Result<Served, String> + Send + Sync + 'static,
+    load: impl Fn(&str) -> Result<ServedModel, String> + Send + Sync + 'static,
     admission: AuthPolicy,
 ) -> Router {
     let (load, inner) = (Arc::new(load), admission.clone());

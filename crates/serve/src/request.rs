@@ -7,7 +7,7 @@ use tina_grammar::Grammar;
 use tina_model::Distribution;
 use tina_proto::v1::SamplingParams;
 
-use crate::{ApiError, AskAsTrained, ChatFormat, Served, grammar, messages};
+use crate::{ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages};
 
 /// The maximum `n`, the number of completions per prompt.
 const MAX_COUNT: u32 = 8;
@@ -115,10 +115,10 @@ fn in_json_terms(message: &str) -> String {
 /// Validates a request to `/v1/chat/completions`.
 pub(crate) fn chat(
     body: &Map<String, Value>,
-    served: &Served,
+    served: &ServedModel,
 ) -> Result<GenerationRequest, ApiError> {
     let format = &served.format;
-    let mut plan = chat_with(body, format, served.ask_as_trained.as_ref(), |text| {
+    let mut plan = chat_with(body, format, served.prompt_template.as_ref(), |text| {
         check_length("messages", text, format)?;
         let tokens = format.text.tokenizer.encode(text);
         tokens.map_err(|error| ApiError::field("messages", error))
@@ -133,7 +133,7 @@ pub(crate) fn chat(
 pub(crate) fn chat_with(
     body: &Map<String, Value>,
     format: &ChatFormat,
-    ask: Option<&AskAsTrained>,
+    ask: Option<&UserPromptTemplate>,
     encode: impl FnOnce(&str) -> Result<Vec<u32>, ApiError>,
 ) -> Result<GenerationRequest, ApiError> {
     // Each message needs at least one token. Checking the count first avoids spending seconds on
@@ -229,7 +229,7 @@ fn token_limit(fields: Fields<'_>, name: &str) -> Result<Option<u32>, ApiError> 
 /// Validates a request to `/v1/completions`.
 pub(crate) fn completion(
     body: &Map<String, Value>,
-    served: &Served,
+    served: &ServedModel,
 ) -> Result<GenerationRequest, ApiError> {
     let format = &served.format;
     let fields = Fields(body);
@@ -448,7 +448,7 @@ fn set_distribution(fields: Fields<'_>, params: &mut SamplingParams) -> Result<(
 }
 
 /// Handles `/tokenize`.
-pub(crate) fn tokenize(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+pub(crate) fn tokenize(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let (fields, format) = (Fields(body), &served.format);
     let tokens = match fields.get::<String>("prompt")? {
         None => {
@@ -470,7 +470,10 @@ pub(crate) fn tokenize(body: &Map<String, Value>, served: &Served) -> Result<Val
 }
 
 /// Handles `/detokenize`.
-pub(crate) fn detokenize(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+pub(crate) fn detokenize(
+    body: &Map<String, Value>,
+    served: &ServedModel,
+) -> Result<Value, ApiError> {
     let tokens: Vec<u32> = Fields(body).get("tokens")?.unwrap_or_default();
     let text = served.format.text.tokenizer.decode(&tokens, false);
     Ok(json!({"prompt": text.map_err(|error| ApiError::field("tokens", error))?}))

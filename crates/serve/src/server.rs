@@ -29,7 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    ApiError, ChatApi, Served, adapters,
+    ApiError, ChatApi, ServedModel, adapters,
     answer::{self, EventStream},
     chat, cors,
     engines::{EngineHandle, Engines},
@@ -48,7 +48,7 @@ const CHUNKS: usize = 32;
 const WITHOUT_V1: [&str; 4] = ["/chat/completions", "/completions", "/models", "/responses"];
 
 struct Api {
-    served: Arc<Served>,
+    served: Arc<ServedModel>,
     engines: Engines,
     answers: Arc<Semaphore>,
     /// Allows one large request to be parsed at a time. A waiting request costs no CPU time if its
@@ -73,11 +73,11 @@ type HandlerResult = Result<Response, ApiError>;
 /// Serves the API until the process exits, and returns its URL. Callers must present `token` if it
 /// is set. `dashboard` builds the router for all other paths.
 pub async fn serve(
-    served: Served,
+    served: ServedModel,
     options: &ListenOptions,
     token: Option<&str>,
     dashboard: impl FnOnce(AuthPolicy) -> Option<Router>,
-) -> Result<tina_http::Served, ListenError> {
+) -> Result<tina_http::RunningServer, ListenError> {
     let listener = Listener::bind(options, token).await?;
     Ok(tina_http::serve(listener, |admission| {
         let dashboard = dashboard(admission.clone());
@@ -89,7 +89,7 @@ pub async fn serve(
     }))
 }
 
-pub(crate) fn router(served: Served, admission: AuthPolicy) -> Router {
+pub(crate) fn router(served: ServedModel, admission: AuthPolicy) -> Router {
     let served = Arc::new(served);
     let api = Arc::new(Api {
         engines: Engines::new(Arc::clone(&served), true),
@@ -193,7 +193,7 @@ async fn tokenizer_info(State(api): State<Arc<Api>>) -> Response {
 
 /// Builds a POST route that needs no inference engine.
 fn reading(
-    f: fn(&Map<String, Value>, &Served) -> Result<Value, ApiError>,
+    f: fn(&Map<String, Value>, &ServedModel) -> Result<Value, ApiError>,
 ) -> MethodRouter<Arc<Api>> {
     post(async move |State(api): State<Arc<Api>>, body: Bytes| {
         let answer = parse(&api, body, f).await;
@@ -206,7 +206,7 @@ fn chat(chat_api: ChatApi) -> MethodRouter<Arc<Api>> {
     post(async move |State(api): State<Arc<Api>>, body: Bytes| complete(&api, body, read).await)
 }
 
-fn count_tokens(body: &Map<String, Value>, served: &Served) -> Result<Value, ApiError> {
+fn count_tokens(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let (plan, _) = chat::plan(ChatApi::Messages, body, served)?;
     let count: usize = plan.prompts.iter().map(Vec::len).sum();
     Ok(json!({"input_tokens": count}))
@@ -229,7 +229,7 @@ async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> HandlerResult {
 async fn parse<T: Send + 'static>(
     api: &Api,
     body: Bytes,
-    f: impl FnOnce(&Map<String, Value>, &Served) -> Result<T, ApiError> + Send + 'static,
+    f: impl FnOnce(&Map<String, Value>, &ServedModel) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let served = Arc::clone(&api.served);
     let permit = (body.len() > SMALL_BODY).then(|| Arc::clone(&api.large_request).acquire_owned());
@@ -262,7 +262,7 @@ struct Admitted {
 async fn admit(
     api: &Api,
     body: Bytes,
-    read: impl FnOnce(&Map<String, Value>, &Served) -> Planned + Send + 'static,
+    read: impl FnOnce(&Map<String, Value>, &ServedModel) -> Planned + Send + 'static,
 ) -> Result<Admitted, ApiError> {
     static REPLIES: AtomicU64 = AtomicU64::new(0);
     let ((plan, writer), (model, adapter)) = parse(api, body, move |body, served| {
@@ -295,7 +295,7 @@ async fn admit(
 async fn complete(
     api: &Api,
     body: Bytes,
-    read: impl FnOnce(&Map<String, Value>, &Served) -> Planned + Send + 'static,
+    read: impl FnOnce(&Map<String, Value>, &ServedModel) -> Planned + Send + 'static,
 ) -> HandlerResult {
     let Admitted {
         reply,

@@ -11,7 +11,7 @@ use tina_model::{
 };
 use tina_proto::v1::SamplingParams;
 
-use crate::{ChatFormat, Served, request::GenerationRequest};
+use crate::{ChatFormat, ServedModel, request::GenerationRequest};
 
 /// The token that ends a turn. The 256 bytes come first, and then the token that begins a turn.
 pub(crate) const END: u32 = 257;
@@ -67,7 +67,7 @@ fn config() -> ModelConfig {
 }
 
 /// Loads the tiny model as `tina serve` would. It decodes greedily by default.
-pub(crate) fn served() -> Served {
+pub(crate) fn served() -> ServedModel {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name);
     fs::write(file("tokenizer.json"), tokenizer_json(&[]).to_string()).unwrap();
@@ -80,7 +80,7 @@ pub(crate) fn served() -> Served {
     let model = tina_model::open(&ModelSource::Folder(folder.path().to_owned())).unwrap();
     let options = LoadOptions::for_sampling(parse_device("cpu").unwrap());
     let decoder = Decoder::load(&model.text.config, &*model.weights, &options).unwrap();
-    Served {
+    ServedModel {
         format: ChatFormat {
             sampling: SamplingParams {
                 top_p: 1.0,
@@ -93,7 +93,7 @@ pub(crate) fn served() -> Served {
         },
         decoder: Arc::new(decoder),
         adapters: None,
-        ask_as_trained: None,
+        prompt_template: None,
         feedback: None,
     }
 }

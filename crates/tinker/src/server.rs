@@ -39,7 +39,7 @@ pub async fn serve(
     host: TinkerOptions,
     options: &ListenOptions,
     token: Option<&str>,
-) -> Result<tina_http::Served, ServeError> {
+) -> Result<tina_http::RunningServer, ServeError> {
     let listener = Listener::bind(options, token).await?;
     let folder = host.folder.clone();
     let has_tls = options.tls.is_some();

@@ -14,7 +14,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 use tina_http::{HttpError, now};
 use tina_model::{LoraConfig, LoraModule, ModelSource};
-use tina_serve::{Served, engines::Engines};
+use tina_serve::{ServedModel, engines::Engines};
 use tokio::{
     sync::{Semaphore, mpsc},
     time::Instant,
@@ -41,7 +41,7 @@ pub(crate) const POLL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct TinkerOptions {
     /// The base model. Its adapters and sampling parameters aren't used.
-    pub served: Served,
+    pub served: ServedModel,
     /// The model's source, which is recorded as the base model of saved adapters.
     pub source: ModelSource,
     /// The `base_model` names that clients may use.
@@ -77,7 +77,7 @@ pub(crate) struct ServiceState {
 }
 
 pub(crate) struct Service {
-    pub(crate) served: Arc<Served>,
+    pub(crate) served: Arc<ServedModel>,
     pub(crate) engines: Engines,
     pub(crate) store: Checkpoints,
     /// Only one training pass is computed at a time.

@@ -15,7 +15,7 @@ use crate::{
     testing::{served, tokenizer_with},
 };
 
-fn plan(served: &crate::Served, asked: &Value) -> Result<GenerationRequest, ApiError> {
+fn plan(served: &crate::ServedModel, asked: &Value) -> Result<GenerationRequest, ApiError> {
     let mut body = json!({
         "messages": [{"role": "user", "content": "?"}], "temperature": 2, "max_tokens": 400, "n": 8,
     });

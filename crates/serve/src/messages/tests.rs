@@ -13,7 +13,7 @@ use tina_proto::v1::FinishReason;
 use tina_reward::calls::calls;
 
 use crate::{
-    ChatFormat, Served,
+    ChatFormat, ServedModel,
     choice::Choice,
     messages,
     reply::Reply,
@@ -159,7 +159,7 @@ const FAMILIES: [Family; 12] = [
 
 impl Family {
     /// Gives `served` this family's chat template and special tokens.
-    fn served(&self, mut served: Served) -> Served {
+    fn served(&self, mut served: ServedModel) -> ServedModel {
         let template = format!(
             "{}{{% for m in messages %}}<|im_start|>{}<|im_end|>{{% endfor %}}{{% if add_generation_prompt %}}<|im_start|>{{% endif %}}",
             self.tells, self.message
@@ -172,7 +172,7 @@ impl Family {
     }
 }
 
-fn prompt(served: &Served, messages: &Value) -> String {
+fn prompt(served: &ServedModel, messages: &Value) -> String {
     let body = json!({"messages": messages, "tools": [add()]});
     let plan = request::chat(body.as_object().unwrap(), served).unwrap();
     served
@@ -185,7 +185,7 @@ fn prompt(served: &Served, messages: &Value) -> String {
 
 /// Returns the message that a client receives for a completion, and the text that it receives when
 /// streaming.
-fn answer(served: &Served, text: &str) -> (Value, String) {
+fn answer(served: &ServedModel, text: &str) -> (Value, String) {
     let body = json!({"messages": [{"role": "user", "content": "?"}], "tools": [add()]});
     let reply = Reply {
         id: 12,

@@ -6,7 +6,7 @@ use tina_data::QuestionTemplate;
 use super::*;
 use crate::testing::{END, served};
 
-fn planned(served: &Served, body: &Value) -> Result<GenerationRequest, ApiError> {
+fn planned(served: &ServedModel, body: &Value) -> Result<GenerationRequest, ApiError> {
     let body = body.as_object().unwrap();
     if body.contains_key("messages") {
         chat(body, served)
@@ -15,7 +15,7 @@ fn planned(served: &Served, body: &Value) -> Result<GenerationRequest, ApiError>
     }
 }
 
-fn prompt(served: &Served, plan: &GenerationRequest) -> String {
+fn prompt(served: &ServedModel, plan: &GenerationRequest) -> String {
     served
         .format
         .text
@@ -53,15 +53,16 @@ fn a_question_by_itself_is_asked_as_in_training_and_a_conversation_is_not_change
                prompt_template = \"{question}\\nNumber only.\"\n[[reward]]\nkind = \"numeric\"";
     let run = RunConfig::parse(run, "test", Path::new("/"), &[], |_, _| ()).unwrap();
     let mut served = served();
-    served.ask_as_trained = Some(AskAsTrained {
+    served.prompt_template = Some(UserPromptTemplate {
         template: QuestionTemplate::from_config(&run).unwrap(),
         every_turn: false,
     });
     let user = |content: &str| json!({"role": "user", "content": content});
     let system = json!({"role": "system", "content": "Be brief."});
     let answer = json!({"role": "assistant", "content": "4"});
-    let asked = |served: &Served, body: &Value| prompt(served, &planned(served, body).unwrap());
-    let count = |served: &Served, messages: Value| {
+    let asked =
+        |served: &ServedModel, body: &Value| prompt(served, &planned(served, body).unwrap());
+    let count = |served: &ServedModel, messages: Value| {
         let text = asked(served, &json!({ "messages": messages }));
         text.matches("?\nNumber only.<|im_end|>").count()
     };
@@ -81,7 +82,7 @@ fn a_question_by_itself_is_asked_as_in_training_and_a_conversation_is_not_change
     let text = json!({"prompt": "2 + 2?"});
     assert_eq!(asked(&served, &text), "2 + 2?");
 
-    served.ask_as_trained.as_mut().unwrap().every_turn = true;
+    served.prompt_template.as_mut().unwrap().every_turn = true;
     assert_eq!(count(&served, longer), 2);
 }
 

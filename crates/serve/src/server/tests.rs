@@ -58,7 +58,7 @@ async fn post(url: &str, path: &str, body: &Value) -> Value {
     serde_json::from_str(&answer).unwrap()
 }
 
-async fn start(served: Served, token: Option<&str>) -> String {
+async fn start(served: ServedModel, token: Option<&str>) -> String {
     serve(served, &ListenOptions::default(), token, |_| None)
         .await
         .unwrap()
@@ -247,7 +247,7 @@ async fn token_ids_are_continued_with_the_log_probs_of_what_was_sampled_from() {
 async fn each_adapter_answers_and_latest_follows_the_run() {
     let run = tempfile::tempdir().unwrap();
     let url = start(
-        Served {
+        ServedModel {
             adapters: Some(run.path().to_owned()),
             ..served()
         },
