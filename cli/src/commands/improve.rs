@@ -100,7 +100,7 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
     let lora = AdapterFolder::open(&best)?;
     let (mut text, decoder, adapter) = compute.load(&config.model.source, Some(&lora), true)?;
     let data = Dataset::load(config, &PromptRenderer::new(config, &mut text)?)?;
-    let format = ChatFormat::of_run(config, text);
+    let format = ChatFormat::for_run(config, text);
     let template = QuestionTemplate::from_config(config).ok();
     let mut corrections = CorrectionFormat {
         format: &format,

@@ -50,7 +50,7 @@ struct LoadedEnvironment {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let load_args = args.clone();
     let loaded = tokio::task::spawn_blocking(move || load(&load_args)).await??;
-    let format = || ChatFormat::of_run(&loaded.config, loaded.text.clone());
+    let format = || ChatFormat::for_run(&loaded.config, loaded.text.clone());
     let served = ServedModel::new(format(), loaded.decoder);
     let engine = Engines::new(Arc::new(served), false)
         .get(loaded.adapter)

@@ -111,8 +111,8 @@ impl Talk {
         }
         // Use the same prompt format and stop conditions as in training.
         let mut format = match &run {
-            Some(run) => ChatFormat::of_run(run, text),
-            None => ChatFormat::of_model(text),
+            Some(run) => ChatFormat::for_run(run, text),
+            None => ChatFormat::for_model(text),
         };
         format.system = args.system.clone().or(format.system);
         format.sampling = SamplingParams {

@@ -172,7 +172,7 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
             return Err(needs_run("--model").into());
         }
         let (text, decoder, _) = compute.load(name, None, false)?;
-        return Ok((ServedModel::new(ChatFormat::of_model(text), decoder), None));
+        return Ok((ServedModel::new(ChatFormat::for_model(text), decoder), None));
     }
     let (mut served, config) = load_run(Path::new(name), args.model.as_deref(), compute)?;
     match (args.ask_as_trained, &mut served.prompt_template) {
@@ -209,7 +209,7 @@ pub(super) fn load_run(
             every_turn: false,
         }),
         feedback: Some(Feedback::new(run.to_owned(), template, improve)),
-        ..ServedModel::new(ChatFormat::of_run(&config, text), decoder)
+        ..ServedModel::new(ChatFormat::for_run(&config, text), decoder)
     };
     Ok((served, config))
 }

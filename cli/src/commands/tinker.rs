@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         source: args.model.parse()?,
         names,
         folder: args.folder.clone(),
-        served: ServedModel::new(ChatFormat::of_model(text), decoder),
+        served: ServedModel::new(ChatFormat::for_model(text), decoder),
     };
     for name in &args.names {
         write_tokenizer(Path::new(name), &host.served)?;

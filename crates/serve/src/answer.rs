@@ -192,9 +192,9 @@ fn add_logprobs(
     let tokens = echoed.iter().chain(&choice.tokens).copied();
     let places: Vec<(u32, &PositionLogProbs)> = tokens.zip(unknown.iter().chain(ranked)).collect();
     let write = if plan.chat {
-        logprobs::of_chat
+        logprobs::for_chat
     } else {
-        logprobs::of_text
+        logprobs::for_text
     };
     choice.logprobs = write(tokenizer, &places)?;
     Ok(())

@@ -109,7 +109,7 @@ impl ChatRequest {
             };
             let ranked: Vec<PositionLogProbs> = completion.logprobs.iter().map(place).collect();
             let places: Vec<_> = completion.tokens.iter().copied().zip(&ranked).collect();
-            choice.logprobs = logprobs::of_chat(tokenizer, &places)?;
+            choice.logprobs = logprobs::for_chat(tokenizer, &places)?;
         }
         let call_ids = choice.calls(&reply).into_iter().map(|(id, _)| id).collect();
         let (content_type, body) = if self.plan.stream {

@@ -137,7 +137,7 @@ impl Feedback {
     }
 }
 
-fn of_run(served: &ServedModel) -> Result<&Feedback, ApiError> {
+fn run_feedback(served: &ServedModel) -> Result<&Feedback, ApiError> {
     let message = "feedback requires serving a run; start `tina serve RUN`";
     served
         .feedback
@@ -148,7 +148,7 @@ fn of_run(served: &ServedModel) -> Result<&Feedback, ApiError> {
 /// Appends a correction. The request either refers to a response by `id`, or gives a `prompt` and
 /// the `rated` answer.
 pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
-    let (feedback, fields) = (of_run(served)?, Fields(body));
+    let (feedback, fields) = (run_feedback(served)?, Fields(body));
     let rows = CorrectionFormat {
         format: &served.format,
         template: feedback.template.as_ref(),
@@ -219,7 +219,7 @@ fn write(feedback: &Feedback, row: &CorrectionRow) -> Result<Value, ApiError> {
 /// released afterwards and a failure doesn't stop the server.
 pub(crate) fn improve(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let mut command = Command::new(std::env::current_exe().map_err(ApiError::internal)?);
-    command.args(&of_run(served)?.improve).arg("--json");
+    command.args(&run_feedback(served)?.improve).arg("--json");
     if Fields(body).flag("undo")? {
         command.arg("--undo");
     }

@@ -41,7 +41,7 @@ pub(crate) fn plan(
     };
     let prompts = ("token_ids", vec![prompt]);
     let mut plan = request::common(plan, params, &served.format, prompts, max_tokens)?;
-    plan.params.form = Grammar::to_wire(grammar::of_answer(params)?);
+    plan.params.form = Grammar::to_wire(grammar::for_response(params)?);
     Ok(plan)
 }
 

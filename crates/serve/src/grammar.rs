@@ -31,7 +31,7 @@ enum ConstraintKind {
 }
 
 /// Returns the grammar for the response text, if the request specifies one.
-pub(crate) fn of_answer(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError> {
+pub(crate) fn for_response(fields: Fields<'_>) -> Result<Option<Grammar>, ApiError> {
     let mut grammars = Vec::new();
     if let Some(format) = fields.value("response_format") {
         grammars.extend(response_format(format)?);
@@ -115,13 +115,13 @@ fn read(fields: Fields<'_>, name: &str, kind: ConstraintKind) -> Result<Option<G
 }
 
 /// Returns the grammar for a chat response, including calls to the `offered` tools.
-pub(crate) fn of_chat(
+pub(crate) fn for_chat(
     fields: Fields<'_>,
     choice: Option<&Value>,
     offered: &[Value],
     format: &ChatFormat,
 ) -> Result<Option<Grammar>, ApiError> {
-    let answer = of_answer(fields)?;
+    let answer = for_response(fields)?;
     let forced = forced(choice, offered)?;
     let is_strict = |tool: &Value| tool["function"]["strict"] == true;
     let needs_calls = answer.is_some() || offered.iter().any(is_strict);

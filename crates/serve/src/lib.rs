@@ -91,7 +91,7 @@ pub struct ServedModel {
 
 impl ChatFormat {
     /// Returns the model's own format. By default it samples at temperature 1 without truncation.
-    pub fn of_model(text: TextModel) -> Self {
+    pub fn for_model(text: TextModel) -> Self {
         let full = Distribution::FULL;
         Self {
             sampling: SamplingParams {
@@ -107,7 +107,7 @@ impl ChatFormat {
     }
 
     /// Returns the format that a run uses for its prompts during training.
-    pub fn of_run(config: &RunConfig, text: TextModel) -> Self {
+    pub fn for_run(config: &RunConfig, text: TextModel) -> Self {
         let tools = ToolList::from_config(config).ok().flatten();
         Self {
             sampling: SamplingParams {

@@ -8,7 +8,7 @@ type Places<'a> = [(u32, &'a PositionLogProbs)];
 
 /// Returns the chat completions format, with one entry per token. `bytes` is set only if the token
 /// is valid UTF-8 by itself.
-pub(crate) fn of_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
+pub(crate) fn for_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
     let entry = |token: u32, logprob: Option<f32>| -> Result<Value, ModelError> {
         let text = tokenizer.decode(&[token], false)?;
         let bytes = (!text.contains('\u{fffd}')).then(|| text.as_bytes().to_vec());
@@ -26,7 +26,7 @@ pub(crate) fn of_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Valu
 }
 
 /// Returns the completions format, with one list per property. Offsets count characters.
-pub(crate) fn of_text(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
+pub(crate) fn for_text(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
     let (mut tokens, mut offsets, mut top) = (Vec::new(), Vec::new(), Vec::new());
     let mut offset = 0;
     for (token, place) in places {

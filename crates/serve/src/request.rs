@@ -186,7 +186,7 @@ pub(crate) fn chat_with(
         prompts,
         max_tokens.unwrap_or(u32::MAX),
     )?;
-    plan.params.form = Grammar::to_wire(grammar::of_chat(fields, choice, &offered, format)?);
+    plan.params.form = Grammar::to_wire(grammar::for_chat(fields, choice, &offered, format)?);
     plan.tools = offered;
     Ok(plan)
 }
@@ -256,7 +256,7 @@ pub(crate) fn completion(
     };
     let prompts = ("prompt", prompts(fields, format)?);
     let mut plan = common(plan, fields, format, prompts, max_tokens)?;
-    plan.params.form = Grammar::to_wire(grammar::of_answer(fields)?);
+    plan.params.form = Grammar::to_wire(grammar::for_response(fields)?);
     Ok(plan)
 }
 
