@@ -19,7 +19,7 @@ use axum::{
     routing::{MethodRouter, get, post},
 };
 use serde_json::{Value, json};
-use tina_http::{guard, now, read_bodies, typed, write_errors};
+use tina_http::{guard, now, read_bodies, typed_response, write_errors};
 use tina_net::listener::{ListenError, ListenOptions, Listener};
 use tina_serve::{ApiError, ChatApi, write_as_anthropic};
 use tokio::task::JoinHandle;
@@ -164,7 +164,7 @@ async fn model(Path((_, model)): Path<(String, String)>) -> Response {
 }
 
 fn json_response(body: &Value) -> Response {
-    typed(200, "application/json", body.to_string())
+    typed_response(200, "application/json", body.to_string())
 }
 
 fn about(model: &str) -> Value {
@@ -180,7 +180,7 @@ fn chat(api: ChatApi) -> MethodRouter<Episodes> {
             let is_retry = headers.get(RETRIES).is_some_and(|count| count != "0");
             let episode = find(&episodes, &name)?;
             let response = episode.chat(api, body.to_vec(), is_retry).await?;
-            Ok::<_, Refusal>(typed(200, response.content_type, response.body))
+            Ok::<_, Refusal>(typed_response(200, response.content_type, response.body))
         },
     )
 }

@@ -9,7 +9,7 @@ use axum::{
     response::Response,
     routing::{MethodRouter, get},
 };
-use tina_http::{HttpError, guard, typed};
+use tina_http::{HttpError, guard, typed_response};
 use tina_net::{
     auth::AuthPolicy,
     listener::{ListenError, ListenOptions, Listener},
@@ -49,9 +49,9 @@ pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
     let open = Router::new()
         .route(
             "/",
-            get(async || typed(200, "text/html; charset=utf-8", document(None))),
+            get(async || typed_response(200, "text/html; charset=utf-8", document(None))),
         )
-        .route("/healthz", get(async || typed(200, TEXT, "ok\n")))
+        .route("/healthz", get(async || typed_response(200, TEXT, "ok\n")))
         .fallback(async |uri: Uri| HttpError::new(404, format!("not found: {}", uri.path())));
     let closed = Router::new()
         .route("/metrics", get(metrics))
@@ -72,7 +72,7 @@ async fn metrics(State(runs): State<Arc<Runs>>) -> Result<Response, HttpError> {
     let text = runs.metrics();
     let text = text
         .ok_or_else(|| HttpError::new(404, "no metrics: this process isn't coordinating a run"))?;
-    Ok(typed(200, "text/plain; version=0.0.4", text))
+    Ok(typed_response(200, "text/plain; version=0.0.4", text))
 }
 
 /// Creates a route that passes this name and the route's parameters to [`Runs::respond`].
@@ -84,7 +84,7 @@ fn data(name: &'static str) -> MethodRouter<Arc<Runs>> {
                 runs.answer(&[name].into_iter().chain(parameters).collect::<Vec<_>>())
             });
             match answer.await.map_err(HttpError::internal)? {
-                Ok(json) => Ok(typed(200, "application/json", json)),
+                Ok(json) => Ok(typed_response(200, "application/json", json)),
                 Err(error @ DashboardError::Unknown(_)) => {
                     Err(HttpError::new(404, error.to_string()))
                 }

@@ -50,7 +50,7 @@ impl HttpError {
     }
 
     /// Returns a 400 error for an invalid request. The message should say what would be valid.
-    pub fn refused(message: impl Into<String>) -> Self {
+    pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, message)
     }
 
@@ -63,7 +63,7 @@ impl HttpError {
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let text = self.message.clone();
-        let mut response = typed(self.status, "text/plain; charset=utf-8", text);
+        let mut response = typed_response(self.status, "text/plain; charset=utf-8", text);
         response.extensions_mut().insert(self);
         response
     }
@@ -155,14 +155,18 @@ async fn read_body(
     }
     let (head, body) = request.into_parts();
     let late = |_| HttpError::new(408, "timed out while reading the request body");
-    let body = timeout(BODY_DEADLINE, whole(body, max_bytes, &free_bytes)).await;
+    let body = timeout(BODY_DEADLINE, collect_body(body, max_bytes, &free_bytes)).await;
     let request = Request::from_parts(head, Body::from(body.map_err(late)??));
     Ok(next.run(request).await)
 }
 
 /// Reads a request body. Only bytes that have arrived count against `free_bytes`, so a slow client
 /// doesn't block other clients.
-async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<Vec<u8>, HttpError> {
+async fn collect_body(
+    body: Body,
+    max_bytes: usize,
+    free_bytes: &Semaphore,
+) -> Result<Vec<u8>, HttpError> {
     let (mut body, mut bytes) = (body.into_data_stream(), Vec::new());
     let busy = |_| HttpError::new(429, "too many large requests are arriving; try again");
     let mut taken = free_bytes.try_acquire_many(0).map_err(busy)?;
@@ -188,7 +192,7 @@ async fn whole(body: Body, max_bytes: usize, free_bytes: &Semaphore) -> Result<V
 }
 
 /// Builds a response with the given content type and `Cache-Control: no-store`.
-pub fn typed(status: u16, kind: &'static str, body: impl Into<Body>) -> Response {
+pub fn typed_response(status: u16, kind: &'static str, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
     let headers = response.headers_mut();

@@ -13,7 +13,7 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use tina_http::typed;
+use tina_http::typed_response;
 use tina_net::host::is_loopback;
 
 /// Answers CORS preflight requests and adds `Access-Control-Allow-Origin` for localhost origins.
@@ -28,7 +28,7 @@ pub(crate) async fn allow_local_pages(request: Request, next: Next) -> Response 
             .headers()
             .contains_key(ACCESS_CONTROL_REQUEST_METHOD);
     let mut response = if is_preflight {
-        let mut response = typed(200, "text/plain", "");
+        let mut response = typed_response(200, "text/plain", "");
         let headers = response.headers_mut();
         let methods = HeaderValue::from_static("GET, POST");
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);

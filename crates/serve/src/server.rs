@@ -19,7 +19,7 @@ use axum::{
 };
 use futures::future::OptionFuture;
 use serde_json::{Map, Value, json};
-use tina_http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed, write_errors};
+use tina_http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed_response, write_errors};
 use tina_net::{
     auth::AuthPolicy,
     listener::{ListenError, ListenOptions, Listener},
@@ -316,7 +316,11 @@ async fn complete(
             .await;
     });
     let chunks = ReceiverStream::new(chunks);
-    Ok(typed(200, "text/event-stream", Body::from_stream(chunks)))
+    Ok(typed_response(
+        200,
+        "text/event-stream",
+        Body::from_stream(chunks),
+    ))
 }
 
 impl IntoResponse for ApiError {
@@ -335,7 +339,7 @@ impl IntoResponse for ApiError {
 }
 
 fn json_response(status: u16, body: &Value) -> Response {
-    typed(status, "application/json", body.to_string())
+    typed_response(status, "application/json", body.to_string())
 }
 
 #[cfg(test)]

@@ -114,7 +114,7 @@ pub(crate) async fn train(
             return;
         };
         if let Some((_, promise)) = order.push(number, (work, promise)) {
-            promise.fulfil(Err(HttpError::refused(format!(
+            promise.fulfil(Err(HttpError::bad_request(format!(
                 "call {number} was already processed, and its result has been evicted"
             ))));
         }
@@ -146,7 +146,7 @@ impl Operation {
             } => {
                 let read = |(at, datum)| {
                     sequences::read(datum, &loss)
-                        .map_err(|problem| HttpError::refused(format!("data[{at}]: {problem}")))
+                        .map_err(|problem| HttpError::bad_request(format!("data[{at}]: {problem}")))
                 };
                 let sequences = data.iter().enumerate().map(read);
                 let data = sequences.collect::<Result<Vec<_>, _>>()?;

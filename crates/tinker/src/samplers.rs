@@ -79,7 +79,7 @@ enum Stop {
 impl SampleRequest {
     /// Validates the request, and returns the prompt and the sampling parameters.
     pub(crate) fn plan(&self, service: &Service) -> Result<(Vec<u32>, SamplingParams), HttpError> {
-        let refuse = |problem: String| Err(HttpError::refused(problem));
+        let refuse = |problem: String| Err(HttpError::bad_request(problem));
         let samples = self.num_samples;
         if !(1..=MAX_SAMPLES).contains(&samples) {
             return refuse(format!(
@@ -132,7 +132,7 @@ impl SampleRequest {
             min_p: 0.0,
         };
         let checked = distribution.check().map_err(ModelError::from);
-        checked.map_err(|error| HttpError::refused(error.to_string()))?;
+        checked.map_err(|error| HttpError::bad_request(error.to_string()))?;
         let params = SamplingParams {
             temperature: distribution.temperature,
             top_p: distribution.top_p,
@@ -215,7 +215,7 @@ impl Service {
         let found = state.samplers.get(sampler);
         let folder = found.map(|sampler| sampler.folder.clone());
         folder.ok_or_else(|| {
-            HttpError::refused(format!(
+            HttpError::bad_request(format!(
                 "there is no sampler {sampler}: its session has ended, or {SNAPSHOTS} newer \
                  snapshots replaced it (save with a name to keep one)"
             ))

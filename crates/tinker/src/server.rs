@@ -11,7 +11,7 @@ use axum::{
     routing::{MethodRouter, any, delete, get, post, put},
 };
 use serde_json::{Value, json};
-use tina_http::{HttpError, guard, now, read_bodies, typed, write_errors};
+use tina_http::{HttpError, guard, now, read_bodies, typed_response, write_errors};
 use tina_net::{
     auth::{AuthPolicy, host_of},
     listener::{ListenOptions, Listener},
@@ -78,7 +78,7 @@ fn router(service: Arc<Service>, admission: AuthPolicy) -> Router {
         let is_final = error.status < 500;
         let status = if is_final { error.status } else { 404 };
         let detail = json!({"detail": error.message});
-        typed(status, "application/json", detail.to_string())
+        typed_response(status, "application/json", detail.to_string())
     })
 }
 
@@ -217,9 +217,9 @@ async fn elsewhere(uri: Uri) -> HttpError {
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
         match self {
-            Self::Json(json) => typed(200, "application/json", json.to_string()),
-            Self::File(bytes) => typed(200, "application/octet-stream", bytes),
-            Self::Proto(bytes) => typed(200, "application/x-protobuf", bytes),
+            Self::Json(json) => typed_response(200, "application/json", json.to_string()),
+            Self::File(bytes) => typed_response(200, "application/octet-stream", bytes),
+            Self::Proto(bytes) => typed_response(200, "application/x-protobuf", bytes),
         }
     }
 }

@@ -185,7 +185,7 @@ impl Service {
             return Ok(());
         }
         let names = self.names.join(", ");
-        Err(HttpError::refused(format!(
+        Err(HttpError::bad_request(format!(
             "there is no model {base_model:?}; this server has {names} (--name adds one)"
         )))
     }

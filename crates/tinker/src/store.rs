@@ -94,7 +94,7 @@ impl TinkerPath {
             .into_iter()
             .find(|known| known.folder() == kind)
         else {
-            return Err(HttpError::refused(format!(
+            return Err(HttpError::bad_request(format!(
                 "{kind:?}: the checkpoint type must be weights, sampler_weights or external_weights"
             )));
         };
@@ -103,7 +103,7 @@ impl TinkerPath {
                 "{name:?}: a checkpoint's name must have 1 to 128 characters from letters, digits \
                  and -_.:=+@"
             );
-            return Err(HttpError::refused(problem));
+            return Err(HttpError::bad_request(problem));
         }
         Ok(Self {
             run: run.to_owned(),
@@ -129,7 +129,7 @@ impl FromStr for TinkerPath {
             .map(|rest| rest.split('/').collect::<Vec<_>>());
         match parts.as_deref() {
             Some([run, kind, name]) => Self::checked(run, kind, name),
-            _ => Err(HttpError::refused(format!(
+            _ => Err(HttpError::bad_request(format!(
                 "{path:?} is not a path of the form tinker://RUN/weights/NAME"
             ))),
         }
@@ -198,7 +198,7 @@ impl Checkpoints {
     ) -> Result<(), HttpError> {
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         if folder.exists() && !overwrite {
-            return Err(HttpError::refused(format!(
+            return Err(HttpError::bad_request(format!(
                 "there is a checkpoint {name} already; overwrite=True replaces it"
             )));
         }
@@ -227,7 +227,7 @@ impl Checkpoints {
         let folder = self.folder(place);
         let about = self.about(place)?;
         let missing = |error: &dyn fmt::Display| {
-            HttpError::refused(format!("{place} can't be read: {error}"))
+            HttpError::bad_request(format!("{place} can't be read: {error}"))
         };
         let adapter = AdapterFolder::open(&folder).map_err(|error| missing(&error))?;
         let moments = optimiser
@@ -245,7 +245,7 @@ impl Checkpoints {
     pub(crate) fn about(&self, place: &TinkerPath) -> Result<CheckpointInfo, HttpError> {
         let text = fs::read(self.folder(place).join(ABOUT));
         let text =
-            text.map_err(|_| HttpError::refused(format!("there is no checkpoint {place}")))?;
+            text.map_err(|_| HttpError::bad_request(format!("there is no checkpoint {place}")))?;
         serde_json::from_slice(&text)
             .map_err(|error| HttpError::internal(format!("{place}: {error}")))
     }

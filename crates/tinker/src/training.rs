@@ -55,13 +55,13 @@ impl From<AdamParams> for AdamW {
 fn explain(error: TrainError) -> HttpError {
     match error {
         TrainError::Sequence { index, problem } => {
-            HttpError::refused(format!("data[{index}]: {problem}"))
+            HttpError::bad_request(format!("data[{index}]: {problem}"))
         }
         TrainError::InfiniteLoss(_)
         | TrainError::InfiniteGradient { .. }
         | TrainError::OutOfMemory { .. }
         | TrainError::Model(ModelError::OutOfRange(_) | ModelError::Adapter(_)) => {
-            HttpError::refused(error.to_string())
+            HttpError::bad_request(error.to_string())
         }
         _ => HttpError::internal(error),
     }
@@ -101,7 +101,7 @@ impl TrainingRun {
     pub(crate) fn replace(&mut self, saved: &SavedTrainer) -> Result<(), HttpError> {
         let (own, other) = (self.lora(), &saved.lora);
         if (own.rank, &own.target_modules) != (other.rank, &other.target_modules) {
-            return Err(HttpError::refused(format!(
+            return Err(HttpError::bad_request(format!(
                 "the checkpoint's adapter (rank {}) differs in rank or target modules from this \
                  model's (rank {}); load it with create_training_client_from_state",
                 other.rank, own.rank
@@ -170,7 +170,7 @@ impl TrainingRun {
 fn check_memory(decoder: &Decoder, lora: &LoraConfig) -> Result<(), HttpError> {
     let bytes = COPIES * 4 * lora.parameter_count(decoder.config());
     match decoder.available_bytes() {
-        Some(room) if room < bytes => Err(HttpError::refused(format!(
+        Some(room) if room < bytes => Err(HttpError::bad_request(format!(
             "training an adapter of rank {} needs {} MB, but only {} MB are free: end another \
              session, or use a lower rank",
             lora.rank,

@@ -182,13 +182,13 @@ impl ForwardBackwardRequest {
         let mut constants = self.loss_fn_config.clone();
         for (name, setting) in &self.loss_fn_config_v2 {
             let Some(value) = setting.number else {
-                return Err(HttpError::refused(format!(
+                return Err(HttpError::bad_request(format!(
                     "loss_fn_config: {name} is not a number"
                 )));
             };
             constants.insert(name.clone(), value);
         }
-        NamedLoss::new(&self.loss_fn, &constants).map_err(HttpError::refused)
+        NamedLoss::new(&self.loss_fn, &constants).map_err(HttpError::bad_request)
     }
 }
 
